@@ -119,7 +119,7 @@ pub(crate) async fn run<T>(
             let task = tasks.spawn(cluster::run(Arc::clone(client), objects, hosts.to_vec()));
             cluster_task = Some((hosts.to_vec(), task));
         }
-        metrics.keep(|site| {
+        metrics.retain(|site| {
             running.contains_key(site) || (site == cluster::METRICS_NAME && cluster_task.is_some())
         });
         if let Some(client) = &client {

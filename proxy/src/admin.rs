@@ -1,8 +1,8 @@
-//! The admin listener: tells whether the process is alive and able to sign, and serves the metrics
-//! and the status page. It speaks plain HTTP/1.1, without authentication.
+//! The admin listener, which serves liveness and readiness probes, metrics and the status page over
+//! plain HTTP/1.1, without authentication.
 
 pub(crate) mod status;
-pub(crate) mod views;
+pub(crate) mod engine_status;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -28,44 +28,44 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::admin::status::{PAGE, Status, page};
-use crate::admin::views::{View, Views};
+use crate::admin::engine_status::{EngineStatus, StatusCollector};
 use crate::certs;
 use crate::certs::health::{Health, SiteProblem};
 use crate::config::HostPattern;
 use crate::generation::Generation;
-use crate::metrics::{Area, Metrics, Page, quoted};
+use crate::metrics::{Collector, Metrics, Page, quoted};
 use crate::shutdown::Shutdown;
 
-/// How many connections are served at once. Further ones wait.
-const CONNECTIONS: usize = 64;
+/// Maximum concurrent connections. Further ones wait in the listen backlog.
+const MAX_CONNECTIONS: usize = 64;
 
-/// The time limit for a connection. A probe or a scrape takes only milliseconds.
-const LIFETIME: Duration = Duration::from_secs(60);
+/// Maximum lifetime of a connection. A probe or a scrape takes only milliseconds.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many problems of sites `/readyz` lists.
-const PROBLEMS: usize = 20;
+/// Maximum number of site problems that `/readyz` lists.
+const MAX_PROBLEMS: usize = 20;
 
-/// The time limit from accepting a connection to the end of a request's head.
+/// Timeout for receiving a request head.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the admin listener reports about.
+/// The state that the admin listener reports on.
 pub(crate) struct Sources {
     pub(crate) generation: watch::Receiver<Arc<Generation>>,
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) views: Arc<Views>,
+    pub(crate) engine_status: Arc<StatusCollector>,
 }
 
-/// The admin listener before it accepts connections.
+/// The admin listener.
 pub(crate) struct Admin {
     listener: TcpListener,
     sources: Arc<Sources>,
     status: Rc<Status>,
 }
 
-/// Takes samples for the status page until it is dropped.
-struct Following(JoinHandle<()>);
+/// The status page's sampling task, aborted on drop.
+struct SamplerTask(JoinHandle<()>);
 
-impl Drop for Following {
+impl Drop for SamplerTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -77,13 +77,13 @@ impl Admin {
         Self { listener, sources, status }
     }
 
-    /// Serves requests until the worker ends. During the drain, `/readyz` returns 503.
+    /// Serves requests until the worker exits. While the proxy drains, `/readyz` returns 503.
     pub(crate) async fn serve(self, shutdown: Shutdown) {
         let status = Rc::clone(&self.status);
-        let _following = Following(tokio::task::spawn_local(async move { status.follow().await }));
-        let room = Arc::new(Semaphore::new(CONNECTIONS));
+        let _sampler = SamplerTask(tokio::task::spawn_local(async move { status.run_sampler().await }));
+        let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
-            let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
             let Ok((stream, _)) = self.listener.accept().await else {
                 sleep(Duration::from_millis(100)).await;
                 continue;
@@ -91,8 +91,8 @@ impl Admin {
             let (sources, status, shutdown) =
                 (Arc::clone(&self.sources), Rc::clone(&self.status), shutdown.clone());
             tokio::task::spawn_local(async move {
-                // A client that is too slow is disconnected. That is no error.
-                let _ = timeout(LIFETIME, connection(stream, sources, status, shutdown)).await;
+                // On timeout the connection is simply closed.
+                let _ = timeout(CONNECTION_TIMEOUT, connection(stream, sources, status, shutdown)).await;
                 drop(permit);
             });
         }
@@ -108,7 +108,7 @@ async fn connection(
     let service = service_fn(move |request: Request<Incoming>| {
         let (sources, status, shutdown) =
             (Arc::clone(&sources), Rc::clone(&status), shutdown.clone());
-        async move { Ok::<_, Infallible>(answer(&request, &sources, &status, &shutdown).await) }
+        async move { Ok::<_, Infallible>(handle_request(&request, &sources, &status, &shutdown).await) }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -121,7 +121,7 @@ async fn connection(
     }
 }
 
-async fn answer(
+async fn handle_request(
     request: &Request<Incoming>,
     sources: &Sources,
     status: &Status,
@@ -137,7 +137,7 @@ async fn answer(
     }
     let path = request.uri().path();
     if !matches!(path, "/healthz" | "/readyz")
-        && !is_ours(request, &sources.generation.borrow().admin_hosts)
+        && !is_trusted_host(request, &sources.generation.borrow().admin_hosts)
     {
         let text =
             "this name is not one of proxy.admin-hosts; ask by an IP address or by localhost\n";
@@ -146,20 +146,19 @@ async fn answer(
     match path {
         "/healthz" => respond(StatusCode::OK, TEXT, "ok\n".to_owned()),
         "/readyz" => {
-            let (view, draining) = (sources.views.all().await, shutdown.is_requested());
+            let (view, draining) = (sources.engine_status.all().await, shutdown.is_requested());
             let generation = Arc::clone(&sources.generation.borrow());
-            // If only one of many sites fails, the clients of the others should not be sent to
-            // another proxy.
-            let ready = view.ready && generation.serves_somebody() && !draining;
+            // One failing site must not take the proxy out of rotation for all the others.
+            let ready = view.ready && generation.has_working_site() && !draining;
             let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-            // Probes may use any host name, and so may pages of other sites. Those only learn the
-            // number of problems.
-            let shown = if is_ours(request, &generation.admin_hosts) { PROBLEMS } else { 0 };
-            let text = readiness(ready, draining, &view, &generation.health(), shown);
+            // `/readyz` accepts any `Host`, because probes send arbitrary ones. That exposes it to
+            // DNS rebinding, so untrusted hosts get only the number of problems.
+            let max_problems = if is_trusted_host(request, &generation.admin_hosts) { MAX_PROBLEMS } else { 0 };
+            let text = readiness(ready, draining, &view, &generation.health(), max_problems);
             respond(status, "application/json", text)
         }
         "/metrics" => {
-            let view = sources.views.all().await;
+            let view = sources.engine_status.all().await;
             let generation = Arc::clone(&sources.generation.borrow());
             let mut page = Page::default();
             sources.metrics.write(&mut page);
@@ -184,10 +183,11 @@ async fn answer(
     }
 }
 
-/// Whether the request's `Host` is an IP address, `localhost` or one of these names. Otherwise a
-/// page of any other site could point its own host name here, and read the responses as its own
-/// (DNS rebinding). A program that sends no `Host` is not a browser.
-fn is_ours(request: &Request<Incoming>, names: &[HostPattern]) -> bool {
+/// Whether the request's `Host` is an IP address, `localhost` or one of `names`.
+///
+/// This prevents DNS rebinding, in which a web page points its own host name at this address to
+/// read the responses. A request without `Host` is allowed, since browsers always send it.
+fn is_trusted_host(request: &Request<Incoming>, names: &[HostPattern]) -> bool {
     let Some(host) = request.headers().get(HOST) else { return request.uri().host().is_none() };
     let Some(authority) = host.to_str().ok().and_then(|host| host.parse::<Authority>().ok()) else {
         return false;
@@ -221,8 +221,8 @@ fn page() -> Response<Full<Bytes>> {
     response
 }
 
-/// Returns the moment up to which a page has already seen everything. 0, which means everything, if
-/// the request does not tell it.
+/// Returns the `since` query parameter, the time of the last sample that the page already has.
+/// Defaults to 0, which requests all samples.
 fn since(uri: &Uri) -> u64 {
     let parameters = uri.query().unwrap_or_default().split('&');
     parameters
@@ -231,7 +231,7 @@ fn since(uri: &Uri) -> u64 {
         .unwrap_or(0)
 }
 
-fn readiness(ready: bool, draining: bool, view: &View, health: &Health, shown: usize) -> String {
+fn readiness(ready: bool, draining: bool, view: &EngineStatus, health: &Health, max_problems: usize) -> String {
     let engines: Vec<String> = view
         .signers
         .iter()
@@ -243,8 +243,8 @@ fn readiness(ready: bool, draining: bool, view: &View, health: &Health, shown: u
             format!("{{\"engine\":{name},\"up\":{},\"state\":{state}{left}}}", signer.up)
         })
         .collect();
-    // These concern all sites.
-    let of_engines = view.engine_problems().into_iter().map(|it| {
+    // Engine problems affect all sites.
+    let engine_problems = view.engine_problems().into_iter().map(|it| {
         let (engine, kind, text) = (quoted(it.engine), it.problem, quoted(&it.text));
         format!("{{\"site\":\"*\",\"engine\":{engine},\"problem\":\"{kind}\",\"text\":{text}}}")
     });
@@ -254,8 +254,8 @@ fn readiness(ready: bool, draining: bool, view: &View, health: &Health, shown: u
             let (kind, text) = (problem.kind(), quoted(&problem.to_string()));
             format!("{{\"site\":{},\"problem\":\"{kind}\",\"text\":{text}}}", quoted(site))
         })
-        .take(shown)
-        .chain(of_engines.take(shown))
+        .take(max_problems)
+        .chain(engine_problems.take(max_problems))
         .collect();
     format!(
         "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\"failing-sites\":{},\
@@ -275,10 +275,10 @@ mod tests {
     use crate::signing::keys::SignerStatus;
 
     #[test]
-    fn readiness_is_json_whatever_an_error_says() {
+    fn readiness_escapes_error_text() {
         let (name, state) = ("/run/e.sock".to_owned(), "a \"b\"\n".to_owned());
         let signers = vec![SignerStatus { name, up: true, state, ..SignerStatus::default() }];
-        let view = View { ready: true, signers, ..View::default() };
+        let view = EngineStatus { ready: true, signers, ..EngineStatus::default() };
         let (site, reason) = ("a.example".into(), "\"no\" key".into());
         let problems = vec![SiteProblem { site, problem: Problem::Key(reason), ends: None }];
         let health = Health { problems, failing: 1, ..Health::default() };

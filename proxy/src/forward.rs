@@ -290,6 +290,6 @@ impl Client {
 
     fn report_refusal(&self, status: StatusCode, reason: &dyn Display) {
         let client = self.connection.remote.ip();
-        self.recorder.refused_requests.refused(client, RefusedRequest::of(status), reason);
+        self.recorder.refused_requests.refused(client, RefusedRequest::from_status(status), reason);
     }
 }

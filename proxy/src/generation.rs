@@ -21,7 +21,7 @@ use crate::certs::kept::KeptChain;
 use crate::certs::ocsp::Staple;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
-use crate::metrics::CountedGeneration;
+use crate::metrics::GenerationGuard;
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
@@ -64,7 +64,7 @@ pub(crate) struct Generation {
     health: CurrentHealth,
     /// The OCSP responses of the sites that name some.
     pub(crate) staples: Vec<Staple>,
-    _counted: CountedGeneration,
+    _counted: GenerationGuard,
 }
 
 impl Generation {
@@ -128,7 +128,7 @@ impl Generation {
 
     /// Whether the proxy can serve any client: some site may have a key that signs, or connections
     /// are passed on.
-    pub(crate) fn serves_somebody(&self) -> bool {
+    pub(crate) fn has_working_site(&self) -> bool {
         !self.health().no_site_signs
             || !self.directories.is_empty()
             || self.sites.has_passthroughs()

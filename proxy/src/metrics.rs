@@ -1,9 +1,8 @@
-//! Everything that the process counts, and the page that Prometheus reads.
+//! The process's metrics and their Prometheus exposition.
 //!
-//! A counter belongs here, in the file of its area, with the names of its labels. This room knows
-//! nothing about the code that counts. Some values are not counted but known when the page is
-//! requested, like the state of a server. The room that knows them writes them, and implements
-//! [`Area`] for that.
+//! Each group of counters has its own file here, with its label names. This module does not depend
+//! on the code that increments them. Values that are read at scrape time, such as the state of an
+//! upstream server, are written by the module that owns them, by implementing [`Collector`].
 
 mod abuses;
 mod acme;
@@ -21,7 +20,7 @@ mod requests;
 mod shared_limits;
 mod signing_queue;
 mod spans;
-mod spread;
+mod log_linear;
 mod timings;
 
 use std::sync::Arc;
@@ -35,48 +34,48 @@ pub(crate) use histogram::RequestTimes;
 pub(crate) use keycore_service::metrics::{Page, quoted};
 pub(crate) use log_lines::{LogLine, LogLines};
 pub(crate) use lookups::{Lookup, Lookups};
-pub(crate) use passthroughs::Passed;
+pub(crate) use passthroughs::PassthroughResult;
 pub(crate) use quic::QuicEvent;
 pub(crate) use refusals::{RefusedConnection, RefusedRequest};
-pub(crate) use reloads::Counted as CountedGeneration;
+pub(crate) use reloads::GenerationGuard;
 pub(crate) use requests::SiteRequests;
 pub(crate) use shared_limits::SharedLimitMessage;
-pub(crate) use signing_queue::Waiting;
+pub(crate) use signing_queue::QueuedHandshake;
 pub(crate) use spans::{SpanResult, Spans};
-pub(crate) use spread::Spreads;
+pub(crate) use log_linear::HistogramSnapshot;
 pub(crate) use timings::EngineTime;
 
-/// Metrics that are written to the page together.
-pub(crate) trait Area {
+/// A group of metrics that can write itself to the metrics page.
+pub(crate) trait Collector {
     fn write(&self, page: &mut Page);
 }
 
-impl<A: Area> Area for Arc<A> {
+impl<A: Collector> Collector for Arc<A> {
     fn write(&self, page: &mut Page) {
         (**self).write(page);
     }
 }
 
-/// Defines [`Metrics`] by its areas, so that each of them is on the page.
-macro_rules! areas {
-    ($($area:ident: $counters:ty,)*) => {
-        /// What the process has counted since it started. Written by all workers, read by the admin
+/// Defines [`Metrics`] from a list of collectors, so that none can be left off the page.
+macro_rules! collectors {
+    ($($collector:ident: $counters:ty,)*) => {
+        /// Counters since the process started. Updated by all workers and read by the admin
         /// listener.
         #[derive(Default)]
         pub(crate) struct Metrics {
-            $(pub(crate) $area: $counters,)*
-            are_read: AtomicBool,
+            $(pub(crate) $collector: $counters,)*
+            is_exported: AtomicBool,
         }
 
-        impl Area for Metrics {
+        impl Collector for Metrics {
             fn write(&self, page: &mut Page) {
-                $(self.$area.write(page);)*
+                $(self.$collector.write(page);)*
             }
         }
     };
 }
 
-areas! {
+collectors! {
     handshakes: handshakes::Handshakes,
     connections: connections::Connections,
     requests: requests::Requests,
@@ -88,20 +87,20 @@ areas! {
     timings: timings::Timings,
     signing_queue: signing_queue::SigningQueue,
     refusals: refusals::Refusals,
-    passthroughs: passthroughs::PassedConnections,
+    passthroughs: passthroughs::Passthroughs,
     abuses: abuses::Abuses,
     quic: quic::Quic,
     shared_limits: shared_limits::SharedLimits,
 }
 
 impl Metrics {
-    /// To be called if there is an admin listener. Without one, no times of requests are measured.
-    pub(crate) fn will_be_read(&self) {
-        self.are_read.store(true, Ordering::Relaxed);
+    /// Marks the metrics as exported by an admin listener, which enables timing of requests.
+    pub(crate) fn enable_export(&self) {
+        self.is_exported.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn are_read(&self) -> bool {
-        self.are_read.load(Ordering::Relaxed)
+    pub(crate) fn is_exported(&self) -> bool {
+        self.is_exported.load(Ordering::Relaxed)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Reports about the proxy's work: the access log and traces.
+//! Per-request observability: the access log and traces.
 
 pub(crate) mod access_log;
 mod delayed_flush;

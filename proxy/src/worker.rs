@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
-use crate::admin::views::{Questions, Views, is_ready};
+use crate::admin::engine_status::{StatusQueries, StatusCollector, is_ready};
 use crate::admin::{self, Admin};
 use crate::capacity::Capacity;
 use crate::challenges::Challenges;
@@ -32,7 +32,7 @@ use crate::forward::recorder::Recorder;
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
 use crate::metrics::Metrics;
-use crate::observe::access_log::Lines;
+use crate::observe::access_log::WorkerLog;
 use crate::observe::traces::{Exporters, Tracer};
 use crate::peers::connection::ClientConnection;
 use crate::quic::{self, Port};
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) exporters: Arc<Exporters>,
     pub(crate) challenges: Arc<Challenges>,
-    pub(crate) views: Arc<Views>,
+    pub(crate) engine_status: Arc<StatusCollector>,
     /// Limits the number of connections.
     pub(crate) connections: Capacity,
     /// Limits the number of handshakes.
@@ -101,7 +101,7 @@ pub(crate) enum WorkerCommand {
 pub(crate) struct WorkerSetup {
     pub(crate) number: usize,
     pub(crate) commands: mpsc::UnboundedReceiver<WorkerCommand>,
-    pub(crate) questions: Questions,
+    pub(crate) status_queries: StatusQueries,
     /// The admin listener, which only one of the workers gets.
     pub(crate) admin: Option<StdListener>,
 }
@@ -138,9 +138,9 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
     // After the drain, remaining handshakes end when `local` is dropped. Their stacks are unwound
     // here, on their own thread.
     local.block_on(&runtime, async move {
-        let WorkerSetup { number, commands, questions, admin } = setup;
+        let WorkerSetup { number, commands, status_queries, admin } = setup;
         shared.keys.start_worker();
-        tokio::task::spawn_local(questions.answer(Arc::clone(&shared.keys)));
+        tokio::task::spawn_local(status_queries.answer(Arc::clone(&shared.keys)));
         if number == 0 {
             tokio::task::spawn_local(warn_if_not_ready(Arc::clone(&shared.keys)));
             let tickets = Arc::clone(&shared.tickets);
@@ -239,7 +239,7 @@ impl WorkerGeneration {
                 Rc::new(forwarder.with_header_case(generation.upstreams.keep_header_case()))
             }
         };
-        let lines = generation.access_log.as_ref().map(|log| Lines::new(Arc::clone(log)));
+        let lines = generation.access_log.as_ref().map(|log| WorkerLog::new(Arc::clone(log)));
         let tracer = generation.traces.as_ref().map(|traces| Tracer::new(Arc::clone(traces)));
         let recorder = Rc::new(Recorder::new(Arc::clone(metrics), lines, tracer));
         let (retire, retired) = Shutdown::new();
@@ -270,7 +270,7 @@ impl WorkerGeneration {
 impl Worker {
     fn new(shared: Arc<Shared>, shutdown: Shutdown) -> Rc<Self> {
         let metrics = &shared.metrics;
-        let budget = SigningBudget::new(shared.views.workers(), Arc::clone(metrics));
+        let budget = SigningBudget::new(shared.engine_status.workers(), Arc::clone(metrics));
         let stacks = StackPool::new(MAX_IDLE_STACKS);
         let handshaker =
             Handshaker::new(stacks, shared.fibers.clone(), budget, Arc::clone(metrics));
@@ -416,7 +416,7 @@ impl Worker {
         let sources = admin::Sources {
             generation: self.shared.generation.clone(),
             metrics: Arc::clone(&self.shared.metrics),
-            views: Arc::clone(&self.shared.views),
+            engine_status: Arc::clone(&self.shared.engine_status),
         };
         let admin = Admin::new(TcpListener::from_std(listener)?, Arc::new(sources));
         Ok((copy, tokio::task::spawn_local(admin.serve(self.shutdown.clone()))))

@@ -1,10 +1,9 @@
-//! The status page for the operator. `/` is a self-contained page, and `/status.json` has the data
-//! that it shows.
+//! The status page: `/` serves a self-contained HTML page, and `/status.json` its data.
 //!
-//! The proxy stores the last [`WINDOW`] itself, with one sample per second. So a page that is
-//! opened after an incident still shows it.
+//! The proxy keeps one sample per second for the last [`WINDOW`], so a page opened after an
+//! incident still shows it.
 
-mod follow;
+mod sampler;
 mod history;
 pub(crate) mod page;
 mod report;
@@ -17,17 +16,17 @@ use time::OffsetDateTime;
 
 use crate::admin::Sources;
 use crate::shutdown::Shutdown;
-use follow::Follower;
+use sampler::Sampler;
 use history::History;
 pub(crate) use page::PAGE;
 
-/// How much of the past is stored.
+/// How much history is kept.
 const WINDOW: Duration = Duration::from_secs(15 * 60);
 
-/// The time between two samples.
+/// The sampling interval.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The recent past of the process. The worker that serves the admin listener has it.
+/// The state behind the status page, owned by the worker that serves the admin listener.
 pub(crate) struct Status {
     sources: Arc<Sources>,
     started: OffsetDateTime,
@@ -36,26 +35,26 @@ pub(crate) struct Status {
 
 impl Status {
     pub(crate) fn new(sources: Arc<Sources>) -> Self {
-        let most = usize::try_from(WINDOW.as_secs() / INTERVAL.as_secs()).unwrap_or(usize::MAX);
+        let capacity = usize::try_from(WINDOW.as_secs() / INTERVAL.as_secs()).unwrap_or(usize::MAX);
         Self {
             sources,
             started: OffsetDateTime::now_utc(),
-            history: RefCell::new(History::new(most)),
+            history: RefCell::new(History::new(capacity)),
         }
     }
 
-    /// Takes samples for ever.
-    pub(crate) async fn follow(&self) {
-        let mut follower = Follower::new();
+    /// Takes a sample every [`INTERVAL`]. Never returns.
+    pub(crate) async fn run_sampler(&self) {
+        let mut sampler = Sampler::new();
         let mut ticks = tokio::time::interval(INTERVAL);
-        // After a pause, missed samples are not made up for: each sample contains its own length.
+        // Missed ticks need no catching up, because each sample records its own duration.
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let view = self.sources.views.all().await;
+            let view = self.sources.engine_status.all().await;
             let generation = Arc::clone(&self.sources.generation.borrow());
             let now = OffsetDateTime::now_utc();
-            follower.sample(
+            sampler.sample(
                 now,
                 &self.sources.metrics,
                 &view,
@@ -65,10 +64,10 @@ impl Status {
         }
     }
 
-    /// Returns the content of `/status.json`: the current state, and what happened after `since`,
-    /// in milliseconds of Unix time.
+    /// Returns the body of `/status.json`: the current state, plus the samples and events after
+    /// `since` (Unix time in milliseconds).
     pub(crate) async fn json(&self, shutdown: &Shutdown, since: u64) -> String {
-        let view = self.sources.views.all().await;
+        let view = self.sources.engine_status.all().await;
         let generation = Arc::clone(&self.sources.generation.borrow());
         let (now, history) = (OffsetDateTime::now_utc(), self.history.borrow());
         let report = report::Report::new(
@@ -77,9 +76,9 @@ impl Status {
                 view: &view,
                 generation: &generation,
                 history: &history,
-                workers: self.sources.views.workers(),
+                workers: self.sources.engine_status.workers(),
             },
-            report::Moments {
+            report::Times {
                 started: self.started,
                 now,
                 since,

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use crate::certs::health::{Expiry, Health};
 use crate::certs::ocsp::Staple;
-use crate::metrics::{Area, Page};
+use crate::metrics::{Collector, Page};
 use crate::unix_time;
 
 /// Maximum number of sites per metric. There may be a million, and only the earliest expiries
 /// matter.
 pub(crate) const MAX_LISTED: usize = 1_000;
 
-impl Area for Health {
+impl Collector for Health {
     fn write(&self, page: &mut Page) {
         page.gauge(
             "hsm_proxy_stale_certificates",
@@ -41,7 +41,7 @@ impl Area for Health {
 }
 
 /// Certificate expiry times. The caller passes at most the [`MAX_LISTED`] earliest.
-impl Area for [Expiry] {
+impl Collector for [Expiry] {
     fn write(&self, page: &mut Page) {
         let help = format!(
             "Unix time at which the site's certificate expires or, if earlier, its key is \
@@ -55,14 +55,14 @@ impl Area for [Expiry] {
 }
 
 /// When stapled OCSP responses expire.
-impl Area for [Staple] {
+impl Collector for [Staple] {
     fn write(&self, page: &mut Page) {
         let mut expiries = page.gauge(
             "hsm_proxy_ocsp_expiry_timestamp_seconds",
             "When the site's stapled OCSP response expires, in Unix time; 0 if one is not stapled.",
         );
         for Staple { site, until, .. } in self.iter().take(MAX_LISTED) {
-            expiries.series(&[("site", site)], until.map_or(0, unix_time::of));
+            expiries.series(&[("site", site)], until.map_or(0, unix_time::seconds));
         }
     }
 }

@@ -96,7 +96,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(start_warnings)
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config))
-        .chain(Exporter::doubt(&config.traces))
+        .chain(Exporter::warning(&config.traces))
         .chain(acme::config_warnings(config))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
         .chain(config.warnings())

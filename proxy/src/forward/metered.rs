@@ -290,7 +290,7 @@ impl RefusalReporter {
                 "the header fields are longer than limits.header-bytes",
             ),
         };
-        self.refused.without_head(self.client, refused, &reason);
+        self.refused.refused_unparsed(self.client, refused, &reason);
     }
 }
 

@@ -10,9 +10,9 @@ use time::OffsetDateTime;
 
 use crate::http::body::AbortReason;
 use crate::metrics::{Metrics, SiteRequests};
-use crate::observe::access_log::{Entry, Lines, PassedEntry};
+use crate::observe::access_log::{Entry, WorkerLog, PassthroughEntry};
 use crate::observe::refused_requests::RefusedRequests;
-use crate::observe::traces::{HandshakeFacts, Traced, Tracer};
+use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::{ClientConnection, Protocol};
@@ -23,7 +23,7 @@ use crate::trace_ids::SpanRef;
 /// Records the connections and requests of one worker.
 pub(crate) struct Recorder {
     metrics: Arc<Metrics>,
-    lines: Option<Rc<Lines>>,
+    lines: Option<Rc<WorkerLog>>,
     tracer: Option<Rc<Tracer>>,
     abuse_throttle: Throttle,
     pub(crate) refused_requests: Arc<RefusedRequests>,
@@ -41,14 +41,14 @@ pub(crate) struct RequestRecord {
     start: Option<Instant>,
     /// For the access log and for traces. `None` if the request is in neither.
     line: Option<Box<LogData>>,
-    traced: Option<Rc<Traced>>,
+    traced: Option<Rc<RequestTrace>>,
     /// The servers that the request was sent to. `None` if neither metrics, logs nor traces need
     /// them.
     upstream: Option<Rc<UpstreamRecord>>,
 }
 
 struct LogData {
-    lines: Option<Rc<Lines>>,
+    lines: Option<Rc<WorkerLog>>,
     connection: Rc<ClientConnection>,
     site: Option<Arc<Site>>,
     received: OffsetDateTime,
@@ -69,7 +69,7 @@ impl Default for Recorder {
 impl Recorder {
     pub(crate) fn new(
         metrics: Arc<Metrics>,
-        lines: Option<Rc<Lines>>,
+        lines: Option<Rc<WorkerLog>>,
         tracer: Option<Rc<Tracer>>,
     ) -> Self {
         let refused_requests = Arc::new(RefusedRequests::new(Arc::clone(&metrics)));
@@ -80,7 +80,7 @@ impl Recorder {
     #[cfg(test)]
     pub(crate) fn rendered_metrics(&self) -> String {
         let mut page = crate::metrics::Page::default();
-        crate::metrics::Area::write(&*self.metrics, &mut page);
+        crate::metrics::Collector::write(&*self.metrics, &mut page);
         page.into_text()
     }
 
@@ -98,14 +98,14 @@ impl Recorder {
 
     /// Traces a handshake and returns its span. `None` if there are no traces, or if this handshake
     /// is not in the sample.
-    pub(crate) fn handshake(&self, facts: &HandshakeFacts<'_>) -> Option<SpanRef> {
+    pub(crate) fn handshake(&self, facts: &HandshakeRecord<'_>) -> Option<SpanRef> {
         self.tracer.as_ref()?.handshake(facts)
     }
 
     /// Logs a passthrough connection after it has closed.
-    pub(crate) fn passed(&self, entry: &PassedEntry<'_>) {
+    pub(crate) fn passed(&self, entry: &PassthroughEntry<'_>) {
         if let Some(lines) = &self.lines {
-            lines.write_passed(entry);
+            lines.write_passthrough(entry);
         }
     }
 
@@ -131,7 +131,7 @@ impl Recorder {
                 user_agent: field(USER_AGENT),
             })
         });
-        let is_timed = line.is_some() || self.metrics.are_read();
+        let is_timed = line.is_some() || self.metrics.is_exported();
         RequestRecord {
             counts: Arc::clone(&self.metrics.requests.no_site),
             status: None,
@@ -174,7 +174,7 @@ impl RequestRecord {
     pub(crate) fn add_sent(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         if let Some(upstream) = self.upstream.as_ref().filter(|_| self.line.is_some()) {
-            upstream.moved();
+            upstream.progressed();
         }
     }
 }
@@ -207,7 +207,7 @@ impl Drop for RequestRecord {
             status: self.status.unwrap_or(Entry::CLIENT_GONE),
             is_client_gone: self.status.is_none(),
             bytes: self.bytes,
-            breach: self.abort_reason.map(AbortReason::label),
+            abort_reason: self.abort_reason.map(AbortReason::label),
             referer: line.referer.as_ref(),
             user_agent: line.user_agent.as_ref(),
             tls_version: handshake.version,

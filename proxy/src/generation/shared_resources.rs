@@ -17,7 +17,7 @@ use crate::config::{Config, LogSettings, RouteSettings, SiteSettings};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::http::policy::HttpPolicy;
-use crate::metrics::{CountedGeneration, Metrics};
+use crate::metrics::{GenerationGuard, Metrics};
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::{Exporter, Exporters};
 use crate::signing::keys::KeySource;
@@ -119,7 +119,7 @@ impl SharedResources {
             directories,
             health: CurrentHealth::default(),
             staples,
-            _counted: CountedGeneration::new(&self.metrics),
+            _counted: GenerationGuard::new(&self.metrics),
         };
         generation.look_at_certificates(&self.known_keys, OffsetDateTime::now_utc());
         Ok(generation)
@@ -191,7 +191,7 @@ impl SharedResources {
             policy: TlsPolicy::from_settings(&config.tls, settings).map_err(|source| {
                 StartError::ClientAuth { site: settings.name().to_owned(), source }
             })?,
-            requests: self.metrics.requests.of(settings.name()),
+            requests: self.metrics.requests.for_site(settings.name()),
             routes: routes_of(settings, &config.routes, upstreams),
             max_requests: bucket_of(settings, previous),
             body_bytes: settings
@@ -212,7 +212,7 @@ impl SharedResources {
         previous: Option<&Generation>,
     ) -> Result<Option<Arc<AccessLog>>, StartError> {
         let before = previous.and_then(|previous| previous.access_log.as_ref());
-        if let Some(same) = before.filter(|before| before.is_as(settings)) {
+        if let Some(same) = before.filter(|before| before.has_settings(settings)) {
             return Ok(Some(Arc::clone(same)));
         }
         AccessLog::open(settings, &self.metrics.access_log).map_err(|source| {

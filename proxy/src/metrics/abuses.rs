@@ -1,37 +1,39 @@
-use super::{Area, Counters, Page};
+//! Counters of HTTP/2 protocol abuse.
+
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// Why an HTTP/2 connection was ended: frames that cost the server more than the client, in
-    /// numbers that no client has a use for.
+    /// The kind of flood for which an HTTP/2 connection was closed. These frames cost the server
+    /// more than the client, and no legitimate client sends so many.
     pub(crate) enum Abuse {
         /// Streams that the client reset before they were answered: "rapid reset", CVE-2023-44487.
         Resets = "resets",
         /// Streams that the client made the server reset: "made you reset", CVE-2025-8671.
         StreamErrors = "stream-errors",
-        /// A request's head in more `CONTINUATION` frames than it may have bytes.
+        /// A request head split over more `CONTINUATION` frames than its size limit justifies.
         Continuations = "continuations",
-        /// A request's head that grows far beyond its limit when it is decompressed.
+        /// A request head that decompresses to far more than the size limit.
         HeaderList = "header-list",
-        /// `DATA` frames with little or nothing in them.
+        /// Empty or tiny `DATA` frames.
         SmallData = "small-data",
-        /// `PING`, which wants an answer.
+        /// `PING` frames, each of which must be acknowledged.
         Pings = "pings",
-        /// `SETTINGS`, which want an answer.
+        /// `SETTINGS` frames, each of which must be acknowledged.
         Settings = "settings",
         /// `WINDOW_UPDATE` beyond what was sent to the client.
         WindowUpdates = "window-updates",
         /// Frames that have no effect here: `PRIORITY`, and those of unknown types.
         IdleFrames = "idle-frames",
-        /// The HTTP/2 library has a limit for it that has no name here.
+        /// Another of h2's built-in limits.
         Other = "other",
     }
 }
 
-/// HTTP/2 connections that were ended for what their clients sent.
+/// HTTP/2 connections closed for abuse, by kind.
 pub(crate) type Abuses = Counters<Abuse, { Abuse::ALL.len() }>;
 
-impl Area for Abuses {
+impl Collector for Abuses {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_http2_abuse_total",

@@ -1,12 +1,14 @@
+//! Metrics of ACME certificate orders.
+
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use super::{Area, Page};
+use super::{Collector, Page};
 use crate::unix_time;
 
-/// The results of orders by ACME. The lock is taken for orders and for the metrics page, never for
-/// a connection.
+/// ACME order results per site. The lock is taken for orders and scrapes, never on the connection
+/// path.
 #[derive(Default)]
 pub(crate) struct AcmeMetrics {
     sites: Mutex<BTreeMap<Box<str>, Orders>>,
@@ -14,7 +16,7 @@ pub(crate) struct AcmeMetrics {
 
 #[derive(Default)]
 struct Orders {
-    /// When the last attempt began, and whether there was a certificate in the end.
+    /// The start time of the last attempt, and whether it succeeded.
     last: Option<(SystemTime, bool)>,
     next: Option<SystemTime>,
     succeeded: u64,
@@ -33,9 +35,9 @@ impl AcmeMetrics {
         self.sites().entry(site.into()).or_default().next = Some(at);
     }
 
-    /// Forgets the sites for which `is_there` is false.
-    pub(crate) fn keep(&self, is_there: impl Fn(&str) -> bool) {
-        self.sites().retain(|site, _| is_there(site));
+    /// Keeps only the sites for which `is_configured` returns true.
+    pub(crate) fn retain(&self, is_configured: impl Fn(&str) -> bool) {
+        self.sites().retain(|site, _| is_configured(site));
     }
 
     fn sites(&self) -> MutexGuard<'_, BTreeMap<Box<str>, Orders>> {
@@ -43,7 +45,7 @@ impl AcmeMetrics {
     }
 }
 
-impl Area for AcmeMetrics {
+impl Collector for AcmeMetrics {
     fn write(&self, page: &mut Page) {
         let sites = self.sites();
         let mut attempts = page.counter(
@@ -65,7 +67,7 @@ impl Area for AcmeMetrics {
         gauge(
             "hsm_proxy_acme_last_attempt_timestamp_seconds",
             "When the last attempt began, in Unix time.",
-            |orders| orders.last.map(|(at, _)| unix_time::of(at)),
+            |orders| orders.last.map(|(at, _)| unix_time::seconds(at)),
         );
         gauge(
             "hsm_proxy_acme_last_attempt_success",
@@ -75,7 +77,7 @@ impl Area for AcmeMetrics {
         gauge(
             "hsm_proxy_acme_next_attempt_timestamp_seconds",
             "When the next attempt is due, in Unix time.",
-            |orders| orders.next.map(unix_time::of),
+            |orders| orders.next.map(unix_time::seconds),
         );
     }
 }
@@ -87,14 +89,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_are_written_for_the_sites_that_are_there() {
+    fn removed_sites_are_not_exported() {
         let metrics = AcmeMetrics::default();
         let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
         metrics.attempted("a.example", at(10), false);
         metrics.attempted("a.example", at(20), true);
         metrics.attempted("gone.example", at(30), true);
         metrics.next("a.example", at(40));
-        metrics.keep(|site| site == "a.example");
+        metrics.retain(|site| site == "a.example");
         let mut page = Page::default();
         metrics.write(&mut page);
         let text = page.into_text();

@@ -1,8 +1,10 @@
+//! Client connection counters.
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Area, Page};
+use super::{Collector, Page};
 
-/// Connections of clients.
+/// Counts of accepted and closed client connections.
 #[derive(Default)]
 pub(crate) struct Connections {
     accepted: AtomicU64,
@@ -18,14 +20,14 @@ impl Connections {
         self.closed.fetch_add(1, Relaxed);
     }
 
-    /// Returns how many are open now.
+    /// Returns the number of open connections.
     pub(crate) fn open(&self) -> u64 {
         let closed = self.closed.load(Relaxed);
         self.accepted.load(Relaxed).saturating_sub(closed)
     }
 }
 
-impl Area for Connections {
+impl Collector for Connections {
     fn write(&self, page: &mut Page) {
         page.gauge("hsm_proxy_connections", "Client connections now.").value(self.open());
         page.counter("hsm_proxy_connections_total", "Client connections accepted.")

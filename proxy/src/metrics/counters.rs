@@ -1,10 +1,12 @@
+//! Arrays of counters indexed by a label enum.
+
 use std::marker::PhantomData;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::labels::Label;
 use keycore_service::metrics::Family;
 
-/// A counter for each value of the enumeration `L`, of which there are `N`.
+/// One counter for each of the `N` variants of the label enum `L`.
 pub(crate) struct Counters<L, const N: usize>([AtomicU64; N], PhantomData<L>);
 
 impl<L, const N: usize> Default for Counters<L, N> {
@@ -26,12 +28,12 @@ impl<L: Label, const N: usize> Counters<L, N> {
         self.0[label.index()].load(Relaxed)
     }
 
-    /// Returns all counts, in the order of the enumeration.
+    /// Returns all counts in variant order.
     pub(crate) fn all(&self) -> [u64; N] {
         std::array::from_fn(|at| self.0[at].load(Relaxed))
     }
 
-    /// Writes one series for each value: its label `name` says which.
+    /// Writes one series per variant, with the variant as the value of the label `name`.
     pub(super) fn write_series(&self, name: &str, mut family: Family<'_>) {
         for (label, count) in L::LABELS.iter().zip(self.all()) {
             family.series(&[(name, label)], count);

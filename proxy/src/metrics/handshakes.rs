@@ -1,38 +1,40 @@
-use super::{Area, Counters, Page};
+//! Handshake counters.
+
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// How a handshake ended.
+    /// The outcome of a handshake.
     pub(crate) enum HandshakeResult {
-        /// With a signature.
+        /// A full handshake, with a signature.
         Full = "full",
-        /// With a ticket.
+        /// Resumed with a session ticket.
         Resumed = "resumed",
-        /// It took too long.
+        /// The handshake timeout expired.
         TimedOut = "timed-out",
-        /// The client hung up.
+        /// The client closed the connection.
         ClientGone = "client-gone",
-        /// A load balancer did not say which client the connection belongs to.
+        /// A load balancer sent no valid PROXY header.
         ProxyHeader = "proxy-header",
-        /// The client asked for no site, or an unknown one.
+        /// The server name (SNI) is missing or unknown.
         UnknownSite = "unknown-site",
-        /// Client and proxy have nothing in common, or the client speaks no TLS.
+        /// Negotiation failed, or the client does not speak TLS.
         NotTls = "tls-error",
         /// The site has no certificate yet.
         NoCertificate = "no-certificate",
-        /// Too many of the site's handshakes wait for signatures.
+        /// The site's signature queue is full.
         SigningBudget = "signing-budget",
         /// No engine signed.
         NoSignature = "no-signature",
-        /// No memory.
+        /// No fiber stack could be allocated.
         NoStack = "no-stack",
     }
 }
 
-/// Handshakes, by how they ended.
+/// Handshakes by outcome.
 pub(crate) type Handshakes = Counters<HandshakeResult, { HandshakeResult::ALL.len() }>;
 
-impl Area for Handshakes {
+impl Collector for Handshakes {
     fn write(&self, page: &mut Page) {
         let family = page.counter("hsm_proxy_handshakes_total", "TLS handshakes by result.");
         self.write_series("result", family);

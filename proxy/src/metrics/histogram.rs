@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use keycore_service::metrics::{self, Buckets, Family};
 
-use super::spread::{Spread, Spreads};
+use super::log_linear::{LogLinearHistogram, HistogramSnapshot};
 
 /// A histogram of request durations.
 pub(crate) type RequestTimes = metrics::Histogram<RequestBuckets, 12>;
@@ -25,20 +25,20 @@ impl Buckets<12> for RequestBuckets {
 pub(crate) struct Histogram {
     exported: metrics::Histogram<HandshakeBuckets, 15>,
     /// The same durations at a finer resolution.
-    spread: Spread,
+    log_linear: LogLinearHistogram,
 }
 
 impl Histogram {
     pub(crate) fn observe(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         self.exported.observe_micros(micros);
-        self.spread.observe(micros);
+        self.log_linear.observe(micros);
     }
 
-    /// Returns the counts until now. The difference of two such values gives the quantiles of the
-    /// time between them.
-    pub(crate) fn spreads(&self) -> Spreads {
-        self.spread.until_now()
+    /// Returns the cumulative counts. The difference of two snapshots gives the quantiles for the
+    /// interval between them.
+    pub(crate) fn snapshot(&self) -> HistogramSnapshot {
+        self.log_linear.snapshot()
     }
 
     /// Writes the series with these labels.

@@ -1,8 +1,10 @@
-use super::{Area, Counters, Page};
+//! Access log counters.
+
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// The results that a line of the access log can have.
+    /// The outcome of writing an access log line.
     pub(crate) enum LogLine {
         Written = "written",
         /// The queue was full, or the file could not be written.
@@ -13,7 +15,7 @@ labels! {
 /// Lines of the access log.
 pub(crate) type LogLines = Counters<LogLine, { LogLine::ALL.len() }>;
 
-impl Area for LogLines {
+impl Collector for LogLines {
     fn write(&self, page: &mut Page) {
         let family = page.counter("hsm_proxy_access_log_lines_total", "Lines of the access log.");
         self.write_series("result", family);

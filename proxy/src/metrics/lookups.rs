@@ -1,10 +1,12 @@
-use super::{Area, Counters, Page};
+//! Certificate lookup counters.
+
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// How a lookup of a certificate ended.
+    /// The outcome of a certificate lookup.
     pub(crate) enum Lookup {
-        /// Its answer was remembered.
+        /// The result was cached.
         Cached = "cached",
         /// The file was read, or has not changed.
         Read = "read",
@@ -12,7 +14,7 @@ labels! {
         Absent = "absent",
         /// The file can't be used.
         Unusable = "unusable",
-        /// Too many lookups were under way.
+        /// Too many lookups were in progress.
         Busy = "busy",
     }
 }
@@ -20,7 +22,7 @@ labels! {
 /// Lookups of certificates in directories.
 pub(crate) type Lookups = Counters<Lookup, { Lookup::ALL.len() }>;
 
-impl Area for Lookups {
+impl Collector for Lookups {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_certificate_lookups_total",

@@ -1,37 +1,39 @@
+//! Passthrough connection counters.
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Area, Counters, Page};
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// How a connection ended that was passed on.
-    pub(crate) enum Passed {
+    /// The outcome of a passthrough connection.
+    pub(crate) enum PassthroughResult {
         /// Both sides have closed.
         Ok = "ok",
-        /// The server took no connection.
+        /// The connection to the server failed.
         Unreachable = "unreachable",
-        /// One side broke, or nothing moved for too long.
+        /// One side failed, or the connection was idle for too long.
         Broken = "broken",
     }
 }
 
-/// Connections that were passed on.
+/// Counts of closed passthrough connections and their bytes.
 #[derive(Default)]
-pub(crate) struct PassedConnections {
-    ended: Counters<Passed, { Passed::ALL.len() }>,
+pub(crate) struct Passthroughs {
+    ended: Counters<PassthroughResult, { PassthroughResult::ALL.len() }>,
     from_clients: AtomicU64,
     to_clients: AtomicU64,
 }
 
-impl PassedConnections {
-    pub(crate) fn count(&self, passed: Passed, from_client: u64, to_client: u64) {
-        self.ended.count(passed);
+impl Passthroughs {
+    pub(crate) fn count(&self, result: PassthroughResult, from_client: u64, to_client: u64) {
+        self.ended.count(result);
         self.from_clients.fetch_add(from_client, Relaxed);
         self.to_clients.fetch_add(to_client, Relaxed);
     }
 }
 
-impl Area for PassedConnections {
+impl Collector for Passthroughs {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_passthrough_connections_total",

@@ -1,27 +1,29 @@
+//! QUIC counters.
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Area, Counters, Page};
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// What happens to clients of QUIC.
+    /// An event on a QUIC connection or connection attempt.
     pub(crate) enum QuicEvent {
-        /// A handshake is finished.
+        /// A handshake completed.
         Connection = "connection",
-        /// A client has to prove its address first.
+        /// A Retry packet was sent to validate the client's address.
         Retry = "retry",
-        /// A client gets no connection.
+        /// A connection attempt was refused.
         Refused = "refused",
-        /// A client is told that its connection does not exist.
+        /// A stateless reset was sent for an unknown connection.
         Reset = "stateless-reset",
-        /// A client goes on from another address or port.
+        /// A client migrated to another address or port.
         Migration = "migration",
-        /// A datagram is dropped because too many wait for its connection.
+        /// A datagram was dropped because its connection's queue was full.
         Dropped = "datagram-dropped",
     }
 }
 
-/// QUIC, which carries HTTP/3.
+/// QUIC event and packet counters.
 #[derive(Default)]
 pub(crate) struct Quic {
     pub(crate) events: Counters<QuicEvent, { QuicEvent::ALL.len() }>,
@@ -30,14 +32,14 @@ pub(crate) struct Quic {
 }
 
 impl Quic {
-    /// Counts the packets of a connection that has ended.
+    /// Adds the packet counts of a closed connection.
     pub(crate) fn ended(&self, sent: u64, lost: u64) {
         self.sent.fetch_add(sent, Relaxed);
         self.lost.fetch_add(lost, Relaxed);
     }
 }
 
-impl Area for Quic {
+impl Collector for Quic {
     fn write(&self, page: &mut Page) {
         let family = page.counter("hsm_proxy_quic_events_total", "QUIC client events.");
         self.events.write_series("event", family);

@@ -1,10 +1,12 @@
+//! Counters of refused connections and requests.
+
 use http::StatusCode;
 
-use super::{Area, Counters, Page};
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// Why a client gets no connection.
+    /// The reason for refusing a connection.
     #[derive(thiserror::Error)]
     pub(crate) enum RefusedConnection {
         #[error("limits.connections-per-ip")]
@@ -13,14 +15,15 @@ labels! {
         TooFast = "new-connections-per-ip",
         #[error("connections that were ended for floods")]
         Abuse = "http2-abuse",
-        /// Not this client's doing: a load balancer is late with its headers.
+        /// Too many connections from a load balancer are waiting for their PROXY headers. This is
+        /// not the client's fault.
         #[error("connections that wait for their PROXY headers")]
         NoHeaders = "proxy-headers",
     }
 }
 
 labels! {
-    /// How a request ended that was refused for what its client sent: by its status.
+    /// The status with which a request was rejected for a client error.
     pub(crate) enum RefusedRequest {
         BadRequest = "400",
         MethodNotAllowed = "405",
@@ -30,7 +33,7 @@ labels! {
         Misdirected = "421",
         TooManyRequests = "429",
         HeadTooLarge = "431",
-        /// By a reset of its HTTP/2 stream: there was nothing that could be answered.
+        /// The HTTP/2 stream was reset without a response.
         Reset = "reset",
     }
 }
@@ -43,8 +46,8 @@ pub(crate) struct Refusals {
 }
 
 impl RefusedRequest {
-    /// The value for a response with this status.
-    pub(crate) fn of(status: StatusCode) -> Self {
+    /// Returns the label for a response status. Unlisted statuses count as 400.
+    pub(crate) fn from_status(status: StatusCode) -> Self {
         match status {
             StatusCode::METHOD_NOT_ALLOWED => Self::MethodNotAllowed,
             StatusCode::REQUEST_TIMEOUT => Self::Timeout,
@@ -58,7 +61,7 @@ impl RefusedRequest {
     }
 }
 
-impl Area for Refusals {
+impl Collector for Refusals {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_refused_connections_total",

@@ -1,30 +1,32 @@
+//! Configuration reload metrics.
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Area, Metrics, Page};
+use super::{Collector, Metrics, Page};
 
-/// How the reloads went.
+/// Reload results and the number of live generations.
 #[derive(Default)]
 pub(crate) struct Reloads {
-    good: AtomicU64,
+    succeeded: AtomicU64,
     failed: AtomicU64,
-    /// Whether the last reload failed, so that an older configuration is served than the one on
+    /// Whether the last reload failed, so that the running configuration is older than the one on
     /// disk.
     is_behind: AtomicU64,
     generations: AtomicU64,
 }
 
-/// A generation, counted until it is dropped.
-pub(crate) struct Counted(Arc<Metrics>);
+/// Counts a generation as live until dropped.
+pub(crate) struct GenerationGuard(Arc<Metrics>);
 
-impl Counted {
+impl GenerationGuard {
     pub(crate) fn new(metrics: &Arc<Metrics>) -> Self {
         metrics.reloads.generations.fetch_add(1, Relaxed);
         Self(Arc::clone(metrics))
     }
 }
 
-impl Drop for Counted {
+impl Drop for GenerationGuard {
     fn drop(&mut self) {
         self.0.reloads.generations.fetch_sub(1, Relaxed);
     }
@@ -32,13 +34,13 @@ impl Drop for Counted {
 
 impl Reloads {
     pub(crate) fn succeeded(&self) {
-        self.good.fetch_add(1, Relaxed);
+        self.succeeded.fetch_add(1, Relaxed);
         self.is_behind.store(0, Relaxed);
     }
 
-    /// Counts that the configuration in service was loaded again.
+    /// Counts a reload of the running configuration, which leaves `is_behind` unchanged.
     pub(crate) fn renewed(&self) {
-        self.good.fetch_add(1, Relaxed);
+        self.succeeded.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn failed(&self) {
@@ -48,21 +50,21 @@ impl Reloads {
 
     /// Returns how many reloads succeeded, and how many failed.
     pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.good.load(Relaxed), self.failed.load(Relaxed))
+        (self.succeeded.load(Relaxed), self.failed.load(Relaxed))
     }
 
-    /// Whether the last reload failed, so that an older configuration is served than the one on
+    /// Whether the last reload failed, so that the running configuration is older than the one on
     /// disk.
     pub(crate) fn is_behind(&self) -> bool {
         self.is_behind.load(Relaxed) != 0
     }
 }
 
-impl Area for Reloads {
+impl Collector for Reloads {
     fn write(&self, page: &mut Page) {
         let mut reloads =
             page.counter("hsm_proxy_reloads_total", "Reloads of the configuration by result.");
-        reloads.series(&[("result", "ok")], self.good.load(Relaxed));
+        reloads.series(&[("result", "ok")], self.succeeded.load(Relaxed));
         reloads.series(&[("result", "failed")], self.failed.load(Relaxed));
         page.gauge(
             "hsm_proxy_config_behind",

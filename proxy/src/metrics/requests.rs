@@ -1,17 +1,19 @@
+//! Per-site request metrics.
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::histogram::RequestTimes;
-use super::{Area, Page};
+use super::{Collector, Page};
 
-/// How many sites have a row of their own, over all reloads. All further sites share one.
-const SITES: usize = 1_000;
+/// Maximum number of sites with their own series, across reloads. Further sites share one.
+const MAX_SITES: usize = 1_000;
 
-/// The row of requests that belong to no site.
+/// The `site` label for requests that match no site.
 const NO_SITE: &str = "";
 
-/// The row of the sites beyond [`SITES`].
+/// The `site` label for the sites beyond [`MAX_SITES`].
 const OTHERS: &str = "(others)";
 
 /// Requests, by site and status.
@@ -25,37 +27,37 @@ pub(crate) struct Requests {
 #[derive(Default)]
 pub(crate) struct SiteRequests {
     by_class: [AtomicU64; CLASSES.len()],
-    /// The bytes of responses' bodies.
+    /// Response body bytes.
     bytes: AtomicU64,
-    /// Handshakes that the site's signing budget had no room for.
+    /// Handshakes refused because the site's signature queue was full.
     refused_handshakes: AtomicU64,
-    /// The times from the heads of requests to the ends of their responses.
+    /// Durations from the request head to the end of the response.
     pub(crate) times: RequestTimes,
 }
 
 const CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "client-gone"];
 
 impl Requests {
-    /// Returns the counters of a site, which stay the same over reloads.
-    pub(crate) fn of(&self, site: &str) -> Arc<SiteRequests> {
+    /// Returns a site's counters, which persist across reloads.
+    pub(crate) fn for_site(&self, site: &str) -> Arc<SiteRequests> {
         let mut by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
-        let row = if by_site.len() < SITES || by_site.contains_key(site) { site } else { OTHERS };
+        let row = if by_site.len() < MAX_SITES || by_site.contains_key(site) { site } else { OTHERS };
         Arc::clone(by_site.entry(row.into()).or_default())
     }
 
-    /// Returns the number of all requests, and of those whose status was 5xx. They include requests
-    /// that belong to no site.
+    /// Returns the total number of requests and of 5xx responses, including requests that match no
+    /// site.
     pub(crate) fn totals(&self) -> (u64, u64) {
         let by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
         let rows = by_site
             .values()
             .chain([&self.no_site])
-            .map(|counts| (counts.all(), counts.of_class(5)));
+            .map(|counts| (counts.all(), counts.in_class(5)));
         rows.fold((0, 0), |(all, errors), (more, more_errors)| (all + more, errors + more_errors))
     }
 }
 
-impl Area for Requests {
+impl Collector for Requests {
     fn write(&self, page: &mut Page) {
         let by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
         let rows: Vec<_> = by_site
@@ -109,16 +111,16 @@ impl SiteRequests {
     }
 
     /// Returns the number of requests with a status of this class, 1 to 5.
-    pub(crate) fn of_class(&self, class: usize) -> u64 {
+    pub(crate) fn in_class(&self, class: usize) -> u64 {
         self.by_class[class - 1].load(Relaxed)
     }
 
-    /// Counts a handshake that was refused because too many wait.
+    /// Counts a handshake refused because the signature queue was full.
     pub(crate) fn handshake_refused(&self) {
         self.refused_handshakes.fetch_add(1, Relaxed);
     }
 
-    /// Counts a request that has ended. There is no status if the client was gone before the
+    /// Counts a finished request. `status` is `None` if the client disconnected before the
     /// response.
     pub(crate) fn count(&self, status: Option<u16>, bytes: u64) {
         let class = match status {
@@ -137,15 +139,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sites_are_counted_apart_up_to_a_limit_and_reloads_change_nothing() {
+    fn sites_have_separate_series_up_to_the_limit() {
         let requests = Requests::default();
-        requests.of("a.example").count(Some(204), 10);
-        requests.of("a.example").count(Some(599), 0);
-        requests.of("a.example").count(None, 0);
-        requests.of("a.example").times.observe(Duration::from_millis(1_203));
+        requests.for_site("a.example").count(Some(204), 10);
+        requests.for_site("a.example").count(Some(599), 0);
+        requests.for_site("a.example").count(None, 0);
+        requests.for_site("a.example").times.observe(Duration::from_millis(1_203));
         requests.no_site.count(Some(421), 5);
-        for site in 0..2 * SITES {
-            requests.of(&format!("{site}.example")).count(Some(200), 0);
+        for site in 0..2 * MAX_SITES {
+            requests.for_site(&format!("{site}.example")).count(Some(200), 0);
         }
         let mut page = Page::default();
         requests.write(&mut page);

@@ -1,27 +1,29 @@
-use super::{Area, Counters, Page};
+//! Counters of the messages with which proxies share rate limits.
+
+use super::{Collector, Counters, Page};
 use crate::labels::labels;
 
 labels! {
-    /// What became of a message about clients.
+    /// The outcome of a client usage message.
     pub(crate) enum SharedLimitMessage {
-        /// The kernel has taken it.
+        /// The kernel accepted it for sending.
         Sent = "sent",
-        /// The kernel had no room or no route for it.
+        /// Sending failed, because the socket buffer was full or there was no route.
         Unsent = "unsent",
-        /// It came from another proxy of the pool.
+        /// It was received from another proxy in the pool.
         Received = "received",
-        /// It has another key, is repeated, or comes from a machine with another time.
+        /// It has the wrong key, is a replay, or comes from a machine with a skewed clock.
         Rejected = "rejected",
     }
 }
 
-/// The messages by which proxies share limits.
+/// Client usage messages by outcome.
 #[derive(Default)]
 pub(crate) struct SharedLimits {
     pub(crate) messages: Counters<SharedLimitMessage, { SharedLimitMessage::ALL.len() }>,
 }
 
-impl Area for SharedLimits {
+impl Collector for SharedLimits {
     fn write(&self, page: &mut Page) {
         let family = page.counter(
             "hsm_proxy_shared_limit_messages_total",

@@ -1,26 +1,28 @@
+//! Metrics of the signature queue.
+
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::{Area, Page};
+use super::{Collector, Page};
 
-/// Handshakes that wait for `limits.signatures`.
+/// Counts of handshakes queued by `limits.signatures`.
 #[derive(Default)]
 pub(crate) struct SigningQueue {
     begun: AtomicU64,
     ended: AtomicU64,
 }
 
-/// A handshake that waits, counted until this is dropped.
-pub(crate) struct Waiting<'a>(&'a SigningQueue);
+/// Counts a handshake as queued until dropped.
+pub(crate) struct QueuedHandshake<'a>(&'a SigningQueue);
 
 impl SigningQueue {
-    /// Returns how many handshakes wait now.
+    /// Returns the current queue length.
     pub(crate) fn waiting(&self) -> u64 {
         let ended = self.ended.load(Relaxed);
         self.begun.load(Relaxed).saturating_sub(ended)
     }
 }
 
-impl Area for SigningQueue {
+impl Collector for SigningQueue {
     fn write(&self, page: &mut Page) {
         page.gauge(
             "hsm_proxy_signing_queue",
@@ -35,14 +37,14 @@ impl Area for SigningQueue {
     }
 }
 
-impl<'a> Waiting<'a> {
+impl<'a> QueuedHandshake<'a> {
     pub(crate) fn begin(queue: &'a SigningQueue) -> Self {
         queue.begun.fetch_add(1, Relaxed);
         Self(queue)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueuedHandshake<'_> {
     fn drop(&mut self) {
         self.0.ended.fetch_add(1, Relaxed);
     }

@@ -1,9 +1,11 @@
+//! Handshake and signature latency histograms.
+
 use std::time::Duration;
 
 use super::histogram::Histogram;
-use super::{Area, Page};
+use super::{Collector, Page};
 
-/// How long an engine took for a signature, as the engine reports it.
+/// Signature timing as reported by the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EngineTime {
     /// How long the request waited in the engine.
@@ -12,29 +14,29 @@ pub(crate) struct EngineTime {
     pub(crate) computing: Duration,
 }
 
-/// How long handshakes and their parts take.
+/// Durations of handshakes and their stages.
 #[derive(Default)]
 pub(crate) struct Timings {
     pub(crate) full: Histogram,
     pub(crate) resumed: Histogram,
     /// The time that handshakes wait for `limits.handshakes`.
     pub(crate) queue: Histogram,
-    /// The time from the request for a signature to the answer: the worker's queue, the socket and
-    /// the engine, a hedge or a failover included.
+    /// Signature latency as seen by the proxy: the worker's queue, the socket and the engine,
+    /// including any hedge or failover.
     pub(crate) signature: Histogram,
-    /// The parts of that time, if the engine reports its own.
+    /// This and the next two are the components of `signature`, if the engine reports timing.
     socket: Histogram,
     engine_queue: Histogram,
     engine: Histogram,
 }
 
 impl Timings {
-    /// Counts the time until a requested signature was there, or had failed. `engine` is the part
-    /// of it that the engine reports.
+    /// Records the latency of a signing request, successful or not. `engine` is the part reported
+    /// by the engine.
     pub(crate) fn answered(&self, took: Duration, engine: Option<EngineTime>) {
         self.signature.observe(took);
         if let Some(EngineTime { queued, computing }) = engine {
-            // Another machine's clock may run a little faster.
+            // Saturate, because a remote engine's clock may run slightly faster.
             self.socket.observe(took.saturating_sub(queued + computing));
             self.engine_queue.observe(queued);
             self.engine.observe(computing);
@@ -42,7 +44,7 @@ impl Timings {
     }
 }
 
-impl Area for Timings {
+impl Collector for Timings {
     fn write(&self, page: &mut Page) {
         let mut handshakes = page.histogram(
             "hsm_proxy_handshake_seconds",
@@ -72,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_split_in_parts_that_sum_up_to_it_if_the_engine_says_what_it_took() {
+    fn signature_latency_is_split_into_stages_if_the_engine_reports_timing() {
         let timings = Timings::default();
         let micros = Duration::from_micros;
         timings.answered(

@@ -1,4 +1,4 @@
-//! A line for each request, written by a thread of its own: no worker ever waits for a disk.
+//! The access log. A dedicated thread writes it, so that workers never block on the disk.
 
 mod format;
 mod local_time;
@@ -20,54 +20,55 @@ use crate::config::{LogFormat, LogSettings};
 use crate::metrics::{LogLine, LogLines};
 use crate::observe::delayed_flush::flush_after_first;
 
-pub(crate) use format::{Entry, PassedEntry};
+pub(crate) use format::{Entry, PassthroughEntry};
 
 use local_time::LocalTime;
 use writer::{Destination, Message, Writer};
 
-/// How many bytes a worker collects before it hands them to the writer. Waking the writer for each
-/// line would cost more than the line.
-const BATCH: usize = 32 * 1024;
+/// Bytes that a worker buffers before sending them to the writer. Waking the writer for each line
+/// would cost more than formatting the line.
+const BATCH_SIZE: usize = 32 * 1024;
 
-/// How long a line may wait for others.
-const DELAY: Duration = Duration::from_millis(200);
+/// Maximum time that a line stays in a worker's buffer.
+const FLUSH_DELAY: Duration = Duration::from_millis(200);
 
-/// How many batches may wait for the disk, some 8 MiB. Further ones are dropped and counted.
-const QUEUE: usize = 256;
+/// Capacity of the writer's queue in batches (about 8 MiB). Further batches are dropped and
+/// counted.
+const QUEUE_CAPACITY: usize = 256;
 
-/// How long the end of the process waits for lines that are not written yet.
+/// How long shutdown waits for pending lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether these lines go to a stream of the process, not to a file.
+/// Whether `path` means stdout or stderr rather than a file.
 pub(crate) fn is_stream(path: &Path) -> bool {
     matches!(path.to_str(), Some("stdout" | "stderr"))
 }
 
-/// Returns the time zone of the lines; none for UTC.
+/// Returns the log's time zone, or `None` for UTC.
 ///
 /// # Errors
 ///
-/// If the system does not know its zone.
+/// Fails if the system time zone can't be determined.
 pub(crate) fn zone(settings: &LogSettings) -> io::Result<Option<LocalTime>> {
     settings.local_time.then(LocalTime::new).transpose()
 }
 
-/// An access log that is open.
+/// An open access log.
 pub(crate) struct AccessLog {
     settings: LogSettings,
-    /// The time zone of the lines; none for UTC.
+    /// The log's time zone, or `None` for UTC.
     zone: Option<LocalTime>,
     to_writer: mpsc::Sender<Message>,
     counts: Arc<LogLines>,
 }
 
 impl AccessLog {
-    /// Opens the log that the settings name, if they do, and starts its thread, which ends with the
-    /// last reference.
+    /// Opens the log, if one is configured, and starts its writer thread. The thread exits when the
+    /// last reference is dropped.
     ///
     /// # Errors
     ///
-    /// Those of opening the file, or of starting the thread.
+    /// Fails if the file can't be opened or the thread can't be started.
     pub(crate) fn open(
         settings: &LogSettings,
         counts: &Arc<LogLines>,
@@ -79,7 +80,7 @@ impl AccessLog {
             _ => Destination::open(path)?,
         };
         let zone = zone(settings)?;
-        let (to_writer, messages) = mpsc::channel(QUEUE);
+        let (to_writer, messages) = mpsc::channel(QUEUE_CAPACITY);
         Writer::new(destination, Arc::clone(counts)).start(messages)?;
         Ok(Some(Arc::new(Self {
             settings: settings.clone(),
@@ -90,21 +91,21 @@ impl AccessLog {
     }
 
     /// Whether the log was opened with these settings.
-    pub(crate) fn is_as(&self, settings: &LogSettings) -> bool {
+    pub(crate) fn has_settings(&self, settings: &LogSettings) -> bool {
         self.settings == *settings
     }
 
-    /// Opens the file anew.
+    /// Reopens the file.
     pub(crate) async fn reopen(&self) {
-        // The writer exists as long as this value, so this does not fail.
+        // Can't fail: the writer runs as long as `self` exists.
         let _ = self.to_writer.send(Message::Reopen).await;
     }
 
-    /// Waits until everything is written that was handed over, but for [`FLUSH_TIMEOUT`] at most.
+    /// Waits up to [`FLUSH_TIMEOUT`] for all queued lines to be written.
     pub(crate) fn finish(&self) {
         let (done, finished) = std::sync::mpsc::channel();
         if self.to_writer.try_send(Message::Finish(done)).is_ok() {
-            // If the time is over, the rest of the lines is lost: the process ends.
+            // On timeout the remaining lines are lost, since the process is exiting.
             let _ = finished.recv_timeout(FLUSH_TIMEOUT);
         }
     }
@@ -127,41 +128,41 @@ struct Batch {
     lines: u64,
 }
 
-/// One worker's end of an access log.
-pub(crate) struct Lines {
+/// A worker's buffered handle to the access log.
+pub(crate) struct WorkerLog {
     log: Arc<AccessLog>,
     batch: RefCell<Batch>,
-    /// Notified of the first line of a batch.
+    /// Notified when a batch gets its first line.
     first: Rc<Notify>,
 }
 
-impl Lines {
-    /// To be called inside a `LocalSet`.
+impl WorkerLog {
+    /// Must be called inside a `LocalSet`.
     pub(crate) fn new(log: Arc<AccessLog>) -> Rc<Self> {
         let lines = Rc::new(Self { log, batch: RefCell::default(), first: Rc::default() });
         spawn_local(flush_after_first(
             Rc::downgrade(&lines),
             Rc::clone(&lines.first),
-            DELAY,
+            FLUSH_DELAY,
             Self::flush,
         ));
         lines
     }
 
-    /// Whether queries may be written.
+    /// Whether query strings are logged.
     pub(crate) fn with_query(&self) -> bool {
         self.log.settings.query
     }
 
-    /// Logs a request. The writer gets the line after [`DELAY`] at the latest.
+    /// Logs a request. The line reaches the writer within [`FLUSH_DELAY`].
     pub(crate) fn write(&self, entry: &Entry<'_>) {
         if let Some(zone) = &self.log.zone {
-            return self.write_as_it_is(&Entry { received: zone.of(entry.received), ..*entry });
+            return self.write_formatted(&Entry { received: zone.convert(entry.received), ..*entry });
         }
-        self.write_as_it_is(entry);
+        self.write_formatted(entry);
     }
 
-    fn write_as_it_is(&self, entry: &Entry<'_>) {
+    fn write_formatted(&self, entry: &Entry<'_>) {
         match self.log.settings.format {
             LogFormat::Json => self.line(entry.json()),
             LogFormat::Common => self.line(entry.common()),
@@ -169,11 +170,11 @@ impl Lines {
         }
     }
 
-    /// Logs a connection that was passed on.
-    pub(crate) fn write_passed(&self, entry: &PassedEntry<'_>) {
+    /// Logs a passthrough connection.
+    pub(crate) fn write_passthrough(&self, entry: &PassthroughEntry<'_>) {
         let received =
-            self.log.zone.as_ref().map_or(entry.received, |zone| zone.of(entry.received));
-        let entry = PassedEntry { received, ..*entry };
+            self.log.zone.as_ref().map_or(entry.received, |zone| zone.convert(entry.received));
+        let entry = PassthroughEntry { received, ..*entry };
         match self.log.settings.format {
             LogFormat::Json => self.line(entry.json()),
             LogFormat::Common => self.line(entry.common()),
@@ -188,7 +189,7 @@ impl Lines {
         let _ = write!(batch.text, "{line}");
         batch.text.push('\n');
         batch.lines += 1;
-        if batch.text.len() >= BATCH {
+        if batch.text.len() >= BATCH_SIZE {
             let full = std::mem::take(&mut *batch);
             self.log.enqueue(full);
         } else if is_first {
@@ -204,7 +205,7 @@ impl Lines {
     }
 }
 
-impl Drop for Lines {
+impl Drop for WorkerLog {
     fn drop(&mut self) {
         self.flush();
         self.first.notify_one();

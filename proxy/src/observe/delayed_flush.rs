@@ -1,13 +1,16 @@
+//! A timer that bounds how long items stay in a worker's batch.
+
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
 
-/// Flushes a worker's collection after `delay`, counted from its first piece. So no piece waits
-/// longer for others. The collection notifies `first` of each first piece, and of its own end,
-/// which also ends this task. To be spawned inside a `LocalSet`.
+/// Calls `flush` on `buffer` when `delay` has passed since its first item was added.
+///
+/// The buffer must notify `first` when a batch gets its first item, and when it is dropped, which
+/// ends this task. Must be spawned inside a `LocalSet`.
 pub(crate) async fn flush_after_first<T>(
-    collected: Weak<T>,
+    buffer: Weak<T>,
     first: Rc<Notify>,
     delay: Duration,
     flush: impl Fn(&T),
@@ -15,7 +18,7 @@ pub(crate) async fn flush_after_first<T>(
     loop {
         first.notified().await;
         tokio::time::sleep(delay).await;
-        let Some(collected) = collected.upgrade() else { return };
-        flush(&collected);
+        let Some(buffer) = buffer.upgrade() else { return };
+        flush(&buffer);
     }
 }

@@ -1,3 +1,5 @@
+//! Counting and rate-limited logging of rejected requests.
+
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,14 +8,14 @@ use std::time::Duration;
 use crate::metrics::{Metrics, RefusedRequest};
 use crate::throttle::Throttle;
 
-/// How many lines of one status may be logged at once after a pause.
+/// Burst size of the log throttle for each status.
 const BURST: u64 = 50;
 
-/// The time for each further line.
+/// Interval between lines once the burst is used up.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Counts the requests that are refused for what their clients sent, and logs the reason. Each
-/// status has a throttle of its own, so that many refusals of one kind hide no other.
+/// Counts and logs requests rejected for client errors. Each status has its own throttle, so that a
+/// flood of one kind does not hide the others.
 pub(crate) struct RefusedRequests {
     metrics: Arc<Metrics>,
     throttles: [Throttle; RefusedRequest::ALL.len()],
@@ -25,9 +27,8 @@ impl RefusedRequests {
         Self { metrics, throttles: RefusedRequest::ALL.map(throttle) }
     }
 
-    /// Counts and logs a refused request without a readable head. It counts as a request of no
-    /// site.
-    pub(crate) fn without_head(
+    /// Counts and logs a request whose head could not be parsed. It is attributed to no site.
+    pub(crate) fn refused_unparsed(
         &self,
         client: IpAddr,
         refused: RefusedRequest,
@@ -37,8 +38,7 @@ impl RefusedRequests {
         self.refused(client, refused, reason);
     }
 
-    /// Counts and logs that a request of `client` was refused. `reason` must have nothing in it
-    /// that the client wrote.
+    /// Counts and logs a rejected request. `reason` must not contain client-supplied text.
     pub(crate) fn refused(&self, client: IpAddr, refused: RefusedRequest, reason: &dyn Display) {
         self.metrics.refusals.requests.count(refused);
         if let Some(held_back) = self.throttles[refused as usize].pass() {

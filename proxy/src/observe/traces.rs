@@ -1,8 +1,7 @@
-//! Traces of OpenTelemetry: how long requests and handshakes took, sent to a collector by OTLP over
-//! HTTP.
+//! OpenTelemetry traces of requests and handshakes, exported with OTLP over HTTP.
 //!
-//! A worker collects spans and gives them in batches to a thread that sends them. So no worker
-//! waits for a collector; spans for which the queue has no room are dropped and counted.
+//! Workers pass spans in batches to a sender thread, so they never wait for the collector. If the
+//! queue is full, spans are dropped and counted.
 
 mod context;
 mod encode;
@@ -40,40 +39,40 @@ use context::Parent;
 use ids::Ids;
 use span::{Attributes, Span, SpanKind, Start};
 
-/// Spans that a worker gives to the exporter at once.
-const BATCH: usize = 64;
+/// Number of spans that a worker buffers before passing them to the exporter.
+const BATCH_SIZE: usize = 64;
 
-/// How long a span may wait for others.
-const DELAY: Duration = Duration::from_millis(500);
+/// Maximum time that a span stays in a worker's buffer.
+const FLUSH_DELAY: Duration = Duration::from_millis(500);
 
-/// One worker's end of the traces.
+/// A worker's buffered handle to the exporter.
 pub(crate) struct Tracer {
     exporter: Arc<Exporter>,
     ids: Ids,
     batch: RefCell<Vec<Span>>,
-    /// Notified of the first span of a batch.
+    /// Notified when a batch gets its first span.
     first: Rc<Notify>,
 }
 
 impl Tracer {
-    /// To be called inside a `LocalSet`.
+    /// Must be called inside a `LocalSet`.
     pub(crate) fn new(exporter: Arc<Exporter>) -> Rc<Self> {
         let (ids, batch, first) = (Ids::default(), RefCell::default(), Rc::default());
         let tracer = Rc::new(Self { exporter, ids, batch, first });
         spawn_local(flush_after_first(
             Rc::downgrade(&tracer),
             Rc::clone(&tracer.first),
-            DELAY,
+            FLUSH_DELAY,
             Self::flush,
         ));
         tracer
     }
 
-    /// Begins the span of a request whose head has arrived. It belongs to its client's trace if
-    /// clients are trusted with that, and otherwise to a new one.
-    pub(crate) fn request(self: &Rc<Self>, headers: &HeaderMap) -> Rc<Traced> {
+    /// Starts a request's span. It continues the client's trace if `trust-clients` is set, and
+    /// starts a new trace otherwise.
+    pub(crate) fn request(self: &Rc<Self>, headers: &HeaderMap) -> Rc<RequestTrace> {
         let settings = self.exporter.settings();
-        let parent = if settings.trust_clients { Parent::of(headers) } else { None };
+        let parent = if settings.trust_clients { Parent::from_headers(headers) } else { None };
         let (trace, sampled) = match &parent {
             Some(parent) => (parent.trace, parent.sampled),
             None => self.begin(),
@@ -81,7 +80,7 @@ impl Tracer {
         let (parent, state) =
             parent.map_or((None, None), |parent| (Some(parent.span), parent.state));
         let (tracer, span) = (Rc::clone(self), self.ids.span());
-        Rc::new(Traced {
+        Rc::new(RequestTrace {
             tracer,
             trace,
             span,
@@ -93,30 +92,30 @@ impl Tracer {
         })
     }
 
-    /// Begins a new trace. Also returns whether it is in the sample that is exported.
+    /// Starts a new trace, and returns its ID and whether it is sampled.
     fn begin(&self) -> (TraceId, bool) {
         let trace = self.ids.trace();
         (trace, self.exporter.settings().sample.samples(trace.random()))
     }
 
-    /// Exports a handshake that has ended, if it is in the sample. It is a trace of its own: many
-    /// requests follow it, perhaps of other traces.
-    pub(crate) fn handshake(&self, facts: &HandshakeFacts<'_>) -> Option<SpanRef> {
+    /// Exports a finished handshake if it is sampled. A handshake gets its own trace, because the
+    /// connection's requests may belong to many different ones.
+    pub(crate) fn handshake(&self, record: &HandshakeRecord<'_>) -> Option<SpanRef> {
         let (trace, sampled) = self.begin();
         if !sampled {
             return None;
         }
-        let (id, end, start) = (self.ids.span(), Instant::now(), Start::since(facts.began));
+        let (id, end, start) = (self.ids.span(), Instant::now(), Start::from_instant(record.began));
         let mut attributes = Attributes::default();
-        attributes.text("client.address", facts.client.to_canonical().to_string());
-        attributes.maybe("server.address", facts.sni);
-        match facts.outcome {
+        attributes.text("client.address", record.client.to_canonical().to_string());
+        attributes.optional_text("server.address", record.sni);
+        match record.outcome {
             Ok((handshake, protocol)) => {
                 // Conventions: `tls` in OpenTelemetry's registry of attributes.
-                attributes.maybe("tls.protocol.version", handshake.version.strip_prefix("TLSv"));
+                attributes.optional_text("tls.protocol.version", handshake.version.strip_prefix("TLSv"));
                 attributes.text("tls.protocol.name", "tls");
-                attributes.maybe("tls.cipher", Some(handshake.cipher_suite));
-                attributes.maybe("tls.curve", Some(handshake.group));
+                attributes.optional_text("tls.cipher", Some(handshake.cipher_suite));
+                attributes.optional_text("tls.curve", Some(handshake.group));
                 attributes.flag("tls.resumed", handshake.resumed);
                 attributes.text("tls.next_protocol", protocol.name());
             }
@@ -125,11 +124,11 @@ impl Tracer {
                 attributes.text("hsm_proxy.reason", failure.reason.to_string());
             }
         }
-        if let Some(signature) = facts.signature {
-            self.signature(facts, start, &signature, SpanRef { trace, span: id });
+        if let Some(signature) = record.signature {
+            self.signature(record, start, &signature, SpanRef { trace, span: id });
         }
         let (start, end) = (start.wall(), start.wall_at(end));
-        let failed = facts.outcome.is_err();
+        let failed = record.outcome.is_err();
         let (parent, state, link, name) = (None, None, None, "TLS handshake".into());
         let kind = SpanKind::Server;
         self.write(Span {
@@ -150,22 +149,22 @@ impl Tracer {
 
     fn signature(
         &self,
-        facts: &HandshakeFacts<'_>,
+        record: &HandshakeRecord<'_>,
         began: Start,
         signature: &SignatureTime,
-        within: SpanRef,
+        parent_span: SpanRef,
     ) {
         let mut attributes = Attributes::default();
-        let engine = facts.outcome.ok().and_then(|(handshake, _)| handshake.signed_by.as_deref());
-        attributes.maybe("hsm_proxy.engine", engine);
-        let failed = facts.outcome.is_err_and(|failure| failure.is_unsigned);
+        let engine = record.outcome.ok().and_then(|(handshake, _)| handshake.signed_by.as_deref());
+        attributes.optional_text("hsm_proxy.engine", engine);
+        let failed = record.outcome.is_err_and(|failure| failure.is_unsigned);
         if let Some(EngineTime { queued, computing }) = signature.engine {
             attributes.number("hsm_proxy.engine.queued_us", queued.as_micros());
             attributes.number("hsm_proxy.engine.computing_us", computing.as_micros());
         }
         let start = began.wall_at(signature.asked);
         let end = began.wall_at(signature.asked + signature.took);
-        let SpanRef { trace, span } = within;
+        let SpanRef { trace, span } = parent_span;
         let (id, parent, state, link) = (self.ids.span(), Some(span), None, None);
         let (kind, name) = (SpanKind::Client, "sign".into());
         self.write(Span {
@@ -186,7 +185,7 @@ impl Tracer {
     fn write(&self, span: Span) {
         let mut batch = self.batch.borrow_mut();
         batch.push(span);
-        if batch.len() >= BATCH {
+        if batch.len() >= BATCH_SIZE {
             let full = std::mem::take(&mut *batch);
             self.exporter.enqueue(full);
         } else if batch.len() == 1 {
@@ -209,8 +208,8 @@ impl Drop for Tracer {
     }
 }
 
-/// The facts that a trace has about a handshake.
-pub(crate) struct HandshakeFacts<'a> {
+/// The data recorded in a handshake's span.
+pub(crate) struct HandshakeRecord<'a> {
     pub(crate) began: Instant,
     pub(crate) client: IpAddr,
     pub(crate) sni: Option<&'a str>,
@@ -228,8 +227,8 @@ pub(crate) struct HandshakeFailure<'a> {
     pub(crate) is_unsigned: bool,
 }
 
-/// A request's place in its trace, whether the trace is exported or not.
-pub(crate) struct Traced {
+/// A request's trace context, which exists even if the trace is not sampled.
+pub(crate) struct RequestTrace {
     tracer: Rc<Tracer>,
     trace: TraceId,
     span: SpanId,
@@ -241,8 +240,8 @@ pub(crate) struct Traced {
     attempts: Cell<u32>,
 }
 
-impl Traced {
-    /// The id of its trace.
+impl RequestTrace {
+    /// Returns the trace ID.
     pub(crate) fn trace(&self) -> TraceId {
         self.trace
     }
@@ -252,8 +251,8 @@ impl Traced {
         self.sampled
     }
 
-    /// Begins the span of one attempt to ask a server. The request's headers name the trace to the
-    /// server, in place of what the client sent.
+    /// Starts the span of one upstream attempt, and replaces the request's trace context headers
+    /// with its own.
     pub(crate) fn attempt<B>(
         self: &Rc<Self>,
         request: &mut Request<B>,
@@ -267,7 +266,7 @@ impl Traced {
                 "http.request.method",
                 known_method(request.method().as_str()).unwrap_or("_OTHER"),
             );
-            attributes.text("url.full", url_of(server, request.uri().path()));
+            attributes.text("url.full", upstream_url(server, request.uri().path()));
             match server.place() {
                 UpstreamPlace::Tcp { authority, port } => {
                     attributes.text("server.address", authority.host());
@@ -284,15 +283,15 @@ impl Traced {
         });
         context::write(request.headers_mut(), self.trace, span, self.sampled, self.state.as_ref());
         Attempt {
-            of: Rc::clone(self),
+            request: Rc::clone(self),
             span,
-            asked: Instant::now(),
+            started: Instant::now(),
             attributes: Cell::new(attributes),
         }
     }
 
-    /// Exports the request, if its trace is exported. `over` is the handshake of its connection.
-    pub(crate) fn end(&self, entry: &Entry<'_>, over: Option<SpanRef>) {
+    /// Exports the request's span if it is sampled, linked to the connection's `handshake` span.
+    pub(crate) fn end(&self, entry: &Entry<'_>, handshake: Option<SpanRef>) {
         if !self.sampled {
             return;
         }
@@ -306,20 +305,20 @@ impl Traced {
         let (path, query) =
             entry.target.split_once('?').map_or((entry.target, None), |(a, b)| (a, Some(b)));
         attributes.text("url.path", path);
-        attributes.maybe("url.query", query);
+        attributes.optional_text("url.query", query);
         attributes.text("url.scheme", if entry.tls_version.is_empty() { "http" } else { "https" });
-        attributes.maybe("server.address", Some(entry.host));
+        attributes.optional_text("server.address", Some(entry.host));
         attributes.text("client.address", entry.client.to_canonical().to_string());
-        attributes.maybe("user_agent.original", entry.user_agent.map(HeaderValue::as_bytes));
-        attributes.maybe("network.protocol.version", version_of(entry.version));
+        attributes.optional_text("user_agent.original", entry.user_agent.map(HeaderValue::as_bytes));
+        attributes.optional_text("network.protocol.version", version_name(entry.version));
         if !entry.is_client_gone {
             attributes.number("http.response.status_code", entry.status);
         }
         attributes.number("http.response.body.size", entry.bytes);
-        // A 4xx is no failure of a server's span (conventions for HTTP spans, "Status").
-        let failed = entry.status >= 500 || entry.breach.is_some();
-        if let Some(breach) = entry.breach {
-            attributes.text("error.type", format!("response_{breach}"));
+        // A 4xx is not an error for a server span (semantic conventions for HTTP spans, "Status").
+        let failed = entry.status >= 500 || entry.abort_reason.is_some();
+        if let Some(abort_reason) = entry.abort_reason {
+            attributes.text("error.type", format!("response_{abort_reason}"));
         } else if failed {
             attributes.text("error.type", entry.status.to_string());
         } else if entry.is_client_gone {
@@ -337,23 +336,23 @@ impl Traced {
             end: self.start.wall_at(end),
             attributes,
             failed,
-            link: over,
+            link: handshake,
         });
     }
 }
 
-/// One attempt to ask a server, up to the head of its response. It is exported when this is
-/// dropped.
+/// The span of one upstream attempt, up to the response head. If dropped unfinished, it is exported
+/// as `client_gone`.
 pub(crate) struct Attempt {
-    of: Rc<Traced>,
+    request: Rc<RequestTrace>,
     span: SpanId,
-    asked: Instant,
+    started: Instant,
     /// `None` if the trace is not exported.
     attributes: Cell<Option<Attributes>>,
 }
 
 impl Attempt {
-    /// The server answered with this status.
+    /// Ends the span with the upstream's response status.
     pub(crate) fn answered(&self, status: u16) {
         self.end(|attributes| {
             attributes.number("http.response.status_code", status);
@@ -365,7 +364,7 @@ impl Attempt {
         });
     }
 
-    /// The server did not answer.
+    /// Ends the span with an error.
     pub(crate) fn failed(&self, failure: &ForwardError) {
         self.end(|attributes| {
             attributes.text("error.type", failure.status().as_str());
@@ -374,19 +373,19 @@ impl Attempt {
         });
     }
 
-    fn end(&self, tell: impl FnOnce(&mut Attributes) -> bool) {
+    fn end(&self, add_attributes: impl FnOnce(&mut Attributes) -> bool) {
         let Some(mut attributes) = self.attributes.take() else { return };
-        let failed = tell(&mut attributes);
-        let of = &self.of;
-        of.tracer.write(Span {
-            trace: of.trace,
+        let failed = add_attributes(&mut attributes);
+        let request = &self.request;
+        request.tracer.write(Span {
+            trace: request.trace,
             id: self.span,
-            parent: Some(of.span),
+            parent: Some(request.span),
             state: None,
             kind: SpanKind::Client,
             name: "upstream".into(),
-            start: of.start.wall_at(self.asked),
-            end: of.start.wall_at(Instant::now()),
+            start: request.start.wall_at(self.started),
+            end: request.start.wall_at(Instant::now()),
             attributes,
             failed,
             link: None,
@@ -403,9 +402,8 @@ impl Drop for Attempt {
     }
 }
 
-/// Returns the URL that a server is asked for. For a Unix socket it names `localhost`, and HTTP/2
-/// without TLS has the scheme `http`.
-fn url_of(server: &UpstreamUrl, path: &str) -> String {
+/// Returns the upstream request's URL. A Unix socket appears as `localhost`, and `h2c` as `http`.
+fn upstream_url(server: &UpstreamUrl, path: &str) -> String {
     match server.place() {
         UpstreamPlace::Unix(_) => format!("http://localhost{path}"),
         UpstreamPlace::Tcp { .. } => {
@@ -415,7 +413,7 @@ fn url_of(server: &UpstreamUrl, path: &str) -> String {
 }
 
 /// Returns the version as OpenTelemetry's conventions write it.
-fn version_of(version: Version) -> Option<&'static str> {
+fn version_name(version: Version) -> Option<&'static str> {
     match version {
         Version::HTTP_10 => Some("1.0"),
         Version::HTTP_11 => Some("1.1"),
@@ -425,8 +423,8 @@ fn version_of(version: Version) -> Option<&'static str> {
     }
 }
 
-/// Returns the method, if OpenTelemetry's conventions have it. Clients may invent others, and the
-/// number of different values must stay bounded.
+/// Returns the method if the semantic conventions list it. Clients can send arbitrary methods, and
+/// cardinality must stay bounded.
 fn known_method(method: &str) -> Option<&'static str> {
     const KNOWN: [&str; 10] =
         ["CONNECT", "DELETE", "GET", "HEAD", "OPTIONS", "PATCH", "POST", "PUT", "QUERY", "TRACE"];

@@ -1,3 +1,5 @@
+//! The upstream server and timings of a request.
+
 use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -5,76 +7,74 @@ use std::time::{Duration, Instant};
 use http::StatusCode;
 
 use crate::config::UpstreamUrl;
-use crate::observe::traces::Traced;
+use crate::observe::traces::RequestTrace;
 
-/// The server that a request was sent to, and how long it took: for the access log, the metrics and
-/// the trace.
+/// Records a request's upstream server and timings for the access log, metrics and traces.
 #[derive(Default)]
 pub(crate) struct UpstreamRecord {
-    traced: Option<Rc<Traced>>,
-    /// The server that was asked last; none if nothing reads that.
-    server: RefCell<Option<AskedServer>>,
-    notes: bool,
+    traced: Option<Rc<RequestTrace>>,
+    /// The latest attempt. Always `None` unless `is_recording` is set.
+    server: RefCell<Option<UpstreamAttempt>>,
+    is_recording: bool,
 }
 
-/// The server that was asked last.
+/// The server and timings of one upstream attempt.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct AskedServer {
+pub(crate) struct UpstreamAttempt {
     pub(crate) url: UpstreamUrl,
     since: Instant,
-    /// The status of its response; none if it did not answer.
+    /// The response status, or `None` if there was no response.
     pub(crate) status: Option<u16>,
     /// The time until the head of its response.
     pub(crate) head: Option<Duration>,
-    /// The time until the last piece of its response, or until it failed.
-    pub(crate) whole: Duration,
+    /// The time until the last chunk of the response, or until the failure.
+    pub(crate) total: Duration,
 }
 
 impl UpstreamRecord {
-    /// `notes` says whether the server is to be remembered.
-    pub(crate) fn new(traced: Option<Rc<Traced>>, notes: bool) -> Self {
-        Self { traced, server: RefCell::new(None), notes }
+    /// Creates a record. Attempts are recorded only if `is_recording` is set.
+    pub(crate) fn new(traced: Option<Rc<RequestTrace>>, is_recording: bool) -> Self {
+        Self { traced, server: RefCell::new(None), is_recording }
     }
 
-    /// A record that remembers the servers and belongs to no trace.
+    /// Creates a record that records attempts but has no trace.
     #[cfg(test)]
-    pub(crate) fn noting() -> Self {
+    pub(crate) fn recording() -> Self {
         Self::new(None, true)
     }
 
-    /// The request's place in its trace, if there are traces.
-    pub(crate) fn traced(&self) -> Option<&Rc<Traced>> {
+    /// Returns the request's trace context, if tracing is enabled.
+    pub(crate) fn traced(&self) -> Option<&Rc<RequestTrace>> {
         self.traced.as_ref()
     }
 
     /// Records that the request goes to this server.
     pub(crate) fn begin(&self, url: &UpstreamUrl) {
-        if self.notes {
+        if self.is_recording {
             let (url, since) = (url.clone(), Instant::now());
-            let asked = AskedServer { url, since, status: None, head: None, whole: Duration::ZERO };
+            let asked = UpstreamAttempt { url, since, status: None, head: None, total: Duration::ZERO };
             self.server.replace(Some(asked));
         }
     }
 
-    /// Records that the server has answered. Returns how long it took; none if that is not
-    /// remembered.
+    /// Records the response head and returns its latency, or `None` if not recording.
     pub(crate) fn answered(&self, status: StatusCode) -> Option<Duration> {
         let mut server = self.server.borrow_mut();
         let server = server.as_mut()?;
         let took = server.since.elapsed();
-        (server.status, server.head, server.whole) = (Some(status.as_u16()), Some(took), took);
+        (server.status, server.head, server.total) = (Some(status.as_u16()), Some(took), took);
         Some(took)
     }
 
-    /// Records that a piece of the response's body has come, or that there will be no response.
-    pub(crate) fn moved(&self) {
+    /// Updates the total time, after a body chunk or a failure.
+    pub(crate) fn progressed(&self) {
         if let Some(server) = &mut *self.server.borrow_mut() {
-            server.whole = server.since.elapsed();
+            server.total = server.since.elapsed();
         }
     }
 
-    /// Returns the server that was asked last; none if that is not remembered.
-    pub(crate) fn server(&self) -> Option<Ref<'_, AskedServer>> {
+    /// Returns the latest attempt, or `None` if there was none or it was not recorded.
+    pub(crate) fn server(&self) -> Option<Ref<'_, UpstreamAttempt>> {
         Ref::filter_map(self.server.borrow(), Option::as_ref).ok()
     }
 }

@@ -13,7 +13,7 @@ use std::thread;
 
 use tokio::sync::{mpsc, watch};
 
-use crate::admin::views::{Questions, Views};
+use crate::admin::engine_status::{StatusQueries, StatusCollector};
 use crate::capacity::Capacity;
 use crate::certs::files::LoadedCertificate;
 use crate::config::{Config, ListenerKind};
@@ -143,15 +143,15 @@ impl ProxyBuilder {
             Sockets::open(&config.proxy, count, &mut inherited)?;
         let admin_address = admin.as_ref().and_then(|listener| listener.local_addr().ok());
         if admin_address.is_some() {
-            resources.metrics.will_be_read();
+            resources.metrics.enable_export();
         }
         let pid_file = config.proxy.pid_file.clone().map(PidFile::new);
         if let (Some(file), None) = (&pid_file, &inherited.predecessor) {
             file.write()?;
         }
 
-        let (views, questions) = Views::new(count);
-        let (commands, workers) = worker_setups(questions, admin);
+        let (engine_status, status_queries) = StatusCollector::new(count);
+        let (commands, workers) = worker_setups(status_queries, admin);
         let connections = Capacity::new(config.limits.connections);
         let fibers = Capacity::new(config.limits.handshakes);
         let (generation, current) = watch::channel(Arc::new(generation));
@@ -162,7 +162,7 @@ impl ProxyBuilder {
             metrics: Arc::clone(&resources.metrics),
             exporters: Arc::clone(&resources.exporters),
             challenges: Arc::clone(&resources.challenges),
-            views: Arc::new(views),
+            engine_status: Arc::new(engine_status),
             connections: connections.clone(),
             fibers: fibers.clone(),
             log_throttles: LogThrottles::new(),
@@ -194,12 +194,12 @@ impl ProxyBuilder {
 /// Returns what each worker begins with, and the senders of its commands. The first worker gets the
 /// admin listener.
 fn worker_setups(
-    questions: Vec<Questions>,
+    status_queries: Vec<StatusQueries>,
     mut admin: Option<TcpListener>,
 ) -> (Vec<mpsc::UnboundedSender<WorkerCommand>>, Vec<WorkerSetup>) {
-    let setup = |(number, questions)| {
+    let setup = |(number, status_queries)| {
         let (sender, commands) = mpsc::unbounded_channel();
-        (sender, WorkerSetup { number, commands, questions, admin: admin.take() })
+        (sender, WorkerSetup { number, commands, status_queries, admin: admin.take() })
     };
-    questions.into_iter().enumerate().map(setup).unzip()
+    status_queries.into_iter().enumerate().map(setup).unzip()
 }

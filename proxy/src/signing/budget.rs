@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use crate::config::Limits;
-use crate::metrics::{Metrics, Waiting};
+use crate::metrics::{Metrics, QueuedHandshake};
 
 /// One worker's slots for full handshakes. Each worker has an equal share of the process's slots
 /// and its own budget, so no lock is needed.
@@ -91,7 +91,7 @@ impl SigningBudget {
             }
             slots.enqueue(site, self.share(limits.waiting))?
         };
-        let _waiting = Waiting::begin(&self.metrics.signing_queue);
+        let _waiting = QueuedHandshake::begin(&self.metrics.signing_queue);
         // A waiter's sender is dropped only with the whole budget.
         receiver.await.map_err(|_| QueueFull)
     }

@@ -78,7 +78,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::metrics::{Area, Page};
+    use crate::metrics::{Collector, Page};
 
     #[test]
     fn metrics_report_the_state_of_each_server() {

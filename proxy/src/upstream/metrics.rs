@@ -3,12 +3,12 @@
 use super::groups::ServerGroups;
 use super::health::ServerState;
 use crate::http::body::AbortReason;
-use crate::metrics::{Area, Counters, Page};
+use crate::metrics::{Collector, Counters, Page};
 
 /// Counts the responses that a server did not finish.
 pub(super) type AbortedResponses = Counters<AbortReason, { AbortReason::ALL.len() }>;
 
-impl Area for ServerGroups {
+impl Collector for ServerGroups {
     fn write(&self, page: &mut Page) {
         let mut servers: Vec<_> = self
             .servers()

@@ -22,7 +22,7 @@ use super::{Settings, UpstreamResponse, framing, head};
 use crate::config::UpstreamScheme;
 use crate::http::body::{ContinueGate, Progress, RequestBody};
 use crate::http::respond::ForwardError;
-use crate::observe::traces::Traced;
+use crate::observe::traces::RequestTrace;
 use crate::peers::connection::ClientConnection;
 
 /// A request that is ready to be sent to an upstream.
@@ -58,7 +58,7 @@ pub(super) async fn send(
     client: &Rc<ClientConnection>,
     outgoing: Outgoing,
     can_fail_over: bool,
-    traced: Option<&Rc<Traced>>,
+    traced: Option<&Rc<RequestTrace>>,
 ) -> Result<UpstreamResponse, SendError> {
     let Outgoing { mut request, progress, gate } = outgoing;
     let mut in_flight = InFlight::begin(pool);

@@ -17,7 +17,7 @@ use crate::config::ListenerKind;
 use crate::forward::Role;
 use crate::generation::Generation;
 use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
-use crate::observe::traces::{HandshakeFacts, HandshakeFailure};
+use crate::observe::traces::{HandshakeRecord, HandshakeFailure};
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Endpoints};
@@ -299,13 +299,13 @@ fn facts<'a>(
     accepted: Instant,
     ends: Endpoints,
     outcome: Result<(&'a Handshake, Protocol), &'a HandshakeError>,
-) -> HandshakeFacts<'a> {
+) -> HandshakeRecord<'a> {
     let outcome = outcome.map_err(|error| HandshakeFailure {
         category: error.category().label(),
         reason: error,
         is_unsigned: matches!(error, HandshakeError::NoSignature(_)),
     });
-    HandshakeFacts {
+    HandshakeRecord {
         began: accepted.into_std(),
         client: ends.client.ip(),
         sni: known.sni.as_deref(),

@@ -11,8 +11,8 @@ use tokio::time::{Instant, timeout};
 use super::{Worker, WorkerGeneration};
 use crate::forward::relay::{RelayTimeouts, Transferred, relay};
 use crate::http::respond::ForwardError;
-use crate::metrics::Passed;
-use crate::observe::access_log::PassedEntry;
+use crate::metrics::PassthroughResult;
+use crate::observe::access_log::PassthroughEntry;
 use crate::peers::proxy_protocol::{Endpoints, encode_header};
 use crate::sites::passthrough::Passthrough;
 use crate::upstream::{AddressCache, Stream, connect_to};
@@ -39,7 +39,7 @@ struct Record<'a> {
     start: Instant,
     received: OffsetDateTime,
     transferred: Transferred,
-    passed: Passed,
+    passed: PassthroughResult,
 }
 
 impl Worker {
@@ -60,7 +60,7 @@ impl Worker {
             start: Instant::now(),
             received: OffsetDateTime::now_utc(),
             transferred: Transferred::default(),
-            passed: Passed::Unreachable,
+            passed: PassthroughResult::Unreachable,
         };
         let timeouts = &serving.generation.timeouts;
         let connected =
@@ -80,7 +80,7 @@ impl Worker {
             }
         };
         record.transferred.from_client.set(first_bytes.len() as u64);
-        record.passed = Passed::Broken;
+        record.passed = PassthroughResult::Broken;
         drop(first_bytes);
         let relay_timeouts = RelayTimeouts {
             idle: timeouts.idle,
@@ -88,7 +88,7 @@ impl Worker {
             retired: serving.retired.clone(),
         };
         match relay(client, server, relay_timeouts, &record.transferred).await {
-            Ok(()) => record.passed = Passed::Ok,
+            Ok(()) => record.passed = PassthroughResult::Ok,
             Err(error) => {
                 tracing::debug!(client = %ends.client, %error, "passed connection ended early");
             }
@@ -130,7 +130,7 @@ impl Drop for Record<'_> {
         let from_client = self.transferred.from_client.get();
         let to_client = self.transferred.to_client.get();
         self.worker.shared.metrics.passthroughs.count(self.passed, from_client, to_client);
-        self.serving.recorder.passed(&PassedEntry {
+        self.serving.recorder.passed(&PassthroughEntry {
             received: self.received,
             took: self.start.elapsed(),
             client: self.client.client.ip(),

@@ -1,30 +1,30 @@
-//! The recent past, in limited memory.
+//! A bounded history of samples and events.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde::Serialize;
 
-/// How many events are stored.
-const EVENTS: usize = 200;
+/// Maximum number of events kept.
+const MAX_EVENTS: usize = 200;
 
-/// The last samples and events.
+/// The most recent samples and events.
 pub(super) struct History {
-    most: usize,
+    capacity: usize,
     samples: VecDeque<Sample>,
     events: VecDeque<Event>,
 }
 
-/// What happened since the previous sample.
+/// Activity during one sampling interval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sample {
-    /// When the sample ends, in milliseconds of Unix time.
+    /// End of the interval, as Unix time in milliseconds.
     pub(super) at: u64,
-    /// The length of the sample.
+    /// Duration of the interval.
     pub(super) span: Duration,
     /// The number of client connections at the end of the sample.
     pub(super) connections: u64,
-    /// Handshakes with a signature.
+    /// Full handshakes, which need a signature.
     pub(super) full: u64,
     pub(super) resumed: u64,
     /// Handshakes that failed.
@@ -34,16 +34,16 @@ pub(super) struct Sample {
     pub(super) requests: u64,
     /// Requests answered with 5xx.
     pub(super) errors: u64,
-    /// The median and the 99th percentile of the time in which a signature was made.
+    /// Median signature latency.
     pub(super) signature_p50: Option<Duration>,
     pub(super) signature_p99: Option<Duration>,
     pub(super) failovers: u64,
     pub(super) hedges: u64,
-    /// The number of engines that all workers can ask, at the end of the sample.
+    /// The number of engines that are up for all workers at the end of the interval.
     pub(super) engines_up: u64,
 }
 
-/// An event that the page marks.
+/// An event shown on the page's timeline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Event {
     /// The time of the sample that contains the event.
@@ -62,9 +62,9 @@ pub(super) struct Event {
 pub(super) enum EventKind {
     EngineDown,
     EngineUp,
-    /// The connections to the engine were lost, and opened again at once.
+    /// The connections to the engine were lost and re-established immediately.
     EngineLost,
-    /// Requests for signatures were sent to another engine.
+    /// Signing requests were retried on another engine.
     Failover,
     /// Handshakes failed because there was no signature.
     NoSignature,
@@ -75,7 +75,7 @@ pub(super) enum EventKind {
 }
 
 impl Sample {
-    /// The names of the numbers in [`Sample::row`].
+    /// Column names for [`Sample::row`].
     pub(super) const FIELDS: [&str; 14] = [
         "at",
         "span-ms",
@@ -115,13 +115,13 @@ impl Sample {
 }
 
 impl History {
-    /// Creates a history of at most `most` samples.
-    pub(super) fn new(most: usize) -> Self {
-        Self { most, samples: VecDeque::new(), events: VecDeque::new() }
+    /// Creates a history of at most `capacity` samples.
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { capacity, samples: VecDeque::new(), events: VecDeque::new() }
     }
 
     pub(super) fn add(&mut self, sample: Sample) {
-        if self.samples.len() >= self.most {
+        if self.samples.len() >= self.capacity {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
@@ -130,19 +130,19 @@ impl History {
         }
     }
 
-    pub(super) fn note(&mut self, event: Event) {
-        if self.events.len() >= EVENTS {
+    pub(super) fn add_event(&mut self, event: Event) {
+        if self.events.len() >= MAX_EVENTS {
             self.events.pop_front();
         }
         self.events.push_back(event);
     }
 
-    /// Returns the samples after a moment, the oldest first.
+    /// Returns the samples after `since`, oldest first.
     pub(super) fn samples(&self, since: u64) -> impl Iterator<Item = &Sample> {
         self.samples.iter().filter(move |sample| sample.at > since)
     }
 
-    /// Returns the events after a moment, the oldest first.
+    /// Returns the events after `since`, oldest first.
     pub(super) fn events(&self, since: u64) -> impl Iterator<Item = &Event> {
         self.events.iter().filter(move |event| event.at > since)
     }
@@ -153,18 +153,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_past_is_bounded_and_events_go_with_their_samples() {
+    fn history_is_bounded_and_events_expire_with_their_samples() {
         let mut history = History::new(3);
         let kind = EventKind::Reload;
         for at in 1..=5 {
-            history.note(Event { at, kind, subject: String::new(), text: String::new(), count: 1 });
+            history.add_event(Event { at, kind, subject: String::new(), text: String::new(), count: 1 });
             history.add(Sample { at, ..Sample::default() });
         }
         assert_eq!(history.samples(0).map(|sample| sample.at).collect::<Vec<_>>(), [3, 4, 5]);
         assert_eq!(history.events(0).map(|event| event.at).collect::<Vec<_>>(), [3, 4, 5]);
         assert_eq!(history.samples(4).count(), 1);
-        for _ in 0..2 * EVENTS {
-            history.note(Event {
+        for _ in 0..2 * MAX_EVENTS {
+            history.add_event(Event {
                 at: 6,
                 kind,
                 subject: String::new(),
@@ -172,6 +172,6 @@ mod tests {
                 count: 1,
             });
         }
-        assert_eq!(history.events(0).count(), EVENTS);
+        assert_eq!(history.events(0).count(), MAX_EVENTS);
     }
 }

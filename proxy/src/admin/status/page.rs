@@ -1,14 +1,14 @@
-//! The HTML of the status page: a single file, which loads nothing except from this listener.
+//! The status page's HTML, a single file that loads data only from the admin listener.
 
 use std::sync::LazyLock;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use data_encoding::BASE64;
 
-/// The HTML, including its only style sheet and its only script.
+/// The HTML, with one inline style sheet and one inline script.
 pub(crate) const PAGE: &str = include_str!("page.html");
 
-/// Allows only the script in the file. So names of hosts, upstreams and engines can't be executed.
+/// Allows only the inline script, so that names of hosts, upstreams and engines can't inject code.
 pub(crate) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     format!(
         "default-src 'none'; connect-src 'self'; style-src 'sha256-{}'; script-src 'sha256-{}'; \

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 
 use super::history::{Event, History, Sample};
 use super::{INTERVAL, WINDOW, millis};
-use crate::admin::views::{EngineProblem, View};
+use crate::admin::engine_status::{EngineProblem, EngineStatus};
 use crate::certs::health::{Health, Problem, SiteProblem};
 use crate::config::HostPattern;
 use crate::generation::Generation;
@@ -17,33 +17,33 @@ use crate::metrics::{HandshakeResult, Metrics};
 use crate::signing::keys::SignerStatus;
 use crate::sites::{Site, Upstream};
 
-/// How many sites and upstream servers are listed. Those with problems come first, and then the
-/// sites whose certificates end first.
-const LISTED: usize = 200;
+/// Maximum number of sites, and of upstream servers, listed. Those with problems come first,
+/// followed by the sites whose certificates expire soonest.
+const MAX_ROWS: usize = 200;
 
-/// How many hosts of a site are listed.
-const HOSTS: usize = 10;
+/// Maximum number of hosts listed per site.
+const MAX_HOSTS: usize = 10;
 
 /// The sources of a report.
 pub(super) struct Sources<'a> {
     pub(super) metrics: &'a Metrics,
-    pub(super) view: &'a View,
+    pub(super) view: &'a EngineStatus,
     pub(super) generation: &'a Generation,
     pub(super) history: &'a History,
     pub(super) workers: usize,
 }
 
-/// The times that a report needs.
+/// The time parameters of a report.
 #[derive(Clone, Copy)]
-pub(super) struct Moments {
+pub(super) struct Times {
     pub(super) started: OffsetDateTime,
     pub(super) now: OffsetDateTime,
-    /// In milliseconds of Unix time.
+    /// Unix time in milliseconds.
     pub(super) since: u64,
     pub(super) draining: bool,
 }
 
-/// All times are in milliseconds of Unix time, unless their names say otherwise.
+/// The JSON report. Timestamps are Unix time in milliseconds unless noted otherwise.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct Report<'a> {
@@ -64,7 +64,7 @@ pub(super) struct Report<'a> {
     totals: Totals,
     engines: Vec<Engine<'a>>,
     engine_problems: Vec<EngineProblem<'a>>,
-    /// The number of all sites; the list may be shorter.
+    /// The total number of sites. `sites` may be truncated.
     site_count: usize,
     sites: Vec<SiteRow<'a>>,
     server_count: usize,
@@ -76,7 +76,7 @@ pub(super) struct Report<'a> {
     events: Vec<&'a Event>,
 }
 
-/// Numbers since the start of the process.
+/// Totals since the process started.
 #[derive(Serialize)]
 #[serde(rename_all = "kebab-case")]
 struct Totals {
@@ -98,16 +98,16 @@ struct Engine<'a> {
     state: &'a str,
     answers: u64,
     losses: u64,
-    /// How often connections to this engine were lost, as counted by the worker that lost most.
+    /// Number of outages, as the maximum over all workers.
     outages: u64,
     silences: u64,
-    /// The number of timed answers, and the sum of their times. The mean between two reports can be
-    /// calculated from them.
+    /// The number of timed responses. Together with `answer_us`, their total latency, it gives the
+    /// mean latency between two reports.
     timed_answers: u64,
     answer_us: u64,
 }
 
-/// A site, or an upstream whose servers ask for a client certificate.
+/// A site, or an upstream with a client certificate.
 #[derive(Serialize, Default)]
 #[serde(rename_all = "kebab-case")]
 struct SiteRow<'a> {
@@ -117,11 +117,11 @@ struct SiteRow<'a> {
     to: &'a str,
     requests: u64,
     server_errors: u64,
-    /// When the first of the site's certificates ends, in seconds of Unix time.
+    /// The earliest expiry of the site's certificates, as Unix time in seconds.
     not_after: i64,
-    /// Whole days until then; negative after the end.
+    /// Whole days until expiry. Negative once expired.
     days_left: i64,
-    /// The worst problem of the site's certificates, as one word and as a sentence.
+    /// The kind of the most severe certificate problem. `text` has its description.
     problem: Option<&'static str>,
     text: Option<String>,
 }
@@ -135,9 +135,9 @@ struct Server<'a> {
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(sources: &Sources<'a>, moments: Moments) -> Self {
+    pub(super) fn new(sources: &Sources<'a>, times: Times) -> Self {
         let &Sources { metrics, view, generation, history, workers } = sources;
-        let Moments { started, now, since, draining } = moments;
+        let Times { started, now, since, draining } = times;
         let (server_count, servers) = servers(generation);
         let health = generation.health();
         Self {
@@ -145,7 +145,7 @@ impl<'a> Report<'a> {
             pid: std::process::id(),
             started: millis(started),
             now: millis(now),
-            ready: view.ready && generation.serves_somebody() && !draining,
+            ready: view.ready && generation.has_working_site() && !draining,
             draining,
             workers,
             silent_workers: view.silent,
@@ -155,7 +155,7 @@ impl<'a> Report<'a> {
             failing_sites: health.failing,
             connections: metrics.connections.open(),
             totals: Totals::new(metrics, view),
-            engines: view.signers.iter().map(Engine::of).collect(),
+            engines: view.signers.iter().map(Engine::new).collect(),
             engine_problems: view.engine_problems(),
             site_count: generation.site_count(),
             sites: sites(generation, &health, now),
@@ -171,7 +171,7 @@ impl<'a> Report<'a> {
 }
 
 impl Totals {
-    fn new(metrics: &Metrics, view: &View) -> Self {
+    fn new(metrics: &Metrics, view: &EngineStatus) -> Self {
         let (requests, server_errors) = metrics.requests.totals();
         let handshakes = HandshakeResult::ALL.into_iter().map(HandshakeResult::label);
         Self {
@@ -188,7 +188,7 @@ impl Totals {
 }
 
 impl<'a> Engine<'a> {
-    fn of(signer: &'a SignerStatus) -> Self {
+    fn new(signer: &'a SignerStatus) -> Self {
         Self {
             name: &signer.name,
             up: signer.up,
@@ -203,7 +203,7 @@ impl<'a> Engine<'a> {
     }
 }
 
-/// Returns the sites with the worst problems, and then those whose certificates end first.
+/// Returns the sites with errors, followed by those whose certificates expire soonest.
 fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -> Vec<SiteRow<'a>> {
     let mut worst: HashMap<&str, &Problem> = HashMap::new();
     let mut listed: Vec<(&str, Option<OffsetDateTime>)> = Vec::new();
@@ -215,13 +215,13 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
             }
         }
     }
-    let soonest = generation.soonest(2 * LISTED);
-    let is_well = |site: &str| !worst.get(site).is_some_and(|problem| problem.is_error());
-    let well = soonest.iter().filter(|expiry| is_well(&expiry.site));
-    listed.extend(well.map(|expiry| (&*expiry.site, Some(expiry.not_after))));
+    let soonest = generation.soonest(2 * MAX_ROWS);
+    let is_healthy = |site: &str| !worst.get(site).is_some_and(|problem| problem.is_error());
+    let healthy = soonest.iter().filter(|expiry| is_healthy(&expiry.site));
+    listed.extend(healthy.map(|expiry| (&*expiry.site, Some(expiry.not_after))));
     listed
         .into_iter()
-        .take(LISTED)
+        .take(MAX_ROWS)
         .filter_map(|(name, ends)| {
             let problem = worst.get(name);
             let row = SiteRow {
@@ -241,28 +241,29 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
             let site: &Site = generation.sites.find(name)?;
             Some(SiteRow {
                 name: site.name(),
-                hosts: site.hosts.iter().take(HOSTS).map(HostPattern::as_str).collect(),
+                hosts: site.hosts.iter().take(MAX_HOSTS).map(HostPattern::as_str).collect(),
                 host_count: site.hosts.len(),
                 to: match &site.upstream {
                     Upstream::Http(group) => group.name(),
                     Upstream::Handler(_) => "this process",
                 },
                 requests: site.requests.all(),
-                server_errors: site.requests.of_class(5),
+                server_errors: site.requests.in_class(5),
                 ..row
             })
         })
         .collect()
 }
 
-/// Returns the number of all servers, and some of them. Those that get no requests come first.
+/// Returns the total number of servers and a truncated list, in which servers that are down have
+/// priority.
 fn servers(generation: &Generation) -> (usize, Vec<Server<'_>>) {
     let all = || generation.upstreams.states();
-    let ill = all().filter(|(_, _, state)| !state.is_up()).take(LISTED);
-    let well = all().filter(|(_, _, state)| state.is_up());
-    let mut listed: Vec<_> = ill
-        .chain(well)
-        .take(LISTED)
+    let down = all().filter(|(_, _, state)| !state.is_up()).take(MAX_ROWS);
+    let healthy = all().filter(|(_, _, state)| state.is_up());
+    let mut listed: Vec<_> = down
+        .chain(healthy)
+        .take(MAX_ROWS)
         .map(|(upstream, url, state)| Server {
             upstream,
             url: url.to_string(),

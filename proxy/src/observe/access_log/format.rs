@@ -1,3 +1,5 @@
+//! Access log entries and their JSON, common and combined formats.
+
 use std::fmt::{self, Display, Formatter, Write};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -6,35 +8,34 @@ use http::{HeaderValue, Method, Version};
 use time::{OffsetDateTime, UtcOffset};
 
 use crate::config::PassthroughTarget;
-use crate::observe::upstream_record::AskedServer;
+use crate::observe::upstream_record::UpstreamAttempt;
 use crate::trace_ids::TraceId;
 
-/// A request and its response, as the log has them. All text that a client chose is escaped, so
-/// that no client can begin a new line.
+/// The access log entry for a request. All client-supplied text is escaped to prevent log
+/// injection.
 pub(crate) struct Entry<'a> {
-    /// When the request's head had arrived.
+    /// When the request head was received.
     pub(crate) received: OffsetDateTime,
-    /// From then to the response's last byte.
+    /// Time from `received` to the last byte of the response.
     pub(crate) took: Duration,
     pub(crate) client: IpAddr,
     /// The site's name; empty if the request belongs to no site.
     pub(crate) site: &'a str,
-    /// The host that was asked for, as far as it is known, and otherwise the site's name. It is not
-    /// written to the log.
+    /// The requested host if known, otherwise the site's name. Used in traces, not in the log.
     pub(crate) host: &'a str,
     pub(crate) method: &'a Method,
-    /// Path, and query if that is wanted.
+    /// The path, with the query if `log.query` is set.
     pub(crate) target: &'a str,
     pub(crate) version: Version,
     /// The response's status; [`Self::CLIENT_GONE`] if there was no response.
     pub(crate) status: u16,
-    /// Whether there was no response because the client was gone. The status alone does not say it,
-    /// since a server may answer with the same number.
+    /// Whether the client disconnected before the response. The status alone is ambiguous, since an
+    /// upstream may also respond with 499.
     pub(crate) is_client_gone: bool,
     /// Bytes of the response's body that were sent.
     pub(crate) bytes: u64,
-    /// Why the response ended before its end, if it did: `closed`, `stalled` or `request`.
-    pub(crate) breach: Option<&'static str>,
+    /// Why the response was aborted, if it was: `closed`, `stalled` or `request`.
+    pub(crate) abort_reason: Option<&'static str>,
     pub(crate) referer: Option<&'a HeaderValue>,
     pub(crate) user_agent: Option<&'a HeaderValue>,
     pub(crate) tls_version: &'a str,
@@ -42,17 +43,16 @@ pub(crate) struct Entry<'a> {
     pub(crate) resumed: bool,
     /// The engine that signed the connection's handshake.
     pub(crate) signed_by: Option<&'a str>,
-    /// The id of the request's trace, if there are traces.
+    /// The request's trace ID, if tracing is enabled.
     pub(crate) trace: Option<TraceId>,
-    /// The upstream's server to which the request was sent last.
-    pub(crate) upstream: Option<&'a AskedServer>,
-    /// Whether queries may be written.
+    /// The last upstream server that the request was sent to.
+    pub(crate) upstream: Option<&'a UpstreamAttempt>,
+    /// Whether query strings are logged.
     pub(crate) with_query: bool,
 }
 
 impl<'a> Entry<'a> {
-    /// The status of a request whose client was gone before there was a response. nginx uses the
-    /// same one.
+    /// The status logged if the client disconnected before the response, as in nginx.
     pub(crate) const CLIENT_GONE: u16 = 499;
 
     /// A JSON object.
@@ -72,8 +72,8 @@ impl<'a> Entry<'a> {
                 Number(self.bytes),
                 self.took.as_secs_f64(),
             )?;
-            if let Some(breach) = self.breach {
-                write!(f, ",\"broken\":\"{breach}\"")?;
+            if let Some(abort_reason) = self.abort_reason {
+                write!(f, ",\"broken\":\"{abort_reason}\"")?;
             }
             for (name, value) in [("referer", self.referer()), ("user-agent", self.user_agent())] {
                 if let Some(value) = value {
@@ -91,16 +91,16 @@ impl<'a> Entry<'a> {
             if let Some(engine) = self.signed_by {
                 write!(f, ",\"engine\":{}", Json(engine.as_bytes()))?;
             }
-            if let Some(asked) = self.upstream {
-                write!(f, ",\"upstream\":{}", Json(asked.url.to_string().as_bytes()))?;
-                if let (Some(status), Some(head)) = (asked.status, asked.head) {
+            if let Some(attempt) = self.upstream {
+                write!(f, ",\"upstream\":{}", Json(attempt.url.to_string().as_bytes()))?;
+                if let (Some(status), Some(head)) = (attempt.status, attempt.head) {
                     write!(
                         f,
                         ",\"upstream-status\":{status},\"upstream-head-seconds\":{:.6}",
                         head.as_secs_f64()
                     )?;
                 }
-                write!(f, ",\"upstream-seconds\":{:.6}", asked.whole.as_secs_f64())?;
+                write!(f, ",\"upstream-seconds\":{:.6}", attempt.total.as_secs_f64())?;
             }
             f.write_char('}')
         })
@@ -123,7 +123,7 @@ impl<'a> Entry<'a> {
         })
     }
 
-    /// The format of [`Self::common`], with `"referer" "user agent"` behind it.
+    /// [`Self::common`] followed by `"referer" "user agent"`.
     pub(super) fn combined(&'a self) -> impl Display + 'a {
         fmt_fn(move |f| {
             let field = |value: Option<&'a [u8]>| Quoted(value.unwrap_or(b"-"));
@@ -141,8 +141,8 @@ impl<'a> Entry<'a> {
         self.user_agent.map(HeaderValue::as_bytes)
     }
 
-    /// Returns the page that the client came from. Its query may belong to the same site, so it is
-    /// left out like that of the target.
+    /// Returns the `Referer`. It may be a URL of the same site, so its query is redacted like the
+    /// target's.
     fn referer(&self) -> Option<&'a [u8]> {
         let referer = self.referer?.as_bytes();
         let end = referer.iter().position(|&byte| byte == b'?').filter(|_| !self.with_query);
@@ -150,17 +150,17 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A connection that was passed on, as the log has it. It is written when the connection has ended.
-pub(crate) struct PassedEntry<'a> {
+/// The access log entry for a passthrough connection, written when the connection closes.
+pub(crate) struct PassthroughEntry<'a> {
     /// When the connection began.
     pub(crate) received: OffsetDateTime,
     pub(crate) took: Duration,
     pub(crate) client: IpAddr,
     /// The passthrough's name.
     pub(crate) passthrough: &'a str,
-    /// The name that the client asked for.
+    /// The server name that the client sent.
     pub(crate) sni: &'a str,
-    /// The server that it was passed on to.
+    /// The server that the connection was forwarded to.
     pub(crate) upstream: &'a PassthroughTarget,
     /// `ok`, `unreachable` or `broken`.
     pub(crate) result: &'a str,
@@ -168,7 +168,7 @@ pub(crate) struct PassedEntry<'a> {
     pub(crate) to_client: u64,
 }
 
-impl<'a> PassedEntry<'a> {
+impl<'a> PassthroughEntry<'a> {
     /// A JSON object.
     pub(super) fn json(&'a self) -> impl Display + 'a {
         fmt_fn(move |f| {
@@ -189,8 +189,8 @@ impl<'a> PassedEntry<'a> {
         })
     }
 
-    /// Writes a line like that of a request, with `PASSTHROUGH` for the method, the name for the
-    /// target and 0 for the status.
+    /// The Common Log Format, with `PASSTHROUGH` as the method, the SNI as the target and 0 as the
+    /// status.
     pub(super) fn common(&'a self) -> impl Display + 'a {
         fmt_fn(move |f| {
             write!(
@@ -206,7 +206,7 @@ impl<'a> PassedEntry<'a> {
     }
 }
 
-/// Displays what a function writes.
+/// Implements `Display` with a closure.
 struct FmtFn<F>(F);
 
 fn fmt_fn<F: Fn(&mut Formatter<'_>) -> fmt::Result>(f: F) -> FmtFn<F> {
@@ -238,8 +238,7 @@ impl Json<'_> {
     fn escaped(&self, f: &mut Formatter<'_>) -> fmt::Result {
         String::from_utf8_lossy(self.0).chars().try_for_each(|c| match c {
             '"' | '\\' => write!(f, "\\{c}"),
-            // These also include characters above U+007F, and those that some programs take for the
-            // end of a line.
+            // Escape C1 controls too, and the separators that some programs treat as line ends.
             c if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') => {
                 write!(f, "\\u{:04x}", u32::from(c))
             }
@@ -255,7 +254,7 @@ struct Quoted<'a>(&'a [u8]);
 impl Display for Quoted<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
-        // Most fields are one plain piece.
+        // Write whole runs of plain bytes. Most values are a single run.
         let mut rest = self.0;
         while !rest.is_empty() {
             let (plain, others) =
@@ -279,8 +278,7 @@ impl Display for Number {
     }
 }
 
-/// Displays an address as the standard library does. IPv4 addresses are written by hand, since
-/// almost every line has one.
+/// Displays an IP address like the standard library, with a fast path for IPv4.
 struct Address(IpAddr);
 
 impl Display for Address {
@@ -292,7 +290,7 @@ impl Display for Address {
             // Each octet follows its dot, except for the first.
             let begin = if end == 0 { 0 } else { end + 1 };
             end = begin + 1 + usize::from(octet > 9) + usize::from(octet > 99);
-            put(&mut text[begin..end], octet.into());
+            write_digits(&mut text[begin..end], octet.into());
         }
         f.write_str(std::str::from_utf8(&text[..end]).unwrap_or_default())
     }
@@ -305,21 +303,21 @@ impl Display for Rfc3339 {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let (date, time, offset) = (self.0.date(), self.0.time(), self.0.offset());
         let mut text = *b"0000-00-00T00:00:00.000+00:00";
-        put(&mut text[..4], date.year().unsigned_abs());
-        put(&mut text[5..7], u8::from(date.month()).into());
-        put(&mut text[8..10], date.day().into());
-        put(&mut text[11..13], time.hour().into());
-        put(&mut text[14..16], time.minute().into());
-        put(&mut text[17..19], time.second().into());
-        put(&mut text[20..23], time.millisecond().into());
+        write_digits(&mut text[..4], date.year().unsigned_abs());
+        write_digits(&mut text[5..7], u8::from(date.month()).into());
+        write_digits(&mut text[8..10], date.day().into());
+        write_digits(&mut text[11..13], time.hour().into());
+        write_digits(&mut text[14..16], time.minute().into());
+        write_digits(&mut text[17..19], time.second().into());
+        write_digits(&mut text[20..23], time.millisecond().into());
         let length = if offset.is_utc() {
             text[23] = b'Z';
             24
         } else {
             let (sign, hours, minutes) = parts(offset);
             text[23] = sign;
-            put(&mut text[24..26], hours);
-            put(&mut text[27..29], minutes);
+            write_digits(&mut text[24..26], hours);
+            write_digits(&mut text[27..29], minutes);
             29
         };
         f.write_str(std::str::from_utf8(&text[..length]).unwrap_or_default())
@@ -337,17 +335,17 @@ impl Display for Ncsa {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let (date, time) = (self.0.date(), self.0.time());
         let mut text = *b"00/Jan/0000:00:00:00 +0000";
-        put(&mut text[..2], date.day().into());
+        write_digits(&mut text[..2], date.day().into());
         text[3..6].copy_from_slice(MONTHS[usize::from(u8::from(date.month()) - 1)]);
-        put(&mut text[7..11], date.year().unsigned_abs());
-        put(&mut text[12..14], time.hour().into());
-        put(&mut text[15..17], time.minute().into());
-        put(&mut text[18..20], time.second().into());
+        write_digits(&mut text[7..11], date.year().unsigned_abs());
+        write_digits(&mut text[12..14], time.hour().into());
+        write_digits(&mut text[15..17], time.minute().into());
+        write_digits(&mut text[18..20], time.second().into());
         if !self.0.offset().is_utc() {
             let (sign, hours, minutes) = parts(self.0.offset());
             text[21] = sign;
-            put(&mut text[22..24], hours);
-            put(&mut text[24..26], minutes);
+            write_digits(&mut text[22..24], hours);
+            write_digits(&mut text[24..26], minutes);
         }
         f.write_str(std::str::from_utf8(&text).unwrap_or_default())
     }
@@ -360,9 +358,9 @@ fn parts(offset: UtcOffset) -> (u8, u32, u32) {
     (sign, hours.unsigned_abs().into(), minutes.unsigned_abs().into())
 }
 
-/// Writes a number over the zeros of `digits`. This is done by hand because each line has a time,
-/// and `{:02}` would cost as much as the rest of the line.
-fn put(digits: &mut [u8], mut number: u32) {
+/// Fills `digits` with `number`, zero-padded. Every line has a timestamp, and `{:02}` would cost as
+/// much as the rest of the line.
+fn write_digits(digits: &mut [u8], mut number: u32) {
     for digit in digits.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;

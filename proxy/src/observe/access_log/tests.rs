@@ -1,3 +1,5 @@
+//! Tests of access log formatting, batching and rotation.
+
 use http::{HeaderValue, Method, Version};
 use time::macros::datetime;
 use tokio::task::LocalSet;
@@ -22,7 +24,7 @@ fn entry<'a>(
         status: 200,
         is_client_gone: false,
         bytes: 1234,
-        breach: None,
+        abort_reason: None,
         referer,
         user_agent: agent,
         tls_version: "TLSv1.3",
@@ -36,7 +38,7 @@ fn entry<'a>(
 }
 
 #[test]
-fn each_format_is_the_one_that_programs_know() {
+fn json_common_and_combined_formats() {
     let (referer, agent) = (
         HeaderValue::from_static("https://a.example/?token=1"),
         HeaderValue::from_static("curl/8"),
@@ -55,8 +57,8 @@ fn each_format_is_the_one_that_programs_know() {
 }
 
 #[test]
-fn the_server_behind_is_told_with_its_share_of_the_time() {
-    let asked = UpstreamRecord::noting();
+fn the_upstream_and_its_timings_are_logged() {
+    let asked = UpstreamRecord::recording();
     asked.begin(&"http://127.0.0.1:3000".parse().unwrap());
     let unanswered = asked.server().unwrap().clone();
     asked.answered(http::StatusCode::NOT_FOUND);
@@ -73,7 +75,7 @@ fn the_server_behind_is_told_with_its_share_of_the_time() {
 }
 
 #[test]
-fn other_times_than_utc_say_so() {
+fn local_times_include_the_offset() {
     let entry =
         Entry { received: datetime!(2026-11-25 16:03:09.5 -3:30), ..entry("/", None, None) };
     let common = entry.common().to_string();
@@ -83,7 +85,7 @@ fn other_times_than_utc_say_so() {
 }
 
 #[test]
-fn whatever_a_client_sends_a_line_stays_a_line() {
+fn client_supplied_text_is_escaped() {
     let agent = HeaderValue::from_bytes(b"a\t\"b\" \\ \xff\xc2\x85").unwrap();
     let entry = entry("/\"\\", None, Some(&agent));
     let combined = entry.combined().to_string();
@@ -106,7 +108,7 @@ fn open(directory: &tempfile::TempDir) -> (Arc<AccessLog>, Arc<LogLines>) {
 }
 
 #[tokio::test]
-async fn a_renamed_file_and_a_signal_make_a_new_one() {
+async fn the_file_is_reopened_after_a_rename_and_on_request() {
     let directory = tempfile::tempdir().unwrap();
     let [current, old] = ["access.log", "access.log.1"].map(|name| directory.path().join(name));
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default().lines().count();
@@ -114,7 +116,7 @@ async fn a_renamed_file_and_a_signal_make_a_new_one() {
     LocalSet::new()
         .run_until(async {
             let write = |target| {
-                let lines = Lines::new(Arc::clone(&log));
+                let lines = WorkerLog::new(Arc::clone(&log));
                 lines.write(&entry(target, None, None));
                 lines.flush();
                 log.finish();
@@ -135,24 +137,24 @@ async fn a_renamed_file_and_a_signal_make_a_new_one() {
 }
 
 #[tokio::test]
-async fn lines_are_handed_over_soon_and_what_finds_no_room_is_counted() {
+async fn lines_are_flushed_after_a_delay_and_overflow_is_counted() {
     let directory = tempfile::tempdir().unwrap();
     let counts = Arc::<LogLines>::default();
     let settings =
         LogSettings { access: Some(directory.path().join("none")), ..LogSettings::default() };
-    // No writer takes the lines that are handed over.
+    // There is no writer, so the queue fills up.
     let (to_writer, mut messages) = mpsc::channel(1);
     let log = Arc::new(AccessLog { settings, zone: None, to_writer, counts: Arc::clone(&counts) });
     LocalSet::new()
         .run_until(async {
-            let lines = Lines::new(log);
+            let lines = WorkerLog::new(log);
             lines.write(&entry("/", None, None));
             lines.write(&entry("/", None, None));
             assert!(messages.try_recv().is_err(), "not yet");
             let Some(Message::Lines(batch)) = messages.recv().await else { panic!("no batch") };
             assert_eq!((batch.lines, batch.text.lines().count()), (2, 2));
 
-            let long = "/".repeat(BATCH);
+            let long = "/".repeat(BATCH_SIZE);
             for _ in 0..3 {
                 lines.write(&entry(&long, None, None));
             }

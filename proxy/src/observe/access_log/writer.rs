@@ -1,3 +1,5 @@
+//! The thread that writes the access log.
+
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -14,13 +16,13 @@ use crate::throttle::Throttle;
 /// A message to the writer.
 pub(super) enum Message {
     Lines(Batch),
-    /// Open the file anew.
+    /// Reopen the file.
     Reopen,
-    /// Say when everything before is written.
+    /// Reply once all earlier lines are written.
     Finish(std::sync::mpsc::Sender<()>),
 }
 
-/// The place where lines are written.
+/// The log's output.
 pub(super) enum Destination {
     Stdout,
     Stderr,
@@ -28,13 +30,13 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    /// Appends to a file, which is made if it is not there, for its owner and group only.
+    /// Opens a file for appending, creating it with mode 0640 if necessary.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).create(true).mode(0o640).open(path)?;
         Ok(Self::File { path: path.to_owned(), file })
     }
 
-    /// Opens the file anew, if there is one; the old one stays if that fails.
+    /// Reopens the file, if this is one. On failure the old file stays open.
     fn reopen(&mut self) -> io::Result<()> {
         if let Self::File { path, .. } = self {
             *self = Self::open(path)?;
@@ -42,7 +44,7 @@ impl Destination {
         Ok(())
     }
 
-    /// Whether another file has the log's name by now, or none.
+    /// Whether the open file has been renamed or deleted.
     fn was_moved(&self) -> bool {
         let Self::File { path, file } = self else { return false };
         let (Ok(open), found) = (file.metadata(), std::fs::metadata(path)) else { return false };
@@ -89,7 +91,7 @@ impl Writer {
     }
 
     fn write(&mut self, batch: &Batch) {
-        // This is checked once for each batch, so that logs can be rotated without a signal.
+        // Checking once per batch lets logs be rotated without a signal.
         if self.destination.was_moved() {
             self.reopen();
         }

@@ -1,5 +1,4 @@
-//! A request's place in its trace, in the form in which services pass it on (W3C Trace Context,
-//! level 1).
+//! The `traceparent` and `tracestate` headers (W3C Trace Context, level 1).
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
@@ -11,33 +10,33 @@ pub(super) const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 /// The flag `sampled` of a `traceparent`: the trace is exported.
 const SAMPLED: u8 = 1;
 
-/// The longest `tracestate` that is passed on, in bytes. Every service has to pass on this much
-/// (section 3.3.1.5).
-const LONGEST_STATE: usize = 512;
+/// Maximum `tracestate` length to propagate, in bytes. This is the minimum that section 3.3.1.5
+/// requires.
+const MAX_TRACESTATE_LEN: usize = 512;
 
-/// The trace that a request belongs to, as another service names it.
+/// The trace context received from a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Parent {
     pub(super) trace: TraceId,
     pub(super) span: SpanId,
     pub(super) sampled: bool,
-    /// The text that vendors add. It is passed on unread.
+    /// Vendor-specific data, propagated without parsing.
     pub(super) state: Option<HeaderValue>,
 }
 
 impl Parent {
-    /// Reads the two fields. `None` without a valid `traceparent`: then a new trace begins (section
-    /// 4.3).
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    /// Parses both headers. Returns `None` without a valid `traceparent`, in which case a new trace
+    /// starts (section 4.3).
+    pub(super) fn from_headers(headers: &HeaderMap) -> Option<Self> {
         let mut fields = headers.get_all(TRACEPARENT).iter();
         let (Some(field), None) = (fields.next(), fields.next()) else { return None };
         let (trace, span, sampled) = parse(field.as_bytes())?;
-        Some(Self { trace, span, sampled, state: state_of(headers) })
+        Some(Self { trace, span, sampled, state: tracestate(headers) })
     }
 }
 
-/// Parses `version-trace-span-flags` (section 3.2.2). A later version may have more text behind
-/// that, which is ignored.
+/// Parses `version-trace-span-flags` (section 3.2.2). Additional fields of later versions are
+/// ignored.
 fn parse(text: &[u8]) -> Option<(TraceId, SpanId, bool)> {
     const LENGTH: usize = 55;
     let (known, rest) = text.split_at_checked(LENGTH)?;
@@ -67,17 +66,17 @@ fn hex<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
     (text.len() == 2 * N).then_some(bytes)
 }
 
-/// Joins all fields to one list; `None` if that is too long to be passed on.
-fn state_of(headers: &HeaderMap) -> Option<HeaderValue> {
+/// Joins all `tracestate` headers. Returns `None` if the result is empty or too long.
+fn tracestate(headers: &HeaderMap) -> Option<HeaderValue> {
     let fields: Vec<_> = headers.get_all(TRACESTATE).iter().map(HeaderValue::as_bytes).collect();
     let joined = fields.join(&b","[..]);
-    if joined.is_empty() || joined.len() > LONGEST_STATE {
+    if joined.is_empty() || joined.len() > MAX_TRACESTATE_LEN {
         return None;
     }
     HeaderValue::from_bytes(&joined).ok()
 }
 
-/// Writes the header fields that tell the next service the request's place in its trace.
+/// Sets the trace context headers for the next service.
 pub(super) fn write(
     headers: &mut HeaderMap,
     trace: TraceId,
@@ -112,9 +111,9 @@ mod tests {
     }
 
     #[test]
-    fn only_what_the_specification_allows_is_continued() {
+    fn only_a_valid_traceparent_is_continued() {
         let good = format!("00-{TRACE}-{SPAN}-01");
-        let parent = Parent::of(&headers(&[&good], &["a=1", "b=2"])).unwrap();
+        let parent = Parent::from_headers(&headers(&[&good], &["a=1", "b=2"])).unwrap();
         assert_eq!(
             (parent.trace.to_string(), parent.span.to_string()),
             (TRACE.to_owned(), SPAN.to_owned())
@@ -137,22 +136,22 @@ mod tests {
             (format!("00-{TRACE}-{SPAN}-0x"), None),
             (String::new(), None),
         ] {
-            let parent = Parent::of(&headers(&[&text], &[]));
+            let parent = Parent::from_headers(&headers(&[&text], &[]));
             assert_eq!(parent.map(|parent| parent.sampled), sampled, "{text}");
         }
-        assert_eq!(Parent::of(&headers(&[&good, &good], &[])), None, "which one?");
-        assert_eq!(Parent::of(&headers(&[], &["a=1"])), None);
+        assert_eq!(Parent::from_headers(&headers(&[&good, &good], &[])), None, "which one?");
+        assert_eq!(Parent::from_headers(&headers(&[], &["a=1"])), None);
         let long = format!("a={}", "x".repeat(511));
-        assert_eq!(Parent::of(&headers(&[&good], &[&long])).unwrap().state, None);
+        assert_eq!(Parent::from_headers(&headers(&[&good], &[&long])).unwrap().state, None);
     }
 
     #[test]
-    fn what_is_told_is_read_as_it_was_meant() {
+    fn trace_context_round_trips() {
         let mut fields = headers(&["00-1-2-3", "junk"], &["a=1"]);
         let (trace, span) = (TraceId([7; 16]), SpanId([1, 0, 0, 0, 0, 0, 0, 9]));
         for (sampled, state) in [(true, Some(HeaderValue::from_static("c=3"))), (false, None)] {
             write(&mut fields, trace, span, sampled, state.as_ref());
-            assert_eq!(Parent::of(&fields), Some(Parent { trace, span, sampled, state }));
+            assert_eq!(Parent::from_headers(&fields), Some(Parent { trace, span, sampled, state }));
         }
         assert!(!fields.contains_key(TRACESTATE));
     }

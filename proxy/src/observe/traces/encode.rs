@@ -61,7 +61,7 @@ fn attributes(message: &mut Message, field: u32, attributes: &Attributes) {
     for (name, value) in &attributes.0 {
         message.message(field, |pair| {
             pair.bytes(1, name.as_bytes());
-            // Zero or an empty text is written, too, since the field says which type the value has.
+            // Write default values too: in a `oneof`, the field number determines the type.
             pair.message(2, |any| match value {
                 Value::Text(text) => any.always_bytes(1, text.as_bytes()),
                 Value::Flag(flag) => any.always_number(2, u64::from(*flag)),
@@ -71,8 +71,7 @@ fn attributes(message: &mut Message, field: u32, attributes: &Attributes) {
     }
 }
 
-/// A message that is being written. Fields with the default of their type are left out, as protobuf
-/// does.
+/// A protobuf message encoder. As in proto3, fields with default values are omitted.
 #[derive(Default)]
 struct Message(Vec<u8>);
 
@@ -129,8 +128,8 @@ impl Message {
     }
 }
 
-/// Returns how many spans an `ExportTraceServiceResponse` says are rejected
-/// (`partial_success.rejected_spans`); `None` if it says nothing, or is no such message.
+/// Returns `partial_success.rejected_spans` of an `ExportTraceServiceResponse`, or `None` if it is
+/// absent or the message is malformed.
 pub(super) fn rejected(response: &[u8]) -> Option<u64> {
     let Field::Bytes(partial) = field(response, 1)? else { return None };
     let Field::Number(count) = field(partial, 1)? else { return None };
@@ -180,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_collector_rejects_is_read_and_junk_is_not() {
+    fn rejected_spans_are_parsed_and_garbage_is_ignored() {
         for (response, count) in [
             (&[][..], None),
             (&[0x0a, 0], None),

@@ -1,4 +1,4 @@
-//! The queue of spans, and the thread that sends them from there to the collector.
+//! The span queue and the lifecycle of its sender thread.
 
 use std::convert::Infallible;
 use std::io;
@@ -21,17 +21,17 @@ use crate::metrics::{SpanResult, Spans};
 use crate::outgoing::http_client;
 use crate::outgoing::trust::TrustError;
 
-/// How many batches may wait for the collector: some 4,000 spans, 20 MiB at the very most. Further
-/// ones are dropped and counted.
-const QUEUE: usize = 64;
+/// Queue capacity in batches: about 4,000 spans, or at most 20 MiB. Further batches are dropped and
+/// counted.
+const QUEUE_CAPACITY: usize = 64;
 
-/// How long the end of the process may be delayed by spans that are not sent yet.
+/// How long shutdown waits for pending spans to be sent.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Sends spans to the collector that the settings name.
+/// Sends spans to the configured collector.
 pub(crate) struct Exporter {
     settings: TraceSettings,
-    /// The header fields of its requests. If their file changes, a new exporter is made.
+    /// Extra request headers. If their file changes, a reload creates a new exporter.
     headers: HeaderMap,
     to_sender: mpsc::Sender<Vec<Span>>,
     counts: Arc<Spans>,
@@ -48,18 +48,17 @@ pub(crate) struct Exporters {
 /// The thread of one exporter.
 struct SenderThread {
     stop: watch::Sender<bool>,
-    /// Disconnected when the thread has ended.
+    /// Disconnected when the thread has exited.
     ended: std::sync::mpsc::Receiver<Infallible>,
 }
 
 impl Exporters {
-    /// `counts` has the results of all spans.
+    /// Creates an empty set whose exporters record their results in `counts`.
     pub(crate) fn new(counts: &Arc<Spans>) -> Self {
         Self { counts: Arc::clone(counts), threads: Mutex::default() }
     }
 
-    /// Makes all exporters send the spans that they still have. Waits for that, but for
-    /// [`FLUSH_TIMEOUT`] at most.
+    /// Makes all exporters send their remaining spans, and waits up to [`FLUSH_TIMEOUT`] for them.
     pub(crate) fn finish(&self) {
         let deadline = Instant::now() + FLUSH_TIMEOUT;
         let threads =
@@ -68,7 +67,7 @@ impl Exporters {
             thread.stop.send_replace(true);
         }
         for thread in &threads {
-            // If the time is over, the rest of the spans is lost: the process ends.
+            // On timeout the remaining spans are lost, since the process is exiting.
             let _ = thread.ended.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
     }
@@ -80,11 +79,11 @@ impl Exporters {
     }
 }
 
-/// Why nothing can be sent to a collector.
+/// An error setting up trace export.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TracesError {
-    /// The file of header fields can't be read.
+    /// The headers file can't be read.
     #[error("headers-file: can't read {}: {source}", .path.display())]
     Unreadable {
         /// The file.
@@ -92,7 +91,7 @@ pub enum TracesError {
         /// The cause.
         source: io::Error,
     },
-    /// The file has a line that is no header field. The line may be a secret, and is not shown.
+    /// A line in the headers file is not a header. Its text is omitted, since it may be secret.
     #[error("headers-file: line {line} of {} is not of the form `Name: value`", .path.display())]
     NoField {
         /// The file.
@@ -100,7 +99,7 @@ pub enum TracesError {
         /// The line's number, from 1.
         line: usize,
     },
-    /// The collector's certificate can't be verified.
+    /// The trust anchors for the collector can't be loaded.
     #[error("ca: {0}")]
     Trust(#[from] TrustError),
     /// The thread that sends spans can't be started.
@@ -109,32 +108,32 @@ pub enum TracesError {
 }
 
 impl Exporter {
-    /// Reads the files that the settings name, and starts the thread, which ends with the last
-    /// reference. Returns `previous` if its settings and files are the same.
+    /// Reads the configured files and starts the sender thread, which exits when the last reference
+    /// is dropped. Reuses `previous` if its settings and files are unchanged.
     ///
     /// # Errors
     ///
-    /// [`TracesError`]. A collector that can't be reached is no error.
+    /// Returns a [`TracesError`]. An unreachable collector is not an error.
     pub(crate) fn open(
         settings: &TraceSettings,
         exporters: &Exporters,
         previous: Option<&Arc<Self>>,
     ) -> Result<Option<Arc<Self>>, TracesError> {
         let Some(endpoint) = &settings.endpoint else { return Ok(None) };
-        let headers = headers_of(settings)?;
-        // Anchors are read anew by each reload, as for upstreams.
+        let headers = load_headers(settings)?;
+        // As for upstreams, every reload rereads the trust anchors.
         let reads_anchors = endpoint.is_secure() && settings.ca.is_some();
         let same = previous.filter(|previous| !reads_anchors && previous.settings == *settings);
         if let Some(same) = same.filter(|previous| previous.headers == headers) {
             return Ok(Some(Arc::clone(same)));
         }
-        let tls = tls_of(settings, endpoint)?;
-        let (to_sender, spans) = mpsc::channel(QUEUE);
+        let tls = tls_config(settings, endpoint)?;
+        let (to_sender, spans) = mpsc::channel(QUEUE_CAPACITY);
         let (stop, stopped) = watch::channel(false);
         let counts = &exporters.counts;
         let sender = Sender::new(settings, &headers, tls, counts, stopped);
-        if let Some(doubt) = Self::doubt(settings) {
-            tracing::warn!("{doubt}");
+        if let Some(warning) = Self::warning(settings) {
+            tracing::warn!("{warning}");
         }
         let ended = sender.start(spans).map_err(TracesError::Thread)?;
         exporters.started(SenderThread { stop, ended });
@@ -146,14 +145,14 @@ impl Exporter {
         })))
     }
 
-    /// Returns a warning if the header fields are sent in plain text to another machine.
-    pub(crate) fn doubt(settings: &TraceSettings) -> Option<String> {
+    /// Returns a warning if the headers would be sent unencrypted to another machine.
+    pub(crate) fn warning(settings: &TraceSettings) -> Option<String> {
         let endpoint = settings.endpoint.as_ref().filter(|endpoint| !endpoint.is_secure())?;
         let host = endpoint.host();
         let address = without_brackets(host).parse::<IpAddr>();
-        let is_here =
+        let is_local =
             address.map_or(host == "localhost", |address| address.to_canonical().is_loopback());
-        (settings.headers_file.is_some() && !is_here).then(|| {
+        (settings.headers_file.is_some() && !is_local).then(|| {
             format!(
                 "traces.headers-file: anyone on the network path to {host} can read it: use an \
                  https endpoint"
@@ -161,22 +160,22 @@ impl Exporter {
         })
     }
 
-    /// Reads the files that the settings name, and starts nothing.
+    /// Checks the configured files without starting a thread.
     ///
     /// # Errors
     ///
-    /// Those of [`Self::open`].
+    /// The same as [`Self::open`].
     pub(crate) fn check(settings: &TraceSettings) -> Result<(), TracesError> {
         let Some(endpoint) = &settings.endpoint else { return Ok(()) };
-        headers_of(settings)?;
-        tls_of(settings, endpoint).map(drop)
+        load_headers(settings)?;
+        tls_config(settings, endpoint).map(drop)
     }
 
     pub(crate) fn settings(&self) -> &TraceSettings {
         &self.settings
     }
 
-    /// Takes spans to send them; drops them if too many wait already.
+    /// Queues spans for export, or drops them if the queue is full.
     pub(super) fn enqueue(&self, spans: Vec<Span>) {
         let count = spans.len() as u64;
         if self.to_sender.try_send(spans).is_err() {
@@ -185,11 +184,11 @@ impl Exporter {
     }
 }
 
-fn headers_of(settings: &TraceSettings) -> Result<HeaderMap, TracesError> {
+fn load_headers(settings: &TraceSettings) -> Result<HeaderMap, TracesError> {
     settings.headers_file.as_deref().map_or_else(|| Ok(HeaderMap::new()), headers_file::read)
 }
 
-fn tls_of(
+fn tls_config(
     settings: &TraceSettings,
     endpoint: &CollectorUrl,
 ) -> Result<Option<Arc<ClientConfig>>, TracesError> {
@@ -205,7 +204,7 @@ mod tests {
 
     use super::*;
     use crate::config::Share;
-    use crate::observe::traces::sender::{LARGEST, REQUEST_TIMEOUT};
+    use crate::observe::traces::sender::{MAX_REQUEST_SPANS, REQUEST_TIMEOUT};
     use crate::observe::traces::span::{Attributes, SpanKind};
     use crate::trace_ids::{SpanId, TraceId};
 
@@ -240,27 +239,27 @@ mod tests {
     }
 
     #[test]
-    fn a_collector_that_hangs_costs_spans_and_nothing_else() {
-        // The kernel accepts connections, and no program answers.
+    fn a_hung_collector_drops_spans_without_blocking() {
+        // The kernel accepts connections, but nothing responds.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (exporter, exporters) = exporter_to(&listener);
         let began = Instant::now();
-        for _ in 0..10 * QUEUE {
+        for _ in 0..10 * QUEUE_CAPACITY {
             exporter.enqueue(vec![span(), span()]);
         }
         assert!(began.elapsed() < REQUEST_TIMEOUT, "nobody waited");
         let dropped = exporters.counts.get(SpanResult::Dropped);
-        // The thread has taken some of them, up to those of one request.
-        let kept = (QUEUE + LARGEST / 2 + 1) as u64;
-        let handed = 10 * QUEUE as u64;
+        // The thread has dequeued at most one request's worth of spans.
+        let kept = (QUEUE_CAPACITY + MAX_REQUEST_SPANS / 2 + 1) as u64;
+        let handed = 10 * QUEUE_CAPACITY as u64;
         assert!(
-            dropped >= 2 * (handed - kept) && dropped <= 2 * (handed - QUEUE as u64),
+            dropped >= 2 * (handed - kept) && dropped <= 2 * (handed - QUEUE_CAPACITY as u64),
             "{dropped}"
         );
     }
 
     #[test]
-    fn the_end_waits_for_what_is_not_sent() {
+    fn shutdown_flushes_pending_spans() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (exporter, exporters) = exporter_to(&listener);
         exporter.enqueue(vec![span(), span(), span()]);
@@ -270,7 +269,7 @@ mod tests {
             let _part = stream.read(&mut [0; 65536]).unwrap();
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
         });
-        // A reload has replaced it meanwhile.
+        // As if a reload had replaced the exporter.
         drop(exporter);
         exporters.finish();
         assert_eq!(exporters.counts.get(SpanResult::Exported), 3);
@@ -278,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_address_is_found_as_well_as_a_base() {
+    fn the_configured_path_is_the_fallback_after_a_404() {
         use std::io::{Read, Write};
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}/all/spans", listener.local_addr().unwrap()).parse().ok();
@@ -309,24 +308,24 @@ mod tests {
     }
 
     #[test]
-    fn the_end_does_not_wait_for_a_collector_that_is_gone() {
+    fn shutdown_does_not_wait_for_an_unreachable_collector() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (exporter, exporters) = exporter_to(&listener);
         drop(listener);
-        (0..2 * QUEUE).for_each(|_| exporter.enqueue(vec![span()]));
+        (0..2 * QUEUE_CAPACITY).for_each(|_| exporter.enqueue(vec![span()]));
         let began = Instant::now();
         exporters.finish();
         assert!(began.elapsed() < FLUSH_TIMEOUT, "refused at once, and not asked again");
         let [exported, dropped, failed] = exporters.counts.all();
-        assert_eq!((exported, dropped + failed), (0, 2 * QUEUE as u64));
+        assert_eq!((exported, dropped + failed), (0, 2 * QUEUE_CAPACITY as u64));
     }
 
     #[test]
-    fn fields_in_plain_text_are_doubted_unless_they_stay_here() {
-        let doubt = |endpoint: &str, has_fields: bool| {
+    fn unencrypted_headers_cause_a_warning_except_on_loopback() {
+        let warning = |endpoint: &str, has_fields: bool| {
             let headers_file = has_fields.then(|| "fields".into());
             let endpoint = Some(endpoint.parse().unwrap());
-            Exporter::doubt(&TraceSettings { endpoint, headers_file, ..TraceSettings::default() })
+            Exporter::warning(&TraceSettings { endpoint, headers_file, ..TraceSettings::default() })
         };
         for here in [
             "http://127.0.0.1:4318",
@@ -334,10 +333,10 @@ mod tests {
             "http://[::1]:4318",
             "https://collector",
         ] {
-            assert_eq!(doubt(here, true), None, "{here}");
+            assert_eq!(warning(here, true), None, "{here}");
         }
-        assert_eq!(doubt("http://collector:4318", false), None);
-        assert!(doubt("http://collector:4318", true).unwrap().contains("collector"));
-        assert!(doubt("http://192.0.2.1", true).is_some());
+        assert_eq!(warning("http://collector:4318", false), None);
+        assert!(warning("http://collector:4318", true).unwrap().contains("collector"));
+        assert!(warning("http://192.0.2.1", true).is_some());
     }
 }

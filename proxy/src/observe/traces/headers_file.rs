@@ -1,4 +1,4 @@
-//! The file of header fields that requests to the collector have, like its token.
+//! `traces.headers-file`: extra headers for the collector, such as a token.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -9,19 +9,18 @@ use http::header::{HeaderName, HeaderValue};
 
 use super::exporter::TracesError;
 
-/// The length of the longest file, in bytes.
-const MAX_FILE: usize = 64 * 1024;
+/// Maximum file size in bytes.
+const MAX_FILE_LEN: usize = 64 * 1024;
 
-/// Reads the fields: a line `Name: value` for each. Empty lines, and those that begin with `#`, are
-/// skipped.
+/// Reads one `Name: value` header per line, skipping empty lines and `#` comments.
 ///
 /// # Errors
 ///
-/// If it can't be read, or every user of the machine may read it, or a line is no header field.
+/// Fails if the file is unreadable, is accessible to all users, or has a malformed line.
 pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
     let unreadable = |source| TracesError::Unreadable { path: path.to_owned(), source };
     let metadata = std::fs::metadata(path).map_err(unreadable)?;
-    if !metadata.is_file() || metadata.len() > MAX_FILE as u64 {
+    if !metadata.is_file() || metadata.len() > MAX_FILE_LEN as u64 {
         return Err(unreadable(io::Error::other(
             "it is not a regular file, or is larger than 64 KiB",
         )));
@@ -31,7 +30,7 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
             "everybody may read it, or change it: chmod o= it",
         )));
     }
-    let text = keycore_files::read_secret(path, MAX_FILE).map_err(unreadable)?;
+    let text = keycore_files::read_secret(path, MAX_FILE_LEN).map_err(unreadable)?;
     let text = keycore_files::text(&text).map_err(|error| unreadable(io::Error::other(error)))?;
     let mut headers = HeaderMap::new();
     for (at, line) in text.lines().enumerate() {
@@ -63,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_read_and_what_is_none_is_not_shown() {
+    fn headers_are_parsed_and_malformed_lines_are_not_echoed() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("headers");
         private(&path, "# token\n\nX-Key:  a:b \nx-key: c\n");

@@ -1,10 +1,12 @@
+//! Generation of trace and span IDs.
+
 use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
 
 use crate::trace_ids::{SpanId, TraceId};
 
-/// Makes ids for traces and spans: hashes a counter with a random key. That is fast, and two
-/// workers don't make the same ids.
+/// Generates IDs by hashing a counter with a random key. This is fast, and each worker has its own
+/// key.
 #[derive(Default)]
 pub(super) struct Ids {
     hasher: RandomState,
@@ -12,7 +14,7 @@ pub(super) struct Ids {
 }
 
 impl Ids {
-    /// Returns a number that may be any but zero, each equally likely.
+    /// Returns a uniformly distributed non-zero number.
     pub(super) fn number(&self) -> u64 {
         self.count.set(self.count.get().wrapping_add(1));
         self.hasher.hash_one(self.count.get()).max(1)

@@ -22,67 +22,68 @@ use crate::metrics::{SpanResult, Spans};
 use crate::outgoing::http_client::{self, exchange, retry_after};
 use crate::throttle::Throttle;
 
-/// A request that has this many spans takes no further batch.
-pub(super) const LARGEST: usize = 512;
+/// No further batches are merged into a request once it has this many spans.
+pub(super) const MAX_REQUEST_SPANS: usize = 512;
 
 /// How long one request may take, from resolving the name to the end of the response.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause before a batch is sent again. It doubles each time, up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// The delay before the first retry. It doubles each time, up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// See [`FIRST_PAUSE`].
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// The maximum delay between retries, unless the collector asks for more.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// How long the proxy tries to send a batch.
-const LONGEST_TRY: Duration = Duration::from_secs(60);
+/// How long a batch is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Longest response that is read: it says how many spans were refused, and why.
-const LONGEST_RESPONSE: usize = 64 * 1024;
+/// Maximum response size. The response says how many spans were rejected, and why.
+const MAX_RESPONSE_LEN: usize = 64 * 1024;
 
-/// What the sending thread needs.
+/// The state of the sender thread.
 pub(super) struct Sender {
     settings: TraceSettings,
     headers: HeaderMap,
     tls: Option<Arc<ClientConfig>>,
     counts: Arc<Spans>,
-    /// Whether the collector answers at the path that the endpoint has, not at `/v1/traces` below
+    /// Whether the collector accepts spans at the configured path rather than at `/v1/traces` below
     /// it.
-    as_written: Cell<bool>,
-    /// Whether the collector took none of the last request, and the log says so.
-    refused: Cell<bool>,
+    uses_configured_path: Cell<bool>,
+    /// Whether a failure has been logged and no request has succeeded since.
+    is_failing: Cell<bool>,
     log_throttle: Throttle,
-    /// Becomes true when the process ends.
+    /// Becomes true at shutdown.
     stopped: watch::Receiver<bool>,
 }
 
-/// Why a batch was not taken.
+/// The reason why an export request failed.
 #[derive(Debug, thiserror::Error)]
-enum Refusal {
-    #[error("it can't be asked: {0}")]
+enum ExportError {
+    #[error("the request failed: {0}")]
     Unreachable(io::Error),
     #[error("it did not answer within {REQUEST_TIMEOUT:?}")]
-    Silent,
+    TimedOut,
     #[error("it answered {status}")]
     Status { status: StatusCode, retry_after: Option<Duration> },
 }
 
-impl Refusal {
-    /// Returns how long to wait before the batch is sent again: `own`, or longer if the collector
-    /// says so. `None` if sending it again is of no use (OTLP specification, "Failures").
-    fn pause(&self, own: Duration) -> Option<Duration> {
+impl ExportError {
+    /// Returns the delay before a retry: `backoff`, or `Retry-After` if that is longer. Returns
+    /// `None` if the error is not retryable (OTLP specification, "Failures").
+    fn delay(&self, backoff: Duration) -> Option<Duration> {
         match *self {
-            Self::Unreachable(_) | Self::Silent => Some(own),
+            Self::Unreachable(_) | Self::TimedOut => Some(backoff),
             Self::Status { status, retry_after } => {
-                let passes = matches!(
+                let is_retryable = matches!(
                     status,
                     StatusCode::TOO_MANY_REQUESTS
                         | StatusCode::BAD_GATEWAY
                         | StatusCode::SERVICE_UNAVAILABLE
                         | StatusCode::GATEWAY_TIMEOUT
                 );
-                // At least `own`: a collector whose clock is behind asks for no pause.
-                passes.then(|| retry_after.map_or(own, |asked| asked.max(own)))
+                // Wait at least `backoff`: if the collector's clock is behind, its `Retry-After`
+                // date is in the past.
+                is_retryable.then(|| retry_after.map_or(backoff, |asked| asked.max(backoff)))
             }
         }
     }
@@ -101,14 +102,14 @@ impl Sender {
             headers: headers.clone(),
             tls,
             counts: Arc::clone(counts),
-            as_written: Cell::new(false),
-            refused: Cell::new(false),
+            uses_configured_path: Cell::new(false),
+            is_failing: Cell::new(false),
             log_throttle: Throttle::bursts(2, Duration::from_secs(60)),
             stopped,
         }
     }
 
-    /// Starts the thread. The receiver that it returns is disconnected when the thread ends.
+    /// Starts the thread. The returned receiver is disconnected when the thread exits.
     pub(super) fn start(
         self,
         spans: mpsc::Receiver<Vec<Span>>,
@@ -134,8 +135,8 @@ impl Sender {
                 next = queue.recv() => next,
             };
             let Some(mut spans) = next else { return };
-            // Batches that wait already are sent in the same request.
-            while spans.len() < LARGEST {
+            // Merge already queued batches into the same request.
+            while spans.len() < MAX_REQUEST_SPANS {
                 let Ok(more) = queue.try_recv() else { break };
                 spans.extend(more);
             }
@@ -144,85 +145,84 @@ impl Sender {
     }
 
     async fn is_stopped(&self) {
-        // An error means that the sender is gone, which is the process's end, too.
+        // An error means that the channel was closed, which also signals shutdown.
         let _ = self.stopped.clone().wait_for(|stopped| *stopped).await;
     }
 
-    /// Sends the spans, again and again, until the collector takes them or [`LONGEST_TRY`] is over.
+    /// Sends the spans, retrying until the collector accepts them or [`RETRY_TIMEOUT`] expires.
     async fn deliver(&self, spans: &[Span], queue: &mpsc::Receiver<Vec<Span>>) {
         let body = Bytes::from(encode::request(&self.settings.service_name, spans));
         let (count, began) = (spans.len() as u64, Instant::now());
-        let mut own = FIRST_PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         let collector = self.settings.endpoint.as_ref().map_or("", CollectorUrl::authority);
         loop {
-            let refusal = match self.send(body.clone()).await {
+            let failure = match self.send(body.clone()).await {
                 Ok(rejected) => {
                     let rejected = rejected.min(count);
                     self.counts.add(SpanResult::Exported, count - rejected);
                     self.counts.add(SpanResult::Failed, rejected);
-                    if self.refused.take() {
+                    if self.is_failing.take() {
                         tracing::info!(collector, "the trace collector accepts spans again");
                     }
                     return;
                 }
-                Err(refusal) => refusal,
+                Err(failure) => failure,
             };
-            // One line in the log until the collector takes spans again.
-            if !self.refused.get()
+            // Log only once per outage.
+            if !self.is_failing.get()
                 && let Some(held_back) = self.log_throttle.pass()
             {
-                self.refused.set(true);
+                self.is_failing.set(true);
                 tracing::warn!(
-                    collector, reason = %refusal, held_back,
+                    collector, reason = %failure, held_back,
                     "the trace collector is not accepting spans"
                 );
             }
-            // The exporter was replaced, or the process ends: this attempt was the last.
-            let is_late = queue.is_closed() || *self.stopped.borrow();
-            let pause = refusal.pause(own).filter(|_| !is_late);
-            let gives_up = pause.is_none_or(|pause| began.elapsed() + pause > LONGEST_TRY);
+            // Don't retry if the exporter was replaced or the process is shutting down.
+            let is_stopping = queue.is_closed() || *self.stopped.borrow();
+            let delay = failure.delay(backoff).filter(|_| !is_stopping);
+            let gives_up = delay.is_none_or(|delay| began.elapsed() + delay > RETRY_TIMEOUT);
             if gives_up {
                 self.counts.add(SpanResult::Failed, count);
             }
-            let Some(pause) = pause else { return };
+            let Some(delay) = delay else { return };
             if gives_up {
-                // The next spans wait as long as the collector asks for, up to a limit.
-                return self.sleep(pause.min(LONGEST_TRY)).await;
+                // Still back off before sending the next batch, up to a limit.
+                return self.sleep(delay.min(RETRY_TIMEOUT)).await;
             }
-            self.sleep(pause).await;
-            own = (own * 2).min(LONGEST_PAUSE);
+            self.sleep(delay).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Waits for this time, or until the process ends.
-    async fn sleep(&self, pause: Duration) {
+    /// Sleeps for `delay`, or until shutdown.
+    async fn sleep(&self, delay: Duration) {
         tokio::select! {
-            () = sleep(pause) => {}
+            () = sleep(delay) => {}
             () = self.is_stopped() => {}
         }
     }
 
-    /// Sends one request. Returns how many of its spans the collector rejects for good.
-    async fn send(&self, body: Bytes) -> Result<u64, Refusal> {
+    /// Sends one request, and returns the number of spans that the collector rejected permanently.
+    async fn send(&self, body: Bytes) -> Result<u64, ExportError> {
         let Some(endpoint) = &self.settings.endpoint else { return Ok(0) };
-        let (path, written) = (endpoint.path(), endpoint.configured_path());
-        if !self.as_written.get() {
+        let (path, configured) = (endpoint.path(), endpoint.configured_path());
+        if !self.uses_configured_path.get() {
             let answer = self.send_to(endpoint, &path, body.clone()).await;
-            let is_elsewhere = matches!(
+            let is_not_found = matches!(
                 &answer,
-                Err(Refusal::Status {
+                Err(ExportError::Status {
                     status: StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED,
                     ..
                 })
             );
-            // The configured path may already be the whole one, of a collector that does not use
-            // `/v1/traces`.
-            if !is_elsewhere || written == "/" || path == written {
+            // Fall back to the configured path, for collectors that don't use `/v1/traces`.
+            if !is_not_found || configured == "/" || path == configured {
                 return answer;
             }
         }
-        let answer = self.send_to(endpoint, written, body).await;
-        self.as_written.set(answer.is_ok());
+        let answer = self.send_to(endpoint, configured, body).await;
+        self.uses_configured_path.set(answer.is_ok());
         answer
     }
 
@@ -231,8 +231,8 @@ impl Sender {
         endpoint: &CollectorUrl,
         path: &str,
         body: Bytes,
-    ) -> Result<u64, Refusal> {
-        let invalid = |error: http::Error| Refusal::Unreachable(io::Error::other(error));
+    ) -> Result<u64, ExportError> {
+        let invalid = |error: http::Error| ExportError::Unreachable(io::Error::other(error));
         let mut request = Request::builder()
             .method(Method::POST)
             .uri(path)
@@ -247,15 +247,15 @@ impl Sender {
             endpoint.host(),
             endpoint.port(),
             request,
-            LONGEST_RESPONSE,
+            MAX_RESPONSE_LEN,
         );
-        let response = timeout(REQUEST_TIMEOUT, answer).await.map_err(|_| Refusal::Silent)?;
-        let response = response.map_err(Refusal::Unreachable)?;
+        let response = timeout(REQUEST_TIMEOUT, answer).await.map_err(|_| ExportError::TimedOut)?;
+        let response = response.map_err(ExportError::Unreachable)?;
         if response.status().is_success() {
             return Ok(encode::rejected(response.body()).unwrap_or_default());
         }
-        let pause =
+        let delay =
             response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value.to_str().ok()?));
-        Err(Refusal::Status { status: response.status(), retry_after: pause })
+        Err(ExportError::Status { status: response.status(), retry_after: delay })
     }
 }

@@ -1,14 +1,14 @@
-//! A span: the record of one piece of work in a trace.
+//! Spans, their attributes and their timestamps.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use crate::trace_ids::{SpanId, SpanRef, TraceId};
 
-/// Longest text of an attribute, in bytes; clients choose some of them.
-const LONGEST: usize = 1024;
+/// Maximum length of a text attribute in bytes. Some values are supplied by clients.
+const MAX_TEXT_LEN: usize = 1024;
 
-/// A piece of work that has ended.
+/// A finished span.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) trace: TraceId,
@@ -21,9 +21,9 @@ pub(super) struct Span {
     pub(super) start: u64,
     pub(super) end: u64,
     pub(super) attributes: Attributes,
-    /// Whether it failed, by the conventions of its kind.
+    /// Whether the span has the status `Error`.
     pub(super) failed: bool,
-    /// The span of the handshake of the connection that the request came over.
+    /// The handshake span of the request's connection.
     pub(super) link: Option<SpanRef>,
 }
 
@@ -47,18 +47,18 @@ pub(super) enum Value {
 pub(super) struct Attributes(pub(super) Vec<(&'static str, Value)>);
 
 impl Attributes {
-    /// Adds a text. Bytes that are not UTF-8 become U+FFFD.
+    /// Adds a string attribute. Bytes that are not UTF-8 become U+FFFD.
     pub(super) fn text(&mut self, name: &'static str, value: impl AsRef<[u8]>) {
         let value = value.as_ref();
-        let mut text = String::from_utf8_lossy(&value[..value.len().min(LONGEST)]).into_owned();
+        let mut text = String::from_utf8_lossy(&value[..value.len().min(MAX_TEXT_LEN)]).into_owned();
         // The replacements may have made the text longer.
-        text.truncate(text.floor_char_boundary(LONGEST));
+        text.truncate(text.floor_char_boundary(MAX_TEXT_LEN));
         text.shrink_to_fit();
         self.0.push((name, Value::Text(text)));
     }
 
-    /// Adds a text, if there is one and it is not empty.
-    pub(super) fn maybe(&mut self, name: &'static str, value: Option<impl AsRef<[u8]>>) {
+    /// Adds a string attribute unless the value is `None` or empty.
+    pub(super) fn optional_text(&mut self, name: &'static str, value: Option<impl AsRef<[u8]>>) {
         if let Some(value) = value.filter(|value| !value.as_ref().is_empty()) {
             self.text(name, value);
         }
@@ -73,7 +73,7 @@ impl Attributes {
     }
 }
 
-/// The time at which something began, by the system's clock and by the monotonic one.
+/// A start time on both the wall clock and the monotonic clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Start {
     wall: u64,
@@ -82,11 +82,11 @@ pub(crate) struct Start {
 
 impl Start {
     pub(crate) fn now() -> Self {
-        Self::since(Instant::now())
+        Self::from_instant(Instant::now())
     }
 
-    /// Takes the time of a moment in the past.
-    pub(crate) fn since(at: Instant) -> Self {
+    /// Computes the wall-clock time of a past instant.
+    pub(crate) fn from_instant(at: Instant) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self { wall: nanos(now.saturating_sub(at.elapsed())), at }
     }
@@ -96,8 +96,8 @@ impl Start {
         self.wall
     }
 
-    /// Returns the time of a later moment in nanoseconds since 1970. If the clock is set meanwhile,
-    /// the time between the two is still right.
+    /// Returns the time of a later instant in nanoseconds since 1970. Durations stay correct even
+    /// if the system clock is stepped.
     pub(super) fn wall_at(self, later: Instant) -> u64 {
         self.wall.saturating_add(nanos(later.saturating_duration_since(self.at)))
     }

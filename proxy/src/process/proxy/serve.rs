@@ -260,7 +260,7 @@ impl MainThread {
 async fn feed_watchdog(shared: Arc<Shared>) {
     let Some(interval) = watchdog_interval() else { return };
     loop {
-        let all_answer = shared.views.all().await.silent == 0;
+        let all_answer = shared.engine_status.all().await.silent == 0;
         if all_answer {
             notify("WATCHDOG=1");
         }
@@ -278,7 +278,7 @@ async fn take_over(
     listen: impl FnOnce(),
 ) -> Result<(), RunError> {
     let ready = async {
-        while !shared.views.all().await.ready {
+        while !shared.engine_status.all().await.ready {
             sleep(LOOK_AGAIN).await;
         }
     };

@@ -1,5 +1,4 @@
-//! The state of the engines, as all workers together see it. Each worker has its own connections to
-//! them.
+//! Engine status aggregated over all workers, each of which has its own engine connections.
 
 mod metrics;
 
@@ -12,29 +11,28 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::signing::keys::{KeySource, SignerStatus, SigningCounts};
 
-/// How long a worker may take to answer. A worker that takes longer does not serve its clients,
-/// either.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a worker's reply. A worker that misses it isn't serving its clients either.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Asks all workers about the engines.
-pub(crate) struct Views {
-    workers: Vec<mpsc::UnboundedSender<Question>>,
+/// Queries all workers for their engine status.
+pub(crate) struct StatusCollector {
+    workers: Vec<mpsc::UnboundedSender<Query>>,
 }
 
-/// A question to a worker, which contains the channel for the answer.
-type Question = oneshot::Sender<(Vec<SignerStatus>, SigningCounts, Vec<(String, StoreStatus)>)>;
+/// A status query, in the form of its reply channel.
+type Query = oneshot::Sender<(Vec<SignerStatus>, SigningCounts, Vec<(String, StoreStatus)>)>;
 
-/// The questions that a worker must answer.
-pub(crate) struct Questions(mpsc::UnboundedReceiver<Question>);
+/// A worker's queue of status queries.
+pub(crate) struct StatusQueries(mpsc::UnboundedReceiver<Query>);
 
-/// The combined answers of all workers.
+/// The combined replies of all workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct View {
+pub(crate) struct EngineStatus {
     /// Whether every worker can get signatures for new handshakes.
     pub(crate) ready: bool,
-    /// How many workers did not answer in time.
+    /// The number of workers that did not reply in time.
     pub(crate) silent: usize,
-    /// The engines. An engine counts as up if it is up for all workers; numbers are sums.
+    /// The engines, with counters summed. An engine is up only if it is up for all workers.
     pub(crate) signers: Vec<SignerStatus>,
     /// The sums of all workers' counters.
     pub(crate) counts: SigningCounts,
@@ -51,14 +49,14 @@ pub(crate) struct EngineProblem<'a> {
     pub(crate) text: String,
 }
 
-impl Views {
-    /// Creates the channels for this number of workers. Each worker must answer its questions.
-    pub(crate) fn new(workers: usize) -> (Self, Vec<Questions>) {
-        let (workers, questions) = (0..workers)
+impl StatusCollector {
+    /// Creates one query channel per worker. Each worker must serve its receiver.
+    pub(crate) fn new(workers: usize) -> (Self, Vec<StatusQueries>) {
+        let (workers, status_queries) = (0..workers)
             .map(|_| mpsc::unbounded_channel())
-            .map(|(sender, receiver)| (sender, Questions(receiver)))
+            .map(|(sender, receiver)| (sender, StatusQueries(receiver)))
             .unzip();
-        (Self { workers }, questions)
+        (Self { workers }, status_queries)
     }
 
     /// The number of workers.
@@ -66,9 +64,9 @@ impl Views {
         self.workers.len()
     }
 
-    /// Asks all workers that are still running.
-    pub(crate) async fn all(&self) -> View {
-        let asked: Vec<_> = self
+    /// Queries all running workers and combines their replies.
+    pub(crate) async fn all(&self) -> EngineStatus {
+        let pending: Vec<_> = self
             .workers
             .iter()
             .filter_map(|worker| {
@@ -76,9 +74,9 @@ impl Views {
                 worker.send(answer).ok().map(|()| view)
             })
             .collect();
-        let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let mut all = View { ready: true, ..View::default() };
-        for view in asked {
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        let mut all = EngineStatus { ready: true, ..EngineStatus::default() };
+        for view in pending {
             match timeout_at(deadline, view).await {
                 Ok(Ok((signers, counts, stores))) => {
                     all.stores = stores;
@@ -96,17 +94,17 @@ impl Views {
     }
 }
 
-impl Questions {
-    /// Answers the questions to the calling worker until the process ends.
+impl StatusQueries {
+    /// Replies to queries on the calling worker until the process exits.
     pub(crate) async fn answer(mut self, keys: Arc<dyn KeySource>) {
-        while let Some(question) = self.0.recv().await {
-            // An error means that the answer is no longer needed.
-            let _ = question.send((keys.signers(), keys.counts(), keys.stores()));
+        while let Some(query) = self.0.recv().await {
+            // Sending fails if the query has timed out.
+            let _ = query.send((keys.signers(), keys.counts(), keys.stores()));
         }
     }
 }
 
-impl View {
+impl EngineStatus {
     pub(crate) fn engine_problems(&self) -> Vec<EngineProblem<'_>> {
         let mut problems = Vec::new();
         for (engine, status) in &self.stores {
@@ -147,7 +145,7 @@ impl View {
     }
 }
 
-/// Whether a new handshake can be signed. One engine is enough.
+/// Whether a new handshake can be signed, which needs only one engine to be up.
 pub(crate) fn is_ready(signers: &[SignerStatus]) -> bool {
     signers.is_empty() || signers.iter().any(|signer| signer.up)
 }
@@ -172,14 +170,14 @@ mod tests {
 
     #[test]
     fn one_engine_is_enough_and_none_is_not() {
-        assert!(is_ready(&[]), "keys that nobody could take away");
+        assert!(is_ready(&[]), "a key source without engines is always ready");
         assert!(is_ready(&[engine("0", false), engine("1", true)]));
         assert!(!is_ready(&[engine("0", false), engine("1", false)]));
     }
 
     #[test]
     fn each_worker_needs_an_engine_and_counts_are_added() {
-        let mut view = View { ready: true, ..View::default() };
+        let mut view = EngineStatus { ready: true, ..EngineStatus::default() };
         view.add(vec![engine("0", true), engine("1", true)]);
         view.add(vec![engine("0", true), engine("1", false)]);
         assert!(view.ready);
@@ -196,12 +194,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_worker_that_hangs_is_noticed_and_one_that_has_ended_is_not_awaited() {
-        let (views, mut questions) = Views::new(3);
-        let mut answering = questions.remove(0);
-        let ended = questions.remove(0);
+    async fn a_hung_worker_is_counted_and_an_exited_one_is_skipped() {
+        let (engine_status, mut status_queries) = StatusCollector::new(3);
+        let mut answering = status_queries.remove(0);
+        let ended = status_queries.remove(0);
         drop(ended);
-        let _hanging = questions;
+        let _hanging = status_queries;
         let answer = async {
             answering
                 .0
@@ -215,16 +213,16 @@ mod tests {
                 ))
                 .unwrap();
         };
-        let (view, ()) = tokio::join!(views.all(), answer);
+        let (view, ()) = tokio::join!(engine_status.all(), answer);
         let counts = SigningCounts { hedges: 2, ..SigningCounts::default() };
         assert_eq!(
             view,
-            View {
+            EngineStatus {
                 ready: false,
                 silent: 1,
                 signers: vec![engine("0", true)],
                 counts,
-                ..View::default()
+                ..EngineStatus::default()
             }
         );
     }

@@ -1,12 +1,12 @@
-//! The metrics of the engines, as all workers together see them.
+//! Engine metrics, aggregated over all workers.
 
 use keycore_wire::StoreStatus;
 
-use super::View;
-use crate::metrics::{Area, Page};
+use super::EngineStatus;
+use crate::metrics::{Collector, Page};
 use crate::signing::keys::SignerStatus;
 
-impl View {
+impl EngineStatus {
     fn write_stores(&self, page: &mut Page) {
         type Value = fn(&StoreStatus) -> Option<u32>;
         let gauges: [(&str, &str, Value); 3] = [
@@ -37,7 +37,7 @@ impl View {
     }
 }
 
-impl Area for View {
+impl Collector for EngineStatus {
     fn write(&self, page: &mut Page) {
         if self.signers.is_empty() {
             return;
@@ -125,7 +125,7 @@ mod tests {
             ..SignerStatus::default()
         };
         let mut page = Page::default();
-        View { signers: vec![engine], ..View::default() }.write(&mut page);
+        EngineStatus { signers: vec![engine], ..EngineStatus::default() }.write(&mut page);
         let text = page.into_text();
         for (name, value) in [
             ("up", "1"),

@@ -1,4 +1,4 @@
-//! Calculates what happened in each second from counters that only grow.
+//! Derives per-second samples and events from cumulative counters.
 
 use std::collections::HashMap;
 
@@ -6,52 +6,52 @@ use time::OffsetDateTime;
 
 use super::history::{Event, EventKind, History, Sample};
 use super::millis;
-use crate::admin::views::View;
+use crate::admin::engine_status::EngineStatus;
 use crate::generation::Generation;
-use crate::metrics::{HandshakeResult, Metrics, Spreads};
+use crate::metrics::{HandshakeResult, Metrics, HistogramSnapshot};
 use crate::signing::keys::{SignerStatus, SigningCounts};
 use crate::upstream::ServerGroups;
 
-/// How many upstream servers are followed. With more of them, the page shows only their current
-/// state.
-const SERVERS: usize = 500;
+/// Maximum upstream servers whose state changes are tracked. With more servers, the page shows only
+/// their current state.
+const MAX_TRACKED_SERVERS: usize = 500;
 
-/// The values of all counters at the last sample.
-pub(super) struct Follower {
-    last: Option<Counted>,
+/// Remembers the previous counter values and states, to compute differences.
+pub(super) struct Sampler {
+    last: Option<Snapshot>,
     signers: Vec<SignerStatus>,
     servers: HashMap<(String, String), bool>,
 }
 
-struct Counted {
+struct Snapshot {
     moment: OffsetDateTime,
     handshakes: [u64; HandshakeResult::ALL.len()],
     requests: (u64, u64),
-    signatures: Spreads,
+    signatures: HistogramSnapshot,
     counts: SigningCounts,
     reloads: (u64, u64),
 }
 
-impl Follower {
+impl Sampler {
     pub(super) fn new() -> Self {
         Self { last: None, signers: Vec::new(), servers: HashMap::new() }
     }
 
-    /// Adds what happened since the last call to the history. The first call only stores the
-    /// counters.
+    /// Adds a sample and events for the time since the previous call. The first call only records
+    /// the counters.
     pub(super) fn sample(
         &mut self,
         moment: OffsetDateTime,
         metrics: &Metrics,
-        view: &View,
+        view: &EngineStatus,
         generation: &Generation,
         history: &mut History,
     ) {
-        let now = Counted {
+        let now = Snapshot {
             moment,
             handshakes: metrics.handshakes.all(),
             requests: metrics.requests.totals(),
-            signatures: metrics.timings.signature.spreads(),
+            signatures: metrics.timings.signature.snapshot(),
             counts: view.counts,
             reloads: metrics.reloads.counts(),
         };
@@ -62,32 +62,32 @@ impl Follower {
             return;
         };
         let sample = difference(last, &now, metrics.connections.open(), view);
-        let reloads = |of: fn(&Counted) -> u64| of(&now).saturating_sub(of(last));
-        let (good, failed) =
-            (reloads(|counted| counted.reloads.0), reloads(|counted| counted.reloads.1));
+        let reloads = |get: fn(&Snapshot) -> u64| get(&now).saturating_sub(get(last));
+        let (succeeded, failed) =
+            (reloads(|snapshot| snapshot.reloads.0), reloads(|snapshot| snapshot.reloads.1));
         let mut events = Events { at: sample.at, history };
         self.engines(view, &mut events);
-        events.counted(EventKind::Failover, sample.failovers);
-        events.counted(EventKind::NoSignature, sample.unsigned);
-        events.counted(EventKind::Reload, good);
-        events.counted(EventKind::ReloadFailed, failed);
+        events.add_counted(EventKind::Failover, sample.failovers);
+        events.add_counted(EventKind::NoSignature, sample.unsigned);
+        events.add_counted(EventKind::Reload, succeeded);
+        events.add_counted(EventKind::ReloadFailed, failed);
         self.upstreams(&generation.upstreams, &mut events);
         history.add(sample);
         self.last = Some(now);
     }
 
-    fn engines(&mut self, view: &View, events: &mut Events<'_>) {
+    fn engines(&mut self, view: &EngineStatus, events: &mut Events<'_>) {
         for signer in &view.signers {
             let before = self.signers.iter().find(|before| before.name == signer.name);
             let was_up = before.is_none_or(|before| before.up);
             let lost = before.is_some_and(|before| signer.losses > before.losses);
             match (was_up, signer.up) {
                 (true, false) => {
-                    events.note(EventKind::EngineDown, &signer.name, signer.state.clone());
+                    events.add_event(EventKind::EngineDown, &signer.name, signer.state.clone());
                 }
-                (false, true) => events.note(EventKind::EngineUp, &signer.name, String::new()),
+                (false, true) => events.add_event(EventKind::EngineUp, &signer.name, String::new()),
                 (true, true) if lost => {
-                    events.note(EventKind::EngineLost, &signer.name, String::new());
+                    events.add_event(EventKind::EngineLost, &signer.name, String::new());
                 }
                 _ => {}
             }
@@ -101,8 +101,8 @@ impl Follower {
             let was_up =
                 self.servers.get(&(upstream.clone(), server.clone())).copied().unwrap_or(true);
             match (was_up, is_up) {
-                (true, false) => events.note(EventKind::UpstreamDown, server, upstream.clone()),
-                (false, true) => events.note(EventKind::UpstreamUp, server, upstream.clone()),
+                (true, false) => events.add_event(EventKind::UpstreamDown, server, upstream.clone()),
+                (false, true) => events.add_event(EventKind::UpstreamUp, server, upstream.clone()),
                 _ => {}
             }
         }
@@ -117,29 +117,29 @@ struct Events<'a> {
 }
 
 impl Events<'_> {
-    fn note(&mut self, kind: EventKind, subject: &str, text: String) {
-        self.history.note(Event { at: self.at, kind, subject: subject.to_owned(), text, count: 1 });
+    fn add_event(&mut self, kind: EventKind, subject: &str, text: String) {
+        self.history.add_event(Event { at: self.at, kind, subject: subject.to_owned(), text, count: 1 });
     }
 
-    fn counted(&mut self, kind: EventKind, count: u64) {
+    fn add_counted(&mut self, kind: EventKind, count: u64) {
         if count > 0 {
             let (subject, text) = (String::new(), String::new());
-            self.history.note(Event { at: self.at, kind, subject, text, count });
+            self.history.add_event(Event { at: self.at, kind, subject, text, count });
         }
     }
 }
 
-/// Returns what happened between two readings. Counters may have started again at zero: if there
-/// are more engines, a worker's connections to them are replaced.
-fn difference(last: &Counted, now: &Counted, connections: u64, view: &View) -> Sample {
+/// Returns the sample between two snapshots. Subtraction saturates, because counters reset when a
+/// worker replaces its engine connections after engines are added.
+fn difference(last: &Snapshot, now: &Snapshot, connections: u64, view: &EngineStatus) -> Sample {
     let handshakes: Vec<u64> = now
         .handshakes
         .iter()
         .zip(&last.handshakes)
         .map(|(now, last)| now.saturating_sub(*last))
         .collect();
-    let of = |result: HandshakeResult| handshakes[result as usize];
-    let (full, resumed) = (of(HandshakeResult::Full), of(HandshakeResult::Resumed));
+    let count_of = |result: HandshakeResult| handshakes[result as usize];
+    let (full, resumed) = (count_of(HandshakeResult::Full), count_of(HandshakeResult::Resumed));
     let signatures = now.signatures.since(&last.signatures);
     Sample {
         at: millis(now.moment),
@@ -148,7 +148,7 @@ fn difference(last: &Counted, now: &Counted, connections: u64, view: &View) -> S
         full,
         resumed,
         failed: handshakes.iter().sum::<u64>() - full - resumed,
-        unsigned: of(HandshakeResult::NoSignature),
+        unsigned: count_of(HandshakeResult::NoSignature),
         requests: now.requests.0.saturating_sub(last.requests.0),
         errors: now.requests.1.saturating_sub(last.requests.1),
         signature_p50: signatures.quantile(500),
@@ -159,9 +159,9 @@ fn difference(last: &Counted, now: &Counted, connections: u64, view: &View) -> S
     }
 }
 
-/// Returns whether each server gets requests.
+/// Returns whether each server is up, keyed by upstream name and URL.
 fn states(upstreams: &ServerGroups) -> HashMap<(String, String), bool> {
-    if upstreams.states().nth(SERVERS).is_some() {
+    if upstreams.states().nth(MAX_TRACKED_SERVERS).is_some() {
         return HashMap::new();
     }
     let states = upstreams.states();
@@ -174,7 +174,7 @@ fn states(upstreams: &ServerGroups) -> HashMap<(String, String), bool> {
 mod tests {
     use super::*;
 
-    fn view(engines: &[(&str, bool, u64)]) -> View {
+    fn view(engines: &[(&str, bool, u64)]) -> EngineStatus {
         let signer = |&(name, up, losses): &(&str, bool, u64)| SignerStatus {
             name: name.to_owned(),
             up,
@@ -182,20 +182,20 @@ mod tests {
             losses,
             ..SignerStatus::default()
         };
-        View { signers: engines.iter().map(signer).collect(), ..View::default() }
+        EngineStatus { signers: engines.iter().map(signer).collect(), ..EngineStatus::default() }
     }
 
     #[test]
-    fn what_becomes_of_engines_is_told_once() {
-        let (mut follower, mut history) = (Follower::new(), History::new(10));
-        follower.signers = view(&[("0", true, 0), ("1", true, 0)]).signers;
+    fn engine_state_changes_are_recorded_once() {
+        let (mut sampler, mut history) = (Sampler::new(), History::new(10));
+        sampler.signers = view(&[("0", true, 0), ("1", true, 0)]).signers;
         for (at, engines) in [
             (1, [("0", true, 0), ("1", true, 0)]),
             (2, [("0", false, 1), ("1", true, 1)]),
             (3, [("0", false, 1), ("1", true, 1)]),
             (4, [("0", true, 1), ("1", true, 1)]),
         ] {
-            follower.engines(&view(&engines), &mut Events { at, history: &mut history });
+            sampler.engines(&view(&engines), &mut Events { at, history: &mut history });
         }
         let seen: Vec<_> =
             history.events(0).map(|event| (event.at, event.kind, event.subject.as_str())).collect();
@@ -211,33 +211,32 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_is_what_was_counted_in_its_time_and_never_negative() {
+    fn a_sample_is_the_saturating_difference_of_two_snapshots() {
         let metrics = Metrics::default();
-        let counted = |seconds, failovers| Counted {
+        let snapshot = |seconds, failovers| Snapshot {
             moment: OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds),
             handshakes: metrics.handshakes.all(),
             requests: metrics.requests.totals(),
-            signatures: metrics.timings.signature.spreads(),
+            signatures: metrics.timings.signature.snapshot(),
             counts: SigningCounts { failovers, ..SigningCounts::default() },
             reloads: metrics.reloads.counts(),
         };
         metrics.handshakes.count(HandshakeResult::Full);
-        let before = counted(5, 9);
+        let before = snapshot(5, 9);
         metrics.handshakes.count(HandshakeResult::Full);
         metrics.handshakes.count(HandshakeResult::NoSignature);
         metrics.handshakes.count(HandshakeResult::ClientGone);
         metrics.requests.no_site.count(Some(502), 0);
         metrics.timings.signature.observe(std::time::Duration::from_millis(2));
-        // There are fewer failovers than before, as if the connections to engines had been
-        // replaced.
+        // The failover count decreases, as if the engine connections had been replaced.
         let sample =
-            difference(&before, &counted(7, 3), 4, &view(&[("0", true, 0), ("1", false, 0)]));
+            difference(&before, &snapshot(7, 3), 4, &view(&[("0", true, 0), ("1", false, 0)]));
         assert_eq!((sample.at, sample.span.as_secs()), (7_000, 2));
         assert_eq!((sample.full, sample.resumed, sample.failed, sample.unsigned), (1, 0, 2, 1));
         assert_eq!((sample.requests, sample.errors), (1, 1));
         assert_eq!((sample.connections, sample.engines_up, sample.failovers), (4, 1, 0));
         let p50 = sample.signature_p50.unwrap().as_micros();
         assert!((1_750..2_250).contains(&p50), "{p50}");
-        assert_eq!(difference(&before, &before, 0, &View::default()).signature_p99, None);
+        assert_eq!(difference(&before, &before, 0, &EngineStatus::default()).signature_p99, None);
     }
 }
