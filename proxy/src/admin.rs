@@ -164,7 +164,7 @@ async fn handle_request(
             sources.metrics.write(&mut page);
             view.write(&mut page);
             generation.health().write(&mut page);
-            generation.soonest(certs::metrics::MAX_LISTED).write(&mut page);
+            generation.earliest_expiries(certs::metrics::MAX_LISTED).write(&mut page);
             generation.staples.write(&mut page);
             generation.upstreams.write(&mut page);
             respond(StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", page.into_text())

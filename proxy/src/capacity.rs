@@ -1,30 +1,31 @@
+//! A resizable semaphore.
+
 use std::sync::atomic::{AtomicUsize, Ordering::AcqRel, Ordering::Acquire, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, TryAcquireError};
 
-/// A limit on how many of something the whole process has, such as connections. A reload may change
-/// the limit.
+/// A process-wide limit on a resource, such as connections. A reload may resize it.
 #[derive(Clone)]
 pub(crate) struct Capacity {
-    room: Arc<Semaphore>,
-    /// How many of the permits in use are discarded when they come back.
+    semaphore: Arc<Semaphore>,
+    /// How many outstanding permits must be discarded, after they are released, to reach a lowered
+    /// limit.
     surplus: Arc<AtomicUsize>,
-    /// The present limit, or the one that holds as soon as the surplus is gone. Locked while it
-    /// changes.
+    /// The limit, which takes full effect once `surplus` is zero. Locked during a resize.
     size: Arc<Mutex<usize>>,
 }
 
 impl Capacity {
     pub(crate) fn new(size: usize) -> Self {
-        let room = Arc::new(Semaphore::new(size));
-        Self { room, surplus: Arc::default(), size: Arc::new(Mutex::new(size)) }
+        let semaphore = Arc::new(Semaphore::new(size));
+        Self { semaphore, surplus: Arc::default(), size: Arc::new(Mutex::new(size)) }
     }
 
-    /// Takes a permit if there is one now.
+    /// Acquires a permit if one is available.
     pub(crate) fn try_acquire(&self) -> Result<OwnedSemaphorePermit, TryAcquireError> {
         loop {
-            let permit = Arc::clone(&self.room).try_acquire_owned()?;
+            let permit = Arc::clone(&self.semaphore).try_acquire_owned()?;
             if !self.is_surplus() {
                 return Ok(permit);
             }
@@ -32,10 +33,10 @@ impl Capacity {
         }
     }
 
-    /// Takes a permit, and waits until there is one.
+    /// Acquires a permit, waiting if necessary.
     pub(crate) async fn acquire(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
         loop {
-            let permit = Arc::clone(&self.room).acquire_owned().await?;
+            let permit = Arc::clone(&self.semaphore).acquire_owned().await?;
             if !self.is_surplus() {
                 return Ok(permit);
             }
@@ -43,22 +44,22 @@ impl Capacity {
         }
     }
 
-    /// Changes the limit to `wanted`. Permits in use stay good: a smaller limit takes effect as
-    /// they come back.
-    pub(crate) fn resize(&self, wanted: usize) {
-        // The lock protects only a number, so a panic leaves nothing half done.
+    /// Changes the limit. Outstanding permits stay valid, so a lower limit takes effect as they are
+    /// released.
+    pub(crate) fn resize(&self, new_size: usize) {
+        // The lock protects only a number, so poisoning is harmless.
         let mut size = self.size.lock().unwrap_or_else(PoisonError::into_inner);
-        if wanted >= *size {
-            let more = wanted - *size;
+        if new_size >= *size {
+            let more = new_size - *size;
             let owed = self
                 .surplus
                 .fetch_update(AcqRel, Acquire, |surplus| Some(surplus.saturating_sub(more)));
-            self.room.add_permits(more.saturating_sub(owed.unwrap_or_default()));
+            self.semaphore.add_permits(more.saturating_sub(owed.unwrap_or_default()));
         } else {
-            let less = *size - wanted;
-            self.surplus.fetch_add(less - self.room.forget_permits(less), AcqRel);
+            let less = *size - new_size;
+            self.surplus.fetch_add(less - self.semaphore.forget_permits(less), AcqRel);
         }
-        *size = wanted;
+        *size = new_size;
     }
 
     fn is_surplus(&self) -> bool {
@@ -76,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_smaller_capacity_takes_effect_as_its_users_leave() {
+    fn shrinking_takes_effect_as_permits_are_released() {
         let capacity = Capacity::new(4);
         let mut taken = take_all(&capacity);
         assert_eq!(taken.len(), 4);
@@ -92,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_larger_one_lets_in_those_who_wait_but_for_what_was_owed() {
+    async fn growing_cancels_the_surplus_before_adding_permits() {
         let capacity = Capacity::new(3);
         let taken = take_all(&capacity);
         capacity.resize(1);

@@ -29,10 +29,10 @@ use crate::sites::Sites;
 use crate::tls::Tls;
 use crate::upstream::ServerGroups;
 
-/// One configuration in service. Each new connection takes the current generation, and keeps it to
-/// its end.
+/// One loaded configuration. Each connection uses the generation that was current when it was
+/// accepted.
 pub(crate) struct Generation {
-    /// The number of the generation. A process begins with 1.
+    /// Sequence number, starting at 1.
     pub(crate) number: u64,
     pub(crate) tls: Arc<Tls>,
     pub(crate) sites: Arc<Sites>,
@@ -40,31 +40,31 @@ pub(crate) struct Generation {
     pub(crate) upstreams: ServerGroups,
     pub(crate) timeouts: Timeouts,
     pub(crate) limits: Limits,
-    /// The counts for each client. All generations share them.
+    /// Per-client usage, shared by all generations.
     pub(crate) clients: Arc<Clients>,
     /// The HTTPS port to which clients of plain HTTP are redirected.
     pub(crate) redirect_port: u16,
     /// The networks whose connections begin with a PROXY header.
     load_balancers: Vec<Network>,
-    /// The names under which the admin listener answers.
+    /// Host names that the admin listener accepts.
     pub(crate) admin_hosts: Vec<HostPattern>,
     pub(crate) access_log: Option<Arc<AccessLog>>,
-    /// Sends spans to the collector. Stays over reloads that change nothing about it.
+    /// The trace exporter. It is reused across reloads that don't change its settings.
     pub(crate) traces: Option<Arc<Exporter>>,
     /// The certificates that are ordered by ACME.
     pub(crate) acme: Option<Arc<AcmePlan>>,
     certificates: CertificateFiles,
-    /// By site: the certificates that it serves, and why others are held back.
-    pub(crate) certificates_of: BTreeMap<Box<str>, SiteCertificates>,
-    /// By upstream: the certificate that the proxy shows to its servers.
-    pub(crate) shown: BTreeMap<Box<str>, SiteCertificates>,
-    /// The sites whose certificates are in directories. A directory stays over reloads, with what
-    /// it remembers.
-    directories: Vec<LookedUp>,
+    /// Each site's certificates, with the reasons why newer ones are held back.
+    pub(crate) site_certificates: BTreeMap<Box<str>, SiteCertificates>,
+    /// Each upstream's client certificate.
+    pub(crate) client_certs: BTreeMap<Box<str>, SiteCertificates>,
+    /// The sites whose certificates are looked up on demand. Directories and their caches are
+    /// reused across reloads.
+    directories: Vec<SiteDirectory>,
     health: CurrentHealth,
-    /// The OCSP responses of the sites that name some.
+    /// The stapled OCSP responses.
     pub(crate) staples: Vec<Staple>,
-    _counted: GenerationGuard,
+    _guard: GenerationGuard,
 }
 
 impl Generation {
@@ -74,29 +74,29 @@ impl Generation {
         self.load_balancers.iter().any(|network| network.contains(peer))
     }
 
-    /// Returns the `most` certificates that expire first, the soonest first. Of those in a
-    /// directory, only the ones count that clients asked for lately.
-    pub(crate) fn soonest(&self, most: usize) -> Vec<Expiry> {
+    /// Returns up to `limit` sites whose certificates expire first, soonest first. For a directory,
+    /// only recently requested certificates are considered.
+    pub(crate) fn earliest_expiries(&self, limit: usize) -> Vec<Expiry> {
         let looked_up = self.directories.iter().filter_map(|(site, directory)| {
             Some(Expiry { site: site.clone(), not_after: directory.earliest_expiry()? })
         });
         let health = self.health();
         let mut soonest: Vec<_> =
-            health.soonest.iter().take(most).cloned().chain(looked_up).collect();
+            health.soonest.iter().take(limit).cloned().chain(looked_up).collect();
         soonest.sort_by_key(|expiry| expiry.not_after);
-        soonest.truncate(most);
+        soonest.truncate(limit);
         soonest
     }
 
     /// Returns the number of sites.
     pub(crate) fn site_count(&self) -> usize {
-        self.certificates_of.len() + self.directories.len()
+        self.site_certificates.len() + self.directories.len()
     }
 
-    /// Returns the certificates from files: those of each site, and those that upstreams' servers
-    /// are shown.
+    /// Returns all certificates loaded from files: the sites' and the upstreams' client
+    /// certificates.
     pub(crate) fn all_certificates(&self) -> impl Iterator<Item = (&Box<str>, &SiteCertificates)> {
-        self.certificates_of.iter().chain(&self.shown)
+        self.site_certificates.iter().chain(&self.client_certs)
     }
 
     /// Returns the state of the certificates at the last check.
@@ -104,18 +104,19 @@ impl Generation {
         self.health.get()
     }
 
-    /// Checks the state of the certificates now.
-    pub(crate) fn look_at_certificates(&self, keys: &KnownKeys, now: OffsetDateTime) {
+    /// Re-evaluates the health of the certificates.
+    pub(crate) fn update_health(&self, keys: &KnownKeys, now: OffsetDateTime) {
         self.health.set(Health::new(self.all_certificates(), keys, now));
     }
 
-    /// Returns the certificates that are served in place of what is in their files.
+    /// Returns the previous certificates that are still served because the ones on disk are held
+    /// back.
     pub(crate) fn kept_certificates(&self) -> Vec<KeptChain> {
         self.all_certificates().flat_map(|(_, site)| site.kept()).collect()
     }
 
-    /// Whether a reload would serve something better: a certificate that was held back, or an OCSP
-    /// response whose time has come.
+    /// Whether a reload would improve anything, because a held-back certificate or an OCSP response
+    /// has become usable.
     pub(crate) fn can_be_renewed(
         &self,
         keys: &KnownKeys,
@@ -126,8 +127,8 @@ impl Generation {
             || self.staples.iter().any(|staple| staple.needs_recheck(now, clock_was_set))
     }
 
-    /// Whether the proxy can serve any client: some site may have a key that signs, or connections
-    /// are passed on.
+    /// Whether the proxy can serve any client: a site may have a working key, or there is a
+    /// passthrough.
     pub(crate) fn has_working_site(&self) -> bool {
         !self.health().no_site_signs
             || !self.directories.is_empty()
@@ -136,4 +137,4 @@ impl Generation {
 }
 
 /// A site's name, and the directory of its certificates.
-type LookedUp = (Box<str>, Arc<CertificateDirectory>);
+type SiteDirectory = (Box<str>, Arc<CertificateDirectory>);

@@ -1,34 +1,34 @@
-//! Enumerations whose values have a fixed name, which logs, metrics and traces show.
+//! Enums whose variants have fixed labels for logs, metrics and traces.
 
-/// An enumeration whose values have names. [`labels!`] implements it.
+/// An enum with labelled variants. Implemented by [`labels!`].
 pub(crate) trait Label: Copy {
-    /// The names, in the order of the values.
+    /// The labels in variant order.
     const LABELS: &'static [&'static str];
 
-    /// The value's place in [`Self::LABELS`].
+    /// Returns the variant's index in [`Self::LABELS`].
     fn index(self) -> usize;
 }
 
-/// Defines an enumeration together with the name of each value. `ALL` has the values in order, and
-/// `label` returns the name.
+/// Defines an enum with a label for each variant, an `ALL` constant and a `label` method.
 macro_rules! labels {
     (
         $(#[$attribute:meta])*
         $visibility:vis enum $name:ident {
-            $($(#[$of_value:meta])* $value:ident = $label:literal,)*
+            $($(#[$variant_attribute:meta])* $value:ident = $label:literal,)*
         }
     ) => {
         $(#[$attribute])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         $visibility enum $name {
-            $($(#[$of_value])* $value,)*
+            $($(#[$variant_attribute])* $value,)*
         }
 
         impl $name {
             /// All values, in order.
             $visibility const ALL: [Self; [$($label),*].len()] = [$(Self::$value),*];
 
-            /// The name in logs, metrics and traces. Operators search for it, so it stays.
+            /// Returns the label used in logs, metrics and traces. Operators depend on it, so it
+            /// must not change.
             $visibility const fn label(self) -> &'static str {
                 match self {
                     $(Self::$value => $label,)*

@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// mimalloc, because buffers and handshake states of many sizes come and go with every connection.
+/// mimalloc suits the many differently sized buffers and handshake states that each connection
+/// allocates.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

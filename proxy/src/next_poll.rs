@@ -1,9 +1,9 @@
-//! Waiting for the next time that a future can make progress.
+//! Yields to the executor without waking the task.
 
 use std::future::poll_fn;
 use std::task::Poll;
 
-/// Suspends the task until a future that it polled before wakes it.
+/// Suspends the task until it is woken by a future that it polled earlier.
 pub(crate) async fn next_poll() {
     let mut suspended = false;
     poll_fn(

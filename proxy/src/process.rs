@@ -1,5 +1,4 @@
-//! The process of the proxy: its start, its rights, its signals, its reloads, and the handover to
-//! another process.
+//! Process management: start-up, privileges, signals, reloads and binary upgrades.
 
 pub(crate) mod certificate_watch;
 pub(crate) mod notify;
@@ -17,9 +16,9 @@ use rustix::thread::{
     set_thread_groups, set_thread_uid,
 };
 
-/// Why the process can't go on as another user.
+/// An error switching to another user.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BecomeError {
+pub(crate) enum SwitchUserError {
     #[error("there is no user {0}")]
     Unknown(String),
     #[error("can't run id(1) to look up the user: {0}")]
@@ -28,43 +27,44 @@ pub(crate) enum BecomeError {
     Denied(String, io::Error),
 }
 
-/// Makes the process go on as another user for good, with all groups of that user, and with the
-/// right to listen on low ports, which the service has, too. To be called before there are other
-/// threads: on Linux each thread has its own rights, and passes them on to threads that it starts.
-pub(crate) fn become_user(name: &str) -> Result<(), BecomeError> {
-    let numbers = |what: &str| -> Result<Vec<u32>, BecomeError> {
-        // id(1) also asks a directory service, if the system is configured so.
-        let told = Command::new("id").args([what, "--", name]).output().map_err(BecomeError::Id)?;
-        let told = String::from_utf8_lossy(&told.stdout);
-        Ok(told.split_whitespace().filter_map(|number| number.parse().ok()).collect())
+/// Permanently switches to another user and its groups, keeping only `CAP_NET_BIND_SERVICE`, which
+/// the service also has.
+///
+/// Must be called before other threads are started: on Linux, credentials are per thread and are
+/// inherited by new threads.
+pub(crate) fn become_user(name: &str) -> Result<(), SwitchUserError> {
+    let numbers = |what: &str| -> Result<Vec<u32>, SwitchUserError> {
+        // id(1) also consults directory services, if the system is configured to use them.
+        let output = Command::new("id").args([what, "--", name]).output().map_err(SwitchUserError::Id)?;
+        let output = String::from_utf8_lossy(&output.stdout);
+        Ok(output.split_whitespace().filter_map(|number| number.parse().ok()).collect())
     };
     let (user, group, groups) = (numbers("-u")?, numbers("-g")?, numbers("-G")?);
     let ([user], [group]) = (&user[..], &group[..]) else {
-        return Err(BecomeError::Unknown(name.to_owned()));
+        return Err(SwitchUserError::Unknown(name.to_owned()));
     };
     let groups: Vec<Gid> = groups.into_iter().map(Gid::from_raw).collect();
     set_thread_groups(&groups)
         .and_then(|()| set_thread_gid(Gid::from_raw(*group)))
         .and_then(|()| set_keep_capabilities(true))
         .and_then(|()| set_thread_uid(Uid::from_raw(*user)))
-        .map_err(|error| BecomeError::Denied(name.to_owned(), error.into()))?;
+        .map_err(|error| SwitchUserError::Denied(name.to_owned(), error.into()))?;
     let [effective, permitted] = [CapabilitySet::NET_BIND_SERVICE; 2];
     let low_ports = CapabilitySets { effective, permitted, inheritable: CapabilitySet::empty() };
     let none = CapabilitySet::empty();
     set_capabilities(None, low_ports)
-        // In a container, root may lack that right.
+        // In a container, root may lack this capability.
         .or_else(|_| {
             set_capabilities(
                 None,
                 CapabilitySets { effective: none, permitted: none, inheritable: none },
             )
         })
-        .map_err(|error| BecomeError::Denied(name.to_owned(), error.into()))
+        .map_err(|error| SwitchUserError::Denied(name.to_owned(), error.into()))
 }
 
-/// Keeps other processes of the same user, and core dumps, away from the crypto user's password and
-/// the secrets of sessions (`PR_SET_DUMPABLE` 0, `RLIMIT_CORE` 0). To be called before there are
-/// such secrets.
+/// Disables core dumps and debugger access (`RLIMIT_CORE` 0, `PR_SET_DUMPABLE` 0) to protect the
+/// crypto user's password and session secrets. Must be called before any secret is loaded.
 pub(crate) fn lock_down() {
     if let Err(error) = keycore_service::lockdown::protect_memory() {
         tracing::warn!(
@@ -74,13 +74,13 @@ pub(crate) fn lock_down() {
     }
 }
 
-/// Lets the process open as many files as its hard limit allows. The usual soft limit of 1,024 is
-/// meant for programs that call `select(2)`. Logs a warning if that is little for this many client
-/// connections, each of which may need a connection to an upstream.
+/// Raises the open file limit to the hard limit. The usual soft limit of 1,024 exists only for
+/// `select(2)`. Warns if the result is too low for `connections` clients, each of which may need an
+/// upstream connection.
 pub(crate) fn raise_file_limit(connections: usize) {
-    const OTHERS: u64 = 256;
+    const RESERVED_FILES: u64 = 256;
     let wanted =
-        u64::try_from(connections).unwrap_or(u64::MAX).saturating_mul(2).saturating_add(OTHERS);
+        u64::try_from(connections).unwrap_or(u64::MAX).saturating_mul(2).saturating_add(RESERVED_FILES);
     let limit = keycore_files::raise_open_files(u64::MAX);
     if limit < wanted {
         tracing::warn!(
@@ -106,19 +106,19 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_those_of_the_user_afterwards() {
-        // This runs on a thread of its own, since the other threads keep their rights.
+    fn switching_user_drops_root() {
+        // Use a separate thread, so that the other tests keep their credentials.
         let outcome = std::thread::spawn(|| {
             become_user("nobody").map(|()| rustix::process::geteuid().is_root())
         });
         match outcome.join().unwrap() {
             Ok(is_root) => assert!(!is_root),
-            Err(error) => assert!(matches!(error, BecomeError::Denied(..)), "{error}"),
+            Err(error) => assert!(matches!(error, SwitchUserError::Denied(..)), "{error}"),
         }
     }
 
     #[test]
-    fn nobody_may_look_inside() {
+    fn lock_down_disables_dumps() {
         lock_down();
         assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::NotDumpable);
         assert_eq!(getrlimit(Resource::Core).maximum, Some(0));

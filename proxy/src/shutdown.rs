@@ -1,7 +1,8 @@
+//! The graceful shutdown signal.
+
 use tokio::sync::watch;
 
-/// Tells every part of the proxy, on every thread, that it is to drain: take no new work, finish
-/// what runs.
+/// A signal for all threads to drain: to stop accepting new work and finish what is in progress.
 ///
 /// Clones wait for the same event.
 #[derive(Clone)]
@@ -9,13 +10,13 @@ pub struct Shutdown {
     requested: watch::Receiver<bool>,
 }
 
-/// The other end of a [`Shutdown`]. Dropping it requests nothing.
+/// The trigger of a [`Shutdown`]. Dropping it does not request a shutdown.
 pub struct ShutdownHandle {
     requested: watch::Sender<bool>,
 }
 
 impl Shutdown {
-    /// A shutdown that is not requested yet, and the handle that requests it.
+    /// Creates a shutdown signal and its trigger.
     pub fn new() -> (ShutdownHandle, Self) {
         let (sender, requested) = watch::channel(false);
         (ShutdownHandle { requested: sender }, Self { requested })
@@ -29,14 +30,14 @@ impl Shutdown {
     /// Completes when the drain begins; at once if it has. Cancel-safe, and may be awaited again.
     pub async fn requested(&mut self) {
         if self.requested.wait_for(|&requested| requested).await.is_err() {
-            // The handle is gone: nobody can request it any more.
+            // The handle was dropped, so shutdown can no longer be requested.
             std::future::pending::<()>().await;
         }
     }
 }
 
 impl ShutdownHandle {
-    /// Begins the drain. Further calls change nothing.
+    /// Starts the drain. Idempotent.
     pub fn request(&self) {
         self.requested.send_replace(true);
     }
@@ -47,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_clone_hears_of_it_and_it_stays_requested() {
+    async fn all_clones_see_the_request_and_it_persists() {
         let (handle, mut one) = Shutdown::new();
         let mut other = one.clone();
         assert!(!one.is_requested());

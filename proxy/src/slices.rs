@@ -1,11 +1,13 @@
+//! Vectored writes with a fast path for a single slice.
+
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::AsyncWrite;
 
-/// Writes the beginning of these slices. A single slice, as in most writes, goes by `send`, which
-/// costs the kernel less than `writev`.
+/// Like `poll_write_vectored`, but writes a single slice, the common case, with `send`, which is
+/// cheaper than `writev`.
 pub(crate) fn poll_write_slices<IO: AsyncWrite>(
     io: Pin<&mut IO>,
     cx: &mut Context<'_>,
@@ -54,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn one_slice_is_no_vector() {
+    fn a_single_slice_is_not_written_vectored() {
         let cx = &mut Context::from_waker(std::task::Waker::noop());
         let mut counts = Counts::default();
         for slices in [[b"one".as_slice()].as_slice(), &[b"one", b"two"], &[]] {

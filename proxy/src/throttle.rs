@@ -1,4 +1,4 @@
-//! Limits how often something may happen: lines in the log, and clients' connections and requests.
+//! Rate limiting of log lines, connections and requests.
 
 mod bucket;
 

@@ -1,25 +1,25 @@
-//! The ids of traces and spans (W3C Trace Context, level 1).
+//! Trace and span IDs (W3C Trace Context, level 1).
 
 use std::fmt;
 
-/// The id of a trace, which is not zero.
+/// A non-zero trace ID.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TraceId(pub(crate) [u8; 16]);
 
-/// The id of a span within its trace, which is not zero.
+/// A non-zero span ID, unique within its trace.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SpanId(pub(crate) [u8; 8]);
 
 impl TraceId {
-    /// The part that is random in all traces (Trace Context, level 2, section 3.2.2.3, wants the
-    /// last seven bytes to be).
+    /// Returns the low 64 bits, for sampling. Trace Context level 2, section 3.2.2.3, asks for the
+    /// last seven bytes to be random.
     pub(crate) fn random(self) -> u64 {
         let [.., a, b, c, d, e, f, g, h] = self.0;
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 }
 
-/// Names a span of any trace.
+/// A reference to a span in any trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SpanRef {
     pub(crate) trace: TraceId,

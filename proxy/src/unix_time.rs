@@ -1,4 +1,4 @@
-//! Times as whole seconds since 1970; 0 for earlier ones.
+//! Unix time in whole seconds. Times before 1970 become 0.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -7,5 +7,5 @@ pub(crate) fn seconds(time: SystemTime) -> u64 {
 }
 
 pub(crate) fn now() -> u64 {
-    of(SystemTime::now())
+    seconds(SystemTime::now())
 }

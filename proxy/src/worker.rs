@@ -190,7 +190,7 @@ impl ListenerHandle {
     }
 }
 
-fn is_at(listener: &StdListener, address: SocketAddr) -> bool {
+fn has_rate(listener: &StdListener, address: SocketAddr) -> bool {
     listener.local_addr().is_ok_and(|local| local == address)
 }
 
@@ -369,7 +369,7 @@ impl Worker {
                         listening.closed.set(Some(closed.clone()));
                         listening.stop();
                     }
-                    if let Some((_, task)) = admin.take_if(|(copy, _)| is_at(copy, address)) {
+                    if let Some((_, task)) = admin.take_if(|(copy, _)| has_rate(copy, address)) {
                         task.abort();
                     }
                 }

@@ -13,7 +13,7 @@ use crate::commands::dev::{self, DevOptions};
 use crate::commands::drill;
 use crate::config::{Config, UpstreamUrl};
 use crate::process::proxy::Proxy;
-use crate::process::reload::Watched;
+use crate::process::reload::WatchedConfig;
 use crate::process::upgrade::Inherited;
 use crate::signing::engine_keys::EngineKeys;
 
@@ -191,7 +191,7 @@ fn log_filter(requested: &str) -> String {
 
 fn run(file: &Path) -> ExitCode {
     crate::process::lock_down();
-    let watched = Watched::new(file.to_owned());
+    let watched = WatchedConfig::new(file.to_owned());
     let (config, keys) = match load(file) {
         Ok(loaded) => loaded,
         Err(code) => return code,

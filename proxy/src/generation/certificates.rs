@@ -1,5 +1,5 @@
-//! Chooses the certificates of a generation: those in the files that the configuration names,
-//! unless clients would be worse off with them than with the previous ones.
+//! Selects the certificates for a generation. A certificate file replaces the previous certificate
+//! only if it is no worse for clients.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
-use super::{Generation, LookedUp, SharedResources, StartError};
+use super::{Generation, SiteDirectory, SharedResources, StartError};
 use crate::certs::chain::ChainError;
 use crate::certs::choice::{Certificates, NeverChosen};
 use crate::certs::directory::CertificateDirectory;
@@ -25,43 +25,43 @@ use crate::signing::{End, ProofError};
 struct Purpose<'a> {
     end: End,
     name: &'a str,
-    /// The site; `None` for a certificate that the proxy shows to servers, which don't compare its
-    /// names.
+    /// The site, or `None` for an upstream client certificate, whose names are not checked.
     site: Option<&'a SiteSettings>,
 }
 
-/// The certificates of a generation that is being made.
-pub(super) struct Loading<'a> {
+/// Loads and collects the certificates of a new generation.
+pub(super) struct CertificateLoader<'a> {
     resources: &'a SharedResources,
     pub(super) previous: Option<&'a Generation>,
     pub(super) files: CertificateFiles,
     pub(super) sites: BTreeMap<Box<str>, SiteCertificates>,
-    /// By upstream: the certificate that the proxy shows to its servers.
-    pub(super) shown: BTreeMap<Box<str>, SiteCertificates>,
-    pub(super) directories: Vec<LookedUp>,
-    /// The certificate that was served from each file before. Collected when first needed.
+    /// Each upstream's client certificate.
+    pub(super) client_certs: BTreeMap<Box<str>, SiteCertificates>,
+    pub(super) directories: Vec<SiteDirectory>,
+    /// The previously served certificate for each file, built on first use.
     by_path: OnceCell<HashMap<&'a Path, &'a Arc<LoadedCertificate>>>,
-    /// Why no engine could be asked. Kept so that not every site waits for the same timeout.
-    nobody_asked: Option<ProofError>,
+    /// The error from the first attempt to reach an engine, cached so that the other sites don't
+    /// wait for the same timeout.
+    engine_error: Option<ProofError>,
 }
 
-impl<'a> Loading<'a> {
+impl<'a> CertificateLoader<'a> {
     pub(super) fn new(resources: &'a SharedResources, previous: Option<&'a Generation>) -> Self {
         Self {
             resources,
             previous,
             files: CertificateFiles::default(),
             sites: BTreeMap::new(),
-            shown: BTreeMap::new(),
+            client_certs: BTreeMap::new(),
             directories: Vec::new(),
             by_path: OnceCell::new(),
-            nobody_asked: None,
+            engine_error: None,
         }
     }
 
-    /// Loads a site's certificates. If a certificate comes by ACME and is missing or can't be used,
-    /// the site begins without one.
-    pub(super) fn of(
+    /// Loads a site's certificates. If an ACME certificate is missing or unusable, the site starts
+    /// without one.
+    pub(super) fn load_site(
         &mut self,
         config: &Config,
         settings: &SiteSettings,
@@ -73,22 +73,22 @@ impl<'a> Loading<'a> {
         }
         let files = config.certificate_files(settings);
         let purpose = Purpose { end: End::Server, name: settings.name(), site: Some(settings) };
-        let before =
-            self.previous.and_then(|previous| previous.certificates_of.get(settings.name()));
+        let old =
+            self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(End::Server);
         for (at, path) in files.iter().enumerate() {
-            let before = before.and_then(|before| before.previous_for(at, &files));
-            match self.choose(path, purpose, before) {
+            let old = old.and_then(|old| old.previous_for(at, &files));
+            match self.choose(path, purpose, old) {
                 Ok(served) => site.served.push(served),
                 Err(error) if settings.cert.is_acme() => {
                     site = SiteCertificates {
-                        pending: Some(awaited(path, &error)),
+                        pending: Some(pending_problem(path, &error)),
                         ..SiteCertificates::new(End::Server)
                     };
                     self.sites.insert(settings.name().into(), site);
                     return Ok(Certificates::pending());
                 }
-                Err(error) => return Err(refusal(settings, error)),
+                Err(error) => return Err(start_error(settings, error)),
             }
         }
         let several = |site: &SiteCertificates| {
@@ -102,13 +102,12 @@ impl<'a> Loading<'a> {
                 path: files[source.at].clone(),
                 source,
             };
-            // Each file can be used, but not all of them together, because one now has a
-            // certificate of the wrong kind. The wrong one may be any of them, so all previous
-            // certificates stay.
-            let before = before.filter(|before| before.served.len() == files.len()).ok_or(source);
-            let before = before.map_err(failed)?;
+            // Each file is usable, but the combination is not, because one file now has the wrong
+            // key type. It could be any of them, so keep all previous certificates.
+            let old = old.filter(|old| old.served.len() == files.len()).ok_or(source);
+            let old = old.map_err(failed)?;
             let reason = Arc::from(format!("{}: {source}", files[source.at].display()));
-            let kept = before.served.iter().zip(&files);
+            let kept = old.served.iter().zip(&files);
             let kept = kept.map(|(kept, path)| {
                 Candidate::new(&kept.certificate, Some(settings)).serve(path, None)
             });
@@ -123,17 +122,17 @@ impl<'a> Loading<'a> {
         Ok(certificates)
     }
 
-    /// Loads the certificate that the proxy shows to the servers of an upstream.
-    pub(super) fn shown(
+    /// Loads an upstream's client certificate.
+    pub(super) fn load_client_cert(
         &mut self,
         upstream: &str,
         path: &Path,
     ) -> Result<Arc<CertifiedKey>, TrustError> {
         let name: Box<str> = format!("upstream {upstream}").into();
-        let before = self.previous.and_then(|previous| previous.shown.get(&name));
-        let before = before.and_then(|before| before.previous_for(0, &[path.to_owned()]));
+        let old = self.previous.and_then(|previous| previous.client_certs.get(&name));
+        let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
         let served =
-            self.choose(path, Purpose { end: End::Client, name: upstream, site: None }, before);
+            self.choose(path, Purpose { end: End::Client, name: upstream, site: None }, old);
         let served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
@@ -141,56 +140,55 @@ impl<'a> Loading<'a> {
         let certified_key = Arc::clone(&served.certificate.certified_key);
         let certificates =
             SiteCertificates { served: vec![served], ..SiteCertificates::new(End::Client) };
-        self.shown.insert(name, certificates);
+        self.client_certs.insert(name, certificates);
         Ok(certified_key)
     }
 
-    /// Chooses the certificate in the file, unless clients are better off with the previous one.
+    /// Chooses between the certificate in the file and the previous one.
     fn choose(
         &mut self,
         path: &Path,
         purpose: Purpose<'_>,
-        before: Option<&ServedCertificate>,
+        old: Option<&ServedCertificate>,
     ) -> Result<ServedCertificate, CertificateError> {
-        let files_before = self.previous.map(|previous| &previous.certificates);
-        let read = self.files.load(path, &*self.resources.keys, files_before);
-        // A file that the configuration names for the first time must be readable: no other
-        // certificate takes its place.
-        let before = before.filter(|before| read.is_ok() || before.path == path);
-        let before =
-            before.map(|before| &before.certificate).or_else(|| self.by_path().get(path).copied());
-        let before = before.map(|before| Candidate::new(before, purpose.site));
-        let (candidate, before) = match (read, before) {
+        let old_files = self.previous.map(|previous| &previous.certificates);
+        let read = self.files.load(path, &*self.resources.keys, old_files);
+        // A newly configured file must be readable: it gets no fallback from another path.
+        let old = old.filter(|old| read.is_ok() || old.path == path);
+        let old =
+            old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
+        let old = old.map(|old| Candidate::new(old, purpose.site));
+        let (candidate, old) = match (read, old) {
             (Ok(read), None) => return Ok(Candidate::new(&read, purpose.site).serve(path, None)),
             (Err(error), None) => return Err(error),
-            (Err(error), Some(before)) => {
-                return Ok(before.serve(path, Some(HeldBack::unreadable(&error))));
+            (Err(error), Some(old)) => {
+                return Ok(old.serve(path, Some(HeldBack::unreadable(&error))));
             }
-            (Ok(read), Some(before)) => (Candidate::new(&read, purpose.site), before),
+            (Ok(read), Some(old)) => (Candidate::new(&read, purpose.site), old),
         };
-        if Arc::ptr_eq(&candidate.certificate, &before.certificate) {
+        if Arc::ptr_eq(&candidate.certificate, &old.certificate) {
             return Ok(candidate.serve(path, None));
         }
-        let unproven = self.ascertain(&candidate.certificate, purpose);
+        let unproven = self.verify_key(&candidate.certificate, purpose);
         let (keys, now) = (&self.resources.known_keys, OffsetDateTime::now_utc());
-        if candidate.may_replace(&before, keys, now) {
+        if candidate.may_replace(&old, keys, now) {
             return Ok(candidate.serve(path, None));
         }
         let worst = candidate.problems(keys, now).max_by_key(Problem::severity);
         let (kind, reason) = match (worst, unproven) {
             (Some(problem), _) if problem.severity() > 0 => (problem.kind(), problem.to_string()),
             (_, Some(error)) => ("unproven", error.to_string()),
-            // No problem is left, so it is held back only because no engine has proven the key.
+            // The only remaining reason is that no engine has signed with the key yet.
             _ => ("unproven", "no engine has signed with its key yet".to_owned()),
         };
         let reason = format!("{}: {reason}", path.display()).into();
         let problem = Problem::Stale { kind, reason };
-        Ok(before.serve(path, Some(HeldBack { problem, candidate: Some(candidate) })))
+        Ok(old.serve(path, Some(HeldBack { problem, candidate: Some(candidate) })))
     }
 
-    /// Has an engine sign with the key of a certificate that is to replace another. If no engine
-    /// could be asked, returns the reason.
-    fn ascertain(
+    /// Makes a test signature with the key of a replacement certificate. Returns the error if no
+    /// engine is reachable.
+    fn verify_key(
         &mut self,
         certificate: &LoadedCertificate,
         purpose: Purpose<'_>,
@@ -199,7 +197,7 @@ impl<'a> Loading<'a> {
         if let KeyState::Signs { .. } = certificate.key_state(known_keys) {
             return None;
         }
-        if self.nobody_asked.is_none() {
+        if self.engine_error.is_none() {
             let proof = known_keys.prove(
                 &**keys,
                 purpose.end,
@@ -207,9 +205,9 @@ impl<'a> Loading<'a> {
                 certificate.key,
                 purpose.name,
             );
-            self.nobody_asked = proof.err();
+            self.engine_error = proof.err();
         }
-        self.nobody_asked.clone()
+        self.engine_error.clone()
     }
 
     fn by_path(&self) -> &HashMap<&'a Path, &'a Arc<LoadedCertificate>> {
@@ -223,15 +221,16 @@ impl<'a> Loading<'a> {
         })
     }
 
-    /// Opens the directory at `path`, or else the cluster's, unless it is open.
+    /// Opens the directory at `path`, or the cluster's if `path` is `None`. Reuses one that is
+    /// already open.
     fn directory(
         &self,
         path: Option<&Path>,
         settings: &SiteSettings,
     ) -> Result<Arc<CertificateDirectory>, StartError> {
-        let before = self.previous.map_or(&[][..], |previous| &previous.directories);
+        let old = self.previous.map_or(&[][..], |previous| &previous.directories);
         if let Some((_, known)) =
-            self.directories.iter().chain(before).find(|(_, known)| known.path() == path)
+            self.directories.iter().chain(old).find(|(_, known)| known.path() == path)
         {
             return Ok(Arc::clone(known));
         }
@@ -249,7 +248,7 @@ impl<'a> Loading<'a> {
     }
 }
 
-fn awaited(path: &Path, error: &CertificateError) -> Problem {
+fn pending_problem(path: &Path, error: &CertificateError) -> Problem {
     Problem::Pending(if path.exists() {
         format!("ordering another one because of: {error}").into()
     } else {
@@ -257,7 +256,7 @@ fn awaited(path: &Path, error: &CertificateError) -> Problem {
     })
 }
 
-fn refusal(settings: &SiteSettings, error: CertificateError) -> StartError {
+fn start_error(settings: &SiteSettings, error: CertificateError) -> StartError {
     let site = settings.name().to_owned();
     match error {
         CertificateError::Chain(source) => StartError::Chain { site, source },

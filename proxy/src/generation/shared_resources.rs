@@ -1,4 +1,4 @@
-//! The resources that all generations of a process share, and from which each of them is made.
+//! State that outlives reloads, and the construction of generations from it.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 
-use super::certificates::Loading;
+use super::certificates::CertificateLoader;
 use super::{Generation, StartError};
 use crate::acme::AcmePlan;
 use crate::certs::files::LoadedCertificate;
@@ -32,26 +32,26 @@ use crate::upstream::ServerGroups;
 /// The resources that all generations share.
 pub(crate) struct SharedResources {
     pub(crate) keys: Arc<dyn KeySource>,
-    /// Code of this process that answers the requests of a host.
+    /// In-process request handlers, by host.
     pub(crate) handlers: Vec<(String, Handler)>,
-    /// Kept, so that tickets of one generation are good in the next.
+    /// Shared, so that session tickets stay valid across reloads.
     pub(crate) tickets: Arc<TicketKeys>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) exporters: Arc<Exporters>,
-    /// Kept, since a certificate may be on order during a reload.
+    /// Shared, because an ACME order may be in progress during a reload.
     pub(crate) challenges: Arc<Challenges>,
     pub(crate) known_keys: KnownKeys,
     pub(crate) logged_problems: LoggedProblems,
-    /// By file: the certificates that the previous process served in place of what is in the files.
+    /// The certificates that the previous process served instead of those on disk, by path.
     pub(crate) inherited: HashMap<PathBuf, Arc<LoadedCertificate>>,
 }
 
 impl SharedResources {
-    /// Creates the resources of a new process, with these keys.
+    /// Creates the resources for a new process.
     ///
     /// # Errors
     ///
-    /// [`StartError::Tls`] if the system gives no random bytes.
+    /// Returns [`StartError::Tls`] if the system's random number generator fails.
     pub(crate) fn new(keys: Arc<dyn KeySource>) -> Result<Self, StartError> {
         let metrics = Arc::<Metrics>::default();
         Ok(Self {
@@ -67,32 +67,31 @@ impl SharedResources {
         })
     }
 
-    /// Makes the generation of this configuration. Reads the certificates, and opens the access
-    /// log.
+    /// Builds a generation from `config`, loading the certificates and opening the access log.
     ///
-    /// A certificate that clients could not use is no error if `previous` serves a better one for
-    /// the same site. The better one stays in service, and the log says so. So one bad renewal does
-    /// not hold up those of other sites. With `previous`, engines are asked to sign with the keys
-    /// of certificates that replace others, which blocks.
+    /// An unusable certificate is not an error if `previous` has a better one for the same site.
+    /// That one stays in service and the problem is logged, so one bad renewal does not block those
+    /// of other sites. With `previous`, this blocks while engines make test signatures for
+    /// replacement certificates.
     ///
     /// # Errors
     ///
-    /// [`StartError`] if the configuration can't be served.
+    /// Returns a [`StartError`] if the configuration can't be served.
     pub(crate) fn generation(
         &self,
         config: &Config,
         previous: Option<&Generation>,
     ) -> Result<Generation, StartError> {
-        let mut loading = Loading::new(self, previous);
+        let mut loader = CertificateLoader::new(self, previous);
         let upstreams = ServerGroups::new(
             config,
-            Some(&mut |upstream: &str, path: &Path| loading.shown(upstream, path)),
+            Some(&mut |upstream: &str, path: &Path| loader.load_client_cert(upstream, path)),
             previous.map(|previous| &previous.upstreams),
         )
         .map_err(|(upstream, source)| StartError::Upstream { upstream, source })?;
-        let (sites, staples) = self.sites(&mut loading, config, &upstreams)?;
-        let Loading { files: certificates, sites: certificates_of, shown, directories, .. } =
-            loading;
+        let (sites, staples) = self.sites(&mut loader, config, &upstreams)?;
+        let CertificateLoader { files: certificates, sites: site_certificates, client_certs, directories, .. } =
+            loader;
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
@@ -114,27 +113,27 @@ impl SharedResources {
             traces: Exporter::open(&config.traces, &self.exporters, traces)?,
             acme: AcmePlan::from_config(config).map(Arc::new),
             certificates,
-            certificates_of,
-            shown,
+            site_certificates,
+            client_certs,
             directories,
             health: CurrentHealth::default(),
             staples,
-            _counted: GenerationGuard::new(&self.metrics),
+            _guard: GenerationGuard::new(&self.metrics),
         };
-        generation.look_at_certificates(&self.known_keys, OffsetDateTime::now_utc());
+        generation.update_health(&self.known_keys, OffsetDateTime::now_utc());
         Ok(generation)
     }
 
-    /// Makes all sites of a configuration, and loads the OCSP responses that they staple.
+    /// Builds all sites and loads their OCSP responses.
     fn sites(
         &self,
-        loading: &mut Loading<'_>,
+        loader: &mut CertificateLoader<'_>,
         config: &Config,
         upstreams: &ServerGroups,
     ) -> Result<(Arc<Sites>, Vec<Staple>), StartError> {
         let (mut sites, mut staples) = (Sites::new(), Vec::new());
         for settings in &config.sites {
-            let (site, staple) = self.site(loading, config, settings, upstreams)?;
+            let (site, staple) = self.site(loader, config, settings, upstreams)?;
             sites.add(site);
             staples.extend(staple);
         }
@@ -150,50 +149,50 @@ impl SharedResources {
         Ok((Arc::new(sites), staples))
     }
 
-    /// Returns all errors that would keep [`Self::generation`] from serving this configuration.
-    /// Opens and starts nothing.
-    pub(crate) fn obstacles(&self, config: &Config) -> Vec<StartError> {
-        let mut obstacles = Vec::new();
-        let mut loading = Loading::new(self, None);
-        let mut shown = |upstream: &str, path: &Path| loading.shown(upstream, path);
+    /// Returns all errors that would make [`Self::generation`] fail, without opening the access log
+    /// or starting anything.
+    pub(crate) fn start_errors(&self, config: &Config) -> Vec<StartError> {
+        let mut errors = Vec::new();
+        let mut loader = CertificateLoader::new(self, None);
+        let mut load = |upstream: &str, path: &Path| loader.load_client_cert(upstream, path);
         let upstreams =
-            ServerGroups::new(config, Some(&mut shown), None).unwrap_or_else(|failed| {
+            ServerGroups::new(config, Some(&mut load), None).unwrap_or_else(|failed| {
                 let (upstream, source) = failed;
-                obstacles.push(StartError::Upstream { upstream, source });
+                errors.push(StartError::Upstream { upstream, source });
                 ServerGroups::default()
             });
         let mut sites = Sites::new();
         for settings in &config.sites {
-            match self.site(&mut loading, config, settings, &upstreams) {
+            match self.site(&mut loader, config, settings, &upstreams) {
                 Ok((site, _)) => sites.add(site),
-                Err(error) => obstacles.push(error),
+                Err(error) => errors.push(error),
             }
         }
-        obstacles.extend(Tls::new(&Arc::new(sites), &self.tickets).map_err(StartError::Tls).err());
-        obstacles
+        errors.extend(Tls::new(&Arc::new(sites), &self.tickets).map_err(StartError::Tls).err());
+        errors
     }
 
     fn site(
         &self,
-        loading: &mut Loading<'_>,
+        loader: &mut CertificateLoader<'_>,
         config: &Config,
         settings: &SiteSettings,
         upstreams: &ServerGroups,
     ) -> Result<(Site, Option<Staple>), StartError> {
-        let mut certificates = loading.of(config, settings)?;
+        let mut certificates = loader.load_site(config, settings)?;
         let staple = Staple::load(settings, &mut certificates);
         let site =
             Site::new(settings.host.clone(), certificates, self.upstream(settings, upstreams));
         let http = HttpPolicy::from_settings(settings)
             .map_err(|source| StartError::ErrorPage { site: settings.name().to_owned(), source })?;
-        let previous = loading.previous.map(|previous| &*previous.sites);
+        let previous = loader.previous.map(|previous| &*previous.sites);
         let site = Site {
             policy: TlsPolicy::from_settings(&config.tls, settings).map_err(|source| {
                 StartError::ClientAuth { site: settings.name().to_owned(), source }
             })?,
             requests: self.metrics.requests.for_site(settings.name()),
-            routes: routes_of(settings, &config.routes, upstreams),
-            max_requests: bucket_of(settings, previous),
+            routes: site_routes(settings, &config.routes, upstreams),
+            max_requests: request_limiter(settings, previous),
             body_bytes: settings
                 .body_bytes
                 .or(config.limits.body_bytes)
@@ -205,14 +204,14 @@ impl SharedResources {
         Ok((site, staple))
     }
 
-    /// Returns the access log: the one of `previous` if its settings are the same.
+    /// Opens the access log, or reuses that of `previous` if the settings are unchanged.
     fn access_log(
         &self,
         settings: &LogSettings,
         previous: Option<&Generation>,
     ) -> Result<Option<Arc<AccessLog>>, StartError> {
-        let before = previous.and_then(|previous| previous.access_log.as_ref());
-        if let Some(same) = before.filter(|before| before.has_settings(settings)) {
+        let old = previous.and_then(|previous| previous.access_log.as_ref());
+        if let Some(same) = old.filter(|old| old.has_settings(settings)) {
             return Ok(Some(Arc::clone(same)));
         }
         AccessLog::open(settings, &self.metrics.access_log).map_err(|source| {
@@ -231,19 +230,19 @@ impl SharedResources {
     }
 }
 
-/// Returns the limit of the site's requests. It stays the same object if the rate is the same.
-/// Otherwise each reload would allow the full number of requests again.
-fn bucket_of(site: &SiteSettings, before: Option<&Sites>) -> Option<Arc<SharedBucket>> {
+/// Returns the site's request rate limiter. It is reused if the rate is unchanged, so that a reload
+/// doesn't grant a fresh burst.
+fn request_limiter(site: &SiteSettings, old: Option<&Sites>) -> Option<Arc<SharedBucket>> {
     let rate = site.max_requests?;
-    let known = before
-        .and_then(|before| before.find(site.name()))
+    let known = old
+        .and_then(|old| old.find(site.name()))
         .filter(|known| known.name() == site.name());
     let kept =
-        known.and_then(|known| known.max_requests.as_ref()).filter(|bucket| bucket.is_at(rate));
+        known.and_then(|known| known.max_requests.as_ref()).filter(|bucket| bucket.has_rate(rate));
     Some(kept.map_or_else(|| Arc::new(SharedBucket::new(rate)), Arc::clone))
 }
 
-fn routes_of(site: &SiteSettings, all: &[RouteSettings], upstreams: &ServerGroups) -> Routes {
+fn site_routes(site: &SiteSettings, all: &[RouteSettings], upstreams: &ServerGroups) -> Routes {
     let own = all.iter().filter(|route| site.host.contains(&route.site));
     Routes::new(own.map(|route| Route::from_settings(route, upstreams)).collect())
 }

@@ -1,3 +1,5 @@
+//! Errors that prevent a configuration from being served.
+
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -10,7 +12,7 @@ use crate::observe::traces::TracesError;
 use crate::outgoing::trust::TrustError;
 use crate::signing::keys::KeyError;
 
-/// Why a proxy can't start.
+/// An error that prevents a proxy from starting or reloading.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
@@ -30,7 +32,7 @@ pub enum StartError {
         /// The cause.
         source: KeyError,
     },
-    /// The settings for the certificates of a site's clients can't be used.
+    /// A site's client authentication settings are invalid.
     #[error("site {site}: {source}")]
     ClientAuth {
         /// The site's first host.
@@ -38,12 +40,12 @@ pub enum StartError {
         /// The cause.
         source: ClientAuthError,
     },
-    /// A site has a certificate that no client would get.
+    /// A site has a certificate that would never be selected for any client.
     #[error("site {site}: {}: {source}", .path.display())]
     Certificates {
         /// The site's first host.
         site: String,
-        /// The certificate that is of no use.
+        /// The redundant certificate's file.
         path: PathBuf,
         /// The cause.
         source: NeverChosen,
@@ -56,31 +58,31 @@ pub enum StartError {
         /// The cause.
         source: ErrorPageError,
     },
-    /// The certificates of an upstream's servers can't be verified.
+    /// An upstream's TLS settings can't be loaded.
     #[error("upstream {upstream}: {source}")]
     Upstream {
-        /// Its name, or its only server.
+        /// The upstream's name, or the URL of its only server.
         upstream: String,
         /// The cause.
         source: TrustError,
     },
-    /// An address can't be listened on.
-    #[error("can't listen on {address}: {source}{}", way_to_listen(.source))]
+    /// A TCP address can't be bound.
+    #[error("can't listen on {address}: {source}{}", listen_hint(.source))]
     Listen {
         /// The address.
         address: SocketAddr,
         /// The cause.
         source: io::Error,
     },
-    /// A site's certificates are in the cluster, and the keys are not.
+    /// A site has `cert = "cluster"`, but the key source has no engines.
     #[error("site {site}: cert = \"cluster\" needs keys that are in engines")]
     NoCluster {
         /// The site's name.
         site: String,
     },
-    /// An address can't be listened on by UDP, for HTTP/3.
+    /// A UDP address for HTTP/3 can't be bound.
     #[error("proxy.http3: can't listen on {address} by UDP: {source}{}",
-            way_to_listen(.source).replace("ss -ltnp", "ss -lunp"))]
+            listen_hint(.source).replace("ss -ltnp", "ss -lunp"))]
     ListenUdp {
         /// The address.
         address: SocketAddr,
@@ -95,10 +97,10 @@ pub enum StartError {
         /// The cause.
         source: io::Error,
     },
-    /// Nothing can be sent to the collector of traces.
+    /// Trace export can't be set up.
     #[error("[traces] {0}")]
     Traces(#[from] TracesError),
-    /// The process id can't be written.
+    /// The PID file can't be written.
     #[error("can't write {}: {source}", .path.display())]
     PidFile {
         /// The file.
@@ -111,8 +113,8 @@ pub enum StartError {
     Tls(rustls::Error),
 }
 
-/// Returns what to do if an address can't be listened on.
-fn way_to_listen(error: &io::Error) -> &'static str {
+/// Returns a hint to append to a bind error.
+fn listen_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrInUse => ": another program has the port, `ss -ltnp` shows which",
         io::ErrorKind::AddrNotAvailable => {
@@ -126,8 +128,8 @@ fn way_to_listen(error: &io::Error) -> &'static str {
 }
 
 impl StartError {
-    /// Whether the configuration, or a file that it names, has to change. Otherwise the state of
-    /// the system is the cause.
+    /// Whether the cause is the configuration or a file that it refers to, rather than the state of
+    /// the system.
     pub fn is_configuration(&self) -> bool {
         matches!(
             self,

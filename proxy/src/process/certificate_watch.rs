@@ -1,5 +1,6 @@
-//! Watches the certificates in service: asks engines whether they have the keys, and reloads when a
-//! better certificate can be served. It has a thread of its own, since it may wait for engines.
+//! Periodically checks that the engines have the keys of the served certificates, and reloads when
+//! a held-back certificate becomes usable. Runs on its own thread, because it blocks on the
+//! engines.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -17,38 +18,38 @@ use crate::process::reload::Reloader;
 use crate::signing::End;
 use crate::signing::keys::KeyFate;
 
-/// How often to check whether there is a reason to ask the engines.
+/// How often the thread wakes up to see whether a check is due.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The time between two requests to the engines: while all certificates are good, and while one is
-/// not.
+/// The check interval while all certificates are healthy.
 const NORMAL_INTERVAL: Duration = Duration::from_mins(1);
+/// The check interval while a certificate has a problem.
 const PROBLEM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The time between two requests grows by its own length for each [`KEYS`] keys, since every
-/// request is a record in the engines' audit log.
-const KEYS: usize = 1_000;
+/// The interval grows by its base value for every this many keys, because each request adds a
+/// record to the engines' audit log.
+const KEYS_PER_INTERVAL: usize = 1_000;
 
-/// If the clock differs by more than this from the time that has passed, it was set.
-const JUMP: Duration = Duration::from_secs(60);
+/// A larger difference between wall-clock and monotonic time means that the clock was stepped.
+const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(60);
 
-/// The thread that watches. It ends when this is dropped.
-pub(crate) struct Watch {
+/// A handle to the watcher thread, which exits when this is dropped.
+pub(crate) struct CertificateWatch {
     _stop: Sender<()>,
 }
 
-impl Watch {
+impl CertificateWatch {
     /// Starts the thread.
     ///
     /// # Errors
     ///
-    /// If the system allows no further thread.
+    /// Fails if the thread can't be spawned.
     pub(crate) fn start(reloader: Reloader) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
         thread::Builder::new().name("certificates".to_owned()).spawn(move || {
-            let mut rounds = Rounds::new();
+            let mut checker = Checker::new();
             loop {
-                rounds.look(&reloader);
+                checker.poll(&reloader);
                 if stopped.recv_timeout(TICK) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
@@ -58,45 +59,45 @@ impl Watch {
     }
 }
 
-/// The results of the last check.
-struct Rounds {
+/// The state carried between checks.
+struct Checker {
     /// The generation's number.
     number: u64,
     refusals: u64,
-    asked: Instant,
-    pause: Duration,
+    last_check: Instant,
+    interval: Duration,
     clock: (Instant, SystemTime),
-    /// The last reason in the log why a better certificate could not be loaded.
+    /// The last logged reload error, to avoid repeating it.
     last_error: String,
 }
 
-impl Rounds {
+impl Checker {
     fn new() -> Self {
         let now = Instant::now();
         let clock = (now, SystemTime::now());
         Self {
             number: 0,
             refusals: 0,
-            asked: now,
-            pause: NORMAL_INTERVAL,
+            last_check: now,
+            interval: NORMAL_INTERVAL,
             clock,
             last_error: String::new(),
         }
     }
 
-    fn look(&mut self, reloader: &Reloader) {
+    fn poll(&mut self, reloader: &Reloader) {
         let (generation, resources) = (reloader.generation(), reloader.resources());
         let was_set = self.clock_was_set();
         let refusals = resources.keys.refusals();
-        let since = self.asked.elapsed();
+        let since = self.last_check.elapsed();
         let is_refused = refusals != self.refusals && since >= PROBLEM_INTERVAL;
-        if generation.number == self.number && !was_set && !is_refused && since < self.pause {
+        if generation.number == self.number && !was_set && !is_refused && since < self.interval {
             return;
         }
         (self.number, self.refusals) = (generation.number, refusals);
-        let (keys, all_known) = ask(resources, &generation);
+        let (keys, all_known) = check_keys(resources, &generation);
         let now = OffsetDateTime::now_utc();
-        generation.look_at_certificates(&resources.known_keys, now);
+        generation.update_health(&resources.known_keys, now);
         let health = generation.health();
         resources.logged_problems.log_changes(&health);
         if generation.can_be_renewed(&resources.known_keys, now, was_set) {
@@ -116,27 +117,27 @@ impl Rounds {
                 }
             }
         }
-        let is_well = all_known && health.errors().next().is_none();
-        self.pause = if is_well { NORMAL_INTERVAL } else { PROBLEM_INTERVAL }
-            * u32::try_from(1 + keys / KEYS).unwrap_or(u32::MAX);
-        self.asked = Instant::now();
+        let is_healthy = all_known && health.errors().next().is_none();
+        self.interval = if is_healthy { NORMAL_INTERVAL } else { PROBLEM_INTERVAL }
+            * u32::try_from(1 + keys / KEYS_PER_INTERVAL).unwrap_or(u32::MAX);
+        self.last_check = Instant::now();
     }
 
-    /// Whether the clock was set since the last call. Then certificates and OCSP responses may have
-    /// become valid, or may have expired.
+    /// Whether the clock was stepped since the last call, which may change the validity of
+    /// certificates and OCSP responses.
     fn clock_was_set(&mut self) -> bool {
         let (instant, clock) =
             std::mem::replace(&mut self.clock, (Instant::now(), SystemTime::now()));
         let expected = clock + (self.clock.0 - instant);
-        let off =
+        let drift =
             self.clock.1.duration_since(expected).unwrap_or_else(|earlier| earlier.duration());
-        off > JUMP
+        drift > MAX_CLOCK_DRIFT
     }
 }
 
-/// Asks engines about all keys of a generation, one after the other. Returns how many keys there
-/// are, and whether the state of all is known.
-fn ask(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
+/// Queries the engines about each of the generation's keys in turn. Returns the number of keys, and
+/// whether the state of all of them is known.
+fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
     let SharedResources { keys, known_keys, .. } = resources;
     let mut certificates: HashMap<SpkiSha256, (End, &str, &LoadedCertificate)> = HashMap::new();
     for (name, site) in generation.all_certificates() {
@@ -157,13 +158,13 @@ fn ask(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
     known_keys.update(known.into_iter().zip(fates));
     let mut proven = Vec::new();
     for (key, (end, site, certificate)) in &certificates {
-        let is_worth_asking = match known_keys.state(key) {
+        let needs_proof = match known_keys.state(key) {
             KeyState::Signs { .. } => false,
             KeyState::Unknown => true,
             // A key that could not sign is tried again unless it is known to be gone.
             KeyState::Unusable(_) => !gone.contains(key),
         };
-        if !is_worth_asking {
+        if !needs_proof {
             continue;
         }
         let Some(spki) = certificate.spki() else { continue };
@@ -171,13 +172,13 @@ fn ask(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
             Ok(KeyState::Signs { .. }) => proven.push(*key),
             Ok(_) => {}
             Err(error) => {
-                // No engine can be asked for the others either.
+                // The remaining keys would fail in the same way.
                 tracing::debug!(%error, "the keys of certificates can't be verified yet");
                 return (certificates.len(), false);
             }
         }
     }
-    // Keys that have just signed may have been rotated before.
+    // A key that signs may nevertheless have been rotated and be scheduled for deletion.
     let fates = keys.fates(&proven);
     known_keys.update(proven.into_iter().zip(fates));
     (certificates.len(), true)

@@ -1,4 +1,4 @@
-//! A proxy, from its configuration to the end of its last connection.
+//! Construction of a [`Proxy`]: loading the configuration and binding its sockets.
 
 mod pid_file;
 mod running;
@@ -18,7 +18,7 @@ use crate::capacity::Capacity;
 use crate::certs::files::LoadedCertificate;
 use crate::config::{Config, ListenerKind};
 use crate::generation::{SharedResources, StartError};
-use crate::process::reload::{Parts, Reloader, Watched};
+use crate::process::reload::{Parts, Reloader, WatchedConfig};
 use crate::process::upgrade::{Inherited, Predecessor};
 use crate::signing::keys::KeySource;
 use crate::sites::Handler;
@@ -27,31 +27,31 @@ use crate::worker::{LogThrottles, Shared, WorkerCommand, WorkerSetup};
 use pid_file::PidFile;
 use sockets::Sockets;
 
-/// A proxy that holds its ports, but does not serve yet.
+/// A proxy whose sockets are bound but that is not serving yet.
 pub struct Proxy {
     shared: Arc<Shared>,
     workers: Vec<WorkerSetup>,
-    /// The sockets with the numbers of their workers. The workers get them when they are to accept
-    /// connections.
+    /// The listeners with their worker indexes. They are passed to the workers when accepting
+    /// starts.
     listeners: Vec<(usize, TcpListener, ListenerKind)>,
     predecessor: Option<Predecessor>,
     admin: Option<SocketAddr>,
     addresses: Vec<SocketAddr>,
     pid_file: Option<PidFile>,
     reloader: Reloader,
-    watched: Option<Watched>,
+    watched: Option<WatchedConfig>,
 }
 
-/// Makes a [`Proxy`].
+/// A builder for [`Proxy`].
 pub struct ProxyBuilder {
     config: Config,
-    watched: Option<Watched>,
+    watched: Option<WatchedConfig>,
     inherited: Inherited,
     keys: Arc<dyn KeySource>,
     handlers: Vec<(String, Handler)>,
 }
 
-/// Why a proxy stopped serving.
+/// An error that stopped a proxy from serving.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RunError {
@@ -61,10 +61,10 @@ pub enum RunError {
     /// The sockets of the previous process can't be taken over.
     #[error("can't take over from the previous process: {0}")]
     TakeOver(String),
-    /// A worker ended by itself.
+    /// A worker exited unexpectedly.
     #[error("worker {worker} failed: {reason}")]
     Worker {
-        /// The worker's number, from 0.
+        /// The worker's zero-based index.
         worker: usize,
         /// The cause, in one line.
         reason: String,
@@ -72,7 +72,7 @@ pub enum RunError {
 }
 
 impl Proxy {
-    /// Begins to make a proxy.
+    /// Returns a builder.
     pub fn builder(config: Config, keys: Arc<dyn KeySource>) -> ProxyBuilder {
         ProxyBuilder {
             config,
@@ -83,8 +83,8 @@ impl Proxy {
         }
     }
 
-    /// Returns the addresses that the proxy listens on, with the ports that it got. They are in the
-    /// configuration's order, those of `redirect-listen` last.
+    /// Returns the bound addresses with their actual ports, in configuration order, with those of
+    /// `redirect-listen` last.
     pub fn local_addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
@@ -94,40 +94,39 @@ impl Proxy {
         self.admin
     }
 
-    /// Returns a handle that gives the proxy another configuration while it serves.
+    /// Returns a handle for reloading the configuration while the proxy serves.
     pub fn reloader(&self) -> Reloader {
         self.reloader.clone()
     }
 }
 
 impl ProxyBuilder {
-    /// Lets code of this process answer the requests of the site that has `host`, instead of its
-    /// upstream.
+    /// Serves the site that has `host` with an in-process handler instead of its upstream.
     #[must_use]
     pub fn handler(mut self, host: &str, handler: Handler) -> Self {
         self.handlers.push((host.to_owned(), handler));
         self
     }
 
-    /// Sets the file that the configuration came from, in its state before it was read. The proxy
-    /// reloads its configuration from there.
-    pub(crate) fn config_file(self, file: Watched) -> Self {
+    /// Sets the file to reload the configuration from. `file` must have been created before the
+    /// file was read.
+    pub(crate) fn config_file(self, file: WatchedConfig) -> Self {
         Self { watched: Some(file), ..self }
     }
 
-    /// Uses these sockets where their addresses are configured.
+    /// Uses inherited sockets for the configured addresses that they are bound to.
     pub(crate) fn inherit(self, inherited: Inherited) -> Self {
         Self { inherited, ..self }
     }
 
-    /// Loads the certificates and opens the ports. Engines need not be there yet.
+    /// Loads the certificates and binds the sockets. The engines need not be running yet.
     ///
     /// # Errors
     ///
-    /// [`StartError`]; no port is held then.
+    /// Returns a [`StartError`], after releasing any sockets.
     pub fn bind(self) -> Result<Proxy, StartError> {
         let Self { config, watched, mut inherited, keys, handlers } = self;
-        let watched = watched.map(|file| file.named_by(&config));
+        let watched = watched.map(|file| file.with_referenced_files(&config));
         let from_predecessor = LoadedCertificate::from_predecessor(&inherited.kept, &*keys);
         let resources = SharedResources {
             handlers,
@@ -191,8 +190,8 @@ impl ProxyBuilder {
     }
 }
 
-/// Returns what each worker begins with, and the senders of its commands. The first worker gets the
-/// admin listener.
+/// Returns each worker's command sender and initial state. The first worker gets the admin
+/// listener.
 fn worker_setups(
     status_queries: Vec<StatusQueries>,
     mut admin: Option<TcpListener>,

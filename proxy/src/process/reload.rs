@@ -1,7 +1,7 @@
-//! Gives a running proxy another configuration: new connections get it, open ones keep theirs.
+//! Configuration reloads. New connections use the new configuration, and open ones keep theirs.
 
 mod files;
-mod follow;
+mod trigger;
 
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,12 +15,12 @@ use crate::generation::{Generation, SharedResources, StartError};
 use crate::quic::Port;
 use crate::worker::{CloseSignal, WorkerCommand, listener};
 
-pub(crate) use follow::{Watched, follow};
+pub(crate) use trigger::{WatchedConfig, watch_config};
 
-/// How long workers may take to close sockets.
-const CLOSING: Duration = Duration::from_secs(5);
+/// Timeout for the workers to close listeners.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Gives a running proxy another configuration. All clones belong to the same proxy.
+/// A cloneable handle for reloading a running proxy's configuration.
 #[derive(Clone)]
 pub struct Reloader {
     inner: Arc<Inner>,
@@ -32,17 +32,17 @@ struct Inner {
     connections: Capacity,
     fibers: Capacity,
     workers: Vec<mpsc::UnboundedSender<WorkerCommand>>,
-    /// Locked during a reload, so that reloads come one after the other.
+    /// Held during a reload, which serializes reloads.
     state: Mutex<State>,
 }
 
 struct State {
-    /// The configuration that the process began with, to see which changes need a restart.
-    first: Config,
-    /// The configuration in service.
+    /// The configuration at start-up, for detecting changes that need a restart.
+    initial: Config,
+    /// The running configuration.
     current: Config,
     listening: Vec<Listening>,
-    /// The sockets of HTTP/3.
+    /// The UDP ports for HTTP/3.
     ports: Vec<Arc<Port>>,
 }
 
@@ -51,12 +51,12 @@ struct State {
 pub(crate) struct Listening {
     /// The address in the configuration.
     pub(crate) configured: SocketAddr,
-    /// The same address with the port that it got.
+    /// The bound address, which differs if the configured port is 0.
     pub(crate) actual: SocketAddr,
     pub(crate) kind: ListenerKind,
 }
 
-/// What a [`Reloader`] is made of, besides the configuration.
+/// The arguments of [`Reloader::new`] other than the configuration.
 pub(crate) struct Parts {
     pub(crate) resources: SharedResources,
     pub(crate) generation: watch::Sender<Arc<Generation>>,
@@ -68,45 +68,44 @@ pub(crate) struct Parts {
 }
 
 impl Reloader {
-    pub(crate) fn new(first: Config, parts: Parts) -> Self {
+    pub(crate) fn new(initial: Config, parts: Parts) -> Self {
         let Parts { resources, generation, connections, fibers, workers, listening, ports } = parts;
-        let state = Mutex::new(State { current: first.clone(), first, listening, ports });
+        let state = Mutex::new(State { current: initial.clone(), initial, listening, ports });
         Self {
             inner: Arc::new(Inner { resources, generation, connections, fibers, workers, state }),
         }
     }
 
-    /// Serves new connections by this configuration: its sites, certificates, timeouts, limits and
-    /// addresses. Open connections go on as they began, and clients that are connecting are not
+    /// Applies `config` to new connections: its sites, certificates, timeouts, limits and
+    /// addresses. Open connections keep their configuration, and connecting clients are not
     /// dropped.
     ///
-    /// Blocks while it reads certificates. Returns the keys that were changed and stay as they are
-    /// until a restart.
+    /// Blocks while loading certificates. Returns the changed configuration keys that take effect
+    /// only after a restart.
     ///
     /// # Errors
     ///
-    /// [`StartError`]; everything is as before then.
+    /// Returns a [`StartError`], leaving the previous configuration in effect.
     pub fn reload(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
         self.inner.reload(Some(config), true)
     }
 
-    /// Tries a configuration again that could not be served before. If it fails again, that is not
-    /// counted.
-    fn try_again(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
+    /// Retries a configuration that failed earlier. A repeated failure is not counted in the
+    /// metrics.
+    fn retry(&self, config: &Config) -> Result<Vec<&'static str>, StartError> {
         self.inner.reload(Some(config), false)
     }
 
-    /// Reads the files of the configuration in service again, because something that was held back
-    /// can be served now.
+    /// Reloads the running configuration, to pick up renewed or held-back files.
     ///
     /// # Errors
     ///
-    /// As [`Self::reload`].
+    /// The same as [`Self::reload`].
     pub(crate) fn renew(&self) -> Result<(), StartError> {
         self.inner.reload(None, false).map(drop)
     }
 
-    /// The configuration in service.
+    /// Returns the running configuration.
     fn configuration(&self) -> Config {
         self.inner.state().current.clone()
     }
@@ -129,7 +128,7 @@ impl Reloader {
         self.steer();
     }
 
-    /// Has the kernel bring new clients of HTTP/3 to this process.
+    /// Makes the kernel steer new HTTP/3 clients to this process.
     pub(crate) fn steer(&self) {
         for port in self.ports() {
             if let Err(error) = port.steer() {
@@ -138,19 +137,19 @@ impl Reloader {
         }
     }
 
-    /// Returns the sockets of HTTP/3.
+    /// Returns the UDP ports for HTTP/3.
     pub(crate) fn ports(&self) -> Vec<Arc<Port>> {
         self.inner.state().ports.clone()
     }
 
-    /// Returns copies of all sockets that the workers listen on, including the admin listener's.
+    /// Returns duplicates of all TCP listeners, including the admin listener.
     pub(crate) async fn sockets(&self) -> Vec<TcpListener> {
         let (to, mut copies) = mpsc::unbounded_channel();
         (0..self.inner.workers.len())
             .for_each(|worker| self.inner.command(worker, WorkerCommand::Share(to.clone())));
         drop(to);
         let mut sockets = Vec::new();
-        // This ends when all workers have answered.
+        // The channel closes when all workers have replied.
         while let Some(socket) = copies.recv().await {
             sockets.push(socket);
         }
@@ -162,28 +161,28 @@ impl Reloader {
         self.inner.close(address, &std::sync::mpsc::channel().0);
     }
 
-    /// Counts a reload that failed because the file has no valid configuration.
-    fn is_unusable(&self) {
+    /// Counts a reload that failed because the file could not be loaded.
+    fn count_failure(&self) {
         self.inner.resources.metrics.reloads.failed();
     }
 }
 
 impl Inner {
-    /// Loads `config`, or the configuration in service if there is no other.
+    /// Loads `config`, or reloads the running configuration if it is `None`.
     fn reload(
         &self,
         config: Option<&Config>,
-        counts: bool,
+        count_failure: bool,
     ) -> Result<Vec<&'static str>, StartError> {
         let mut state = self.state();
         let is_renewal = config.is_none();
         let config = config.cloned().unwrap_or_else(|| state.current.clone());
         let outcome = self.replace(&mut state, config);
         match &outcome {
-            // A renewal does not say whether the newest configuration is in service.
+            // Reloading the running configuration doesn't bring it up to date with the file.
             Ok(_) if is_renewal => self.resources.metrics.reloads.renewed(),
             Ok(_) => self.resources.metrics.reloads.succeeded(),
-            Err(_) if counts => self.resources.metrics.reloads.failed(),
+            Err(_) if count_failure => self.resources.metrics.reloads.failed(),
             Err(_) => {}
         }
         outcome
@@ -196,9 +195,9 @@ impl Inner {
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
         for (configured, kind) in config.proxy.listeners() {
-            let is_it =
+            let is_same =
                 |known: &Listening| known.configured == configured && known.kind == kind;
-            if let Some(at) = closed.iter().position(is_it) {
+            if let Some(at) = closed.iter().position(is_same) {
                 listening.push(closed.swap_remove(at));
                 continue;
             }
@@ -234,11 +233,11 @@ impl Inner {
             self.close(address.actual, &all_closed);
         }
         drop(all_closed);
-        // Waits until the sockets are closed, so that the next reload may open the same addresses.
-        // A worker that hangs does not hold it up for long.
-        let _ = closing.recv_timeout(CLOSING);
+        // Wait for the listeners to close, so that the next reload can bind the same addresses. The
+        // timeout guards against a hung worker.
+        let _ = closing.recv_timeout(CLOSE_TIMEOUT);
         state.listening = listening;
-        let restart = needs_restart(&state.first, &config);
+        let restart = needs_restart(&state.initial, &config);
         state.current = config;
         Ok(restart)
     }
@@ -264,7 +263,7 @@ impl Inner {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // A panic during a reload left at worst a listener that is in no list.
+        // At worst, a panic during a reload leaves an untracked listener.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -275,7 +274,7 @@ impl Inner {
     }
 
     fn command(&self, worker: usize, command: WorkerCommand) {
-        // A worker that has ended gets no commands: the proxy drains.
+        // Sending fails only if the worker has exited, in which case the proxy is draining.
         let _ = self.workers[worker].send(command);
     }
 }
@@ -286,15 +285,15 @@ pub(crate) fn udp_addresses(settings: &ProxySettings, listening: &[Listening]) -
     with_tls.filter(|_| settings.http3).map(|known| known.actual).collect()
 }
 
-/// The keys that were changed and that need a restart.
-fn needs_restart(first: &Config, now: &Config) -> Vec<&'static str> {
-    let (proxy, then) = (&now.proxy, &first.proxy);
+/// Returns the changed keys that need a restart.
+fn needs_restart(initial: &Config, now: &Config) -> Vec<&'static str> {
+    let (proxy, initial_proxy) = (&now.proxy, &initial.proxy);
     [
-        ("proxy.workers", proxy.workers != then.workers),
-        ("proxy.pid-file", proxy.pid_file != then.pid_file),
-        ("proxy.admin-listen", proxy.admin_listen != then.admin_listen),
-        ("[hsm]", now.hsm != first.hsm),
-        ("timeouts.sign", now.timeouts.sign != first.timeouts.sign),
+        ("proxy.workers", proxy.workers != initial_proxy.workers),
+        ("proxy.pid-file", proxy.pid_file != initial_proxy.pid_file),
+        ("proxy.admin-listen", proxy.admin_listen != initial_proxy.admin_listen),
+        ("[hsm]", now.hsm != initial.hsm),
+        ("timeouts.sign", now.timeouts.sign != initial.timeouts.sign),
     ]
     .into_iter()
     .filter_map(|(key, differs)| differs.then_some(key))

@@ -1,5 +1,5 @@
-//! Exchanges reports about clients with the other proxies of `limits.share-with`, by UDP. No client
-//! ever waits for that.
+//! Exchanges client usage reports over UDP with the proxies in `limits.share-with`. This runs in
+//! the background and never delays a client.
 
 use std::convert::Infallible;
 use std::io;
@@ -20,61 +20,61 @@ use crate::metrics::{Metrics, SharedLimitMessage};
 use crate::peers::clients::REPORT_LEN;
 use crate::unix_time;
 
-/// How often the others are told.
-const ROUND: Duration = Duration::from_millis(100);
+/// The interval between reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// With this many reports a datagram has less than 1,200 bytes, which every network carries whole.
-const REPORTS: usize = 50;
+/// Reports per datagram. This keeps it under 1,200 bytes, which avoids fragmentation.
+const MAX_REPORTS: usize = 50;
 
-/// The kernel's buffer for bursts, as far as `net.core.rmem_max` allows.
-const BUFFER: usize = 4 << 20;
+/// Socket buffer size, to absorb bursts. The kernel caps it at `net.core.rmem_max`.
+const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
-/// How far a message's time may be from this machine's, in seconds.
-const SKEW: u64 = 30;
+/// Maximum difference between a message's timestamp and the local clock, in seconds.
+const MAX_CLOCK_SKEW: u64 = 30;
 
-/// How many processes are remembered, so that nobody can repeat their messages.
-const SENDERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
+/// Maximum number of senders tracked for replay protection.
+const MAX_SENDERS: NonZeroUsize = NonZeroUsize::new(1024).unwrap();
 
-/// The pause after the socket has failed.
-const RETRY: Duration = Duration::from_secs(10);
+/// Delay before rebinding after a socket error.
+const REBIND_DELAY: Duration = Duration::from_secs(10);
 
-/// Shares limits while the configuration asks for it. Never ends.
-pub(super) async fn follow(
+/// Shares limits whenever the current configuration enables it. Never returns.
+pub(super) async fn run(
     mut generations: watch::Receiver<Arc<Generation>>,
     sealer: Arc<dyn ProducesTickets>,
     metrics: Arc<Metrics>,
 ) -> Infallible {
-    let (mut messages, current) = (Messages::new(sealer), generations.clone());
+    let (mut messages, current) = (MessageCodec::new(sealer), generations.clone());
     loop {
         let listen = generations.borrow_and_update().limits.share_listen;
         let sharing = async {
             let Some(address) = listen else { return std::future::pending().await };
             let Err(error) = share(address, &mut messages, &current, &metrics).await;
             tracing::error!(%address, %error, "limits are not shared: check limits.share-listen");
-            sleep(RETRY).await;
+            sleep(REBIND_DELAY).await;
         };
-        let moved = async {
+        let address_changed = async {
             if generations.wait_for(|next| next.limits.share_listen != listen).await.is_err() {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
             () = sharing => {}
-            () = moved => {}
+            () = address_changed => {}
         }
     }
 }
 
 async fn share(
     address: SocketAddr,
-    messages: &mut Messages,
+    messages: &mut MessageCodec,
     current: &watch::Receiver<Arc<Generation>>,
     metrics: &Metrics,
 ) -> io::Result<Infallible> {
-    let (socket, counted) = (bind(address)?, &metrics.shared_limits.messages);
-    let (mut rounds, mut round, mut buffer) = (interval(ROUND), 0_usize, [0; 1500]);
+    let (socket, counters) = (bind(address)?, &metrics.shared_limits.messages);
+    let (mut rounds, mut round, mut buffer) = (interval(REPORT_INTERVAL), 0_usize, [0; 1500]);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // What was counted before is too old to be held against anybody now.
+    // Discard usage collected before sharing started, which is stale.
     current.borrow().clients.reports(round);
     loop {
         tokio::select! {
@@ -82,25 +82,25 @@ async fn share(
             _ = rounds.tick() => {
                 round = round.wrapping_add(1);
                 let generation = Arc::clone(&current.borrow());
-                for reports in generation.clients.reports(round).chunks(REPORTS * REPORT_LEN) {
+                for reports in generation.clients.reports(round).chunks(MAX_REPORTS * REPORT_LEN) {
                     let Some(message) = messages.seal(reports, unix_time::now()) else { continue };
                     for other in generation.limits.share_with.iter().filter(|to| **to != address) {
-                        counted.count(match socket.try_send_to(&message, *other) {
+                        counters.count(match socket.try_send_to(&message, *other) {
                             Ok(_) => SharedLimitMessage::Sent,
                             Err(_) => SharedLimitMessage::Unsent,
                         });
                     }
                 }
             }
-            got = socket.recv(&mut buffer) => {
-                match messages.open(&buffer[..got?], unix_time::now()) {
-                    Some((sender, _)) if sender == messages.own => {}
+            received = socket.recv(&mut buffer) => {
+                match messages.open(&buffer[..received?], unix_time::now()) {
+                    Some((sender, _)) if sender == messages.id => {}
                     Some((sender, reports)) => {
                         let generation = current.borrow();
                         generation.clients.apply_reports(sender, &reports, &generation.limits);
-                        counted.count(SharedLimitMessage::Received);
+                        counters.count(SharedLimitMessage::Received);
                     }
-                    None => counted.count(SharedLimitMessage::Rejected),
+                    None => counters.count(SharedLimitMessage::Rejected),
                 }
             }
         }
@@ -109,46 +109,47 @@ async fn share(
 
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
-    // During an upgrade two processes have the address.
+    // During an upgrade, two processes bind this address.
     socket.set_reuse_port(true)?;
-    socket.set_recv_buffer_size(BUFFER)?;
-    socket.set_send_buffer_size(BUFFER)?;
+    socket.set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
+    socket.set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     UdpSocket::from_std(socket.into())
 }
 
-/// Encrypts and opens messages: the sender's id, its count of messages, the time, and reports.
-struct Messages {
+/// Encrypts and decrypts messages. Each holds the sender's ID, a sequence number, a timestamp and
+/// the reports.
+struct MessageCodec {
     sealer: Arc<dyn ProducesTickets>,
-    own: u64,
+    id: u64,
     sent: u64,
-    /// The count in each sender's newest message.
+    /// The highest sequence number seen from each sender.
     newest: LruCache<u64, u64>,
 }
 
-impl Messages {
+impl MessageCodec {
     fn new(sealer: Arc<dyn ProducesTickets>) -> Self {
-        let mut own = [0; 8];
-        // AWS-LC ends the process rather than fail here.
-        let _ = aws_lc_rs::rand::fill(&mut own);
-        Self { sealer, own: u64::from_be_bytes(own), sent: 0, newest: LruCache::new(SENDERS) }
+        let mut id = [0; 8];
+        // AWS-LC aborts rather than returning an error here.
+        let _ = aws_lc_rs::rand::fill(&mut id);
+        Self { sealer, id: u64::from_be_bytes(id), sent: 0, newest: LruCache::new(MAX_SENDERS) }
     }
 
     fn seal(&mut self, reports: &[u8], now: u64) -> Option<Vec<u8>> {
         self.sent += 1;
-        let head = [self.own, self.sent, now].map(u64::to_be_bytes).concat();
+        let head = [self.id, self.sent, now].map(u64::to_be_bytes).concat();
         self.sealer.encrypt(&[&head, reports].concat())
     }
 
-    /// Returns the sender and its reports, unless the message is forged, old or repeated.
+    /// Returns the sender and its reports, unless the message is forged, stale or replayed.
     fn open(&mut self, message: &[u8], now: u64) -> Option<(u64, Vec<u8>)> {
         let plain = self.sealer.decrypt(message)?;
         let (head, reports) = plain.split_first_chunk::<24>()?;
         let head: [[u8; 8]; 3] = head.as_chunks().0.try_into().ok()?;
         let [sender, count, time] = head.map(u64::from_be_bytes);
         let newest = self.newest.get_or_insert_mut(sender, || 0);
-        (time.abs_diff(now) <= SKEW && count > *newest).then(|| {
+        (time.abs_diff(now) <= MAX_CLOCK_SKEW && count > *newest).then(|| {
             *newest = count;
             (sender, reports.to_vec())
         })
@@ -161,16 +162,16 @@ mod tests {
     use crate::tls::TicketKeys;
 
     #[test]
-    fn only_fresh_messages_of_the_pool_are_opened_and_each_once() {
-        let (pool, strangers) = (TicketKeys::new().unwrap(), TicketKeys::new().unwrap());
-        let [mut one, mut other, mut stranger] =
-            [&pool, &pool, &strangers].map(|keys| Messages::new(keys.for_shared_limits()));
-        let full = one.seal(&[7; REPORTS * REPORT_LEN], 1000).unwrap();
+    fn stale_foreign_and_replayed_messages_are_rejected() {
+        let (pool, other_pool) = (TicketKeys::new().unwrap(), TicketKeys::new().unwrap());
+        let [mut one, mut other, mut outsider] =
+            [&pool, &pool, &other_pool].map(|keys| MessageCodec::new(keys.for_shared_limits()));
+        let full = one.seal(&[7; MAX_REPORTS * REPORT_LEN], 1000).unwrap();
         assert!(full.len() <= 1200 && !full.windows(8).any(|part| part == [7; 8]));
-        assert_eq!(other.open(&full, 1000 + SKEW + 1), None);
+        assert_eq!(other.open(&full, 1000 + MAX_CLOCK_SKEW + 1), None);
         assert_eq!(other.open(&full[..full.len() - 1], 1000), None);
-        assert_eq!(other.open(&full, 1000), Some((one.own, vec![7; REPORTS * REPORT_LEN])));
+        assert_eq!(other.open(&full, 1000), Some((one.id, vec![7; MAX_REPORTS * REPORT_LEN])));
         assert_eq!(other.open(&full, 1000), None);
-        assert_eq!(other.open(&stranger.seal(b"", 1000).unwrap(), 1000), None);
+        assert_eq!(other.open(&outsider.seal(b"", 1000).unwrap(), 1000), None);
     }
 }

@@ -5,17 +5,17 @@ use std::time::{Duration, Instant};
 
 use crate::config::Rate;
 
-/// How many bursts a bucket can owe: one for each proxy of the largest pool.
-const MOST_DEBT: u32 = 64;
+/// Maximum debt of a bucket in bursts: one for each proxy in the largest pool.
+const MAX_DEBT: u32 = 64;
 
-/// How much of a rate is used up, as in the generic cell rate algorithm: `paid` is the time until
-/// which the events so far use up the rate.
+/// The state of the generic cell rate algorithm (GCRA).
 #[derive(Debug, Default)]
 pub(crate) struct Bucket {
+    /// The theoretical arrival time: when the events so far will have been paid off at the rate.
     pub(crate) paid: Duration,
 }
 
-/// A rate for all clients together.
+/// A rate limiter shared by all clients and workers.
 pub(crate) struct SharedBucket {
     rate: Rate,
     start: Instant,
@@ -23,8 +23,8 @@ pub(crate) struct SharedBucket {
 }
 
 impl Bucket {
-    /// Counts one event at `now`, a time since any fixed moment. If the rate is used up, returns
-    /// how long it takes until the next event is allowed.
+    /// Counts one event at `now`, measured from any fixed epoch. If the rate is exceeded, returns
+    /// the time until the next event is allowed.
     pub(crate) fn take(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         let paid = self.paid.max(now) + rate.period();
         match paid.checked_sub(now + rate.burst()) {
@@ -36,10 +36,10 @@ impl Bucket {
         }
     }
 
-    /// Counts events that were allowed elsewhere. What exceeds the rate delays the next ones.
+    /// Counts events that other proxies allowed. Any excess over the rate delays later events.
     pub(crate) fn charge(&mut self, rate: Rate, now: Duration, events: u32) {
         let paid = self.paid.max(now).saturating_add(rate.period().saturating_mul(events));
-        self.paid = paid.min(now + rate.burst() * MOST_DEBT);
+        self.paid = paid.min(now + rate.burst() * MAX_DEBT);
     }
 }
 
@@ -49,12 +49,11 @@ impl SharedBucket {
     }
 
     /// Whether the bucket has this rate.
-    pub(crate) fn is_at(&self, rate: Rate) -> bool {
+    pub(crate) fn has_rate(&self, rate: Rate) -> bool {
         self.rate == rate
     }
 
-    /// Counts one event. If the rate is used up, returns how long it takes until the next one is
-    /// allowed.
+    /// Counts one event. If the rate is exceeded, returns the time until the next event is allowed.
     pub(crate) fn take(&self) -> Result<(), Duration> {
         let mut bucket = self.bucket.lock().unwrap_or_else(PoisonError::into_inner);
         bucket.take(self.rate, self.start.elapsed())
@@ -77,7 +76,7 @@ mod tests {
         assert_eq!(
             (0..20).filter(|_| at(90_000).is_ok()).count(),
             10,
-            "a silence pays for no more"
+            "idle time does not increase the burst"
         );
     }
 }

@@ -215,7 +215,7 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
             }
         }
     }
-    let soonest = generation.soonest(2 * MAX_ROWS);
+    let soonest = generation.earliest_expiries(2 * MAX_ROWS);
     let is_healthy = |site: &str| !worst.get(site).is_some_and(|problem| problem.is_error());
     let healthy = soonest.iter().filter(|expiry| is_healthy(&expiry.site));
     listed.extend(healthy.map(|expiry| (&*expiry.site, Some(expiry.not_after))));
@@ -231,7 +231,7 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
                 text: problem.map(ToString::to_string),
                 ..SiteRow::default()
             };
-            if let Some((name, _)) = generation.shown.get_key_value(name) {
+            if let Some((name, _)) = generation.client_certs.get_key_value(name) {
                 return Some(SiteRow {
                     name,
                     to: "its servers, which require a client certificate",

@@ -24,7 +24,7 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
     let (mut errors, mut warnings) = (Vec::new(), Vec::new());
     match SharedResources::new(Arc::new(keys.share())) {
         Ok(resources) => {
-            errors.extend(resources.obstacles(config).iter().map(ToString::to_string));
+            errors.extend(resources.start_errors(config).iter().map(ToString::to_string));
         }
         Err(error) => errors.push(error.to_string()),
     }

@@ -1,13 +1,14 @@
+//! The PID file.
+
 use std::path::PathBuf;
 
 use super::StartError;
 
-/// The file with the id of this process. It is removed at the end, unless another process has
-/// written its own id by then.
+/// A PID file that is removed on drop, unless another process has overwritten it.
 pub(super) struct PidFile(PathBuf);
 
 impl PidFile {
-    /// Writes nothing yet.
+    /// Creates the value without writing the file.
     pub(super) fn new(path: PathBuf) -> Self {
         Self(path)
     }
@@ -17,9 +18,9 @@ impl PidFile {
             .map_err(|source| StartError::PidFile { path: self.0.clone(), source })
     }
 
-    /// Removes the file if it still has this id.
+    /// Removes the file if it still contains this process's PID.
     pub(super) fn remove(&self) {
-        // It does no harm if the file or its directory is gone already.
+        // Errors are ignored: the file or its directory may already be gone.
         let stored = keycore_files::read_to_string(&self.0, keycore_files::MAX_STATE_FILE);
         if stored.is_ok_and(|content| content == Self::content()) {
             let _ = std::fs::remove_file(&self.0);

@@ -1,4 +1,4 @@
-//! The workers of a proxy that serves.
+//! Handles to the worker threads of a running proxy.
 
 use std::io;
 use std::net::TcpListener;
@@ -9,27 +9,27 @@ use tokio::sync::mpsc;
 use super::RunError;
 use super::pid_file::PidFile;
 use crate::config::ListenerKind;
-use crate::process::certificate_watch::Watch;
+use crate::process::certificate_watch::CertificateWatch;
 use crate::shutdown::ShutdownHandle;
 
 pub(super) struct Running {
     pub(super) workers: Workers,
-    /// The sockets on which workers don't accept connections yet, with the workers' numbers.
+    /// Listeners not yet passed to the workers, with their worker indexes.
     pub(super) listeners: Vec<(usize, TcpListener, ListenerKind)>,
-    /// A message for each worker that ended.
+    /// Receives a message whenever a worker exits.
     pub(super) ended: mpsc::UnboundedReceiver<()>,
 }
 
 pub(super) struct Workers {
     pub(super) threads: Vec<thread::JoinHandle<io::Result<()>>>,
-    /// The file is removed when this is dropped, after the last worker.
+    /// Dropped, and so removed, after the last worker has exited.
     pub(super) pid_file: Option<PidFile>,
-    /// The thread that watches the certificates ends with the workers.
-    pub(super) _watch: Watch,
+    /// Keeps the certificate watcher running as long as the workers.
+    pub(super) _watch: CertificateWatch,
 }
 
 impl Workers {
-    /// Waits for all of them, and returns the first failure.
+    /// Joins all workers and returns the first failure.
     pub(super) fn join(self) -> Result<(), RunError> {
         let mut outcome = Ok(());
         for (worker, thread) in self.threads.into_iter().enumerate() {
@@ -47,23 +47,23 @@ impl Workers {
     }
 }
 
-pub(super) struct Ended(pub(super) mpsc::UnboundedSender<()>);
+pub(super) struct ExitGuard(pub(super) mpsc::UnboundedSender<()>);
 
-impl Drop for Ended {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        // `run_until` does not wait for this message, so a failure is ignored.
+        // Sending fails under `run_until`, which drops the receiver.
         let _ = self.0.send(());
     }
 }
 
-/// Waits until all workers have ended: each of them holds a sender.
+/// Waits until all workers have exited, and so dropped their senders.
 pub(super) async fn drained(ended: &mut mpsc::UnboundedReceiver<()>) {
     while ended.recv().await.is_some() {}
 }
 
-/// Waits for a worker that ends by itself. Then the others drain, so that the service manager can
-/// start the proxy anew.
-pub(super) async fn first_end(ended: &mut mpsc::UnboundedReceiver<()>, handle: &ShutdownHandle) {
+/// Waits for a worker to exit unexpectedly, then drains the others so that the service manager can
+/// restart the proxy.
+pub(super) async fn drain_on_worker_exit(ended: &mut mpsc::UnboundedReceiver<()>, handle: &ShutdownHandle) {
     let _ = ended.recv().await;
     handle.request();
     drained(ended).await;

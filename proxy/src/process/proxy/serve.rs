@@ -1,4 +1,4 @@
-//! From a proxy that holds its ports to the end of its last connection.
+//! The main thread: starts the workers, handles signals, and drains.
 
 use std::convert::Infallible;
 use std::io;
@@ -13,44 +13,43 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::running::{Ended, Running, Workers, drained, first_end};
+use super::running::{ExitGuard, Running, Workers, drained, drain_on_worker_exit};
 use super::signals::Signals;
 use super::{Proxy, RunError};
 use crate::acme;
 use crate::generation::Generation;
 use crate::process;
-use crate::process::certificate_watch::Watch;
+use crate::process::certificate_watch::CertificateWatch;
 use crate::process::notify::{notify, watchdog_interval};
 use crate::process::reload::{self, Reloader};
-use crate::process::upgrade::{Attempt, Predecessor, Program, first_process};
+use crate::process::upgrade::{Attempt, Predecessor, Program, pid1};
 use crate::shutdown::{Shutdown, ShutdownHandle};
 use crate::worker::{self, Shared};
 
-/// How long a process that takes over waits until engines can be asked.
+/// How long a new process waits for a reachable engine during an upgrade.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often to check whether they can.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// The interval for polling the workers' status.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long workers may take to hand over copies of their sockets.
+/// Timeout for the workers to return duplicates of their listeners.
 const SHARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Proxy {
-    /// Serves until SIGTERM or SIGINT, and drains. A second signal ends the drain at once.
+    /// Serves until SIGTERM or SIGINT, then drains. A second signal aborts the drain.
     ///
-    /// With a configuration file, reloads it on SIGHUP, and when it or a file that it names has
-    /// changed. A configuration that can't be used changes nothing: the log and the metrics say so.
-    /// On SIGUSR2, starts its program anew, lets that take over its sockets, and drains when it
-    /// has.
+    /// If the proxy has a configuration file, it reloads on SIGHUP and when that file or one that
+    /// it refers to changes. An invalid configuration is ignored, and reported in the log and the
+    /// metrics. On SIGUSR2, the proxy starts a new process, hands over its sockets, and drains.
     ///
-    /// On SIGUSR1 it opens its access log anew.
+    /// On SIGUSR1, it reopens the access log.
     ///
-    /// Calls `serving` once the workers run and signals are caught. Raises the process's limit of
-    /// open files.
+    /// Raises the process's open file limit, and calls `serving` once the workers are running and
+    /// the signal handlers are installed.
     ///
     /// # Errors
     ///
-    /// [`RunError`] if a worker can't start or fails.
+    /// Returns a [`RunError`] if a worker can't start or fails.
     pub fn run(mut self, serving: impl FnOnce()) -> Result<(), RunError> {
         process::raise_file_limit(self.shared.generation.borrow().limits.connections);
         let (handle, shutdown) = Shutdown::new();
@@ -59,17 +58,17 @@ impl Proxy {
             .build()
             .map_err(RunError::Start)?;
         let (signals, background) = {
-            // Signals are caught by the runtime that is entered.
+            // Registering signal handlers needs a runtime context.
             let _guard = runtime.enter();
             let signals = Signals::new().map_err(RunError::Start)?;
-            (signals, Background::of(&mut self).map_err(RunError::Start)?)
+            (signals, Background::new(&mut self).map_err(RunError::Start)?)
         };
         let predecessor = self.predecessor.take();
         let (shared, reloader, admin) = (Arc::clone(&self.shared), self.reloader(), self.admin);
         let main = MainThread { signals, handle, shared, reloader, admin };
         let running = self.start(&shutdown, predecessor.is_none())?;
         serving();
-        // The watchdog gets its messages to the end of the drain.
+        // A separate task keeps feeding the watchdog until the drain is complete.
         runtime.spawn(feed_watchdog(Arc::clone(&main.shared)));
         runtime.block_on(main.run(running, predecessor, background))
     }
@@ -89,16 +88,16 @@ impl Proxy {
         if listen {
             self.reloader.listen(std::mem::take(&mut listeners));
         }
-        let watch = Watch::start(self.reloader.clone()).map_err(RunError::Start)?;
+        let watch = CertificateWatch::start(self.reloader.clone()).map_err(RunError::Start)?;
         let mut workers = Workers { threads: Vec::new(), pid_file: self.pid_file, _watch: watch };
-        for post in self.workers {
+        for setup in self.workers {
             let (shared, shutdown, alive) =
                 (Arc::clone(&self.shared), shutdown.clone(), alive.clone());
             let thread =
-                thread::Builder::new().name(format!("worker-{}", post.number)).spawn(move || {
-                    // Dropped however the thread ends, also by a panic.
-                    let _ended = Ended(alive);
-                    worker::run(shared, post, shutdown)
+                thread::Builder::new().name(format!("worker-{}", setup.number)).spawn(move || {
+                    // The guard is dropped even if the thread panics.
+                    let _exit_guard = ExitGuard(alive);
+                    worker::run(shared, setup, shutdown)
                 });
             workers.threads.push(thread.map_err(RunError::Start)?);
         }
@@ -112,18 +111,18 @@ impl Proxy {
     }
 }
 
-/// What the main thread does besides waiting for signals, as long as the workers serve.
+/// Tasks that the main thread runs while the workers serve.
 struct Background {
-    /// Opens the access log anew, orders certificates, shares limits, and reloads.
-    upkeep: Pin<Box<dyn Future<Output = Infallible>>>,
-    /// The id of the process that has taken over.
+    /// Reopens the access log, orders certificates, shares limits and reloads.
+    maintenance: Pin<Box<dyn Future<Output = Infallible>>>,
+    /// Resolves to the PID of the process that has taken over.
     successor: Pin<Box<dyn Future<Output = u32>>>,
     attempt: Arc<Attempt>,
 }
 
 impl Background {
-    /// To be called inside the runtime.
-    fn of(proxy: &mut Proxy) -> io::Result<Self> {
+    /// Must be called inside the runtime.
+    fn new(proxy: &mut Proxy) -> io::Result<Self> {
         let Shared { generation, keys, challenges, metrics, tickets, .. } = &*proxy.shared;
         let reopening = reopen_log(generation.clone(), signal(SignalKind::user_defined1())?);
         let certificates = acme::run(
@@ -135,28 +134,28 @@ impl Background {
         );
         let sealer = tickets.for_shared_limits();
         let limits =
-            process::shared_limits::follow(generation.clone(), sealer, Arc::clone(metrics));
-        let upkeep = async move { tokio::join!(reopening, certificates, limits).0 };
+            process::shared_limits::run(generation.clone(), sealer, Arc::clone(metrics));
+        let maintenance = async move { tokio::join!(reopening, certificates, limits).0 };
         let attempt = Arc::new(Attempt::default());
         let Some(watched) = proxy.watched.take() else {
-            // Without a configuration file there is nothing to reload. Then SIGHUP and SIGUSR2 end
-            // the process, as they do by default.
-            let upkeep = Box::pin(upkeep);
-            return Ok(Self { upkeep, successor: Box::pin(std::future::pending()), attempt });
+            // Without a configuration file there is nothing to reload, so SIGHUP and SIGUSR2 keep
+            // their default action and terminate the process.
+            let maintenance = Box::pin(maintenance);
+            return Ok(Self { maintenance, successor: Box::pin(std::future::pending()), attempt });
         };
-        let reloads = reload::follow(proxy.reloader(), watched, signal(SignalKind::hangup())?);
-        let program = Program::of_this_process()?;
+        let reloads = reload::watch_config(proxy.reloader(), watched, signal(SignalKind::hangup())?);
+        let program = Program::current()?;
         let asked = signal(SignalKind::user_defined2())?;
         let successor = hand_over(program, proxy.reloader(), asked, Arc::clone(&attempt));
-        let upkeep = Box::pin(async move { tokio::join!(upkeep, reloads).0 });
-        Ok(Self { upkeep, successor: Box::pin(successor), attempt })
+        let maintenance = Box::pin(async move { tokio::join!(maintenance, reloads).0 });
+        Ok(Self { maintenance, successor: Box::pin(successor), attempt })
     }
 }
 
-/// The main thread while the workers serve and drain.
+/// The state of the main thread.
 struct MainThread {
     signals: Signals,
-    /// Makes the workers drain.
+    /// Starts the drain.
     handle: ShutdownHandle,
     shared: Arc<Shared>,
     reloader: Reloader,
@@ -164,8 +163,8 @@ struct MainThread {
 }
 
 impl MainThread {
-    /// Takes over from the previous process, if there is one, and serves until something ends the
-    /// service. Returns when all workers have ended.
+    /// Takes over from the previous process, if any, and serves until a signal, an upgrade or a
+    /// worker failure. Returns when all workers have exited.
     async fn run(
         mut self,
         running: Running,
@@ -187,20 +186,20 @@ impl MainThread {
                 return workers.join().and(Err(error));
             }
         }
-        let Background { upkeep, successor, attempt } = background;
+        let Background { maintenance, successor, attempt } = background;
         let mut successors = None;
         tokio::select! {
-            never = upkeep => match never {},
+            never = maintenance => match never {},
             () = self.signals.next() => {
                 tracing::info!("draining");
                 notify("STOPPING=1");
-                attempt.call_off();
+                attempt.cancel();
                 self.drain(&mut ended, &workers).await;
             }
             successor = successor => {
-                successors = self.give_way(successor, &mut ended, &workers).await;
+                successors = self.drain_after_upgrade(successor, &mut ended, &workers).await;
             }
-            () = first_end(&mut ended, &self.handle) => {}
+            () = drain_on_worker_exit(&mut ended, &self.handle) => {}
         }
         let outcome = workers.join();
         let access_log = self.shared.generation.borrow().access_log.clone();
@@ -216,9 +215,9 @@ impl MainThread {
         outcome
     }
 
-    /// Drains, since the process `successor` has taken over. The first process of a container then
-    /// has to stay for its successors: the task that does so returns their exit code.
-    async fn give_way(
+    /// Drains after `successor` has taken over. If this process is PID 1, it must outlive its
+    /// successors, and the returned task resolves to their exit code.
+    async fn drain_after_upgrade(
         &mut self,
         successor: u32,
         ended: &mut mpsc::UnboundedReceiver<()>,
@@ -227,20 +226,20 @@ impl MainThread {
         tracing::info!(successor, "draining: another process has taken over");
         notify(&format!("MAINPID={successor}\nREADY=1"));
         if let Some(admin) = self.admin {
-            // A client that asks whether the proxy is ready has to reach the new process.
+            // Readiness probes must reach the new process.
             self.reloader.close(admin);
         }
-        if !first_process::is_first() {
+        if !pid1::is_pid1() {
             self.drain(ended, workers).await;
             return None;
         }
-        let successors = tokio::spawn(first_process::stand_for_successors());
+        let successors = tokio::spawn(pid1::supervise_successors());
         self.handle.request();
         drained(ended).await;
         Some(successors)
     }
 
-    /// Begins the drain and awaits its end; another signal ends the process at once.
+    /// Drains and waits for the workers. A second signal exits immediately.
     async fn drain(&mut self, ended: &mut mpsc::UnboundedReceiver<()>, workers: &Workers) {
         self.handle.request();
         tokio::select! {
@@ -256,7 +255,7 @@ impl MainThread {
     }
 }
 
-/// Tells the service manager's watchdog, if there is one, that all workers answer.
+/// Pings the service manager's watchdog, if enabled, as long as all workers respond.
 async fn feed_watchdog(shared: Arc<Shared>) {
     let Some(interval) = watchdog_interval() else { return };
     loop {
@@ -264,13 +263,12 @@ async fn feed_watchdog(shared: Arc<Shared>) {
         if all_answer {
             notify("WATCHDOG=1");
         }
-        // A worker may be late once without ending the process, so this asks again soon.
-        sleep(if all_answer { interval } else { interval.min(LOOK_AGAIN) }).await;
+        // Retry soon, so that one late reply doesn't get the process killed.
+        sleep(if all_answer { interval } else { interval.min(POLL_INTERVAL) }).await;
     }
 }
 
-/// Accepts connections as soon as all workers can have handshakes signed, and tells `predecessor`
-/// so.
+/// Waits until all workers can sign, starts accepting connections, and notifies `predecessor`.
 async fn take_over(
     predecessor: Predecessor,
     shared: &Shared,
@@ -279,7 +277,7 @@ async fn take_over(
 ) -> Result<(), RunError> {
     let ready = async {
         while !shared.engine_status.all().await.ready {
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     if timeout(READY_TIMEOUT, ready).await.is_err() {
@@ -298,7 +296,7 @@ async fn take_over(
     Ok(())
 }
 
-/// Opens the access log anew at each signal. Never ends.
+/// Reopens the access log on each signal. Never returns.
 async fn reopen_log(
     generation: watch::Receiver<Arc<Generation>>,
     mut reopen: Signal,
@@ -313,8 +311,8 @@ async fn reopen_log(
     }
 }
 
-/// Starts another process for each SIGUSR2 until one has taken over, and returns its id. An attempt
-/// that fails changes nothing.
+/// Starts a new process on each SIGUSR2 until one takes over, and returns its PID. A failed attempt
+/// leaves this process serving.
 async fn hand_over(
     program: Program,
     reloader: Reloader,
@@ -333,7 +331,7 @@ async fn hand_over(
         let proxy = reloader.clone();
         let take_over = move || {
             let taken = starting.take_over(&sockets, &proxy.ports(), &kept, &attempt);
-            // The new process may have taken the clients of HTTP/3 before it failed.
+            // The new process may have steered HTTP/3 clients to itself before it failed.
             taken.inspect_err(|_| proxy.steer())
         };
         match spawn_blocking(take_over).await {

@@ -1,8 +1,10 @@
+//! Termination signals.
+
 use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The signals that end the proxy.
+/// SIGTERM and SIGINT.
 pub(super) struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,

@@ -1,3 +1,5 @@
+//! Binding or inheriting the listening sockets at start-up.
+
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
@@ -11,15 +13,15 @@ use crate::worker::listener;
 /// All sockets that a proxy listens on.
 pub(super) struct Sockets {
     pub(super) listening: Vec<Listening>,
-    /// The sockets with the numbers of their workers: at least one for each worker and address.
+    /// The listeners with their worker indexes, at least one per worker and address.
     pub(super) listeners: Vec<(usize, TcpListener, ListenerKind)>,
     pub(super) admin: Option<TcpListener>,
     pub(super) ports: Vec<Arc<Port>>,
 }
 
 impl Sockets {
-    /// Takes the inherited sockets for the configured addresses, opens the others, and closes those
-    /// that are not needed.
+    /// Uses inherited sockets for the configured addresses, binds the missing ones, and closes
+    /// unused ones.
     pub(super) fn open(
         settings: &ProxySettings,
         workers: usize,
@@ -53,7 +55,7 @@ impl Sockets {
             port.map(Arc::new).map_err(|source| StartError::ListenUdp { address, source })
         });
         let ports = ports.collect::<Result<_, _>>()?;
-        inherited.close_rest();
+        inherited.close_unused();
         Ok(Self { listening, listeners, admin, ports })
     }
 }

@@ -1,9 +1,11 @@
+//! Cancellation of an upgrade in progress.
+
 use std::process::Child;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The process that is to take over, if there is one. It can be called off.
+/// Tracks the new process during an upgrade, so that the upgrade can be cancelled.
 #[derive(Default)]
 pub(crate) struct Attempt(Mutex<State>);
 
@@ -11,34 +13,34 @@ pub(crate) struct Attempt(Mutex<State>);
 enum State {
     #[default]
     None,
-    /// The process was not waited for yet, so its id belongs to no other process.
+    /// The process has not been reaped, so its PID can't have been reused.
     Started(Pid),
-    CalledOff,
+    Cancelled,
 }
 
 impl Attempt {
-    /// Ends the process, if there is one, by SIGTERM. If it has taken over by now, it drains. No
-    /// other process is started any more.
-    pub(crate) fn call_off(&self) {
-        if let State::Started(pid) = std::mem::replace(&mut *self.state(), State::CalledOff) {
+    /// Sends SIGTERM to the new process, if any, and prevents further attempts. If that process has
+    /// already taken over, it drains.
+    pub(crate) fn cancel(&self) {
+        if let State::Started(pid) = std::mem::replace(&mut *self.state(), State::Cancelled) {
             tracing::info!(pid = pid.as_raw_nonzero(), "terminating the new process as well");
-            // It may have ended by itself.
+            // It may already have exited.
             let _ = kill_process(pid, Signal::TERM);
         }
     }
 
-    /// Remembers the process that was started. Returns false if it was called off.
+    /// Records the new process. Returns false if the upgrade was cancelled.
     pub(super) fn started(&self, child: &Child) -> bool {
         let mut state = self.state();
-        let goes_on = !matches!(*state, State::CalledOff);
-        if goes_on {
+        let is_active = !matches!(*state, State::Cancelled);
+        if is_active {
             *state = State::Started(Pid::from_child(child));
         }
-        goes_on
+        is_active
     }
 
-    /// Forgets the process. To be called before it is waited for, since its id may then go to
-    /// another process.
+    /// Forgets the new process. Must be called before reaping it, after which its PID may be
+    /// reused.
     pub(super) fn failed(&self) {
         let mut state = self.state();
         if matches!(*state, State::Started(_)) {

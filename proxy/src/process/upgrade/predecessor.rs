@@ -1,3 +1,5 @@
+//! The new process's side of the upgrade protocol.
+
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::net::{TcpListener, UdpSocket};
@@ -8,12 +10,12 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use super::{CERTIFICATES, END, LISTENER, READY};
 use crate::certs::kept::{self, KeptChain};
 
-/// The process that this one takes over from, at the other end of standard input.
+/// The previous process, connected through stdin.
 pub(crate) struct Predecessor(());
 
 impl Predecessor {
     /// Receives the previous process's listening sockets.
-    pub(super) fn greet() -> io::Result<(Self, Vec<TcpListener>)> {
+    pub(super) fn receive_listeners() -> io::Result<(Self, Vec<TcpListener>)> {
         let mut listeners = Vec::new();
         loop {
             match receive()? {
@@ -24,8 +26,7 @@ impl Predecessor {
         }
     }
 
-    /// Receives the certificates that the previous process serves in place of what is in their
-    /// files.
+    /// Receives the certificates that the previous process serves instead of those on disk.
     pub(super) fn certificates(&self) -> io::Result<Vec<KeptChain>> {
         match receive()? {
             (CERTIFICATES, Some(file)) => kept::read(file),
@@ -33,7 +34,7 @@ impl Predecessor {
         }
     }
 
-    /// Receives the previous process's sockets of HTTP/3, each with the bank that it serves.
+    /// Receives the previous process's HTTP/3 sockets, each with the bank that it serves.
     pub(super) fn udp_sockets(&self) -> io::Result<Vec<(u8, UdpSocket)>> {
         let mut sockets = Vec::new();
         loop {
@@ -45,14 +46,14 @@ impl Predecessor {
         }
     }
 
-    /// Tells the previous process that this one accepts connections from now on.
+    /// Notifies the previous process that this one is accepting connections.
     pub(crate) fn ready(self) -> io::Result<()> {
         rustix::io::write(io::stdin(), &[READY])?;
         Ok(())
     }
 }
 
-/// Receives a byte, and the descriptor that comes with it.
+/// Receives one byte and the file descriptor sent with it, if any.
 fn receive() -> io::Result<(u8, Option<OwnedFd>)> {
     let mut byte = [0];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

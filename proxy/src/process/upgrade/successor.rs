@@ -1,3 +1,5 @@
+//! The old process's side of the upgrade protocol.
+
 use std::ffi::OsString;
 use std::io::{self, IoSlice, Read};
 use std::mem::MaybeUninit;
@@ -16,20 +18,21 @@ use crate::process::notify::WATCHDOG_PID;
 use crate::quic::Port;
 
 use super::{
-    Attempt, CERTIFICATES, END, ENVIRONMENT, LISTENER, READY, WITH_CERTIFICATES, WITH_UDP,
+    Attempt, CERTIFICATES, END, UPGRADE_VAR, LISTENER, READY, WITH_CERTIFICATES, UPGRADE_UDP_VAR,
 };
 
-/// How long the new process may take to become ready. It waits for engines for a shorter time.
+/// Timeout for the new process to become ready. It is longer than that process's own timeout for
+/// reaching an engine.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The program of this process and its arguments, to be started again.
+/// This process's executable and arguments.
 #[derive(Clone)]
 pub(crate) struct Program {
     path: PathBuf,
     arguments: Vec<OsString>,
 }
 
-/// Why no other process has taken over.
+/// The reason why an upgrade failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UpgradeError {
     #[error("can't start {}: {source}", .path.display())]
@@ -39,25 +42,25 @@ pub(crate) enum UpgradeError {
     #[error("the new process did not become ready: {0}")]
     NotReady(String),
     #[error("this process is shutting down")]
-    CalledOff,
+    Cancelled,
 }
 
 impl Program {
-    /// To be called early: once the file of the program is replaced, the system does not return its
-    /// path any more.
-    pub(crate) fn of_this_process() -> io::Result<Self> {
+    /// Must be called early: once the executable is replaced, the kernel no longer reports its
+    /// original path.
+    pub(crate) fn current() -> io::Result<Self> {
         Ok(Self {
             path: std::env::current_exe()?,
             arguments: std::env::args_os().skip(1).collect(),
         })
     }
 
-    /// Starts the program, and gives the new process these sockets and certificates. Blocks until
-    /// that process accepts connections, and returns its id.
+    /// Starts the new process and sends it the sockets and certificates. Blocks until it accepts
+    /// connections, and returns its PID.
     ///
     /// # Errors
     ///
-    /// [`UpgradeError`]; the new process is gone then.
+    /// Returns an [`UpgradeError`], after killing and reaping the new process.
     pub(crate) fn take_over(
         &self,
         listeners: &[TcpListener],
@@ -69,9 +72,9 @@ impl Program {
         let (mut ours, theirs) = UnixStream::pair().map_err(failed)?;
         let mut child = Command::new(&self.path)
             .args(&self.arguments)
-            .env(ENVIRONMENT, WITH_CERTIFICATES)
-            .env(WITH_UDP, std::process::id().to_string())
-            // The watchdog is to watch the new process.
+            .env(UPGRADE_VAR, WITH_CERTIFICATES)
+            .env(UPGRADE_UDP_VAR, std::process::id().to_string())
+            // Let the new process ping the watchdog.
             .env_remove(WATCHDOG_PID)
             .stdin(OwnedFd::from(theirs))
             .spawn()
@@ -81,11 +84,11 @@ impl Program {
                 .map_err(UpgradeError::Sockets)
                 .and_then(|()| await_ready(&mut ours, &mut child, attempt))
         } else {
-            Err(UpgradeError::CalledOff)
+            Err(UpgradeError::Cancelled)
         };
         if ready.is_err() {
             attempt.failed();
-            // It may have ended by itself.
+            // It may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -112,7 +115,7 @@ fn send_all(
     Ok(())
 }
 
-/// Sends a byte, and a descriptor with it.
+/// Sends one byte together with a file descriptor.
 fn send(socket: &UnixStream, byte: u8, descriptor: BorrowedFd<'_>) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);

@@ -10,38 +10,38 @@ use tokio::signal::unix::Signal;
 use tokio::time::sleep;
 
 use super::Reloader;
-use super::files::Files;
+use super::files::WatchedFiles;
 use crate::config::Config;
 use crate::http::policy::page_files;
 use crate::process::notify::notify;
 
-/// Reloads the configuration when `hangup` (SIGHUP) comes, and when its file or one that it names
-/// has changed. Never ends.
+/// Reloads on `hangup` (SIGHUP), and when the configuration file or a file that it refers to
+/// changes. Never returns.
 ///
-/// Files are read on another thread, so that signals are still heard.
-pub(crate) async fn follow(
+/// File I/O runs on a blocking thread, so that signals are still handled.
+pub(crate) async fn watch_config(
     reloader: Reloader,
-    mut watched: Watched,
+    mut watched: WatchedConfig,
     mut hangup: Signal,
 ) -> Infallible {
-    let mut waiting: Option<Waiting> = None;
+    let mut backoff: Option<Backoff> = None;
     loop {
         let why = tokio::select! {
             Some(()) = hangup.recv() => "SIGHUP",
-            () = sleep(watched.named.interval) => {
-                let looked = tokio::task::spawn_blocking(move || (watched.look(), watched)).await;
-                let Ok((changed, back)) = looked else { return std::future::pending().await };
+            () = sleep(watched.referenced.interval) => {
+                let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
+                let Ok((changed, back)) = polled else { return std::future::pending().await };
                 watched = back;
-                let is_due = waiting.as_ref().is_some_and(Waiting::is_due);
+                let is_due = backoff.as_ref().is_some_and(Backoff::is_due);
                 match (changed, is_due) {
                     (true, _) => "a file has changed",
-                    (false, true) => AGAIN,
+                    (false, true) => RETRY,
                     (false, false) => continue,
                 }
             }
         };
-        if why != AGAIN {
-            waiting = None;
+        if why != RETRY {
+            backoff = None;
             announce_reload();
         }
         let reloading = reloader.clone();
@@ -55,86 +55,86 @@ pub(crate) async fn follow(
             return std::future::pending().await;
         };
         watched = back;
-        let before = waiting.take();
-        waiting = outcome.is_temporary.then(|| before.map_or_else(Waiting::new, Waiting::longer));
-        if why != AGAIN || !outcome.is_temporary {
+        let before = backoff.take();
+        backoff = outcome.is_temporary.then(|| before.map_or_else(Backoff::new, Backoff::doubled));
+        if why != RETRY || !outcome.is_temporary {
             notify(&format!("READY=1\nSTATUS={}", outcome.status.replace('\n', " ")));
         }
     }
 }
 
-/// The reason in the log for trying a configuration again.
-const AGAIN: &str = "what was in the way may be gone";
+/// The logged reason for a retry.
+const RETRY: &str = "what was in the way may be gone";
 
-/// The first pause after a failure that may pass by itself, and the longest one.
-const SOON: Duration = Duration::from_secs(2);
-const LATE: Duration = Duration::from_secs(60);
+/// The initial delay before retrying after a transient failure.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(2);
+/// The maximum delay between retries.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// A configuration that can't be served yet because of the system's state: another program may
-/// still have the port.
-struct Waiting {
+/// The retry timer for a reload that failed transiently, for example because a port was in use.
+struct Backoff {
     since: Instant,
-    pause: Duration,
+    delay: Duration,
 }
 
-impl Waiting {
+impl Backoff {
     fn new() -> Self {
-        Self { since: Instant::now(), pause: SOON }
+        Self { since: Instant::now(), delay: INITIAL_BACKOFF }
     }
 
-    fn longer(self) -> Self {
-        Self { since: Instant::now(), pause: (self.pause * 2).min(LATE) }
+    fn doubled(self) -> Self {
+        Self { since: Instant::now(), delay: (self.delay * 2).min(MAX_BACKOFF) }
     }
 
     fn is_due(&self) -> bool {
-        self.since.elapsed() >= self.pause
+        self.since.elapsed() >= self.delay
     }
 }
 
 /// The result of a reload.
 struct Outcome {
-    /// For the service manager.
+    /// The status text for the service manager.
     status: String,
-    /// Whether it may succeed later without a change of a file.
+    /// Whether the reload failed but may succeed later without any file changing.
     is_temporary: bool,
 }
 
-/// The configuration file and the files that it names, in the state in which they were read.
-pub(crate) struct Watched {
+/// The configuration file and the files that it refers to.
+pub(crate) struct WatchedConfig {
     path: PathBuf,
-    configuration: Files,
-    /// The files that the last good configuration names.
-    named: Files,
+    configuration: WatchedFiles,
+    /// The files that the last valid configuration refers to.
+    referenced: WatchedFiles,
 }
 
-impl Watched {
-    /// Watches this configuration file. To be called before it is read, so that no change is
+impl WatchedConfig {
+    /// Starts watching a configuration file. Call this before reading it, so that no change is
     /// missed.
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self { configuration: Files::new(vec![path.clone()]), path, named: Files::new(Vec::new()) }
+        Self { configuration: WatchedFiles::new(vec![path.clone()]), path, referenced: WatchedFiles::new(Vec::new()) }
     }
 
-    /// Watches the files that `config` names as well. To be called before they are read.
-    pub(crate) fn named_by(self, config: &Config) -> Self {
-        Self { named: named(config), ..self }
+    /// Also watches the files that `config` refers to. Call this before reading them.
+    pub(crate) fn with_referenced_files(self, config: &Config) -> Self {
+        Self { referenced: referenced(config), ..self }
     }
 
-    fn look(&mut self) -> bool {
+    fn poll(&mut self) -> bool {
         // Not `||`: both have to update their state.
-        self.configuration.look() | self.named.look()
+        self.configuration.poll() | self.referenced.poll()
     }
 }
 
-/// Reads and loads the configuration. The state of all files is taken before they are read, so no
-/// change is missed.
-fn reload(reloader: &Reloader, watched: &mut Watched, why: &str) -> Outcome {
-    watched.configuration.read_again();
+/// Reloads the configuration file. File states are recorded before reading, so that no change is
+/// missed.
+fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcome {
+    watched.configuration.mark_loaded();
     let (mut is_temporary, mut others) = (false, BTreeSet::new());
     let outcome = match Config::load(&watched.path) {
         Ok(config) => {
-            watched.named = named(&config);
+            watched.referenced = referenced(&config);
             let reloaded =
-                if why == AGAIN { reloader.try_again(&config) } else { reloader.reload(&config) };
+                if why == RETRY { reloader.retry(&config) } else { reloader.reload(&config) };
             reloaded.map_err(|error| {
                 is_temporary = !error.is_configuration();
                 others = &paths(&reloader.configuration()) - &paths(&config);
@@ -142,8 +142,8 @@ fn reload(reloader: &Reloader, watched: &mut Watched, why: &str) -> Outcome {
             })
         }
         Err(error) => {
-            watched.named.read_again();
-            reloader.is_unusable();
+            watched.referenced.mark_loaded();
+            reloader.count_failure();
             Err(error.to_string())
         }
     };
@@ -170,16 +170,15 @@ fn reload(reloader: &Reloader, watched: &mut Watched, why: &str) -> Outcome {
             format!("reloaded; the change of {keys} requires a restart")
         }
         Err(error) => {
-            if why != AGAIN {
-                // Renewed certificates must not wait until somebody has corrected the
-                // configuration.
-                watched.named.add(others);
+            if why != RETRY {
+                // Renewed certificates must not have to wait for the configuration to be fixed.
+                watched.referenced.add(others);
                 if let Err(error) = reloader.renew() {
                     tracing::error!(%error, "the files that the previous configuration names can't \
                         be read again");
                 }
             }
-            if is_temporary && why != AGAIN {
+            if is_temporary && why != RETRY {
                 tracing::error!(
                     why, %error,
                     "not reloaded yet: keeping the previous configuration and retrying the new \
@@ -194,8 +193,8 @@ fn reload(reloader: &Reloader, watched: &mut Watched, why: &str) -> Outcome {
     Outcome { status, is_temporary }
 }
 
-fn named(config: &Config) -> Files {
-    Files::new(paths(config).into_iter().collect())
+fn referenced(config: &Config) -> WatchedFiles {
+    WatchedFiles::new(paths(config).into_iter().collect())
 }
 
 fn paths(config: &Config) -> BTreeSet<PathBuf> {
@@ -206,7 +205,8 @@ fn paths(config: &Config) -> BTreeSet<PathBuf> {
     config.files().chain(pages).collect()
 }
 
-/// See `sd_notify(3)`: with the time, the service manager knows which of its requests this answers.
+/// Notifies the service manager of a reload. The timestamp lets it match this to its request
+/// (`sd_notify(3)`).
 fn announce_reload() {
     let now = clock_gettime(ClockId::Monotonic);
     let microseconds = now.tv_sec * 1_000_000 + now.tv_nsec / 1_000;
@@ -218,23 +218,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changes_while_the_process_starts_is_noticed() {
+    fn changes_during_start_up_are_detected() {
         let directory = tempfile::tempdir().unwrap();
         let [file, cert] = ["proxy.toml", "cert.pem"].map(|name| directory.path().join(name));
         let text = format!("[[site]]\nhost = \"a.example\"\ncert = {cert:?}\nto = \"http://b\"\n");
         for changed in [&file, &cert] {
             std::fs::write(&file, &text).unwrap();
             std::fs::write(&cert, "one").unwrap();
-            let watched = Watched::new(file.clone());
+            let watched = WatchedConfig::new(file.clone());
             let config = Config::load(&file).unwrap();
-            let mut watched = watched.named_by(&config);
+            let mut watched = watched.with_referenced_files(&config);
             std::fs::write(changed, format!("{text}\n# another")).unwrap();
-            assert!(watched.look() || watched.look(), "{}", changed.display());
+            assert!(watched.poll() || watched.poll(), "{}", changed.display());
         }
     }
 
     #[test]
-    fn error_pages_that_come_change_or_go_are_noticed() {
+    fn added_changed_and_removed_error_pages_are_detected() {
         let directory = tempfile::tempdir().unwrap();
         let pages = directory.path().join("pages");
         std::fs::create_dir(&pages).unwrap();
@@ -242,13 +242,13 @@ mod tests {
         let site = "[[site]]\nhost = \"a.example\"\ncert = \"/c\"\nto = \"http://b\"\n";
         let config = Config::parse(&format!("{site}error-pages = {pages:?}")).unwrap();
         let changes = |change: &dyn Fn()| {
-            let mut named = named(&config);
+            let mut referenced = referenced(&config);
             change();
-            named.look() || named.look()
+            referenced.poll() || referenced.poll()
         };
         assert!(!changes(&|| {}));
         assert!(changes(&|| std::fs::write(pages.join("502.html"), "another").unwrap()), "changed");
-        assert!(changes(&|| std::fs::write(pages.join("503.html"), "new").unwrap()), "came");
-        assert!(changes(&|| std::fs::remove_file(pages.join("503.html")).unwrap()), "went");
+        assert!(changes(&|| std::fs::write(pages.join("503.html"), "new").unwrap()), "added");
+        assert!(changes(&|| std::fs::remove_file(pages.join("503.html")).unwrap()), "removed");
     }
 }

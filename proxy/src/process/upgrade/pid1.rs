@@ -1,5 +1,5 @@
-//! The first process of a container has to stay until its successors have ended: when it ends, the
-//! kernel kills all others in the container.
+//! Upgrades as PID 1 of a container. The kernel kills all other processes in the container when PID
+//! 1 exits, so it must outlive its successors.
 
 use std::io;
 use std::process::id;
@@ -8,9 +8,8 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, wait};
 use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::task::JoinSet;
 
-/// The signals that are passed on to the processes that took over. These are all that the proxy
-/// handles.
-const PASSED_ON: [(SignalKind, Signal); 5] = [
+/// The signals forwarded to successors, which are all those that the proxy handles.
+const FORWARDED_SIGNALS: [(SignalKind, Signal); 5] = [
     (SignalKind::terminate(), Signal::TERM),
     (SignalKind::interrupt(), Signal::INT),
     (SignalKind::hangup(), Signal::HUP),
@@ -18,29 +17,28 @@ const PASSED_ON: [(SignalKind, Signal); 5] = [
     (SignalKind::user_defined2(), Signal::USR2),
 ];
 
-/// Whether this process is the first one of its container.
-pub(crate) fn is_first() -> bool {
+/// Whether this process is PID 1.
+pub(crate) fn is_pid1() -> bool {
     id() == 1
 }
 
-/// Passes signals on to the processes that took over, until the last one has ended. Returns its
-/// exit code.
+/// Forwards signals to the successors and reaps them, then returns the exit code of the last one.
 ///
 /// # Errors
 ///
-/// If signals can't be caught.
-pub(crate) async fn stand_for_successors() -> io::Result<i32> {
+/// Fails if the SIGCHLD handler can't be installed.
+pub(crate) async fn supervise_successors() -> io::Result<i32> {
     let mut ended = signal(SignalKind::child())?;
-    // The tasks in this set end with this function.
-    let mut passing_on = JoinSet::new();
-    for (kind, sent) in PASSED_ON {
+    // Dropping the set aborts its tasks.
+    let mut forwarders = JoinSet::new();
+    for (kind, sent) in FORWARDED_SIGNALS {
         if let Ok(received) = signal(kind) {
-            passing_on.spawn(pass_on(received, sent));
+            forwarders.spawn(forward(received, sent));
         }
     }
     let mut code = 0;
     loop {
-        // Several processes may have ended for one signal.
+        // One SIGCHLD may stand for several exits.
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((_, status))) => {
@@ -55,17 +53,17 @@ pub(crate) async fn stand_for_successors() -> io::Result<i32> {
     }
 }
 
-/// Sends `sent` to all children whenever this process gets the signal `received`.
-async fn pass_on(mut received: unix::Signal, sent: Signal) {
+/// Sends `sent` to all children whenever `received` fires.
+async fn forward(mut received: unix::Signal, sent: Signal) {
     while received.recv().await.is_some() {
         for child in children() {
-            // A child that has just ended needs no signal.
+            // The child may have just exited.
             let _ = kill_process(child, sent);
         }
     }
 }
 
-/// Returns the processes that this one started, or took in when their parent ended.
+/// Returns this process's children, including adopted orphans.
 fn children() -> Vec<Pid> {
     let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
     let lists =
