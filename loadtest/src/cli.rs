@@ -20,8 +20,8 @@ use crate::wait_for_end::{Interrupt, wait_for_end};
 pub use args::Cli;
 use args::{At, Command, DrillArgs, HandshakesArgs};
 
-/// Runs the command. The exit code is 0 if all went well, 1 if handshakes or a drill failed, and 2
-/// if the command could not be carried out.
+/// Runs the command. The exit code is 0 on success, 1 if handshakes or a drill failed, and 2 if the
+/// command could not run.
 pub fn run(cli: &Cli) -> ExitCode {
     let outcome = match &cli.command {
         Command::Handshakes(args) => handshakes(args),
@@ -53,16 +53,16 @@ enum Error {
 }
 
 fn handshakes(args: &HandshakesArgs) -> Result<bool, Error> {
-    // Each handshake under way is an open file.
+    // Each concurrent handshake needs a file descriptor.
     keycore_files::raise_open_files(u64::from(args.load.concurrency) + 64);
     let mut load = args.load.load(&args.connect, &args.ca)?;
     load.target = load.target.with_fallbacks(&args.fallback)?;
     let report = runtime()?.block_on(async {
         let mut interrupt = Interrupt::catch().map_err(Error::Runtime)?;
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut running = load.clone().start()?;
         wait_for_end(&mut running, &mut interrupt, String::new()).await?;
-        Ok::<_, Error>(Report::new(&load, begun.elapsed(), running.tally()))
+        Ok::<_, Error>(Report::new(&load, started.elapsed(), running.tally()))
     })?;
     print_text(args.load.json.as_deref(), &report.to_string());
     write_json(args.load.json.as_deref(), &report)?;
@@ -73,7 +73,7 @@ fn handshakes(args: &HandshakesArgs) -> Result<bool, Error> {
 }
 
 fn drill(args: &DrillArgs) -> Result<bool, Error> {
-    // Each handshake under way is an open file.
+    // Each concurrent handshake needs a file descriptor.
     keycore_files::raise_open_files(u64::from(args.load.concurrency) + 64);
     let (number, disturbance) = match (args.kill, args.stop) {
         (Some(number), _) => (number, Disturbance::Kill),
@@ -123,10 +123,9 @@ fn runtime() -> Result<tokio::runtime::Runtime, Error> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)
 }
 
-/// Prints text for people: on standard output, unless JSON is written there.
+/// Prints human-readable text to stdout, or to stderr if JSON goes to stdout.
 fn print_text(json: Option<&Path>, text: &str) {
-    // A failure is ignored: the reader has closed the pipe, and the exit code still gives the
-    // result.
+    // Ignore a closed pipe: the exit code still gives the result.
     let _closed = if json == Some(Path::new("-")) {
         io::stderr().write_all(text.as_bytes())
     } else {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::load::{Load, LoadError, Watch};
+use crate::load::{Load, LoadError, LoadHandle};
 use crate::report::Report;
 use crate::schedule::Extent;
 use crate::time::{human, millis};
@@ -16,16 +16,16 @@ use crate::wait_for_end::{Interrupt, wait_for_end};
 pub use replica::{EngineProcess, Replica, ReplicaError};
 pub use report::{DrillReport, RoundReport};
 
-/// A drill: the engine, what happens to it, the load, and the limits for passing.
+/// A failover drill: the engine to disturb, the load, and the pass criteria.
 #[derive(Clone)]
 pub struct Drill {
     /// The engine that is killed or frozen.
     pub replica: Replica,
-    /// Its number, for the report.
+    /// The engine's number, for the report.
     pub number: u16,
-    /// What happens to it.
+    /// How the engine is disturbed.
     pub disturbance: Disturbance,
-    /// When it happens.
+    /// When the engine is disturbed.
     pub at: Moment,
     /// The load of each round.
     pub load: Load,
@@ -33,41 +33,42 @@ pub struct Drill {
     pub rounds: u32,
     /// Pause between two rounds.
     pub pause: Duration,
-    /// The longest that a handshake may take.
+    /// Maximum allowed handshake latency.
     pub max_latency: Duration,
-    /// Whether a round without a disturbance comes first. Then ten times its p99 is allowed, if
-    /// that is more than `max_latency`.
+    /// Whether to run an undisturbed round first. The latency limit becomes ten times its p99, if
+    /// that exceeds `max_latency`.
     pub baseline: bool,
-    /// The longest that a killed engine may take to serve again.
+    /// Maximum time for a killed engine to serve again.
     pub max_restart: Duration,
 }
 
-/// What happens to an engine.
+/// The failure injected into an engine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Disturbance {
-    /// It gets SIGKILL. The supervisor must start another one.
+    /// SIGKILL. The supervisor must restart the engine.
     Kill,
-    /// It gets SIGSTOP, and SIGCONT after this time or when the load ends.
+    /// SIGSTOP, followed by SIGCONT after this time or when the load ends.
     Stop(Duration),
 }
 
-/// A point in a load.
+/// A point in time during a load.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Moment {
-    /// This long after its beginning.
+    /// This long after the start.
     After(Duration),
-    /// When this many handshakes have ended.
+    /// After this many handshakes have finished.
     Handshakes(u64),
 }
 
-/// Why a drill can't be carried out. A drill that fails is not an error: its report says so.
+/// An error that prevents a drill from running. A failed drill is not an error, but is recorded in
+/// the report.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DrillError {
     /// The engine can't be killed or frozen.
     #[error(transparent)]
     Replica(#[from] ReplicaError),
-    /// The load can't be made.
+    /// The load could not be generated.
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The load ended before the engine was disturbed.
@@ -80,34 +81,34 @@ pub enum DrillError {
     /// Ctrl-C was pressed during the undisturbed round.
     #[error("interrupted before the first round")]
     Interrupted,
-    /// Signals can't be caught.
+    /// The signal handlers can't be installed.
     #[error("can't install signal handlers: {0}")]
     Signals(#[from] std::io::Error),
 }
 
-/// What has happened to the engine in a round.
+/// The record of one round's disturbance.
 #[derive(Default)]
-struct Disturbed {
+struct DisturbanceRecord {
     at: Option<Duration>,
     pid: Option<i32>,
     frozen: Option<Duration>,
-    back: Option<(i32, Duration)>,
+    restart: Option<(i32, Duration)>,
 }
 
 impl Drill {
-    /// Runs the drill. This needs a tokio runtime with time and I/O. `tell` is called after each
-    /// round. Ctrl-C and SIGTERM end the drill early; a frozen engine is continued in any case.
+    /// Runs the drill, calling `on_round` after each round. Needs a tokio runtime with time and I/O
+    /// enabled. Ctrl-C and SIGTERM end the drill early. A frozen engine is always resumed.
     ///
     /// # Errors
     ///
-    /// If the drill can't be carried out.
-    pub async fn run(&self, mut tell: impl FnMut(&RoundReport)) -> Result<DrillReport, DrillError> {
+    /// Fails if the drill can't run.
+    pub async fn run(&self, mut on_round: impl FnMut(&RoundReport)) -> Result<DrillReport, DrillError> {
         let mut interrupt = Interrupt::catch()?;
-        // Fails now and not only after the undisturbed round.
+        // Fail early, before the baseline round.
         self.replica.process()?;
         let mut max_latency = self.max_latency;
         let baseline =
-            if self.baseline { Some(self.undisturbed(&mut interrupt).await?) } else { None };
+            if self.baseline { Some(self.run_baseline(&mut interrupt).await?) } else { None };
         if let Some(report) = &baseline {
             max_latency =
                 max_latency.max(Duration::from_secs_f64(report.latency_ms.p99 * 10.0 / 1e3));
@@ -118,7 +119,7 @@ impl Drill {
                 tokio::time::sleep(self.pause).await;
             }
             let (round, interrupted) = self.round(number, max_latency, &mut interrupt).await?;
-            tell(&round);
+            on_round(&round);
             rounds.push(round);
             if interrupted {
                 break;
@@ -137,13 +138,13 @@ impl Drill {
         })
     }
 
-    async fn undisturbed(&self, interrupt: &mut Interrupt) -> Result<Report, DrillError> {
+    async fn run_baseline(&self, interrupt: &mut Interrupt) -> Result<Report, DrillError> {
         let mut running = self.load.clone().start()?;
-        let begun = Instant::now();
+        let started = Instant::now();
         if wait_for_end(&mut running, interrupt, "undisturbed: ".to_owned()).await? {
             return Err(DrillError::Interrupted);
         }
-        let report = self.report(begun.elapsed(), &running);
+        let report = self.report(started.elapsed(), &running);
         if report.failed > 0 || report.handshakes == 0 {
             let reasons: Vec<_> = report.examples.values().cloned().collect();
             return Err(DrillError::Baseline(report.failed, reasons.join("; ")));
@@ -158,18 +159,18 @@ impl Drill {
         interrupt: &mut Interrupt,
     ) -> Result<(RoundReport, bool), DrillError> {
         let mut running = self.load.clone().start()?;
-        let load = running.watch();
-        let (over, mut ended) = watch::channel(false);
+        let load = running.handle();
+        let (load_ended, mut ended) = watch::channel(false);
         let ended_load = async {
             let interrupted =
                 wait_for_end(&mut running, interrupt, format!("round {round}: ")).await;
-            over.send_replace(true);
-            interrupted.map(|interrupted| (interrupted, load.begun().elapsed()))
+            load_ended.send_replace(true);
+            interrupted.map(|interrupted| (interrupted, load.started().elapsed()))
         };
         let (outcome, disturbed) = tokio::join!(ended_load, self.disturb(&load, &mut ended));
         let (interrupted, elapsed) = outcome?;
         let disturbed = match disturbed {
-            Err(DrillError::EndedEarly(_)) if interrupted => Disturbed::default(),
+            Err(DrillError::EndedEarly(_)) if interrupted => DisturbanceRecord::default(),
             other => other?,
         };
         let report = self.report(elapsed, &running);
@@ -178,39 +179,39 @@ impl Drill {
             disturbed_at_ms: disturbed.at.map(millis),
             pid: disturbed.pid,
             frozen_ms: disturbed.frozen.map(millis),
-            back_pid: disturbed.back.map(|(pid, _)| pid),
-            back_after_ms: disturbed.back.map(|(_, after)| millis(after)),
+            back_pid: disturbed.restart.map(|(pid, _)| pid),
+            back_after_ms: disturbed.restart.map(|(_, after)| millis(after)),
             problems: self.problems(&report, &disturbed, interrupted, max_latency),
             load: report,
         };
         Ok((report, interrupted))
     }
 
-    /// Waits until it is time, disturbs the engine, and waits until it serves again.
+    /// Waits for the scheduled moment, disturbs the engine, and waits until it serves again.
     async fn disturb(
         &self,
-        load: &Watch,
+        load: &LoadHandle,
         ended: &mut watch::Receiver<bool>,
-    ) -> Result<Disturbed, DrillError> {
+    ) -> Result<DisturbanceRecord, DrillError> {
         tokio::select! {
             biased;
             () = self.at.reached(load) => {}
-            _ = ended.wait_for(|ended| *ended) => return Err(DrillError::EndedEarly(load.begun().elapsed())),
+            _ = ended.wait_for(|ended| *ended) => return Err(DrillError::EndedEarly(load.started().elapsed())),
         }
         let process = self.replica.process()?;
         let pid = process.pid();
         let disturbed_at = Instant::now();
         let mut disturbed =
-            Disturbed { at: Some(load.begun().elapsed()), pid: Some(pid), ..Disturbed::default() };
+            DisturbanceRecord { at: Some(load.started().elapsed()), pid: Some(pid), ..DisturbanceRecord::default() };
         match self.disturbance {
             Disturbance::Kill => {
                 process.kill()?;
-                let back = self.replica.back(pid, disturbed_at + self.max_restart).await;
-                disturbed.back = back.map(|pid| (pid, disturbed_at.elapsed()));
+                let restart = self.replica.wait_for_restart(pid, disturbed_at + self.max_restart).await;
+                disturbed.restart = restart.map(|pid| (pid, disturbed_at.elapsed()));
             }
             Disturbance::Stop(frozen) => {
                 let engine = process.freeze()?;
-                let _whichever_is_first =
+                let _elapsed =
                     tokio::time::timeout(frozen, ended.wait_for(|ended| *ended)).await;
                 drop(engine);
                 disturbed.frozen = Some(disturbed_at.elapsed());
@@ -222,7 +223,7 @@ impl Drill {
     fn problems(
         &self,
         report: &Report,
-        disturbed: &Disturbed,
+        disturbed: &DisturbanceRecord,
         interrupted: bool,
         max_latency: Duration,
     ) -> Vec<String> {
@@ -247,7 +248,7 @@ impl Drill {
             ));
         }
         let killed = self.disturbance == Disturbance::Kill && disturbed.at.is_some();
-        if killed && disturbed.back.is_none() {
+        if killed && disturbed.restart.is_none() {
             problems.push(format!("the engine was not back within {}", human(self.max_restart)));
         }
         problems
@@ -259,14 +260,14 @@ impl Drill {
 }
 
 impl Moment {
-    async fn reached(self, load: &Watch) {
+    async fn reached(self, load: &LoadHandle) {
         match self {
-            Self::After(time) => tokio::time::sleep_until((load.begun() + time).into()).await,
+            Self::After(time) => tokio::time::sleep_until((load.started() + time).into()).await,
             Self::Handshakes(count) => {
                 let mut ticks = tokio::time::interval(Duration::from_millis(1));
                 loop {
                     ticks.tick().await;
-                    let (handshakes, failed) = load.so_far();
+                    let (handshakes, failed) = load.counts();
                     if handshakes + failed >= count {
                         return;
                     }
@@ -275,7 +276,7 @@ impl Moment {
         }
     }
 
-    /// The middle of a load.
+    /// Returns the midpoint of a load.
     pub fn middle_of(extent: Extent) -> Self {
         match extent {
             Extent::Count(count) => Self::Handshakes(count / 2),

@@ -1,4 +1,4 @@
-//! The errors of a handshake.
+//! Handshake failures and their categories.
 
 use std::borrow::Cow;
 use std::io;
@@ -18,13 +18,13 @@ pub enum Failure {
     /// The server's certificate, name or signature was not accepted.
     #[error("{0}")]
     Certificate(TlsError),
-    /// Anything else that the TLS client did not accept.
+    /// Any other TLS error.
     #[error("{0}")]
     Tls(TlsError),
     /// The server closed the connection during the handshake.
     #[error("the server closed the connection too early")]
     Closed,
-    /// The handshake took longer than the limit.
+    /// The handshake timed out.
     #[error("timeout")]
     Timeout,
     /// The network failed after the connection was made.
@@ -33,12 +33,12 @@ pub enum Failure {
     /// The response to the request after the handshake was neither a success nor a redirection.
     #[error("http: {0}")]
     Http(Cow<'static, str>),
-    /// The server resumed a session, so this was not a full handshake. Counting it would falsify
-    /// the result.
+    /// The server resumed a session when a full handshake was required. Counting it would skew the
+    /// result.
     #[error("resumed")]
     Resumed,
-    /// The server did not resume the session of a client that had a ticket. Counting this handshake
-    /// would falsify the result.
+    /// The server did not resume a session when it was required to. Counting the handshake would
+    /// skew the result.
     #[error("not resumed")]
     NotResumed,
 }
@@ -57,7 +57,7 @@ impl Failure {
         }
     }
 
-    /// The name of the category under which the failure is counted.
+    /// Returns the category under which the failure is counted.
     pub fn category(&self) -> String {
         match self {
             Self::Connect(error) => format!("connect: {}", kind(error)),
@@ -74,7 +74,7 @@ impl Failure {
     }
 }
 
-/// The kind of the error, such as `connection refused`, without its number.
+/// Returns the error kind as text, such as `connection refused`, without the OS error number.
 fn kind(error: &io::Error) -> String {
     error.kind().to_string()
 }

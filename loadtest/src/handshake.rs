@@ -1,4 +1,4 @@
-//! Makes one handshake on a new connection, and closes it properly.
+//! One handshake on a new connection, followed by a clean shutdown.
 
 use std::borrow::Cow;
 use std::io;
@@ -14,16 +14,16 @@ use tokio_rustls::client::TlsStream;
 use crate::failure::Failure;
 use crate::target::Target;
 
-/// How long the server may take to close the connection after the client's `close_notify`. This
-/// does not count for the latency.
-const CLOSING: Duration = Duration::from_secs(1);
+/// How long the server may take to close the connection after the client's `close_notify`. This is
+/// not part of the latency.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a client waits for a handshake at one address if the server has others.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for a handshake at one address before the next one is tried.
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection with a complete handshake: the client has verified the chain, the name and the
-/// signature, and has sent its Finished.
-pub(crate) struct Handshaken {
+/// An established connection: the client has verified the chain, name and signature, and has sent
+/// its Finished.
+pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
 }
 
@@ -35,24 +35,24 @@ pub(crate) struct Negotiated {
     pub(crate) key_exchange: String,
 }
 
-/// Makes a handshake at the first of the server's addresses that gives one. Returns whether that
-/// was another than the first one that was tried. `first` says that this client has no ticket yet.
+/// Tries the target's addresses until a handshake succeeds. Also returns whether a fallback address
+/// was used. `first` is true if this client has no ticket yet.
 pub(crate) async fn handshake(
     target: &Target,
     name: &ServerName<'static>,
     first: bool,
-) -> Result<(Handshaken, bool), Failure> {
+) -> Result<(Connection, bool), Failure> {
     let mut addresses = target.addresses();
-    let mut elsewhere = false;
+    let mut used_fallback = false;
     while let Some(address) = addresses.next() {
         let attempt = handshake_at(address, target, name, first);
         if addresses.len() == 0 {
-            return attempt.await.map(|handshaken| (handshaken, elsewhere));
+            return attempt.await.map(|connection| (connection, used_fallback));
         }
-        match tokio::time::timeout(PATIENCE, attempt).await {
-            Ok(Ok(handshaken)) => return Ok((handshaken, elsewhere)),
+        match tokio::time::timeout(FALLBACK_TIMEOUT, attempt).await {
+            Ok(Ok(connection)) => return Ok((connection, used_fallback)),
             Ok(Err(Failure::Connect(_) | Failure::Closed | Failure::Io(_))) | Err(_) => {
-                elsewhere = true;
+                used_fallback = true;
             }
             Ok(Err(answer)) => return Err(answer),
         }
@@ -65,7 +65,7 @@ async fn handshake_at(
     target: &Target,
     name: &ServerName<'static>,
     first: bool,
-) -> Result<Handshaken, Failure> {
+) -> Result<Connection, Failure> {
     let tcp = TcpStream::connect(address).await.map_err(Failure::Connect)?;
     tcp.set_nodelay(true).map_err(Failure::Io)?;
     // The client closes last (see `finish`), and with a reset. So no port stays in TIME_WAIT,
@@ -76,11 +76,11 @@ async fn handshake_at(
     match (resumed, target.resume && !first) {
         (true, false) => Err(Failure::Resumed),
         (false, true) => Err(Failure::NotResumed),
-        _ => Ok(Handshaken { stream }),
+        _ => Ok(Connection { stream }),
     }
 }
 
-impl Handshaken {
+impl Connection {
     pub(crate) fn negotiated(&self) -> Negotiated {
         let connection = self.stream.get_ref().1;
         let name = |name: Option<String>| name.unwrap_or_else(|| "unknown".to_owned());
@@ -129,12 +129,11 @@ impl Handshaken {
         }
     }
 
-    /// Sends `close_notify` and lets the server close first. If the server has refused the client's
-    /// last message, it sends an alert now. Then the handshake has failed, although it was complete
-    /// for the client.
+    /// Sends `close_notify` and lets the server close first. If the server rejected the client's
+    /// last flight, its alert arrives now, and the handshake counts as failed.
     pub(crate) async fn finish(mut self) -> Result<(), Failure> {
         self.stream.get_mut().1.send_close_notify();
-        match tokio::time::timeout(CLOSING, self.read_to_end()).await {
+        match tokio::time::timeout(CLOSE_TIMEOUT, self.read_to_end()).await {
             Ok(Err(alert @ Failure::Alert(_))) => Err(alert),
             Ok(Err(other @ (Failure::Tls(_) | Failure::Certificate(_)))) => Err(other),
             // After `close_notify`, it doesn't matter how and when the server closes the
@@ -145,8 +144,8 @@ impl Handshaken {
 
     async fn read_to_end(&mut self) -> Result<(), Failure> {
         self.stream.flush().await.map_err(Failure::from_stream)?;
-        // A ticket may follow before the end. The buffer is small, because thousands of tasks have
-        // one.
+        // Session tickets may still arrive. The buffer is small because thousands of tasks each
+        // have one.
         let mut rest = [0; 512];
         while self.stream.read(&mut rest).await.map_err(Failure::from_stream)? > 0 {}
         // The server's close_notify has arrived; its FIN may follow.

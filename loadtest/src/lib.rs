@@ -1,7 +1,7 @@
-//! Makes many full handshakes with a TLS server, and tests its failover.
+//! A TLS handshake load generator with failover drills.
 //!
-//! * [`Target`]: the server: its address, the trusted CAs, the TLS settings
-//! * [`Load`]: when it ends ([`Extent`]), its rate and its concurrency; gives a [`Tally`]
+//! * [`Target`]: the server's address, the trusted CAs and the TLS settings
+//! * [`Load`]: the [`Extent`], rate and concurrency of a run, which produces a [`Tally`]
 //! * [`Report`]: the tally as text and as JSON
 //! * [`Drill`]: kills or freezes an engine under load and checks the result
 //! * [`Cli`]: the program's command line

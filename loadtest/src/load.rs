@@ -1,4 +1,4 @@
-//! Makes many handshakes at a time, on a few threads.
+//! Runs concurrent handshakes on a pool of threads.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,21 +16,22 @@ use crate::schedule::{Extent, Schedule};
 use crate::tally::Tally;
 use crate::target::Target;
 
-/// The size and the kind of a load.
+/// The parameters of a load test.
 #[derive(Clone)]
 pub struct Load {
     /// The server.
     pub target: Target,
     /// When the load ends.
     pub extent: Extent,
-    /// Handshakes that are begun in each second, however the server responds (an open loop). If
-    /// `None`, each of the `concurrency` tasks begins the next one when its last has finished.
+    /// Handshakes started per second, regardless of how the server responds (an open loop). If
+    /// `None`, each of the `concurrency` tasks starts a handshake when its previous one has
+    /// finished.
     pub rate: Option<f64>,
-    /// Most handshakes under way at a time, in all threads together.
+    /// Maximum concurrent handshakes across all threads.
     pub concurrency: u16,
-    /// Threads of the client; at least one.
+    /// Number of client threads. At least one is used.
     pub threads: u16,
-    /// A handshake that takes longer has failed.
+    /// Timeout for each handshake.
     pub timeout: Duration,
 }
 
@@ -52,30 +53,30 @@ struct Shared {
     abandoned: watch::Sender<bool>,
 }
 
-/// Why a load can't be made, or why its result is unknown.
+/// An error starting or running a load.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
-    /// The system refused a thread or an event queue.
+    /// A thread or its runtime could not be created.
     #[error("can't start a load thread: {0}")]
     Thread(#[from] io::Error),
-    /// A thread of the load died: a bug.
+    /// A load thread panicked.
     #[error("a thread of the load died; its result is lost")]
     Died,
 }
 
 impl Load {
-    /// Starts the load on threads of its own.
+    /// Starts the load on its own threads.
     ///
     /// # Errors
     ///
-    /// If the system refuses the threads.
+    /// Fails if the threads can't be started.
     pub fn start(self) -> Result<Running, LoadError> {
         self.target.warm_up();
-        let begun = Instant::now();
+        let started = Instant::now();
         let shared = Arc::new(Shared {
             target: self.target,
-            schedule: Schedule::new(begun, self.extent, self.rate),
+            schedule: Schedule::new(started, self.extent, self.rate),
             timeout: self.timeout,
             handshakes: AtomicU64::new(0),
             failed: AtomicU64::new(0),
@@ -94,31 +95,31 @@ impl Load {
                 let _unwanted = sender.send(runtime.block_on(run_tasks(&shared, tasks)));
             })?;
         }
-        Ok(Running { shared, tallies, threads: usize::from(threads), total: Tally::new(begun) })
+        Ok(Running { shared, tallies, threads: usize::from(threads), total: Tally::new(started) })
     }
 }
 
-/// A view of a running load: its counts so far, and a way to stop it.
+/// A handle for reading a running load's progress and for stopping it.
 #[derive(Clone)]
-pub(crate) struct Watch {
+pub(crate) struct LoadHandle {
     shared: Arc<Shared>,
 }
 
 impl Running {
-    pub(crate) fn watch(&self) -> Watch {
-        Watch { shared: Arc::clone(&self.shared) }
+    pub(crate) fn handle(&self) -> LoadHandle {
+        LoadHandle { shared: Arc::clone(&self.shared) }
     }
 
-    /// Begins no more handshakes and stops those under way, which the tally counts as abandoned.
+    /// Stops the load and aborts handshakes in progress, which the tally counts as abandoned.
     pub fn abandon(&self) {
-        self.watch().abandon();
+        self.handle().abandon();
     }
 
-    /// Waits until all handshakes have ended. May be cancelled and called again.
+    /// Waits until all handshakes have finished. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// If a thread has died.
+    /// Fails if a load thread has panicked.
     pub async fn finished(&mut self) -> Result<(), LoadError> {
         while self.threads > 0 {
             let tally = self.tallies.recv().await.ok_or(LoadError::Died)?;
@@ -128,7 +129,7 @@ impl Running {
         Ok(())
     }
 
-    /// The counts; complete after [`Self::finished`].
+    /// Returns the results, which are complete after [`Self::finished`].
     pub fn tally(&self) -> &Tally {
         &self.total
     }
@@ -140,14 +141,14 @@ impl Drop for Running {
     }
 }
 
-impl Watch {
-    /// When the load began.
-    pub(crate) fn begun(&self) -> Instant {
-        self.shared.schedule.begun()
+impl LoadHandle {
+    /// Returns the start time of the load.
+    pub(crate) fn started(&self) -> Instant {
+        self.shared.schedule.started()
     }
 
     /// Numbers of successful and of failed handshakes so far.
-    pub(crate) fn so_far(&self) -> (u64, u64) {
+    pub(crate) fn counts(&self) -> (u64, u64) {
         (self.shared.handshakes.load(Ordering::Relaxed), self.shared.failed.load(Ordering::Relaxed))
     }
 
@@ -158,28 +159,28 @@ impl Watch {
 }
 
 async fn run_tasks(shared: &Arc<Shared>, tasks: u16) -> Tally {
-    let tally = Rc::new(RefCell::new(Tally::new(shared.schedule.begun())));
+    let tally = Rc::new(RefCell::new(Tally::new(shared.schedule.started())));
     let local = LocalSet::new();
     for _ in 0..tasks {
         let (shared, tally) = (Arc::clone(shared), Rc::clone(&tally));
         local.spawn_local(async move {
             let mut abandoned = shared.abandoned.subscribe();
             tokio::select! {
-                () = one_after_the_other(&shared, &tally) => {}
+                () = run_client(&shared, &tally) => {}
                 _ = abandoned.wait_for(|abandoned| *abandoned) => {}
             }
         });
     }
     local.await;
-    tally.replace(Tally::new(shared.schedule.begun()))
+    tally.replace(Tally::new(shared.schedule.started()))
 }
 
-async fn one_after_the_other(shared: &Shared, tally: &RefCell<Tally>) {
-    let client = shared.target.another_client();
+async fn run_client(shared: &Shared, tally: &RefCell<Tally>) {
+    let client = shared.target.for_new_client();
     let mut first = true;
-    while let Some(begun) = shared.schedule.next().await {
+    while let Some(started) = shared.schedule.next().await {
         tally.borrow_mut().in_flight += 1;
-        let result = one(&client, shared.timeout, first, begun, tally).await;
+        let result = run_handshake(&client, shared.timeout, first, started, tally).await;
         first &= result.is_err();
         let now = Instant::now();
         let mut tally = tally.borrow_mut();
@@ -197,29 +198,29 @@ async fn one_after_the_other(shared: &Shared, tally: &RefCell<Tally>) {
     }
 }
 
-/// Makes one handshake and closes the connection. The latency counts from `begun` to the client's
-/// Finished.
-async fn one(
+/// Makes one handshake and closes the connection. The latency is measured from `started` to the
+/// client's Finished.
+async fn run_handshake(
     target: &Target,
     timeout: Duration,
     first: bool,
-    begun: Instant,
+    started: Instant,
     tally: &RefCell<Tally>,
 ) -> Result<Duration, Failure> {
-    let limit = Instant::now() + timeout;
+    let deadline = Instant::now() + timeout;
     let name = target.server_names.next();
-    let (mut connection, elsewhere) =
-        tokio::time::timeout_at(limit.into(), handshake(target, &name, first))
+    let (mut connection, used_fallback) =
+        tokio::time::timeout_at(deadline.into(), handshake(target, &name, first))
             .await
             .map_err(|_| Failure::Timeout)??;
-    let latency = begun.elapsed();
-    tally.borrow_mut().elsewhere += u64::from(elsewhere);
+    let latency = started.elapsed();
+    tally.borrow_mut().fallbacks += u64::from(used_fallback);
     if tally.borrow().negotiated.is_none() {
         tally.borrow_mut().negotiated = Some(connection.negotiated());
     }
     if target.request {
-        // Boxed, because thousands of tasks would each contain its buffer.
-        tokio::time::timeout_at(limit.into(), Box::pin(connection.request(&name)))
+        // Boxed, so that its buffer doesn't enlarge each of thousands of tasks.
+        tokio::time::timeout_at(deadline.into(), Box::pin(connection.request(&name)))
             .await
             .map_err(|_| Failure::Timeout)??;
     }

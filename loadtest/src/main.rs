@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The system's allocator grows page by page, with a system call for each. With thousands of tasks
-/// that took 10 ms, during which handshakes were due.
+/// The system allocator grows the heap with one system call per page. With thousands of tasks, that
+/// stalled scheduled handshakes for 10 ms.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

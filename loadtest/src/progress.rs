@@ -1,9 +1,9 @@
-//! Shows the progress in one line on a terminal, and nothing in a pipe.
+//! A one-line progress display, shown only if stderr is a terminal.
 
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
-use crate::load::Watch;
+use crate::load::LoadHandle;
 use crate::time::thousands;
 
 /// The progress line. It is erased when this is dropped.
@@ -21,20 +21,20 @@ impl Progress {
         Self { title, terminal: stderr().is_terminal(), last: (Instant::now(), 0) }
     }
 
-    pub(crate) fn show(&mut self, load: &Watch) {
+    pub(crate) fn show(&mut self, load: &LoadHandle) {
         if !self.terminal {
             return;
         }
-        let (handshakes, failed) = load.so_far();
+        let (handshakes, failed) = load.counts();
         let now = Instant::now();
         let (last, before) = self.last;
         self.last = (now, handshakes);
-        #[allow(clippy::cast_precision_loss)] // for the eye
+        #[allow(clippy::cast_precision_loss)] // only for display
         let rate = (handshakes - before) as f64 / (now - last).as_secs_f64().max(1e-3);
         self.write(&format!(
             "\r\x1b[K{}{:.1} s  {} handshakes  {:.0}/s  {} failed",
             self.title,
-            load.begun().elapsed().as_secs_f64(),
+            load.started().elapsed().as_secs_f64(),
             thousands(handshakes),
             rate,
             thousands(failed)
@@ -42,7 +42,7 @@ impl Progress {
     }
 
     fn write(&self, text: &str) {
-        // A closed terminal must not end a measurement.
+        // A closed terminal must not abort the measurement.
         let _gone = stderr().write_all(text.as_bytes());
     }
 }

@@ -25,7 +25,7 @@ pub struct Report {
     pub resume: bool,
     /// The signature of one in this many handshakes was verified.
     pub verify_one_in: u32,
-    /// Most handshakes under way at a time.
+    /// Maximum number of concurrent handshakes.
     pub concurrency: u16,
     /// Seconds from the beginning of the first handshake to the end of the last.
     pub seconds: f64,
@@ -35,20 +35,17 @@ pub struct Report {
     pub rate: f64,
     /// Handshakes that failed.
     pub failed: u64,
-    /// Those of them that failed because the server resumed a session although a full handshake was
-    /// wanted.
+    /// Failures caused by the server resuming a session when a full handshake was required.
     pub resumed: u64,
-    /// Those that succeeded, but at another of the server's addresses than the one that was tried
-    /// first.
+    /// Handshakes that succeeded at a fallback address.
     pub elsewhere: u64,
-    /// Handshakes that Ctrl-C has interrupted.
+    /// Handshakes aborted by Ctrl-C.
     pub abandoned: u64,
     /// Number of failures for each reason.
     pub failures: BTreeMap<String, u64>,
     /// The message of the first failure for each reason.
     pub examples: BTreeMap<String, String>,
-    /// From the beginning of the connection, or in an open loop from the time at which it was due,
-    /// to the client's Finished.
+    /// Time from connecting (in an open loop, from the scheduled start) to the client's Finished.
     pub latency_ms: Latency,
     /// The results of each second.
     pub timeline: Vec<Second>,
@@ -56,7 +53,7 @@ pub struct Report {
 
 /// Latencies in milliseconds; all zero if no handshake succeeded.
 #[derive(Clone, Copy, Debug, Serialize)]
-#[allow(missing_docs)] // the names say it
+#[allow(missing_docs)] // the field names are self-explanatory
 pub struct Latency {
     pub mean: f64,
     pub p50: f64,
@@ -80,7 +77,7 @@ pub struct Second {
 }
 
 impl Report {
-    /// The report of a load that took `elapsed`.
+    /// Creates the report of a load that ran for `elapsed`.
     pub fn new(load: &Load, elapsed: Duration, tally: &Tally) -> Self {
         let seconds = elapsed.as_secs_f64();
         #[allow(clippy::cast_precision_loss)] // exact up to 2^53 handshakes
@@ -101,7 +98,7 @@ impl Report {
             rate: (rate * 10.0).round() / 10.0,
             failed: tally.failed_count(),
             resumed: tally.failed_by("resumed"),
-            elsewhere: tally.elsewhere,
+            elsewhere: tally.fallbacks,
             abandoned: tally.abandoned(),
             failures: tally
                 .failures

@@ -1,4 +1,4 @@
-//! Decides when handshakes begin, and how many there are.
+//! Scheduling of handshakes in an open or closed loop.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -8,45 +8,43 @@ use std::time::{Duration, Instant};
 pub enum Extent {
     /// After this number of handshakes.
     Count(u64),
-    /// After this time no handshake begins any more; those under way are finished.
+    /// After this time. Handshakes in progress are allowed to finish.
     Duration(Duration),
 }
 
-/// Tells all tasks of all threads when to begin the next handshake.
+/// The schedule of handshakes, shared by all tasks on all threads.
 #[derive(Debug)]
 pub(crate) struct Schedule {
-    begun: Instant,
+    started: Instant,
     extent: Extent,
-    /// Handshakes per second in an open loop. `None` in a closed loop, where the next one begins
-    /// when one has finished.
+    /// Handshakes per second in an open loop, or `None` for a closed loop.
     rate: Option<f64>,
     issued: AtomicU64,
     stopped: AtomicBool,
 }
 
-/// The resolution of tokio's timers. A delay by them is the fault of the client, not of the server.
+/// The resolution of tokio's timers. A delay up to this is not attributed to the server.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
 impl Schedule {
-    pub(crate) fn new(begun: Instant, extent: Extent, rate: Option<f64>) -> Self {
-        Self { begun, extent, rate, issued: AtomicU64::new(0), stopped: AtomicBool::new(false) }
+    pub(crate) fn new(started: Instant, extent: Extent, rate: Option<f64>) -> Self {
+        Self { started, extent, rate, issued: AtomicU64::new(0), stopped: AtomicBool::new(false) }
     }
 
-    pub(crate) fn begun(&self) -> Instant {
-        self.begun
+    pub(crate) fn started(&self) -> Instant {
+        self.started
     }
 
-    /// Lets no more handshakes begin.
+    /// Prevents further handshakes from starting.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until the next handshake is due, and returns the time from which its latency counts.
-    /// `None` at the end of the load.
+    /// Waits until the next handshake is due, and returns the time from which its latency is
+    /// measured. Returns `None` at the end of the load.
     ///
-    /// In an open loop this is the time at which it was due, even if all tasks were busy then. So
-    /// if a server stalls, the handshakes that it delayed count as slow ("coordinated omission" is
-    /// avoided).
+    /// In an open loop this is the scheduled time, even if all tasks were busy then. Handshakes
+    /// delayed by a stalled server thus count as slow, which avoids coordinated omission.
     pub(crate) async fn next(&self) -> Option<Instant> {
         if self.stopped.load(Ordering::Relaxed) {
             return None;
@@ -60,22 +58,22 @@ impl Schedule {
             return (!self.is_over(now)).then_some(now);
         };
         #[allow(clippy::cast_precision_loss)] // exact up to 2^53 handshakes
-        let appointed = self.begun + Duration::from_secs_f64(number as f64 / rate);
-        if self.is_over(appointed) {
+        let scheduled = self.started + Duration::from_secs_f64(number as f64 / rate);
+        if self.is_over(scheduled) {
             return None;
         }
-        if appointed <= Instant::now() {
-            return Some(appointed);
+        if scheduled <= Instant::now() {
+            return Some(scheduled);
         }
-        tokio::time::sleep_until(appointed.into()).await;
+        tokio::time::sleep_until(scheduled.into()).await;
         if self.stopped.load(Ordering::Relaxed) {
             return None;
         }
-        Some(Instant::now().min(appointed + TIMER_SLACK))
+        Some(Instant::now().min(scheduled + TIMER_SLACK))
     }
 
     fn is_over(&self, time: Instant) -> bool {
-        matches!(self.extent, Extent::Duration(limit) if time.duration_since(self.begun) >= limit)
+        matches!(self.extent, Extent::Duration(limit) if time.duration_since(self.started) >= limit)
     }
 }
 
@@ -103,14 +101,14 @@ mod tests {
     }
 
     #[test]
-    fn an_open_loop_charges_for_lateness() {
-        let begun = Instant::now().checked_sub(Duration::from_secs(2)).unwrap();
-        let schedule = Schedule::new(begun, Extent::Duration(Duration::from_secs(1)), Some(10.0));
+    fn an_open_loop_measures_from_the_scheduled_time() {
+        let started = Instant::now().checked_sub(Duration::from_secs(2)).unwrap();
+        let schedule = Schedule::new(started, Extent::Duration(Duration::from_secs(1)), Some(10.0));
         block_on(async {
             for number in 0..10u32 {
                 assert_eq!(
                     schedule.next().await,
-                    Some(begun + Duration::from_millis(100) * number)
+                    Some(started + Duration::from_millis(100) * number)
                 );
             }
             assert_eq!(schedule.next().await, None);
@@ -119,8 +117,8 @@ mod tests {
 
     #[test]
     fn nothing_begins_after_the_end_or_a_stop() {
-        let begun = Instant::now().checked_sub(Duration::from_secs(2)).unwrap();
-        let over = Schedule::new(begun, Extent::Duration(Duration::from_secs(1)), None);
+        let started = Instant::now().checked_sub(Duration::from_secs(2)).unwrap();
+        let over = Schedule::new(started, Extent::Duration(Duration::from_secs(1)), None);
         assert_eq!(block_on(over.next()), None);
         let stopped = Schedule::new(Instant::now(), Extent::Count(10), None);
         stopped.stop();

@@ -1,4 +1,4 @@
-//! Counts of one thread, and of all threads together.
+//! Per-thread results and their merging.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,15 +11,15 @@ use crate::handshake::Negotiated;
 /// Counts and latencies of handshakes.
 #[derive(Clone, Debug)]
 pub struct Tally {
-    begun: Instant,
-    /// Microseconds from the beginning to the client's Finished, of successful handshakes only.
+    started: Instant,
+    /// Latencies of successful handshakes in microseconds, up to the client's Finished.
     pub(crate) latency: Histogram<u64>,
     pub(crate) failures: BTreeMap<String, FailureCount>,
     pub(crate) seconds: Vec<SecondTally>,
     pub(crate) negotiated: Option<Negotiated>,
     pub(crate) in_flight: u64,
-    /// Handshakes that the first address did not give, and another did.
-    pub(crate) elsewhere: u64,
+    /// Handshakes that succeeded at a fallback address.
+    pub(crate) fallbacks: u64,
 }
 
 /// Failures of one category.
@@ -39,15 +39,15 @@ pub(crate) struct SecondTally {
 }
 
 impl Tally {
-    pub(crate) fn new(begun: Instant) -> Self {
+    pub(crate) fn new(started: Instant) -> Self {
         Self {
-            begun,
+            started,
             latency: new_histogram(),
             failures: BTreeMap::new(),
             seconds: Vec::new(),
             negotiated: None,
             in_flight: 0,
-            elsewhere: 0,
+            fallbacks: 0,
         }
     }
 
@@ -68,7 +68,7 @@ impl Tally {
     }
 
     fn second(&mut self, now: Instant) -> &mut SecondTally {
-        let index = usize::try_from(now.saturating_duration_since(self.begun).as_secs())
+        let index = usize::try_from(now.saturating_duration_since(self.started).as_secs())
             .unwrap_or(usize::MAX);
         if index >= self.seconds.len() {
             self.seconds.resize(index + 1, SecondTally::default());
@@ -78,7 +78,7 @@ impl Tally {
 
     /// Adds the counts of another thread.
     pub(crate) fn merge(&mut self, other: Self) {
-        // Both histograms have the same bounds, so the sum can't be refused.
+        // Can't fail: both histograms have the same bounds.
         let _same_bounds = self.latency.add(&other.latency);
         for (category, failures) in other.failures {
             let entry = self.failures.entry(category).or_default();
@@ -95,7 +95,7 @@ impl Tally {
         }
         self.negotiated = self.negotiated.take().or(other.negotiated);
         self.in_flight += other.in_flight;
-        self.elsewhere += other.elsewhere;
+        self.fallbacks += other.fallbacks;
     }
 
     /// Handshakes that succeeded.
@@ -113,12 +113,13 @@ impl Tally {
         self.failures.get(category).map_or(0, |failures| failures.count)
     }
 
-    /// Handshakes under way when the load was interrupted. They are neither successes nor failures.
+    /// Handshakes that were in progress when the load was interrupted. They count as neither
+    /// successes nor failures.
     pub fn abandoned(&self) -> u64 {
         self.in_flight
     }
 
-    /// The latency that the fraction `quantile` of the successful handshakes did not exceed.
+    /// Returns a latency quantile of the successful handshakes.
     pub fn latency_at(&self, quantile: f64) -> Duration {
         Duration::from_micros(self.latency.value_at_quantile(quantile))
     }
@@ -133,7 +134,7 @@ impl Tally {
 fn new_histogram() -> Histogram<u64> {
     match Histogram::new_with_bounds(1, 600_000_000, 3) {
         Ok(histogram) => histogram,
-        Err(_) => unreachable!("constant bounds that the library accepts"),
+        Err(_) => unreachable!("the constant bounds are valid"),
     }
 }
 
@@ -143,13 +144,13 @@ mod tests {
 
     #[test]
     fn threads_add_up() {
-        let begun = Instant::now();
-        let mut all = Tally::new(begun);
+        let started = Instant::now();
+        let mut all = Tally::new(started);
         for thread in 1..=2u64 {
-            let mut tally = Tally::new(begun);
+            let mut tally = Tally::new(started);
             tally
-                .succeeded(Duration::from_millis(10 * thread), begun + Duration::from_millis(1500));
-            tally.failed(&Failure::Timeout, begun + Duration::from_millis(500 * thread));
+                .succeeded(Duration::from_millis(10 * thread), started + Duration::from_millis(1500));
+            tally.failed(&Failure::Timeout, started + Duration::from_millis(500 * thread));
             all.merge(tally);
         }
         assert_eq!(all.handshakes(), 2);

@@ -1,4 +1,4 @@
-//! The server to measure: its address, the trusted certificates, and the settings of TLS.
+//! The server under test: its address, trusted certificates and TLS settings.
 
 pub(crate) mod names;
 
@@ -18,17 +18,17 @@ use rustls_pki_types::pem::{self, PemObject};
 use tokio_rustls::TlsConnector;
 
 use crate::target::names::{Numbers, ServerNames};
-use crate::trust::Trust;
+use crate::trust::Verifier;
 
-/// Servers whose tickets a client keeps; there is one.
-const SERVERS: usize = 1;
+/// The size of each client's session cache. A client talks to only one server.
+const SESSION_CACHE_SIZE: usize = 1;
 
-/// A TLS server, and how its handshakes are made. Cheap to clone.
+/// A TLS server and the client configuration for it. Cheap to clone.
 #[derive(Clone)]
 pub struct Target {
     pub(crate) address: SocketAddr,
     fallbacks: Arc<[SocketAddr]>,
-    /// Counts handshakes, so that each begins at another address. Unused without fallbacks.
+    /// Round-robin counter that selects the first address to try. Unused without fallbacks.
     turn: Arc<AtomicUsize>,
     pub(crate) server_names: ServerNames,
     pub(crate) connector: TlsConnector,
@@ -36,30 +36,32 @@ pub struct Target {
     pub(crate) resume: bool,
     /// Whether to make an HTTP request on each connection.
     pub(crate) request: bool,
-    /// One signature in so many is verified.
+    /// One in this many signatures is verified.
     pub(crate) verify_one_in: u32,
 }
 
-/// What [`Target::new`] needs to know.
+/// The options of [`Target::new`].
 #[derive(Clone, Debug)]
 pub struct TargetOptions {
     /// `host:port` or `address:port`; resolved once.
     pub connect: String,
-    /// PEM file of the certificates that are trusted, as issuers and themselves; nothing else is.
+    /// PEM file of the only trusted certificates. Each is trusted as an issuer and as a server's
+    /// own certificate.
     pub ca: PathBuf,
-    /// The name that is asked for (SNI) and that the certificate must have.
+    /// The server name to send (SNI) and to verify.
     pub server_name: String,
-    /// If there are any, the name has `{}` where each handshake puts the next of these: each once
-    /// before any a second time.
+    /// If set, each handshake replaces `{}` in the name with one of these numbers. All are used
+    /// before any is repeated.
     pub numbers: Option<Numbers>,
-    /// So many of the numbered names are passed over: those that a run before has asked for.
+    /// How many numbered names to skip, because an earlier run has used them.
     pub skip: u64,
-    /// The only version to offer; all that are supported, if none.
+    /// The only version to offer. By default, all supported versions are offered.
     pub version: Option<TlsVersion>,
-    /// The only key exchange group to offer; rustls' own choice, X25519MLKEM768 first, if none.
+    /// The only key exchange group to offer. By default, rustls chooses, and prefers
+    /// X25519MLKEM768.
     pub key_exchange: Option<KeyExchange>,
-    /// Whether to resume sessions, which needs one name for all: each client makes one full
-    /// handshake, and all others by the ticket of the one before.
+    /// Whether to resume sessions, which requires a single server name. Each client makes one full
+    /// handshake and then resumes with the previous ticket.
     pub resume: bool,
     /// Whether to `GET /` on each connection.
     pub request: bool,
@@ -98,11 +100,11 @@ pub enum KeyExchange {
 }
 
 impl Target {
-    /// Resolves the address, reads the certificates and prepares a client.
+    /// Resolves the address, loads the certificates and builds the client configuration.
     ///
     /// # Errors
     ///
-    /// If one of these can't be done; the error says which and what to do about it.
+    /// Returns a [`TargetError`] that names the offending option.
     pub fn new(options: &TargetOptions) -> Result<Self, TargetError> {
         let server_names =
             ServerNames::new(&options.server_name, options.numbers.as_ref(), options.skip)?;
@@ -121,12 +123,12 @@ impl Target {
         })
     }
 
-    /// Gives the server further addresses. Handshakes begin at all of them in turn. One that gets
-    /// no answer at its address within a second, or loses the connection, goes on to the next.
+    /// Adds further addresses, which handshakes use in round-robin order. A handshake that gets no
+    /// response within a second, or loses its connection, tries the next address.
     ///
     /// # Errors
     ///
-    /// If an address can't be resolved.
+    /// Fails if an address can't be resolved.
     pub fn with_fallbacks(mut self, addresses: &[String]) -> Result<Self, TargetError> {
         self.fallbacks =
             addresses.iter().map(|address| resolve(address)).collect::<Result<_, _>>()?;
@@ -143,27 +145,26 @@ impl Target {
         })
     }
 
-    /// Returns another client with the same settings. If it resumes sessions, it has tickets of its
-    /// own.
-    pub(crate) fn another_client(&self) -> Self {
+    /// Returns a copy for a new client, with its own session cache if resumption is enabled.
+    pub(crate) fn for_new_client(&self) -> Self {
         let mut target = self.clone();
         if self.resume {
             let mut config = ClientConfig::clone(self.connector.config());
-            config.resumption = Resumption::in_memory_sessions(SERVERS);
+            config.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
             target.connector = TlsConnector::from(Arc::new(config));
         }
         target
     }
 
-    /// Has the source of random numbers seed itself, once for the process: that takes 30 ms of
-    /// measuring the jitter of the processor, for which no server is to blame.
+    /// Seeds the random number generator before the measurement starts. Its first use takes 30 ms
+    /// to collect CPU jitter, which must not count as server latency.
     pub(crate) fn warm_up(&self) {
         let random = self.connector.config().crypto_provider().secure_random;
-        // Where it fails, handshakes will, and say so.
+        // If this fails, the handshakes will report the error.
         let _ = random.fill(&mut [0; 32]);
     }
 
-    /// Where it connects to.
+    /// Returns the primary address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -182,7 +183,7 @@ fn trusted(
     ca: &Path,
     provider: &Arc<CryptoProvider>,
     verify_one_in: NonZeroU32,
-) -> Result<Trust, TargetError> {
+) -> Result<Verifier, TargetError> {
     let failed = |source| TargetError::Ca { path: ca.to_owned(), source };
     let text = keycore_files::read(ca, keycore_files::MAX_CERTIFICATE_FILE)
         .map_err(|error| failed(pem::Error::Io(error)))?;
@@ -193,7 +194,7 @@ fn trusted(
     if certificates.is_empty() {
         return Err(TargetError::NoCertificate(ca.to_owned()));
     }
-    Trust::new(certificates, provider, verify_one_in)
+    Verifier::new(certificates, provider, verify_one_in)
         .map_err(|source| TargetError::Certificate { path: ca.to_owned(), source })
 }
 
@@ -207,7 +208,7 @@ fn provider(key_exchange: Option<KeyExchange>) -> CryptoProvider {
 
 fn client_config(
     provider: Arc<CryptoProvider>,
-    trust: Trust,
+    trust: Verifier,
     version: Option<TlsVersion>,
 ) -> Result<ClientConfig, rustls::Error> {
     let versions: &[&SupportedProtocolVersion] = match version {
@@ -235,16 +236,16 @@ impl KeyExchange {
     }
 }
 
-/// Why there is nothing to measure.
+/// An invalid [`TargetOptions`] value.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TargetError {
-    /// `--connect` names no address.
+    /// The address can't be resolved.
     #[error("--connect {connect}: {source}; write host:port")]
     Address {
-        /// What was given.
+        /// The address as given.
         connect: String,
-        /// Why it can't be resolved.
+        /// The cause.
         source: io::Error,
     },
     /// The CA file can't be read.
@@ -252,7 +253,7 @@ pub enum TargetError {
     Ca {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: pem::Error,
     },
     /// The CA file holds a certificate that can't be a trust anchor.
@@ -260,19 +261,19 @@ pub enum TargetError {
     Certificate {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: rustls::Error,
     },
     /// The CA file holds no certificate.
     #[error("--ca {}: it holds no certificate in PEM", .0.display())]
     NoCertificate(PathBuf),
-    /// The name can't be in a certificate.
+    /// The server name is neither a DNS name nor an IP address.
     #[error("--server-name {0}: not a host name or an IP address")]
     ServerName(String),
-    /// Numbers need one place in the name.
+    /// With numbers, the name must contain exactly one `{}`.
     #[error("--server-name {0}: with --numbers, the name must contain {{}} exactly once")]
     Pattern(String),
-    /// The TLS client refuses this combination.
+    /// rustls rejects the TLS settings.
     #[error("invalid TLS settings: {0}")]
     Tls(rustls::Error),
 }

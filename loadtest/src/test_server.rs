@@ -24,13 +24,12 @@ use crate::{Extent, Load, Target, TargetOptions};
 pub(crate) enum Behaviour {
     /// Makes the handshake, answers a request with this status, and closes after the client.
     Good(u16),
-    /// Like `Good`, but with a self-signed certificate that is marked as a CA's, as `openssl req
-    /// -x509` makes it.
+    /// Like `Good`, but with a self-signed CA certificate, as `openssl req -x509` creates.
     SelfSigned,
     /// Like `Good`, but sends no tickets and stores no sessions.
-    Forgets,
+    NoResumption,
     /// Signs with a key that does not belong to its certificate.
-    SignsWrongly,
+    WrongKey,
     /// Has no certificate, so it sends a fatal alert.
     Refuses,
     /// Accepts connections and sends nothing.
@@ -151,7 +150,7 @@ fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
         let key = PrivateKeyDer::try_from(ca.key().serialize_der()).unwrap();
         return builder.with_single_cert(vec![ca.der().clone()], key).unwrap();
     }
-    if behaviour == Behaviour::SignsWrongly {
+    if behaviour == Behaviour::WrongKey {
         let other = PrivateKeyDer::try_from(KeyPair::generate().unwrap().serialize_der()).unwrap();
         let other = builder.crypto_provider().key_provider.load_private_key(other).unwrap();
         // rustls doesn't check that the key belongs to the certificate.
@@ -160,7 +159,7 @@ fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
     }
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut config = builder.with_single_cert(vec![leaf.der().clone()], key).unwrap();
-    if behaviour == Behaviour::Forgets {
+    if behaviour == Behaviour::NoResumption {
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
     }
@@ -182,7 +181,7 @@ async fn listen(
             Behaviour::Refuses => {
                 drop(tokio::spawn(serve(tcp, acceptor.clone(), 0, Arc::clone(&seen))));
             }
-            Behaviour::SelfSigned | Behaviour::Forgets | Behaviour::SignsWrongly => {
+            Behaviour::SelfSigned | Behaviour::NoResumption | Behaviour::WrongKey => {
                 drop(tokio::spawn(serve(tcp, acceptor.clone(), 200, Arc::clone(&seen))));
             }
             Behaviour::Good(status) => {

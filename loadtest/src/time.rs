@@ -1,12 +1,12 @@
-//! Reads and writes durations.
+//! Parsing and formatting of durations and counts.
 
 use std::time::Duration;
 
-/// Reads `250ms`, `10s`, `1.5s`, `2m`.
+/// Parses a duration such as `250ms`, `10s`, `1.5s` or `2m`.
 ///
 /// # Errors
 ///
-/// If it is not a duration.
+/// Fails if `text` is not a number followed by a unit.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
     let digits = text.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or(InvalidDuration)?;
     let (number, unit) = text.split_at(digits);
@@ -27,12 +27,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
 #[error("write a number and a unit, like 250ms, 10s or 2m")]
 pub struct InvalidDuration;
 
-/// A duration in milliseconds, for reports: three significant digits or whole microseconds.
+/// Converts to milliseconds, rounded to whole microseconds.
 pub(crate) fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// `950 µs`, `4.21 ms`, `310 ms`, `1.52 s`.
+/// Formats a duration for people, as in `950 µs`, `4.21 ms`, `310 ms` or `1.52 s`.
 pub fn human(duration: Duration) -> String {
     let micros = duration.as_micros();
     match micros {
@@ -44,7 +44,7 @@ pub fn human(duration: Duration) -> String {
     }
 }
 
-/// `64,210`
+/// Formats a number with thousands separators, as in `64,210`.
 pub(crate) fn thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_people_write() {
+    fn parses_durations() {
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_what_people_read() {
+    fn formats_durations_and_counts() {
         assert_eq!(human(Duration::from_micros(950)), "950 µs");
         assert_eq!(human(Duration::from_micros(4_214)), "4.21 ms");
         assert_eq!(human(Duration::from_millis(310)), "310 ms");

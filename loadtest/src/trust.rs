@@ -12,31 +12,31 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-/// Like curl and openssl, this accepts a server's own certificate if it is in the file. It may be
-/// self-signed, say that it is a CA's as those of `openssl req -x509` do, or come from a CA that is
-/// not in the file. Its name and its dates are verified in any case.
+/// A certificate verifier that, like curl and openssl, also accepts a server's own certificate if
+/// it is in the CA file. That certificate may be self-signed, marked as a CA (as by
+/// `openssl req -x509`), or issued by an unknown CA. Its name and validity period are always
+/// checked.
 ///
-/// A chain is verified only when it changes and not in each handshake, so that the load uses up the
-/// server's core before the client's. The signature of each handshake is new. It is verified for
-/// one handshake in `one_in`.
+/// A chain is verified only when it changes, so that the load saturates the server before the
+/// client. Handshake signatures differ each time, and one in `one_in` is verified.
 #[derive(Debug)]
-pub(crate) struct Trust {
+pub(crate) struct Verifier {
     chains: Arc<WebPkiServerVerifier>,
-    given: Vec<CertificateDer<'static>>,
-    good: Mutex<Option<GoodChain>>,
+    pinned: Vec<CertificateDer<'static>>,
+    good: Mutex<Option<VerifiedChain>>,
     one_in: NonZeroU32,
     handshakes: AtomicU32,
 }
 
 /// The last chain that was verified, and the server name that it was verified for.
 #[derive(Debug)]
-struct GoodChain {
+struct VerifiedChain {
     certificates: Vec<CertificateDer<'static>>,
     name: ServerName<'static>,
 }
 
-impl GoodChain {
-    fn is(
+impl VerifiedChain {
+    fn matches(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -47,25 +47,25 @@ impl GoodChain {
     }
 }
 
-impl Trust {
+impl Verifier {
     /// Fails if a certificate can't be used as a trust anchor.
     pub(crate) fn new(
-        given: Vec<CertificateDer<'static>>,
+        pinned: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
         one_in: NonZeroU32,
     ) -> Result<Self, Error> {
         let mut roots = RootCertStore::empty();
-        for certificate in &given {
+        for certificate in &pinned {
             roots.add(certificate.clone())?;
         }
         let chains =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
                 .build()
                 .map_err(|error| Error::General(error.to_string()))?;
-        Ok(Self { chains, given, good: Mutex::new(None), one_in, handshakes: AtomicU32::new(0) })
+        Ok(Self { chains, pinned, good: Mutex::new(None), one_in, handshakes: AtomicU32::new(0) })
     }
 
-    /// Whether the signature of this handshake is not verified.
+    /// Whether to skip verifying this handshake's signature.
     fn skips_verification(&self) -> bool {
         self.handshakes.fetch_add(1, Ordering::Relaxed) % self.one_in != 0
     }
@@ -86,11 +86,11 @@ impl Trust {
             now,
         );
         match verified {
-            // These are webpki's errors if a server uses a CA's certificate, or one whose issuer is
-            // not in the file. It has checked the dates before that.
+            // webpki returns these errors for a CA certificate used as a leaf and for an unknown
+            // issuer. It checks the validity period first.
             Err(Error::InvalidCertificate(
                 CertificateError::Other(_) | CertificateError::UnknownIssuer,
-            )) if self.given.iter().any(|given| given == end_entity) => {
+            )) if self.pinned.iter().any(|pinned| pinned == end_entity) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)
             }
             other => other.map(|_| ()),
@@ -98,7 +98,7 @@ impl Trust {
     }
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -108,10 +108,10 @@ impl ServerCertVerifier for Trust {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let mut good = self.good.lock().unwrap_or_else(PoisonError::into_inner);
-        if !good.as_ref().is_some_and(|chain| chain.is(end_entity, intermediates, server_name)) {
+        if !good.as_ref().is_some_and(|chain| chain.matches(end_entity, intermediates, server_name)) {
             self.verify_chain(end_entity, intermediates, server_name, ocsp_response, now)?;
             let certificates = std::iter::once(end_entity).chain(intermediates);
-            *good = Some(GoodChain {
+            *good = Some(VerifiedChain {
                 certificates: certificates
                     .map(|certificate| certificate.clone().into_owned())
                     .collect(),
@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_was_given_needs_no_issuer_but_its_name_and_its_time() {
+    fn a_pinned_certificate_needs_no_issuer_but_a_valid_name_and_dates() {
         let ca_key = KeyPair::generate().unwrap();
         let mut ca = CertificateParams::new(Vec::new()).unwrap();
         ca.distinguished_name.push(DnType::CommonName, "an issuer that is not given");
@@ -170,17 +170,17 @@ mod tests {
             CertificateDer::from(made.der().to_vec())
         };
         let (good, other) = (issued(|_| ()), issued(|_| ()));
-        let over = issued(|parameters| parameters.not_after = rcgen::date_time_ymd(2020, 1, 1));
+        let expired = issued(|parameters| parameters.not_after = rcgen::date_time_ymd(2020, 1, 1));
         let provider = Arc::new(default_provider());
         let trust =
-            Trust::new(vec![good.clone(), over.clone()], &provider, NonZeroU32::MIN).unwrap();
+            Verifier::new(vec![good.clone(), expired.clone()], &provider, NonZeroU32::MIN).unwrap();
         let verify = |certificate: &CertificateDer<'_>, name: &'static str| {
             let name = ServerName::try_from(name).unwrap();
             trust.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).map(drop)
         };
         verify(&good, "a.example").unwrap();
         for (certificate, name) in
-            [(&good, "b.example"), (&other, "a.example"), (&over, "a.example")]
+            [(&good, "b.example"), (&other, "a.example"), (&expired, "a.example")]
         {
             assert!(verify(certificate, name).is_err(), "{name}");
         }

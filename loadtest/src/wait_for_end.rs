@@ -8,7 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::load::{LoadError, Running};
 use crate::progress::Progress;
 
-/// Catches Ctrl-C, SIGTERM and the closing of the terminal, which no longer end the process.
+/// Catches SIGINT, SIGTERM and SIGHUP, so that they no longer terminate the process.
 pub(crate) struct Interrupt {
     int: Signal,
     term: Signal,
@@ -35,13 +35,13 @@ impl Interrupt {
     }
 }
 
-/// Waits until the load has ended. Returns whether Ctrl-C has ended it.
+/// Waits until the load has finished, and returns whether a signal interrupted it.
 pub(crate) async fn wait_for_end(
     running: &mut Running,
     interrupt: &mut Interrupt,
     title: String,
 ) -> Result<bool, LoadError> {
-    let watch = running.watch();
+    let handle = running.handle();
     let mut progress = Progress::new(title);
     let mut ticks = interval(Progress::INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -49,9 +49,9 @@ pub(crate) async fn wait_for_end(
     loop {
         tokio::select! {
             ended = running.finished() => return ended.map(|()| interrupted),
-            _ = ticks.tick() => progress.show(&watch),
+            _ = ticks.tick() => progress.show(&handle),
             () = interrupt.requested(), if !interrupted => {
-                watch.abandon();
+                handle.abandon();
                 interrupted = true;
             }
         }

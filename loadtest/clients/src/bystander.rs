@@ -1,4 +1,4 @@
-//! A normal client beside the load, which measures how much its requests are slowed down.
+//! A well-behaved client that runs alongside a load and measures its effect on latency.
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -11,21 +11,21 @@ use crate::tls::Target;
 
 const REQUEST: &[u8] = b"GET /small HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-/// Latencies count from the time at which a request was due, so that a stall also counts for the
-/// requests that it delayed.
+/// Sends requests at a fixed rate and prints a report. Latencies are measured from the scheduled
+/// times, so a stall also counts against the requests that it delays.
 pub(crate) fn run(target: &Target, time: Duration, per_second: u32) -> Result<(), Error> {
     let mut stream = target.connect()?;
-    let (begun, period) = (Instant::now(), Duration::from_secs(1) / per_second);
+    let (started, period) = (Instant::now(), Duration::from_secs(1) / per_second);
     let (mut latencies, mut failed) = (Vec::new(), 0_u64);
     for number in 0_u32.. {
-        let appointed = begun + period * number;
-        if appointed >= begun + time {
+        let scheduled = started + period * number;
+        if scheduled >= started + time {
             break;
         }
-        std::thread::sleep(appointed.saturating_duration_since(Instant::now()));
+        std::thread::sleep(scheduled.saturating_duration_since(Instant::now()));
         let answered = stream.write_all(REQUEST).and_then(|()| read_response(&mut stream));
         if matches!(answered, Ok(200)) {
-            latencies.push(appointed.elapsed());
+            latencies.push(scheduled.elapsed());
         } else {
             failed += 1;
             stream = target.connect()?;

@@ -1,4 +1,4 @@
-//! Writes frames of HTTP/2 (RFC 9113, RFC 7541).
+//! Encoding of HTTP/2 frames (RFC 9113, RFC 7541).
 
 pub(crate) const DATA: u8 = 0;
 pub(crate) const HEADERS: u8 = 1;
@@ -16,9 +16,8 @@ pub(crate) const END_HEADERS: u8 = 4;
 pub(crate) const GET: u8 = 0x82;
 pub(crate) const POST: u8 = 0x83;
 
-/// The beginning of a connection: the preface, the client's settings, and the acknowledgement of
-/// the server's.
-pub(crate) fn hello() -> Vec<u8> {
+/// Returns the connection preface, the client's settings, and the acknowledgement of the server's.
+pub(crate) fn preface() -> Vec<u8> {
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     frame(&mut bytes, SETTINGS, 0, 0, &[]);
     frame(&mut bytes, SETTINGS, ACK, 0, &[]);

@@ -1,4 +1,4 @@
-//! A client of HTTP/3 on `quinn` and `h3`, which share no code of HTTP/3 with the proxy.
+//! An HTTP/3 client built on `quinn` and `h3`, which shares no HTTP/3 code with the proxy.
 
 mod load;
 pub mod raw;
@@ -16,17 +16,18 @@ use rustls_pki_types::pem::PemObject;
 
 pub use load::{Load, Plan, Tally};
 
-/// Why a connection or a request has failed.
+/// A connection or request error.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// One request and its response.
 pub type Stream = h3::client::RequestStream<h3_quinn::BidiStream<Bytes>, Bytes>;
 
-/// TLS for a client that trusts the certificates in a PEM file, and never resumes a session.
+/// Returns a TLS configuration that trusts the certificates in a PEM file and never resumes
+/// sessions.
 ///
 /// # Errors
 ///
-/// If the file has no certificates.
+/// Fails if the file can't be read or has an invalid certificate.
 pub fn trusting(ca: &Path) -> Result<ClientConfig, Error> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(ca)? {
@@ -37,7 +38,7 @@ pub fn trusting(ca: &Path) -> Result<ClientConfig, Error> {
     Ok(tls)
 }
 
-/// A UDP socket, and the server that it speaks to.
+/// A QUIC endpoint for one server.
 #[derive(Debug, Clone)]
 pub struct Client {
     endpoint: quinn::Endpoint,
@@ -45,11 +46,12 @@ pub struct Client {
 }
 
 impl Client {
-    /// Offers `h3` unless `tls` names protocols. To be called inside a runtime.
+    /// Creates a client that offers `h3`, unless `tls` lists ALPN protocols. Must be called inside
+    /// a runtime.
     ///
     /// # Errors
     ///
-    /// If there is no socket, or `tls` lacks TLS 1.3.
+    /// Fails if no socket can be bound, or `tls` lacks TLS 1.3.
     pub fn new(server: SocketAddr, mut tls: ClientConfig) -> Result<Self, Error> {
         if tls.alpn_protocols.is_empty() {
             tls.alpn_protocols = vec![b"h3".to_vec()];
@@ -60,16 +62,16 @@ impl Client {
         Ok(Self { endpoint, server })
     }
 
-    /// Goes on from another port, as a telephone does that leaves a network.
+    /// Migrates to a new local port, like a phone that changes networks.
     ///
     /// # Errors
     ///
-    /// If there is no socket.
+    /// Fails if no socket can be bound.
     pub fn migrate(&self) -> Result<(), Error> {
         Ok(self.endpoint.rebind(UdpSocket::bind(local(self.server))?)?)
     }
 
-    /// Makes a handshake, and sends nothing more.
+    /// Completes a QUIC handshake without starting HTTP/3.
     ///
     /// # Errors
     ///
@@ -78,7 +80,7 @@ impl Client {
         Ok(self.endpoint.connect(self.server, name)?.await?)
     }
 
-    /// Makes a connection for requests.
+    /// Opens an HTTP/3 connection.
     ///
     /// # Errors
     ///
@@ -97,10 +99,10 @@ fn local(server: SocketAddr) -> SocketAddr {
     (host, 0).into()
 }
 
-/// A connection of HTTP/3. It is closed when its last clone is dropped.
+/// An HTTP/3 connection, closed when its last clone is dropped.
 #[derive(Clone)]
 pub struct Connection {
-    /// The connection below it.
+    /// The underlying QUIC connection.
     pub quic: quinn::Connection,
     sender: h3::client::SendRequest<h3_quinn::OpenStreams, Bytes>,
     name: String,
@@ -113,25 +115,25 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    /// The beginning of a request for the connection's site.
+    /// Returns a request builder for the connection's host.
     pub fn request(&self, method: &str, path: &str) -> http::request::Builder {
         Request::builder().method(method).uri(format!("https://{}{path}", self.name))
     }
 
-    /// Sends the head of a request.
+    /// Sends a request head.
     ///
     /// # Errors
     ///
-    /// If the connection takes no more requests.
+    /// Fails if the connection accepts no more requests.
     pub async fn begin(&self, head: http::request::Builder) -> Result<Stream, Error> {
         Ok(self.sender.clone().send_request(head.body(())?).await?)
     }
 
-    /// Sends a request without a body, and reads all of the response.
+    /// Sends a request without a body and reads the whole response.
     ///
     /// # Errors
     ///
-    /// If there is no whole response.
+    /// Fails if the response is missing or incomplete.
     pub async fn ask(&self, head: http::request::Builder) -> Result<Response<Vec<u8>>, Error> {
         let mut stream = self.begin(head).await?;
         stream.finish().await?;
@@ -142,11 +144,11 @@ impl Connection {
         Ok(response)
     }
 
-    /// The body of the response to `GET path`.
+    /// Returns the body of the response to `GET path`.
     ///
     /// # Errors
     ///
-    /// If there is no whole response with the status 200.
+    /// Fails if the response is incomplete or its status is not 200.
     pub async fn get(&self, path: &str) -> Result<String, Error> {
         let response = self.ask(self.request("GET", path)).await?;
         if response.status() != 200 {

@@ -4,22 +4,22 @@ use std::io::{self, Read, Write};
 use std::net::Ipv4Addr;
 
 use crate::Error;
-use crate::frames::{END_HEADERS, END_STREAM, GET, HEADERS, frame, head, hello};
+use crate::frames::{END_HEADERS, END_STREAM, GET, HEADERS, frame, head, preface};
 use crate::tls::{Stream, Target};
 
 const REQUEST: &[u8] = b"GET /small HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
-/// Connections from one address of this machine. Low enough that ports are left, also soon after
-/// another such run.
-const CONNECTIONS_OF_ADDRESS: usize = 4000;
+/// Connections per source address. This leaves enough ephemeral ports, even soon after a previous
+/// run.
+const CONNECTIONS_PER_ADDRESS: usize = 4000;
 
 pub(crate) fn run(target: &Target, count: usize, http2: bool) -> Result<(), Error> {
     keycore_files::raise_open_files(u64::MAX);
     let mut held = Vec::with_capacity(count);
     for number in 0..count {
         let network =
-            u8::try_from(number / CONNECTIONS_OF_ADDRESS).map_err(|_| "too many connections")?;
-        let target = target.clone().from(Ipv4Addr::new(127, 0, network, 3));
+            u8::try_from(number / CONNECTIONS_PER_ADDRESS).map_err(|_| "too many connections")?;
+        let target = target.clone().with_source(Ipv4Addr::new(127, 0, network, 3));
         let mut stream =
             target.connect().map_err(|error| format!("connection {number}: {error}"))?;
         if http2 { request_http2(&mut stream) } else { request_http1(&mut stream) }
@@ -48,7 +48,7 @@ pub(crate) fn read_response(stream: &mut Stream) -> io::Result<u16> {
                 .find_map(|line| line.strip_prefix("content-length: ")?.trim().parse().ok());
             if bytes.len() >= end + 4 + length.unwrap_or(0) {
                 let status = text.get(9..12).and_then(|status| status.parse().ok());
-                return status.ok_or_else(|| io::Error::other("no response of HTTP/1.1"));
+                return status.ok_or_else(|| io::Error::other("not an HTTP/1.1 response"));
             }
         }
         match stream.read(&mut buffer)? {
@@ -59,7 +59,7 @@ pub(crate) fn read_response(stream: &mut Stream) -> io::Result<u16> {
 }
 
 fn request_http2(stream: &mut Stream) -> io::Result<()> {
-    let mut bytes = hello();
+    let mut bytes = preface();
     frame(&mut bytes, HEADERS, END_STREAM | END_HEADERS, 1, &head(GET));
     stream.write_all(&bytes)?;
     loop {

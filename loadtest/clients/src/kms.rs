@@ -1,7 +1,8 @@
-//! Encrypts and decrypts by the APIs of hsm-kms, with a thread for each connection.
+//! An encrypt and decrypt load for the APIs of hsm-kms, with one thread per connection.
 //!
-//! It says `ready` when the connections are warm, begins at a line of its input, and prints a
-//! report. At the next line it has its last ciphertexts decrypted, and says `verified`.
+//! It prints `ready` once the connections are warmed up, starts when it reads a line from stdin,
+//! and prints a report. After the next line, it decrypts its last ciphertexts and prints
+//! `verified`.
 
 mod http;
 mod session;
@@ -25,7 +26,7 @@ use session::{Api, Session};
 pub(crate) struct Load {
     #[arg(long)]
     connect: SocketAddr,
-    /// Speak TLS, and trust the certificate in this PEM file.
+    /// Use TLS, and trust the certificate in this PEM file.
     #[arg(long)]
     ca: Option<PathBuf>,
     #[arg(long)]
@@ -43,8 +44,8 @@ pub(crate) struct Load {
     connections: usize,
     #[arg(long)]
     seconds: u64,
-    /// Plan requests at this rate, and count latencies from the planned times. Without it, each
-    /// connection sends as fast as it is answered.
+    /// Schedule requests at this rate, and measure latencies from the scheduled times. By default,
+    /// each connection sends its next request as soon as it has a response.
     #[arg(long)]
     per_second: Option<NonZeroU32>,
 }
@@ -55,22 +56,22 @@ enum Operation {
     Decrypt,
 }
 
-/// The latency of a request, and why it failed.
+/// A request's latency, and its error if it failed.
 type Outcome = (Duration, Option<String>);
 
 impl Load {
     pub(crate) fn run(&self) -> Result<(), Error> {
         let sessions = (0..self.connections).map(|_| Session::open(self));
         let mut sessions = sessions.collect::<Result<Vec<_>, _>>()?;
-        say_and_wait("ready")?;
-        let (begun, planned) = (OnceLock::new(), AtomicU32::new(0));
-        let together = Barrier::new(sessions.len());
+        print_and_wait("ready")?;
+        let (started, next_request) = (OnceLock::new(), AtomicU32::new(0));
+        let barrier = Barrier::new(sessions.len());
         let work = &|session| {
-            // Starting and ending threads takes time that no request should wait for.
-            together.wait();
-            let begun = *begun.get_or_init(|| Instant::now() + Duration::from_millis(50));
-            let outcomes = self.work(session, begun, &planned);
-            together.wait();
+            // The barriers keep thread start-up and exit out of the measurement.
+            barrier.wait();
+            let started = *started.get_or_init(|| Instant::now() + Duration::from_millis(50));
+            let outcomes = self.work(session, started, &next_request);
+            barrier.wait();
             outcomes
         };
         let outcomes = std::thread::scope(|scope| {
@@ -78,21 +79,21 @@ impl Load {
                 sessions.iter_mut().map(|session| scope.spawn(move || work(session))).collect();
             threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
         });
-        say_and_wait(&report(outcomes).to_string())?;
+        print_and_wait(&report(outcomes).to_string())?;
         sessions.iter_mut().try_for_each(Session::decrypt_all)?;
         println!("verified");
         Ok(())
     }
 
-    fn work(&self, session: &mut Session<'_>, begun: Instant, planned: &AtomicU32) -> Vec<Outcome> {
+    fn work(&self, session: &mut Session<'_>, started: Instant, next_request: &AtomicU32) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
         loop {
-            let number = planned.fetch_add(1, Ordering::Relaxed);
+            let number = next_request.fetch_add(1, Ordering::Relaxed);
             let due = match self.per_second {
-                Some(rate) => begun + Duration::from_secs(number.into()) / rate.get(),
-                None => begun.max(Instant::now()),
+                Some(rate) => started + Duration::from_secs(number.into()) / rate.get(),
+                None => started.max(Instant::now()),
             };
-            if due >= begun + Duration::from_secs(self.seconds) {
+            if due >= started + Duration::from_secs(self.seconds) {
                 return outcomes;
             }
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
@@ -105,7 +106,7 @@ impl Load {
     }
 }
 
-fn say_and_wait(line: &str) -> Result<(), Error> {
+fn print_and_wait(line: &str) -> Result<(), Error> {
     println!("{line}");
     std::io::stdin().read_line(&mut String::new())?;
     Ok(())

@@ -1,5 +1,5 @@
-//! Attackers, idle connections, a bystander, load by HTTP/3 and for hsm-kms: clients of
-//! `cargo xtask bench`. Never shipped.
+//! The clients of `cargo xtask bench`: attackers, idle connections, a bystander, and loads for
+//! HTTP/3 and hsm-kms. Never shipped.
 
 mod bystander;
 mod flood;
@@ -31,20 +31,20 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Floods the server with frames of HTTP/2, and connects again whenever it is thrown out.
+    /// Floods the server with HTTP/2 frames, and reconnects whenever it is disconnected.
     Flood {
         #[command(flatten)]
         server: Server,
         #[arg(long)]
         kind: Kind,
-        /// The address of this machine to come from.
+        /// The source address.
         #[arg(long, default_value_t = Ipv4Addr::LOCALHOST)]
         from: Ipv4Addr,
         #[arg(long)]
         seconds: u64,
     },
-    /// Makes one request on each of so many connections, says `ready`, and keeps them until its
-    /// input ends.
+    /// Makes one request on each of --count connections, prints `ready`, and keeps them open until
+    /// stdin is closed.
     Idle {
         #[command(flatten)]
         server: Server,
@@ -54,7 +54,7 @@ enum Command {
         #[arg(long)]
         http2: bool,
     },
-    /// Makes requests at appointed times on one connection, and reports their latencies.
+    /// Sends requests at a fixed rate on one connection, and reports their latencies.
     Bystander {
         #[command(flatten)]
         server: Server,
@@ -63,7 +63,7 @@ enum Command {
         #[arg(long, default_value_t = 200)]
         per_second: u32,
     },
-    /// Makes requests for /small by HTTP/3 without a pause, and reports their number.
+    /// Requests /small over HTTP/3 as fast as possible, and reports the number of requests.
     Http3 {
         #[command(flatten)]
         server: Server,
@@ -71,14 +71,14 @@ enum Command {
         seconds: u64,
         #[arg(long)]
         connections: usize,
-        /// Requests at a time on each connection.
+        /// Concurrent requests per connection.
         #[arg(long, default_value_t = 1)]
         streams: usize,
-        /// How many times these are repeated on one connection.
+        /// How many times each concurrent request is repeated before the connection is replaced.
         #[arg(long, default_value_t = u64::MAX)]
         rounds: u64,
     },
-    /// Encrypts and decrypts by the KMS, Transit or XKS API, and checks the replies.
+    /// Encrypts and decrypts through the KMS, Transit or XKS API, and checks the replies.
     Kms(kms::Load),
 }
 
@@ -105,29 +105,29 @@ fn run(command: &Command) -> Result<(), Error> {
     let target = |server: &Server, http2| Target::new(server.connect, &server.ca, http2);
     match command {
         Command::Flood { server, kind, from, seconds } => {
-            flood::run(&target(server, true)?.from(*from), *kind, Duration::from_secs(*seconds))
+            flood::run(&target(server, true)?.with_source(*from), *kind, Duration::from_secs(*seconds))
         }
         Command::Idle { server, count, http2 } => {
             idle::run(&target(server, *http2)?, *count, *http2)
         }
         Command::Bystander { server, seconds, per_second } => {
-            let target = target(server, false)?.from(Ipv4Addr::new(127, 0, 0, 2));
+            let target = target(server, false)?.with_source(Ipv4Addr::new(127, 0, 0, 2));
             bystander::run(&target, Duration::from_secs(*seconds), *per_second)
         }
         &Command::Http3 { ref server, seconds, connections, streams, rounds } => {
             let plan = http3::Plan { path: "/small", connections, streams, rounds };
-            load_by_http3(server, plan, Duration::from_secs(seconds))
+            run_http3_load(server, plan, Duration::from_secs(seconds))
                 .map_err(|error| error as Error)
         }
         Command::Kms(load) => load.run(),
     }
 }
 
-fn load_by_http3(server: &Server, plan: http3::Plan, time: Duration) -> Result<(), http3::Error> {
-    // The group of the other benchmarks, which all servers have.
+fn run_http3_load(server: &Server, plan: http3::Plan, time: Duration) -> Result<(), http3::Error> {
+    // Use the same group as the other benchmarks, which all servers support.
     let kx_groups = vec![aws_lc_rs::kx_group::X25519];
     let provider = CryptoProvider { kx_groups, ..aws_lc_rs::default_provider() };
-    provider.install_default().map_err(|_| "TLS has its algorithms already")?;
+    provider.install_default().map_err(|_| "a crypto provider is already installed")?;
     let load = http3::Load::start(server.connect, &http3::trusting(&server.ca)?, plan)?;
     std::thread::sleep(time);
     let tally = load.end();

@@ -14,17 +14,17 @@ use rustls_pki_types::{CertificateDer, ServerName};
 
 use crate::Error;
 
-/// How long anything may take.
+/// Read and write timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) type Stream = StreamOwned<ClientConnection, TcpStream>;
 
-/// The server and how it is spoken to.
+/// A server address and the TLS configuration for it.
 #[derive(Clone)]
 pub(crate) struct Target {
     address: SocketAddr,
     config: Arc<ClientConfig>,
-    /// The address of this machine to come from.
+    /// The source address.
     from: Ipv4Addr,
 }
 
@@ -44,8 +44,8 @@ impl Target {
         Ok(Self { address, config: Arc::new(config), from: Ipv4Addr::LOCALHOST })
     }
 
-    /// The same from another loopback address: servers limit what one address may do.
-    pub(crate) fn from(self, from: Ipv4Addr) -> Self {
+    /// Sets the source address, because servers apply limits per address.
+    pub(crate) fn with_source(self, from: Ipv4Addr) -> Self {
         Self { from, ..self }
     }
 

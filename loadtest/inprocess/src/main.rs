@@ -1,5 +1,4 @@
-//! The proxy with its private key in its own process: the upper limit for benchmarks. Never
-//! shipped.
+//! The proxy with an in-process private key, as the upper bound for benchmarks. Never shipped.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

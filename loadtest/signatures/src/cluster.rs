@@ -12,7 +12,7 @@ use keycore_wire::{
     KeyInfo, KeyTemplate, ListKeys, MAX_PAGE, Role, Secret, SessionToken, SpkiSha256, UserCreate,
 };
 
-use crate::{Algorithm, Engine, Outcome};
+use crate::{Algorithm, Engine, BenchResult};
 
 const ADMIN: &str = "admin";
 pub(crate) const USER: &str = "web";
@@ -24,13 +24,13 @@ pub(crate) const PASSWORD: &str = "the benchmark's password";
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the cluster, its users and the keys that [`label`] names.
-pub(crate) fn provision(engine: &Engine) -> Outcome<()> {
+pub(crate) fn provision(engine: &Engine) -> BenchResult<()> {
     let mut client = connect(engine)?;
     client.call(&InitializeCluster)?;
     client.call(&ActivateCluster { admin: ADMIN.parse()?, password: password() })?;
     client.login(&identity(ADMIN)?)?;
     let name = USER.parse()?;
-    let idempotency_key = fresh()?;
+    let idempotency_key = new_idempotency_key()?;
     client.call(&UserCreate {
         idempotency_key,
         name,
@@ -53,8 +53,8 @@ pub(crate) fn label(algorithm: Algorithm) -> &'static str {
     }
 }
 
-/// Generates keys one after the other, so that each is a commit of its own, as in normal operation.
-pub(crate) fn fill(engine: &Engine, numbers: Range<u64>) -> Outcome<()> {
+/// Generates keys one at a time, so that each is a separate commit, as in normal operation.
+pub(crate) fn fill(engine: &Engine, numbers: Range<u64>) -> BenchResult<()> {
     let mut client = client(engine)?;
     for number in numbers {
         generate(&mut client, KeyAlgorithm::P256, &numbered(number))?;
@@ -63,21 +63,21 @@ pub(crate) fn fill(engine: &Engine, numbers: Range<u64>) -> Outcome<()> {
 }
 
 /// A connection that is logged in as the crypto user.
-pub(crate) fn client(engine: &Engine) -> Outcome<Client> {
+pub(crate) fn client(engine: &Engine) -> BenchResult<Client> {
     let mut client = connect(engine)?;
     client.login(&identity(USER)?)?;
     Ok(client)
 }
 
 /// A connection that is logged in as the admin.
-pub(crate) fn admin(engine: &Engine) -> Outcome<Client> {
+pub(crate) fn admin(engine: &Engine) -> BenchResult<Client> {
     let mut client = connect(engine)?;
     client.login(&identity(ADMIN)?)?;
     Ok(client)
 }
 
 /// The public keys of all P-256 keys of the crypto user, in any order.
-pub(crate) fn all_keys(engine: &Engine) -> Outcome<Vec<SpkiSha256>> {
+pub(crate) fn all_keys(engine: &Engine) -> BenchResult<Vec<SpkiSha256>> {
     let mut client = client(engine)?;
     let (mut keys, mut after) = (Vec::new(), None);
     loop {
@@ -91,8 +91,8 @@ pub(crate) fn all_keys(engine: &Engine) -> Outcome<Vec<SpkiSha256>> {
     }
 }
 
-/// A session token of the crypto user: that of an earlier run, if there is one.
-pub(crate) fn token(engine: &Engine) -> Outcome<SessionToken> {
+/// Returns a session token of the crypto user, reusing that of an earlier run if there is one.
+pub(crate) fn token(engine: &Engine) -> BenchResult<SessionToken> {
     if let Ok(kept) = fs::read(&engine.token) {
         return Ok(SessionToken(Secret::new(kept)));
     }
@@ -112,17 +112,17 @@ pub(crate) fn generate(
     client: &mut Client,
     algorithm: KeyAlgorithm,
     label: &str,
-) -> Outcome<KeyInfo> {
+) -> BenchResult<KeyInfo> {
     let (idempotency_key, template) =
-        (fresh()?, KeyTemplate::new(label.parse()?, Attributes::TLS_SERVER));
+        (new_idempotency_key()?, KeyTemplate::new(label.parse()?, Attributes::TLS_SERVER));
     Ok(client.call(&GenerateKey { idempotency_key, algorithm, template })?)
 }
 
-fn connect(engine: &Engine) -> Outcome<Client> {
+fn connect(engine: &Engine) -> BenchResult<Client> {
     Ok(Client::connect(&[Endpoint::Unix(engine.socket.clone())], TIMEOUT)?)
 }
 
-fn identity(user: &str) -> Outcome<Arc<Identity>> {
+fn identity(user: &str) -> BenchResult<Arc<Identity>> {
     Ok(Identity::with_password(user.parse()?, password()))
 }
 
@@ -131,7 +131,7 @@ fn password() -> Secret {
 }
 
 /// A random idempotency key.
-pub(crate) fn fresh() -> Outcome<IdempotencyKey> {
+pub(crate) fn new_idempotency_key() -> BenchResult<IdempotencyKey> {
     let mut key = [0; 16];
     aws_lc_rs::rand::fill(&mut key)?;
     Ok(IdempotencyKey(key))

@@ -1,4 +1,4 @@
-//! Signatures by a PKCS#11 library, from several threads of one process.
+//! Multi-threaded signing through a PKCS#11 library.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ use cryptoki::types::AuthPin;
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Value, json};
 
-use crate::{Algorithm, Outcome, cluster};
+use crate::{Algorithm, BenchResult, cluster};
 
-/// What RSASSA-PKCS1-v1_5 signs: the prefix of a SHA-256 DigestInfo (RFC 8017, section 9.2).
+/// The DER prefix of a SHA-256 `DigestInfo`, for RSASSA-PKCS1-v1_5 (RFC 8017, section 9.2).
 const SHA256_DIGEST_INFO: [u8; 19] = [
     0x30, 0x31, 0x30, 0x0d, 0x06, 0x09, 0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01, 0x05,
     0x00, 0x04, 0x20,
@@ -35,7 +35,7 @@ impl Signers {
         pin: &str,
         algorithm: Algorithm,
         threads: usize,
-    ) -> Outcome<Self> {
+    ) -> BenchResult<Self> {
         let sessions = log_in(library, pin, threads)?;
         let first = sessions.first().ok_or("no threads")?;
         let label = cluster::label(algorithm);
@@ -51,11 +51,11 @@ impl Signers {
         Ok(Self { sessions, key, algorithm, data })
     }
 
-    /// Signs with all threads for `time`. Reports the signatures, the time that they took, and the
-    /// CPU time of this process.
-    pub(crate) fn run_for(&mut self, time: Duration) -> Outcome<Value> {
-        let (began, before) = (Instant::now(), cpu_time()?);
-        let end = began + time;
+    /// Signs on all threads for `time`. Reports the number of signatures, the elapsed time and the
+    /// process's CPU time.
+    pub(crate) fn run_for(&mut self, time: Duration) -> BenchResult<Value> {
+        let (started, before) = (Instant::now(), cpu_time()?);
+        let end = started + time;
         let Self { sessions, key, algorithm, data } = self;
         let (key, algorithm, data) = (*key, *algorithm, &data[..]);
         let counts = std::thread::scope(|scope| {
@@ -70,14 +70,14 @@ impl Signers {
         })?;
         Ok(json!({
             "signatures": counts.iter().sum::<u64>(),
-            "seconds": began.elapsed().as_secs_f64(),
+            "seconds": started.elapsed().as_secs_f64(),
             "cpu_seconds": cpu_time()?.saturating_sub(before).as_secs_f64(),
         }))
     }
 }
 
 /// Loads a library, and returns a session of its first token for each thread.
-pub(crate) fn log_in(library: &Path, pin: &str, threads: usize) -> Outcome<Vec<Session>> {
+pub(crate) fn log_in(library: &Path, pin: &str, threads: usize) -> BenchResult<Vec<Session>> {
     let library = Pkcs11::new(library)?;
     library.initialize(CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK))?;
     let slots = library.get_slots_with_initialized_token()?;
@@ -109,6 +109,6 @@ fn sign_until(
     Ok(signatures)
 }
 
-fn cpu_time() -> Outcome<Duration> {
+fn cpu_time() -> BenchResult<Duration> {
     Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
 }

@@ -1,8 +1,8 @@
-//! Requests signatures from an engine, or makes the same ones itself. `cargo xtask bench engine`
-//! compares both. Never shipped.
+//! Requests signatures from an engine, or computes them locally, for `cargo xtask bench engine` to
+//! compare. Never shipped.
 //!
-//! Every command prints one line of JSON, or one for each of its turns. xtask decides on which
-//! cores it runs and when its turn is, and measures the CPU time.
+//! Each command prints one line of JSON, or one per turn. xtask pins it to cores, schedules its
+//! turns and measures its CPU time.
 
 mod cluster;
 mod library;
@@ -25,7 +25,7 @@ use pipeline::Pipeline;
 use raw::RawKey;
 use sites::Sites;
 
-/// Signatures of an engine, and raw ones.
+/// Benchmarks signing in an engine and locally.
 #[derive(Debug, Parser)]
 #[command(name = "hsm-bench-signatures", version)]
 struct Arguments {
@@ -35,7 +35,7 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Makes the cluster of a fresh engine, its users, and one TLS key of each algorithm.
+    /// Creates the cluster of a fresh engine, its users, and one TLS key per algorithm.
     Provision(Engine),
     /// Keeps signatures in flight on one connection, in turns.
     Load {
@@ -43,16 +43,16 @@ enum Command {
         engine: Engine,
         #[arg(long)]
         algorithm: Algorithm,
-        /// One turn of so long, instead of those that standard input asks for.
+        /// Run one turn of this length, instead of reading turns from stdin.
         #[arg(long)]
         seconds: Option<u64>,
         #[arg(long)]
         in_flight: u32,
-        /// Ask what each signature took, too, as the proxy does.
+        /// Also request the timing of each signature, as the proxy does.
         #[arg(long)]
         timed: bool,
     },
-    /// Signs by aws-lc-rs alone, in turns, and counts its own CPU time.
+    /// Signs with aws-lc-rs directly, in turns, and measures its own CPU time.
     Raw {
         #[arg(long)]
         algorithm: Algorithm,
@@ -68,7 +68,7 @@ enum Command {
         #[arg(long)]
         threads: usize,
     },
-    /// Finds single keys through the PKCS#11 library, among so many that `fill` has made.
+    /// Searches for single keys through the PKCS#11 library, among those that `fill` generated.
     Searches {
         #[command(flatten)]
         engine: Engine,
@@ -77,7 +77,8 @@ enum Command {
         #[arg(long)]
         keys: u64,
     },
-    /// One signature at a time, by the engine and raw in turns; medians in microseconds.
+    /// Signs one at a time, alternating between the engine and aws-lc-rs, and reports medians in
+    /// microseconds.
     Latency {
         #[command(flatten)]
         engine: Engine,
@@ -95,44 +96,44 @@ enum Command {
         #[arg(long)]
         to: u64,
     },
-    /// Adds a P-256 key and a certificate for each of so many sites.
+    /// Adds a P-256 key and a certificate for each site in a range.
     Sites {
         #[command(flatten)]
         engine: Engine,
         #[command(flatten)]
         sites: Sites,
     },
-    /// Waits until an engine accepts, and takes one signature of the key with this number.
+    /// Waits until an engine accepts connections, and signs once with the key of this number.
     First {
         #[command(flatten)]
         engine: Engine,
         #[arg(long)]
         number: u64,
     },
-    /// One signature with each of so many keys, so that they are in the engine's memory.
+    /// Signs once with each of --keys keys, to load them into the engine's memory.
     Touch {
         #[command(flatten)]
         engine: Engine,
         #[arg(long)]
         keys: u64,
     },
-    /// Makes keys at this engine and at others, one at a time at each.
+    /// Generates keys on this engine and on others, one at a time on each.
     Commits {
         #[command(flatten)]
         engine: Engine,
         #[arg(long)]
         seconds: u64,
-        /// Sockets of the others.
+        /// Sockets of the other engines.
         others: Vec<PathBuf>,
     },
-    /// Makes and deletes keys at this engine, in turns, while others sign with them.
+    /// Generates and deletes keys on this engine, in turns, while others sign with them.
     Revocations {
         #[command(flatten)]
         engine: Engine,
-        /// Sockets of the others.
+        /// Sockets of the other engines.
         others: Vec<PathBuf>,
     },
-    /// Rotates the cluster key, and signs for some seconds before and until it is done.
+    /// Rotates the cluster key, signing from --seconds before the rotation until it completes.
     Rotate {
         #[command(flatten)]
         engine: Engine,
@@ -146,8 +147,7 @@ enum Command {
 struct Engine {
     #[arg(long)]
     socket: PathBuf,
-    /// File that keeps the session's token between runs, so that no login with its password hash is
-    /// measured.
+    /// File that caches the session token between runs, so that password hashing is not measured.
     #[arg(long)]
     token: PathBuf,
     /// User to log in as, with the benchmarks' password.
@@ -159,11 +159,11 @@ struct Engine {
 enum Algorithm {
     P256,
     Rsa2048,
-    /// Only in a cluster that xtask made.
+    /// Available only in a cluster that xtask provisioned.
     Rsa4096,
 }
 
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+type BenchResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 fn main() -> ExitCode {
     match run(&Arguments::parse().command) {
@@ -178,7 +178,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(command: &Command) -> Outcome<Value> {
+fn run(command: &Command) -> BenchResult<Value> {
     let done = |()| json!({});
     match command {
         Command::Provision(engine) => cluster::provision(engine).map(done),
@@ -219,8 +219,8 @@ fn run(command: &Command) -> Outcome<Value> {
     }
 }
 
-/// A turn for each line of standard input, which says how many milliseconds it lasts.
-fn take_turns(mut turn: impl FnMut(Duration) -> Outcome<Value>) -> Outcome<Value> {
+/// Runs one turn per line of stdin. Each line gives the turn's duration in milliseconds.
+fn take_turns(mut turn: impl FnMut(Duration) -> BenchResult<Value>) -> BenchResult<Value> {
     let mut turns = 0;
     for line in std::io::stdin().lines() {
         println!("{}", turn(Duration::from_millis(line?.trim().parse()?))?);
@@ -229,20 +229,20 @@ fn take_turns(mut turn: impl FnMut(Duration) -> Outcome<Value>) -> Outcome<Value
     Ok(json!({ "turns": turns }))
 }
 
-/// Alternates between both, so that they run under the same conditions. The added time is the
-/// median of the differences in each pair. The difference of the medians would be wrong on a
-/// machine that changes between two speeds.
-fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> Outcome<Value> {
+/// Alternates between engine and local signatures, so that both run under the same conditions. The
+/// overhead is the median of the pairwise differences. The difference of the medians would be wrong
+/// on a machine that switches between two speeds.
+fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> BenchResult<Value> {
     let (mut pipeline, raw) = (Pipeline::open(engine)?, RawKey::generate(algorithm)?);
     pipeline.select(cluster::label(algorithm), algorithm)?;
     let [mut by_engine, mut by_raw, mut added] = [const { Vec::new() }; 3];
     for turn in 0..count + count / 10 {
-        let began = Instant::now();
-        pipeline.one()?;
-        let engine = began.elapsed().as_secs_f64();
-        let began = Instant::now();
+        let started = Instant::now();
+        pipeline.sign_once()?;
+        let engine = started.elapsed().as_secs_f64();
+        let started = Instant::now();
         raw.sign()?;
-        let raw = began.elapsed().as_secs_f64();
+        let raw = started.elapsed().as_secs_f64();
         if turn >= count / 10 {
             by_engine.push(engine);
             by_raw.push(raw);

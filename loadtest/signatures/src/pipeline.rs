@@ -1,5 +1,4 @@
-//! One connection with many requests in flight. It is written to cost the client as little as
-//! possible.
+//! A pipelined engine connection with minimal client overhead.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -10,27 +9,27 @@ use keycore_wire::{
     TlsSign, TlsSignTimed, decode_reply, encode_request, frame,
 };
 
-use crate::{Algorithm, Engine, Outcome, cluster};
+use crate::{Algorithm, Engine, BenchResult, cluster};
 
 /// A logged-in connection, and the request that is sent on it repeatedly.
 pub(crate) struct Pipeline {
     stream: UnixStream,
     request: Vec<u8>,
     next_id: u32,
-    inbox: Vec<u8>,
-    outbox: Vec<u8>,
+    read_buffer: Vec<u8>,
+    write_buffer: Vec<u8>,
     timed: bool,
 }
 
 impl Pipeline {
     /// Connects and logs in as the crypto user.
-    pub(crate) fn open(engine: &Engine) -> Outcome<Self> {
+    pub(crate) fn open(engine: &Engine) -> BenchResult<Self> {
         let token = cluster::token(engine)?;
         let stream = UnixStream::connect(&engine.socket)?;
-        let (request, inbox, outbox) = (Vec::new(), Vec::new(), Vec::new());
-        let mut pipeline = Self { stream, request, next_id: 0, inbox, outbox, timed: false };
-        pipeline.ask(&Hello::new("hsm-bench-signatures"))?;
-        pipeline.ask(&Resume { token })?;
+        let (request, read_buffer, write_buffer) = (Vec::new(), Vec::new(), Vec::new());
+        let mut pipeline = Self { stream, request, next_id: 0, read_buffer, write_buffer, timed: false };
+        pipeline.call(&Hello::new("hsm-bench-signatures"))?;
+        pipeline.call(&Resume { token })?;
         Ok(pipeline)
     }
 
@@ -40,10 +39,10 @@ impl Pipeline {
         self
     }
 
-    /// From now on signs with the key that has this label. Requests one signature at once.
-    pub(crate) fn select(&mut self, label: &str, algorithm: Algorithm) -> Outcome<()> {
+    /// Selects the key with this label for further signatures, and signs once with it.
+    pub(crate) fn select(&mut self, label: &str, algorithm: Algorithm) -> BenchResult<()> {
         let key = self
-            .ask(&FindKey { key: KeySelector::Label(label.parse()?) })?
+            .call(&FindKey { key: KeySelector::Label(label.parse()?) })?
             .spki_sha256
             .ok_or("not a key pair")?;
         let scheme = match algorithm {
@@ -57,19 +56,19 @@ impl Pipeline {
         } else {
             encode_request(&sign, &mut self.request)?;
         }
-        self.one()
+        self.sign_once()
     }
 
     /// Requests one signature with the P-256 key that has this public key.
-    pub(crate) fn sign_with(&mut self, key: SpkiSha256) -> Outcome<()> {
+    pub(crate) fn sign_with(&mut self, key: SpkiSha256) -> BenchResult<()> {
         self.request.clear();
         let (scheme, site) = (SignatureScheme::EcdsaP256Sha256, "www.example.com");
         encode_request(&TlsSign { key, scheme, site, message: &handshake() }, &mut self.request)?;
-        self.one()
+        self.sign_once()
     }
 
     /// Requests one signature and decodes the reply.
-    pub(crate) fn one(&mut self) -> Outcome<()> {
+    pub(crate) fn sign_once(&mut self) -> BenchResult<()> {
         self.queue()?;
         self.flush()?;
         while self.take_replies()? == 0 {
@@ -78,9 +77,9 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Keeps `in_flight` requests unanswered for `time`, and waits for the last ones. Returns the
-    /// number of answers.
-    pub(crate) fn run_for(&mut self, time: Duration, in_flight: u32) -> Outcome<u64> {
+    /// Keeps `in_flight` requests outstanding for `time`, then waits for the remaining replies.
+    /// Returns the number of replies.
+    pub(crate) fn run_for(&mut self, time: Duration, in_flight: u32) -> BenchResult<u64> {
         let end = Instant::now() + time;
         let (mut open, mut answered) = (0, 0);
         loop {
@@ -100,51 +99,51 @@ impl Pipeline {
         }
     }
 
-    /// Sends any request and waits for its reply. No other request may be unanswered.
-    fn ask<T: Operation>(&mut self, operation: &T) -> Outcome<T::Reply> {
+    /// Sends any request and waits for its reply. No other request may be outstanding.
+    fn call<T: Operation>(&mut self, operation: &T) -> BenchResult<T::Reply> {
         let id = self.next_id();
-        frame::append(&mut self.outbox, id, |body| encode_request(operation, body))?;
+        frame::append(&mut self.write_buffer, id, |body| encode_request(operation, body))?;
         self.flush()?;
         loop {
-            if let Some((frame, length)) = frame::split(&self.inbox, frame::MAX_FRAME)? {
+            if let Some((frame, length)) = frame::split(&self.read_buffer, frame::MAX_FRAME)? {
                 let reply = decode_reply::<T>(frame.body);
-                self.inbox.drain(..length);
+                self.read_buffer.drain(..length);
                 return Ok(reply?);
             }
             self.fill()?;
         }
     }
 
-    fn queue(&mut self) -> Outcome<()> {
+    fn queue(&mut self) -> BenchResult<()> {
         let id = self.next_id();
         let request = &self.request;
-        frame::append(&mut self.outbox, id, |body| {
+        frame::append(&mut self.write_buffer, id, |body| {
             body.extend_from_slice(request);
             Ok::<_, ReplyError>(())
         })?;
         Ok(())
     }
 
-    fn flush(&mut self) -> Outcome<()> {
-        self.stream.write_all(&self.outbox)?;
-        self.outbox.clear();
+    fn flush(&mut self) -> BenchResult<()> {
+        self.stream.write_all(&self.write_buffer)?;
+        self.write_buffer.clear();
         Ok(())
     }
 
-    fn fill(&mut self) -> Outcome<()> {
+    fn fill(&mut self) -> BenchResult<()> {
         let mut buffer = [0; 64 * 1024];
         let length = self.stream.read(&mut buffer)?;
         if length == 0 {
             return Err("the engine closed the connection".into());
         }
-        self.inbox.extend_from_slice(&buffer[..length]);
+        self.read_buffer.extend_from_slice(&buffer[..length]);
         Ok(())
     }
 
-    /// Takes the replies that have arrived. Each must be a signature.
-    fn take_replies(&mut self) -> Outcome<u32> {
+    /// Consumes the buffered replies, each of which must be a signature, and returns their number.
+    fn take_replies(&mut self) -> BenchResult<u32> {
         let (mut taken, mut at) = (0, 0);
-        while let Some((frame, length)) = frame::split(&self.inbox[at..], frame::MAX_FRAME)? {
+        while let Some((frame, length)) = frame::split(&self.read_buffer[at..], frame::MAX_FRAME)? {
             if self.timed {
                 decode_reply::<TlsSignTimed<'_>>(frame.body)?;
             } else {
@@ -153,7 +152,7 @@ impl Pipeline {
             at += length;
             taken += 1;
         }
-        self.inbox.drain(..at);
+        self.read_buffer.drain(..at);
         Ok(taken)
     }
 
@@ -173,7 +172,7 @@ pub(crate) fn handshake() -> [u8; 130] {
 }
 
 /// Connects as soon as the engine accepts connections, and requests one signature.
-pub(crate) fn first(engine: &Engine, number: u64) -> Outcome<()> {
+pub(crate) fn first(engine: &Engine, number: u64) -> BenchResult<()> {
     let end = Instant::now() + cluster::TIMEOUT;
     loop {
         let signed = Pipeline::open(engine)
@@ -187,7 +186,7 @@ pub(crate) fn first(engine: &Engine, number: u64) -> Outcome<()> {
 }
 
 /// Requests one signature with each key.
-pub(crate) fn touch(engine: &Engine, keys: u64) -> Outcome<()> {
+pub(crate) fn touch(engine: &Engine, keys: u64) -> BenchResult<()> {
     let mut pipeline = Pipeline::open(engine)?;
     (0..keys).try_for_each(|number| pipeline.select(&cluster::numbered(number), Algorithm::P256))
 }

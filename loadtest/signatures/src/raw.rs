@@ -1,4 +1,4 @@
-//! Makes the same signatures without an engine. No engine that uses aws-lc-rs can be faster.
+//! Local signing with aws-lc-rs, the upper bound for an engine that uses it.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use aws_lc_rs::rsa::{KeyPair as RsaKeyPair, KeySize};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, RSA_PSS_SHA256};
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::{Algorithm, Outcome, pipeline};
+use crate::{Algorithm, BenchResult, pipeline};
 
 /// Signatures between two readings of the clock.
 const BATCH: u64 = 16;
@@ -19,7 +19,7 @@ pub(crate) enum RawKey {
 }
 
 impl RawKey {
-    pub(crate) fn generate(algorithm: Algorithm) -> Outcome<Self> {
+    pub(crate) fn generate(algorithm: Algorithm) -> BenchResult<Self> {
         Ok(match algorithm {
             Algorithm::P256 => Self::P256(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING)?),
             Algorithm::Rsa2048 => Self::Rsa(RsaKeyPair::generate(KeySize::Rsa2048)?),
@@ -28,7 +28,7 @@ impl RawKey {
     }
 
     /// Signs the message of one handshake.
-    pub(crate) fn sign(&self) -> Outcome<()> {
+    pub(crate) fn sign(&self) -> BenchResult<()> {
         let message = black_box(pipeline::handshake());
         match self {
             Self::P256(key) => drop(black_box(key.sign(&SystemRandom::new(), &message)?)),
@@ -42,7 +42,7 @@ impl RawKey {
     }
 
     /// Signs for `time`. Returns the number of signatures and the CPU time that they took.
-    pub(crate) fn run_for(&self, time: Duration) -> Outcome<(u64, Duration)> {
+    pub(crate) fn run_for(&self, time: Duration) -> BenchResult<(u64, Duration)> {
         let (before, end) = (cpu_time()?, Instant::now() + time);
         let mut signatures = 0;
         while Instant::now() < end {
@@ -55,8 +55,8 @@ impl RawKey {
     }
 }
 
-/// The CPU time of this thread up to now. `schedstat`, which xtask reads for sleeping threads, is
-/// only updated by the timer tick while a thread runs.
-fn cpu_time() -> Outcome<Duration> {
+/// Returns this thread's CPU time. `schedstat`, which xtask reads for sleeping threads, is updated
+/// only on timer ticks while a thread runs.
+fn cpu_time() -> BenchResult<Duration> {
     Ok(clock_gettime(ClockId::ThreadCPUTime).try_into()?)
 }

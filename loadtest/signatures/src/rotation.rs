@@ -8,7 +8,7 @@ use keycore_wire::{ClusterInfo, ClusterStatus, RotateClusterKey, SpkiSha256};
 use serde_json::{Value, json};
 
 use crate::pipeline::Pipeline;
-use crate::{Engine, Outcome, cluster};
+use crate::{Engine, BenchResult, cluster};
 
 /// How often to ask the engine for the progress of the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,7 +41,7 @@ impl Latencies {
 /// Signs on two connections, with one request at a time on each. One always uses the same key, as
 /// the proxy of a site does. The other uses all keys in turn, most of which are not in the engine's
 /// memory. A signature that fails ends the benchmark.
-pub(crate) fn rotate(engine: &Engine, before: Duration) -> Outcome<Value> {
+pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
     let keys = cluster::all_keys(engine)?;
     let mut admin = cluster::admin(engine)?;
     let one = keys.get(..1).ok_or("there are no keys")?;
@@ -50,28 +50,28 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> Outcome<Value> {
         let sign = |keys| {
             let phase = &phase;
             scope.spawn(move || {
-                sign_until_over(engine, keys, phase).map_err(|error| error.to_string())
+                sign_until_done(engine, keys, phase).map_err(|error| error.to_string())
             })
         };
         let (hot, cold) = (sign(one), sign(&keys));
         let rotated = (|| {
             thread::sleep(before);
             phase.store(DURING, Ordering::SeqCst);
-            let began = Instant::now();
-            let begun = admin.call(&RotateClusterKey)?;
-            let records = resealing(&begun).ok_or("no rotation began")?;
+            let started = Instant::now();
+            let status = admin.call(&RotateClusterKey)?;
+            let records = resealing(&status).ok_or("no rotation began")?;
             while resealing(&admin.call(&ClusterInfo)?).is_some() {
-                if began.elapsed() > TIMEOUT || hot.is_finished() || cold.is_finished() {
-                    return Err("a signature failed, or it does not end".into());
+                if started.elapsed() > TIMEOUT || hot.is_finished() || cold.is_finished() {
+                    return Err("a signature failed, or the rotation timed out".into());
                 }
                 thread::sleep(POLL_INTERVAL);
             }
-            Ok((began.elapsed(), records))
+            Ok((started.elapsed(), records))
         })();
         phase.store(AFTER, Ordering::SeqCst);
-        let taken =
+        let latencies =
             [hot, cold].map(|signer| signer.join().map_err(|_| "a signer panicked".to_owned()));
-        let [hot, cold] = taken.map(|taken| taken.and_then(|taken| taken));
+        let [hot, cold] = latencies.map(|latencies| latencies.and_then(|latencies| latencies));
         let (mut hot, mut cold) = (hot?, cold?);
         let (took, records): (Duration, u64) =
             rotated.map_err(|error: Box<dyn std::error::Error>| error)?;
@@ -84,20 +84,21 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> Outcome<Value> {
     })
 }
 
-/// Number of records that the current rotation has to encrypt again; `None` if none is under way.
+/// Returns the number of records that the current rotation must reseal, or `None` if no rotation is
+/// in progress.
 fn resealing(status: &ClusterStatus) -> Option<u64> {
     Some(status.unseal.as_ref()?.resealing?.total)
 }
 
-fn sign_until_over(engine: &Engine, keys: &[SpkiSha256], phase: &AtomicU8) -> Outcome<Latencies> {
+fn sign_until_done(engine: &Engine, keys: &[SpkiSha256], phase: &AtomicU8) -> BenchResult<Latencies> {
     let mut pipeline = Pipeline::open(engine)?;
-    let mut taken = Latencies::default();
+    let mut latencies = Latencies::default();
     for &key in keys.iter().cycle() {
         let at = phase.load(Ordering::SeqCst);
-        let Some(times) = taken.0.get_mut(usize::from(at)) else { break };
-        let began = Instant::now();
+        let Some(times) = latencies.0.get_mut(usize::from(at)) else { break };
+        let started = Instant::now();
         pipeline.sign_with(key)?;
-        times.push(began.elapsed());
+        times.push(started.elapsed());
     }
-    Ok(taken)
+    Ok(latencies)
 }

@@ -1,4 +1,4 @@
-//! Searches for single keys by the PKCS#11 library, in a store that `fill` has filled.
+//! Single-key searches through the PKCS#11 library, in a store populated by `fill`.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -9,19 +9,20 @@ use keycore_client::blocking::Client;
 use keycore_wire::{DeleteKey, FindKey, KeySelector};
 use serde_json::{Value, json};
 
-use crate::{Engine, Outcome, cluster, library};
+use crate::{Engine, BenchResult, cluster, library};
 
 const PRIVATE: Attribute = Attribute::Class(ObjectClass::PRIVATE_KEY);
 
 /// Searches of each kind.
 const SEARCHES: u64 = 25;
 
-/// Longer than the library trusts its list, so that each search asks the engine what has changed.
+/// Longer than the lifetime of the library's cached key list, so that each search asks the engine
+/// for changes.
 const PAUSE: Duration = Duration::from_millis(120);
 
-/// Reports the milliseconds of the first list and of each search. `keys` have numbers; the first
-/// one is deleted.
-pub(crate) fn measure(engine: &Engine, library: &Path, keys: u64) -> Outcome<Value> {
+/// Reports the duration of the first listing and of each search in milliseconds. `keys` is the
+/// number of numbered keys. The first of them is deleted.
+pub(crate) fn measure(engine: &Engine, library: &Path, keys: u64) -> BenchResult<Value> {
     let sessions = library::log_in(library, cluster::PASSWORD, 1)?;
     let session = sessions.first().ok_or("no session")?;
     let numbers = (0..SEARCHES).map(|search| 1 + search * keys.saturating_sub(1) / SEARCHES);
@@ -33,9 +34,9 @@ pub(crate) fn measure(engine: &Engine, library: &Path, keys: u64) -> Outcome<Val
         ids.extend(session.get_attributes(key, &[AttributeType::Id])?);
     }
 
-    let began = Instant::now();
+    let started = Instant::now();
     let listed = session.find_objects(&[PRIVATE])?.len();
-    let first_list = millis_since(began);
+    let first_list = millis_since(started);
 
     let (_, by_label) = find_each(session, &labels)?;
     let (_, by_id) = find_each(session, &ids)?;
@@ -51,25 +52,26 @@ pub(crate) fn measure(engine: &Engine, library: &Path, keys: u64) -> Outcome<Val
     }))
 }
 
-/// The one private key of each name, and the milliseconds that it took to find.
-fn find_each(session: &Session, names: &[Attribute]) -> Outcome<(Vec<ObjectHandle>, Vec<f64>)> {
+/// Finds the single private key for each attribute, and returns the keys and search times in
+/// milliseconds.
+fn find_each(session: &Session, names: &[Attribute]) -> BenchResult<(Vec<ObjectHandle>, Vec<f64>)> {
     let find = |name: &Attribute| {
         std::thread::sleep(PAUSE);
-        let began = Instant::now();
+        let started = Instant::now();
         match session.find_objects(&[PRIVATE, name.clone()])?.as_slice() {
-            [key] => Ok((*key, millis_since(began))),
+            [key] => Ok((*key, millis_since(started))),
             found => Err(format!("{} keys have {name:?}, not one", found.len()).into()),
         }
     };
     names.iter().map(find).collect()
 }
 
-fn delete_first(client: &mut Client) -> Outcome<()> {
+fn delete_first(client: &mut Client) -> BenchResult<()> {
     let key = client.call(&FindKey { key: KeySelector::Label(cluster::numbered(0).parse()?) })?.id;
     client.call(&DeleteKey { key })?;
     Ok(())
 }
 
-fn millis_since(began: Instant) -> f64 {
-    began.elapsed().as_secs_f64() * 1000.0
+fn millis_since(started: Instant) -> f64 {
+    started.elapsed().as_secs_f64() * 1000.0
 }

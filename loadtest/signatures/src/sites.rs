@@ -1,4 +1,4 @@
-//! Makes sites by the million: a key in the engine and a certificate for each.
+//! Bulk creation of sites, each with a key in the engine and a certificate.
 
 use std::cell::RefCell;
 use std::fs;
@@ -13,30 +13,30 @@ use rcgen::{
 };
 
 use crate::cluster::{client, generate};
-use crate::{Engine, Outcome};
+use crate::{Engine, BenchResult};
 
-/// What makes the certificates, and where they go.
+/// The issuer, destination and range of the sites to create.
 #[derive(Debug, Args)]
 #[group(skip)]
 pub(crate) struct Sites {
     /// Directory for `site-N.example.pem`. Without one, the cluster holds the certificates.
     #[arg(long)]
     directory: Option<PathBuf>,
-    /// Directory of the CA: `sites-ca.pem` to trust, and its key. It is made if it isn't there.
+    /// Directory of the CA's certificate, `sites-ca.pem`, and key. The CA is created if missing.
     #[arg(long)]
     ca: PathBuf,
     #[arg(long)]
     from: u64,
     #[arg(long)]
     to: u64,
-    /// Connections to the engine, each with a key under way.
+    /// Connections to the engine, each generating one key at a time.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     connections: u64,
 }
 
 /// Makes keys and certificates for the sites with the numbers from `from` to `to`, exclusive.
-pub(crate) fn make(engine: &Engine, sites: &Sites) -> Outcome<()> {
-    let ca = authority(&sites.ca)?;
+pub(crate) fn make(engine: &Engine, sites: &Sites) -> BenchResult<()> {
+    let ca = load_ca(&sites.ca)?;
     let each = (sites.to.saturating_sub(sites.from)).div_ceil(sites.connections).max(1);
     std::thread::scope(|scope| {
         let parts = (0..sites.connections).map(|part| {
@@ -44,7 +44,7 @@ pub(crate) fn make(engine: &Engine, sites: &Sites) -> Outcome<()> {
             let (numbers, ca) = (end(part)..end(part + 1), &ca);
             // The error is converted to text, which can be sent between threads.
             scope.spawn(move || {
-                some(engine, sites.directory.as_deref(), numbers, ca)
+                create_range(engine, sites.directory.as_deref(), numbers, ca)
                     .map_err(|error| error.to_string())
             })
         });
@@ -57,12 +57,12 @@ pub(crate) fn make(engine: &Engine, sites: &Sites) -> Outcome<()> {
     })
 }
 
-fn some(
+fn create_range(
     engine: &Engine,
     directory: Option<&Path>,
     numbers: Range<u64>,
     ca: &Issuer<'_, KeyPair>,
-) -> Outcome<()> {
+) -> BenchResult<()> {
     if numbers.is_empty() {
         return Ok(());
     }
@@ -83,8 +83,8 @@ fn some(
     Ok(())
 }
 
-/// The CA in this directory. Its key is not a secret.
-fn authority(directory: &Path) -> Outcome<Issuer<'static, KeyPair>> {
+/// Loads or creates the CA in `directory`. Its key is not a secret.
+fn load_ca(directory: &Path) -> BenchResult<Issuer<'static, KeyPair>> {
     let key_file = directory.join("sites-ca.key");
     let mut params = CertificateParams::new(Vec::new())?;
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

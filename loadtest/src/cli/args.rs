@@ -1,4 +1,4 @@
-//! The arguments of the command line.
+//! Command-line arguments.
 
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_a_time_or_a_share() {
+    fn at_is_a_time_or_a_percentage() {
         assert_eq!(At::parse("3s"), Ok(At::After(Duration::from_secs(3))));
         assert_eq!(At::parse("50%"), Ok(At::Share(Percent(50))));
         assert!(At::parse("101%").is_err());

@@ -1,5 +1,5 @@
-//! The engine process of a drill. It is found by its pid file or its socket, and signals can't hit
-//! another process.
+//! Finds an engine's process by PID file or socket, and signals it through a pidfd so that no other
+//! process can be hit.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,79 +11,80 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::net::UnixStream;
 
-/// The program that must run under the process id. Otherwise nothing is signalled.
+/// The required program name. Any other process is never signalled.
 const PROGRAM: &str = "hsm-engine";
 
-/// How often to check whether a replica is back. The reported time is as exact as this.
-const POLL: Duration = Duration::from_millis(2);
+/// The interval for polling for a restart, and so the resolution of the reported time.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// One of several engines.
 #[derive(Clone, Debug)]
 pub struct Replica {
     number: u16,
-    known_by: KnownBy,
+    pid_source: PidSource,
     socket: PathBuf,
 }
 
-/// The source of its process id.
+/// How the engine's PID is found.
 #[derive(Clone, Debug)]
-enum KnownBy {
+enum PidSource {
     PidFile(PathBuf),
-    /// The kernel, which knows the process that listens at the socket (`SO_PEERCRED`, `unix(7)`).
+    /// From the peer credentials of its socket (`SO_PEERCRED`, `unix(7)`).
     Listening,
 }
 
-/// A running engine process. Its process id can't be given to another process while this exists.
+/// A handle to a running engine process. Signals go through a pidfd, so they are safe from PID
+/// reuse.
 #[derive(Debug)]
 pub struct EngineProcess {
     pid: Pid,
     handle: OwnedFd,
 }
 
-/// An engine that is stopped. Dropping this continues it.
+/// A stopped engine, resumed on drop.
 #[derive(Debug)]
 pub(crate) struct Frozen(EngineProcess);
 
 impl Replica {
-    /// Engine `number` of the state directory of an `hsm-proxy dev`.
+    /// Refers to engine `number` in the state directory of `hsm-proxy dev`.
     pub fn new(state_dir: &Path, number: u16) -> Self {
         let run = state_dir.join("run");
         Self {
             number,
-            known_by: KnownBy::PidFile(run.join(format!("engine-{number}.pid"))),
+            pid_source: PidSource::PidFile(run.join(format!("engine-{number}.pid"))),
             socket: run.join(format!("engine-{number}.sock")),
         }
     }
 
-    /// The engine that listens at this socket.
+    /// Refers to the engine that listens on `socket`.
     pub fn listening_at(socket: &Path, number: u16) -> Self {
-        Self { number, known_by: KnownBy::Listening, socket: socket.to_owned() }
+        Self { number, pid_source: PidSource::Listening, socket: socket.to_owned() }
     }
 
-    /// Finds its process and checks that it runs an engine.
+    /// Finds the process and checks that it is an engine.
     ///
     /// # Errors
     ///
-    /// If the pid file is missing or damaged, or nobody listens at the socket; if no process has
-    /// this id, or if it runs another program.
+    /// Fails if the PID file is missing or invalid, nothing listens on the socket, the process does
+    /// not exist, or it runs another program.
     pub fn process(&self) -> Result<EngineProcess, ReplicaError> {
-        let pid = match &self.known_by {
-            KnownBy::PidFile(path) => pid_in(path)?,
-            KnownBy::Listening => self.listener()?,
+        let pid = match &self.pid_source {
+            PidSource::PidFile(path) => read_pid_file(path)?,
+            PidSource::Listening => self.listener()?,
         };
-        // The handle is opened before the check. So the signal reaches the process that was
-        // checked, or none.
+        // Open the pidfd before the check, so that a signal reaches either the checked process or
+        // none.
         let gone = || ReplicaError::Gone { pid: pid.as_raw_pid(), number: self.number };
         let handle = pidfd_open(pid, PidfdFlags::empty()).map_err(|_| gone())?;
         let name = program(pid).ok_or_else(gone)?;
         if name == PROGRAM {
             return Ok(EngineProcess { pid, handle });
         }
-        Err(match &self.known_by {
-            KnownBy::PidFile(path) => {
+        Err(match &self.pid_source {
+            PidSource::PidFile(path) => {
                 ReplicaError::NotAnEngine { pid: pid.as_raw_pid(), name, path: path.clone() }
             }
-            KnownBy::Listening => ReplicaError::OtherListens {
+            PidSource::Listening => ReplicaError::OtherListens {
                 pid: pid.as_raw_pid(),
                 name,
                 socket: self.socket.clone(),
@@ -91,24 +92,24 @@ impl Replica {
         })
     }
 
-    /// The process that listens at the socket. This also finds a stopped process, because the
+    /// Returns the PID of the socket's listener. This works for a stopped process too, because the
     /// kernel accepts the connection.
     fn listener(&self) -> Result<Pid, ReplicaError> {
-        let nobody = |source| ReplicaError::Socket { socket: self.socket.clone(), source };
-        let connection = std::os::unix::net::UnixStream::connect(&self.socket).map_err(nobody)?;
+        let socket_error = |source| ReplicaError::Socket { socket: self.socket.clone(), source };
+        let connection = std::os::unix::net::UnixStream::connect(&self.socket).map_err(socket_error)?;
         let credentials =
-            getsockopt(&connection, PeerCredentials).map_err(|error| nobody(error.into()))?;
-        // The id is 0 if the process is not visible in this one's pid namespace.
+            getsockopt(&connection, PeerCredentials).map_err(|error| socket_error(error.into()))?;
+        // The PID is 0 if the process is not visible in this PID namespace.
         Pid::from_raw(credentials.pid())
             .ok_or_else(|| ReplicaError::Elsewhere { socket: self.socket.clone() })
     }
 
-    /// Waits until another process than `before` accepts connections at the socket, and returns its
-    /// process id. `None` if that takes until `deadline`.
-    pub(crate) async fn back(&self, before: i32, deadline: Instant) -> Option<i32> {
+    /// Waits until a process other than `old_pid` accepts connections on the socket, and returns
+    /// its PID. Returns `None` at `deadline`.
+    pub(crate) async fn wait_for_restart(&self, old_pid: i32, deadline: Instant) -> Option<i32> {
         loop {
             if let Ok(process) = self.process()
-                && process.pid() != before
+                && process.pid() != old_pid
                 && UnixStream::connect(&self.socket).await.is_ok()
             {
                 return Some(process.pid());
@@ -116,12 +117,12 @@ impl Replica {
             if Instant::now() >= deadline {
                 return None;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn pid_in(path: &Path) -> Result<Pid, ReplicaError> {
+fn read_pid_file(path: &Path) -> Result<Pid, ReplicaError> {
     let text = keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE)
         .map_err(|source| ReplicaError::PidFile { path: path.to_owned(), source })?;
     let pid = text.trim().parse().ok().filter(|pid| *pid > 1).and_then(Pid::from_raw);
@@ -129,7 +130,7 @@ fn pid_in(path: &Path) -> Result<Pid, ReplicaError> {
 }
 
 impl EngineProcess {
-    /// Its process id.
+    /// Returns the PID.
     pub fn pid(&self) -> i32 {
         self.pid.as_raw_pid()
     }
@@ -151,7 +152,7 @@ impl EngineProcess {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // If the engine has died meanwhile, there is nothing to continue.
+        // Ignore the error if the engine has died in the meantime.
         let _gone = self.0.signal(Signal::CONT);
     }
 }
@@ -168,7 +169,7 @@ fn program(pid: Pid) -> Option<String> {
     }
     if let Ok(exe) = std::fs::read_link(proc.join("exe")) {
         let name = exe.file_name()?.to_string_lossy().into_owned();
-        // The suffix appears if the program was built again while it runs.
+        // The kernel adds this suffix if the executable was replaced.
         return Some(name.strip_suffix(" (deleted)").map_or(name.clone(), str::to_owned));
     }
     let comm = std::fs::read_to_string(proc.join("comm")).ok()?;
@@ -183,7 +184,7 @@ fn program_in_comm(comm: &str) -> &str {
     }
 }
 
-/// Why a replica can't be disturbed.
+/// An error finding or signalling an engine.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplicaError {
@@ -201,7 +202,7 @@ pub enum ReplicaError {
         /// The file.
         path: PathBuf,
     },
-    /// The process in the pid file does not run any more.
+    /// The process no longer exists.
     #[error("engine {number} doesn't run: there is no process {pid}")]
     Gone {
         /// The process.
@@ -220,7 +221,7 @@ pub enum ReplicaError {
         /// The file.
         path: PathBuf,
     },
-    /// Nobody listens at the engine's socket, or this process may not connect to it.
+    /// Nothing listens on the engine's socket, or permission to connect is denied.
     #[error("{}: {source}; is the engine running, and may this user connect to \
              it?", socket.display())]
     Socket {
@@ -229,7 +230,7 @@ pub enum ReplicaError {
         /// The error.
         source: io::Error,
     },
-    /// The process that listens is in another container, so it has no id here.
+    /// The listening process is in another PID namespace.
     #[error(
         "the engine that listens at {} runs in another container, where this process can't signal \
          it; run the drill on the host, \
@@ -251,7 +252,7 @@ pub enum ReplicaError {
         /// The socket.
         socket: PathBuf,
     },
-    /// The signal was refused.
+    /// The signal could not be sent.
     #[error("process {pid} can't be signalled: {source}")]
     Signal {
         /// The process.

@@ -15,13 +15,13 @@ pub struct DrillReport {
     pub action: &'static str,
     /// The engine that was disturbed.
     pub replica: u16,
-    /// The longest that a handshake was allowed to take.
+    /// The effective latency limit.
     pub max_latency_ms: f64,
     /// The undisturbed round that set the limit, if there was one.
     pub baseline: Option<Report>,
     /// The rounds.
     pub rounds: Vec<RoundReport>,
-    /// Whether the drill was passed.
+    /// Whether all rounds passed.
     pub passed: bool,
 }
 
@@ -30,25 +30,25 @@ pub struct DrillReport {
 pub struct RoundReport {
     /// Number of the round, from 1.
     pub round: u32,
-    /// When the engine was disturbed, counted from the beginning of the load; `None` if the load
-    /// was interrupted before that.
+    /// When the engine was disturbed, relative to the start of the load. `None` if the load was
+    /// interrupted first.
     pub disturbed_at_ms: Option<f64>,
     /// The engine's process id at that time.
     pub pid: Option<i32>,
     /// How long it was stopped, if it was frozen.
     pub frozen_ms: Option<f64>,
-    /// The process id of the engine that serves after that.
+    /// The PID of the restarted engine.
     pub back_pid: Option<i32>,
     /// After a kill: how long until a new process accepted connections.
     pub back_after_ms: Option<f64>,
-    /// What went wrong; empty if the round was passed.
+    /// The violated criteria. Empty if the round passed.
     pub problems: Vec<String>,
     /// The load.
     pub load: Report,
 }
 
 impl DrillReport {
-    /// Every handshake of all disturbed rounds.
+    /// Returns the total number of handshakes, excluding the baseline round.
     pub fn handshakes(&self) -> u64 {
         self.rounds.iter().map(|round| round.load.handshakes).sum()
     }

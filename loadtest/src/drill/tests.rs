@@ -1,3 +1,5 @@
+//! Tests of drills against a fake engine.
+
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -10,7 +12,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::test_server::{Behaviour, TestServer};
 
-/// Starts a process whose program is called hsm-engine and does nothing.
+/// Starts an idle process whose executable is named `hsm-engine`.
 pub(super) fn spawn(directory: &Path) -> Child {
     let program = directory.join("hsm-engine");
     if !program.exists() {
@@ -18,7 +20,7 @@ pub(super) fn spawn(directory: &Path) -> Child {
     }
     loop {
         match Command::new(&program).arg("60").spawn() {
-            // Another test has started a process while the copy was open for writing.
+            // Another test forked while the copy was open for writing.
             Err(error) if error.kind() == std::io::ErrorKind::ExecutableFileBusy => {
                 std::thread::yield_now();
             }
@@ -30,7 +32,7 @@ pub(super) fn spawn(directory: &Path) -> Child {
 /// The state directory of an engine that a supervisor restarts when it dies.
 pub(super) struct FakeEngine {
     directory: TempDir,
-    over: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     supervisor: Option<JoinHandle<()>>,
     _socket: UnixListener,
 }
@@ -40,20 +42,20 @@ impl FakeEngine {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("run")).unwrap();
         let socket = UnixListener::bind(directory.path().join("run/engine-0.sock")).unwrap();
-        let over = Arc::new(AtomicBool::new(false));
-        let mut child = spawn_and_tell(directory.path());
-        let (path, until) = (directory.path().to_owned(), Arc::clone(&over));
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut child = spawn_with_pid_file(directory.path());
+        let (path, until) = (directory.path().to_owned(), Arc::clone(&stop));
         let supervisor = std::thread::spawn(move || {
             while !until.load(Ordering::SeqCst) {
                 if child.try_wait().unwrap().is_some() {
-                    child = spawn_and_tell(&path);
+                    child = spawn_with_pid_file(&path);
                 }
                 std::thread::sleep(Duration::from_millis(1));
             }
             child.kill().unwrap();
             child.wait().unwrap();
         });
-        Self { directory, over, supervisor: Some(supervisor), _socket: socket }
+        Self { directory, stop, supervisor: Some(supervisor), _socket: socket }
     }
 
     pub(super) fn replica(&self) -> Replica {
@@ -67,12 +69,12 @@ impl FakeEngine {
 
 impl Drop for FakeEngine {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::SeqCst);
+        self.stop.store(true, Ordering::SeqCst);
         self.supervisor.take().unwrap().join().unwrap();
     }
 }
 
-fn spawn_and_tell(directory: &Path) -> Child {
+fn spawn_with_pid_file(directory: &Path) -> Child {
     let child = spawn(directory);
     let (new, path) = (directory.join("new"), directory.join("run/engine-0.pid"));
     std::fs::write(&new, format!("{}\n", child.id())).unwrap();
@@ -120,7 +122,7 @@ async fn kills_are_survived_round_after_round() {
 }
 
 #[tokio::test]
-async fn a_freeze_ends_with_its_time() {
+async fn a_freeze_ends_after_its_duration() {
     let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
     let load = server.load(Extent::Duration(Duration::from_millis(300)));
     let report = drill(engine.replica(), load, Disturbance::Stop(Duration::from_millis(50)))
@@ -133,7 +135,7 @@ async fn a_freeze_ends_with_its_time() {
 }
 
 #[tokio::test]
-async fn a_freeze_ends_with_its_load() {
+async fn a_freeze_ends_when_the_load_ends() {
     let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
     let load = server.load(Extent::Count(100));
     let report = drill(engine.replica(), load, Disturbance::Stop(Duration::from_secs(60)))
@@ -144,7 +146,7 @@ async fn a_freeze_ends_with_its_load() {
 }
 
 #[tokio::test]
-async fn what_goes_wrong_is_said() {
+async fn slow_handshakes_and_restarts_are_reported() {
     let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
     let load = server.load(Extent::Count(50));
     // The replica never accepts connections again.
@@ -178,7 +180,7 @@ async fn failed_handshakes_fail_the_round() {
 }
 
 #[tokio::test]
-async fn a_load_that_ends_too_early_is_no_drill() {
+async fn a_load_that_ends_before_the_disturbance_is_an_error() {
     let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
     let load = server.load(Extent::Count(5));
     let drill = Drill {

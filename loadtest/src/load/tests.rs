@@ -1,3 +1,5 @@
+//! Tests of load generation against a test server.
+
 use std::num::NonZeroU32;
 use std::time::Instant;
 
@@ -31,9 +33,9 @@ fn a_count_of_full_handshakes_is_made_and_counted() {
 }
 
 #[test]
-fn a_client_goes_on_to_the_next_address() {
+fn a_client_falls_back_to_the_next_address() {
     let server = TestServer::start(Behaviour::Good(200));
-    // One port refuses connections, and one accepts them and says nothing.
+    // One port refuses connections, and the other accepts them but never responds.
     let refuses = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let others = [refuses, silent.local_addr().unwrap()].map(|address| address.to_string());
@@ -42,9 +44,9 @@ fn a_client_goes_on_to_the_next_address() {
         run(load)
     };
     let tally = with_others(server.load(Extent::Count(30)));
-    assert_eq!((tally.handshakes(), categories(&tally), tally.elsewhere), (30, vec![], 20));
+    assert_eq!((tally.handshakes(), categories(&tally), tally.fallbacks), (30, vec![], 20));
     assert!(tally.worst() >= Duration::from_secs(1), "it waited for the silent one");
-    // An answer is an answer, also if it is a refusal.
+    // A TLS failure does not cause a fallback.
     let bad = crate::TargetOptions { server_name: "example.org".to_owned(), ..server.options() };
     assert_eq!(categories(&with_others(load(&bad, Extent::Count(1)))), [("certificate", 1)]);
 }
@@ -75,28 +77,28 @@ fn numbered_names_are_asked_for_in_turn() {
 #[test]
 fn a_duration_ends() {
     let server = TestServer::start(Behaviour::Good(200));
-    let begun = Instant::now();
+    let started = Instant::now();
     let tally = run(server.load(Extent::Duration(Duration::from_millis(200))));
-    assert!(begun.elapsed() >= Duration::from_millis(200));
+    assert!(started.elapsed() >= Duration::from_millis(200));
     assert!(tally.handshakes() > 0);
     assert_eq!((tally.failed_count(), tally.abandoned()), (0, 0));
 }
 
 #[test]
-fn an_open_loop_keeps_its_appointments() {
+fn an_open_loop_follows_its_schedule() {
     let server = TestServer::start(Behaviour::Good(200));
-    let begun = Instant::now();
+    let started = Instant::now();
     let tally = run(Load { rate: Some(500.0), ..server.load(Extent::Count(100)) });
     // The hundredth handshake is due 198 ms after the first.
-    assert!(begun.elapsed() >= Duration::from_millis(198));
+    assert!(started.elapsed() >= Duration::from_millis(198));
     assert_eq!((tally.handshakes(), tally.failed_count()), (100, 0));
 }
 
 #[test]
-fn failures_are_told_apart() {
+fn failures_are_categorized() {
     let good = TestServer::start(Behaviour::Good(200));
-    let stranger = TestServer::start(Behaviour::Good(200));
-    let untrusted = crate::TargetOptions { ca: stranger.ca(), ..good.options() };
+    let other_server = TestServer::start(Behaviour::Good(200));
+    let untrusted = crate::TargetOptions { ca: other_server.ca(), ..good.options() };
     assert_eq!(categories(&run(load(&untrusted, Extent::Count(3)))), [("certificate", 3)]);
     let misnamed = crate::TargetOptions { server_name: "example.org".to_owned(), ..good.options() };
     assert_eq!(categories(&run(load(&misnamed, Extent::Count(3)))), [("certificate", 3)]);
@@ -135,14 +137,14 @@ fn a_self_signed_certificate_can_be_trusted_by_itself() {
     let misnamed =
         crate::TargetOptions { server_name: "example.org".to_owned(), ..server.options() };
     assert_eq!(categories(&run(load(&misnamed, Extent::Count(3)))), [("certificate", 3)]);
-    let stranger = TestServer::start(Behaviour::SelfSigned);
-    let untrusted = crate::TargetOptions { ca: stranger.ca(), ..server.options() };
+    let other_server = TestServer::start(Behaviour::SelfSigned);
+    let untrusted = crate::TargetOptions { ca: other_server.ca(), ..server.options() };
     assert_eq!(categories(&run(load(&untrusted, Extent::Count(3)))), [("certificate", 3)]);
 }
 
 #[test]
-fn a_wrong_signature_is_found_by_who_looks() {
-    let server = TestServer::start(Behaviour::SignsWrongly);
+fn wrong_signatures_are_detected_when_verified() {
+    let server = TestServer::start(Behaviour::WrongKey);
     for version in [TlsVersion::V12, TlsVersion::V13] {
         for (one_in, found) in [(1, 8), (4, 2)] {
             let verify_one_in = NonZeroU32::new(one_in).unwrap();
@@ -158,7 +160,7 @@ fn a_wrong_signature_is_found_by_who_looks() {
 }
 
 #[test]
-fn a_resumed_session_is_no_full_handshake() {
+fn unexpected_resumption_is_a_failure() {
     let server = TestServer::start(Behaviour::Good(200));
     let mut load = server.load(Extent::Count(5));
     load.concurrency = 1;
@@ -185,14 +187,14 @@ fn a_client_that_resumes_handshakes_in_full_once() {
 
 #[test]
 fn a_server_that_does_not_resume_fails_clients_that_do() {
-    let server = TestServer::start(Behaviour::Forgets);
+    let server = TestServer::start(Behaviour::NoResumption);
     let options = crate::TargetOptions { resume: true, ..server.options() };
     let tally = run(Load { concurrency: 1, ..load(&options, Extent::Count(5)) });
     assert_eq!((tally.handshakes(), categories(&tally)), (1, vec![("not resumed", 4)]));
 }
 
 #[test]
-fn a_request_must_be_answered_well() {
+fn an_error_status_is_a_failure() {
     for (status, handshakes, failures) in [(200, 4, vec![]), (502, 0, vec![("http: 502", 4)])] {
         let server = TestServer::start(Behaviour::Good(status));
         let options = crate::TargetOptions { request: true, ..server.options() };
@@ -202,7 +204,7 @@ fn a_request_must_be_answered_well() {
 }
 
 #[test]
-fn what_is_broken_off_is_neither_success_nor_failure() {
+fn abandoned_handshakes_are_neither_successes_nor_failures() {
     let server = TestServer::start(Behaviour::Silent);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let tally = runtime.block_on(async {
@@ -216,7 +218,7 @@ fn what_is_broken_off_is_neither_success_nor_failure() {
 }
 
 #[test]
-fn no_port_is_left_waiting() {
+fn no_socket_is_left_in_time_wait() {
     let server = TestServer::start(Behaviour::Good(200));
     let tally = run(server.load(Extent::Count(50)));
     assert_eq!(tally.handshakes(), 50);

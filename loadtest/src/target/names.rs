@@ -1,4 +1,4 @@
-//! The server names of handshakes: always the same, or numbered ones in turn.
+//! Server names for handshakes: a fixed name, or a sequence of numbered names.
 
 use std::ops::Range;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ use crate::target::TargetError;
 /// The placeholder for the number.
 const PLACEHOLDER: &str = "{}";
 
-/// The numbers of names, `FROM..TO`, without `TO`. There is at least one.
+/// A non-empty, half-open range of numbers, written `FROM..TO`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Numbers(Range<u64>);
 
@@ -52,12 +52,12 @@ pub(crate) struct Numbered {
 }
 
 impl ServerNames {
-    /// Always `name`, or with `numbers` the names in which a number replaces `{}`. Skips the first
-    /// `skip` of these.
+    /// Yields `name` or, with `numbers`, the names in which a number replaces `{}`, skipping the
+    /// first `skip`.
     ///
     /// # Errors
     ///
-    /// [`TargetError::ServerName`], [`TargetError::Pattern`].
+    /// Returns [`TargetError::ServerName`] or [`TargetError::Pattern`].
     pub(crate) fn new(
         name: &str,
         numbers: Option<&Numbers>,
@@ -91,21 +91,22 @@ impl ServerNames {
 impl Numbered {
     fn next(&self) -> ServerName<'static> {
         let Self { before, after, numbers, stride, longest, turn } = self;
-        let (turn, all) = (turn.fetch_add(1, Ordering::Relaxed), numbers.end - numbers.start);
-        let offset = u128::from(turn) * u128::from(*stride) % u128::from(all);
-        // Less than `all`.
+        let turn = turn.fetch_add(1, Ordering::Relaxed);
+let count = numbers.end - numbers.start;
+        let offset = u128::from(turn) * u128::from(*stride) % u128::from(count);
+        // The offset is less than `count`, so it fits.
         let number = numbers.start + u64::try_from(offset).unwrap_or_default();
-        // Shorter names than the longest one are valid, too.
+        // Can't fail: the longest name was validated.
         ServerName::try_from(format!("{before}{number}{after}")).unwrap_or_else(|_| longest.clone())
     }
 }
 
-/// A step that has no common divisor with `all`, so that every number is reached. It is near the
-/// golden ratio, so that consecutive numbers are far apart.
-fn stride(all: u64) -> u64 {
-    let section = u128::from(all) * 618 / 1000;
+/// Returns a step that is coprime to `count`, so that every number is reached. It is near `count`
+/// divided by the golden ratio, so that consecutive numbers are far apart.
+fn stride(count: u64) -> u64 {
+    let section = u128::from(count) * 618 / 1000;
     let section = u64::try_from(section).unwrap_or_default().max(1);
-    (section..).find(|stride| greatest_common_divisor(*stride, all) == 1).unwrap_or(1)
+    (section..).find(|stride| greatest_common_divisor(*stride, count) == 1).unwrap_or(1)
 }
 
 fn greatest_common_divisor(a: u64, b: u64) -> u64 {
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_passed_over_are_those_of_the_run_before() {
+    fn skip_continues_where_an_earlier_run_stopped() {
         let (all, rest) =
             (names("{}.example", "0..100", 0).unwrap(), names("{}.example", "0..100", 60).unwrap());
         let all: Vec<_> = (0..100).map(|_| all.clone().next()).collect();
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_has_one_place_and_gives_names() {
+    fn invalid_patterns_and_ranges_are_rejected() {
         for bad in ["site.example", "{}.{}.example"] {
             assert!(
                 matches!(names(bad, "0..9", 0), Err(TargetError::Pattern(name)) if name == bad)

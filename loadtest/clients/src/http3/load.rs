@@ -1,4 +1,4 @@
-//! Requests without a pause, on a thread of their own.
+//! A closed-loop HTTP/3 load on its own thread.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -11,31 +11,31 @@ use tokio::task::JoinSet;
 
 use super::{Client, Connection, Error};
 
-/// What a [`Load`] does, for the site `localhost`.
+/// The parameters of a [`Load`]. The host is always `localhost`.
 #[derive(Debug, Clone, Copy)]
 pub struct Plan {
-    /// What is requested.
+    /// The request path.
     pub path: &'static str,
-    /// Connections at a time.
+    /// Concurrent connections.
     pub connections: usize,
-    /// Requests at a time on each.
+    /// Concurrent requests per connection.
     pub streams: usize,
-    /// How many times these are repeated before the connection is replaced.
+    /// How many times each concurrent request is repeated before the connection is replaced.
     pub rounds: u64,
 }
 
-/// What a [`Load`] has done.
+/// The results of a [`Load`].
 #[derive(Debug, Clone, Default)]
 pub struct Tally {
     /// Handshakes.
     pub connections: u64,
-    /// Whole responses with the status 200.
+    /// Complete responses with status 200.
     pub requests: u64,
-    /// Connections that the server has ended in order, by `GOAWAY`.
+    /// Connections that the server closed gracefully with `GOAWAY`.
     pub drained: u64,
     /// Handshakes and requests that failed in any other way.
     pub failed: u64,
-    /// Why the first of them did.
+    /// The error of the first failure.
     pub failure: Option<String>,
 }
 
@@ -45,7 +45,7 @@ struct Shared {
     tally: Mutex<Tally>,
 }
 
-/// Clients that go on until they are ended.
+/// A running load, which continues until [`Load::end`].
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
@@ -57,25 +57,25 @@ impl Load {
     ///
     /// # Errors
     ///
-    /// If there is no socket or no thread for them.
+    /// Fails if a socket or the runtime can't be created.
     pub fn start(server: SocketAddr, tls: &ClientConfig, plan: Plan) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (shared, mut clients) = (Arc::new(Shared::default()), JoinSet::new());
         let entered = runtime.enter();
         for _ in 0..plan.connections {
-            clients.spawn(visit(Client::new(server, tls.clone())?, plan, Arc::clone(&shared)));
+            clients.spawn(run_client(Client::new(server, tls.clone())?, plan, Arc::clone(&shared)));
         }
         drop(entered);
         let thread = std::thread::spawn(move || drop(runtime.block_on(clients.join_all())));
         Ok(Self { shared, thread })
     }
 
-    /// What they have done so far.
+    /// Returns the results so far.
     pub fn tally(&self) -> Tally {
         self.shared.tally().clone()
     }
 
-    /// Waits for the requests that have begun.
+    /// Stops the load, waits for requests in progress, and returns the results.
     pub fn end(self) -> Tally {
         self.shared.stop.store(true, Relaxed);
         if self.thread.join().is_err() {
@@ -97,7 +97,7 @@ impl Shared {
     }
 }
 
-async fn visit(client: Client, plan: Plan, shared: Arc<Shared>) {
+async fn run_client(client: Client, plan: Plan, shared: Arc<Shared>) {
     while !shared.stop.load(Relaxed) {
         let connection = match client.connect("localhost").await {
             Ok(connection) => connection,
@@ -107,20 +107,20 @@ async fn visit(client: Client, plan: Plan, shared: Arc<Shared>) {
             }
         };
         shared.tally().connections += 1;
-        let stream = |_| ask(connection.clone(), plan, Arc::clone(&shared));
+        let stream = |_| send_requests(connection.clone(), plan, Arc::clone(&shared));
         let drained = (0..plan.streams).map(stream).collect::<JoinSet<_>>().join_all().await;
         shared.tally().drained += u64::from(drained.contains(&true));
     }
 }
 
-/// Returns whether the server has asked for another connection.
-async fn ask(connection: Connection, plan: Plan, shared: Arc<Shared>) -> bool {
+/// Sends requests one after the other. Returns whether the server is draining the connection.
+async fn send_requests(connection: Connection, plan: Plan, shared: Arc<Shared>) -> bool {
     for _ in (0..plan.rounds).take_while(|_| !shared.stop.load(Relaxed)) {
         let Err(error) = connection.get(plan.path).await else {
             shared.tally().requests += 1;
             continue;
         };
-        // Both say that the server has not looked at the request (RFC 9114, section 5.2).
+        // Both mean that the server has not processed the request (RFC 9114, section 5.2).
         return match error.downcast_ref() {
             Some(
                 StreamError::RemoteClosing { .. }

@@ -1,4 +1,4 @@
-//! JSON by POST on a kept connection of HTTP/1.1. No request is sent twice.
+//! A minimal HTTP/1.1 client that posts JSON on a keep-alive connection and never retries.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,23 +15,23 @@ pub(super) const HOST: &str = "localhost";
 pub(super) struct Connection {
     address: SocketAddr,
     tls: Option<Target>,
-    kept: Option<BufReader<Box<dyn Stream>>>,
+    keep_alive: Option<BufReader<Box<dyn Stream>>>,
 }
 
 impl Connection {
     pub(super) fn new(address: SocketAddr, ca: Option<&Path>) -> Result<Self, Error> {
         let tls = ca.map(|ca| Target::new(address, ca, false)).transpose()?;
-        Ok(Self { address, tls, kept: None })
+        Ok(Self { address, tls, keep_alive: None })
     }
 
-    /// `fields` are lines with their ends. Any status but 200 is an error.
-    pub(super) fn post(&mut self, path: &str, fields: &str, body: &str) -> Result<Value, Error> {
-        let mut stream = match self.kept.take() {
+    /// Posts `body`. Each line of `headers` must end with CRLF. Any status but 200 is an error.
+    pub(super) fn post(&mut self, path: &str, headers: &str, body: &str) -> Result<Value, Error> {
+        let mut stream = match self.keep_alive.take() {
             Some(stream) => stream,
             None => BufReader::new(self.connect()?),
         };
         let request = format!(
-            "POST {path} HTTP/1.1\r\nhost: {HOST}\r\n{fields}content-length: {}\r\n\r\n{body}",
+            "POST {path} HTTP/1.1\r\nhost: {HOST}\r\n{headers}content-length: {}\r\n\r\n{body}",
             body.len()
         );
         stream.get_mut().write_all(request.as_bytes())?;
@@ -42,10 +42,10 @@ impl Connection {
             }
         }
         head.make_ascii_lowercase();
-        let field = |name| head.lines().find_map(|line| line.strip_prefix(name));
-        let mut body = vec![0; field("content-length: ").ok_or("no Content-Length")?.parse()?];
+        let header = |name| head.lines().find_map(|line| line.strip_prefix(name));
+        let mut body = vec![0; header("content-length: ").ok_or("no Content-Length")?.parse()?];
         stream.read_exact(&mut body)?;
-        self.kept = (field("connection: ") != Some("close")).then_some(stream);
+        self.keep_alive = (header("connection: ") != Some("close")).then_some(stream);
         match head.split(' ').nth(1).unwrap_or_default() {
             "200" => Ok(serde_json::from_slice(&body)?),
             status => Err(format!("{status} {}", String::from_utf8_lossy(&body).trim()).into()),

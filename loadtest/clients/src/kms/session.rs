@@ -12,16 +12,16 @@ use super::http::Connection;
 use super::sigv4::AccessKey;
 use crate::Error;
 
-/// Bytes of a plaintext: a data key.
-const LENGTH: usize = 32;
+/// Plaintext length in bytes, that of a data key.
+const PLAINTEXT_LEN: usize = 32;
 
 /// How many of its latest ciphertexts a connection keeps, to decrypt them in turn.
-const KEPT: usize = 4;
+const MAX_CIPHERTEXTS: usize = 4;
 
-/// AWS KMS binds its own key to each ciphertext by such data.
+/// Additional authenticated data like that with which AWS KMS binds a ciphertext to its key.
 const XKS_AAD: &str = "arn:aws:kms:us-east-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab";
 
-/// What an encryption by XKS returns, in the order of the integrity value.
+/// The fields of an XKS encrypt response, in the order in which the integrity value hashes them.
 const XKS_PARTS: [&str; 4] =
     ["ciphertextMetadata", "initializationVector", "ciphertext", "authenticationTag"];
 
@@ -36,7 +36,7 @@ pub(super) struct Session<'a> {
     load: &'a Load,
     connection: Connection,
     access_key: AccessKey,
-    /// Plaintexts, each with the request that gets it back.
+    /// Recent plaintexts, each with the request that decrypts its ciphertext.
     sealed: VecDeque<(String, Value)>,
 }
 
@@ -56,7 +56,7 @@ impl<'a> Session<'a> {
     }
 
     pub(super) fn encrypt(&mut self) -> Result<(), Error> {
-        let mut random = [0; LENGTH];
+        let mut random = [0; PLAINTEXT_LEN];
         aws_lc_rs::rand::fill(&mut random).map_err(|_| "no random bytes")?;
         let plaintext = BASE64.encode(&random);
         let request = match self.load.api {
@@ -78,7 +78,7 @@ impl<'a> Session<'a> {
                 XKS_PARTS.into_iter().map(|name| (name, reply[name].clone())).collect()
             }
         };
-        self.sealed.truncate(KEPT - 1);
+        self.sealed.truncate(MAX_CIPHERTEXTS - 1);
         self.sealed.push_front((plaintext, request));
         Ok(())
     }
@@ -117,20 +117,20 @@ impl<'a> Session<'a> {
             }
         };
         let body = request.to_string();
-        let fields = match self.load.api {
+        let headers = match self.load.api {
             Api::Kms => self.access_key.sign(&path, Some(operation), &body)?,
             Api::Transit => format!("x-vault-token: {}\r\n", self.access_key.secret),
             Api::Xks => self.access_key.sign(&path, None, &body)?,
         };
-        self.connection.post(&path, &fields, &body)
+        self.connection.post(&path, &headers, &body)
     }
 }
 
-/// Checks that there is room for nonce, plaintext and tag.
+/// Checks that the ciphertext is long enough for a nonce, the plaintext and a tag.
 fn ciphertext<'a>(value: &'a Value, prefix: &str) -> Result<&'a Value, Error> {
     let text = value.as_str().and_then(|it| it.strip_prefix(prefix)).ok_or("no ciphertext")?;
-    let is_whole = BASE64.decode(text.as_bytes())?.len() >= 12 + LENGTH + 16;
-    if is_whole { Ok(value) } else { Err("a short ciphertext".into()) }
+    let is_long_enough = BASE64.decode(text.as_bytes())?.len() >= 12 + PLAINTEXT_LEN + 16;
+    if is_long_enough { Ok(value) } else { Err("a short ciphertext".into()) }
 }
 
 fn check_integrity(reply: &Value) -> Result<(), Error> {

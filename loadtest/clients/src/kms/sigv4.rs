@@ -1,4 +1,4 @@
-//! Signs requests by AWS Signature Version 4.
+//! AWS Signature Version 4 for requests.
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::hmac::{self, HMAC_SHA256};
@@ -15,7 +15,7 @@ pub(super) struct AccessKey {
 }
 
 impl AccessKey {
-    /// The header fields of a POST. With a `target` it is one of KMS, and else of XKS.
+    /// Returns the signed headers of a POST: for KMS if there is a `target`, otherwise for XKS.
     pub(super) fn sign(
         &self,
         path: &str,
@@ -24,16 +24,16 @@ impl AccessKey {
     ) -> Result<String, Error> {
         let format = format_description!("[year][month][day]T[hour][minute][second]Z");
         let time = OffsetDateTime::now_utc().format(format)?;
-        let mut fields = format!("x-amz-date:{time}\n");
+        let mut headers = format!("x-amz-date:{time}\n");
         let (service, kind, names) = match target {
             Some(target) => {
-                fields.push_str(&format!("x-amz-target:TrentService.{target}\n"));
+                headers.push_str(&format!("x-amz-target:TrentService.{target}\n"));
                 ("kms", "x-amz-json-1.1", "host;x-amz-date;x-amz-target")
             }
             None => ("kms-xks-proxy", "json", "host;x-amz-date"),
         };
         let hash = |text: &str| HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref());
-        let request = format!("POST\n{path}\n\nhost:{HOST}\n{fields}\n{names}\n{}", hash(body));
+        let request = format!("POST\n{path}\n\nhost:{HOST}\n{headers}\n{names}\n{}", hash(body));
         let scope = format!("{}/us-east-1/{service}/aws4_request", &time[..8]);
         let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&request));
         let first = format!("AWS4{}", self.secret).into_bytes();
@@ -43,7 +43,7 @@ impl AccessKey {
         Ok(format!(
             "{}content-type: application/{kind}\r\nauthorization: AWS4-HMAC-SHA256 \
              Credential={}/{scope}, SignedHeaders={names}, Signature={}\r\n",
-            fields.replace('\n', "\r\n"),
+            headers.replace('\n', "\r\n"),
             self.id,
             HEXLOWER.encode(&signature)
         ))

@@ -1,3 +1,5 @@
+//! Tests of finding and signalling engine processes.
+
 use std::path::Path;
 use std::process::Child;
 
@@ -19,7 +21,7 @@ fn pid(child: &Child) -> String {
 }
 
 #[test]
-fn only_an_engine_is_touched() {
+fn only_a_live_engine_process_is_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let replica = Replica::new(directory.path(), 0);
     assert!(matches!(replica.process(), Err(ReplicaError::PidFile { .. })));
@@ -47,7 +49,7 @@ fn only_an_engine_is_touched() {
 }
 
 #[test]
-fn a_frozen_engine_continues_whatever_happens() {
+fn a_frozen_engine_is_resumed_on_drop() {
     let engine = FakeEngine::start();
     let process = engine.replica().process().unwrap();
     let pid = process.pid();
@@ -70,14 +72,14 @@ async fn a_replica_is_back_when_another_process_accepts() {
     let replica = engine.replica();
     let pid = replica.process().unwrap().pid();
     let soon = || Instant::now() + Duration::from_millis(30);
-    assert_eq!(replica.back(pid, soon()).await, None, "it is still the old one");
-    assert_eq!(replica.back(pid + 1, soon()).await, Some(pid));
+    assert_eq!(replica.wait_for_restart(pid, soon()).await, None, "it is still the old one");
+    assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, Some(pid));
     std::fs::remove_file(engine.socket()).unwrap();
-    assert_eq!(replica.back(pid + 1, soon()).await, None, "its socket is not there");
+    assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, None, "its socket is not there");
 }
 
 #[test]
-fn who_listens_at_a_socket_is_an_engine_or_left_alone() {
+fn a_listener_that_is_not_an_engine_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("engine-0.sock");
     let replica = Replica::listening_at(&socket, 0);
@@ -93,7 +95,7 @@ fn who_listens_at_a_socket_is_an_engine_or_left_alone() {
     );
 }
 
-/// Environment variable with the socket, for the test below if it runs in another pid namespace.
+/// The environment variable that passes the socket path to the helper test below.
 const SOCKET_OUTSIDE: &str = "HSM_TEST_SOCKET_OF_ANOTHER_CONTAINER";
 
 /// Looks for the engine from inside another container.
@@ -107,7 +109,7 @@ fn look_from_another_container() {
 
 #[test]
 #[ignore = "needs namespaces"]
-fn an_engine_in_another_container_is_named_as_such() {
+fn an_engine_in_another_container_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("engine-0.sock");
     let _listening = std::os::unix::net::UnixListener::bind(&socket).unwrap();
@@ -124,8 +126,8 @@ fn an_engine_in_another_container_is_named_as_such() {
     let test = "drill::replica::tests::look_from_another_container";
     let output =
         run(more, &std::env::current_exe().unwrap(), &["--ignored", "--exact", test]).unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("1 passed"), "{said}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
 }
 
 #[test]
