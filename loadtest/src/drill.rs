@@ -102,7 +102,10 @@ impl Drill {
     /// # Errors
     ///
     /// Fails if the drill can't run.
-    pub async fn run(&self, mut on_round: impl FnMut(&RoundReport)) -> Result<DrillReport, DrillError> {
+    pub async fn run(
+        &self,
+        mut on_round: impl FnMut(&RoundReport),
+    ) -> Result<DrillReport, DrillError> {
         let mut interrupt = Interrupt::catch()?;
         // Fail early, before the baseline round.
         self.replica.process()?;
@@ -201,18 +204,21 @@ impl Drill {
         let process = self.replica.process()?;
         let pid = process.pid();
         let disturbed_at = Instant::now();
-        let mut disturbed =
-            DisturbanceRecord { at: Some(load.started().elapsed()), pid: Some(pid), ..DisturbanceRecord::default() };
+        let mut disturbed = DisturbanceRecord {
+            at: Some(load.started().elapsed()),
+            pid: Some(pid),
+            ..DisturbanceRecord::default()
+        };
         match self.disturbance {
             Disturbance::Kill => {
                 process.kill()?;
-                let restart = self.replica.wait_for_restart(pid, disturbed_at + self.max_restart).await;
+                let restart =
+                    self.replica.wait_for_restart(pid, disturbed_at + self.max_restart).await;
                 disturbed.restart = restart.map(|pid| (pid, disturbed_at.elapsed()));
             }
             Disturbance::Stop(frozen) => {
                 let engine = process.freeze()?;
-                let _elapsed =
-                    tokio::time::timeout(frozen, ended.wait_for(|ended| *ended)).await;
+                let _elapsed = tokio::time::timeout(frozen, ended.wait_for(|ended| *ended)).await;
                 drop(engine);
                 disturbed.frozen = Some(disturbed_at.elapsed());
             }

@@ -89,7 +89,8 @@ impl Load {
             let tasks =
                 self.concurrency.max(1) / threads + u16::from(thread < self.concurrency % threads);
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let (shared, sender) = (Arc::clone(&shared), sender.clone());
+            let shared = Arc::clone(&shared);
+            let sender = sender.clone();
             std::thread::Builder::new().name(format!("load-{thread}")).spawn(move || {
                 // Sending fails only if the result is no longer needed.
                 let _unwanted = sender.send(runtime.block_on(run_tasks(&shared, tasks)));
@@ -162,7 +163,8 @@ async fn run_tasks(shared: &Arc<Shared>, tasks: u16) -> Tally {
     let tally = Rc::new(RefCell::new(Tally::new(shared.schedule.started())));
     let local = LocalSet::new();
     for _ in 0..tasks {
-        let (shared, tally) = (Arc::clone(shared), Rc::clone(&tally));
+        let shared = Arc::clone(shared);
+        let tally = Rc::clone(&tally);
         local.spawn_local(async move {
             let mut abandoned = shared.abandoned.subscribe();
             tokio::select! {

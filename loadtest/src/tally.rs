@@ -148,8 +148,10 @@ mod tests {
         let mut all = Tally::new(started);
         for thread in 1..=2u64 {
             let mut tally = Tally::new(started);
-            tally
-                .succeeded(Duration::from_millis(10 * thread), started + Duration::from_millis(1500));
+            tally.succeeded(
+                Duration::from_millis(10 * thread),
+                started + Duration::from_millis(1500),
+            );
             tally.failed(&Failure::Timeout, started + Duration::from_millis(500 * thread));
             all.merge(tally);
         }

@@ -108,7 +108,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let mut good = self.good.lock().unwrap_or_else(PoisonError::into_inner);
-        if !good.as_ref().is_some_and(|chain| chain.matches(end_entity, intermediates, server_name)) {
+        if !good.as_ref().is_some_and(|chain| chain.matches(end_entity, intermediates, server_name))
+        {
             self.verify_chain(end_entity, intermediates, server_name, ocsp_response, now)?;
             let certificates = std::iter::once(end_entity).chain(intermediates);
             *good = Some(VerifiedChain {
@@ -169,7 +170,8 @@ mod tests {
             let made = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
             CertificateDer::from(made.der().to_vec())
         };
-        let (good, other) = (issued(|_| ()), issued(|_| ()));
+        let good = issued(|_| ());
+        let other = issued(|_| ());
         let expired = issued(|parameters| parameters.not_after = rcgen::date_time_ymd(2020, 1, 1));
         let provider = Arc::new(default_provider());
         let trust =

@@ -1,8 +1,8 @@
 //! The admin listener, which serves liveness and readiness probes, metrics and the status page over
 //! plain HTTP/1.1, without authentication.
 
-pub(crate) mod status;
 pub(crate) mod engine_status;
+pub(crate) mod status;
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -27,8 +27,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::admin::status::{PAGE, Status, page};
 use crate::admin::engine_status::{EngineStatus, StatusCollector};
+use crate::admin::status::{PAGE, Status, page};
 use crate::certs;
 use crate::certs::health::{Health, SiteProblem};
 use crate::config::HostPattern;
@@ -80,7 +80,8 @@ impl Admin {
     /// Serves requests until the worker exits. While the proxy drains, `/readyz` returns 503.
     pub(crate) async fn serve(self, shutdown: Shutdown) {
         let status = Rc::clone(&self.status);
-        let _sampler = SamplerTask(tokio::task::spawn_local(async move { status.run_sampler().await }));
+        let _sampler =
+            SamplerTask(tokio::task::spawn_local(async move { status.run_sampler().await }));
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         loop {
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
@@ -88,11 +89,13 @@ impl Admin {
                 sleep(Duration::from_millis(100)).await;
                 continue;
             };
-            let (sources, status, shutdown) =
-                (Arc::clone(&self.sources), Rc::clone(&self.status), shutdown.clone());
+            let sources = Arc::clone(&self.sources);
+            let status = Rc::clone(&self.status);
+            let shutdown = shutdown.clone();
             tokio::task::spawn_local(async move {
                 // On timeout the connection is simply closed.
-                let _ = timeout(CONNECTION_TIMEOUT, connection(stream, sources, status, shutdown)).await;
+                let _ = timeout(CONNECTION_TIMEOUT, connection(stream, sources, status, shutdown))
+                    .await;
                 drop(permit);
             });
         }
@@ -106,8 +109,9 @@ async fn connection(
     shutdown: Shutdown,
 ) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (sources, status, shutdown) =
-            (Arc::clone(&sources), Rc::clone(&status), shutdown.clone());
+        let sources = Arc::clone(&sources);
+        let status = Rc::clone(&status);
+        let shutdown = shutdown.clone();
         async move { Ok::<_, Infallible>(handle_request(&request, &sources, &status, &shutdown).await) }
     });
     let served = http1::Builder::new()
@@ -146,14 +150,16 @@ async fn handle_request(
     match path {
         "/healthz" => respond(StatusCode::OK, TEXT, "ok\n".to_owned()),
         "/readyz" => {
-            let (view, draining) = (sources.engine_status.all().await, shutdown.is_requested());
+            let view = sources.engine_status.all().await;
+            let draining = shutdown.is_requested();
             let generation = Arc::clone(&sources.generation.borrow());
             // One failing site must not take the proxy out of rotation for all the others.
             let ready = view.ready && generation.has_working_site() && !draining;
             let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             // `/readyz` accepts any `Host`, because probes send arbitrary ones. That exposes it to
             // DNS rebinding, so untrusted hosts get only the number of problems.
-            let max_problems = if is_trusted_host(request, &generation.admin_hosts) { MAX_PROBLEMS } else { 0 };
+            let max_problems =
+                if is_trusted_host(request, &generation.admin_hosts) { MAX_PROBLEMS } else { 0 };
             let text = readiness(ready, draining, &view, &generation.health(), max_problems);
             respond(status, "application/json", text)
         }
@@ -231,12 +237,19 @@ fn since(uri: &Uri) -> u64 {
         .unwrap_or(0)
 }
 
-fn readiness(ready: bool, draining: bool, view: &EngineStatus, health: &Health, max_problems: usize) -> String {
+fn readiness(
+    ready: bool,
+    draining: bool,
+    view: &EngineStatus,
+    health: &Health,
+    max_problems: usize,
+) -> String {
     let engines: Vec<String> = view
         .signers
         .iter()
         .map(|signer| {
-            let (name, state) = (quoted(&signer.name), quoted(&signer.state));
+            let name = quoted(&signer.name);
+            let state = quoted(&signer.state);
             let store = view.stores.iter().find(|(engine, _)| *engine == signer.name);
             let left = store.and_then(|(_, status)| status.signs_for_secs);
             let left = left.map(|secs| format!(",\"signs-for-secs\":{secs}")).unwrap_or_default();
@@ -245,13 +258,16 @@ fn readiness(ready: bool, draining: bool, view: &EngineStatus, health: &Health, 
         .collect();
     // Engine problems affect all sites.
     let engine_problems = view.engine_problems().into_iter().map(|it| {
-        let (engine, kind, text) = (quoted(it.engine), it.problem, quoted(&it.text));
+        let engine = quoted(it.engine);
+        let kind = it.problem;
+        let text = quoted(&it.text);
         format!("{{\"site\":\"*\",\"engine\":{engine},\"problem\":\"{kind}\",\"text\":{text}}}")
     });
     let problems: Vec<String> = health
         .errors()
         .map(|SiteProblem { site, problem, .. }| {
-            let (kind, text) = (problem.kind(), quoted(&problem.to_string()));
+            let kind = problem.kind();
+            let text = quoted(&problem.to_string());
             format!("{{\"site\":{},\"problem\":\"{kind}\",\"text\":{text}}}", quoted(site))
         })
         .take(max_problems)
@@ -276,10 +292,12 @@ mod tests {
 
     #[test]
     fn readiness_escapes_error_text() {
-        let (name, state) = ("/run/e.sock".to_owned(), "a \"b\"\n".to_owned());
+        let name = "/run/e.sock".to_owned();
+        let state = "a \"b\"\n".to_owned();
         let signers = vec![SignerStatus { name, up: true, state, ..SignerStatus::default() }];
         let view = EngineStatus { ready: true, signers, ..EngineStatus::default() };
-        let (site, reason) = ("a.example".into(), "\"no\" key".into());
+        let site = "a.example".into();
+        let reason = "\"no\" key".into();
         let problems = vec![SiteProblem { site, problem: Problem::Key(reason), ends: None }];
         let health = Health { problems, failing: 1, ..Health::default() };
         assert_eq!(

@@ -6,7 +6,6 @@ mod certificate;
 mod coding;
 mod destination;
 mod error;
-mod violation;
 mod fields;
 mod files;
 mod foreign_directives;
@@ -31,6 +30,7 @@ mod upgrade;
 mod upstream;
 mod upstream_url;
 mod validate;
+mod violation;
 
 use std::path::{Path, PathBuf};
 
@@ -45,7 +45,6 @@ pub use certificate::CertificateSource;
 pub use coding::Coding;
 pub use destination::{Destination, InvalidUpstreamName, UpstreamName};
 pub use error::ConfigError;
-use violation::Violation;
 pub use fields::{AddedField, Hsts, InvalidField, RemovedField};
 pub use host::{HostPattern, InvalidHost};
 pub use host_header::HostHeader;
@@ -70,6 +69,7 @@ pub use upstream::{
     UpstreamSettings,
 };
 pub use upstream_url::{InvalidUpstream, UpstreamPlace, UpstreamScheme, UpstreamUrl};
+use violation::Violation;
 
 /// A complete, validated configuration. The files, sockets and addresses that it refers to have not
 /// been checked.
@@ -183,7 +183,8 @@ impl Config {
             .iter()
             .flat_map(|site| site.ocsp.iter().chain(&site.client_ca).chain(&site.client_crl));
         let anchors = self.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
-        let client_certs = self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
+        let client_certs =
+            self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
         let traces = self.traces.headers_file.iter().chain(&self.traces.ca);
         certificates.chain(others.chain(anchors).chain(client_certs).chain(traces).cloned())
     }

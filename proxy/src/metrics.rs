@@ -10,6 +10,7 @@ mod connections;
 mod counters;
 mod handshakes;
 mod histogram;
+mod log_linear;
 mod log_lines;
 mod lookups;
 mod passthroughs;
@@ -20,7 +21,6 @@ mod requests;
 mod shared_limits;
 mod signing_queue;
 mod spans;
-mod log_linear;
 mod timings;
 
 use std::sync::Arc;
@@ -32,6 +32,7 @@ pub(crate) use counters::Counters;
 pub(crate) use handshakes::HandshakeResult;
 pub(crate) use histogram::RequestTimes;
 pub(crate) use keycore_service::metrics::{Page, quoted};
+pub(crate) use log_linear::HistogramSnapshot;
 pub(crate) use log_lines::{LogLine, LogLines};
 pub(crate) use lookups::{Lookup, Lookups};
 pub(crate) use passthroughs::PassthroughResult;
@@ -42,7 +43,6 @@ pub(crate) use requests::SiteRequests;
 pub(crate) use shared_limits::SharedLimitMessage;
 pub(crate) use signing_queue::QueuedHandshake;
 pub(crate) use spans::{SpanResult, Spans};
-pub(crate) use log_linear::HistogramSnapshot;
 pub(crate) use timings::EngineTime;
 
 /// A group of metrics that can write itself to the metrics page.

@@ -35,11 +35,14 @@ pub(crate) enum SwitchUserError {
 pub(crate) fn become_user(name: &str) -> Result<(), SwitchUserError> {
     let numbers = |what: &str| -> Result<Vec<u32>, SwitchUserError> {
         // id(1) also consults directory services, if the system is configured to use them.
-        let output = Command::new("id").args([what, "--", name]).output().map_err(SwitchUserError::Id)?;
+        let output =
+            Command::new("id").args([what, "--", name]).output().map_err(SwitchUserError::Id)?;
         let output = String::from_utf8_lossy(&output.stdout);
         Ok(output.split_whitespace().filter_map(|number| number.parse().ok()).collect())
     };
-    let (user, group, groups) = (numbers("-u")?, numbers("-g")?, numbers("-G")?);
+    let user = numbers("-u")?;
+    let group = numbers("-g")?;
+    let groups = numbers("-G")?;
     let ([user], [group]) = (&user[..], &group[..]) else {
         return Err(SwitchUserError::Unknown(name.to_owned()));
     };
@@ -79,8 +82,10 @@ pub(crate) fn lock_down() {
 /// upstream connection.
 pub(crate) fn raise_file_limit(connections: usize) {
     const RESERVED_FILES: u64 = 256;
-    let wanted =
-        u64::try_from(connections).unwrap_or(u64::MAX).saturating_mul(2).saturating_add(RESERVED_FILES);
+    let wanted = u64::try_from(connections)
+        .unwrap_or(u64::MAX)
+        .saturating_mul(2)
+        .saturating_add(RESERVED_FILES);
     let limit = keycore_files::raise_open_files(u64::MAX);
     if limit < wanted {
         tracing::warn!(

@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
-use crate::admin::engine_status::{StatusQueries, StatusCollector, is_ready};
+use crate::admin::engine_status::{StatusCollector, StatusQueries, is_ready};
 use crate::admin::{self, Admin};
 use crate::capacity::Capacity;
 use crate::challenges::Challenges;

@@ -15,8 +15,10 @@ const REQUEST: &[u8] = b"GET /small HTTP/1.1\r\nHost: localhost\r\n\r\n";
 /// times, so a stall also counts against the requests that it delays.
 pub(crate) fn run(target: &Target, time: Duration, per_second: u32) -> Result<(), Error> {
     let mut stream = target.connect()?;
-    let (started, period) = (Instant::now(), Duration::from_secs(1) / per_second);
-    let (mut latencies, mut failed) = (Vec::new(), 0_u64);
+    let started = Instant::now();
+    let period = Duration::from_secs(1) / per_second;
+    let mut latencies = Vec::new();
+    let mut failed = 0_u64;
     for number in 0_u32.. {
         let scheduled = started + period * number;
         if scheduled >= started + time {

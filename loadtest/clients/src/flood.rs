@@ -48,7 +48,8 @@ struct Tally {
 }
 
 pub(crate) fn run(target: &Target, kind: Kind, time: Duration) -> Result<(), Error> {
-    let (end, mut tally) = (Instant::now() + time, Tally::default());
+    let end = Instant::now() + time;
+    let mut tally = Tally::default();
     while Instant::now() < end {
         match target.connect() {
             Ok(stream) => {
@@ -73,7 +74,8 @@ fn attack(mut stream: Stream, kind: Kind, end: Instant, bytes: &mut u64) -> io::
     }
     stream.sock.set_nonblocking(true)?;
     stream.conn.writer().write_all(&preface())?;
-    let (mut batch, mut sink) = (0, vec![0; 16 * 1024]);
+    let mut batch = 0;
+    let mut sink = vec![0; 16 * 1024];
     while Instant::now() < end {
         if !stream.conn.wants_write() {
             let frames = frames(kind, batch);

@@ -39,7 +39,8 @@ fn request_http1(stream: &mut Stream) -> io::Result<()> {
 
 /// Reads a response with a `Content-Length`. Returns its status.
 pub(crate) fn read_response(stream: &mut Stream) -> io::Result<u16> {
-    let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut bytes = Vec::new();
+    let mut buffer = [0; 4096];
     loop {
         if let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") {
             let text = String::from_utf8_lossy(&bytes[..end]).to_ascii_lowercase();

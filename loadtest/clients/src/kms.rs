@@ -64,7 +64,8 @@ impl Load {
         let sessions = (0..self.connections).map(|_| Session::open(self));
         let mut sessions = sessions.collect::<Result<Vec<_>, _>>()?;
         print_and_wait("ready")?;
-        let (started, next_request) = (OnceLock::new(), AtomicU32::new(0));
+        let started = OnceLock::new();
+        let next_request = AtomicU32::new(0);
         let barrier = Barrier::new(sessions.len());
         let work = &|session| {
             // The barriers keep thread start-up and exit out of the measurement.
@@ -85,7 +86,12 @@ impl Load {
         Ok(())
     }
 
-    fn work(&self, session: &mut Session<'_>, started: Instant, next_request: &AtomicU32) -> Vec<Outcome> {
+    fn work(
+        &self,
+        session: &mut Session<'_>,
+        started: Instant,
+        next_request: &AtomicU32,
+    ) -> Vec<Outcome> {
         let mut outcomes = Vec::new();
         loop {
             let number = next_request.fetch_add(1, Ordering::Relaxed);

@@ -104,9 +104,11 @@ fn main() -> ExitCode {
 fn run(command: &Command) -> Result<(), Error> {
     let target = |server: &Server, http2| Target::new(server.connect, &server.ca, http2);
     match command {
-        Command::Flood { server, kind, from, seconds } => {
-            flood::run(&target(server, true)?.with_source(*from), *kind, Duration::from_secs(*seconds))
-        }
+        Command::Flood { server, kind, from, seconds } => flood::run(
+            &target(server, true)?.with_source(*from),
+            *kind,
+            Duration::from_secs(*seconds),
+        ),
         Command::Idle { server, count, http2 } => {
             idle::run(&target(server, *http2)?, *count, *http2)
         }

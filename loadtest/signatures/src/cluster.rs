@@ -12,7 +12,7 @@ use keycore_wire::{
     KeyInfo, KeyTemplate, ListKeys, MAX_PAGE, Role, Secret, SessionToken, SpkiSha256, UserCreate,
 };
 
-use crate::{Algorithm, Engine, BenchResult};
+use crate::{Algorithm, BenchResult, Engine};
 
 const ADMIN: &str = "admin";
 pub(crate) const USER: &str = "web";
@@ -79,7 +79,8 @@ pub(crate) fn admin(engine: &Engine) -> BenchResult<Client> {
 /// The public keys of all P-256 keys of the crypto user, in any order.
 pub(crate) fn all_keys(engine: &Engine) -> BenchResult<Vec<SpkiSha256>> {
     let mut client = client(engine)?;
-    let (mut keys, mut after) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut after = None;
     loop {
         let page = client.call(&ListKeys { after, limit: MAX_PAGE })?;
         after = page.keys.last().map(|key| key.id);
@@ -113,8 +114,8 @@ pub(crate) fn generate(
     algorithm: KeyAlgorithm,
     label: &str,
 ) -> BenchResult<KeyInfo> {
-    let (idempotency_key, template) =
-        (new_idempotency_key()?, KeyTemplate::new(label.parse()?, Attributes::TLS_SERVER));
+    let idempotency_key = new_idempotency_key()?;
+    let template = KeyTemplate::new(label.parse()?, Attributes::TLS_SERVER);
     Ok(client.call(&GenerateKey { idempotency_key, algorithm, template })?)
 }
 

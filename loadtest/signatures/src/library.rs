@@ -54,10 +54,13 @@ impl Signers {
     /// Signs on all threads for `time`. Reports the number of signatures, the elapsed time and the
     /// process's CPU time.
     pub(crate) fn run_for(&mut self, time: Duration) -> BenchResult<Value> {
-        let (started, before) = (Instant::now(), cpu_time()?);
+        let started = Instant::now();
+        let before = cpu_time()?;
         let end = started + time;
         let Self { sessions, key, algorithm, data } = self;
-        let (key, algorithm, data) = (*key, *algorithm, &data[..]);
+        let key = *key;
+        let algorithm = *algorithm;
+        let data = &data[..];
         let counts = std::thread::scope(|scope| {
             let signing: Vec<_> = sessions
                 .iter_mut()

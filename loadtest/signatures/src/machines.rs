@@ -12,7 +12,7 @@ use keycore_wire::{
 use serde_json::{Value, json};
 
 use crate::pipeline::handshake;
-use crate::{Engine, BenchResult, cluster};
+use crate::{BenchResult, Engine, cluster};
 
 /// Pause between two signatures with a key that is being deleted.
 const PAUSE: Duration = Duration::from_millis(1);
@@ -41,7 +41,8 @@ pub(crate) fn commits(engine: &Engine, others: &[PathBuf], time: Duration) -> Be
 /// which the other engines must be able to use immediately. The second deletes it and reports the
 /// time from that request to the last successful signature. The line `end` stops the loop.
 pub(crate) fn revocations(engine: &Engine, others: &[PathBuf]) -> BenchResult<Value> {
-    let (mut owner, mut signers) = (cluster::client(engine)?, clients(engine, others)?);
+    let mut owner = cluster::client(engine)?;
+    let mut signers = clients(engine, others)?;
     let mut lines = stdin().lines();
     while lines.next().transpose()?.is_some_and(|line| line != "end") {
         let (key, public) = new_key(&mut owner)?;
@@ -51,7 +52,8 @@ pub(crate) fn revocations(engine: &Engine, others: &[PathBuf]) -> BenchResult<Va
         lines.next();
         let asked = Instant::now();
         let sign_on = |client: &mut Client| last_signature(client, public, asked);
-        let (last, deleted) = run_concurrently(&mut signers, sign_on, || owner.call(&DeleteKey { key }))?;
+        let (last, deleted) =
+            run_concurrently(&mut signers, sign_on, || owner.call(&DeleteKey { key }))?;
         deleted?;
         println!("{}", json!({ "last_signature_ms": last.into_iter().max().map(as_millis) }));
     }
@@ -106,7 +108,8 @@ fn new_key(client: &mut Client) -> BenchResult<(KeyId, SpkiSha256)> {
 }
 
 fn sign(client: &mut Client, key: SpkiSha256) -> Result<(), Error> {
-    let (scheme, site) = (SignatureScheme::EcdsaP256Sha256, "www.example.com");
+    let scheme = SignatureScheme::EcdsaP256Sha256;
+    let site = "www.example.com";
     client.call(&TlsSign { key, scheme, site, message: &handshake() }).map(drop)
 }
 

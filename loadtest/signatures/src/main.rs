@@ -233,7 +233,8 @@ fn take_turns(mut turn: impl FnMut(Duration) -> BenchResult<Value>) -> BenchResu
 /// overhead is the median of the pairwise differences. The difference of the medians would be wrong
 /// on a machine that switches between two speeds.
 fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> BenchResult<Value> {
-    let (mut pipeline, raw) = (Pipeline::open(engine)?, RawKey::generate(algorithm)?);
+    let mut pipeline = Pipeline::open(engine)?;
+    let raw = RawKey::generate(algorithm)?;
     pipeline.select(cluster::label(algorithm), algorithm)?;
     let [mut by_engine, mut by_raw, mut added] = [const { Vec::new() }; 3];
     for turn in 0..count + count / 10 {

@@ -9,7 +9,7 @@ use keycore_wire::{
     TlsSign, TlsSignTimed, decode_reply, encode_request, frame,
 };
 
-use crate::{Algorithm, Engine, BenchResult, cluster};
+use crate::{Algorithm, BenchResult, Engine, cluster};
 
 /// A logged-in connection, and the request that is sent on it repeatedly.
 pub(crate) struct Pipeline {
@@ -26,8 +26,11 @@ impl Pipeline {
     pub(crate) fn open(engine: &Engine) -> BenchResult<Self> {
         let token = cluster::token(engine)?;
         let stream = UnixStream::connect(&engine.socket)?;
-        let (request, read_buffer, write_buffer) = (Vec::new(), Vec::new(), Vec::new());
-        let mut pipeline = Self { stream, request, next_id: 0, read_buffer, write_buffer, timed: false };
+        let request = Vec::new();
+        let read_buffer = Vec::new();
+        let write_buffer = Vec::new();
+        let mut pipeline =
+            Self { stream, request, next_id: 0, read_buffer, write_buffer, timed: false };
         pipeline.call(&Hello::new("hsm-bench-signatures"))?;
         pipeline.call(&Resume { token })?;
         Ok(pipeline)
@@ -62,7 +65,8 @@ impl Pipeline {
     /// Requests one signature with the P-256 key that has this public key.
     pub(crate) fn sign_with(&mut self, key: SpkiSha256) -> BenchResult<()> {
         self.request.clear();
-        let (scheme, site) = (SignatureScheme::EcdsaP256Sha256, "www.example.com");
+        let scheme = SignatureScheme::EcdsaP256Sha256;
+        let site = "www.example.com";
         encode_request(&TlsSign { key, scheme, site, message: &handshake() }, &mut self.request)?;
         self.sign_once()
     }
@@ -81,7 +85,8 @@ impl Pipeline {
     /// Returns the number of replies.
     pub(crate) fn run_for(&mut self, time: Duration, in_flight: u32) -> BenchResult<u64> {
         let end = Instant::now() + time;
-        let (mut open, mut answered) = (0, 0);
+        let mut open = 0;
+        let mut answered = 0;
         loop {
             if Instant::now() < end {
                 while open < in_flight {
@@ -142,7 +147,8 @@ impl Pipeline {
 
     /// Consumes the buffered replies, each of which must be a signature, and returns their number.
     fn take_replies(&mut self) -> BenchResult<u32> {
-        let (mut taken, mut at) = (0, 0);
+        let mut taken = 0;
+        let mut at = 0;
         while let Some((frame, length)) = frame::split(&self.read_buffer[at..], frame::MAX_FRAME)? {
             if self.timed {
                 decode_reply::<TlsSignTimed<'_>>(frame.body)?;

@@ -43,7 +43,8 @@ impl RawKey {
 
     /// Signs for `time`. Returns the number of signatures and the CPU time that they took.
     pub(crate) fn run_for(&self, time: Duration) -> BenchResult<(u64, Duration)> {
-        let (before, end) = (cpu_time()?, Instant::now() + time);
+        let before = cpu_time()?;
+        let end = Instant::now() + time;
         let mut signatures = 0;
         while Instant::now() < end {
             for _ in 0..BATCH {

@@ -8,7 +8,7 @@ use keycore_wire::{ClusterInfo, ClusterStatus, RotateClusterKey, SpkiSha256};
 use serde_json::{Value, json};
 
 use crate::pipeline::Pipeline;
-use crate::{Engine, BenchResult, cluster};
+use crate::{BenchResult, Engine, cluster};
 
 /// How often to ask the engine for the progress of the rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,7 +53,8 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
                 sign_until_done(engine, keys, phase).map_err(|error| error.to_string())
             })
         };
-        let (hot, cold) = (sign(one), sign(&keys));
+        let hot = sign(one);
+        let cold = sign(&keys);
         let rotated = (|| {
             thread::sleep(before);
             phase.store(DURING, Ordering::SeqCst);
@@ -72,7 +73,8 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
         let latencies =
             [hot, cold].map(|signer| signer.join().map_err(|_| "a signer panicked".to_owned()));
         let [hot, cold] = latencies.map(|latencies| latencies.and_then(|latencies| latencies));
-        let (mut hot, mut cold) = (hot?, cold?);
+        let mut hot = hot?;
+        let mut cold = cold?;
         let (took, records): (Duration, u64) =
             rotated.map_err(|error: Box<dyn std::error::Error>| error)?;
         Ok(json!({
@@ -90,7 +92,11 @@ fn resealing(status: &ClusterStatus) -> Option<u64> {
     Some(status.unseal.as_ref()?.resealing?.total)
 }
 
-fn sign_until_done(engine: &Engine, keys: &[SpkiSha256], phase: &AtomicU8) -> BenchResult<Latencies> {
+fn sign_until_done(
+    engine: &Engine,
+    keys: &[SpkiSha256],
+    phase: &AtomicU8,
+) -> BenchResult<Latencies> {
     let mut pipeline = Pipeline::open(engine)?;
     let mut latencies = Latencies::default();
     for &key in keys.iter().cycle() {

@@ -9,7 +9,7 @@ use keycore_client::blocking::Client;
 use keycore_wire::{DeleteKey, FindKey, KeySelector};
 use serde_json::{Value, json};
 
-use crate::{Engine, BenchResult, cluster, library};
+use crate::{BenchResult, Engine, cluster, library};
 
 const PRIVATE: Attribute = Attribute::Class(ObjectClass::PRIVATE_KEY);
 

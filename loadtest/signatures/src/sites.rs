@@ -13,7 +13,7 @@ use rcgen::{
 };
 
 use crate::cluster::{client, generate};
-use crate::{Engine, BenchResult};
+use crate::{BenchResult, Engine};
 
 /// The issuer, destination and range of the sites to create.
 #[derive(Debug, Args)]
@@ -41,7 +41,8 @@ pub(crate) fn make(engine: &Engine, sites: &Sites) -> BenchResult<()> {
     std::thread::scope(|scope| {
         let parts = (0..sites.connections).map(|part| {
             let end = |part: u64| (sites.from + part * each).min(sites.to);
-            let (numbers, ca) = (end(part)..end(part + 1), &ca);
+            let numbers = end(part)..end(part + 1);
+            let ca = &ca;
             // The error is converted to text, which can be sent between threads.
             scope.spawn(move || {
                 create_range(engine, sites.directory.as_deref(), numbers, ca)

@@ -96,7 +96,8 @@ impl Replica {
     /// kernel accepts the connection.
     fn listener(&self) -> Result<Pid, ReplicaError> {
         let socket_error = |source| ReplicaError::Socket { socket: self.socket.clone(), source };
-        let connection = std::os::unix::net::UnixStream::connect(&self.socket).map_err(socket_error)?;
+        let connection =
+            std::os::unix::net::UnixStream::connect(&self.socket).map_err(socket_error)?;
         let credentials =
             getsockopt(&connection, PeerCredentials).map_err(|error| socket_error(error.into()))?;
         // The PID is 0 if the process is not visible in this PID namespace.

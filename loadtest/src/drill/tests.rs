@@ -44,7 +44,8 @@ impl FakeEngine {
         let socket = UnixListener::bind(directory.path().join("run/engine-0.sock")).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let mut child = spawn_with_pid_file(directory.path());
-        let (path, until) = (directory.path().to_owned(), Arc::clone(&stop));
+        let path = directory.path().to_owned();
+        let until = Arc::clone(&stop);
         let supervisor = std::thread::spawn(move || {
             while !until.load(Ordering::SeqCst) {
                 if child.try_wait().unwrap().is_some() {
@@ -76,7 +77,8 @@ impl Drop for FakeEngine {
 
 fn spawn_with_pid_file(directory: &Path) -> Child {
     let child = spawn(directory);
-    let (new, path) = (directory.join("new"), directory.join("run/engine-0.pid"));
+    let new = directory.join("new");
+    let path = directory.join("run/engine-0.pid");
     std::fs::write(&new, format!("{}\n", child.id())).unwrap();
     std::fs::rename(new, path).unwrap();
     child
@@ -99,7 +101,8 @@ fn drill(replica: Replica, load: Load, disturbance: Disturbance) -> Drill {
 
 #[tokio::test]
 async fn kills_are_survived_round_after_round() {
-    let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
+    let server = TestServer::start(Behaviour::Good(200));
+    let engine = FakeEngine::start();
     let load = server.load(Extent::Count(200));
     let drill =
         Drill { rounds: 3, baseline: true, ..drill(engine.replica(), load, Disturbance::Kill) };
@@ -123,7 +126,8 @@ async fn kills_are_survived_round_after_round() {
 
 #[tokio::test]
 async fn a_freeze_ends_after_its_duration() {
-    let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
+    let server = TestServer::start(Behaviour::Good(200));
+    let engine = FakeEngine::start();
     let load = server.load(Extent::Duration(Duration::from_millis(300)));
     let report = drill(engine.replica(), load, Disturbance::Stop(Duration::from_millis(50)))
         .run(|_| {})
@@ -136,7 +140,8 @@ async fn a_freeze_ends_after_its_duration() {
 
 #[tokio::test]
 async fn a_freeze_ends_when_the_load_ends() {
-    let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
+    let server = TestServer::start(Behaviour::Good(200));
+    let engine = FakeEngine::start();
     let load = server.load(Extent::Count(100));
     let report = drill(engine.replica(), load, Disturbance::Stop(Duration::from_secs(60)))
         .run(|_| {})
@@ -147,7 +152,8 @@ async fn a_freeze_ends_when_the_load_ends() {
 
 #[tokio::test]
 async fn slow_handshakes_and_restarts_are_reported() {
-    let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
+    let server = TestServer::start(Behaviour::Good(200));
+    let engine = FakeEngine::start();
     let load = server.load(Extent::Count(50));
     // The replica never accepts connections again.
     std::fs::remove_file(engine.socket()).unwrap();
@@ -165,7 +171,8 @@ async fn slow_handshakes_and_restarts_are_reported() {
 
 #[tokio::test]
 async fn failed_handshakes_fail_the_round() {
-    let (server, engine) = (TestServer::start(Behaviour::Refuses), FakeEngine::start());
+    let server = TestServer::start(Behaviour::Refuses);
+    let engine = FakeEngine::start();
     // Refused handshakes are so quick that ten of them could end before the kill.
     let load = server.load(Extent::Count(500));
     let report =
@@ -181,7 +188,8 @@ async fn failed_handshakes_fail_the_round() {
 
 #[tokio::test]
 async fn a_load_that_ends_before_the_disturbance_is_an_error() {
-    let (server, engine) = (TestServer::start(Behaviour::Good(200)), FakeEngine::start());
+    let server = TestServer::start(Behaviour::Good(200));
+    let engine = FakeEngine::start();
     let load = server.load(Extent::Count(5));
     let drill = Drill {
         at: Moment::After(Duration::from_secs(60)),

@@ -74,7 +74,8 @@ impl ServerNames {
             _ => return Err(TargetError::Pattern(name.to_owned())),
         };
         let longest = valid(format!("{before}{}{after}", numbers.end - 1))?;
-        let (numbers, stride) = (numbers.clone(), stride(numbers.end - numbers.start));
+        let numbers = numbers.clone();
+        let stride = stride(numbers.end - numbers.start);
         let turn = AtomicU64::new(skip);
         Ok(Self::Numbered(Arc::new(Numbered { before, after, numbers, stride, longest, turn })))
     }
@@ -92,7 +93,7 @@ impl Numbered {
     fn next(&self) -> ServerName<'static> {
         let Self { before, after, numbers, stride, longest, turn } = self;
         let turn = turn.fetch_add(1, Ordering::Relaxed);
-let count = numbers.end - numbers.start;
+        let count = numbers.end - numbers.start;
         let offset = u128::from(turn) * u128::from(*stride) % u128::from(count);
         // The offset is less than `count`, so it fits.
         let number = numbers.start + u64::try_from(offset).unwrap_or_default();
@@ -138,8 +139,8 @@ mod tests {
 
     #[test]
     fn skip_continues_where_an_earlier_run_stopped() {
-        let (all, rest) =
-            (names("{}.example", "0..100", 0).unwrap(), names("{}.example", "0..100", 60).unwrap());
+        let all = names("{}.example", "0..100", 0).unwrap();
+        let rest = names("{}.example", "0..100", 60).unwrap();
         let all: Vec<_> = (0..100).map(|_| all.clone().next()).collect();
         let rest: Vec<_> = (0..40).map(|_| rest.next()).collect();
         assert_eq!(all[60..], rest[..]);

@@ -3,10 +3,10 @@
 //! The proxy keeps one sample per second for the last [`WINDOW`], so a page opened after an
 //! incident still shows it.
 
-mod sampler;
 mod history;
 pub(crate) mod page;
 mod report;
+mod sampler;
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use time::OffsetDateTime;
 
 use crate::admin::Sources;
 use crate::shutdown::Shutdown;
-use sampler::Sampler;
 use history::History;
 pub(crate) use page::PAGE;
+use sampler::Sampler;
 
 /// How much history is kept.
 const WINDOW: Duration = Duration::from_secs(15 * 60);
@@ -69,7 +69,8 @@ impl Status {
     pub(crate) async fn json(&self, shutdown: &Shutdown, since: u64) -> String {
         let view = self.sources.engine_status.all().await;
         let generation = Arc::clone(&self.sources.generation.borrow());
-        let (now, history) = (OffsetDateTime::now_utc(), self.history.borrow());
+        let now = OffsetDateTime::now_utc();
+        let history = self.history.borrow();
         let report = report::Report::new(
             &report::Sources {
                 metrics: &self.sources.metrics,
@@ -78,12 +79,7 @@ impl Status {
                 history: &history,
                 workers: self.sources.engine_status.workers(),
             },
-            report::Times {
-                started: self.started,
-                now,
-                since,
-                draining: shutdown.is_requested(),
-            },
+            report::Times { started: self.started, now, since, draining: shutdown.is_requested() },
         );
         // This can't fail: the report has only strings and numbers.
         serde_json::to_string(&report).unwrap_or_default()

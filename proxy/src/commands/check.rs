@@ -2,8 +2,8 @@
 
 mod certificate;
 mod directory;
-mod start;
 mod environment;
+mod start;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -70,13 +70,15 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .upstreams
         .iter()
         .filter_map(|upstream| Some((upstream, upstream.client_cert.as_ref()?)));
-    let client_certs = client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
+    let client_certs =
+        client_certs.map(|(upstream, path)| check_client_cert(upstream, path, keys, now));
     let traces = Exporter::check(&config.traces).err().map(|error| SiteReport {
         hosts: "[traces]".to_owned(),
         errors: vec![error.to_string()],
         ..SiteReport::default()
     });
-    let mut sites: Vec<SiteReport> = sites.chain(directories).chain(client_certs).chain(traces).collect();
+    let mut sites: Vec<SiteReport> =
+        sites.chain(directories).chain(client_certs).chain(traces).collect();
     let (mut start_errors, start_warnings) = start::check(config, file, keys);
     // Skip errors that a site's report already contains.
     start_errors.retain(|start_error| {
@@ -119,7 +121,9 @@ fn check_client_cert(
     let hosts = format!("upstream {}", upstream.name);
     let mut report = SiteReport { hosts, file: Some(path.to_owned()), ..SiteReport::default() };
     match Chain::load(path) {
-        Ok(chain) => check_chain(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report),
+        Ok(chain) => {
+            check_chain(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report)
+        }
         Err(error) => report.errors.push(error.to_string()),
     }
     report

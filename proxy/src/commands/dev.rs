@@ -4,9 +4,9 @@
 //! engines. Later runs reuse them. The engines are child processes and exit when this process does,
 //! even if it is killed.
 
+mod banner;
 mod engines;
 mod error;
-mod banner;
 mod page;
 mod provision;
 mod state;

@@ -158,7 +158,11 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         if before.failed > 0 || before.handshakes == 0 {
             let reasons: Vec<_> = before.examples.values().cloned().collect();
             let all = before.failed + before.handshakes;
-            return Err(Error::BaselineFailed { failed: before.failed, all, reasons: reasons.join("; ") });
+            return Err(Error::BaselineFailed {
+                failed: before.failed,
+                all,
+                reasons: reasons.join("; "),
+            });
         }
         let between = SignatureCounts::fetch(admin);
         let drill = Drill {

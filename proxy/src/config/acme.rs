@@ -12,8 +12,8 @@ use keycore_wire::{KeyAlgorithm, KeyLabel};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::violation::Violation;
 use super::site::SiteSettings;
+use super::violation::Violation;
 use super::{Config, units};
 pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm};
 
@@ -313,7 +313,9 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let acme_error = |key, message| Err(Violation::at_key("acme", key, message));
     match (&settings.eab_kid, &settings.eab_key_file) {
         (Some(_), None) => return acme_error("eab-kid", "acme.eab-kid needs acme.eab-key-file"),
-        (None, Some(_)) => return acme_error("eab-key-file", "acme.eab-key-file needs acme.eab-kid"),
+        (None, Some(_)) => {
+            return acme_error("eab-key-file", "acme.eab-key-file needs acme.eab-kid");
+        }
         _ => {}
     }
     if settings.retry < Duration::from_secs(1) {

@@ -20,7 +20,8 @@ pub struct ConfigError {
 
 impl ConfigError {
     pub(super) fn syntax(text: &str, error: &toml::de::Error) -> Self {
-        let (message, span) = (error.message(), error.span());
+        let message = error.message();
+        let span = error.span();
         let improved = unknown_key_hint(message)
             .or_else(|| array_of_tables_hint(text, span.as_ref()?, message))
             .or_else(|| {

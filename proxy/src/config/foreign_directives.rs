@@ -57,8 +57,9 @@ pub(super) fn advice(unknown: &str, known: &[&str]) -> Option<String> {
     if is_private_key && known.contains(&"cert") {
         return Some(PRIVATE_KEY_HINT.to_owned());
     }
-    let (_, equivalent) =
-        EQUIVALENTS.iter().find(|(words, equivalent)| words.contains(&&*word) && known.contains(equivalent))?;
+    let (_, equivalent) = EQUIVALENTS
+        .iter()
+        .find(|(words, equivalent)| words.contains(&&*word) && known.contains(equivalent))?;
     Some(format!("did you mean `{equivalent}`?"))
 }
 

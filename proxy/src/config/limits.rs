@@ -6,9 +6,9 @@ use keycore_files::whole_number;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::violation::Violation;
 use super::network::{self, Network};
 use super::rate::Rate;
+use super::violation::Violation;
 use super::{Config, TicketKeySource, units};
 
 /// `[limits]`: connection, rate and size limits.

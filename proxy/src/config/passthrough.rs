@@ -9,10 +9,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::Config;
-use super::violation::Violation;
 use super::host::{self, HostPattern};
 use super::upstream::ProxyProtocol;
 use super::upstream_url::{UpstreamPlace, UpstreamUrl};
+use super::violation::Violation;
 
 /// `[[passthrough]]`: connections forwarded without TLS termination, selected by server name (SNI).
 #[derive(Debug, Clone, Deserialize, JsonSchema)]

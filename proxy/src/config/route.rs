@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer};
 
 use super::Config;
 use super::destination::Destination;
-use super::violation::Violation;
 use super::host::HostPattern;
+use super::violation::Violation;
 
 /// `[[route]]`: a separate destination for a path prefix of a site.
 #[derive(Debug, Clone, Deserialize, JsonSchema)]

@@ -392,7 +392,8 @@ fn documented_keys() -> BTreeSet<(String, String)> {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md"))
             .unwrap();
-    let (mut section, mut documented) = (String::new(), BTreeSet::new());
+    let mut section = String::new();
+    let mut documented = BTreeSet::new();
     for line in manual.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             section = heading.trim_matches(|c| "`[]".contains(c)).to_owned();
@@ -409,7 +410,8 @@ fn the_complete_sample_has_every_key() {
     let in_sample = |key: &str| {
         sample.lines().any(|line| line.trim_start_matches("# ").starts_with(&format!("{key} = ")))
     };
-    let missing: Vec<_> = documented_keys().into_iter().filter(|(_, key)| !in_sample(key)).collect();
+    let missing: Vec<_> =
+        documented_keys().into_iter().filter(|(_, key)| !in_sample(key)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -434,7 +436,8 @@ fn the_examples_in_the_manual_can_be_used() {
         let manual = std::fs::read_to_string(path).unwrap();
         let examples =
             manual.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
-        let violations: Vec<_> = examples.filter_map(|example| Config::parse(example).err()).collect();
+        let violations: Vec<_> =
+            examples.filter_map(|example| Config::parse(example).err()).collect();
         assert!(violations.is_empty(), "{page}: {violations:?}");
     }
 }
@@ -444,7 +447,8 @@ fn the_defaults_in_the_manual_are_the_defaults() {
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md"))
             .unwrap();
-    let (mut section, mut text) = (String::new(), String::new());
+    let mut section = String::new();
+    let mut text = String::new();
     for line in manual.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             section = heading.trim_matches(|c| "`[]".contains(c)).to_owned();

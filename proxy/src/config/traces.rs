@@ -112,7 +112,11 @@ impl FromStr for CollectorUrl {
             !authority.host().is_empty()
                 && authority.as_str() == format!("{}{port}", authority.host())
         });
-        if is_http && is_host_and_port && uri.query().is_none() { Ok(Self(uri)) } else { Err(invalid()) }
+        if is_http && is_host_and_port && uri.query().is_none() {
+            Ok(Self(uri))
+        } else {
+            Err(invalid())
+        }
     }
 }
 

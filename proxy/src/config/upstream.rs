@@ -13,9 +13,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::destination::{Destination, UpstreamName};
-use super::violation::Violation;
 use super::host_header::HostHeader;
 use super::upstream_url::{UpstreamScheme, UpstreamUrl};
+use super::violation::Violation;
 use super::{Config, units};
 
 /// Maximum servers per upstream. Hash balancing scans all of them for each request.
@@ -224,7 +224,8 @@ impl UpstreamSettings {
                 more requests"
             ));
         }
-        let (servers, weights) = (self.servers.len(), self.weights.len());
+        let servers = self.servers.len();
+        let weights = self.weights.len();
         if weights != 0 && weights != servers {
             return Some(format!("upstream {name} has {servers} servers and {weights} weights"));
         }

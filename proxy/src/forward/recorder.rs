@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 
 use crate::http::body::AbortReason;
 use crate::metrics::{Metrics, SiteRequests};
-use crate::observe::access_log::{Entry, WorkerLog, PassthroughEntry};
+use crate::observe::access_log::{Entry, PassthroughEntry, WorkerLog};
 use crate::observe::refused_requests::RefusedRequests;
 use crate::observe::traces::{HandshakeRecord, RequestTrace, Tracer};
 use crate::observe::upstream_record::UpstreamRecord;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
 
-use super::{Generation, SiteDirectory, SharedResources, StartError};
+use super::{Generation, SharedResources, SiteDirectory, StartError};
 use crate::certs::chain::ChainError;
 use crate::certs::choice::{Certificates, NeverChosen};
 use crate::certs::directory::CertificateDirectory;
@@ -155,8 +155,7 @@ impl<'a> CertificateLoader<'a> {
         let read = self.files.load(path, &*self.resources.keys, old_files);
         // A newly configured file must be readable: it gets no fallback from another path.
         let old = old.filter(|old| read.is_ok() || old.path == path);
-        let old =
-            old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
+        let old = old.map(|old| &old.certificate).or_else(|| self.by_path().get(path).copied());
         let old = old.map(|old| Candidate::new(old, purpose.site));
         let (candidate, old) = match (read, old) {
             (Ok(read), None) => return Ok(Candidate::new(&read, purpose.site).serve(path, None)),
@@ -170,7 +169,8 @@ impl<'a> CertificateLoader<'a> {
             return Ok(candidate.serve(path, None));
         }
         let unproven = self.verify_key(&candidate.certificate, purpose);
-        let (keys, now) = (&self.resources.known_keys, OffsetDateTime::now_utc());
+        let keys = &self.resources.known_keys;
+        let now = OffsetDateTime::now_utc();
         if candidate.may_replace(&old, keys, now) {
             return Ok(candidate.serve(path, None));
         }
@@ -235,7 +235,8 @@ impl<'a> CertificateLoader<'a> {
             return Ok(Arc::clone(known));
         }
         let SharedResources { keys, metrics, .. } = self.resources;
-        let (keys, lookups) = (Arc::clone(keys), Arc::clone(&metrics.lookups));
+        let keys = Arc::clone(keys);
+        let lookups = Arc::clone(&metrics.lookups);
         let Some(path) = path else {
             let site = settings.name().to_owned();
             let objects = keys.objects().ok_or(StartError::NoCluster { site })?;

@@ -90,8 +90,13 @@ impl SharedResources {
         )
         .map_err(|(upstream, source)| StartError::Upstream { upstream, source })?;
         let (sites, staples) = self.sites(&mut loader, config, &upstreams)?;
-        let CertificateLoader { files: certificates, sites: site_certificates, client_certs, directories, .. } =
-            loader;
+        let CertificateLoader {
+            files: certificates,
+            sites: site_certificates,
+            client_certs,
+            directories,
+            ..
+        } = loader;
         for warning in config.warnings() {
             tracing::warn!("{warning}");
         }
@@ -131,7 +136,8 @@ impl SharedResources {
         config: &Config,
         upstreams: &ServerGroups,
     ) -> Result<(Arc<Sites>, Vec<Staple>), StartError> {
-        let (mut sites, mut staples) = (Sites::new(), Vec::new());
+        let mut sites = Sites::new();
+        let mut staples = Vec::new();
         for settings in &config.sites {
             let (site, staple) = self.site(loader, config, settings, upstreams)?;
             sites.add(site);
@@ -155,12 +161,11 @@ impl SharedResources {
         let mut errors = Vec::new();
         let mut loader = CertificateLoader::new(self, None);
         let mut load = |upstream: &str, path: &Path| loader.load_client_cert(upstream, path);
-        let upstreams =
-            ServerGroups::new(config, Some(&mut load), None).unwrap_or_else(|failed| {
-                let (upstream, source) = failed;
-                errors.push(StartError::Upstream { upstream, source });
-                ServerGroups::default()
-            });
+        let upstreams = ServerGroups::new(config, Some(&mut load), None).unwrap_or_else(|failed| {
+            let (upstream, source) = failed;
+            errors.push(StartError::Upstream { upstream, source });
+            ServerGroups::default()
+        });
         let mut sites = Sites::new();
         for settings in &config.sites {
             match self.site(&mut loader, config, settings, &upstreams) {
@@ -234,9 +239,8 @@ impl SharedResources {
 /// doesn't grant a fresh burst.
 fn request_limiter(site: &SiteSettings, old: Option<&Sites>) -> Option<Arc<SharedBucket>> {
     let rate = site.max_requests?;
-    let known = old
-        .and_then(|old| old.find(site.name()))
-        .filter(|known| known.name() == site.name());
+    let known =
+        old.and_then(|old| old.find(site.name())).filter(|known| known.name() == site.name());
     let kept =
         known.and_then(|known| known.max_requests.as_ref()).filter(|bucket| bucket.has_rate(rate));
     Some(kept.map_or_else(|| Arc::new(SharedBucket::new(rate)), Arc::clone))

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use keycore_service::metrics::{self, Buckets, Family};
 
-use super::log_linear::{LogLinearHistogram, HistogramSnapshot};
+use super::log_linear::{HistogramSnapshot, LogLinearHistogram};
 
 /// A histogram of request durations.
 pub(crate) type RequestTimes = metrics::Histogram<RequestBuckets, 12>;

@@ -67,7 +67,8 @@ fn bucket(microseconds: u64) -> usize {
 }
 
 fn midpoint(bucket: usize) -> Duration {
-    let (exponent, fraction) = (bucket as u32 / SUB_BUCKETS, u64::from(bucket as u32 % SUB_BUCKETS));
+    let exponent = bucket as u32 / SUB_BUCKETS;
+    let fraction = u64::from(bucket as u32 % SUB_BUCKETS);
     // The middle of the interval from (8 + fraction) / 8 to (9 + fraction) / 8, times the power of
     // two, in microseconds.
     Duration::from_nanos((((17 + 2 * fraction) * 1000) << exponent) / 16)

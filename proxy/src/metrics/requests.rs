@@ -41,7 +41,8 @@ impl Requests {
     /// Returns a site's counters, which persist across reloads.
     pub(crate) fn for_site(&self, site: &str) -> Arc<SiteRequests> {
         let mut by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
-        let row = if by_site.len() < MAX_SITES || by_site.contains_key(site) { site } else { OTHERS };
+        let row =
+            if by_site.len() < MAX_SITES || by_site.contains_key(site) { site } else { OTHERS };
         Arc::clone(by_site.entry(row.into()).or_default())
     }
 

@@ -157,7 +157,8 @@ impl WorkerLog {
     /// Logs a request. The line reaches the writer within [`FLUSH_DELAY`].
     pub(crate) fn write(&self, entry: &Entry<'_>) {
         if let Some(zone) = &self.log.zone {
-            return self.write_formatted(&Entry { received: zone.convert(entry.received), ..*entry });
+            return self
+                .write_formatted(&Entry { received: zone.convert(entry.received), ..*entry });
         }
         self.write_formatted(entry);
     }

@@ -57,7 +57,9 @@ pub(crate) struct Tracer {
 impl Tracer {
     /// Must be called inside a `LocalSet`.
     pub(crate) fn new(exporter: Arc<Exporter>) -> Rc<Self> {
-        let (ids, batch, first) = (Ids::default(), RefCell::default(), Rc::default());
+        let ids = Ids::default();
+        let batch = RefCell::default();
+        let first = Rc::default();
         let tracer = Rc::new(Self { exporter, ids, batch, first });
         spawn_local(flush_after_first(
             Rc::downgrade(&tracer),
@@ -79,7 +81,8 @@ impl Tracer {
         };
         let (parent, state) =
             parent.map_or((None, None), |parent| (Some(parent.span), parent.state));
-        let (tracer, span) = (Rc::clone(self), self.ids.span());
+        let tracer = Rc::clone(self);
+        let span = self.ids.span();
         Rc::new(RequestTrace {
             tracer,
             trace,
@@ -105,14 +108,17 @@ impl Tracer {
         if !sampled {
             return None;
         }
-        let (id, end, start) = (self.ids.span(), Instant::now(), Start::from_instant(record.began));
+        let id = self.ids.span();
+        let end = Instant::now();
+        let start = Start::from_instant(record.began);
         let mut attributes = Attributes::default();
         attributes.text("client.address", record.client.to_canonical().to_string());
         attributes.optional_text("server.address", record.sni);
         match record.outcome {
             Ok((handshake, protocol)) => {
                 // Conventions: `tls` in OpenTelemetry's registry of attributes.
-                attributes.optional_text("tls.protocol.version", handshake.version.strip_prefix("TLSv"));
+                attributes
+                    .optional_text("tls.protocol.version", handshake.version.strip_prefix("TLSv"));
                 attributes.text("tls.protocol.name", "tls");
                 attributes.optional_text("tls.cipher", Some(handshake.cipher_suite));
                 attributes.optional_text("tls.curve", Some(handshake.group));
@@ -127,9 +133,13 @@ impl Tracer {
         if let Some(signature) = record.signature {
             self.signature(record, start, &signature, SpanRef { trace, span: id });
         }
-        let (start, end) = (start.wall(), start.wall_at(end));
+        let end = start.wall_at(end);
+        let start = start.wall();
         let failed = record.outcome.is_err();
-        let (parent, state, link, name) = (None, None, None, "TLS handshake".into());
+        let parent = None;
+        let state = None;
+        let link = None;
+        let name = "TLS handshake".into();
         let kind = SpanKind::Server;
         self.write(Span {
             trace,
@@ -165,8 +175,12 @@ impl Tracer {
         let start = began.wall_at(signature.asked);
         let end = began.wall_at(signature.asked + signature.took);
         let SpanRef { trace, span } = parent_span;
-        let (id, parent, state, link) = (self.ids.span(), Some(span), None, None);
-        let (kind, name) = (SpanKind::Client, "sign".into());
+        let id = self.ids.span();
+        let parent = Some(span);
+        let state = None;
+        let link = None;
+        let kind = SpanKind::Client;
+        let name = "sign".into();
         self.write(Span {
             trace,
             id,
@@ -309,7 +323,8 @@ impl RequestTrace {
         attributes.text("url.scheme", if entry.tls_version.is_empty() { "http" } else { "https" });
         attributes.optional_text("server.address", Some(entry.host));
         attributes.text("client.address", entry.client.to_canonical().to_string());
-        attributes.optional_text("user_agent.original", entry.user_agent.map(HeaderValue::as_bytes));
+        attributes
+            .optional_text("user_agent.original", entry.user_agent.map(HeaderValue::as_bytes));
         attributes.optional_text("network.protocol.version", version_name(entry.version));
         if !entry.is_client_gone {
             attributes.number("http.response.status_code", entry.status);

@@ -51,8 +51,10 @@ impl UpstreamRecord {
     /// Records that the request goes to this server.
     pub(crate) fn begin(&self, url: &UpstreamUrl) {
         if self.is_recording {
-            let (url, since) = (url.clone(), Instant::now());
-            let asked = UpstreamAttempt { url, since, status: None, head: None, total: Duration::ZERO };
+            let url = url.clone();
+            let since = Instant::now();
+            let asked =
+                UpstreamAttempt { url, since, status: None, head: None, total: Duration::ZERO };
             self.server.replace(Some(asked));
         }
     }

@@ -86,7 +86,8 @@ impl Checker {
     }
 
     fn poll(&mut self, reloader: &Reloader) {
-        let (generation, resources) = (reloader.generation(), reloader.resources());
+        let generation = reloader.generation();
+        let resources = reloader.resources();
         let was_set = self.clock_was_set();
         let refusals = resources.keys.refusals();
         let since = self.last_check.elapsed();

@@ -13,7 +13,7 @@ use std::thread;
 
 use tokio::sync::{mpsc, watch};
 
-use crate::admin::engine_status::{StatusQueries, StatusCollector};
+use crate::admin::engine_status::{StatusCollector, StatusQueries};
 use crate::capacity::Capacity;
 use crate::certs::files::LoadedCertificate;
 use crate::config::{Config, ListenerKind};

@@ -195,8 +195,7 @@ impl Inner {
         let mut listening = Vec::new();
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
         for (configured, kind) in config.proxy.listeners() {
-            let is_same =
-                |known: &Listening| known.configured == configured && known.kind == kind;
+            let is_same = |known: &Listening| known.configured == configured && known.kind == kind;
             if let Some(at) = closed.iter().position(is_same) {
                 listening.push(closed.swap_remove(at));
                 continue;
@@ -287,7 +286,8 @@ pub(crate) fn udp_addresses(settings: &ProxySettings, listening: &[Listening]) -
 
 /// Returns the changed keys that need a restart.
 fn needs_restart(initial: &Config, now: &Config) -> Vec<&'static str> {
-    let (proxy, initial_proxy) = (&now.proxy, &initial.proxy);
+    let proxy = &now.proxy;
+    let initial_proxy = &initial.proxy;
     [
         ("proxy.workers", proxy.workers != initial_proxy.workers),
         ("proxy.pid-file", proxy.pid_file != initial_proxy.pid_file),

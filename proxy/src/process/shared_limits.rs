@@ -44,7 +44,8 @@ pub(super) async fn run(
     sealer: Arc<dyn ProducesTickets>,
     metrics: Arc<Metrics>,
 ) -> Infallible {
-    let (mut messages, current) = (MessageCodec::new(sealer), generations.clone());
+    let mut messages = MessageCodec::new(sealer);
+    let current = generations.clone();
     loop {
         let listen = generations.borrow_and_update().limits.share_listen;
         let sharing = async {
@@ -71,8 +72,11 @@ async fn share(
     current: &watch::Receiver<Arc<Generation>>,
     metrics: &Metrics,
 ) -> io::Result<Infallible> {
-    let (socket, counters) = (bind(address)?, &metrics.shared_limits.messages);
-    let (mut rounds, mut round, mut buffer) = (interval(REPORT_INTERVAL), 0_usize, [0; 1500]);
+    let socket = bind(address)?;
+    let counters = &metrics.shared_limits.messages;
+    let mut rounds = interval(REPORT_INTERVAL);
+    let mut round = 0_usize;
+    let mut buffer = [0; 1500];
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Discard usage collected before sharing started, which is stale.
     current.borrow().clients.reports(round);
@@ -163,7 +167,8 @@ mod tests {
 
     #[test]
     fn stale_foreign_and_replayed_messages_are_rejected() {
-        let (pool, other_pool) = (TicketKeys::new().unwrap(), TicketKeys::new().unwrap());
+        let pool = TicketKeys::new().unwrap();
+        let other_pool = TicketKeys::new().unwrap();
         let [mut one, mut other, mut outsider] =
             [&pool, &pool, &other_pool].map(|keys| MessageCodec::new(keys.for_shared_limits()));
         let full = one.seal(&[7; MAX_REPORTS * REPORT_LEN], 1000).unwrap();

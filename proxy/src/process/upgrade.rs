@@ -100,7 +100,8 @@ impl Inherited {
     ) -> io::Result<Vec<TcpListener>> {
         let matches_address =
             |listener: &TcpListener| listener.local_addr().is_ok_and(|local| local == address);
-        let (here, elsewhere) = std::mem::take(&mut self.listeners).into_iter().partition(matches_address);
+        let (here, elsewhere) =
+            std::mem::take(&mut self.listeners).into_iter().partition(matches_address);
         self.listeners = elsewhere;
         listener::share(here, workers)
     }

@@ -17,7 +17,7 @@ use crate::config::ListenerKind;
 use crate::forward::Role;
 use crate::generation::Generation;
 use crate::metrics::{HandshakeResult, Metrics, RefusedConnection};
-use crate::observe::traces::{HandshakeRecord, HandshakeFailure};
+use crate::observe::traces::{HandshakeFailure, HandshakeRecord};
 use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Endpoints};

@@ -146,7 +146,8 @@ impl Worker {
     ) -> Option<Admitted> {
         let load = &self.quic;
         let limits = &serving.generation.limits;
-        let share = |of_process: usize| of_process.div_ceil(self.shared.engine_status.workers().max(1));
+        let share =
+            |of_process: usize| of_process.div_ceil(self.shared.engine_status.workers().max(1));
         let busy = load.handshakes.get();
         let max = share(limits.handshakes);
         let is_retry_forced =

@@ -60,7 +60,8 @@ impl Load {
     /// Fails if a socket or the runtime can't be created.
     pub fn start(server: SocketAddr, tls: &ClientConfig, plan: Plan) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (shared, mut clients) = (Arc::new(Shared::default()), JoinSet::new());
+        let shared = Arc::new(Shared::default());
+        let mut clients = JoinSet::new();
         let entered = runtime.enter();
         for _ in 0..plan.connections {
             clients.spawn(run_client(Client::new(server, tls.clone())?, plan, Arc::clone(&shared)));

@@ -100,7 +100,8 @@ impl<'a> Session<'a> {
     }
 
     fn call(&mut self, operation: &str, mut request: Value) -> Result<Value, Error> {
-        let (key, verb) = (&self.load.key, operation.to_ascii_lowercase());
+        let key = &self.load.key;
+        let verb = operation.to_ascii_lowercase();
         let path = match self.load.api {
             Api::Kms => "/".to_owned(),
             Api::Transit => format!("/v1/transit/{verb}/{key}"),

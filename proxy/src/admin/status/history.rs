@@ -157,7 +157,13 @@ mod tests {
         let mut history = History::new(3);
         let kind = EventKind::Reload;
         for at in 1..=5 {
-            history.add_event(Event { at, kind, subject: String::new(), text: String::new(), count: 1 });
+            history.add_event(Event {
+                at,
+                kind,
+                subject: String::new(),
+                text: String::new(),
+                count: 1,
+            });
             history.add(Sample { at, ..Sample::default() });
         }
         assert_eq!(history.samples(0).map(|sample| sample.at).collect::<Vec<_>>(), [3, 4, 5]);

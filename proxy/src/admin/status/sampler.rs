@@ -8,7 +8,7 @@ use super::history::{Event, EventKind, History, Sample};
 use super::millis;
 use crate::admin::engine_status::EngineStatus;
 use crate::generation::Generation;
-use crate::metrics::{HandshakeResult, Metrics, HistogramSnapshot};
+use crate::metrics::{HandshakeResult, HistogramSnapshot, Metrics};
 use crate::signing::keys::{SignerStatus, SigningCounts};
 use crate::upstream::ServerGroups;
 
@@ -63,8 +63,8 @@ impl Sampler {
         };
         let sample = difference(last, &now, metrics.connections.open(), view);
         let reloads = |get: fn(&Snapshot) -> u64| get(&now).saturating_sub(get(last));
-        let (succeeded, failed) =
-            (reloads(|snapshot| snapshot.reloads.0), reloads(|snapshot| snapshot.reloads.1));
+        let succeeded = reloads(|snapshot| snapshot.reloads.0);
+        let failed = reloads(|snapshot| snapshot.reloads.1);
         let mut events = Events { at: sample.at, history };
         self.engines(view, &mut events);
         events.add_counted(EventKind::Failover, sample.failovers);
@@ -101,7 +101,9 @@ impl Sampler {
             let was_up =
                 self.servers.get(&(upstream.clone(), server.clone())).copied().unwrap_or(true);
             match (was_up, is_up) {
-                (true, false) => events.add_event(EventKind::UpstreamDown, server, upstream.clone()),
+                (true, false) => {
+                    events.add_event(EventKind::UpstreamDown, server, upstream.clone())
+                }
                 (false, true) => events.add_event(EventKind::UpstreamUp, server, upstream.clone()),
                 _ => {}
             }
@@ -118,12 +120,19 @@ struct Events<'a> {
 
 impl Events<'_> {
     fn add_event(&mut self, kind: EventKind, subject: &str, text: String) {
-        self.history.add_event(Event { at: self.at, kind, subject: subject.to_owned(), text, count: 1 });
+        self.history.add_event(Event {
+            at: self.at,
+            kind,
+            subject: subject.to_owned(),
+            text,
+            count: 1,
+        });
     }
 
     fn add_counted(&mut self, kind: EventKind, count: u64) {
         if count > 0 {
-            let (subject, text) = (String::new(), String::new());
+            let subject = String::new();
+            let text = String::new();
             self.history.add_event(Event { at: self.at, kind, subject, text, count });
         }
     }
@@ -139,7 +148,8 @@ fn difference(last: &Snapshot, now: &Snapshot, connections: u64, view: &EngineSt
         .map(|(now, last)| now.saturating_sub(*last))
         .collect();
     let count_of = |result: HandshakeResult| handshakes[result as usize];
-    let (full, resumed) = (count_of(HandshakeResult::Full), count_of(HandshakeResult::Resumed));
+    let full = count_of(HandshakeResult::Full);
+    let resumed = count_of(HandshakeResult::Resumed);
     let signatures = now.signatures.since(&last.signatures);
     Sample {
         at: millis(now.moment),
@@ -187,7 +197,8 @@ mod tests {
 
     #[test]
     fn engine_state_changes_are_recorded_once() {
-        let (mut sampler, mut history) = (Sampler::new(), History::new(10));
+        let mut sampler = Sampler::new();
+        let mut history = History::new(10);
         sampler.signers = view(&[("0", true, 0), ("1", true, 0)]).signers;
         for (at, engines) in [
             (1, [("0", true, 0), ("1", true, 0)]),

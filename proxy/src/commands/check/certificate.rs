@@ -22,7 +22,8 @@ pub(super) fn inspect(
     }
     let mut parsed: Vec<Numbered<'_>> = Vec::new();
     for (number, der) in (1..).zip(chain.certificates()) {
-        let duplicate = chain.certificates().iter().take(number - 1).position(|before| before == der);
+        let duplicate =
+            chain.certificates().iter().take(number - 1).position(|before| before == der);
         match (parse(der), duplicate) {
             (_, Some(duplicate)) => report.warnings.push(format!(
                 "certificate {number} is the same as certificate {}: leave it out",
@@ -53,8 +54,10 @@ impl Numbered<'_> {
 
     /// Returns an error message if the certificate is expired or not yet valid.
     fn validity_error(&self, now: OffsetDateTime) -> Option<String> {
-        let (validity, number) = (self.certificate.validity(), self.number);
-        let (from, until) = (validity.not_before.to_datetime(), validity.not_after.to_datetime());
+        let validity = self.certificate.validity();
+        let number = self.number;
+        let from = validity.not_before.to_datetime();
+        let until = validity.not_after.to_datetime();
         if now < from {
             Some(format!("certificate {number} is not valid before {}", from.date()))
         } else if now > until {

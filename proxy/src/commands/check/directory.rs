@@ -4,7 +4,7 @@ use std::path::Path;
 
 use time::OffsetDateTime;
 
-use super::{SiteReport, hosts, check_chain};
+use super::{SiteReport, check_chain, hosts};
 use crate::certs::chain::Chain;
 use crate::certs::directory::host_from_file_name;
 use crate::certs::health::uncovered_hosts;

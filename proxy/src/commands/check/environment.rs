@@ -46,8 +46,9 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     for upstream in implicit.chain(config.upstreams.iter().cloned()) {
         let upstream = Arc::new(upstream);
         servers.extend(upstream.servers.iter().map(|url| {
-            let (place, scheme, upstream) =
-                (url.place().clone(), url.scheme(), Some(Arc::clone(&upstream)));
+            let place = url.place().clone();
+            let scheme = url.scheme();
+            let upstream = Some(Arc::clone(&upstream));
             (url.to_string(), Server { place, scheme, upstream })
         }));
     }
@@ -66,7 +67,9 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     let (sender, results) = mpsc::channel();
     let mut waiting = BTreeMap::new();
     for (name, server) in servers.iter().take(MAX_PROBED_SERVERS) {
-        let (server, sender, sent) = (server.clone(), sender.clone(), name.clone());
+        let server = server.clone();
+        let sender = sender.clone();
+        let sent = name.clone();
         // The thread is detached, because name resolution may block indefinitely.
         let started = thread::Builder::new().name("reach".to_owned()).spawn(move || {
             let _ = sender.send((sent, probe(&server)));
@@ -141,7 +144,8 @@ pub(super) fn root_only_files(config: &Config, file: &Path) -> Option<String> {
     const MAX_LISTED: usize = 3;
     let all: Vec<_> =
         input_files(config, file).into_iter().filter(|path| is_root_only(path)).collect();
-    let shown: Vec<_> = all.iter().take(MAX_LISTED).map(|path| path.display().to_string()).collect();
+    let shown: Vec<_> =
+        all.iter().take(MAX_LISTED).map(|path| path.display().to_string()).collect();
     let more = match all.len().saturating_sub(MAX_LISTED) {
         0 => String::new(),
         more => format!(" and {more} more"),

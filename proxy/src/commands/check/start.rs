@@ -21,7 +21,8 @@ use crate::worker::listener;
 
 /// Returns the errors that prevent the proxy from starting, and warnings about those that might.
 pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<String>, Vec<String>) {
-    let (mut errors, mut warnings) = (Vec::new(), Vec::new());
+    let mut errors = Vec::new();
+    let mut warnings = Vec::new();
     match SharedResources::new(Arc::new(keys.share())) {
         Ok(resources) => {
             errors.extend(resources.start_errors(config).iter().map(ToString::to_string));
@@ -37,7 +38,8 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
         log.map(|path| (path, true)).into_iter().chain(pid_file.map(|path| (path, false)))
     {
         let Err(source) = writable(path) else { continue };
-        let (path, is_created_later) = (path.to_owned(), is_created_by_systemd(path));
+        let is_created_later = is_created_by_systemd(path);
+        let path = path.to_owned();
         let error = if is_log {
             StartError::AccessLog { path, source }
         } else {

@@ -36,7 +36,8 @@ fn generate_valid_for(names: &[&str], days: i64) -> TestChain {
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params
     };
-    let (root_key, intermediate_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let root_key = KeyPair::generate().unwrap();
+    let intermediate_key = KeyPair::generate().unwrap();
     let leaf_key = KeyPair::generate().unwrap();
     let root = ca("root").self_signed(&root_key).unwrap();
     let root_issuer = Issuer::new(ca("root"), &root_key);
@@ -77,7 +78,8 @@ fn a_good_chain_has_no_problem_and_wrong_orders_are_named() {
     let generated = generate(&["www.example.org"]);
     let good = generated.inspect(&[&generated.leaf, &generated.intermediate], 0);
     assert!(good.errors.is_empty() && good.warnings.is_empty(), "{good:?}");
-    let with_root = generated.inspect(&[&generated.leaf, &generated.intermediate, &generated.root], 0);
+    let with_root =
+        generated.inspect(&[&generated.leaf, &generated.intermediate, &generated.root], 0);
     assert!(with_root.errors.is_empty() && with_root.warnings[0].contains("root"), "{with_root:?}");
     let alone = generated.inspect(&[&generated.leaf], 0);
     assert!(alone.warnings[0].contains("intermediate"), "{alone:?}");
@@ -90,7 +92,9 @@ fn a_good_chain_has_no_problem_and_wrong_orders_are_named() {
 #[test]
 fn defects_that_clients_tolerate_are_warnings() {
     let generated = generate(&["www.example.org"]);
-    let (leaf, intermediate, root) = (&generated.leaf, &generated.intermediate, &generated.root);
+    let leaf = &generated.leaf;
+    let intermediate = &generated.intermediate;
+    let root = &generated.root;
     for (chain, warning) in [
         (vec![leaf, leaf, intermediate], "certificate 2 is the same as certificate 1"),
         (vec![leaf, root, intermediate], "not in order"),
@@ -154,7 +158,8 @@ fn the_proof_accepts_the_right_key_only() {
     verify(chain.spki(), scheme, b"message", &sign(&generated.leaf_key)).unwrap();
     verify(chain.spki(), scheme, b"another", &sign(&generated.leaf_key)).unwrap_err();
     verify(chain.spki(), scheme, b"message", &sign(&KeyPair::generate().unwrap())).unwrap_err();
-    verify(chain.spki(), SignatureScheme::Ed25519, b"message", &sign(&generated.leaf_key)).unwrap_err();
+    verify(chain.spki(), SignatureScheme::Ed25519, b"message", &sign(&generated.leaf_key))
+        .unwrap_err();
 }
 
 #[test]

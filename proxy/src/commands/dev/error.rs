@@ -8,16 +8,10 @@ use std::path::{Path, PathBuf};
 pub(crate) enum DevError {
     /// The state directory can't be created or accessed.
     #[error("can't store state in {}: {source}; choose another --state-dir", .path.display())]
-    StateDir {
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    StateDir { path: PathBuf, source: std::io::Error },
     /// A file in the state directory can't be read or written.
     #[error("can't use {}: {source}", .path.display())]
-    Io {
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    Io { path: PathBuf, source: std::io::Error },
     /// The path is too long for a Unix socket.
     #[error("{} is too long for a Unix socket (at most {limit} bytes): choose a shorter \
              --state-dir", .path.display())]
@@ -39,10 +33,7 @@ pub(crate) enum DevError {
     #[error(
         "can't listen on {address}: {source}; choose another --listen, port 0 selects a free one"
     )]
-    Listen {
-        address: SocketAddr,
-        source: std::io::Error,
-    },
+    Listen { address: SocketAddr, source: std::io::Error },
     /// The system's random generator failed.
     #[error("the system random number generator failed")]
     NoRandomness,

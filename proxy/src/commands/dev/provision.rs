@@ -89,7 +89,11 @@ fn ensure_cluster(state: &StateDir, endpoints: &[Endpoint]) -> Result<bool, DevE
     Ok(is_new)
 }
 
-fn ensure_key(client: &RefCell<Client>, label: &str, usage: Attributes) -> Result<KeyInfo, DevError> {
+fn ensure_key(
+    client: &RefCell<Client>,
+    label: &str,
+    usage: Attributes,
+) -> Result<KeyInfo, DevError> {
     let label: KeyLabel = label.parse().map_err(DevError::proxy)?;
     let mut client = client.borrow_mut();
     match client.call(&FindKey { key: KeySelector::Label(label.clone()) }) {

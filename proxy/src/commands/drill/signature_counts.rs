@@ -38,7 +38,8 @@ impl SignatureCounts {
     /// Returns the increase from `self` to `later`. Saturates at 0, because an engine's count
     /// resets when its connections are replaced.
     pub(super) fn delta_to(&self, later: &Self) -> Option<BTreeMap<String, u64>> {
-        let (before, now) = (self.0.as_ref()?, later.0.as_ref()?);
+        let before = self.0.as_ref()?;
+        let now = later.0.as_ref()?;
         let more = |(name, answers): (&String, &u64)| {
             let before = before.get(name).copied().unwrap_or(0);
             (name.clone(), answers.saturating_sub(before))
@@ -69,7 +70,9 @@ mod tests {
     #[test]
     fn the_delta_is_computed_per_engine() {
         let answers = |counts: &[(&str, u64)]| {
-            SignatureCounts(Some(counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()))
+            SignatureCounts(Some(
+                counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+            ))
         };
         let more = answers(&[("0", 5), ("1", 7)])
             .delta_to(&answers(&[("0", 5), ("1", 9), ("2", 3)]))

@@ -133,7 +133,11 @@ async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Er
         _ => return Err(error),
     };
     let client = &shared.client;
-    client.recorder.refused_requests.refused_unparsed(client.connection.remote.ip(), refused, &error);
+    client.recorder.refused_requests.refused_unparsed(
+        client.connection.remote.ip(),
+        refused,
+        &error,
+    );
     if refused == RefusedRequest::Reset {
         return Err(error);
     }

@@ -301,7 +301,9 @@ struct Rfc3339(OffsetDateTime);
 
 impl Display for Rfc3339 {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (date, time, offset) = (self.0.date(), self.0.time(), self.0.offset());
+        let date = self.0.date();
+        let time = self.0.time();
+        let offset = self.0.offset();
         let mut text = *b"0000-00-00T00:00:00.000+00:00";
         write_digits(&mut text[..4], date.year().unsigned_abs());
         write_digits(&mut text[5..7], u8::from(date.month()).into());
@@ -333,7 +335,8 @@ const MONTHS: [&[u8; 3]; 12] = [
 
 impl Display for Ncsa {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (date, time) = (self.0.date(), self.0.time());
+        let date = self.0.date();
+        let time = self.0.time();
         let mut text = *b"00/Jan/0000:00:00:00 +0000";
         write_digits(&mut text[..2], date.day().into());
         text[3..6].copy_from_slice(MONTHS[usize::from(u8::from(date.month()) - 1)]);

@@ -39,10 +39,8 @@ fn entry<'a>(
 
 #[test]
 fn json_common_and_combined_formats() {
-    let (referer, agent) = (
-        HeaderValue::from_static("https://a.example/?token=1"),
-        HeaderValue::from_static("curl/8"),
-    );
+    let referer = HeaderValue::from_static("https://a.example/?token=1");
+    let agent = HeaderValue::from_static("curl/8");
     let entry = entry("/a", Some(&referer), Some(&agent));
     assert_eq!(
         entry.json().to_string(),

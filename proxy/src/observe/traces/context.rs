@@ -46,7 +46,8 @@ fn parse(text: &[u8]) -> Option<(TraceId, SpanId, bool)> {
     if version == 0xff || !ends || !separated {
         return None;
     }
-    let (trace, span) = (hex(&known[3..35])?, hex(&known[36..52])?);
+    let trace = hex(&known[3..35])?;
+    let span = hex(&known[36..52])?;
     let [flags] = hex(&known[53..])?;
     let valid = trace != [0; 16] && span != [0; 8];
     valid.then_some((TraceId(trace), SpanId(span), flags & SAMPLED != 0))
@@ -148,7 +149,8 @@ mod tests {
     #[test]
     fn trace_context_round_trips() {
         let mut fields = headers(&["00-1-2-3", "junk"], &["a=1"]);
-        let (trace, span) = (TraceId([7; 16]), SpanId([1, 0, 0, 0, 0, 0, 0, 9]));
+        let trace = TraceId([7; 16]);
+        let span = SpanId([1, 0, 0, 0, 0, 0, 0, 9]);
         for (sampled, state) in [(true, Some(HeaderValue::from_static("c=3"))), (false, None)] {
             write(&mut fields, trace, span, sampled, state.as_ref());
             assert_eq!(Parent::from_headers(&fields), Some(Parent { trace, span, sampled, state }));

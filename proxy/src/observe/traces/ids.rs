@@ -21,7 +21,8 @@ impl Ids {
     }
 
     pub(super) fn trace(&self) -> TraceId {
-        let (high, low) = (u128::from(self.number()), u128::from(self.number()));
+        let high = u128::from(self.number());
+        let low = u128::from(self.number());
         TraceId((high << 64 | low).to_be_bytes())
     }
 

@@ -152,7 +152,8 @@ impl Sender {
     /// Sends the spans, retrying until the collector accepts them or [`RETRY_TIMEOUT`] expires.
     async fn deliver(&self, spans: &[Span], queue: &mpsc::Receiver<Vec<Span>>) {
         let body = Bytes::from(encode::request(&self.settings.service_name, spans));
-        let (count, began) = (spans.len() as u64, Instant::now());
+        let count = spans.len() as u64;
+        let began = Instant::now();
         let mut backoff = INITIAL_BACKOFF;
         let collector = self.settings.endpoint.as_ref().map_or("", CollectorUrl::authority);
         loop {
@@ -206,7 +207,8 @@ impl Sender {
     /// Sends one request, and returns the number of spans that the collector rejected permanently.
     async fn send(&self, body: Bytes) -> Result<u64, ExportError> {
         let Some(endpoint) = &self.settings.endpoint else { return Ok(0) };
-        let (path, configured) = (endpoint.path(), endpoint.configured_path());
+        let path = endpoint.path();
+        let configured = endpoint.configured_path();
         if !self.uses_configured_path.get() {
             let answer = self.send_to(endpoint, &path, body.clone()).await;
             let is_not_found = matches!(

@@ -50,7 +50,8 @@ impl Attributes {
     /// Adds a string attribute. Bytes that are not UTF-8 become U+FFFD.
     pub(super) fn text(&mut self, name: &'static str, value: impl AsRef<[u8]>) {
         let value = value.as_ref();
-        let mut text = String::from_utf8_lossy(&value[..value.len().min(MAX_TEXT_LEN)]).into_owned();
+        let mut text =
+            String::from_utf8_lossy(&value[..value.len().min(MAX_TEXT_LEN)]).into_owned();
         // The replacements may have made the text longer.
         text.truncate(text.floor_char_boundary(MAX_TEXT_LEN));
         text.shrink_to_fit();

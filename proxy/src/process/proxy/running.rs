@@ -63,7 +63,10 @@ pub(super) async fn drained(ended: &mut mpsc::UnboundedReceiver<()>) {
 
 /// Waits for a worker to exit unexpectedly, then drains the others so that the service manager can
 /// restart the proxy.
-pub(super) async fn drain_on_worker_exit(ended: &mut mpsc::UnboundedReceiver<()>, handle: &ShutdownHandle) {
+pub(super) async fn drain_on_worker_exit(
+    ended: &mut mpsc::UnboundedReceiver<()>,
+    handle: &ShutdownHandle,
+) {
     let _ = ended.recv().await;
     handle.request();
     drained(ended).await;

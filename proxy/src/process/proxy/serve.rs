@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::running::{ExitGuard, Running, Workers, drained, drain_on_worker_exit};
+use super::running::{ExitGuard, Running, Workers, drain_on_worker_exit, drained};
 use super::signals::Signals;
 use super::{Proxy, RunError};
 use crate::acme;
@@ -64,7 +64,9 @@ impl Proxy {
             (signals, Background::new(&mut self).map_err(RunError::Start)?)
         };
         let predecessor = self.predecessor.take();
-        let (shared, reloader, admin) = (Arc::clone(&self.shared), self.reloader(), self.admin);
+        let shared = Arc::clone(&self.shared);
+        let reloader = self.reloader();
+        let admin = self.admin;
         let main = MainThread { signals, handle, shared, reloader, admin };
         let running = self.start(&shutdown, predecessor.is_none())?;
         serving();
@@ -91,8 +93,9 @@ impl Proxy {
         let watch = CertificateWatch::start(self.reloader.clone()).map_err(RunError::Start)?;
         let mut workers = Workers { threads: Vec::new(), pid_file: self.pid_file, _watch: watch };
         for setup in self.workers {
-            let (shared, shutdown, alive) =
-                (Arc::clone(&self.shared), shutdown.clone(), alive.clone());
+            let shared = Arc::clone(&self.shared);
+            let shutdown = shutdown.clone();
+            let alive = alive.clone();
             let thread =
                 thread::Builder::new().name(format!("worker-{}", setup.number)).spawn(move || {
                     // The guard is dropped even if the thread panics.
@@ -133,8 +136,7 @@ impl Background {
             Arc::clone(&metrics.acme),
         );
         let sealer = tickets.for_shared_limits();
-        let limits =
-            process::shared_limits::run(generation.clone(), sealer, Arc::clone(metrics));
+        let limits = process::shared_limits::run(generation.clone(), sealer, Arc::clone(metrics));
         let maintenance = async move { tokio::join!(reopening, certificates, limits).0 };
         let attempt = Arc::new(Attempt::default());
         let Some(watched) = proxy.watched.take() else {
@@ -143,7 +145,8 @@ impl Background {
             let maintenance = Box::pin(maintenance);
             return Ok(Self { maintenance, successor: Box::pin(std::future::pending()), attempt });
         };
-        let reloads = reload::watch_config(proxy.reloader(), watched, signal(SignalKind::hangup())?);
+        let reloads =
+            reload::watch_config(proxy.reloader(), watched, signal(SignalKind::hangup())?);
         let program = Program::current()?;
         let asked = signal(SignalKind::user_defined2())?;
         let successor = hand_over(program, proxy.reloader(), asked, Arc::clone(&attempt));
@@ -326,7 +329,8 @@ async fn hand_over(
             tracing::error!("no other process takes over: a worker does not answer");
             continue;
         };
-        let (starting, attempt) = (program.clone(), Arc::clone(&attempt));
+        let starting = program.clone();
+        let attempt = Arc::clone(&attempt);
         let kept = reloader.generation().kept_certificates();
         let proxy = reloader.clone();
         let take_over = move || {

@@ -34,15 +34,12 @@ impl Sockets {
             };
             opened.map_err(|source| StartError::Listen { address, source })
         };
-        let (mut listening, mut listeners) = (Vec::new(), Vec::new());
+        let mut listening = Vec::new();
+        let mut listeners = Vec::new();
         for (configured, kind) in settings.listeners() {
             let opened = open(configured, workers)?;
             let actual = opened.first().and_then(|listener| listener.local_addr().ok());
-            listening.push(Listening {
-                configured,
-                actual: actual.unwrap_or(configured),
-                kind,
-            });
+            listening.push(Listening { configured, actual: actual.unwrap_or(configured), kind });
             let opened = opened.into_iter().enumerate();
             listeners.extend(opened.map(|(at, listener)| (at % workers, listener, kind)));
         }

@@ -111,7 +111,11 @@ impl WatchedConfig {
     /// Starts watching a configuration file. Call this before reading it, so that no change is
     /// missed.
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self { configuration: WatchedFiles::new(vec![path.clone()]), path, referenced: WatchedFiles::new(Vec::new()) }
+        Self {
+            configuration: WatchedFiles::new(vec![path.clone()]),
+            path,
+            referenced: WatchedFiles::new(Vec::new()),
+        }
     }
 
     /// Also watches the files that `config` refers to. Call this before reading them.
@@ -129,7 +133,8 @@ impl WatchedConfig {
 /// missed.
 fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcome {
     watched.configuration.mark_loaded();
-    let (mut is_temporary, mut others) = (false, BTreeSet::new());
+    let mut is_temporary = false;
+    let mut others = BTreeSet::new();
     let outcome = match Config::load(&watched.path) {
         Ok(config) => {
             watched.referenced = referenced(&config);

@@ -18,7 +18,7 @@ use crate::process::notify::WATCHDOG_PID;
 use crate::quic::Port;
 
 use super::{
-    Attempt, CERTIFICATES, END, UPGRADE_VAR, LISTENER, READY, WITH_CERTIFICATES, UPGRADE_UDP_VAR,
+    Attempt, CERTIFICATES, END, LISTENER, READY, UPGRADE_UDP_VAR, UPGRADE_VAR, WITH_CERTIFICATES,
 };
 
 /// Timeout for the new process to become ready. It is longer than that process's own timeout for

@@ -9,7 +9,8 @@ use crate::config::Config;
 /// Returns errors and warnings for a proxy with these addresses.
 fn listening(listen: &[&str], admin: &str) -> (Vec<String>, Vec<String>) {
     let config = format!("[proxy]\nlisten = {listen:?}\nadmin-listen = {admin:?}\n");
-    let (mut errors, mut warnings) = (Vec::new(), Vec::new());
+    let mut errors = Vec::new();
+    let mut warnings = Vec::new();
     addresses(&Config::parse(&config).unwrap(), &mut errors, &mut warnings);
     (errors, warnings)
 }
@@ -35,7 +36,8 @@ fn a_foreign_address_is_an_error_and_a_port_in_use_a_warning() {
 #[test]
 fn overlapping_addresses_are_an_error() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let (any, one) = (format!("0.0.0.0:{port}"), format!("127.0.0.1:{port}"));
+    let any = format!("0.0.0.0:{port}");
+    let one = format!("127.0.0.1:{port}");
     let (errors, _) = listening(&[&any], &one);
     assert!(errors[0].contains(&format!("{any} already uses this port")), "{errors:?}");
     let other = SocketAddr::from(([127, 0, 0, 2], port)).to_string();
