@@ -93,7 +93,7 @@ fn drill(args: &DrillArgs) -> Result<bool, Error> {
         disturbance,
         at: match args.at {
             Some(At::After(time)) => Moment::After(time),
-            Some(At::Share(percent)) => percent.of(extent),
+            Some(At::Share(percent)) => percent.to_moment(extent),
             None => Moment::middle_of(extent),
         },
         load,

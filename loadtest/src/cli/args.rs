@@ -204,7 +204,7 @@ impl At {
 }
 
 impl Percent {
-    pub(super) fn of(self, extent: Extent) -> Moment {
+    pub(super) fn to_moment(self, extent: Extent) -> Moment {
         match extent {
             Extent::Count(count) => {
                 let share = u128::from(count) * u128::from(self.0) / 100;
@@ -254,9 +254,9 @@ mod tests {
         assert_eq!(At::parse("3s"), Ok(At::After(Duration::from_secs(3))));
         assert_eq!(At::parse("50%"), Ok(At::Share(Percent(50))));
         assert!(At::parse("101%").is_err());
-        assert_eq!(Percent(50).of(Extent::Count(2000)), Moment::Handshakes(1000));
+        assert_eq!(Percent(50).to_moment(Extent::Count(2000)), Moment::Handshakes(1000));
         assert_eq!(
-            Percent(30).of(Extent::Duration(Duration::from_secs(10))),
+            Percent(30).to_moment(Extent::Duration(Duration::from_secs(10))),
             Moment::After(Duration::from_secs(3))
         );
     }

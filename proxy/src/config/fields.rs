@@ -158,14 +158,14 @@ mod tests {
 
     #[test]
     fn hsts_is_what_browsers_understand() {
-        for good in [
+        for valid in [
             "max-age=0",
             "max-age=31536000; includeSubDomains",
             "max-age=1;includeSubDomains;preload",
         ] {
-            assert!(good.parse::<Hsts>().is_ok(), "{good}");
+            assert!(valid.parse::<Hsts>().is_ok(), "{valid}");
         }
-        for bad in [
+        for invalid in [
             "",
             "1y",
             "max-age=",
@@ -174,7 +174,7 @@ mod tests {
             "max-age=1; includeSubdomain",
             "max-age=1,x",
         ] {
-            assert!(bad.parse::<Hsts>().is_err(), "{bad}");
+            assert!(invalid.parse::<Hsts>().is_err(), "{invalid}");
         }
     }
 }

@@ -47,12 +47,12 @@ mod tests {
 
     #[test]
     fn a_host_may_have_a_port_and_nothing_else() {
-        for good in ["app.internal", "app.internal:8080", "10.0.0.1", "[2001:db8::1]:80", "my_app"]
+        for valid in ["app.internal", "app.internal:8080", "10.0.0.1", "[2001:db8::1]:80", "my_app"]
         {
-            assert_eq!(HostHeader::parse(good).unwrap().as_str(), good);
+            assert_eq!(HostHeader::parse(valid).unwrap().as_str(), valid);
         }
-        for bad in ["", "http://a", "a/b", "a b", "u@a", "$host", "a:b"] {
-            assert_eq!(HostHeader::parse(bad), None, "{bad}");
+        for invalid in ["", "http://a", "a/b", "a b", "u@a", "$host", "a:b"] {
+            assert_eq!(HostHeader::parse(invalid), None, "{invalid}");
         }
     }
 }

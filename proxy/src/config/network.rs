@@ -115,7 +115,7 @@ mod tests {
             assert!(parsed.contains(inside.parse().unwrap()), "{network} {inside}");
             assert!(!parsed.contains(outside.parse().unwrap()), "{network} {outside}");
         }
-        for bad in [
+        for invalid in [
             "",
             "10.0.0.0/33",
             "10.0.0.1/8",
@@ -125,7 +125,7 @@ mod tests {
             "10.0.0.0/",
             "10/8",
         ] {
-            assert!(bad.parse::<Network>().is_err(), "{bad}");
+            assert!(invalid.parse::<Network>().is_err(), "{invalid}");
         }
     }
 }

@@ -77,7 +77,7 @@ mod tests {
             (rate.period(), rate.burst()),
             (Duration::from_millis(100), Duration::from_secs(60))
         );
-        for bad in [
+        for invalid in [
             "",
             "10",
             "/s",
@@ -90,7 +90,7 @@ mod tests {
             "1000001/s",
             "9999999999/s",
         ] {
-            assert!(bad.parse::<Rate>().is_err(), "{bad}");
+            assert!(invalid.parse::<Rate>().is_err(), "{invalid}");
         }
     }
 }

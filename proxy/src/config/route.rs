@@ -101,14 +101,14 @@ mod tests {
 
     #[test]
     fn ambiguous_paths_are_rejected() {
-        for good in ["/", "/api", "/api/", "/a/b.c/@x"] {
-            assert!(good.parse::<RoutePath>().is_ok(), "{good}");
+        for valid in ["/", "/api", "/api/", "/a/b.c/@x"] {
+            assert!(valid.parse::<RoutePath>().is_ok(), "{valid}");
         }
-        for bad in [
+        for invalid in [
             "", "api", "//", "/a//b", "/a/../b", "/.", "/a%20b", "/a?b", "/a;b", "/ä", "/a\\b",
             "/a b",
         ] {
-            assert!(bad.parse::<RoutePath>().is_err(), "{bad}");
+            assert!(invalid.parse::<RoutePath>().is_err(), "{invalid}");
         }
     }
 }

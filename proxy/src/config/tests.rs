@@ -359,7 +359,7 @@ fn rules_between_keys_are_checked() {
 
 #[test]
 fn hosts_are_dns_names() {
-    for good in [
+    for valid in [
         "localhost",
         "a.b",
         "*.example.org",
@@ -368,14 +368,14 @@ fn hosts_are_dns_names() {
         "1.example",
         "3com",
     ] {
-        assert!(good.parse::<HostPattern>().is_ok(), "{good}");
+        assert!(valid.parse::<HostPattern>().is_ok(), "{valid}");
     }
     let long = format!("{}.example", "a".repeat(64));
-    for bad in [
+    for invalid in [
         "", "*.", ".", "a..b", "a.", "-a.b", "a-.b", "*a.b", "**.b", "a/b", "10.0.0.1", "[::1]",
         &long,
     ] {
-        assert!(bad.parse::<HostPattern>().is_err(), "{bad}");
+        assert!(invalid.parse::<HostPattern>().is_err(), "{invalid}");
     }
 }
 

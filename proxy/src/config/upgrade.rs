@@ -56,10 +56,10 @@ mod tests {
 
     #[test]
     fn protocols_that_tunnel_http_are_rejected() {
-        for good in ["tcp", "SPDY/3.1", "irc/6.9"] {
-            assert!(good.parse::<UpgradeProtocol>().is_ok(), "{good}");
+        for valid in ["tcp", "SPDY/3.1", "irc/6.9"] {
+            assert!(valid.parse::<UpgradeProtocol>().is_ok(), "{valid}");
         }
-        for (bad, reason) in [
+        for (invalid, reason) in [
             ("h2c", "bypass"),
             ("HTTP/2.0", "bypass"),
             ("TLS/1.2", "bypass"),
@@ -68,8 +68,8 @@ mod tests {
             ("", "write a protocol"),
             ("a/b/c", "write a protocol"),
         ] {
-            let error = bad.parse::<UpgradeProtocol>().unwrap_err().to_string();
-            assert!(error.contains(reason), "{bad}: {error}");
+            let error = invalid.parse::<UpgradeProtocol>().unwrap_err().to_string();
+            assert!(error.contains(reason), "{invalid}: {error}");
         }
     }
 }

@@ -40,7 +40,7 @@ pub struct UpstreamSettings {
     /// The load balancing method.
     #[serde(default)]
     pub balance: Balance,
-    /// What `balance = "hash"` hashes: `client-address`, `header:NAME` or `cookie:NAME`.
+    /// The key for `balance = "hash"`: `client-address`, `header:NAME` or `cookie:NAME`.
     #[serde(default)]
     #[schemars(with = "String")]
     pub hash_by: HashBy,
@@ -158,7 +158,7 @@ pub enum Balance {
     Hash,
 }
 
-/// What `balance = "hash"` hashes.
+/// The key for `balance = "hash"`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum HashBy {
     /// The client's address.

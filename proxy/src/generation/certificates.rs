@@ -20,7 +20,7 @@ use crate::config::{Config, SiteSettings};
 use crate::outgoing::trust::TrustError;
 use crate::signing::{End, ProofError};
 
-/// What a certificate is used for.
+/// The intended use of a certificate.
 #[derive(Clone, Copy)]
 struct Purpose<'a> {
     end: End,

@@ -13,13 +13,13 @@ pub const GET: u8 = 0xd1;
 pub const POST: u8 = 0xd4;
 
 /// Returns the header of a frame with a payload of `length` bytes.
-pub fn announcing(kind: u8, length: u64) -> Vec<u8> {
+pub fn frame_header(kind: u8, length: u64) -> Vec<u8> {
     [&[kind][..], &(length | 3 << 62).to_be_bytes()].concat()
 }
 
 /// Returns a complete frame.
 pub fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
-    [&announcing(kind, payload.len() as u64), payload].concat()
+    [&frame_header(kind, payload.len() as u64), payload].concat()
 }
 
 /// Returns a `HEADERS` frame that requests `/`. Names and values in `fields` must be shorter than

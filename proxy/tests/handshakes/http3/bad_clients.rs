@@ -2,7 +2,7 @@
 
 use std::net::UdpSocket;
 
-use hsm_bench_clients::http3::raw::{DATA, GET, HEADERS, POST, SETTINGS, announcing, frame, head};
+use hsm_bench_clients::http3::raw::{DATA, GET, HEADERS, POST, SETTINGS, frame_header, frame, head};
 use quinn::{ConnectionError, ReadError, ReadToEndError};
 
 use super::{A, config, event, in_background, with_clients};
@@ -50,7 +50,7 @@ fn invalid_requests_reset_the_stream_or_close_the_connection() {
         ("a body first", frame(DATA, b"x"), &Outcome::Closed(0x105)),
         ("settings", frame(SETTINGS, b""), &Outcome::Closed(0x105)),
         ("a frame of HTTP/2", frame(6, b""), &Outcome::Closed(0x105)),
-        ("a head that is cut off", announcing(HEADERS, 9), &Outcome::Closed(0x106)),
+        ("a head that is cut off", frame_header(HEADERS, 9), &Outcome::Closed(0x106)),
         ("the dynamic table", frame(HEADERS, &[2, 0, 0x80]), &Outcome::Closed(0x200)),
         ("no method", frame(HEADERS, &[0, 0, 0xd7, 0xc1]), &malformed),
         ("capitals", with("X-Name", "1"), &malformed),
@@ -72,7 +72,7 @@ fn invalid_requests_reset_the_stream_or_close_the_connection() {
         };
         assert!(is_refused(outcome(&proxy, &with("content-length", "18446744073709551716")).await));
         assert_eq!(upstream.connections(), 0);
-        let cut = [head(POST, A, &[]), announcing(DATA, 9), b"x".to_vec()].concat();
+        let cut = [head(POST, A, &[]), frame_header(DATA, 9), b"x".to_vec()].concat();
         assert_eq!(outcome(&proxy, &cut).await, Outcome::Closed(0x106));
         let short = [head(POST, A, &[("content-length", "5")]), frame(DATA, b"x")].concat();
         assert!(is_refused(outcome(&proxy, &short).await));
@@ -89,7 +89,7 @@ fn unknown_and_empty_frames_are_skipped_and_a_huge_head_is_not_read() {
     with_clients(async {
         let unknown = frame(0x21, b"skip");
         let odd = [unknown.clone(), head(GET, A, &[]), frame(DATA, b""), unknown].concat();
-        for (bytes, part) in [(odd, &b"full TLSv1.3"[..]), (announcing(HEADERS, 1 << 40), b"431")] {
+        for (bytes, part) in [(odd, &b"full TLSv1.3"[..]), (frame_header(HEADERS, 1 << 40), b"431")] {
             let Outcome::Response(response) = outcome(&proxy, &bytes).await else { panic!() };
             assert!(contains_bytes(&response, part), "{response:?}");
         }
