@@ -72,8 +72,7 @@ pub enum DrillError {
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The load ended before the engine was disturbed.
-    #[error("the load ended after {}, before the engine was to be disturbed: ask for more, or for \
-             an earlier --at", human(*.0))]
+    #[error("the load ended after {}, before the engine was disturbed: use a longer load or an earlier --at", human(*.0))]
     EndedEarly(Duration),
     /// The undisturbed round failed, so there is nothing to compare with.
     #[error("{0} handshakes failed in the undisturbed round, {1}; fix that first")]

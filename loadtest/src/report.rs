@@ -174,7 +174,7 @@ impl fmt::Display for Report {
             )?;
         }
         if self.elsewhere > 0 {
-            writeln!(f, "{} at another address than the first", thousands(self.elsewhere))?;
+            writeln!(f, "{} at a fallback address", thousands(self.elsewhere))?;
         }
         if self.abandoned > 0 {
             writeln!(f, "{} were aborted", thousands(self.abandoned))?;

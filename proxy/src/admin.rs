@@ -144,7 +144,7 @@ async fn handle_request(
         && !is_trusted_host(request, &sources.generation.borrow().admin_hosts)
     {
         let text =
-            "this name is not one of proxy.admin-hosts; ask by an IP address or by localhost\n";
+            "this name is not in proxy.admin-hosts; use an IP address or localhost\n";
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text.to_owned());
     }
     match path {

@@ -220,7 +220,7 @@ fn parse_rate(text: &str) -> Result<f64, InvalidRate> {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("write a time like 3s, or a share like 50%")]
+#[error("write a time like 3s, or a percentage like 50%")]
 struct InvalidAt;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]

@@ -204,7 +204,7 @@ pub enum ReplicaError {
         path: PathBuf,
     },
     /// The process no longer exists.
-    #[error("engine {number} doesn't run: there is no process {pid}")]
+    #[error("engine {number} is not running: there is no process {pid}")]
     Gone {
         /// The process.
         pid: i32,

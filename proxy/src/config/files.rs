@@ -30,7 +30,7 @@ pub(super) fn one_or_more<'de, D: Deserializer<'de>>(
             let mut paths: Vec<PathBuf> = Vec::new();
             while let Some(path) = seq.next_element()? {
                 if paths.contains(&path) {
-                    return Err(Error::custom(format!("{} is named twice", path.display())));
+                    return Err(Error::custom(format!("{} is listed twice", path.display())));
                 }
                 paths.push(path);
                 if paths.len() > MAX_FILES {

@@ -39,7 +39,7 @@ impl Redirect {
             return Err(SYNTAX_HINT);
         }
         if uri.authority().is_none_or(|authority| authority.as_str().contains('@')) {
-            return Err("it names a host, without a user name");
+            return Err("it must have a host and no user name");
         }
         let has_query_or_fragment = address.contains(['?', '#']);
         // `http::Uri` gives an address without a path the path "/".

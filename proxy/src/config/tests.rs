@@ -167,14 +167,14 @@ fn rules_between_keys_are_checked() {
             "write it as tcp://10.0.0.5:443",
         ),
         ("[proxy]\nlisten = []".to_owned(), ":2:10: proxy.listen is empty"),
-        ("[proxy]\nlisten = [\"[::1]:1\", \"[::1]:1\"]".to_owned(), "listened on twice"),
+        ("[proxy]\nlisten = [\"[::1]:1\", \"[::1]:1\"]".to_owned(), "listed twice"),
         (
             "[proxy]\nlisten = [\"[::1]:1\"]\nadmin-listen = \"[::1]:1\"".to_owned(),
-            ":3:16: [::1]:1 is listened on twice",
+            ":3:16: [::1]:1 is listed twice",
         ),
         (
             "[proxy]\nlisten = [\"[::1]:1\"]\nredirect-listen = [\"[::1]:1\"]".to_owned(),
-            "listened on twice",
+            "listed twice",
         ),
         (
             "[proxy]\nredirect-port = 0".to_owned(),
@@ -189,7 +189,7 @@ fn rules_between_keys_are_checked() {
             "expected socket address, not 443: write an IP address and a port",
         ),
         ("[[site]]\ncert = []".to_owned(), "at least one file"),
-        ("[[site]]\ncert = [\"/c\", \"/c\"]".to_owned(), "/c is named twice"),
+        ("[[site]]\ncert = [\"/c\", \"/c\"]".to_owned(), "/c is listed twice"),
         ("[[site]]\ncert = [\"/c\", \"acme\"]".to_owned(), "\"acme\" must be the only value"),
         (acme("a.example", ""), ":1:1: cert = \"acme\" needs `terms-agreed = true` in [acme]"),
         (
@@ -515,7 +515,7 @@ fn the_catch_all_host_needs_a_certificate_directory() {
         (site("*", "\"/certs/\"") + "ocsp = \"/a.der\"\n", "have no stapled responses"),
         (
             format!("[tls]\ndefault-site = \"*\"\n{}", site("*", "\"/certs/\"")),
-            "which one is meant?",
+            "has no single certificate",
         ),
         (passthrough.to_owned(), "for a [[site]] with a directory"),
         ("[proxy]\nadmin-hosts = [\"*\"]\n".to_owned(), "for a [[site]] with a directory"),

@@ -32,7 +32,7 @@ impl FromStr for UpgradeProtocol {
             ));
         }
         match name.to_ascii_lowercase().as_str() {
-            "websocket" => Err(invalid("WebSockets pass without being listed")),
+            "websocket" => Err(invalid("WebSockets are allowed without being listed")),
             "h2c" | "http" | "tls" => Err(invalid(
                 "it would let requests bypass this proxy's rules: clients negotiate HTTP/2 with \
                  ALPN",

@@ -81,7 +81,7 @@ pub enum StartError {
         site: String,
     },
     /// A UDP address for HTTP/3 can't be bound.
-    #[error("proxy.http3: can't listen on {address} by UDP: {source}{}",
+    #[error("proxy.http3: can't listen on {address} (UDP): {source}{}",
             listen_hint(.source).replace("ss -ltnp", "ss -lunp"))]
     ListenUdp {
         /// The address.
@@ -116,9 +116,9 @@ pub enum StartError {
 /// Returns a hint to append to a bind error.
 fn listen_hint(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => ": another program has the port, `ss -ltnp` shows which",
+        io::ErrorKind::AddrInUse => ": another program is using the port; `ss -ltnp` shows which",
         io::ErrorKind::AddrNotAvailable => {
-            ": this machine has no such address, `ip address` shows those that it has"
+            ": this machine has no such address; `ip address` lists its addresses"
         }
         io::ErrorKind::PermissionDenied => {
             ": the service lacks permission (systemd: AmbientCapabilities=CAP_NET_BIND_SERVICE)"

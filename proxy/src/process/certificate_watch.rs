@@ -105,7 +105,7 @@ impl Checker {
             match reloader.renew().map_err(|error| error.to_string()) {
                 Ok(()) => {
                     tracing::info!(
-                        "reloaded: a certificate that was not good enough before is served now"
+                        "reloaded: a certificate that was held back is now served"
                     );
                 }
                 Err(error) if error == self.last_error => {}

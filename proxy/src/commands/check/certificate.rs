@@ -157,7 +157,7 @@ fn check_path(
             "self-signed: clients trust it only if configured to".to_owned()
         } else {
             let issuer = leaf.certificate.issuer();
-            format!("the file ends here; clients must know its issuer, \"{issuer}\", already")
+            format!("no chain follows; clients must already know the issuer, \"{issuer}\"")
         });
     } else if others.iter().any(|other| other.is_issued_by(other)) {
         report

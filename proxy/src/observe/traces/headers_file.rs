@@ -27,7 +27,7 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
     }
     if metadata.mode() & 0o007 != 0 {
         return Err(unreadable(io::Error::other(
-            "everybody may read it, or change it: chmod o= it",
+            "other users can read or change it: run chmod o= on it",
         )));
     }
     let text = keycore_files::read_secret(path, MAX_FILE_LEN).map_err(unreadable)?;

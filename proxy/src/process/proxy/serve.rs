@@ -180,7 +180,7 @@ impl MainThread {
             let taken = tokio::select! {
                 taken = take_over(predecessor, &self.shared, &workers, listen) => taken,
                 () = self.signals.next() => {
-                    Err(RunError::TakeOver("it is told to end".to_owned()))
+                    Err(RunError::TakeOver("received a termination signal".to_owned()))
                 }
             };
             if let Err(error) = taken {
@@ -285,7 +285,7 @@ async fn take_over(
     };
     if timeout(READY_TIMEOUT, ready).await.is_err() {
         return Err(RunError::TakeOver(format!(
-            "no engine can be asked within {} s",
+            "no engine became reachable within {} s",
             READY_TIMEOUT.as_secs()
         )));
     }
@@ -326,7 +326,7 @@ async fn hand_over(
         asked.recv().await;
         tracing::info!("SIGUSR2: starting a new process");
         let Ok(sockets) = timeout(SHARE_TIMEOUT, reloader.sockets()).await else {
-            tracing::error!("no other process takes over: a worker does not answer");
+            tracing::error!("upgrade failed: a worker is not responding");
             continue;
         };
         let starting = program.clone();
@@ -341,9 +341,9 @@ async fn hand_over(
         match spawn_blocking(take_over).await {
             Ok(Ok(successor)) => return successor,
             Ok(Err(error)) => {
-                tracing::error!(%error, "no other process takes over: this one goes on");
+                tracing::error!(%error, "upgrade failed: this process keeps serving");
             }
-            Err(error) => tracing::error!(%error, "no other process takes over: this one goes on"),
+            Err(error) => tracing::error!(%error, "upgrade failed: this process keeps serving"),
         }
     }
 }

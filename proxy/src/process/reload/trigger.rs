@@ -50,7 +50,7 @@ pub(crate) async fn watch_config(
             (outcome, watched)
         };
         let Ok((outcome, back)) = tokio::task::spawn_blocking(reload).await else {
-            tracing::error!("a reload panicked, see above: there will be no further one");
+            tracing::error!("a reload panicked, see above: reloading is disabled");
             notify("READY=1\nSTATUS=can't reload any more");
             return std::future::pending().await;
         };
@@ -64,7 +64,7 @@ pub(crate) async fn watch_config(
 }
 
 /// The logged reason for a retry.
-const RETRY: &str = "what was in the way may be gone";
+const RETRY: &str = "retrying after a transient failure";
 
 /// The initial delay before retrying after a transient failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(2);

@@ -138,7 +138,7 @@ fn await_ready(
         Ok(0) => {
             attempt.failed();
             match child.wait() {
-                Ok(status) => format!("it ended with {status}; its log lines say why"),
+                Ok(status) => format!("it exited with {status}; see its log for the reason"),
                 Err(error) => error.to_string(),
             }
         }

@@ -23,7 +23,7 @@ fn a_foreign_address_is_an_error_and_a_port_in_use_a_warning() {
         errors[0].starts_with("can't listen on 203.0.113.1:443: ") && errors.len() == 2,
         "{errors:?}"
     );
-    assert!(errors[0].ends_with("`ip address` shows those that it has"), "{errors:?}");
+    assert!(errors[0].ends_with("`ip address` lists its addresses"), "{errors:?}");
     assert_eq!(warnings, Vec::<String>::new());
 
     let holder = TcpListener::bind("127.0.0.1:0").unwrap();
