@@ -89,7 +89,7 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
     let document = browser.document(DESKTOP, &url);
     assert_eq!(text_of(&document, "headline"), "Serving; both engines answer");
     for expected in
-        ["engine-0", "engine-1", "localhost", "● up", " days", "nothing in common, or no TLS"]
+        ["engine-0", "engine-1", "localhost", "● up", " days", "negotiation failed, or not TLS"]
     {
         assert!(document.contains(expected), "{expected}: {document}");
     }
