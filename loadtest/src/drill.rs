@@ -72,7 +72,8 @@ pub enum DrillError {
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The load ended before the engine was disturbed.
-    #[error("the load ended after {}, before the engine was disturbed: use a longer load or an earlier --at", human(*.0))]
+    #[error("the load ended after {}, before the engine was disturbed: use a longer load or \
+             an earlier --at", human(*.0))]
     EndedEarly(Duration),
     /// The undisturbed round failed, so there is nothing to compare with.
     #[error("{0} handshakes failed in the undisturbed round, {1}; fix that first")]
@@ -198,7 +199,9 @@ impl Drill {
         tokio::select! {
             biased;
             () = self.at.reached(load) => {}
-            _ = ended.wait_for(|ended| *ended) => return Err(DrillError::EndedEarly(load.started().elapsed())),
+            _ = ended.wait_for(|ended| *ended) => {
+                return Err(DrillError::EndedEarly(load.started().elapsed()));
+            }
         }
         let process = self.replica.process()?;
         let pid = process.pid();

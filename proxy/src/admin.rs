@@ -112,7 +112,10 @@ async fn connection(
         let sources = Arc::clone(&sources);
         let status = Rc::clone(&status);
         let shutdown = shutdown.clone();
-        async move { Ok::<_, Infallible>(handle_request(&request, &sources, &status, &shutdown).await) }
+        async move {
+            let response = handle_request(&request, &sources, &status, &shutdown).await;
+            Ok::<_, Infallible>(response)
+        }
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -143,8 +146,7 @@ async fn handle_request(
     if !matches!(path, "/healthz" | "/readyz")
         && !is_trusted_host(request, &sources.generation.borrow().admin_hosts)
     {
-        let text =
-            "this name is not in proxy.admin-hosts; use an IP address or localhost\n";
+        let text = "this name is not in proxy.admin-hosts; use an IP address or localhost\n";
         return respond(StatusCode::MISDIRECTED_REQUEST, TEXT, text.to_owned());
     }
     match path {

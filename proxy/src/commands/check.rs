@@ -122,7 +122,7 @@ fn check_client_cert(
     let mut report = SiteReport { hosts, file: Some(path.to_owned()), ..SiteReport::default() };
     match Chain::load(path) {
         Ok(chain) => {
-            check_chain(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report)
+            check_chain(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),
     }

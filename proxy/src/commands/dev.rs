@@ -145,11 +145,12 @@ mod tests {
     fn another_proxys_port_is_not_shared() {
         let other =
             crate::worker::listener::bind(SocketAddr::from(([127, 0, 0, 1], 0)), 1).unwrap();
-        let taken = other[0].local_addr().unwrap();
-        assert!(
-            matches!(check_bindable(taken), Err(DevError::Listen { address, .. }) if address == taken)
-        );
+        let bound = other[0].local_addr().unwrap();
+        assert!(matches!(
+            check_bindable(bound),
+            Err(DevError::Listen { address, .. }) if address == bound
+        ));
         drop(other);
-        check_bindable(taken).unwrap();
+        check_bindable(bound).unwrap();
     }
 }

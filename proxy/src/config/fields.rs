@@ -87,8 +87,8 @@ impl FromStr for Hsts {
     type Err = InvalidField;
 
     fn from_str(text: &str) -> Result<Self, InvalidField> {
-        const SYNTAX_HINT: &str = "write it as \"max-age=31536000; includeSubDomains\", in seconds, \
-             optionally followed by `preload`";
+        const SYNTAX_HINT: &str = "write it as \"max-age=31536000; includeSubDomains\", in \
+                                   seconds, optionally followed by `preload`";
         let invalid = || InvalidField { text: text.to_owned(), reason: SYNTAX_HINT };
         let mut directives = text.split(';').map(str::trim);
         let age = directives

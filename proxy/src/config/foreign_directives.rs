@@ -1,8 +1,9 @@
 //! Suggestions for unknown keys that are directives of other web servers.
 
 /// Advice for a configuration key that names a private key file.
-const PRIVATE_KEY_HINT: &str = "private keys are in the engines, not in files here: import this one with `hsm key import --usage tls-server`, and name its \
-                                   certificate in `cert`";
+const PRIVATE_KEY_HINT: &str = "private keys are in the engines, not in files here: import this \
+                                one with `hsm key import --usage tls-server`, and name its \
+                                certificate in `cert`";
 
 /// Directives of nginx, HAProxy, Traefik, Apache and Caddy (normalized by [`normalize`]), with the
 /// equivalent key here.

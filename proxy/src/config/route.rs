@@ -53,7 +53,8 @@ impl FromStr for RoutePath {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(&byte);
         if !text.bytes().all(plain) {
             return invalid(
-                "write letters, digits and -._~!$&'()*+,=:@ as they are; other characters are not allowed",
+                "write letters, digits and -._~!$&'()*+,=:@ as they are; other characters are \
+                 not allowed",
             );
         }
         let mut segments = text[1..].split('/').peekable();

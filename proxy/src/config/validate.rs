@@ -119,7 +119,8 @@ fn directories(config: &Config) -> Result<(), Violation> {
         let reason = match site.cert.is_looked_up() {
             false if any => {
                 "host \"*\" needs a directory of certificates, as in cert \
-                 = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": a single certificate can't cover all names"
+                 = \"/etc/hsm-proxy/certs/\", or cert = \"cluster\": a single certificate can't \
+                 cover all names"
             }
             true if !site.ocsp.is_empty() => {
                 "ocsp requires explicit certificate files: certificates from a directory or the \
@@ -144,7 +145,8 @@ fn default_site(config: &Config) -> Result<(), Violation> {
     let Some(name) = &config.tls.default_site else { return Ok(()) };
     let reason = match config.sites.iter().find(|site| site.host.contains(name)) {
         Some(site) if site.cert.is_looked_up() => {
-            "whose certificates are in a directory or in the cluster, so it has no single certificate"
+            "whose certificates are in a directory or in the cluster, so it has no single \
+             certificate"
         }
         Some(_) => return Ok(()),
         None => "which is no [[site]]'s host: use a host exactly as it is written in the site",

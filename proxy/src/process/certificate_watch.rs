@@ -104,9 +104,7 @@ impl Checker {
         if generation.can_be_renewed(&resources.known_keys, now, was_set) {
             match reloader.renew().map_err(|error| error.to_string()) {
                 Ok(()) => {
-                    tracing::info!(
-                        "reloaded: a certificate that was held back is now served"
-                    );
+                    tracing::info!("reloaded: a certificate that was held back is now served");
                 }
                 Err(error) if error == self.last_error => {}
                 Err(error) => {

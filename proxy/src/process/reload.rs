@@ -132,7 +132,11 @@ impl Reloader {
     pub(crate) fn steer(&self) {
         for port in self.ports() {
             if let Err(error) = port.steer() {
-                tracing::error!(address = %port.address(), %error, "can't accept new HTTP/3 clients");
+                tracing::error!(
+                    address = %port.address(),
+                    %error,
+                    "can't accept new HTTP/3 clients"
+                );
             }
         }
     }

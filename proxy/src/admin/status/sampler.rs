@@ -102,7 +102,7 @@ impl Sampler {
                 self.servers.get(&(upstream.clone(), server.clone())).copied().unwrap_or(true);
             match (was_up, is_up) {
                 (true, false) => {
-                    events.add_event(EventKind::UpstreamDown, server, upstream.clone())
+                    events.add_event(EventKind::UpstreamDown, server, upstream.clone());
                 }
                 (false, true) => events.add_event(EventKind::UpstreamUp, server, upstream.clone()),
                 _ => {}

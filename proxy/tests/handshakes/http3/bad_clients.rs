@@ -2,7 +2,9 @@
 
 use std::net::UdpSocket;
 
-use hsm_bench_clients::http3::raw::{DATA, GET, HEADERS, POST, SETTINGS, frame_header, frame, head};
+use hsm_bench_clients::http3::raw::{
+    DATA, GET, HEADERS, POST, SETTINGS, frame, frame_header, head,
+};
 use quinn::{ConnectionError, ReadError, ReadToEndError};
 
 use super::{A, config, event, in_background, with_clients};
@@ -89,7 +91,8 @@ fn unknown_and_empty_frames_are_skipped_and_a_huge_head_is_not_read() {
     with_clients(async {
         let unknown = frame(0x21, b"skip");
         let odd = [unknown.clone(), head(GET, A, &[]), frame(DATA, b""), unknown].concat();
-        for (bytes, part) in [(odd, &b"full TLSv1.3"[..]), (frame_header(HEADERS, 1 << 40), b"431")] {
+        for (bytes, part) in [(odd, &b"full TLSv1.3"[..]), (frame_header(HEADERS, 1 << 40), b"431")]
+        {
             let Outcome::Response(response) = outcome(&proxy, &bytes).await else { panic!() };
             assert!(contains_bytes(&response, part), "{response:?}");
         }
