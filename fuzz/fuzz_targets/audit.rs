@@ -1,5 +1,5 @@
-//! A segment of an audit log: as it is, and as the entries of a log with every number and hash
-//! right, each of the length that its first byte says.
+//! Fuzzes the audit log reader. The input is used once as a raw segment, and once as a header and
+//! length-prefixed entries, for which valid sequence numbers and hashes are computed.
 #![no_main]
 
 #[path = "../../keycore/audit/tests/malformed/checks.rs"]
@@ -18,10 +18,10 @@ fuzz_target!(|input: &[u8]| {
     checks::segment(log, input);
     if let Some((header, mut rest)) = input.split_first_chunk() {
         let mut entries = Vec::new();
-        while let Some((&length, behind)) = rest.split_first() {
-            let (entry, behind) = behind.split_at(behind.len().min(length.into()));
+        while let Some((&length, tail)) = rest.split_first() {
+            let (entry, tail) = tail.split_at(tail.len().min(length.into()));
             entries.push(entry);
-            rest = behind;
+            rest = tail;
         }
         checks::segment(log, &checks::forged(header, &entries));
     }

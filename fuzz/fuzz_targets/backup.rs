@@ -1,5 +1,5 @@
-//! A backup's file, and the texts of identities, recipients and shares. The first byte says how
-//! long the pieces are that the file comes in.
+//! Fuzzes the parsers of backup files, identities, recipients and shares. The first byte selects
+//! the size of the pieces in which the file is read.
 #![no_main]
 
 #[path = "../../keycore/backup/tests/malformed/checks.rs"]

@@ -1,4 +1,5 @@
-//! The configuration files of both servers: any text is a configuration or a readable error.
+//! Fuzzes the configuration parsers of the proxy and the engine: any text must give a configuration
+//! or an error message.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

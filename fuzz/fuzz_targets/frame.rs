@@ -1,4 +1,4 @@
-//! A byte stream as a hostile client writes it, cut into frames, each decoded as a request.
+//! Fuzzes the framing: splits a client's byte stream into frames, and decodes each as a request.
 #![no_main]
 
 #[path = "../../keycore/wire/tests/malformed/checks.rs"]

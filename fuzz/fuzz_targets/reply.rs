@@ -1,5 +1,5 @@
-//! The body of one reply, from an engine that is not what it says. The first byte chooses the
-//! operation that it answers.
+//! Fuzzes the reply decoder, as with a faulty or malicious engine. The first byte selects the
+//! operation.
 #![no_main]
 
 #[path = "../../keycore/wire/tests/malformed/checks.rs"]

@@ -1,4 +1,4 @@
-//! The body of one request.
+//! Fuzzes the request decoder with the body of one request.
 #![no_main]
 
 #[path = "../../keycore/wire/tests/malformed/checks.rs"]

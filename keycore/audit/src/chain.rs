@@ -1,4 +1,4 @@
-//! The chain, and the bytes of one record.
+//! The hash chain, and the encoding of one record.
 //!
 //! ```text
 //! 0        4            4 + length   36 + length
@@ -6,7 +6,7 @@
 //! ```
 //!
 //! `length` is big-endian and counts the body: the sequence number, the boot counter and the entry,
-//! in postcard. The head is SHA-256(head of the record before ‖ body).
+//! in postcard. The head is SHA-256(previous head ‖ body).
 
 use core::fmt;
 
@@ -15,20 +15,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::entry::Entry;
 
-/// Longest body, in bytes. An entry with all its texts at their limits has about 1,700, and with a
-/// context 3,900.
-pub(crate) const MAX_BODY: usize = 4096;
+/// Maximum body length, in bytes. An entry with all its texts at their limits takes about 1,700, or
+/// 3,900 with a context.
+pub(crate) const MAX_BODY_LEN: usize = 4096;
 
-/// Bytes of a record besides its body.
+/// Size of a record's length prefix and head.
 pub(crate) const OVERHEAD: usize = 4 + 32;
 
-/// The head of a chain: a hash over all records so far. Whoever keeps a copy elsewhere can prove
-/// later whether a record was removed.
+/// The head of a chain: a hash over all records so far. A copy kept elsewhere can later prove that
+/// a record was removed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Head(pub [u8; 32]);
 
 impl Head {
-    /// The head before the first record of a replica's log.
+    /// Returns the head before the first record of a replica's log.
     pub fn genesis(replica: u16) -> Self {
         let mut hash = Context::new(&SHA256);
         hash.update(b"keycore audit log, format 2, replica ");
@@ -36,7 +36,7 @@ impl Head {
         Self::from_context(hash)
     }
 
-    /// The head after a record.
+    /// Returns the head after appending a record with this body.
     pub(crate) fn after(self, body: &[u8]) -> Self {
         let mut hash = Context::new(&SHA256);
         hash.update(&self.0);
@@ -70,13 +70,12 @@ pub struct Chain {
     pub next: u64,
     /// Head of the records so far.
     pub head: Head,
-    /// How many times the replica had started when the last of them was written; 0 before the
-    /// first.
+    /// The replica's boot counter when the last record was written; 0 before the first record.
     pub boot: u32,
 }
 
 impl Chain {
-    /// The empty log of a replica.
+    /// Returns the chain of a replica's empty log.
     pub fn new(replica: u16) -> Self {
         Self { next: 1, head: Head::genesis(replica), boot: 0 }
     }
@@ -85,14 +84,14 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// [`postcard::Error`] if the entry can't be encoded; `out` and the chain are then as before.
+    /// [`postcard::Error`] if the entry can't be encoded; `out` and the chain are then unchanged.
     pub(crate) fn append(
         &mut self,
         entry: &Entry<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), postcard::Error> {
         let body = Body { sequence: self.next, boot: self.boot, entry: entry.bounded() };
-        let mut buffer = [0; MAX_BODY];
+        let mut buffer = [0; MAX_BODY_LEN];
         let body: &[u8] = postcard::to_slice(&body, &mut buffer)?;
         let length = u32::try_from(body.len()).map_err(|_| postcard::Error::SerializeBufferFull)?;
         self.head = self.head.after(body);
@@ -103,26 +102,26 @@ impl Chain {
         Ok(())
     }
 
-    /// Reads the record that continues this chain from the beginning of `bytes`. Advances the chain
-    /// and returns the entry and the length of the record.
-    pub(crate) fn follow<'a>(&mut self, bytes: &'a [u8]) -> Result<(Entry<'a>, usize), Broken> {
+    /// Verifies and decodes the record at the start of `bytes`, which must continue this chain.
+    /// Advances the chain, and returns the entry and the record's length.
+    pub(crate) fn follow<'a>(&mut self, bytes: &'a [u8]) -> Result<(Entry<'a>, usize), ChainError> {
         let (body, stored) = parse(bytes)?;
         let head = self.head.after(body);
         if head != stored {
-            return Err(Broken::Hash);
+            return Err(ChainError::Hash);
         }
-        let (body_read, rest) =
-            postcard::take_from_bytes::<Body<'_>>(body).map_err(|_| Broken::Undecodable)?;
+        let (decoded, rest) =
+            postcard::take_from_bytes::<Body<'_>>(body).map_err(|_| ChainError::Undecodable)?;
         if !rest.is_empty() {
-            return Err(Broken::Undecodable);
+            return Err(ChainError::Undecodable);
         }
-        if body_read.sequence != self.next {
-            return Err(Broken::Sequence(body_read.sequence));
+        if decoded.sequence != self.next {
+            return Err(ChainError::Sequence(decoded.sequence));
         }
-        // No log gets this long, but a forged one may claim to.
-        let next = self.next.checked_add(1).ok_or(Broken::Sequence(self.next))?;
-        *self = Self { next, head, boot: body_read.boot };
-        Ok((body_read.entry, body.len() + OVERHEAD))
+        // A real log never gets this long, but a forged one may claim to.
+        let next = self.next.checked_add(1).ok_or(ChainError::Sequence(self.next))?;
+        *self = Self { next, head, boot: decoded.boot };
+        Ok((decoded.entry, body.len() + OVERHEAD))
     }
 }
 
@@ -135,53 +134,53 @@ struct Body<'a> {
     entry: Entry<'a>,
 }
 
-/// Why bytes are not the next record of a chain.
+/// Why some bytes are not the next record of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Broken {
-    /// They end too early.
+pub(crate) enum ChainError {
+    /// The record is truncated.
     Incomplete,
     /// The length is out of bounds.
     Length(u32),
-    /// The hash does not fit the record and the one before it.
+    /// The stored head does not match the body and the previous head.
     Hash,
-    /// The hash is right, but the content has another format.
+    /// The hash is correct, but the body can't be decoded.
     Undecodable,
-    /// The hash is right, but the sequence number is not.
+    /// The hash is correct, but the sequence number is not.
     Sequence(u64),
 }
 
-/// The body and the stored head of the record at the beginning of `bytes`.
-pub(crate) fn parse(bytes: &[u8]) -> Result<(&[u8], Head), Broken> {
-    let (length, rest) = bytes.split_first_chunk::<4>().ok_or(Broken::Incomplete)?;
+/// Splits the record at the start of `bytes` into its body and stored head.
+pub(crate) fn parse(bytes: &[u8]) -> Result<(&[u8], Head), ChainError> {
+    let (length, rest) = bytes.split_first_chunk::<4>().ok_or(ChainError::Incomplete)?;
     let length = u32::from_be_bytes(*length);
     let body_len = length as usize;
-    if body_len == 0 || body_len > MAX_BODY {
-        return Err(Broken::Length(length));
+    if body_len == 0 || body_len > MAX_BODY_LEN {
+        return Err(ChainError::Length(length));
     }
-    let (body, rest) = rest.split_at_checked(body_len).ok_or(Broken::Incomplete)?;
-    let (head, _) = rest.split_first_chunk::<32>().ok_or(Broken::Incomplete)?;
+    let (body, rest) = rest.split_at_checked(body_len).ok_or(ChainError::Incomplete)?;
+    let (head, _) = rest.split_first_chunk::<32>().ok_or(ChainError::Incomplete)?;
     Ok((body, Head(*head)))
 }
 
-/// The entry of a whole record. Nothing is verified.
+/// Decodes the entry of a complete record, without verifying it.
 pub(crate) fn entry(bytes: &[u8]) -> Option<Entry<'_>> {
     let (body, _) = parse(bytes).ok()?;
     postcard::from_bytes::<Body<'_>>(body).ok().map(|body| body.entry)
 }
 
-/// The sequence number and the boot counter in a record, for the names and headers of segments.
-/// Nothing is verified.
-pub(crate) fn claimed(bytes: &[u8]) -> Option<(u64, u32)> {
+/// Decodes a record's sequence number and boot counter, without verifying them. Used for the names
+/// and headers of segments.
+pub(crate) fn sequence_and_boot(bytes: &[u8]) -> Option<(u64, u32)> {
     let (body, _) = parse(bytes).ok()?;
-    postcard::take_from_bytes(body).ok().map(|(claimed, _)| claimed)
+    postcard::take_from_bytes(body).ok().map(|(fields, _)| fields)
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for ChainError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Incomplete => f.write_str("incomplete"),
             Self::Length(length) => {
-                write!(f, "a length of {length} bytes, {MAX_BODY} at most are possible")
+                write!(f, "a length of {length} bytes, {MAX_BODY_LEN} at most are possible")
             }
             Self::Hash => f.write_str("the hash does not match the record and the one before it"),
             Self::Undecodable => f.write_str("the content is not a record of this format"),

@@ -1,9 +1,9 @@
-//! Checkpoints: signatures of the cluster's audit key over the log so far.
+//! Checkpoints: signatures over the log so far, made with the cluster's audit key.
 //!
-//! A checkpoint is a record with a signature over the sequence number and the head of the record
-//! before it, and so over everything before it. The engine also puts the newest checkpoint of each
-//! replica into the store, as the replica's anchor. A log that ends before its anchor, or has
-//! another head there, was cut off, replaced by an older copy, or forged. These bytes are signed:
+//! A checkpoint is a record that signs the sequence number and head of the previous record, and
+//! thereby all earlier records. The engine also stores each replica's latest checkpoint in the
+//! store, as that replica's anchor. A log that ends before its anchor, or has a different head
+//! there, was truncated, rolled back or forged. These bytes are signed:
 //!
 //! ```text
 //! "keycore audit checkpoint v1" ‖ cluster (16) ‖ replica (2) ‖ boot (4) ‖ time (8) ‖ sequence (8) ‖ head (32)
@@ -19,11 +19,11 @@ use crate::entry::{Entry, Subject};
 /// Name of a checkpoint's operation.
 pub const OPERATION: &str = "Checkpoint";
 
-/// The beginning of every SubjectPublicKeyInfo of Ed25519 in DER (RFC 8410); the key follows.
+/// The fixed prefix of a DER SubjectPublicKeyInfo for Ed25519 (RFC 8410), which the key follows.
 const SPKI_PREFIX: [u8; 12] =
     [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-/// The public half of a cluster's audit key.
+/// The cluster's public audit key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuditKey(pub [u8; 32]);
 
@@ -35,18 +35,18 @@ impl AuditKey {
             .is_ok()
     }
 
-    /// The key as DER SubjectPublicKeyInfo (RFC 8410), which openssl reads.
+    /// Encodes the key as a DER SubjectPublicKeyInfo (RFC 8410), which openssl can read.
     pub fn to_spki(self) -> Vec<u8> {
         [&SPKI_PREFIX[..], &self.0].concat()
     }
 
-    /// Reads a DER SubjectPublicKeyInfo. `None` if it is not one of Ed25519.
+    /// Parses a DER SubjectPublicKeyInfo. Returns `None` unless it is an Ed25519 key.
     pub fn from_spki(spki: &[u8]) -> Option<Self> {
         spki.strip_prefix(&SPKI_PREFIX)?.try_into().ok().map(Self)
     }
 }
 
-/// The bytes that a checkpoint signs.
+/// Returns the bytes that a checkpoint signs.
 pub fn statement(cluster: ClusterId, anchor: &AuditAnchor) -> Vec<u8> {
     [
         &b"keycore audit checkpoint v1"[..],
@@ -60,7 +60,7 @@ pub fn statement(cluster: ClusterId, anchor: &AuditAnchor) -> Vec<u8> {
     .concat()
 }
 
-/// The record of a checkpoint.
+/// Returns the entry that records a checkpoint.
 pub(crate) fn entry(cluster: ClusterId, anchor: &AuditAnchor) -> Entry<'_> {
     let subject = Subject::Checkpoint { cluster, signature: &anchor.signature };
     Entry::by_engine(anchor.at_micros, OPERATION, subject, "")

@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 use crate::entry::context::MAX_DETAIL_IN_CONTEXT;
 use crate::peer::{self, Peer};
 
-/// Longest detail, in bytes; a longer one is cut.
+/// Maximum length of a detail, in bytes. Longer ones are truncated.
 pub const MAX_DETAIL: usize = 512;
 
-/// Longest length of the other texts, in bytes: that of a DNS name.
+/// Maximum length of the other text fields, in bytes: that of a DNS name.
 const MAX_TEXT: usize = 253;
 
-/// One recorded event: who did what to what, when, and how it ended. It never contains a secret.
+/// One recorded event: its actor, operation, subject, time and outcome. It never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry<'a> {
-    /// When, in microseconds since 1970-01-01T00:00:00Z by the engine's clock.
+    /// The time, in microseconds since the Unix epoch by the engine's clock.
     pub time_micros: u64,
-    /// Number of the connection within the life of the replica's process; 0 for the engine itself.
+    /// The connection's number within the replica's process; 0 for the engine itself.
     pub connection: u64,
-    /// The other end of the connection; `None` if the engine itself did it.
+    /// The connection's peer; `None` for the engine's own events.
     #[serde(with = "peer::optional")]
     pub peer: Option<Peer>,
     /// The session of the request.
@@ -33,24 +33,24 @@ pub struct Entry<'a> {
     pub user: Option<User<'a>>,
     /// The kind of operation.
     pub command: Command,
-    /// Code of the operation in the wire protocol; 0 if it is not one of its operations.
+    /// The wire protocol opcode; 0 if the event is not a protocol operation.
     pub opcode: u8,
     /// Name of the operation.
     pub operation: &'a str,
     /// The object of the operation.
     #[serde(borrow)]
     pub subject: Subject<'a>,
-    /// How it ended.
+    /// The outcome.
     pub outcome: Outcome,
-    /// Explanation for people; at most [`MAX_DETAIL`] bytes are kept. A context may stand before
-    /// them: [`Entry::context_and_detail`].
+    /// A human-readable explanation, truncated to [`MAX_DETAIL`] bytes. It may be preceded by a
+    /// context; see [`Entry::context_and_detail`].
     pub detail: &'a str,
 }
 
 /// The kind of operation that a record is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The engine did it by itself.
+    /// An event initiated by the engine.
     Engine,
     /// An operation that uses a key or reads something.
     Data,
@@ -81,21 +81,21 @@ pub enum Subject<'a> {
     Key {
         /// The key, if it was found or created.
         id: Option<KeyId>,
-        /// Its label, or what the request named it by.
+        /// Its label, or the selector in the request.
         label: &'a str,
     },
     /// A signature, made or refused.
     Signature {
         /// The key, if it was found.
         key: Option<KeyId>,
-        /// Its public key, if the request named it by that.
+        /// Its public key hash, if the request selected it by that.
         spki: Option<SpkiSha256>,
         /// The site that the TLS client asked for; empty if none.
         site: &'a str,
         /// The scheme.
         scheme: Option<SignatureScheme>,
-        /// SHA-256 of the message. With it, the record of a signature that was found elsewhere can
-        /// be looked up.
+        /// SHA-256 of the message, so that the record of a signature seen elsewhere can be looked
+        /// up.
         message_sha256: [u8; 32],
     },
     /// A signature over all records before this one; see [`checkpoint`](crate::checkpoint).
@@ -107,21 +107,20 @@ pub enum Subject<'a> {
     },
 }
 
-/// How an operation ended.
+/// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The operation is about to be carried out, and a record of its outcome follows. If there is
-    /// none, the engine died in between, and the change may or may not have been made.
+    /// The operation is about to start, and a record of its outcome follows. If there is none, the
+    /// engine died in between, and the change may or may not have been made.
     Begun,
-    /// It was done.
+    /// It succeeded.
     Done,
     /// It was refused.
     Refused(RefusalCode),
 }
 
 impl<'a> Entry<'a> {
-    /// An event that the engine caused by itself. Its outcome is `Done` unless the caller changes
-    /// that.
+    /// Creates an entry for an event initiated by the engine, with the outcome `Done`.
     pub fn by_engine(
         time_micros: u64,
         operation: &'a str,
@@ -145,27 +144,29 @@ impl<'a> Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// The same entry with its texts cut to their limits, so that no client can cause a long
-    /// record.
+    /// Returns a copy with all text fields truncated to their limits, so that no client can cause
+    /// an oversized record.
     pub(crate) fn bounded(&self) -> Entry<'_> {
         Entry {
             time_micros: self.time_micros,
             connection: self.connection,
             peer: self.peer,
             session: self.session,
-            user: self.user.map(|user| User { id: user.id, name: cut(user.name, MAX_TEXT) }),
+            user: self.user.map(|user| User { id: user.id, name: truncate(user.name, MAX_TEXT) }),
             command: self.command,
             opcode: self.opcode,
-            operation: cut(self.operation, MAX_TEXT),
+            operation: truncate(self.operation, MAX_TEXT),
             subject: match &self.subject {
                 Subject::None => Subject::None,
-                Subject::User(name) => Subject::User(cut(name, MAX_TEXT)),
-                Subject::Key { id, label } => Subject::Key { id: *id, label: cut(label, MAX_TEXT) },
+                Subject::User(name) => Subject::User(truncate(name, MAX_TEXT)),
+                Subject::Key { id, label } => {
+                    Subject::Key { id: *id, label: truncate(label, MAX_TEXT) }
+                }
                 Subject::Signature { key, spki, site, scheme, message_sha256 } => {
                     Subject::Signature {
                         key: *key,
                         spki: *spki,
-                        site: cut(site, MAX_TEXT),
+                        site: truncate(site, MAX_TEXT),
                         scheme: *scheme,
                         message_sha256: *message_sha256,
                     }
@@ -177,14 +178,14 @@ impl Entry<'_> {
             },
             outcome: self.outcome,
             detail: match AuditContext::comes_with(self.opcode) {
-                true => cut(self.detail, MAX_DETAIL_IN_CONTEXT),
-                false => cut(self.detail, MAX_DETAIL),
+                true => truncate(self.detail, MAX_DETAIL_IN_CONTEXT),
+                false => truncate(self.detail, MAX_DETAIL),
             },
         }
     }
 }
 
-/// The longest beginning of `text` that has at most `max` bytes.
-pub(crate) fn cut(text: &str, max: usize) -> &str {
+/// Truncates `text` to at most `max` bytes, at a character boundary.
+pub(crate) fn truncate(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }

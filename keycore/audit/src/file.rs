@@ -24,29 +24,29 @@ use crate::log::{Past, Sink};
 use crate::space::DiskSpace;
 
 pub use crate::retention::{Outlived, Retention};
-pub(crate) use retention::late_start;
+pub(crate) use retention::find_tail_start;
 pub(crate) use segment::{
-    HEADER, Header, HeaderError, list, replica_directories, replica_directory,
+    HEADER_LEN, Header, HeaderError, list, replica_directories, replica_directory,
 };
 
-/// Longest segment, in bytes. A segment gets this long only if no checkpoint is written.
-const MAX_SEGMENT: u64 = 256 << 20;
+/// Maximum segment length, in bytes. Reached only if no checkpoint is written.
+const MAX_SEGMENT_LEN: u64 = 256 << 20;
 
-/// From this length on, the next checkpoint begins a new segment. So the records that are deleted
-/// later end at a signature.
+/// Length at which the next checkpoint starts a new segment. Rotating at checkpoints means that
+/// pruned records always end at a signature.
 const ROTATE_AT: u64 = 64 << 20;
 
-/// From this age on, the next checkpoint begins a new segment.
+/// Age at which the next checkpoint starts a new segment.
 const ROTATE_AFTER: Duration = Duration::from_hours(24);
 
-/// How long opening waits for the lock. A verifier takes it for a moment to see whether an engine
-/// runs, and that of a killed engine stays until the kernel has cleaned up.
+/// How long opening waits for the lock. A verifier briefly takes it to detect a running engine, and
+/// a killed engine holds it until the kernel has cleaned up.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the log can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The operating system refused.
+    /// The operating system returned an error.
     #[error("can't open the audit log {}: {source}", path.display())]
     Io {
         /// The file or directory.
@@ -57,7 +57,7 @@ pub enum OpenError {
     /// Another process writes this replica's log.
     #[error("the audit log {} is in use by another engine", .0.display())]
     InUse(PathBuf),
-    /// The last segment was changed in its middle, and not only cut short.
+    /// The last segment is corrupted in the middle, not merely truncated.
     #[error(
         "the audit log {} is damaged at byte {offset}: {detail}; move its directory away to keep \
          it as evidence, \
@@ -69,26 +69,26 @@ pub enum OpenError {
         path: PathBuf,
         /// Position of the damage, in bytes from the beginning of the segment.
         offset: u64,
-        /// What is wrong there.
+        /// Description of the damage.
         detail: String,
     },
 }
 
-/// What opening found at the end of the log.
+/// The result of crash recovery when a log is opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Recovery {
-    /// An incomplete record at the end, as a crash leaves it. It was cut off.
+    /// The incomplete last record that a crash left, and that was removed.
     pub cut: Option<Cut>,
 }
 
-/// An incomplete record that was cut off.
+/// An incomplete record that was removed from a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cut {
-    /// The segment that it was cut from.
+    /// The segment that it was removed from.
     pub segment: PathBuf,
     /// Its length in bytes.
     pub length: u64,
-    /// The file that has the bytes now.
+    /// The file that its bytes were moved to.
     pub kept_in: PathBuf,
 }
 
@@ -101,12 +101,12 @@ pub struct Cut {
 ///
 /// [`OpenError`]; nothing was changed unless it says otherwise.
 pub fn open(dir: &Path, replica: u16) -> Result<(Chain, FileSink, Recovery), OpenError> {
-    open_with(dir, replica, Sizes { rotate_at: ROTATE_AT, max_segment: MAX_SEGMENT })
+    open_with(dir, replica, SegmentLimits { rotate_at: ROTATE_AT, max_segment: MAX_SEGMENT_LEN })
 }
 
-/// The lengths of segments, in bytes.
+/// Size limits of segments, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sizes {
+pub(crate) struct SegmentLimits {
     pub(crate) rotate_at: u64,
     pub(crate) max_segment: u64,
 }
@@ -114,7 +114,7 @@ pub(crate) struct Sizes {
 pub(crate) fn open_with(
     dir: &Path,
     replica: u16,
-    sizes: Sizes,
+    sizes: SegmentLimits,
 ) -> Result<(Chain, FileSink, Recovery), OpenError> {
     let directory = replica_directory(dir, replica);
     let failed = |path: &Path| {
@@ -122,14 +122,17 @@ pub(crate) fn open_with(
         move |source| OpenError::Io { path, source }
     };
     DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(failed(&directory))?;
-    // A record is durable only if the names of its directories are.
+    // A record is durable only once its directory entries are.
     for parent in directory.ancestors().skip(1).take(2) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
         File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed(parent))?;
     }
     let lock_path = directory.join("lock");
-    let lock =
-        private().create(true).truncate(false).open(&lock_path).map_err(failed(&lock_path))?;
+    let lock = private_file_options()
+        .create(true)
+        .truncate(false)
+        .open(&lock_path)
+        .map_err(failed(&lock_path))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
@@ -146,13 +149,13 @@ pub(crate) fn open_with(
     Ok((chain, sink, recovery))
 }
 
-/// Segments on disk.
+/// A [`Sink`] that writes segment files.
 pub struct FileSink {
     directory: PathBuf,
     replica: u16,
-    sizes: Sizes,
+    sizes: SegmentLimits,
     /// `None` before the first record.
-    current: Option<Current>,
+    current: Option<OpenSegment>,
     /// Head after the last record that was written.
     head: Head,
     /// Locked for as long as it is open.
@@ -160,9 +163,9 @@ pub struct FileSink {
 }
 
 /// The segment that is being written.
-struct Current {
+struct OpenSegment {
     file: File,
-    /// Position of the next record. Bytes behind it are from a write that failed; they are
+    /// Offset of the next record. Any bytes after it are left from a failed write, and get
     /// overwritten.
     end: u64,
     /// When this process created or opened the segment.
@@ -171,14 +174,15 @@ struct Current {
     synced: (u64, Head),
     /// Whether the last fdatasync failed. If so, the kernel may have dropped data that it could not
     /// write.
-    suspect: bool,
+    sync_failed: bool,
 }
 
 impl Sink for FileSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let full = match &self.current {
             Some(current) => {
-                current.end > HEADER && current.end + bytes.len() as u64 > self.sizes.max_segment
+                current.end > HEADER_LEN
+                    && current.end + bytes.len() as u64 > self.sizes.max_segment
             }
             None => true,
         };
@@ -186,7 +190,7 @@ impl Sink for FileSink {
             // All segments but the last must be complete and durable, because recovery reads only
             // the last one.
             self.sync()?;
-            let (first, boot) = chain::claimed(bytes).ok_or_else(not_a_record)?;
+            let (first, boot) = chain::sequence_and_boot(bytes).ok_or_else(not_a_record)?;
             self.current = Some(self.begin_segment(first, boot)?);
         }
         let head = last_head(bytes)?;
@@ -199,15 +203,15 @@ impl Sink for FileSink {
 
     fn sync(&mut self) -> io::Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
-        if current.suspect {
-            current.write_again(self.head)?;
+        if current.sync_failed {
+            current.rewrite_unsynced(self.head)?;
         }
-        // Cut off the bytes that a failed write has left behind the last record.
+        // Truncate any bytes that a failed write left after the last record.
         if current.file.metadata()?.len() > current.end {
             current.file.set_len(current.end)?;
         }
         let synced = current.file.sync_data();
-        current.suspect = synced.is_err();
+        current.sync_failed = synced.is_err();
         synced?;
         current.synced = (current.end, self.head);
         Ok(())
@@ -216,7 +220,7 @@ impl Sink for FileSink {
     fn rotate(&mut self) -> io::Result<()> {
         let due = self.current.as_ref().is_some_and(|current| {
             current.end >= self.sizes.rotate_at
-                || (current.end > HEADER && current.since.elapsed() >= ROTATE_AFTER)
+                || (current.end > HEADER_LEN && current.since.elapsed() >= ROTATE_AFTER)
         });
         if due {
             self.sync()?;
@@ -228,13 +232,14 @@ impl Sink for FileSink {
 
     fn head_at(&mut self, sequence: u64) -> io::Result<Past> {
         let segments = list(&self.directory)?;
-        let holding = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
-        let Some((_, path)) = holding else { return Ok(Past::Unknown) };
+        let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
+        let Some((_, path)) = containing else { return Ok(Past::Unknown) };
         let bytes = read_segment(&open_regular(path)?)?;
         let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         let header = Header::decode(&bytes)
             .map_err(|error| damaged(format!("{}: {error:?}", path.display())))?;
-        let (mut chain, mut at) = (header.chain(), HEADER as usize);
+        let mut chain = header.chain();
+        let mut at = HEADER_LEN as usize;
         while chain.next <= sequence && at < bytes.len() {
             let (_, length) = chain.follow(&bytes[at..]).map_err(|broken| {
                 damaged(format!("{} at byte {at}, record {}: {broken}", path.display(), chain.next))
@@ -271,46 +276,46 @@ impl Sink for FileSink {
 }
 
 impl FileSink {
-    fn begin_segment(&self, first: u64, boot: u32) -> io::Result<Current> {
+    fn begin_segment(&self, first: u64, boot: u32) -> io::Result<OpenSegment> {
         let path = segment::path(&self.directory, first);
-        // Truncates an existing file, because an attempt that failed half-way may have left one.
-        let file = private().create(true).truncate(true).open(&path)?;
+        // Truncate an existing file, which a failed earlier attempt may have left.
+        let file = private_file_options().create(true).truncate(true).open(&path)?;
         let header = Header { replica: self.replica, boot, first, head: self.head };
         file.write_all_at(&header.encode(), 0)?;
         file.sync_data()?;
         File::open(&self.directory)?.sync_all()?;
-        Ok(Current {
+        Ok(OpenSegment {
             file,
-            end: HEADER,
+            end: HEADER_LEN,
             since: Instant::now(),
-            synced: (HEADER, self.head),
-            suspect: false,
+            synced: (HEADER_LEN, self.head),
+            sync_failed: false,
         })
     }
 }
 
-impl Current {
-    /// After a failed fdatasync the kernel treats pages as written that never reached the disk. So
-    /// everything since the last successful one is read back, verified with the chain, and written
-    /// again.
-    fn write_again(&mut self, head: Head) -> io::Result<()> {
+impl OpenSegment {
+    /// After a failed fdatasync, the kernel marks pages as clean although they never reached the
+    /// disk. So this reads back everything since the last successful sync, verifies it against the
+    /// chain, and writes it again.
+    fn rewrite_unsynced(&mut self, head: Head) -> io::Result<()> {
         let (from, mut reached) = self.synced;
         let mut bytes = vec![0; usize::try_from(self.end - from).map_err(io::Error::other)?];
         self.file.read_exact_at(&mut bytes, from)?;
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let (body, _) = chain::parse(rest).map_err(|_| lost())?;
+            let (body, _) = chain::parse(rest).map_err(|_| records_lost())?;
             reached = reached.after(body);
             rest = &rest[body.len() + chain::OVERHEAD..];
         }
         if reached != head {
-            return Err(lost());
+            return Err(records_lost());
         }
         self.file.write_all_at(&bytes, from)
     }
 }
 
-/// The head in the last record of a batch.
+/// Returns the head stored in the last record of a batch.
 fn last_head(batch: &[u8]) -> io::Result<Head> {
     batch.last_chunk().map(|head| Head(*head)).ok_or_else(not_a_record)
 }
@@ -319,14 +324,14 @@ fn not_a_record() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "not a batch of audit records")
 }
 
-fn lost() -> io::Error {
+fn records_lost() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         "the disk lost audit records that were written; restart the engine",
     )
 }
 
-fn private() -> OpenOptions {
+fn private_file_options() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.read(true).write(true).mode(0o600);
     options
@@ -342,12 +347,12 @@ pub(crate) fn open_regular(path: &Path) -> io::Result<File> {
 
 /// Reads a whole segment from a newly opened file.
 fn read_segment(file: &File) -> io::Result<Vec<u8>> {
-    if regular_size(file)? > MAX_SEGMENT {
-        let message = format!("it is longer than {MAX_SEGMENT} bytes, the limit of a segment");
+    if regular_size(file)? > MAX_SEGMENT_LEN {
+        let message = format!("it is longer than {MAX_SEGMENT_LEN} bytes, the limit of a segment");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
     }
     let mut bytes = Vec::new();
-    file.take(MAX_SEGMENT).read_to_end(&mut bytes)?;
+    file.take(MAX_SEGMENT_LEN).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 

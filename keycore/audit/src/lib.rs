@@ -1,14 +1,14 @@
 //! The hash-chained audit log: record format, writer, reader and offline verifier.
 //!
-//! Each engine replica writes a log of its own. Its records are numbered without a gap, and each
-//! carries a SHA-256 over the record before it and itself. Whoever changes, removes or reorders a
-//! record has to change all that follow. `docs/audit-format.md` describes the bytes, and what the
-//! chain can't prove.
+//! Each engine replica writes its own log. Records are numbered without gaps, and each carries a
+//! SHA-256 over the previous record's hash and its own body. Changing, removing or reordering a
+//! record therefore requires changing all that follow. `docs/audit-format.md` describes the format,
+//! and what the chain can't prove.
 //!
 //! * [`Entry`]: the content of a record
 //! * [`Log`]: chains entries, buffers them and hands them to a [`Sink`]
 //! * [`file`](mod@file): the sink that the engine uses, segments in a directory
-//! * [`checkpoint`]: signatures of the cluster's audit key over the log so far
+//! * [`checkpoint`]: signatures over the log so far, made with the cluster's audit key
 //! * [`verify`], [`read`], [`Reader`], [`Merged`]: reading and verifying, for `hsm audit`
 
 mod chain;

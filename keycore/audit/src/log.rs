@@ -1,4 +1,4 @@
-//! The writer of a log: chain, bounded buffer, and what happens when the disk is full.
+//! The log writer: chaining, bounded buffering, and handling of write failures.
 
 use std::io;
 
@@ -10,10 +10,10 @@ use crate::entry::{Entry, Subject};
 use crate::retention::{Outlived, Retention};
 use crate::space::{DiskSpace, SpaceMonitor, SpaceWarning};
 
-/// Most bytes that are buffered before they are given to the sink.
-const BUFFER: usize = 1 << 20;
+/// Maximum number of bytes buffered before they are written to the sink.
+const BUFFER_CAPACITY: usize = 1 << 20;
 
-/// Where a log writes its records.
+/// The destination of a log's records.
 pub trait Sink: Send {
     /// Appends whole records. After an error the log calls this again with the same bytes, so a
     /// failed write must leave nothing behind.
@@ -23,15 +23,15 @@ pub trait Sink: Send {
     /// Errors of the operating system.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes durable what was written.
+    /// Makes all written records durable.
     ///
     /// # Errors
     ///
     /// Errors of the operating system. The log calls this again later.
     fn sync(&mut self) -> io::Result<()>;
 
-    /// Begins another file if it is time to. The next record is a checkpoint, so that the older
-    /// files can be deleted later.
+    /// Starts a new file if one is due. The next record is a checkpoint, so that the older files
+    /// can be deleted later.
     ///
     /// # Errors
     ///
@@ -40,7 +40,8 @@ pub trait Sink: Send {
         Ok(())
     }
 
-    /// The head after an earlier record. A sink that can't read its records doesn't know it.
+    /// Returns the head after an earlier record, or [`Past::Unknown`] if the sink can't read its
+    /// records.
     ///
     /// # Errors
     ///
@@ -67,7 +68,7 @@ pub trait Sink: Send {
     ///
     /// # Errors
     ///
-    /// Errors of the operating system. Some records may be deleted then, the oldest first.
+    /// Errors of the operating system. Some records may have been deleted, the oldest first.
     fn remove_before(&mut self, _first: u64) -> io::Result<()> {
         Ok(())
     }
@@ -84,12 +85,12 @@ pub trait Sink: Send {
 }
 
 /// Name of the operation that deletes old segments.
-const PRUNE: &str = "AuditPrune";
+const PRUNE_OPERATION: &str = "AuditPrune";
 
-/// What a log knows about one of its earlier heads.
+/// The result of looking up an earlier head of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Past {
-    /// The head was this one.
+    /// The head after that record.
     Was(Head),
     /// The log has not reached that record yet.
     Future,
@@ -97,10 +98,10 @@ pub enum Past {
     Unknown,
 }
 
-/// Why the log can't take records.
+/// Why the log can't accept records.
 #[derive(Debug, thiserror::Error)]
 pub enum AuditError {
-    /// The sink failed just now.
+    /// The sink failed during this call.
     #[error("the audit log can't be written: {0}")]
     Sink(#[source] io::Error),
     /// The sink failed before and has not recovered.
@@ -109,7 +110,7 @@ pub enum AuditError {
     /// A checkpoint can't be signed.
     #[error("an audit checkpoint can't be signed")]
     Sign,
-    /// The engine has found that this is not the log that was anchored.
+    /// The engine found that the log does not match its anchor.
     #[error("the audit log is not the one that was anchored, so nothing is written to it")]
     Closed,
     /// The entry can't be encoded, which is a bug.
@@ -131,9 +132,9 @@ impl AuditError {
 
 /// The log of one replica.
 ///
-/// Entries are chained and buffered; [`flush`](Self::flush) writes them. After a failure the log
-/// takes no entry until a flush succeeds, so that nothing is done that could not be recorded. The
-/// entries that it has taken stay in the buffer and are written first.
+/// Entries are chained and buffered; [`flush`](Self::flush) writes them. After a failure, the log
+/// rejects entries until a flush succeeds, so that no operation runs unrecorded. Entries that were
+/// already accepted stay in the buffer and are written first.
 pub struct Log {
     chain: Chain,
     buffer: Vec<u8>,
@@ -141,20 +142,20 @@ pub struct Log {
     unsynced: bool,
     sync_failed: bool,
     failed: Option<io::ErrorKind>,
-    /// Number of the last checkpoint's record.
+    /// Sequence number of the last checkpoint record.
     checkpoint: u64,
     space: SpaceMonitor,
 }
 
 impl Log {
-    /// A log that continues after `chain`, with the next boot number. `sink` must have the records
-    /// up to there.
+    /// Creates a log that continues after `chain`, with the next boot number. `sink` must contain
+    /// the records up to there.
     pub fn new(chain: Chain, sink: Box<dyn Sink>) -> Self {
         let chain = Chain { boot: chain.boot.saturating_add(1), ..chain };
         Self {
             chain,
             checkpoint: 0,
-            buffer: Vec::with_capacity(BUFFER),
+            buffer: Vec::with_capacity(BUFFER_CAPACITY),
             sink,
             unsynced: false,
             sync_failed: false,
@@ -163,19 +164,20 @@ impl Log {
         }
     }
 
-    /// Takes an entry. This costs about a microsecond, unless the buffer is full and has to be
-    /// written first.
+    /// Appends an entry. This takes about a microsecond, unless the buffer is full and has to be
+    /// flushed first.
     ///
     /// # Errors
     ///
-    /// [`AuditError`] if the log has failed and not recovered. The entry was not taken, so the
-    /// caller must not do what it describes. Further calls fail at once; only `flush` and `sync`
-    /// try to write again.
+    /// [`AuditError`] if the log has failed and not recovered. The entry was not recorded, so the
+    /// caller must not perform the operation. Further calls fail immediately; only `flush` and
+    /// `sync` try to write again.
     pub fn append(&mut self, entry: &Entry<'_>) -> Result<(), AuditError> {
         if let Some(kind) = self.failed {
             return Err(AuditError::Failed(kind));
         }
-        if self.buffer.len() + crate::chain::MAX_BODY + crate::chain::OVERHEAD > BUFFER {
+        if self.buffer.len() + crate::chain::MAX_BODY_LEN + crate::chain::OVERHEAD > BUFFER_CAPACITY
+        {
             self.flush()?;
         }
         self.chain.append(entry, &mut self.buffer).map_err(|_| AuditError::Entry)
@@ -190,7 +192,7 @@ impl Log {
     pub fn flush(&mut self) -> Result<(), AuditError> {
         if !self.buffer.is_empty() {
             let written = self.sink.write(&self.buffer);
-            self.note(written)?;
+            self.track_failure(written)?;
             self.buffer.clear();
             self.unsynced = true;
         }
@@ -208,12 +210,12 @@ impl Log {
         if self.unsynced { self.sync_written() } else { Ok(()) }
     }
 
-    /// Whether the log takes entries.
+    /// Whether the log accepts entries.
     pub fn healthy(&self) -> bool {
         self.failed.is_none()
     }
 
-    /// Why the log takes no entries; `None` if it does.
+    /// Returns why the log rejects entries, or `None` if it is healthy.
     pub fn failure(&self) -> Option<AuditError> {
         self.failed.map(AuditError::Failed)
     }
@@ -228,18 +230,18 @@ impl Log {
         self.chain.head
     }
 
-    /// How many times the replica has started.
+    /// The boot counter: how many times the replica has started.
     pub fn boot(&self) -> u32 {
         self.chain.boot
     }
 
-    /// Number of records since this process wrote its last checkpoint; of all records if it wrote
+    /// Number of records since this process's last checkpoint, or of all records if it has written
     /// none.
     pub fn unsigned(&self) -> u64 {
         (self.chain.next - 1).saturating_sub(self.checkpoint)
     }
 
-    /// The head of the log after an earlier record; see [`Sink::head_at`].
+    /// Returns the head of the log after an earlier record; see [`Sink::head_at`].
     ///
     /// # Errors
     ///
@@ -252,8 +254,8 @@ impl Log {
         self.sink.head_at(sequence).map_err(AuditError::Sink)
     }
 
-    /// Appends a checkpoint, in which `sign` signs everything before it, and makes it durable.
-    /// Begins another file first if it is time to. Returns what was signed, for the anchor.
+    /// Appends a checkpoint, signed by `sign`, and makes it durable. Starts a new file first if one
+    /// is due. Returns the anchor.
     ///
     /// # Errors
     ///
@@ -284,14 +286,14 @@ impl Log {
         Ok(anchor)
     }
 
-    /// Deletes old records that `keep` does not ask for, up to a checkpoint and only among those up
-    /// to `anchored`. A record of the deletion is on the disk before that. Returns what was
-    /// deleted, if anything.
+    /// Deletes old records beyond the retention limits `keep`, up to a checkpoint and no further
+    /// than record `anchored`. The deletion is recorded durably first. Returns what was deleted, if
+    /// anything.
     ///
     /// # Errors
     ///
     /// The errors of [`Log::append`] and [`Log::sync`], and [`AuditError::Sink`] if files can't be
-    /// read or removed. The log goes on then, and the next call tries again.
+    /// read or removed. The log remains usable then, and the next call tries again.
     pub fn prune(
         &mut self,
         keep: &Retention,
@@ -300,7 +302,12 @@ impl Log {
     ) -> Result<Option<Outlived>, AuditError> {
         let outlived = self.sink.outlived(keep, now_micros, anchored).map_err(AuditError::Sink)?;
         let Some(outlived) = outlived else { return Ok(None) };
-        self.append(&Entry::by_engine(now_micros, PRUNE, Subject::None, &outlived.to_string()))?;
+        self.append(&Entry::by_engine(
+            now_micros,
+            PRUNE_OPERATION,
+            Subject::None,
+            &outlived.to_string(),
+        ))?;
         self.sync()?;
         self.space.note_pruned(keep, self.sink.size());
         self.sink.remove_before(outlived.first_kept).map_err(AuditError::Sink)?;
@@ -316,12 +323,12 @@ impl Log {
     fn sync_written(&mut self) -> Result<(), AuditError> {
         let synced = self.sink.sync();
         self.sync_failed = synced.is_err();
-        self.note(synced)?;
+        self.track_failure(synced)?;
         self.unsynced = false;
         Ok(())
     }
 
-    fn note(&mut self, outcome: io::Result<()>) -> Result<(), AuditError> {
+    fn track_failure(&mut self, outcome: io::Result<()>) -> Result<(), AuditError> {
         self.failed = outcome.as_ref().err().map(io::Error::kind);
         outcome.map_err(AuditError::Sink)
     }

@@ -8,8 +8,8 @@ use crate::record::Record;
 use crate::report::VerifyError;
 use crate::verify::replicas_in;
 
-/// Records of several replicas, ordered by time; those of one replica stay in the order of their
-/// numbers. Takes some 64 KiB of memory for each replica, however long the logs are.
+/// The records of several replicas, ordered by time. Each replica's records stay in sequence order.
+/// Uses about 64 KiB of memory per replica, however long the logs are.
 pub struct Merged {
     dir: PathBuf,
     /// The replicas to read; empty for all.
@@ -17,7 +17,7 @@ pub struct Merged {
     follows: bool,
     /// At least this many segments of each log are read.
     segments: usize,
-    /// From this time on the records of all logs are complete.
+    /// The time from which no record of any log is skipped.
     whole_from: Option<u64>,
     sources: Vec<Source>,
 }
@@ -37,9 +37,9 @@ enum State {
 }
 
 impl Merged {
-    /// Reads the logs under `dir` from their beginnings: those of the replicas in `only`, or all if
-    /// it is empty. With `follows`, it waits for incomplete records to be finished and for replicas
-    /// that have no log yet.
+    /// Reads the logs under `dir` from the start: those of the replicas in `only`, or all if it is
+    /// empty. With `follows`, it waits for incomplete records to be finished, and picks up the logs
+    /// of new replicas.
     ///
     /// # Errors
     ///
@@ -48,8 +48,8 @@ impl Merged {
         Self::latest(dir, only, follows, usize::MAX)
     }
 
-    /// As [`Merged::new`], but reads only the last `segments` segments of each log, of some 64 MiB
-    /// each, or a few more. The records before them are not verified.
+    /// As [`Merged::new`], but reads only the last `segments` segments (about 64 MiB each) of each
+    /// log, or a few more. Earlier records are not verified.
     ///
     /// # Errors
     ///
@@ -75,19 +75,19 @@ impl Merged {
         Ok(merged)
     }
 
-    /// From this time on no record is left out, in microseconds since 1970; `None` if none is left
-    /// out at all.
+    /// Returns the time from which no record is skipped, in microseconds since the Unix epoch, or
+    /// `None` if none is skipped at all.
     pub fn whole_from(&self) -> Option<u64> {
         self.whole_from
     }
 
-    /// The next record; `None` if there is no more for now. A later call continues with records
-    /// that were written since.
+    /// Returns the next record, or `None` at the current end. A later call returns records written
+    /// since.
     ///
     /// # Errors
     ///
-    /// [`VerifyError`] says what is wrong with a log. All records before that were returned.
-    #[expect(clippy::should_implement_trait, reason = "it lends")]
+    /// [`VerifyError`] if a log is invalid. All records before the error have been returned.
+    #[expect(clippy::should_implement_trait, reason = "a lending iterator")]
     pub fn next(&mut self) -> Result<Option<Record<'_>>, VerifyError> {
         for source in &mut self.sources {
             if source.state == State::Unknown {
@@ -121,11 +121,11 @@ impl Merged {
             if wanted && !self.sources.iter().any(|source| source.reader.replica() == replica) {
                 let mut reader = Reader::new(&self.dir, replica, Trust::default());
                 let directory = file::replica_directory(&self.dir, replica);
-                let start = file::late_start(&directory, self.segments)
+                let start = file::find_tail_start(&directory, self.segments)
                     .map_err(|source| VerifyError::Io { path: directory, source })?;
-                if let Some((first, begun_micros)) = start {
+                if let Some((first, start_micros)) = start {
                     reader = reader.beginning_at(first);
-                    self.whole_from = self.whole_from.max(Some(begun_micros));
+                    self.whole_from = self.whole_from.max(Some(start_micros));
                 }
                 let reader = if self.follows { reader.following() } else { reader };
                 self.sources.push(Source { reader, state: State::Unknown });

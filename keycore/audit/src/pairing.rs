@@ -1,7 +1,7 @@
 //! Finds changes that have no record of their outcome.
 //!
 //! A change has two records, one with the outcome `Begun` and one with the final outcome. Both have
-//! the same connection, operation and time, namely when the engine took up the request. If the
+//! the same connection, operation and time, which is when the engine started the request. If the
 //! second is missing, the engine was killed in between or could not write it.
 
 use std::collections::HashMap;
@@ -9,14 +9,14 @@ use std::collections::HashMap;
 use crate::entry::{Entry, Outcome, Subject};
 use crate::record::{KeptRecord, Record};
 
-/// Most changes without an outcome that are listed; all are counted.
-const MAX_NAMED: usize = 1000;
+/// Maximum number of unfinished changes that are listed. All are counted.
+const MAX_LISTED: usize = 1000;
 
-/// Most changes at a time that may wait for their outcome. An engine has far fewer, but a forged
-/// log may claim more.
-const MAX_OPEN: usize = 1 << 16;
+/// Maximum number of changes tracked while they wait for their outcome. A real engine has far
+/// fewer, but a forged log may have more.
+const MAX_PENDING: usize = 1 << 16;
 
-/// The changes in a log.
+/// Statistics of the changes in a log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Changes {
     /// Changes that were begun.
@@ -34,17 +34,17 @@ pub struct Changes {
 pub struct Unfinished(KeptRecord);
 
 impl Unfinished {
-    /// The record of its beginning.
+    /// Returns its `Begun` record.
     pub fn record(&self) -> Option<Record<'_>> {
         self.0.record()
     }
 }
 
-/// Reads the log of one replica and matches beginnings with outcomes.
+/// Matches `Begun` records with their outcomes in the log of one replica.
 #[derive(Default)]
 pub(crate) struct Pairing {
     boot: u32,
-    /// Changes that were begun in this boot, by connection, opcode and time.
+    /// Pending changes of this boot, by connection, opcode and time.
     open: HashMap<(u64, u8, u64), Vec<Unfinished>>,
     waiting: usize,
     changes: Changes,
@@ -53,8 +53,8 @@ pub(crate) struct Pairing {
 impl Pairing {
     pub(crate) fn observe(&mut self, record: &Record<'_>) {
         if record.boot != self.boot {
-            // The process that had begun these changes is gone.
-            self.give_up();
+            // The process that began these changes has exited.
+            self.mark_unfinished();
             self.boot = record.boot;
         }
         let entry = &record.entry;
@@ -62,7 +62,8 @@ impl Pairing {
         match entry.outcome {
             Outcome::Begun => {
                 self.changes.begun += 1;
-                let Some(kept) = KeptRecord::of(record).filter(|_| self.waiting < MAX_OPEN) else {
+                let Some(kept) = KeptRecord::of(record).filter(|_| self.waiting < MAX_PENDING)
+                else {
                     self.changes.unfinished += 1;
                     return;
                 };
@@ -71,10 +72,11 @@ impl Pairing {
             }
             Outcome::Done | Outcome::Refused(_) => {
                 let Some(begun) = self.open.get_mut(&key) else { return };
-                let same =
-                    |begun: &Unfinished| begun.record().is_some_and(|it| alike(&it.entry, entry));
-                // If several were begun at the same time on one connection, take the one with the
-                // same object, or else the oldest.
+                let same = |begun: &Unfinished| {
+                    begun.record().is_some_and(|it| same_subject(&it.entry, entry))
+                };
+                // If several began at the same time on one connection, pick the one with the same
+                // subject, or else the oldest.
                 begun.remove(begun.iter().position(same).unwrap_or(0));
                 self.waiting -= 1;
                 if begun.is_empty() {
@@ -84,29 +86,30 @@ impl Pairing {
         }
     }
 
-    /// The result. `live` says whether the engine that wrote the end of the log is still running.
+    /// Returns the result. `live` is whether the engine that wrote the end of the log is still
+    /// running.
     pub(crate) fn finish(mut self, live: bool) -> Changes {
         if live {
             self.changes.in_progress = self.waiting as u64;
         } else {
-            self.give_up();
+            self.mark_unfinished();
         }
         self.changes
     }
 
-    fn give_up(&mut self) {
-        let mut left: Vec<_> = self.open.drain().flat_map(|(_, begun)| begun).collect();
-        left.sort_unstable_by_key(|begun| begun.0.sequence());
+    fn mark_unfinished(&mut self) {
+        let mut pending: Vec<_> = self.open.drain().flat_map(|(_, begun)| begun).collect();
+        pending.sort_unstable_by_key(|begun| begun.0.sequence());
         self.waiting = 0;
-        self.changes.unfinished += left.len() as u64;
-        let room = MAX_NAMED - self.changes.named.len();
-        self.changes.named.extend(left.into_iter().take(room));
+        self.changes.unfinished += pending.len() as u64;
+        let capacity = MAX_LISTED - self.changes.named.len();
+        self.changes.named.extend(pending.into_iter().take(capacity));
     }
 }
 
-/// Whether two records can be about the same object. A key that was requested by one of its names
-/// may be recorded under another at the end.
-fn alike(begun: &Entry<'_>, ended: &Entry<'_>) -> bool {
+/// Whether two records can have the same subject. A key that was requested by one name may be
+/// recorded under another in the outcome.
+fn same_subject(begun: &Entry<'_>, ended: &Entry<'_>) -> bool {
     match (&begun.subject, &ended.subject) {
         (Subject::Key { id: Some(one), .. }, Subject::Key { id: Some(other), .. }) => one == other,
         (Subject::Key { label: one, .. }, Subject::Key { label: other, .. }) => one == other,
@@ -125,7 +128,7 @@ mod tests {
         sequence: u64,
         boot: u32,
         time: u64,
-        about: &str,
+        user: &str,
         outcome: Outcome,
     ) {
         let entry = Entry {
@@ -133,7 +136,7 @@ mod tests {
             opcode: 0x20,
             command: Command::Management,
             outcome,
-            ..Entry::by_engine(time, "UserCreate", Subject::User(about), "")
+            ..Entry::by_engine(time, "UserCreate", Subject::User(user), "")
         };
         pairing.observe(&Record { replica: 0, sequence, boot, head: Head([0; 32]), entry });
     }
@@ -143,28 +146,28 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_outcome_is_named() {
+    fn changes_without_an_outcome_are_listed() {
         let mut pairing = Pairing::default();
-        let mut note = |sequence, boot, time, about, outcome| {
-            observe(&mut pairing, sequence, boot, time, about, outcome);
+        let mut add = |sequence, boot, time, user, outcome| {
+            observe(&mut pairing, sequence, boot, time, user, outcome);
         };
-        // Two requests that were taken up at the same time. Only the second has an outcome.
-        note(1, 1, 10, "ann", Outcome::Begun);
-        note(2, 1, 10, "ben", Outcome::Begun);
-        note(3, 1, 10, "ben", Outcome::Done);
-        note(4, 1, 20, "cid", Outcome::Begun);
-        note(5, 1, 20, "cid", Outcome::Refused(keycore_wire::RefusalCode::AlreadyExists));
-        // An outcome whose announcement is not there is none of these.
-        note(6, 1, 30, "ann", Outcome::Done);
-        note(7, 2, 10, "ann", Outcome::Done);
-        note(8, 2, 40, "dan", Outcome::Begun);
+        // Two requests that started at the same time. Only the second has an outcome.
+        add(1, 1, 10, "ann", Outcome::Begun);
+        add(2, 1, 10, "ben", Outcome::Begun);
+        add(3, 1, 10, "ben", Outcome::Done);
+        add(4, 1, 20, "cid", Outcome::Begun);
+        add(5, 1, 20, "cid", Outcome::Refused(keycore_wire::RefusalCode::AlreadyExists));
+        // Outcomes without a matching `Begun` record are ignored.
+        add(6, 1, 30, "ann", Outcome::Done);
+        add(7, 2, 10, "ann", Outcome::Done);
+        add(8, 2, 40, "dan", Outcome::Begun);
         let changes = pairing.finish(false);
         assert_eq!((changes.begun, changes.unfinished, changes.in_progress), (4, 2, 0));
         assert_eq!(numbers(&changes), [1, 8]);
     }
 
     #[test]
-    fn a_running_engine_may_be_about_it() {
+    fn pending_changes_of_a_running_engine_are_in_progress() {
         let mut pairing = Pairing::default();
         observe(&mut pairing, 1, 1, 10, "ann", Outcome::Begun);
         observe(&mut pairing, 2, 2, 10, "ben", Outcome::Begun);
@@ -174,12 +177,15 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_log_takes_no_more_memory_than_that() {
+    fn memory_is_bounded_for_a_forged_log() {
         let mut pairing = Pairing::default();
-        for n in 0..(MAX_OPEN as u64 + 10) {
+        for n in 0..(MAX_PENDING as u64 + 10) {
             observe(&mut pairing, n + 1, 1, n, "ann", Outcome::Begun);
         }
         let changes = pairing.finish(false);
-        assert_eq!((changes.unfinished, changes.named.len()), (MAX_OPEN as u64 + 10, MAX_NAMED));
+        assert_eq!(
+            (changes.unfinished, changes.named.len()),
+            (MAX_PENDING as u64 + 10, MAX_LISTED)
+        );
     }
 }

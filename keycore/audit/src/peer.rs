@@ -1,4 +1,4 @@
-//! The other end of a connection.
+//! The identity of a connection's peer, as recorded in the log.
 
 use core::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The other end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
-    /// A process on this machine, on a Unix socket. The kernel vouches for its ids (SO_PEERCRED).
+    /// A local process on a Unix socket, with the ids that the kernel reports (SO_PEERCRED).
     Local {
         /// User id.
         uid: u32,
@@ -22,13 +22,13 @@ pub enum Peer {
     Remote {
         /// The address that it connected from.
         address: SocketAddr,
-        /// The certificate that it showed.
+        /// The certificate that it presented.
         certificate: CertificateSha256,
     },
 }
 
-/// The network that an address is counted as: an IPv4 address itself, or the /64 of an IPv6
-/// address, because one client usually has all addresses of a /64.
+/// Returns the network that an address is grouped under: an IPv4 address itself, or the /64 of an
+/// IPv6 address, because one client usually controls a whole /64.
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -62,8 +62,8 @@ impl fmt::Display for Peer {
     }
 }
 
-/// An optional peer is written as one enumeration. Its first two variants have the same bytes as an
-/// `Option` of a local peer, which older records contain.
+/// Serializes an optional peer as a single enum. Its first two variants encode like an `Option` of
+/// a local peer, which older records contain.
 pub(crate) mod optional {
     use serde::{Deserializer, Serializer};
 
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_local_peers_are_as_they_were_before_there_were_others() {
+    fn local_peer_encoding_is_backward_compatible() {
         #[derive(Serialize)]
         struct Process(u32, u32, u32);
         let before = |process: Option<Process>| postcard::to_allocvec(&process).unwrap();
@@ -128,9 +128,9 @@ mod tests {
 
     #[test]
     fn a_process_without_an_id_is_not_shown_as_process_0() {
-        let said = |pid| Peer::Local { uid: 990, gid: 33, pid }.to_string();
-        assert_eq!(said(7), "process 7 of user 990");
-        assert_eq!(said(0), "a process of user 990 in another container");
+        let display = |pid| Peer::Local { uid: 990, gid: 33, pid }.to_string();
+        assert_eq!(display(7), "process 7 of user 990");
+        assert_eq!(display(0), "a process of user 990 in another container");
     }
 
     #[test]

@@ -7,16 +7,16 @@ use std::path::{Path, PathBuf};
 
 use keycore_wire::{AuditAnchor, ClusterId};
 
-use crate::chain::{self, Broken, Chain};
+use crate::chain::{self, Chain, ChainError};
 use crate::checkpoint::AuditKey;
 use crate::entry::{Entry, Subject};
-use crate::file::{self, HEADER, Header, HeaderError};
+use crate::file::{self, HEADER_LEN, Header, HeaderError};
 use crate::pairing::Changes;
 use crate::record::Record;
 use crate::report::{ReplicaReport, VerifyError, Wrong};
 use window::Window;
 
-/// What is known about the logs from elsewhere.
+/// Trusted data from outside the logs, to verify them against.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Trust<'a> {
     /// The cluster's audit key, which must have signed every checkpoint.
@@ -28,9 +28,8 @@ pub struct Trust<'a> {
 
 /// Reads the log of one replica. It returns a record only if everything before it is valid.
 ///
-/// Takes some 64 KiB of memory, however long the log is. At the end of the log [`Reader::next`]
-/// returns `None`; a later call continues with records that were written since, in new segments as
-/// well.
+/// Uses about 64 KiB of memory, however long the log is. At the end of the log, [`Reader::next`]
+/// returns `None`; a later call returns records written since, including those in new segments.
 pub struct Reader<'a> {
     replica: u16,
     directory: PathBuf,
@@ -38,8 +37,8 @@ pub struct Reader<'a> {
     anchor: Option<&'a AuditAnchor>,
     /// Whether to wait for the rest of an incomplete record even if no engine is running.
     follows: bool,
-    /// Segments up to the one that begins with this record are skipped.
-    left_out: Option<u64>,
+    /// Segments whose first sequence number is at most this are skipped.
+    skip_through: Option<u64>,
     chain: Chain,
     segment: Option<Segment>,
     report: ReplicaReport,
@@ -57,8 +56,8 @@ struct Segment {
     window: Window,
 }
 
-/// The position of an error in a segment, and the error. The chain stays before it.
-type Flaw = (u64, Wrong);
+/// An error and its offset in the segment. The chain is not advanced past it.
+type SegmentError = (u64, Wrong);
 
 impl<'a> Reader<'a> {
     /// Reads the log of `replica` under `dir` from its beginning.
@@ -83,7 +82,7 @@ impl<'a> Reader<'a> {
             key: trust.key,
             anchor: trust.anchors.iter().find(|anchor| anchor.replica == replica),
             follows: false,
-            left_out: None,
+            skip_through: None,
             chain,
             segment: None,
             report,
@@ -99,11 +98,11 @@ impl<'a> Reader<'a> {
         Self { follows: true, ..self }
     }
 
-    /// Begins with the segment whose first record is `first`, a checkpoint, as if older segments
-    /// had been deleted.
+    /// Starts at the segment whose first record is `first`, a checkpoint, as if older segments had
+    /// been deleted.
     #[must_use]
     pub(crate) fn beginning_at(self, first: u64) -> Self {
-        Self { left_out: first.checked_sub(1), ..self }
+        Self { skip_through: first.checked_sub(1), ..self }
     }
 
     /// The replica whose log this is.
@@ -111,24 +110,25 @@ impl<'a> Reader<'a> {
         self.replica
     }
 
-    /// The next record; `None` if the log has no more for now.
+    /// Returns the next record, or `None` at the current end of the log.
     ///
     /// # Errors
     ///
-    /// [`VerifyError`] says what is wrong. Each further call returns the same until that changes.
-    #[expect(clippy::should_implement_trait, reason = "it lends")]
+    /// [`VerifyError`] if the log is invalid. Further calls return the same error until the files
+    /// change.
+    #[expect(clippy::should_implement_trait, reason = "a lending iterator")]
     pub fn next(&mut self) -> Result<Option<Record<'_>>, VerifyError> {
         loop {
             let Some(segment) = &mut self.segment else {
-                if self.enter()? { continue } else { return Ok(None) }
+                if self.open_next_segment()? { continue } else { return Ok(None) }
             };
             if segment.window.rest().len() >= Window::MARGIN {
                 break;
             }
-            // Both are asked before reading. Only a running engine excuses an incomplete end. And a
-            // segment is complete once the next one exists.
+            // Check both before reading: an incomplete tail is acceptable only while an engine is
+            // running, and a segment is complete once the next one exists.
             let live = self.follows || file::is_being_written(&self.directory);
-            let later = later(&self.directory, Some(segment.header.first))?;
+            let later = segments_after(&self.directory, Some(segment.header.first))?;
             segment
                 .window
                 .fill()
@@ -136,39 +136,39 @@ impl<'a> Reader<'a> {
             let rest = segment.window.rest();
             self.report.in_progress = 0;
             if rest.is_empty() {
-                if segment.pruned && segment.window.offset() == HEADER {
+                if segment.pruned && segment.window.offset() == HEADER_LEN {
                     let path = segment.path.clone();
                     let wrong = Wrong::NoCheckpoint;
                     return Err(VerifyError::Broken {
                         path,
-                        offset: HEADER,
+                        offset: HEADER_LEN,
                         sequence: self.chain.next,
                         wrong,
                     });
                 }
-                if later.is_empty() || !self.enter()? {
+                if later.is_empty() || !self.open_next_segment()? {
                     return Ok(None);
                 }
                 continue;
             }
-            let incomplete = matches!(chain::parse(rest), Err(Broken::Incomplete));
+            let incomplete = matches!(chain::parse(rest), Err(ChainError::Incomplete));
             if incomplete && live && later.is_empty() {
                 self.report.in_progress = rest.len();
                 return Ok(None);
             }
             break;
         }
-        self.step()
+        self.read_record()
     }
 
-    /// The record that [`Reader::next`] returned last.
+    /// Returns the record that [`Reader::next`] returned last.
     pub fn last(&self) -> Option<Record<'_>> {
         let Chain { next, head, boot } = self.chain;
         let entry = chain::entry(&self.record)?;
         Some(Record { replica: self.replica, sequence: next - 1, boot, head, entry })
     }
 
-    /// A report about the records that were read.
+    /// Returns a report on the records that were read.
     ///
     /// # Errors
     ///
@@ -189,16 +189,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Opens the next segment. Returns false if there is none, or if it has no record yet.
-    fn enter(&mut self) -> Result<bool, VerifyError> {
+    fn open_next_segment(&mut self) -> Result<bool, VerifyError> {
         let live = self.follows || file::is_being_written(&self.directory);
-        let behind = self.segment.as_ref().map(|segment| segment.header.first);
-        let later = later(&self.directory, behind.or(self.left_out))?;
+        let current = self.segment.as_ref().map(|segment| segment.header.first);
+        let later = segments_after(&self.directory, current.or(self.skip_through))?;
         let Some(path) = later.first() else { return Ok(false) };
         let is_last = later.len() == 1;
         let failed = |source| VerifyError::Io { path: path.clone(), source };
         let mut window = Window::new(file::open_regular(path).map_err(failed)?);
         window.fill().map_err(failed)?;
-        let header = self.header(window.rest(), behind.is_none(), is_last && live);
+        let header = self.check_header(window.rest(), current.is_none(), is_last && live);
         let header = header.map_err(|(offset, wrong)| VerifyError::Broken {
             path: path.clone(),
             offset,
@@ -209,16 +209,16 @@ impl<'a> Reader<'a> {
             self.report.in_progress = window.rest().len();
             return Ok(false);
         };
-        window.advance(HEADER as usize);
-        // An engine that starts again may replace a segment without a record by another file.
+        window.advance(HEADER_LEN as usize);
+        // A restarting engine may replace an empty segment with a new file.
         let empty = window.rest().is_empty() && is_last;
-        let pruned = behind.is_none() && header.first > 1;
+        let pruned = current.is_none() && header.first > 1;
         if empty && !pruned {
             return Ok(false);
         }
         self.report.segments += 1;
         if pruned {
-            // The first record must be a checkpoint, which vouches for the head in the header.
+            // The first record must be a checkpoint, which authenticates the head in the header.
             self.chain = header.chain();
             self.report.first = header.first;
         }
@@ -226,14 +226,14 @@ impl<'a> Reader<'a> {
         Ok(true)
     }
 
-    /// Reads the header at the beginning of `bytes` and checks that it continues the log. `None` if
-    /// it may still be being written.
-    fn header(
+    /// Parses the header at the start of `bytes`, and checks that it continues the log. Returns
+    /// `None` if it may still be being written.
+    fn check_header(
         &mut self,
         bytes: &[u8],
         is_first: bool,
         may_be_growing: bool,
-    ) -> Result<Option<Header>, Flaw> {
+    ) -> Result<Option<Header>, SegmentError> {
         let header = match Header::decode(bytes) {
             Ok(header) => header,
             Err(HeaderError::Incomplete) if may_be_growing => return Ok(None),
@@ -254,8 +254,8 @@ impl<'a> Reader<'a> {
         Ok(Some(header))
     }
 
-    /// Takes the record at the beginning of the window.
-    fn step(&mut self) -> Result<Option<Record<'_>>, VerifyError> {
+    /// Verifies and consumes the record at the start of the window.
+    fn read_record(&mut self) -> Result<Option<Record<'_>>, VerifyError> {
         let Self { replica, key, anchor, chain, segment, report, record, .. } = self;
         let Some(segment) = segment else { return Ok(None) };
         let before = *chain;
@@ -271,22 +271,24 @@ impl<'a> Reader<'a> {
         record.extend_from_slice(&rest[..rest.len().min(Window::MARGIN)]);
         let (entry, length) = chain.follow(record).map_err(|wrong| broken(offset, wrong.into()))?;
         let is_first = before.next == segment.header.first;
-        let held = if is_first && chain.boot != segment.header.boot {
+        let verified = if is_first && chain.boot != segment.header.boot {
             Err((12, Wrong::Header))
         } else {
-            let checkpoint = checkpoint(*replica, before, *chain, &entry);
+            let checkpoint = parse_checkpoint(*replica, before, *chain, &entry);
             match (&checkpoint, key, anchor) {
                 (Some((cluster, signed)), Some(key), _) if !key.signed(*cluster, signed) => {
                     Err((offset, Wrong::Signature))
                 }
                 (None, ..) if segment.pruned && is_first => Err((offset, Wrong::NoCheckpoint)),
-                (_, _, Some(anchor)) if !(agrees(anchor, before) && agrees(anchor, *chain)) => {
+                (_, _, Some(anchor))
+                    if !(matches_anchor(anchor, before) && matches_anchor(anchor, *chain)) =>
+                {
                     Err((offset, Wrong::NotAnchored))
                 }
                 _ => Ok(checkpoint.is_some()),
             }
         };
-        let is_checkpoint = held.map_err(|(offset, wrong)| {
+        let is_checkpoint = verified.map_err(|(offset, wrong)| {
             *chain = before;
             broken(offset, wrong)
         })?;
@@ -302,9 +304,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// What a record signs if it is a checkpoint. `before` and `after` are the chain before and after
-/// it.
-fn checkpoint(
+/// Returns the signed fields if the record is a checkpoint. `before` and `after` are the chain
+/// before and after the record.
+fn parse_checkpoint(
     replica: u16,
     before: Chain,
     after: Chain,
@@ -322,14 +324,14 @@ fn checkpoint(
     Some((*cluster, signed))
 }
 
-/// Whether the chain `at` does not contradict the anchor.
-fn agrees(anchor: &AuditAnchor, at: Chain) -> bool {
+/// Whether the chain state `at` is consistent with the anchor.
+fn matches_anchor(anchor: &AuditAnchor, at: Chain) -> bool {
     anchor.sequence != at.next - 1 || anchor.head == at.head.0
 }
 
-/// The segments of a replica after the one that begins with record `first`, in order; all of them
-/// if `first` is `None`.
-fn later(directory: &Path, first: Option<u64>) -> Result<Vec<PathBuf>, VerifyError> {
+/// Lists a replica's segments after the one that starts with record `first`, in order, or all if
+/// `first` is `None`.
+fn segments_after(directory: &Path, first: Option<u64>) -> Result<Vec<PathBuf>, VerifyError> {
     let failed = |source: io::Error| VerifyError::Io { path: directory.to_owned(), source };
     let segments = file::list(directory).map_err(failed)?;
     Ok(segments

@@ -18,14 +18,14 @@ pub struct Record<'a> {
     pub entry: Entry<'a>,
 }
 
-/// An owned copy of a record, which remains valid when its reader goes on.
+/// An owned copy of a record, which stays valid when its reader advances.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptRecord {
     replica: u16,
     sequence: u64,
     boot: u32,
     head: Head,
-    /// In postcard, which takes a third of the memory of the fields.
+    /// The postcard-encoded entry, which takes a third of the memory of the decoded one.
     entry: Vec<u8>,
 }
 
@@ -37,7 +37,7 @@ impl KeptRecord {
         Some(Self { replica: *replica, sequence: *sequence, boot: *boot, head: *head, entry })
     }
 
-    /// The record that was copied.
+    /// Returns the record that was copied.
     pub fn record(&self) -> Option<Record<'_>> {
         let Self { replica, sequence, boot, head, entry } = self;
         let entry = postcard::from_bytes(entry).ok()?;

@@ -4,7 +4,7 @@ use core::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use crate::chain::{Broken, Head};
+use crate::chain::{ChainError, Head};
 use crate::pairing::Changes;
 
 /// A report about all logs.
@@ -36,22 +36,22 @@ pub struct ReplicaReport {
     pub boot: u32,
     /// Number of checkpoints. Their signatures were verified if a key was given.
     pub checkpoints: u64,
-    /// The last record that a checkpoint signs. Only the chain protects the records after it.
+    /// The last record covered by a checkpoint. Later records are protected only by the chain.
     pub signed_to: u64,
-    /// Head of the chain. Keep a copy elsewhere to prove later that nothing was cut off.
+    /// Head of the chain. Keep a copy elsewhere to prove later that the log was not truncated.
     pub head: Head,
     /// Times of the first and of the last record, in microseconds since 1970-01-01T00:00:00Z.
     pub span_micros: Option<(u64, u64)>,
     /// Bytes of a record that the running engine is writing now.
     pub in_progress: usize,
-    /// Changes, and those without a record of how they ended.
+    /// Statistics of the changes, including those without a recorded outcome.
     pub changes: Changes,
 }
 
 /// Why a log is not valid or can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// The operating system refused.
+    /// The operating system returned an error.
     #[error("can't read {}: {source}", path.display())]
     Io {
         /// The file or directory.
@@ -71,45 +71,45 @@ pub enum VerifyError {
         offset: u64,
         /// The number of the record that should be there.
         sequence: u64,
-        /// What is wrong.
+        /// The kind of violation.
         wrong: Wrong,
     },
 }
 
-/// What is wrong with a log.
+/// The kind of integrity violation found in a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wrong {
     /// The file does not begin with a header of this format and replica.
     Header,
-    /// Records are missing before this segment: it begins with another number than the next one.
+    /// Records are missing before this segment: it does not start with the next sequence number.
     MissingBefore {
         /// The number that it begins with.
         found: u64,
     },
     /// The segment does not continue the one before it.
     NotContinued,
-    /// A record is shorter than its length says. The end was cut off, or the engine crashed while
-    /// writing; it moves such an end aside when it starts.
+    /// A record is shorter than its length prefix. The log was truncated, or the engine crashed
+    /// while writing; it moves such a tail aside when it starts.
     Truncated,
-    /// A length that no record has.
+    /// The length prefix is out of bounds.
     Length(u32),
     /// The hash is wrong: a record was changed, removed, added or moved.
     Hash,
-    /// The record has another format.
+    /// The record can't be decoded.
     Undecodable,
-    /// The record has another number.
+    /// The record has an unexpected sequence number.
     Sequence(u64),
     /// The given key did not sign this checkpoint: it is another cluster's, or forged.
     Signature,
-    /// The log begins neither with record 1 nor with a checkpoint, so nothing vouches for the
-    /// records before it.
+    /// The log begins neither with record 1 nor with a checkpoint, so nothing authenticates the
+    /// earlier records.
     NoCheckpoint,
-    /// The log is shorter than its anchor says: it was cut off or replaced by an older copy.
+    /// The log ends before its anchor: it was truncated, or replaced by an older copy.
     RolledBack {
         /// Number of the last record that the anchor covers.
         anchor: u64,
     },
-    /// The anchor names another head here: the log was forged.
+    /// The head here differs from the anchor's: the log was forged.
     NotAnchored,
 }
 
@@ -127,12 +127,12 @@ impl fmt::Display for Wrong {
                 "the record is cut short; if the engine crashed, its next start sets the \
                  incomplete end aside",
             ),
-            Self::Length(length) => Broken::Length(*length).fmt(f),
+            Self::Length(length) => ChainError::Length(*length).fmt(f),
             Self::Hash => f.write_str(
                 "changed, or a record before it was changed, removed, inserted or moved",
             ),
-            Self::Undecodable => Broken::Undecodable.fmt(f),
-            Self::Sequence(found) => Broken::Sequence(*found).fmt(f),
+            Self::Undecodable => ChainError::Undecodable.fmt(f),
+            Self::Sequence(found) => ChainError::Sequence(*found).fmt(f),
             Self::Signature => f.write_str(
                 "the checkpoint is not signed by the given audit key: it is another cluster's \
                  log, or was rewritten",
@@ -153,14 +153,14 @@ impl fmt::Display for Wrong {
     }
 }
 
-impl From<Broken> for Wrong {
-    fn from(broken: Broken) -> Self {
+impl From<ChainError> for Wrong {
+    fn from(broken: ChainError) -> Self {
         match broken {
-            Broken::Incomplete => Self::Truncated,
-            Broken::Length(length) => Self::Length(length),
-            Broken::Hash => Self::Hash,
-            Broken::Undecodable => Self::Undecodable,
-            Broken::Sequence(found) => Self::Sequence(found),
+            ChainError::Incomplete => Self::Truncated,
+            ChainError::Length(length) => Self::Length(length),
+            ChainError::Hash => Self::Hash,
+            ChainError::Undecodable => Self::Undecodable,
+            ChainError::Sequence(found) => Self::Sequence(found),
         }
     }
 }

@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use crate::chain::Head;
 
-/// How much of a log is kept. Only whole segments are deleted, so somewhat more is kept.
+/// Retention limits of a log. Only whole segments are deleted, so somewhat more is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Retention {
     /// Records older than this may be deleted; `None` keeps records of any age.
     pub age: Option<Duration>,
-    /// If all segments are longer than this together, in bytes, the oldest may be deleted; `None`
-    /// sets no limit.
+    /// The total size of all segments, in bytes, above which the oldest may be deleted; `None` sets
+    /// no limit.
     pub bytes: Option<u64>,
 }
 
 /// Segments that may be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Outlived {
-    /// The first record that stays; it is a checkpoint.
+    /// The first record that is kept, which is a checkpoint.
     pub first_kept: u64,
     /// The head before that record.
     pub head: Head,

@@ -1,4 +1,4 @@
-//! The verifier. It needs only the files.
+//! The offline verifier, which needs only the log files.
 
 #[cfg(test)]
 mod tampering_tests;
@@ -20,18 +20,18 @@ use crate::report::{ReplicaReport, Report, VerifyError, Wrong};
 ///
 /// # Errors
 ///
-/// [`VerifyError`] with the first thing that is wrong.
+/// [`VerifyError`] for the first violation.
 pub fn verify(dir: &Path, trust: Trust<'_>) -> Result<Report, VerifyError> {
-    walk(dir, None, trust, &EVERY, &mut |_| {})
+    walk(dir, None, trust, &ALL_REPLICAS, &mut |_| {})
 }
 
 /// As [`verify`], where `dir` belongs to one machine of a cluster, whose replicas have the numbers
-/// `own`. Only their logs are held against the key and the anchors. Of other logs, which are from
-/// before the machine joined the cluster, the chain is verified.
+/// `own`. Only their logs are checked against the key and the anchors. Other logs predate the
+/// machine's joining the cluster, so only their chain is verified.
 ///
 /// # Errors
 ///
-/// [`VerifyError`] with the first thing that is wrong.
+/// [`VerifyError`] for the first violation.
 pub fn verify_own(
     dir: &Path,
     trust: Trust<'_>,
@@ -46,22 +46,22 @@ pub fn verify_own(
 ///
 /// # Errors
 ///
-/// [`VerifyError`] with the first thing that is wrong.
+/// [`VerifyError`] for the first violation.
 pub fn read(
     dir: &Path,
     replica: Option<u16>,
     from: u64,
     each: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Report, VerifyError> {
-    walk(dir, replica, Trust::default(), &EVERY, &mut |record| {
+    walk(dir, replica, Trust::default(), &ALL_REPLICAS, &mut |record| {
         if record.sequence >= from {
             each(record);
         }
     })
 }
 
-/// The numbers that replicas can have.
-const EVERY: RangeInclusive<u16> = 0..=u16::MAX;
+/// All possible replica numbers.
+const ALL_REPLICAS: RangeInclusive<u16> = 0..=u16::MAX;
 
 fn walk(
     dir: &Path,
@@ -100,7 +100,7 @@ fn walk(
     Ok(Report { replicas })
 }
 
-/// The replicas that have a log under `dir`, by number.
+/// Returns the numbers of the replicas that have a log under `dir`, in order.
 ///
 /// # Errors
 ///

@@ -1,5 +1,5 @@
-//! The age format, version 1 (C2SP `age.md`), as far as backups need it: X25519 recipients and
-//! binary payloads.
+//! The subset of the age format, version 1 (C2SP `age.md`), that backups need: X25519 recipients
+//! and binary payloads.
 
 pub(crate) mod header;
 pub(crate) mod payload;
@@ -16,13 +16,13 @@ use crate::identity::{Identity, Recipient};
 pub struct FileKey(Zeroizing<[u8; Self::LEN]>);
 
 /// The file key, encrypted to one recipient.
-pub(crate) struct Wrapped {
+pub(crate) struct WrappedFileKey {
     pub(crate) share: [u8; 32],
-    pub(crate) body: [u8; FileKey::LEN + TAG],
+    pub(crate) body: [u8; FileKey::LEN + TAG_LEN],
 }
 
 /// Length of a Poly1305 tag.
-pub(crate) const TAG: usize = 16;
+pub(crate) const TAG_LEN: usize = 16;
 
 impl FileKey {
     const LEN: usize = 16;
@@ -38,23 +38,23 @@ impl FileKey {
     }
 
     /// Encrypts the key to `recipient`, with a new ephemeral key pair.
-    pub(crate) fn wrap(&self, recipient: &Recipient) -> Result<Wrapped, Unspecified> {
+    pub(crate) fn wrap(&self, recipient: &Recipient) -> Result<WrappedFileKey, Unspecified> {
         let ephemeral = Identity::generate()?;
         let share = ephemeral.recipient()?.0;
         let key = wrapping_key(&ephemeral, &recipient.0, &share, &recipient.0)?;
-        let mut body = [0; Self::LEN + TAG];
+        let mut body = [0; Self::LEN + TAG_LEN];
         let (content, tag) = body.split_at_mut(Self::LEN);
         content.copy_from_slice(&*self.0);
         tag.copy_from_slice(
             cipher(&key)?.seal_in_place_separate_tag(zero_nonce(), Aad::empty(), content)?.as_ref(),
         );
-        Ok(Wrapped { share, body })
+        Ok(WrappedFileKey { share, body })
     }
 
     /// Decrypts a key that was encrypted to `identity`; `None` if it was encrypted to another one.
     pub(crate) fn open(
         identity: &Identity,
-        wrapped: &Wrapped,
+        wrapped: &WrappedFileKey,
     ) -> Result<Option<Self>, Unspecified> {
         let own = identity.recipient()?.0;
         let Ok(key) = wrapping_key(identity, &wrapped.share, &wrapped.share, &own) else {
@@ -69,12 +69,12 @@ impl FileKey {
         Ok(Some(Self(file_key)))
     }
 
-    /// The key of the header's MAC.
+    /// Derives the key for the header's MAC.
     pub(crate) fn mac_key(&self) -> Result<hmac::Key, Unspecified> {
         Ok(hmac::Key::new(hmac::HMAC_SHA256, &*derive(&[], &*self.0, b"header")?))
     }
 
-    /// The key of the payload that follows `nonce`.
+    /// Derives the payload key from `nonce`.
     pub(crate) fn payload_key(&self, nonce: &[u8; 16]) -> Result<LessSafeKey, Unspecified> {
         cipher(&*derive(nonce, &*self.0, b"payload")?)
     }
@@ -89,7 +89,7 @@ fn wrapping_key(
     let private =
         PrivateKey::from_private_key(&X25519, private.expose()).map_err(|_| Unspecified)?;
     let salt = [*share, *recipient].concat();
-    // A point of small order would make a shared secret of zeros; the library refuses it.
+    // A low-order point would give an all-zero shared secret; aws-lc-rs rejects it.
     agreement::agree(&private, UnparsedPublicKey::new(&X25519, public), Unspecified, |shared| {
         derive(&salt, shared, b"age-encryption.org/v1/X25519")
     })

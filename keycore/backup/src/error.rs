@@ -21,16 +21,16 @@ pub enum BackupError {
         /// The fingerprints of the backup's recipients.
         recipients: Vec<Fingerprint>,
     },
-    /// The file was changed.
+    /// The file was modified.
     #[error("the backup is damaged: {0}")]
     Damaged(String),
     /// The end of the file is missing.
     #[error("the backup is truncated: {0}")]
     Truncated(&'static str),
-    /// It can't be read.
+    /// The file can't be read.
     #[error("the backup can't be read: {0}")]
     Read(io::Error),
-    /// It can't be written.
+    /// The file can't be written.
     #[error("the backup can't be written: {0}")]
     Write(#[from] io::Error),
     /// There are no recipients, or too many.

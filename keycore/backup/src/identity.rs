@@ -1,4 +1,4 @@
-//! X25519 identities and recipients, in the texts that `age-keygen` prints.
+//! X25519 identities and recipients, in the text format of `age-keygen`.
 
 use core::fmt;
 use core::str::FromStr;
@@ -15,15 +15,15 @@ use zeroize::{Zeroize, Zeroizing};
 /// Maximum number of recipients of a backup.
 pub(crate) const MAX_RECIPIENTS: usize = 32;
 
-const RECIPIENT: Hrp = Hrp::parse_unchecked("age");
-const IDENTITY: Hrp = Hrp::parse_unchecked("age-secret-key-");
+const RECIPIENT_HRP: Hrp = Hrp::parse_unchecked("age");
+const IDENTITY_HRP: Hrp = Hrp::parse_unchecked("age-secret-key-");
 
 /// A recipient of backups: an X25519 public key, `age1…`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Recipient(pub(crate) [u8; 32]);
 
 impl Recipient {
-    /// A short name for the recipient. It is not enough to encrypt to it.
+    /// Returns a short identifier of the recipient, which is not enough to encrypt to it.
     pub fn fingerprint(&self) -> Fingerprint {
         let hash = digest(&SHA256, self.to_string().as_bytes());
         Fingerprint(hash.as_ref().first_chunk().copied().unwrap_or_default())
@@ -32,7 +32,7 @@ impl Recipient {
 
 impl fmt::Display for Recipient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        bech32::encode_lower_to_fmt::<Bech32, _>(f, RECIPIENT, &self.0).map_err(|_| fmt::Error)
+        bech32::encode_lower_to_fmt::<Bech32, _>(f, RECIPIENT_HRP, &self.0).map_err(|_| fmt::Error)
     }
 }
 
@@ -48,7 +48,7 @@ impl FromStr for Recipient {
     fn from_str(text: &str) -> Result<Self, InvalidKeyText> {
         let mut key = [0; 32];
         let lower = !text.bytes().any(|byte| byte.is_ascii_uppercase());
-        if lower && decode(text, RECIPIENT, &mut key) {
+        if lower && decode(text, RECIPIENT_HRP, &mut key) {
             Ok(Self(key))
         } else {
             Err(InvalidKeyText::Recipient)
@@ -66,12 +66,12 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// The key that opens backups: an X25519 private key, `AGE-SECRET-KEY-1…`. Wiped when dropped. Has
-/// no `Debug`, so that it can't be printed by accident.
+/// The key that decrypts backups: an X25519 private key, `AGE-SECRET-KEY-1…`. Wiped when dropped.
+/// Has no `Debug`, so that it can't be printed by accident.
 pub struct Identity(pub(crate) Zeroizing<[u8; 32]>);
 
 impl Identity {
-    /// Longest text of a file with an identity, in bytes.
+    /// Maximum size of an identity file, in bytes.
     pub const MAX_TEXT: usize = 4096;
 
     /// Generates a new identity.
@@ -97,35 +97,35 @@ impl Identity {
             text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
         let mut key = Zeroizing::new([0; 32]);
         match (lines.next(), lines.next()) {
-            (Some(line), None) if line.is_ascii() && decode(line, IDENTITY, &mut key) => {
+            (Some(line), None) if line.is_ascii() && decode(line, IDENTITY_HRP, &mut key) => {
                 Ok(Self(key))
             }
             _ => Err(InvalidKeyText::Identity),
         }
     }
 
-    /// Makes an identity of these bytes and wipes them.
+    /// Creates an identity from `bytes`, and wipes them.
     pub fn from_bytes(bytes: &mut [u8; 32]) -> Self {
         let identity = Self(Zeroizing::new(*bytes));
         bytes.zeroize();
         identity
     }
 
-    /// The bytes of the private key, for splitting it into shares.
+    /// Returns the bytes of the private key, for splitting it into shares.
     pub fn expose(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The identity as one line of text.
+    /// Encodes the identity as one line of text.
     pub fn to_text(&self) -> Zeroizing<String> {
-        // Large enough from the start, because a string that grows leaves copies in memory.
+        // Preallocated, because reallocating would leave copies of the key in memory.
         let mut text = Zeroizing::new(String::with_capacity(128));
-        let encoded = bech32::encode_upper_to_fmt::<Bech32, _>(&mut *text, IDENTITY, &*self.0);
-        debug_assert!(encoded.is_ok(), "a string takes every character");
+        let encoded = bech32::encode_upper_to_fmt::<Bech32, _>(&mut *text, IDENTITY_HRP, &*self.0);
+        debug_assert!(encoded.is_ok(), "writing to a string can't fail");
         text
     }
 
-    /// The recipient that belongs to this identity.
+    /// Returns the recipient that belongs to this identity.
     ///
     /// # Errors
     ///
@@ -163,14 +163,14 @@ pub enum InvalidKeyText {
 mod tests {
     use super::*;
 
-    /// The pair of age's test kit (C2SP CCTV).
+    /// The key pair from age's test kit (C2SP CCTV).
     const PAIR: (&str, &str) = (
         "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX",
         "age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj",
     );
 
     #[test]
-    fn texts_are_those_of_age() {
+    fn text_format_matches_age() {
         let identity =
             Identity::parse(format!("# a comment\n\n{}\n", PAIR.0).as_bytes()).ok().unwrap();
         assert_eq!(identity.expose(), &[0x42; 32]);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused() {
+    fn invalid_key_texts_are_refused() {
         let two = format!("{0}\n{0}", PAIR.0);
         let flipped = PAIR.0.replace("GAEX", "GAEZ");
         for text in ["", "# nothing", PAIR.1, &two, &flipped, &PAIR.0[1..]] {

@@ -1,4 +1,4 @@
-//! The items in a backup's payload. Each follows its length.
+//! The length-prefixed items in a backup's payload.
 
 use keycore_wire::{ClusterId, Secret};
 use serde::{Deserialize, Serialize};
@@ -6,13 +6,13 @@ use zeroize::Zeroizing;
 
 use crate::error::BackupError;
 
-/// Longest item, in bytes.
-const MAX: usize = 1 << 20;
+/// Maximum length of an item, in bytes.
+const MAX_LEN: usize = 1 << 20;
 
 /// One item, in postcard. The first is `Cluster`, the last is `End`.
 #[derive(Serialize, Deserialize)]
 pub enum Item {
-    /// The cluster of the backup, and the keys that open its records.
+    /// The backup's cluster, and the keys that decrypt its records.
     Cluster {
         /// The cluster.
         cluster: ClusterId,
@@ -33,13 +33,13 @@ pub enum Item {
 /// A cluster key that records are sealed with.
 #[derive(Serialize, Deserialize)]
 pub struct ClusterKey {
-    /// Number of the key. Each rotation makes the next one.
+    /// The key's generation, which each rotation increments.
     pub generation: u32,
     /// Its bytes.
     pub key: Secret,
 }
 
-/// A record, with everything that the store keeps about it.
+/// A record with its store metadata.
 #[derive(Serialize, Deserialize)]
 pub struct SealedRecord {
     /// Its kind.
@@ -58,19 +58,19 @@ pub struct SealedRecord {
 }
 
 impl Item {
-    /// Longest item with its length, in bytes.
-    pub(crate) const MAX_ENCODED: usize = MAX + 4;
+    /// Maximum length of an item with its prefix, in bytes.
+    pub(crate) const MAX_ENCODED: usize = MAX_LEN + 4;
 
-    /// The item after its length.
+    /// Encodes the item with its length prefix.
     pub(crate) fn encode(&self) -> Result<Zeroizing<Vec<u8>>, BackupError> {
         let content = match self {
             Self::Record(record) => record.sealed.len() + 32 * record.index.len(),
             _ => 0,
         };
-        if content > MAX - 1024 {
+        if content > MAX_LEN - 1024 {
             return Err(BackupError::TooLarge(content));
         }
-        // Large enough for all of it, because a buffer that grows leaves copies of keys in memory.
+        // Preallocated, because reallocating would leave copies of keys in memory.
         let mut buffer = Vec::with_capacity(content + 4096);
         buffer.extend_from_slice(&[0; 4]);
         let encoded =
@@ -82,13 +82,13 @@ impl Item {
         Ok(encoded)
     }
 
-    /// Reads the item at the beginning of `bytes`. Returns it with the number of bytes that it
-    /// took, or `None` if more bytes are needed.
+    /// Decodes the item at the start of `bytes`. Returns it with the number of bytes consumed, or
+    /// `None` if more bytes are needed.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Self, usize)>, BackupError> {
         let Some((length, rest)) = bytes.split_first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_be_bytes(*length) as usize;
         let damaged = || BackupError::Damaged("its content can't be decoded".to_owned());
-        if length > MAX {
+        if length > MAX_LEN {
             return Err(damaged());
         }
         let Some(content) = rest.get(..length) else { return Ok(None) };
@@ -103,8 +103,8 @@ impl Item {
 mod tests {
     use super::*;
 
-    /// Anybody who knows the recipient can encrypt any content to it, so items are checked although
-    /// they are authentic.
+    /// Anyone who knows the recipient can encrypt arbitrary content to it, so items are validated
+    /// even though they decrypt correctly.
     #[test]
     fn changed_items_are_read_or_refused() {
         let keys = vec![ClusterKey { generation: 3, key: Secret::new(vec![0x77; 32]) }];
@@ -121,9 +121,10 @@ mod tests {
             Item::Record(record),
             Item::End { records: 5 },
         ];
-        let (mut read, mut refused) = (0, 0);
-        let mut look = |bytes: &[u8]| match Item::decode(bytes) {
-            Ok(Some((_, took))) => read += u32::from(took <= bytes.len()),
+        let mut read = 0;
+        let mut refused = 0;
+        let mut check = |bytes: &[u8]| match Item::decode(bytes) {
+            Ok(Some((_, consumed))) => read += u32::from(consumed <= bytes.len()),
             Ok(None) => {}
             Err(error) => refused += u32::from(error.to_string().contains("can't be decoded")),
         };
@@ -134,14 +135,14 @@ mod tests {
                 for bit in 0..8 {
                     let mut flipped = whole.to_vec();
                     flipped[at] ^= 1 << bit;
-                    look(&flipped);
+                    check(&flipped);
                 }
-                // A list or text of 2^32 - 1 bytes.
-                let mut claims = whole.to_vec();
-                claims.splice(at..at, [0xff, 0xff, 0xff, 0xff, 0x0f]);
-                let length = u32::try_from(claims.len() - 4).unwrap();
-                claims[..4].copy_from_slice(&length.to_be_bytes());
-                look(&claims);
+                // Declare a list or string of length 2^32 - 1.
+                let mut oversized = whole.to_vec();
+                oversized.splice(at..at, [0xff, 0xff, 0xff, 0xff, 0x0f]);
+                let length = u32::try_from(oversized.len() - 4).unwrap();
+                oversized[..4].copy_from_slice(&length.to_be_bytes());
+                check(&oversized);
             }
         }
         assert!(read > 500 && refused > 200, "{read} read, {refused} refused");

@@ -9,23 +9,23 @@
 //! nonce ‖ chunks of 64 KiB (ChaCha20-Poly1305)  length-prefixed items: cluster keys, records, end
 //! ```
 //!
-//! The format is implemented here on aws-lc-rs. The `age` crate would bring some seventy crates
+//! The format is implemented here on aws-lc-rs. The `age` crate would bring about seventy crates
 //! into the process that holds the keys, among them a translation engine and a second set of
 //! cryptographic primitives. In the tests, the reference implementation opens what this crate
-//! writes, and the other way round.
+//! writes, and vice versa.
 //!
-//! * [`Identity`], [`Recipient`]: the private and the public key of whoever may open backups
-//! * [`CustodianShare`]: a part of an identity that several people have together; [`Share`]: the
-//!   scheme behind it, which unsealing uses as well
+//! * [`Identity`], [`Recipient`]: the private key that decrypts backups, and its public key
+//! * [`CustodianShare`]: one share of an identity that is split among several people; [`Share`]:
+//!   the underlying secret sharing, which unsealing also uses
 //! * [`BackupWriter`], [`BackupReader`]: write and read items, with one chunk in memory at a time
-//! * [`Manifest`]: the part of a backup that can be read without opening it
+//! * [`Manifest`]: the part of a backup that can be read without decrypting it
 
 mod age;
 mod error;
 mod identity;
 mod item;
 mod manifest;
-mod module_random;
+mod random;
 mod reader;
 mod shares;
 mod writer;

@@ -1,4 +1,4 @@
-//! The part of a backup that can be read without opening it: one line of text in its header.
+//! The manifest: one line of text in a backup's header, readable without decrypting the backup.
 
 use core::fmt::Write;
 use core::str::FromStr;
@@ -9,8 +9,8 @@ use keycore_wire::{ClusterId, UnixMillis};
 use crate::error::BackupError;
 use crate::identity::{self, Fingerprint};
 
-/// A description of a backup. The header's MAC protects it, but only those who can open the backup
-/// can verify that.
+/// A description of a backup. The header's MAC protects it, but verifying that requires a key that
+/// decrypts the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
     /// The cluster of the backup.
@@ -32,16 +32,16 @@ pub struct Manifest {
 impl Manifest {
     /// Type of the header's stanza that contains the manifest.
     pub(crate) const STANZA: &'static str = "keycore-backup";
-    /// Most recipients.
+    /// Maximum number of recipients.
     pub const MAX_RECIPIENTS: usize = identity::MAX_RECIPIENTS;
     const FORMAT: &'static str = "1";
 
-    /// Number of all records.
+    /// Returns the total number of records.
     pub fn records(&self) -> u64 {
         self.counts.iter().map(|(_, count)| count).sum()
     }
 
-    /// The line of the stanza, which begins with its type. Its length doesn't depend on the hash.
+    /// Formats the stanza's line, starting with its type. Its length doesn't depend on the hash.
     pub(crate) fn to_line(&self) -> String {
         let list =
             |items: Vec<String>| if items.is_empty() { "-".to_owned() } else { items.join(",") };
@@ -59,7 +59,7 @@ impl Manifest {
             self.engine,
             HEXLOWER.encode(&self.payload_sha256),
         );
-        debug_assert!(written.is_ok(), "a string takes every character");
+        debug_assert!(written.is_ok(), "writing to a string can't fail");
         line
     }
 
@@ -70,7 +70,7 @@ impl Manifest {
             let value = arguments
                 .next()
                 .and_then(|argument| argument.strip_prefix(name)?.strip_prefix('='));
-            value.ok_or_else(bad)
+            value.ok_or_else(invalid_manifest)
         };
         if value("format")? != Self::FORMAT {
             return Err(BackupError::NotABackup("a newer version wrote it"));
@@ -81,7 +81,7 @@ impl Manifest {
             made_at: UnixMillis(number(value("time-ms")?)?),
             engine: value("engine")?.to_owned(),
             counts: list(value("records")?, |item| {
-                let (kind, count) = item.split_once(':').ok_or_else(bad)?;
+                let (kind, count) = item.split_once(':').ok_or_else(invalid_manifest)?;
                 Ok((number(kind)?, number(count)?))
             })?,
             recipients: list(value("recipients")?, |item| hex(item).map(Fingerprint))?,
@@ -90,16 +90,20 @@ impl Manifest {
     }
 }
 
-fn bad() -> BackupError {
+fn invalid_manifest() -> BackupError {
     BackupError::Damaged("its manifest can't be read".to_owned())
 }
 
 fn number<T: FromStr>(text: &str) -> Result<T, BackupError> {
-    text.parse().map_err(|_| bad())
+    text.parse().map_err(|_| invalid_manifest())
 }
 
 fn hex<const N: usize>(text: &str) -> Result<[u8; N], BackupError> {
-    HEXLOWER.decode(text.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok()).ok_or_else(bad)
+    HEXLOWER
+        .decode(text.as_bytes())
+        .ok()
+        .and_then(|bytes| bytes.try_into().ok())
+        .ok_or_else(invalid_manifest)
 }
 
 fn list<T>(

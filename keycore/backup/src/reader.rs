@@ -7,14 +7,14 @@ use zeroize::Zeroizing;
 
 use crate::age::FileKey;
 use crate::age::header::{self, Header};
-use crate::age::payload::{NONCE, StreamOpener};
+use crate::age::payload::{PAYLOAD_NONCE_LEN, StreamOpener};
 use crate::error::BackupError;
 use crate::identity::Identity;
 use crate::item::Item;
 use crate::manifest::Manifest;
 
-/// How much ciphertext is decrypted at a time, in bytes.
-const PART: usize = 64 * 1024;
+/// Maximum amount of ciphertext decrypted in one step, in bytes.
+const STEP_LEN: usize = 64 * 1024;
 
 /// The key that opens a backup.
 pub enum Opener {
@@ -24,8 +24,8 @@ pub enum Opener {
     FileKey(FileKey),
 }
 
-/// Takes a file in pieces of any size and returns its items. It has the header, one chunk and one
-/// item in memory.
+/// A streaming reader, which accepts a file in pieces of any size and yields its items. It keeps
+/// only the header, one chunk and one item in memory.
 pub struct BackupReader {
     opener: Opener,
     hash: Context,
@@ -44,33 +44,33 @@ enum State {
 }
 
 impl BackupReader {
-    /// A reader that has not got any bytes yet.
+    /// Creates a reader at the start of a file.
     pub fn new(opener: Opener) -> Self {
         Self {
             opener,
             hash: Context::new(&SHA256),
             state: State::Header(Vec::new()),
             // Never grows, because a buffer that grows leaves copies of secrets in memory.
-            plain: Zeroizing::new(Vec::with_capacity(Item::MAX_ENCODED + 4 * PART)),
+            plain: Zeroizing::new(Vec::with_capacity(Item::MAX_ENCODED + 4 * STEP_LEN)),
         }
     }
 
-    /// Reads the manifest of a file without opening it. So it may be forged.
+    /// Reads a file's manifest without decrypting it. The result is not authenticated.
     ///
     /// # Errors
     ///
     /// [`BackupError`] if the file is not a backup or can't be read.
     pub fn peek(file: impl Read) -> Result<Manifest, BackupError> {
         let mut start = Vec::new();
-        let limit = u64::try_from(header::MAX).unwrap_or(u64::MAX);
+        let limit = u64::try_from(header::MAX_LEN).unwrap_or(u64::MAX);
         file.take(limit).read_to_end(&mut start).map_err(BackupError::Read)?;
         let Some((header, _)) = Header::parse(&start)? else {
             return Err(BackupError::Truncated("its header is not complete"));
         };
-        manifest_of(&header)
+        parse_manifest(&header)
     }
 
-    /// The manifest, once the header was read. It is authentic then.
+    /// Returns the authenticated manifest, once the header has been read.
     pub fn manifest(&self) -> Option<&Manifest> {
         match &self.state {
             State::Header(_) => None,
@@ -78,7 +78,7 @@ impl BackupReader {
         }
     }
 
-    /// Takes the next piece of the file and calls `each` with every item that is complete.
+    /// Processes the next piece of the file, and calls `each` with every complete item.
     ///
     /// # Errors
     ///
@@ -88,35 +88,36 @@ impl BackupReader {
         piece: &[u8],
         mut each: impl FnMut(Item) -> Result<(), E>,
     ) -> Result<(), E> {
-        let begun: Vec<u8>;
+        let payload_start: Vec<u8>;
         let sealed = match &mut self.state {
             State::Payload { .. } => piece,
             State::Header(start) => {
                 start.extend_from_slice(piece);
                 let Some((header, length)) = Header::parse(start)? else { return Ok(()) };
-                let Some(nonce) = start[length..].first_chunk::<NONCE>().copied() else {
+                let Some(nonce) = start[length..].first_chunk::<PAYLOAD_NONCE_LEN>().copied()
+                else {
                     return Ok(());
                 };
-                let manifest = manifest_of(&header)?;
+                let manifest = parse_manifest(&header)?;
                 let stream =
                     StreamOpener::new(&file_key(&header, &manifest, &self.opener)?, &nonce)?;
                 self.hash.update(&nonce);
-                begun = start.split_off(length + NONCE);
+                payload_start = start.split_off(length + PAYLOAD_NONCE_LEN);
                 self.state = State::Payload { manifest, stream };
-                &begun
+                &payload_start
             }
         };
         self.hash.update(sealed);
-        for part in sealed.chunks(PART) {
+        for part in sealed.chunks(STEP_LEN) {
             if let State::Payload { stream, .. } = &mut self.state {
                 stream.push(part, &mut self.plain)?;
             }
-            take_items(&mut self.plain, &mut each)?;
+            drain_items(&mut self.plain, &mut each)?;
         }
         Ok(())
     }
 
-    /// Ends the file.
+    /// Processes the end of the file, and returns the manifest.
     ///
     /// # Errors
     ///
@@ -131,7 +132,7 @@ impl BackupReader {
             return Err(BackupError::Truncated("its header is not complete").into());
         };
         stream.finish(&mut self.plain)?;
-        take_items(&mut self.plain, &mut each)?;
+        drain_items(&mut self.plain, &mut each)?;
         if !self.plain.is_empty() {
             return Err(BackupError::Damaged("its last item is not complete".to_owned()).into());
         }
@@ -147,7 +148,7 @@ impl BackupReader {
 
 /// Calls `each` with every complete item. Their bytes are overwritten, or wiped when the reader is
 /// dropped.
-fn take_items<E: From<BackupError>>(
+fn drain_items<E: From<BackupError>>(
     plain: &mut Vec<u8>,
     each: &mut impl FnMut(Item) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -160,7 +161,7 @@ fn take_items<E: From<BackupError>>(
     Ok(())
 }
 
-fn manifest_of(header: &Header) -> Result<Manifest, BackupError> {
+fn parse_manifest(header: &Header) -> Result<Manifest, BackupError> {
     match header.manifest(Manifest::STANZA) {
         Some(arguments) => Manifest::parse(arguments),
         None => Err(BackupError::NotABackup("an age file without a manifest")),
@@ -171,13 +172,13 @@ fn manifest_of(header: &Header) -> Result<Manifest, BackupError> {
 fn file_key(header: &Header, manifest: &Manifest, opener: &Opener) -> Result<FileKey, BackupError> {
     let key = match opener {
         Opener::FileKey(key) => key.duplicate(),
-        Opener::Identity(identity) => key_for(header, manifest, identity)?,
+        Opener::Identity(identity) => unwrap_file_key(header, manifest, identity)?,
     };
     header.check_mac(&key)?;
     Ok(key)
 }
 
-fn key_for(
+fn unwrap_file_key(
     header: &Header,
     manifest: &Manifest,
     identity: &Identity,

@@ -5,8 +5,8 @@
 //! hsm-…-share-1- ‖ base32(of (8) ‖ threshold (1) ‖ index (1) ‖ part (32) ‖ check (4))
 //! ```
 //!
-//! `of` is the same in all shares of one split; the purpose decides what it contains. `check` is
-//! the beginning of the SHA-256 of everything before it, and detects typing errors.
+//! `of` identifies the split and is the same in all its shares; its content depends on the purpose.
+//! `check` is a prefix of the SHA-256 of everything before it, and detects typing errors.
 
 use core::fmt;
 
@@ -16,22 +16,22 @@ use blahaj::Sharks;
 use data_encoding::BASE32_NOPAD;
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::module_random::ModuleRandom;
+use crate::random::AwsLcRandom;
 
 mod identity;
 
 pub use identity::CustodianShare;
 
-const HEAD: usize = 8 + 1 + 1;
-const PART: usize = 32;
-const CHECK: usize = 4;
+const HEADER_LEN: usize = 8 + 1 + 1;
+const PART_LEN: usize = 32;
+const CHECKSUM_LEN: usize = 4;
 
 /// The kind of secret that was split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SharePurpose {
-    /// An identity that opens backups.
+    /// An identity that decrypts backups.
     BackupIdentity,
-    /// What unseals a cluster.
+    /// The secret that unseals a cluster.
     Unseal,
 }
 
@@ -41,7 +41,7 @@ pub struct Share {
     of: [u8; 8],
     threshold: u8,
     index: u8,
-    part: Zeroizing<[u8; PART]>,
+    part: Zeroizing<[u8; PART_LEN]>,
 }
 
 /// Why shares don't restore a secret.
@@ -58,7 +58,7 @@ pub enum ShareError {
         /// Number of different shares that are needed.
         needed: u8,
     },
-    /// The shares are of different secrets, or of different splits of one secret.
+    /// The shares belong to different secrets, or to different splits of one secret.
     #[error("the shares don't belong together")]
     Mixed,
     /// The cryptographic library failed.
@@ -93,9 +93,9 @@ impl fmt::Display for SharePurpose {
 }
 
 impl Share {
-    /// Longest text of a share, in bytes.
+    /// Maximum length of a share's text, in bytes.
     pub const MAX_TEXT: usize = 256;
-    /// Most custodians.
+    /// Maximum number of custodians.
     pub const MAX: u8 = 16;
 
     /// Whether these numbers are allowed: 2 ≤ `threshold` ≤ `count` ≤ [`Share::MAX`].
@@ -119,7 +119,7 @@ impl Share {
         if !Self::fits(threshold, count) {
             return Err(Unspecified);
         }
-        let mut random = ModuleRandom::default();
+        let mut random = AwsLcRandom::default();
         let shares = Sharks(threshold)
             .dealer_rng(secret, &mut random)
             .take(count.into())
@@ -139,7 +139,7 @@ impl Share {
         if random.has_failed() { Err(Unspecified) } else { shares }
     }
 
-    /// Makes a share of its parts.
+    /// Creates a share from its fields.
     pub fn new(
         purpose: SharePurpose,
         of: [u8; 8],
@@ -150,7 +150,7 @@ impl Share {
         Self { purpose, of, threshold, index, part: Zeroizing::new(*part) }
     }
 
-    /// Reads the text of a share, without blanks around it.
+    /// Parses the text of a share, ignoring surrounding whitespace.
     ///
     /// # Errors
     ///
@@ -162,13 +162,16 @@ impl Share {
         let digits = Zeroizing::new(digits.to_ascii_uppercase());
         let decoded = BASE32_NOPAD.decode(digits.as_bytes()).map_err(|_| unreadable())?;
         let bytes = Zeroizing::new(decoded);
-        let (content, check) = bytes.split_last_chunk::<CHECK>().ok_or_else(unreadable)?;
-        if content.len() != HEAD + PART || digest(&SHA256, content).as_ref()[..CHECK] != *check {
+        let (content, check) = bytes.split_last_chunk::<CHECKSUM_LEN>().ok_or_else(unreadable)?;
+        if content.len() != HEADER_LEN + PART_LEN
+            || digest(&SHA256, content).as_ref()[..CHECKSUM_LEN] != *check
+        {
             return Err(unreadable());
         }
-        let (mut of, mut part) = ([0; 8], Zeroizing::new([0; PART]));
+        let mut of = [0; 8];
+        let mut part = Zeroizing::new([0; PART_LEN]);
         of.copy_from_slice(&content[..8]);
-        part.copy_from_slice(&content[HEAD..]);
+        part.copy_from_slice(&content[HEADER_LEN..]);
         Ok(Self { purpose, of, threshold: content[8], index: content[9], part })
     }
 
@@ -192,8 +195,8 @@ impl Share {
         &self.part
     }
 
-    /// Restores the secret. A share that is given twice counts once. If a share was forged, the
-    /// result is another secret, and this is not noticed here.
+    /// Restores the secret. Duplicate shares count once. A forged share gives a different secret,
+    /// which this function does not detect.
     ///
     /// # Errors
     ///
@@ -221,19 +224,20 @@ impl Share {
                 blahaj::Share::try_from(&bytes[..]).ok()
             })
             .collect();
-        let mut made = Sharks(first.threshold).recover(&parts).map_err(|_| ShareError::Mixed)?;
-        let secret = <[u8; 32]>::try_from(&made[..]).map(Zeroizing::new);
-        made.zeroize();
+        let mut recovered =
+            Sharks(first.threshold).recover(&parts).map_err(|_| ShareError::Mixed)?;
+        let secret = <[u8; 32]>::try_from(&recovered[..]).map(Zeroizing::new);
+        recovered.zeroize();
         secret.map_err(|_| ShareError::Mixed)
     }
 
     fn text(&self) -> Zeroizing<String> {
-        let mut content = Zeroizing::new(Vec::with_capacity(HEAD + PART + CHECK));
+        let mut content = Zeroizing::new(Vec::with_capacity(HEADER_LEN + PART_LEN + CHECKSUM_LEN));
         content.extend_from_slice(&self.of);
         content.extend_from_slice(&[self.threshold, self.index]);
         content.extend_from_slice(&*self.part);
         let check = digest(&SHA256, &content);
-        content.extend_from_slice(&check.as_ref()[..CHECK]);
+        content.extend_from_slice(&check.as_ref()[..CHECKSUM_LEN]);
         let mut digits = Zeroizing::new(BASE32_NOPAD.encode(&content));
         digits.make_ascii_lowercase();
         Zeroizing::new([self.purpose.prefix(), &digits].concat())
@@ -245,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_share_is_of_its_purpose_only() {
+    fn share_is_valid_only_for_its_purpose() {
         let texts = Share::split(SharePurpose::Unseal, [9; 8], &[7; 32], 2, 3).unwrap();
         let share = Share::parse(SharePurpose::Unseal, texts[2].as_bytes()).unwrap();
         assert_eq!((share.of(), share.threshold(), share.index()), ([9; 8], 2, 3));
@@ -254,11 +258,11 @@ mod tests {
         let both = [texts[0].as_bytes(), texts[2].as_bytes()]
             .map(|text| Share::parse(SharePurpose::Unseal, text).unwrap());
         assert_eq!(*Share::combine(&both).unwrap(), [7; 32]);
-        for (given, told) in
+        for (given, message) in
             [(&both[..0], "there is no share"), (&both[..1], "one share is too few")]
         {
             let error = Share::combine(given).err().unwrap();
-            assert_eq!(error.to_string(), format!("{told}: 2 different ones are needed"));
+            assert_eq!(error.to_string(), format!("{message}: 2 different ones are needed"));
         }
         let forged = [
             Share::new(SharePurpose::Unseal, [9; 8], 2, 1, &[1; 32]),

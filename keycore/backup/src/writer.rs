@@ -6,21 +6,21 @@ use aws_lc_rs::digest::{Context, SHA256};
 use aws_lc_rs::rand;
 use zeroize::Zeroizing;
 
-use crate::age::payload::{NONCE, Sealer};
-use crate::age::{FileKey, Wrapped, header};
+use crate::age::payload::{PAYLOAD_NONCE_LEN, StreamSealer};
+use crate::age::{FileKey, WrappedFileKey, header};
 use crate::error::BackupError;
 use crate::identity::Recipient;
 use crate::item::Item;
 use crate::manifest::Manifest;
 
 /// Writes items one by one. The header contains the payload's hash, so it is written last, into
-/// space that was left for it.
+/// space reserved for it.
 pub struct BackupWriter<W> {
-    out: Hashing<W>,
+    out: HashingWriter<W>,
     manifest: Manifest,
     file_key: FileKey,
-    wrapped: Vec<Wrapped>,
-    sealer: Sealer,
+    wrapped: Vec<WrappedFileKey>,
+    sealer: StreamSealer,
 }
 
 /// A backup that was written, and the key to read it back.
@@ -29,13 +29,13 @@ pub struct Written {
     pub manifest: Manifest,
     /// Its length in bytes.
     pub size: u64,
-    /// Opens this file only. It is for verifying the backup, and is then dropped.
+    /// The key of this file only. Used to verify the backup, and then dropped.
     pub file_key: FileKey,
 }
 
 impl<W: Write + Seek> BackupWriter<W> {
-    /// Begins a backup at the beginning of `out`. In `manifest`, the recipients and the hash are
-    /// filled in here.
+    /// Starts a backup at the beginning of `out`. The writer fills in the manifest's recipients and
+    /// hash.
     ///
     /// # Errors
     ///
@@ -51,12 +51,12 @@ impl<W: Write + Seek> BackupWriter<W> {
             .collect::<Result<Vec<_>, _>>()?;
         let recipients = recipients.iter().map(Recipient::fingerprint).collect();
         let manifest = Manifest { recipients, payload_sha256: [0; 32], ..manifest };
-        let mut nonce = [0; NONCE];
+        let mut nonce = [0; PAYLOAD_NONCE_LEN];
         rand::fill(&mut nonce)?;
-        let sealer = Sealer::new(&file_key, &nonce)?;
-        let mut out = Hashing { out, hash: Context::new(&SHA256), size: 0 };
-        let room = header::write(&file_key, &manifest.to_line(), &wrapped)?;
-        out.out.write_all(&vec![0; room.len()])?;
+        let sealer = StreamSealer::new(&file_key, &nonce)?;
+        let mut out = HashingWriter { out, hash: Context::new(&SHA256), size: 0 };
+        let placeholder = header::write(&file_key, &manifest.to_line(), &wrapped)?;
+        out.out.write_all(&vec![0; placeholder.len()])?;
         out.write_all(&nonce)?;
         Ok(Self { out, manifest, file_key, wrapped, sealer })
     }
@@ -71,7 +71,8 @@ impl<W: Write + Seek> BackupWriter<W> {
         self.sealer.write(&encoded, &mut self.out)
     }
 
-    /// Writes the end and the header, and returns the file. The caller has to make it durable.
+    /// Writes the last chunk and the header, and returns the file. The caller has to make it
+    /// durable.
     ///
     /// # Errors
     ///
@@ -92,13 +93,13 @@ impl<W: Write + Seek> BackupWriter<W> {
 }
 
 /// Hashes everything that is written.
-struct Hashing<W> {
+struct HashingWriter<W> {
     out: W,
     hash: Context,
     size: u64,
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.out.write(bytes)?;
         self.hash.update(&bytes[..written]);

@@ -1,4 +1,5 @@
-//! Backups are written, read and damaged, and opened by the reference implementation of age.
+//! Tests of writing, reading and corrupting backups, and of interoperability with the reference
+//! implementation of age.
 
 #![allow(clippy::unwrap_used)]
 
@@ -48,7 +49,8 @@ fn write(recipients: &[Recipient]) -> (Vec<u8>, Written) {
 /// Reads a backup in pieces of `piece` bytes; returns the number of its records and its manifest.
 fn read(file: &[u8], piece: usize, opener: Opener) -> Result<(u64, Manifest), BackupError> {
     let mut reader = BackupReader::new(opener);
-    let (mut records, mut ends) = (0, 0);
+    let mut records = 0;
+    let mut ends = 0;
     let mut each = |item: Item| {
         match item {
             Item::Cluster { keys, .. } => assert_eq!(keys[0].key.expose(), [0x77; 32]),
@@ -88,7 +90,7 @@ fn every_recipient_reads_it_in_pieces_of_any_size() {
 }
 
 #[test]
-fn another_identity_is_told_so() {
+fn wrong_identity_is_reported() {
     let (file, _) = write(&[identity(1).recipient().unwrap()]);
     let error = read(&file, 4096, Opener::Identity(identity(3))).unwrap_err();
     assert!(matches!(error, BackupError::WrongIdentity { .. }), "{error}");
@@ -97,7 +99,7 @@ fn another_identity_is_told_so() {
 }
 
 #[test]
-fn every_cut_and_every_flipped_byte_is_found() {
+fn truncation_and_bit_flips_are_detected() {
     let (file, _) = write(&[identity(1).recipient().unwrap()]);
     let open = |file: &[u8]| read(file, 65_536, Opener::Identity(identity(1)));
     let header = file.windows(4).position(|bytes| bytes == b"--- ").unwrap() + 48;
@@ -110,11 +112,11 @@ fn every_cut_and_every_flipped_byte_is_found() {
         let mut flipped = file.clone();
         flipped[at] ^= 1;
         let error = open(&flipped).unwrap_err();
-        let blamed_on_the_file = matches!(
+        let is_file_error = matches!(
             error,
             BackupError::Damaged(_) | BackupError::NotABackup(_) | BackupError::Truncated(_)
         );
-        assert!(blamed_on_the_file, "byte {at}: {error}");
+        assert!(is_file_error, "byte {at}: {error}");
     }
     for junk in [&b""[..], b"age-encryption.org/v2\n-> x\n\n", b"SQLite format 3\0", &[0; 40_000]] {
         assert!(open(junk).is_err());
@@ -124,7 +126,7 @@ fn every_cut_and_every_flipped_byte_is_found() {
 }
 
 #[test]
-fn there_is_somebody_to_encrypt_to() {
+fn number_of_recipients_is_bounded() {
     let manifest = BackupReader::peek(&write(&[identity(1).recipient().unwrap()]).0[..]).unwrap();
     let many = vec![identity(1).recipient().unwrap(); Manifest::MAX_RECIPIENTS];
     BackupWriter::new(Cursor::new(Vec::new()), manifest.clone(), &many).map(drop).unwrap();
@@ -140,12 +142,12 @@ fn there_is_somebody_to_encrypt_to() {
 fn the_reference_implementation_opens_it() {
     let directory = tempfile::tempdir().unwrap();
     let key = directory.path().join("key");
-    let made = Command::new("age-keygen").arg("-o").arg(&key).output().unwrap();
-    assert!(made.status.success());
+    let keygen = Command::new("age-keygen").arg("-o").arg(&key).output().unwrap();
+    assert!(keygen.status.success());
     let identity = Identity::parse(&std::fs::read(&key).unwrap()).ok().unwrap();
     let recipient = identity.recipient().unwrap();
     assert!(
-        String::from_utf8(made.stderr).unwrap().contains(&recipient.to_string()),
+        String::from_utf8(keygen.stderr).unwrap().contains(&recipient.to_string()),
         "the same public key"
     );
 
@@ -154,7 +156,7 @@ fn the_reference_implementation_opens_it() {
     std::fs::write(&path, &file).unwrap();
     let opened = Command::new("age").arg("-d").arg("-i").arg(&key).arg(&path).output().unwrap();
     assert!(opened.status.success(), "{}", String::from_utf8_lossy(&opened.stderr));
-    // A file that `age` encrypts with the same content is decrypted here, and then refused as it
+    // A file with the same content encrypted by `age` decrypts here, but is then refused because it
     // has no manifest.
     let mut encrypt = Command::new("age")
         .args(["-r", &recipient.to_string()])

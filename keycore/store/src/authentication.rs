@@ -1,11 +1,13 @@
-//! Authenticates the commits of a shared store, and with each of them all records.
+//! Authentication of a shared store's commits and, through them, of all its records.
 //!
-//! A commit's code covers a sum over all records as they are after it. The sum is the XOR of one
-//! code for each record, so it follows a commit without reading the other records. Nobody without
-//! the key can compute a record's code, so no other set of records has the same sum.
+//! A commit's MAC covers a keyed checksum of all records after the commit. The checksum is the XOR
+//! of one MAC per record, so it can be updated without reading the unchanged records. Record MACs
+//! can't be computed without the key, so an attacker can't find another set of records with the
+//! same checksum.
 //!
-//! A record's code is made from its [`digest`], which needs no key. So a sealed engine notes the
-//! digests of what a commit changes, and an unsealed one checks the commit later.
+//! A record's MAC is computed from its [`digest`], which needs no key. A sealed engine therefore
+//! stores the digests of the records that a commit changes, and verifies the commit once it is
+//! unsealed.
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{Context, SHA256};
@@ -14,24 +16,24 @@ use keycore_link::{ArchivedRecord, Commit, CommitId, Mac};
 
 use crate::sharing::CommitKey;
 
-/// The sum over a set of records. It stays secret: who knew many sums could combine records that
-/// have one of them.
+/// The keyed checksum of a set of records. It must stay secret: an attacker who knew many checksums
+/// could combine records to match one of them.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sum([u8; 32]);
+pub(crate) struct Checksum([u8; 32]);
 
-impl Sum {
-    /// The sum over no records.
+impl Checksum {
+    /// The checksum of the empty set.
     pub(crate) const EMPTY: Self = Self([0; 32]);
 
-    fn add(&mut self, code: &[u8]) {
-        self.0.iter_mut().zip(code).for_each(|(sum, code)| *sum ^= code);
+    fn xor(&mut self, mac: &[u8]) {
+        self.0.iter_mut().zip(mac).for_each(|(sum, mac)| *sum ^= mac);
     }
 }
 
-/// SHA-256 of a record with everything that the store keeps about it.
+/// SHA-256 of a record, including its metadata.
 pub(crate) type Digest = [u8; 32];
 
-/// The digest of a record. Its tags have no order.
+/// Computes the digest of a record. The order of its tags does not matter.
 pub(crate) fn digest(record: &ArchivedRecord) -> Digest {
     let ArchivedRecord { kind, id, version, index, group, sealed } = record;
     let mut tags: Vec<_> = index.iter().map(|tag| tag.0).collect();
@@ -50,7 +52,7 @@ pub(crate) fn digest(record: &ArchivedRecord) -> Digest {
     bytes
 }
 
-/// A commit key, ready for use.
+/// Computes and verifies MACs with a commit key.
 pub(crate) struct Authenticator(hmac::Key);
 
 impl Authenticator {
@@ -58,56 +60,56 @@ impl Authenticator {
         Self(hmac::Key::new(hmac::HMAC_SHA256, key.as_slice()))
     }
 
-    /// Adds a record to a sum, or removes it if the sum has it.
-    pub(crate) fn toggle(&self, sum: &mut Sum, record: &Digest) {
-        let mut code = hmac::Context::with_key(&self.0);
-        code.update(b"record");
-        code.update(record);
-        sum.add(code.sign().as_ref());
+    /// Adds a record to a checksum, or removes it if it is already included.
+    pub(crate) fn toggle(&self, sum: &mut Checksum, record: &Digest) {
+        let mut mac = hmac::Context::with_key(&self.0);
+        mac.update(b"record");
+        mac.update(record);
+        sum.xor(mac.sign().as_ref());
     }
 
-    /// Sets the code of a commit, after which the records have this sum.
-    pub(crate) fn sign(&self, commit: &mut Commit, after: Sum) {
-        if let Some(code) = self.code(&commit.encode(), after) {
-            commit.mac = code;
+    /// Sets the MAC of a commit. `after` is the checksum of all records after the commit.
+    pub(crate) fn sign(&self, commit: &mut Commit, after: Checksum) {
+        if let Some(mac) = self.mac(&commit.encode(), after) {
+            commit.mac = mac;
         }
     }
 
-    /// Whether an encoded commit has the right code, if the records have this sum after it.
-    pub(crate) fn verifies(&self, encoded: &[u8], after: Sum) -> bool {
+    /// Verifies the MAC of an encoded commit. `after` is the checksum of all records after the
+    /// commit.
+    pub(crate) fn verifies(&self, encoded: &[u8], after: Checksum) -> bool {
         let found = encoded.last_chunk::<32>();
-        let right = self.code(encoded, after);
+        let expected = self.mac(encoded, after);
         found
-            .zip(right)
-            .is_some_and(|(found, right)| verify_slices_are_equal(found, &right).is_ok())
+            .zip(expected)
+            .is_some_and(|(found, expected)| verify_slices_are_equal(found, &expected).is_ok())
     }
 
-    /// The code of an encoded commit. Its last 32 bytes are the place of the code, and count as
-    /// zeros.
-    fn code(&self, encoded: &[u8], after: Sum) -> Option<Mac> {
-        let (content, _place) = encoded.split_last_chunk::<32>()?;
-        let mut code = hmac::Context::with_key(&self.0);
-        code.update(b"commit");
-        code.update(content);
-        code.update(&[0; 32]);
-        code.update(&after.0);
-        code.sign().as_ref().try_into().ok()
+    /// Computes the MAC of an encoded commit. The last 32 bytes are the MAC field, and are treated
+    /// as zeros.
+    fn mac(&self, encoded: &[u8], after: Checksum) -> Option<Mac> {
+        let (content, _mac_field) = encoded.split_last_chunk::<32>()?;
+        let mut mac = hmac::Context::with_key(&self.0);
+        mac.update(b"commit");
+        mac.update(content);
+        mac.update(&[0; 32]);
+        mac.update(&after.0);
+        mac.sign().as_ref().try_into().ok()
     }
 
-    /// Encrypts the sum that the records have after the commit `id`, to be kept in the store's
-    /// file.
-    pub(crate) fn hide(&self, sum: Sum, id: CommitId) -> [u8; 32] {
-        let mut code = hmac::Context::with_key(&self.0);
-        code.update(b"sum");
-        code.update(&id.0);
-        let mut hidden = sum;
-        hidden.add(code.sign().as_ref());
-        hidden.0
+    /// Encrypts the checksum after commit `id`, so that it can be stored in the file.
+    pub(crate) fn encrypt_checksum(&self, sum: Checksum, id: CommitId) -> [u8; 32] {
+        let mut mac = hmac::Context::with_key(&self.0);
+        mac.update(b"sum");
+        mac.update(&id.0);
+        let mut encrypted = sum;
+        encrypted.xor(mac.sign().as_ref());
+        encrypted.0
     }
 
-    /// Decrypts what [`Authenticator::hide`] made.
-    pub(crate) fn reveal(&self, hidden: [u8; 32], id: CommitId) -> Sum {
-        Sum(self.hide(Sum(hidden), id))
+    /// Decrypts the output of [`Authenticator::encrypt_checksum`].
+    pub(crate) fn decrypt_checksum(&self, encrypted: [u8; 32], id: CommitId) -> Checksum {
+        Checksum(self.encrypt_checksum(Checksum(encrypted), id))
     }
 }
 
@@ -133,21 +135,21 @@ mod tests {
         }
     }
 
-    fn sum(records: &[ArchivedRecord]) -> Sum {
-        let mut sum = Sum::EMPTY;
+    fn sum(records: &[ArchivedRecord]) -> Checksum {
+        let mut sum = Checksum::EMPTY;
         records.iter().for_each(|record| key(1).toggle(&mut sum, &digest(record)));
         sum
     }
 
     #[test]
-    fn a_sum_has_every_part_of_every_record_and_no_order() {
+    fn checksum_covers_every_field_and_ignores_order() {
         let one = record();
         let two = ArchivedRecord { id: RecordId([9; 16]), ..record() };
         assert!(sum(&[one.clone(), two.clone()]) == sum(&[two, one.clone()]));
-        assert!(sum(&[one.clone(), one.clone()]) == Sum::EMPTY);
-        let turned =
+        assert!(sum(&[one.clone(), one.clone()]) == Checksum::EMPTY);
+        let reversed =
             ArchivedRecord { index: one.index.iter().rev().copied().collect(), ..record() };
-        assert!(sum(&[turned]) == sum(&[record()]), "tags have no order");
+        assert!(sum(&[reversed]) == sum(&[record()]), "tags have no order");
         let others = [
             ArchivedRecord { kind: Kind(2), ..record() },
             ArchivedRecord { id: RecordId([3; 16]), ..record() },
@@ -162,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_is_good_for_one_commit_one_sum_and_one_key() {
+    fn mac_is_bound_to_commit_checksum_and_key() {
         let expect = Revision(8);
         let delete = Change::Delete { kind: Kind(1), id: RecordId([2; 16]), expect };
         let mut commit = Commit {
@@ -176,7 +178,7 @@ mod tests {
         key(1).sign(&mut commit, after);
         assert!(key(1).verifies(&commit.encode(), after));
         assert!(!key(2).verifies(&commit.encode(), after));
-        assert!(!key(1).verifies(&commit.encode(), Sum::EMPTY));
+        assert!(!key(1).verifies(&commit.encode(), Checksum::EMPTY));
         assert!(!key(1).verifies(&[], after));
         let others = [
             Commit { before: CommitId([2; 16]), ..commit.clone() },
@@ -190,12 +192,13 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_sum_is_found_again_by_key_and_commit() {
-        let (sum, id) = (sum(&[record()]), CommitId([1; 16]));
-        let hidden = key(1).hide(sum, id);
-        assert!(hidden != sum.0);
-        assert!(key(1).reveal(hidden, id) == sum);
-        assert!(key(1).reveal(hidden, CommitId([2; 16])) != sum);
-        assert!(key(2).reveal(hidden, id) != sum);
+    fn checksum_decrypts_only_with_same_key_and_commit() {
+        let sum = sum(&[record()]);
+        let id = CommitId([1; 16]);
+        let encrypted = key(1).encrypt_checksum(sum, id);
+        assert!(encrypted != sum.0);
+        assert!(key(1).decrypt_checksum(encrypted, id) == sum);
+        assert!(key(1).decrypt_checksum(encrypted, CommitId([2; 16])) != sum);
+        assert!(key(2).decrypt_checksum(encrypted, id) != sum);
     }
 }

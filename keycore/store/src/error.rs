@@ -1,4 +1,4 @@
-//! The errors of a store, distinguished by who can solve the problem.
+//! Store errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use keycore_link::{Kind, RecordId};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The operating system refused.
+    /// The operating system returned an error.
     #[error("can't open the store {}: {source}", path.display())]
     Open {
         /// The store's file or its directory.
@@ -22,9 +22,9 @@ pub enum StoreError {
     Exposed {
         /// The store's file or its directory.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the problem.
         problem: String,
-        /// What to do.
+        /// How to fix it.
         remedy: &'static str,
     },
     /// The file belongs to another program.
@@ -33,7 +33,7 @@ pub enum StoreError {
         /// The file.
         path: PathBuf,
     },
-    /// A newer version wrote it.
+    /// The file was written by a newer version.
     #[error(
         "{} has store format {found}, this program supports {known}; install the newer version"
     , path.display())]
@@ -50,7 +50,7 @@ pub enum StoreError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// Description of the damage.
         detail: String,
     },
     /// The disk is full, or a quota is used up.
@@ -65,22 +65,22 @@ pub enum StoreError {
         /// The file.
         path: PathBuf,
     },
-    /// Only the machines that share this store can change it, all together.
+    /// The store is shared with other machines, and can only be changed through the shared store.
     #[error("the store {} is shared with other machines; {remedy}", path.display())]
     Shared {
         /// The machine's copy.
         path: PathBuf,
-        /// What to do.
+        /// Advice for the operator.
         remedy: &'static str,
     },
-    /// The store is being published or copied. It can be read, and changed again afterwards.
+    /// The store is being published or copied, and is read-only until that finishes.
     #[error("the store {} is being copied to or from the shared store: wait until that is \
              done", path.display())]
     Copying {
         /// The machine's copy.
         path: PathBuf,
     },
-    /// This machine can't join a cluster, because its store has another one.
+    /// This machine can't join a cluster, because its store already holds another cluster.
     #[error("the store {} has a cluster of its own: zeroize that, or move the file away, before \
              this machine joins another", path.display())]
     Occupied {
@@ -94,21 +94,23 @@ pub enum StoreError {
         /// The machine's copy.
         path: PathBuf,
     },
-    /// Somebody without the cluster's key has changed the records on their way to this machine.
+    /// The records were modified by someone without the cluster key before they reached this
+    /// machine.
     #[error("the records in {} were not written by this cluster's engines", path.display())]
     Forged {
         /// The machine's copy.
         path: PathBuf,
     },
-    /// The shared store is out of reach. Nothing was changed.
+    /// The shared store is unreachable. Nothing was changed.
     #[error("the shared store is out of reach, so nothing is changed")]
     Unreachable,
-    /// The change may have been made, or may still be: the shared store did not answer in time.
+    /// The shared store did not answer in time. The change may have been committed, or may be
+    /// committed later.
     #[error(
         "the shared store did not answer in time: the change may have been made, or may still be"
     )]
     OutcomeUnknown,
-    /// Any other error of SQLite.
+    /// Any other SQLite error.
     #[error("the store {} failed: {source}", path.display())]
     Sqlite {
         /// The file.
@@ -118,17 +120,16 @@ pub enum StoreError {
     },
 }
 
-/// Why a commit was not made.
+/// Why a commit failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
-    /// The base is not the current revision any more, or a record does not have the expected
-    /// version.
+    /// The base is no longer the current revision, or a record does not have the expected version.
     #[error("the store was changed concurrently")]
     Conflict,
     /// Another record has this unique tag.
     #[error("a record of kind {} already has one of the tags", .0.0)]
     Taken(Kind),
-    /// One commit names the same record twice.
+    /// The commit changes the same record twice.
     #[error("one commit changes the record {id:?} of kind {} twice", .kind.0)]
     Repeated {
         /// Its kind.

@@ -1,18 +1,17 @@
-//! Stores for encrypted records: a small trait, and SQLite as the store of one machine.
+//! Storage for encrypted records: a small trait, and its SQLite implementation.
 //!
 //! A store holds opaque bytes. It can neither read nor forge a record, because the engine seals
-//! each one together with its kind, id and version. The task of a store is to order the changes:
-//! every commit is a compare-and-swap on the revision, makes all changes or none, is durable when
-//! it returns, and is visible to every process that shares the store. `docs/store-format.md`
-//! describes the files.
+//! each one together with its kind, id and version. The store's job is to order changes: every
+//! commit is an atomic compare-and-swap on the revision, is durable when it returns, and is visible
+//! to every process that uses the store. `docs/store-format.md` describes the files.
 //!
 //! * [`Store`]: the trait; [`Change`], [`Record`] and [`Changes`] are its values
-//! * [`Archive`]: the store as a whole, for backups and restores
+//! * [`Archive`]: export and import, for backups and restores
 //! * [`SqliteStore`]: one file, shared by the replicas of a machine
-//! * [`SharedStore`]: a machine's copy of a store that several machines share
-//! * [`SharedCopy`]: the same copy, for what brings it up to date
-//! * [`Sharing`], [`Link`]: the way to other machines' stores
-//! * `simulation`: several machines in one process, for tests; with the feature of that name
+//! * [`SharedStore`]: the local copy of a store that several machines share
+//! * [`SharedCopy`]: the replication interface of that copy
+//! * [`Sharing`], [`Link`]: the connection to the shared store
+//! * `simulation`: several machines in one process, for tests (feature `simulation`)
 
 mod archive;
 mod authentication;

@@ -1,5 +1,5 @@
-//! Exhaustive checks of the rules that machines follow when messages or commits get lost. Each rule
-//! is checked once as it is, and once with a fault that the check has to find.
+//! Exhaustive model checks of the rules for recovering from lost messages and commits. Each rule is
+//! checked as implemented, and again with an injected bug that the check must find.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::Hash;
@@ -7,15 +7,16 @@ use std::hash::Hash;
 mod lost_answers;
 mod lost_commits;
 
-/// Visits every state that can be reached. Returns their number, or the first one that is wrong.
+/// Visits every reachable state. Returns the number of states, or the first invalid one.
 fn explore<S: Clone + Eq + Hash>(
     start: S,
     steps: impl Fn(&S) -> Vec<S>,
-    is_wrong: impl Fn(&S) -> bool,
+    is_invalid: impl Fn(&S) -> bool,
 ) -> Result<usize, S> {
-    let (mut seen, mut queue) = (HashSet::from([start.clone()]), VecDeque::from([start]));
+    let mut seen = HashSet::from([start.clone()]);
+    let mut queue = VecDeque::from([start]);
     while let Some(state) = queue.pop_front() {
-        if is_wrong(&state) {
+        if is_invalid(&state) {
             return Err(state);
         }
         for next in steps(&state) {

@@ -1,4 +1,4 @@
-//! What an engine needs to share its store with other machines.
+//! The engine's interface to a store that is shared with other machines.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -6,53 +6,53 @@ use std::time::Duration;
 use keycore_link::{Commit, Head, Revision, Seen};
 use zeroize::Zeroizing;
 
-/// The way to the shared store. The daemon implements it by `hsm-store-link`, tests by a simulated
-/// one.
+/// The connection to the shared store. The daemon implements it with `hsm-store-link`; tests use a
+/// simulation.
 pub trait Link: Send + Sync {
-    /// Makes a commit in the shared store, if that still ends at the commit's base. Returns after a
-    /// few seconds at most; at once if the shared store is out of reach.
+    /// Submits a commit, which succeeds if the shared store's head is still the commit's base.
+    /// Returns within a few seconds, or immediately if the shared store is unreachable.
     fn commit(&self, commit: &Commit) -> Carried;
 
-    /// Waits until this machine's copy has everything that the shared store had when this was
-    /// called. Returns false if that can't be had now. All who wait share one question.
+    /// Waits until the local copy has everything that the shared store had at the time of the call.
+    /// Returns false if that is currently impossible. Concurrent callers share one request.
     fn refresh(&self) -> bool;
 
-    /// The latest moment of `CLOCK_BOOTTIME` at which this machine's copy was known to be complete;
+    /// Returns the last `CLOCK_BOOTTIME` at which the local copy was known to be up to date, or
     /// `None` if it never was.
     fn contact(&self) -> Option<Duration>;
 
-    /// Removes what the shared store knows of a machine. Returns false if it is out of reach.
+    /// Removes a machine's entry from the shared store. Returns false if the store is unreachable.
     fn forget(&self, machine: u16) -> bool;
 
-    /// What is known of all machines, by number.
+    /// Returns the status of all machines, ordered by number.
     fn machines(&self) -> Vec<Seen>;
 
-    /// Why this machine can't change anything although the shared store answers: it has gone
-    /// another way, or was not written by this cluster's engines.
+    /// Returns why this machine can't commit although the shared store is reachable: the store has
+    /// diverged from the local copy, or was not written by this cluster's engines.
     fn trouble(&self) -> Option<String>;
 
-    /// Why commits or updates fail at the moment, if more is known than that the shared store is
-    /// unreachable: it is full, for example. Clients may see the text.
+    /// Returns why commits or updates fail at the moment, if more is known than that the shared
+    /// store is unreachable: it is full, for example. Clients may see the text.
     fn failure(&self) -> Option<String> {
         None
     }
 
-    /// A problem that will cause an outage later, such as a certificate that expires soon.
+    /// Returns a problem that will cause an outage later, such as a certificate that expires soon.
     fn warning(&self) -> Option<String> {
         None
     }
 }
 
-/// What became of a commit.
+/// The outcome of submitting a commit to the shared store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carried {
-    /// It was made.
+    /// The commit succeeded.
     Made,
-    /// It was not made, and never will be: the shared store has this head.
+    /// The commit failed permanently, because the shared store has this other head.
     Conflict(Option<Head>),
-    /// It was not made, and never will be: the shared store is out of reach.
+    /// The commit failed permanently, because the shared store is unreachable.
     Unreachable,
-    /// It may have been made, or may still be.
+    /// The commit may have succeeded, or may succeed later.
     Unknown,
 }
 
@@ -61,13 +61,14 @@ pub enum Carried {
 pub struct CommitKey(pub(crate) Arc<Zeroizing<[u8; 32]>>);
 
 impl CommitKey {
-    /// Takes 32 secret bytes.
+    /// Creates a key from 32 secret bytes.
     pub fn new(bytes: Zeroizing<[u8; 32]>) -> Self {
         Self(Arc::new(bytes))
     }
 }
 
-/// What the handles of one process share: the link, and the key once the engine is unsealed.
+/// State shared by all store handles of a process: the link, and the commit key once the engine is
+/// unsealed.
 pub struct Sharing {
     link: Box<dyn Link>,
     key: Mutex<ClusterKey>,
@@ -76,44 +77,45 @@ pub struct Sharing {
 #[derive(Default)]
 struct ClusterKey {
     key: Option<CommitKey>,
-    /// The last erasure before the cluster that has this key; known once the key was used.
+    /// Revision of the last erasure before this key's cluster was created. Set on first use of the
+    /// key.
     since: Option<Revision>,
 }
 
 impl Sharing {
-    /// Shares by this link.
+    /// Creates the state, without a key.
     pub fn new(link: Box<dyn Link>) -> Arc<Self> {
         Arc::new(Self { link, key: Mutex::default() })
     }
 
-    /// The way to the shared store.
+    /// Returns the link to the shared store.
     pub fn link(&self) -> &dyn Link {
         &*self.link
     }
 
-    /// Sets the key of an unsealed engine; `None` once its cluster is gone. Without a key, commits
-    /// are taken as they come, and checked when the key is there.
+    /// Sets the key when the engine is unsealed, or clears it when the cluster is erased. Without a
+    /// key, commits are applied unverified, and verified once the key is set.
     pub fn set_key(&self, key: Option<CommitKey>) {
-        *self.locked() = ClusterKey { key, since: None };
+        *self.lock_key() = ClusterKey { key, since: None };
     }
 
-    /// The key, if the engine is unsealed.
+    /// Returns the key, if the engine is unsealed.
     pub fn key(&self) -> Option<CommitKey> {
-        self.locked().key.clone()
+        self.lock_key().key.clone()
     }
 
-    /// The key, if it is that of the cluster that was made after the erasure at `since`. One of an
-    /// earlier cluster is forgotten: another process may have applied the erasure.
+    /// Returns the key if it belongs to the cluster created after the erasure at `since`. The key
+    /// of an earlier cluster is discarded, because another process may have applied the erasure.
     pub(crate) fn key_since(&self, since: Revision) -> Option<CommitKey> {
-        let mut held = self.locked();
-        match held.since {
-            Some(before) if before < since => *held = ClusterKey::default(),
-            _ => held.since = Some(since),
+        let mut guard = self.lock_key();
+        match guard.since {
+            Some(before) if before < since => *guard = ClusterKey::default(),
+            _ => guard.since = Some(since),
         }
-        held.key.clone()
+        guard.key.clone()
     }
 
-    fn locked(&self) -> MutexGuard<'_, ClusterKey> {
+    fn lock_key(&self) -> MutexGuard<'_, ClusterKey> {
         self.key.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

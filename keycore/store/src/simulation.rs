@@ -1,10 +1,9 @@
 //! Several machines with one shared store in one process, for tests.
 //!
-//! Each [`Machine`] has its own copy, and each of its replicas a
-//! [`Sharing`](crate::Sharing). The link between them
-//! and the shared store loses, delays and repeats what it carries, as [`Faults`] says. Nothing
-//! waits and nothing reads a clock: time passes when the test says so. With the same seed,
-//! everything happens in the same order, also what [`Simulation::at_once`] runs.
+//! Each [`Machine`] has its own copy, and each of its replicas a [`Sharing`](crate::Sharing). The
+//! simulated link loses, delays and duplicates messages as configured by [`Faults`]. Nothing sleeps
+//! or reads a clock: the test advances time. The same seed gives the same order of events, even for
+//! the tasks of [`Simulation::at_once`].
 //!
 //! ```no_run
 //! # use std::path::Path;
@@ -19,15 +18,15 @@
 //! let (store, other) = (first.store(&here), second.store(&there));
 //! ```
 
-#![allow(clippy::unwrap_used, reason = "tests alone use this, and a panic fails them")]
+#![allow(clippy::unwrap_used, reason = "test-only code, where a panic fails the test")]
 
 mod link;
 mod machine;
 mod random;
+mod scheduler;
 mod server;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,63 +37,64 @@ use keycore_link::{ArchivedRecord, Commit, Head};
 pub use machine::Machine;
 pub use random::Random;
 
-use link::Contact;
+use link::LinkState;
+use scheduler::Scheduler;
 use server::Server;
-use turns::Turns;
 
 /// Several machines and their shared store.
 pub struct Simulation {
     world: Arc<World>,
 }
 
-/// How often the link fails, in percent of what it carries.
+/// Fault rates of the link, in percent of commits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Faults {
-    /// Commits that get lost on their way.
+    /// Commits that are lost in transit.
     pub lost: u8,
-    /// Commits that arrive, and whose answer gets lost.
+    /// Commits that arrive, but whose reply is lost.
     pub unanswered: u8,
-    /// Commits that arrive later, when nobody waits for them any more.
+    /// Commits that arrive after the sender has timed out.
     pub late: u8,
-    /// Commits that arrive a second time later.
+    /// Commits that are delivered a second time later.
     pub repeated: u8,
 }
 
 impl Faults {
-    /// Every fault, often.
+    /// A high rate of every fault.
     pub const MANY: Self = Self { lost: 15, unanswered: 15, late: 15, repeated: 20 };
 }
 
-/// Faults of the program that a test has to find.
+/// An injected bug that a test must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A commit without an answer is said not to be made.
+    /// A commit without a reply is reported as not made.
     UnknownIsNotMade,
-    /// A commit is said to be made before the shared store has it.
+    /// A commit is acknowledged before the shared store has it.
     AcknowledgedEarly,
-    /// The answer to a repeated commit is believed without a look at who made the one in its place.
+    /// A resent commit is reported as a conflict without checking whether an earlier attempt
+    /// succeeded.
     ConflictWithoutId,
-    /// A machine that hears nothing takes its copy for complete.
+    /// A machine that receives no replies considers its copy up to date.
     SilenceIsContact,
-    /// The changes of two commits that come together are applied in the other order.
+    /// The changes of two commits in one batch are swapped.
     OutOfOrder,
 }
 
-/// What of the network between a machine and the shared store is cut.
+/// A network partition between a machine and the shared store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Cut {
-    /// Nothing.
+    /// No partition.
     #[default]
     Nothing,
     /// Both directions.
     Everything,
-    /// The way back: requests arrive, answers don't.
+    /// Only the return path: requests arrive, but replies don't.
     Answers,
 }
 
 struct World {
     state: Mutex<State>,
-    turns: Turns,
+    scheduler: Scheduler,
 }
 
 struct State {
@@ -105,7 +105,7 @@ struct State {
     server: Server,
     /// Commits that will arrive later.
     late: Vec<Commit>,
-    machines: Vec<Contact>,
+    machines: Vec<LinkState>,
 }
 
 impl World {
@@ -115,8 +115,8 @@ impl World {
 }
 
 impl Simulation {
-    /// No machine and an empty shared store. `seed` decides what happens to messages, and whose
-    /// turn it is.
+    /// Creates a simulation with no machines and an empty shared store. `seed` determines message
+    /// faults and task scheduling.
     pub fn new(seed: u64) -> Self {
         let state = State {
             random: Random::new(seed),
@@ -127,38 +127,37 @@ impl Simulation {
             late: Vec::new(),
             machines: Vec::new(),
         };
-        let turns = Turns::new(Random::new(!seed));
-        Self { world: Arc::new(World { state: Mutex::new(state), turns }) }
+        let scheduler = Scheduler::new(Random::new(!seed));
+        Self { world: Arc::new(World { state: Mutex::new(state), scheduler }) }
     }
 
-    /// Another machine, whose store is in the file `path`. It gets the next free number. In a
-    /// directory below `/dev/shm`, commits don't wait for a disk.
+    /// Adds a machine whose store is the file `path`, with the next free number. A path under
+    /// `/dev/shm` avoids waiting for the disk.
     pub fn machine(&self, path: &Path) -> Machine {
         let number = {
             let mut state = self.world.state();
-            state.machines.push(Contact::new(path));
+            state.machines.push(LinkState::new(path));
             state.machines.len() - 1
         };
         Machine::new(&self.world, number, path)
     }
 
-    /// Sets how often the link fails from now on.
+    /// Sets the link's fault rates.
     pub fn set_faults(&self, faults: Faults) {
         self.world.state().faults = faults;
     }
 
-    /// Adds a fault to the program, to see that the test finds it.
+    /// Injects a bug, to check that the test detects it.
     pub fn plant(&self, bug: Bug) {
         self.world.state().bug = Some(bug);
     }
 
-    /// The time since the machines were started, as [`Link::contact`](crate::Link::contact) counts
-    /// it.
+    /// Returns the time since the start, on the clock of [`Link::contact`](crate::Link::contact).
     pub fn now(&self) -> Duration {
         self.world.state().now
     }
 
-    /// Lets time pass. Late commits may arrive, and each machine that is in contact takes the news.
+    /// Advances time. Delayed commits may arrive, and each connected machine fetches updates.
     pub fn advance(&self, by: Duration) {
         let machines = {
             let mut state = self.world.state();
@@ -171,18 +170,18 @@ impl Simulation {
         }
     }
 
-    /// The shared store loses its last commits, as after a failover to a server that was behind.
+    /// Drops the shared store's latest commits, as after a failover to a lagging server.
     pub fn forget_commits(&self, number: usize) {
         self.world.state().server.forget(number);
     }
 
-    /// The shared store keeps this many commits at most from now on. Machines that are further
-    /// behind copy all records.
+    /// Limits the number of commits that the shared store retains. Machines that are further behind
+    /// must copy all records.
     pub fn keep_commits(&self, number: usize) {
         self.world.state().server.keep(number);
     }
 
-    /// Ends all faults, lets everything arrive that is late, and brings all machines up to date.
+    /// Clears all faults, delivers all delayed commits, and brings all machines up to date.
     pub fn settle(&self) {
         let machines = {
             let mut state = self.world.state();
@@ -191,26 +190,26 @@ impl Simulation {
             state.machines.iter_mut().for_each(|machine| machine.cut = Cut::Nothing);
             state.machines.len()
         };
-        // One machine may bring back what the others need.
+        // Two rounds, because one machine may restore commits that the others need.
         for machine in (0..machines).chain(0..machines) {
             self.world.state().follow(machine);
         }
     }
 
-    /// The shared store's last commit.
+    /// Returns the shared store's last commit.
     pub fn head(&self) -> Option<Head> {
         self.world.state().server.head()
     }
 
-    /// All records of the shared store, ordered by kind and id.
+    /// Returns all records of the shared store, ordered by kind and id.
     pub fn records(&self) -> Vec<ArchivedRecord> {
         self.world.state().server.records()
     }
 
-    /// Runs tasks at the same time, each on its own thread. Only one runs at any moment; another
-    /// may go on wherever one speaks to the shared store. Tasks must not wait for each other: give
+    /// Runs tasks concurrently, each on its own thread. Only one runs at a time, and a switch may
+    /// happen whenever a task calls the shared store. Tasks must not block on each other, so give
     /// each engine one task.
     pub fn at_once<'a>(&self, tasks: Vec<Box<dyn FnOnce() + Send + 'a>>) {
-        self.world.turns.run(tasks);
+        self.world.scheduler.run(tasks);
     }
 }

@@ -18,7 +18,7 @@ use rusqlite::Connection;
 
 use crate::archive::{Archive, Inventory};
 use crate::error::{CommitError, StoreError};
-use crate::sqlite::error::{commit_error, store_error, without_changes};
+use crate::sqlite::error::{commit_error, into_store_error, store_error};
 use crate::store::Store;
 use keycore_link::{
     ArchivedRecord, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record, RecordId, Revision,
@@ -26,23 +26,23 @@ use keycore_link::{
 
 pub use shared::{Lost, SharedCopy, SharedStore, Standing, Taken};
 
-/// Number of commits that the feed of changes covers.
+/// Number of commits that the change feed covers.
 const FEED_LENGTH: u64 = 4096;
 
-/// A handle to a store file: one connection to SQLite.
+/// A handle to a store file, with one SQLite connection.
 ///
-/// Each thread that works with the store needs its own. Processes share the file through SQLite's
+/// Each thread that uses the store needs its own handle. Processes share the file through SQLite's
 /// locks. If a process dies during a commit, the store stays as it was before. Commits are durable
 /// (`synchronous=FULL`).
 pub struct SqliteStore {
     db: Connection,
     path: PathBuf,
-    seen: Option<Seen>,
+    cached_head: Option<CachedHead>,
 }
 
-/// The last commit that was read. It is valid as long as SQLite's `data_version` stays the same.
+/// The cached last commit. Valid as long as SQLite's `data_version` is unchanged.
 #[derive(Clone, Copy)]
-struct Seen {
+struct CachedHead {
     data_version: i64,
     revision: Revision,
     /// The commit's id, if the store is shared.
@@ -59,7 +59,7 @@ impl SqliteStore {
     /// not a store of a format that this program knows.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let db = open::open(path)?;
-        Ok(Self { db, path: path.to_owned(), seen: None })
+        Ok(Self { db, path: path.to_owned(), cached_head: None })
     }
 
     /// Checks whether [`SqliteStore::open`] could open or create the file `path`, as far as that is
@@ -69,21 +69,21 @@ impl SqliteStore {
     ///
     /// As [`SqliteStore::open`].
     pub fn look(path: &Path) -> Result<(), StoreError> {
-        open::look(path)
+        open::check(path)
     }
 
-    /// The last commit. Costs microseconds.
-    fn last(&mut self) -> Result<Seen, StoreError> {
+    /// Returns the last commit. Takes microseconds.
+    fn last(&mut self) -> Result<CachedHead, StoreError> {
         let data_version = read::data_version(&self.db).map_err(|error| self.fail(error))?;
-        if let Some(seen) = self.seen
-            && seen.data_version == data_version
+        if let Some(cached_head) = self.cached_head
+            && cached_head.data_version == data_version
         {
-            return Ok(seen);
+            return Ok(cached_head);
         }
-        // A commit between the two reads does no harm: then the revision is newer than
+        // A commit between the two reads is harmless: the revision is then newer than
         // `data_version`, and the next call reads it again.
         let (revision, id) = read::last(&self.db).map_err(|error| self.fail(error))?;
-        Ok(*self.seen.insert(Seen { data_version, revision, id }))
+        Ok(*self.cached_head.insert(CachedHead { data_version, revision, id }))
     }
 
     fn fail(&self, error: rusqlite::Error) -> StoreError {
@@ -146,24 +146,24 @@ impl Store for SqliteStore {
         let revision = commit::commit(&mut self.db, base, changes)
             .map_err(|error| commit_error(&self.path, error))?;
         // `data_version` does not count this connection's own commits.
-        if let Some(seen) = &mut self.seen {
-            seen.revision = revision;
+        if let Some(cached_head) = &mut self.cached_head {
+            cached_head.revision = revision;
         }
         Ok(revision)
     }
 
     fn erase(&mut self) -> Result<Revision, StoreError> {
-        self.seen = None;
-        commit::erase(&mut self.db).map_err(|error| without_changes(&self.path, error))
+        self.cached_head = None;
+        commit::erase(&mut self.db).map_err(|error| into_store_error(&self.path, error))
     }
 
-    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError> {
+    fn purge(&mut self, timeout: Duration) -> Result<bool, StoreError> {
         let mut journal = self.path.clone().into_os_string();
         journal.push("-wal");
         if std::fs::metadata(journal).is_ok_and(|journal| journal.len() == 0) {
             return Ok(true);
         }
-        let purged = self.db.busy_timeout(patience).and_then(|()| commit::empty_journal(&self.db));
+        let purged = self.db.busy_timeout(timeout).and_then(|()| commit::empty_journal(&self.db));
         let restored = self.db.busy_timeout(open::BUSY_TIMEOUT);
         purged.and_then(|purged| restored.map(|()| purged)).map_err(|error| self.fail(error))
     }
@@ -202,7 +202,7 @@ impl Archive for SqliteStore {
     }
 
     fn begin_import(&mut self) -> Result<Revision, CommitError> {
-        self.seen = None;
+        self.cached_head = None;
         archive::begin_import(&self.db).map_err(|error| commit_error(&self.path, error))
     }
 

@@ -8,34 +8,34 @@ use keycore_link::{Change, Changes, GroupTag, IndexTag, Kind, Record, RecordId, 
 use crate::error::{CommitError, StoreError};
 use crate::sharing::Sharing;
 
-/// Sealed records, changed by compare-and-swap. A handle is for one thread; all handles of all
-/// threads and processes share the records.
+/// Sealed records, changed by compare-and-swap. Each thread uses its own handle; all handles in all
+/// processes share the records.
 ///
 /// A read sees every commit that returned before the read began, through whichever handle.
 pub trait Store: Send {
-    /// The current revision. Costs microseconds.
+    /// Returns the current revision. Takes microseconds.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
     fn revision(&mut self) -> Result<Revision, StoreError>;
 
-    /// One record by its id.
+    /// Returns the record with this id.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
     fn load(&mut self, kind: Kind, id: RecordId) -> Result<Option<Record>, StoreError>;
 
-    /// The record that has this tag.
+    /// Returns the record that has this tag.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
     fn find(&mut self, kind: Kind, tag: &IndexTag) -> Result<Option<Record>, StoreError>;
 
-    /// At most `limit` records of a kind, or of one of its groups, ordered by id, beginning after
-    /// `after`.
+    /// Returns at most `limit` records of a kind, or of one of its groups, ordered by id, beginning
+    /// after `after`.
     ///
     /// # Errors
     ///
@@ -48,9 +48,9 @@ pub trait Store: Send {
         limit: usize,
     ) -> Result<Vec<Record>, StoreError>;
 
-    /// At most `limit` records of a group that were written after the revision `since`, ordered by
-    /// version and id. With `after`, those written at `since` whose ids are behind it come first,
-    /// so a page continues after the version and the id of the last record before it.
+    /// Returns at most `limit` records of a group that were written after revision `since`, ordered
+    /// by version and id. With `after`, records written at `since` with a greater id come first. To
+    /// get the next page, pass the version and id of the last record returned.
     ///
     /// # Errors
     ///
@@ -63,7 +63,7 @@ pub trait Store: Send {
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<Vec<Record>, StoreError> {
-        // Reads the whole group. A store with an index of versions does better.
+        // Reads the whole group. A store with an index on versions should override this.
         let is_next = |record: &Record| {
             record.version > since
                 || record.version == since && after.is_some_and(|after| record.id > after)
@@ -80,14 +80,15 @@ pub trait Store: Send {
         }
     }
 
-    /// Number of records of a kind, or of one of its groups. The cost doesn't depend on the number.
+    /// Returns the number of records of a kind, or of one of its groups, in constant time.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
     fn count(&mut self, kind: Kind, group: Option<&GroupTag>) -> Result<u64, StoreError>;
 
-    /// At most `limit` records of all kinds, ordered by kind and id, beginning after `after`.
+    /// Returns at most `limit` records of all kinds, ordered by kind and id, beginning after
+    /// `after`.
     ///
     /// # Errors
     ///
@@ -98,28 +99,28 @@ pub trait Store: Send {
         limit: usize,
     ) -> Result<Vec<(Kind, Record)>, StoreError>;
 
-    /// Number of records of all kinds; costs as much as [`Store::count`].
+    /// Returns the number of records of all kinds, at the cost of [`Store::count`].
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
     fn total(&mut self) -> Result<u64, StoreError>;
 
-    /// If the store is still at `base`, makes all changes and returns the new revision, `base + 1`.
-    /// Otherwise changes nothing. The changes are durable when this returns. A tag may move from
-    /// one record to another within a commit.
+    /// If the store is still at `base`, applies all changes and returns the new revision,
+    /// `base + 1`. Otherwise changes nothing. The changes are durable when this returns. A tag may
+    /// move from one record to another within a commit.
     ///
     /// # Errors
     ///
-    /// [`CommitError::Conflict`] if the store has changed: read again and decide again.
-    /// [`CommitError::Taken`] if a tag belongs to a record that this commit does not take it from.
-    /// [`CommitError::Repeated`] if a record is named twice. In these cases nothing was changed.
-    /// [`CommitError::Store`] if the store failed. The changes may have been made then, so check
-    /// before repeating them.
+    /// [`CommitError::Conflict`] if the store has changed: read again and retry.
+    /// [`CommitError::Taken`] if a tag belongs to another record, and this commit does not release
+    /// it. [`CommitError::Repeated`] if a record is changed twice. In these cases nothing was
+    /// changed. [`CommitError::Store`] if the store failed. The changes may have been committed
+    /// then, so check before retrying.
     fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError>;
 
-    /// Deletes all records and increases the revision. The feed does not name the records, so
-    /// followers have to read everything again. The deleted data is gone from the disk once
+    /// Deletes all records and increases the revision. The change feed does not list the records,
+    /// so followers have to read everything again. The deleted data is gone from the disk once
     /// [`Store::purge`] returns true.
     ///
     /// # Errors
@@ -127,28 +128,29 @@ pub trait Store: Send {
     /// [`StoreError`] if the store failed. Check then whether it is empty.
     fn erase(&mut self) -> Result<Revision, StoreError>;
 
-    /// Removes deleted and replaced records from the store's files. Returns false if that is not
-    /// possible because another connection reads an older state of the store. Waits for such
-    /// connections for as long as `patience`, and commits wait meanwhile. Costs next to nothing if
-    /// there is nothing to remove. The default suits a store that keeps no deleted data.
+    /// Removes deleted and replaced records from the store's files. Returns false if another
+    /// connection still reads an older snapshot after `timeout`. Commits are blocked during the
+    /// wait. The call is cheap if there is nothing to remove. The default implementation suits a
+    /// store that keeps no deleted data.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read or written.
-    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError> {
-        let _ = patience;
+    fn purge(&mut self, timeout: Duration) -> Result<bool, StoreError> {
+        let _ = timeout;
         Ok(true)
     }
 
-    /// The current revision, and the records that have changed after `since`. Meant to be polled:
-    /// costs microseconds if nothing has changed.
+    /// Returns the current revision, and the records that changed after `since`. Meant to be
+    /// polled: takes microseconds if nothing has changed.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError>;
 
-    /// Another handle of the same store, for another thread; `None` if this one has to do.
+    /// Opens another handle to the same store, for another thread. Returns `None` if the store
+    /// supports only one.
     ///
     /// # Errors
     ///
@@ -157,7 +159,7 @@ pub trait Store: Send {
         Ok(None)
     }
 
-    /// Whether several machines share the store now. Costs microseconds.
+    /// Whether several machines share the store now. Takes microseconds.
     ///
     /// # Errors
     ///
@@ -166,8 +168,8 @@ pub trait Store: Send {
         Ok(false)
     }
 
-    /// Checks that the engines of this cluster wrote what is in a shared store, now that the
-    /// [`Sharing`] has the key. Returns false if somebody else did. May read all records.
+    /// Verifies that this cluster's engines wrote the contents of a shared store. Call it once the
+    /// [`Sharing`] has the key. Returns false if the store was tampered with. May read all records.
     ///
     /// # Errors
     ///
@@ -176,7 +178,7 @@ pub trait Store: Send {
         Ok(true)
     }
 
-    /// What the store shares with other machines; `None` for a store of one machine.
+    /// Returns the link and key of a shareable store, or `None` for a local-only store.
     fn sharing(&self) -> Option<Arc<Sharing>> {
         None
     }

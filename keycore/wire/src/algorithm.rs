@@ -12,7 +12,7 @@ pub struct UnknownCode {
     code: u16,
 }
 
-/// Longest generic secret, in bytes.
+/// Maximum length of a generic secret, in bytes.
 pub const MAX_GENERIC_SECRET: u16 = 512;
 
 /// Type and size of a key. There is no P-224, because aws-lc-rs does not support it, and no 3DES,
@@ -47,7 +47,8 @@ pub enum KeyAlgorithm {
     Aes192,
     /// AES with 256 bits.
     Aes256,
-    /// A secret of so many bytes, 1 to [`MAX_GENERIC_SECRET`], for HMAC and key derivation.
+    /// A secret of the given length, 1 to [`MAX_GENERIC_SECRET`] bytes, for HMAC and key
+    /// derivation.
     GenericSecret(u16),
 }
 
@@ -61,7 +62,7 @@ pub enum KeyClass {
 }
 
 impl KeyAlgorithm {
-    /// All algorithms of key pairs, in the order of the enumeration.
+    /// All key pair algorithms, in declaration order.
     pub const PAIRS: [Self; 11] = [
         Self::Rsa2048,
         Self::Rsa3072,
@@ -138,7 +139,7 @@ impl KeyAlgorithm {
         matches!(self, Self::Rsa2048 | Self::Rsa3072 | Self::Rsa4096)
     }
 
-    /// Whether it is an elliptic curve that ECDSA signs on.
+    /// Whether this is an elliptic curve for ECDSA.
     pub fn is_ec(self) -> bool {
         matches!(self, Self::P256 | Self::P384 | Self::P521 | Self::Secp256k1)
     }
@@ -226,13 +227,13 @@ pub enum SignatureScheme {
     MlDsa65 = 0x0905,
     /// mldsa87
     MlDsa87 = 0x0906,
-    /// ECDSA on secp256k1 with SHA-256. TLS does not have it, so the code is from the range that
-    /// TLS leaves for private use.
+    /// ECDSA on secp256k1 with SHA-256. TLS does not define it, so the code is from TLS's private
+    /// use range.
     EcdsaSecp256k1Sha256 = 0xfe01,
 }
 
 impl SignatureScheme {
-    /// All of them.
+    /// All schemes.
     pub const ALL: [Self; 14] = [
         Self::RsaPkcs1Sha256,
         Self::RsaPkcs1Sha384,
@@ -304,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_go_both_ways() {
+    fn scheme_codes_round_trip() {
         for scheme in SignatureScheme::ALL {
             assert_eq!(SignatureScheme::try_from(scheme.code()), Ok(scheme));
         }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 macro_rules! attributes {
     ($($(#[doc = $doc:literal])* $name:ident = $bit:literal, $text:literal;)*) => {
-        /// A property that a key may have. A table of the engine says which attributes go together,
-        /// and which may change.
+        /// A boolean attribute of a key. The engine defines which attributes can be combined, and
+        /// which can change.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(try_from = "u8", into = "u8")]
         #[repr(u8)]
@@ -17,7 +17,7 @@ macro_rules! attributes {
         }
 
         impl Attribute {
-            /// All of them.
+            /// All attributes.
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
             /// The name that the command line uses.
@@ -31,52 +31,50 @@ macro_rules! attributes {
 }
 
 attributes! {
-    /// Signs, or makes authentication codes.
+    /// Can create signatures or MACs.
     Sign = 0, "sign";
-    /// Verifies signatures or authentication codes.
+    /// Can verify signatures or MACs.
     Verify = 1, "verify";
-    /// Encrypts data.
+    /// Can encrypt data.
     Encrypt = 2, "encrypt";
-    /// Decrypts data.
+    /// Can decrypt data.
     Decrypt = 3, "decrypt";
-    /// Wraps other keys.
+    /// Can wrap other keys.
     Wrap = 4, "wrap";
-    /// Unwraps other keys.
+    /// Can unwrap other keys.
     Unwrap = 5, "unwrap";
-    /// Other keys are derived from it.
+    /// Can be used to derive other keys.
     Derive = 6, "derive";
     /// Signs TLS server handshakes (RFC 8446, section 4.4.3; RFC 8422, section 5.4) and its own
     /// certification request (RFC 2986), and nothing else. PKCS#11 has no such attribute.
     TlsServer = 7, "tls-server";
-    /// Also decrypts or unwraps with RSAES-PKCS1-v1_5. Whoever learns which messages have padding
-    /// errors can decrypt others (Bleichenbacher).
+    /// Can also decrypt or unwrap with RSAES-PKCS1-v1_5. An attacker who learns which messages have
+    /// padding errors can decrypt other messages (Bleichenbacher).
     Pkcs1Decrypt = 8, "pkcs1-decrypt";
     /// Signs TLS client handshakes and its own certification request, nothing else.
     TlsClient = 9, "tls-client";
     /// Is never wrapped by a key that may be known outside of the engines, unless an admin trusts
     /// that key.
     Sensitive = 16, "sensitive";
-    /// Has been sensitive ever since it was made inside an engine.
+    /// Has been sensitive since it was generated inside an engine.
     AlwaysSensitive = 17, "always-sensitive";
     /// May be wrapped.
     Extractable = 18, "extractable";
-    /// Was made inside an engine, and has never been extractable.
+    /// Was generated inside an engine, and has never been extractable.
     NeverExtractable = 19, "never-extractable";
-    /// Only its owner and the users it is shared with may know that it exists. All keys have this
-    /// attribute.
+    /// Visible only to its owner and the users it is shared with. All keys have this attribute.
     Private = 20, "private";
-    /// Outlives the session that made it.
+    /// Outlives the session that created it.
     Token = 21, "token";
     /// Its attributes and its label may be changed.
     Modifiable = 22, "modifiable";
     /// May be deleted.
     Destroyable = 23, "destroyable";
-    /// An admin vouches for it as a wrapping key.
+    /// An admin has marked it as a trusted wrapping key.
     Trusted = 24, "trusted";
-    /// Is wrapped by trusted keys only.
+    /// Can be wrapped only by trusted keys.
     WrapWithTrusted = 25, "wrap-with-trusted";
-    /// Was made inside an engine. An imported key does not have this attribute, because it was
-    /// known outside.
+    /// Was generated inside an engine. Imported keys don't have this attribute.
     Local = 26, "local";
 }
 
@@ -116,8 +114,7 @@ impl FromStr for Attribute {
 #[error("unknown key attribute")]
 pub struct UnknownAttribute;
 
-/// A set of attributes. On the wire it is a number in which an attribute's code is the position of
-/// its bit.
+/// A set of attributes. Encoded as a bit mask, in which an attribute's code is its bit position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(try_from = "u32", into = "u32")]
 pub struct Attributes(u32);
@@ -126,8 +123,8 @@ impl Attributes {
     /// No attributes.
     pub const NONE: Self = Self(0);
 
-    /// The attributes of a new key, unless its maker says otherwise: it is not extractable, is kept
-    /// in the store, and can be changed and deleted.
+    /// The default attributes of a new key: not extractable, persistent, modifiable and
+    /// destroyable.
     pub const DEFAULT: Self = Self::of(&[
         Attribute::Sensitive,
         Attribute::Token,
@@ -135,8 +132,7 @@ impl Attributes {
         Attribute::Destroyable,
     ]);
 
-    /// The attributes that say what a key is used for. Each key has one purpose (NIST SP 800-57
-    /// part 1, section 5.2).
+    /// The key usage attributes. Each key has one purpose (NIST SP 800-57 part 1, section 5.2).
     pub const USAGES: Self = Self::of(&[
         Attribute::Sign,
         Attribute::Verify,
@@ -168,13 +164,14 @@ impl Attributes {
     /// A TLS client's key.
     pub const TLS_CLIENT: Self = Self::of(&[Attribute::TlsClient]);
 
-    /// The keys of TLS servers and clients. Each signs handshakes of its own end and its own
-    /// certification request, nothing else.
+    /// The usages of TLS server and client keys. Such a key signs only its own side of a handshake
+    /// and its own certification request.
     pub const TLS_BOUND: Self = Self::TLS_SERVER.with(Self::TLS_CLIENT);
 
     /// Returns the set of these attributes.
     pub const fn of(attributes: &[Attribute]) -> Self {
-        let (mut bits, mut at) = (0, 0);
+        let mut bits = 0;
+        let mut at = 0;
         while at < attributes.len() {
             bits |= 1 << attributes[at] as u8;
             at += 1;
@@ -261,7 +258,8 @@ impl fmt::Debug for Attributes {
     }
 }
 
-/// What a wrapping key demands of the keys that it wraps, or gives to those that it unwraps.
+/// The attributes that a wrapping key requires of keys that it wraps, or applies to keys that it
+/// unwraps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttributeTemplate {
     /// Attributes that a key must have to be wrapped, or that an unwrapped key gets.
@@ -282,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_codes_and_sets_go_both_ways() {
+    fn names_codes_and_sets_round_trip() {
         for &attribute in Attribute::ALL {
             assert_eq!(attribute.name().parse(), Ok(attribute));
             assert_eq!(Attribute::try_from(attribute as u8), Ok(attribute));
@@ -301,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_demands_both_ways() {
+    fn template_checks_required_and_forbidden_attributes() {
         let template = AttributeTemplate { on: Attributes::SIGN, off: Attributes::WRAP };
         assert!(template.fits(Attributes::SIGN.with(Attributes::DERIVE)));
         assert!(!template.fits(Attributes::of(&[Attribute::Sign])));

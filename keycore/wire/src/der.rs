@@ -1,28 +1,28 @@
-//! A strict reader for the few DER structures (X.690) inside of messages, such as public keys:
-//! lengths are definite and minimal, and no bytes are left over. Also the object identifiers of
-//! keys.
+//! A strict reader for the few DER structures (X.690) in messages, such as public keys. Lengths
+//! must be definite and minimal, and trailing bytes are rejected. Also defines the object
+//! identifiers of key algorithms.
 
 /// The bytes are not the DER that was expected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotDer;
 
-/// A number.
+/// Tag of an INTEGER.
 pub const INTEGER: u8 = 0x02;
-/// Bits; the first byte of the content is the number of bits that the last byte lacks.
+/// Tag of a BIT STRING. The first content byte is the number of unused bits in the last byte.
 pub const BIT_STRING: u8 = 0x03;
-/// Bytes.
+/// Tag of an OCTET STRING.
 pub const OCTET_STRING: u8 = 0x04;
-/// Nothing.
+/// Tag of NULL.
 pub const NULL: u8 = 0x05;
-/// The name of an algorithm or a field.
+/// Tag of an OBJECT IDENTIFIER.
 pub const OBJECT_IDENTIFIER: u8 = 0x06;
-/// Text.
+/// Tag of a UTF8String.
 pub const UTF8_STRING: u8 = 0x0c;
-/// Elements in order.
+/// Tag of a SEQUENCE.
 pub const SEQUENCE: u8 = 0x30;
-/// Elements in any order.
+/// Tag of a SET.
 pub const SET: u8 = 0x31;
-/// A field with the number 0 that holds other elements.
+/// The constructed, context-specific tag 0.
 pub const CONTEXT_0: u8 = 0xa0;
 
 /// 1.2.840.113549.1.1.1, rsaEncryption (RFC 8017).
@@ -56,16 +56,16 @@ pub const SHA_384: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x0
 /// id-sha512 (RFC 8017, appendix B.1).
 pub const SHA_512: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x03];
 
-/// Reads one element after another.
+/// A cursor over consecutive DER elements.
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Makes a reader of these bytes.
+    /// Creates a reader over `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    /// Takes the next element, which must have `tag`; returns its content.
+    /// Reads the next element, which must have `tag`, and returns its content.
     ///
     /// # Errors
     ///
@@ -74,7 +74,7 @@ impl<'a> Reader<'a> {
         self.take_whole(tag).map(|(_, content)| content)
     }
 
-    /// Takes the next element, which must have `tag`; returns all of it, and its content.
+    /// Reads the next element, which must have `tag`. Returns its full encoding and its content.
     ///
     /// # Errors
     ///
@@ -113,7 +113,7 @@ impl<'a> Reader<'a> {
         self.0.is_empty()
     }
 
-    /// Refuses if bytes are left over.
+    /// Checks that there are no trailing bytes.
     ///
     /// # Errors
     ///
@@ -128,16 +128,16 @@ impl<'a> Reader<'a> {
 ///
 /// # Errors
 ///
-/// [`NotDer`] if it is none, or if a number is longer.
+/// [`NotDer`] if the signature is malformed, or if r or s is longer than `length`.
 pub fn ecdsa_numbers(signature: &[u8], length: usize) -> Result<Vec<u8>, NotDer> {
     let mut outer = Reader::new(signature);
-    let mut both = Reader::new(outer.take(SEQUENCE)?);
+    let mut sequence = Reader::new(outer.take(SEQUENCE)?);
     let mut fixed = Vec::with_capacity(2 * length);
     for _ in 0..2 {
-        let number = both.take(INTEGER)?;
+        let number = sequence.take(INTEGER)?;
         let number = number.strip_prefix(&[0]).unwrap_or(number);
-        let filling = length.checked_sub(number.len()).ok_or(NotDer)?;
-        fixed.resize(fixed.len() + filling, 0);
+        let padding = length.checked_sub(number.len()).ok_or(NotDer)?;
+        fixed.resize(fixed.len() + padding, 0);
         fixed.extend_from_slice(number);
     }
     Ok(fixed)
@@ -155,7 +155,7 @@ pub struct PublicKeyInfo<'a> {
 }
 
 impl<'a> PublicKeyInfo<'a> {
-    /// Reads it from DER.
+    /// Parses a SubjectPublicKeyInfo from DER.
     ///
     /// # Errors
     ///
@@ -172,19 +172,19 @@ impl<'a> PublicKeyInfo<'a> {
         };
         let bits = info.take(BIT_STRING)?;
         info.end()?;
-        // All keys here are whole bytes.
+        // No supported key has unused bits.
         Ok(Self { algorithm, curve, bits: bits.strip_prefix(&[0]).ok_or(NotDer)? })
     }
 }
 
-/// Writes one element with these parts as its content, less than 64 KiB in all.
+/// Encodes an element whose content is the concatenation of `parts`, less than 64 KiB in total.
 pub fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let mut element = header(tag, parts.iter().map(|part| part.len()).sum());
     element.extend(parts.concat());
     element
 }
 
-/// Writes the tag and length that precede an element's content of this length, less than 64 KiB.
+/// Encodes the tag and length of an element. `length` must be less than 64 KiB.
 pub fn header(tag: u8, length: usize) -> Vec<u8> {
     let mut element = vec![tag];
     match length {
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_numbers_of_a_signature_are_padded_and_never_cut() {
+    fn ecdsa_numbers_are_padded_and_never_truncated() {
         let signature = [0x30, 7, 0x02, 2, 0, 0x80, 0x02, 1, 5];
         assert_eq!(ecdsa_numbers(&signature, 2), Ok(vec![0, 0x80, 0, 5]));
         assert_eq!(ecdsa_numbers(&signature, 0), Err(NotDer));

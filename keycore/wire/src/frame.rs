@@ -13,11 +13,11 @@
 /// Bytes before the body: the length and the request id.
 pub const HEADER: usize = 8;
 
-/// Longest frame (header included) before the hello is answered, in bytes.
+/// Maximum size of a frame (header included) before the hello is answered, in bytes.
 pub const MAX_HELLO_FRAME: usize = 512;
 
-/// Longest frame (header included) after the hello is answered, in bytes. An engine announces its
-/// own limit, which is never higher.
+/// Maximum size of a frame (header included) after the hello is answered, in bytes. An engine
+/// announces its own limit, which is never higher.
 pub const MAX_FRAME: usize = 128 * 1024;
 
 /// One frame, borrowed from the buffer that it was read into.
@@ -29,7 +29,7 @@ pub struct Frame<'a> {
     pub body: &'a [u8],
 }
 
-/// An error in the framing itself, after which the connection can't go on.
+/// A framing error, after which the connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The announced length exceeds the limit.
@@ -40,12 +40,12 @@ pub enum FrameError {
         /// The limit in force.
         limit: usize,
     },
-    /// The announced length has no room for a request id and one byte of body.
+    /// The announced length is too small for a request id and one byte of body.
     #[error("frame announces {0} bytes, too few for a request id and a body")]
     TooShort(usize),
 }
 
-/// Takes the first frame from `buffer`.
+/// Parses the first frame in `buffer`.
 ///
 /// Returns the frame and its length, or `None` if more bytes are needed. The length is checked
 /// against `limit` (bytes, header included) as soon as its four bytes are there, so that a reader
@@ -69,7 +69,7 @@ pub fn split(buffer: &[u8], limit: usize) -> Result<Option<(Frame<'_>, usize)>, 
     Ok(Some((Frame { id: u32::from_be_bytes(*id), body }, whole)))
 }
 
-/// Appends a frame whose body `write` appends.
+/// Appends a frame to `out`, calling `write` to append the body.
 ///
 /// # Errors
 ///
@@ -109,9 +109,9 @@ mod tests {
     fn splits_what_append_wrote_and_leaves_the_rest() {
         let mut bytes = framed(7, b"first");
         bytes.extend(framed(8, b"second"));
-        let (frame, took) = split(&bytes, MAX_FRAME).unwrap().unwrap();
+        let (frame, consumed) = split(&bytes, MAX_FRAME).unwrap().unwrap();
         assert_eq!(frame, Frame { id: 7, body: b"first" });
-        let (frame, _) = split(&bytes[took..], MAX_FRAME).unwrap().unwrap();
+        let (frame, _) = split(&bytes[consumed..], MAX_FRAME).unwrap().unwrap();
         assert_eq!(frame, Frame { id: 8, body: b"second" });
     }
 

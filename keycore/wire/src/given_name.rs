@@ -1,5 +1,5 @@
-//! Names that programs give to keys and objects: PKCS#11's CKA_ID and CKA_LABEL. Unlike a key's
-//! label, they need not be unique, and programs search by them.
+//! Application-assigned names of keys and objects: PKCS#11's CKA_ID and CKA_LABEL. Applications
+//! search by them. Unlike a key's label, they need not be unique.
 
 use core::fmt;
 
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::hex::Hex;
 
-/// Longest [`GivenId`] and [`GivenLabel`], in bytes.
+/// Maximum length of [`GivenId`] and [`GivenLabel`], in bytes.
 pub const MAX_GIVEN_NAME: usize = 255;
 
-/// The id that a program gives to a key or an object: any 0 to 255 bytes. A private key, its public
-/// key and its certificate have the same.
+/// The id that an application assigns to a key or an object: any 0 to 255 bytes. A private key, its
+/// public key and its certificate share one id.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(try_from = "serde_bytes::ByteBuf", into = "serde_bytes::ByteBuf")]
 pub struct GivenId(Box<[u8]>);
 
-/// The label that a program gives to a key or an object: 0 to 255 bytes of UTF-8.
+/// The label that an application assigns to a key or an object: 0 to 255 bytes of UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct GivenLabel(Box<str>);
@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_have_a_longest_length_and_are_printed_safely() {
+    fn names_are_length_limited_and_escaped() {
         assert_eq!(GivenId::try_from(vec![1, 0xab]).unwrap().to_string(), "01ab");
         assert!(GivenId::try_from(vec![0; 255]).is_ok());
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Identifiers. Each kind has a type of its own, so that one can't be used in the place of another.
+//! Identifiers. Each kind has its own type, so that they can't be mixed up.
 
 use core::fmt;
 use core::str::FromStr;
@@ -57,18 +57,19 @@ id! {
 }
 id! {
     /// SHA-256 of a DER SubjectPublicKeyInfo (RFC 5280, section 4.1). A certificate and its key
-    /// have the same.
+    /// have the same hash.
     SpkiSha256, 32
 }
 
 id! {
-    /// A session, as lists and audit records name it. This is not its token: nobody can log in with
-    /// it.
+    /// Identifies a session in lists and audit records. Unlike the session's token, it can't be
+    /// used to log in.
     SessionHandle, 16
 }
 
 id! {
-    /// A process of a client. It draws the id at random when it starts, and anew after a fork.
+    /// A client process. The process chooses the id at random when it starts, and again after a
+    /// fork.
     ClientProcess, 16
 }
 
@@ -82,7 +83,7 @@ id! {
     QuorumTokenId, 16
 }
 
-/// Text that is not the hexadecimal form of the identifier asked for.
+/// The text is not a valid hexadecimal identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected {expected} hexadecimal digits")]
 pub struct InvalidId {
@@ -108,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_form_goes_both_ways() {
+    fn text_form_round_trips() {
         let id = KeyId(core::array::from_fn(|i| u8::try_from(i * 17).unwrap()));
         assert_eq!(id.to_string(), "00112233445566778899aabbccddeeff");
         assert_eq!(id.to_string().parse(), Ok(id));
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_text_names_the_expected_length() {
+    fn parse_error_states_the_expected_length() {
         for text in
             ["", "00", "zz112233445566778899aabbccddeeff", "00112233445566778899aabbccddeeff0"]
         {

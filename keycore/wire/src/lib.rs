@@ -4,10 +4,10 @@
 //! same types. The crate does no I/O and no cryptography. `docs/wire-protocol.md` describes the
 //! bytes, and this crate's tests decode the samples in `docs/wire-samples.md`.
 //!
-//! * [`der`]: public and private keys inside of messages
+//! * [`der`]: public and private keys in messages
 //! * [`frame`]: length-prefixed frames, bounded before anything is allocated
 //! * [`Request`], [`Reply`], [`Operation`]: the table of operations
-//! * [`Refusal`]: why an engine did not do what it was asked, and who is to blame
+//! * [`Refusal`]: why an engine rejected a request, and which party has to act
 
 mod algorithm;
 mod attribute;

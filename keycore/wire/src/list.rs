@@ -1,19 +1,21 @@
+//! Bounded deserialization of lists.
+
 use core::fmt;
 use core::marker::PhantomData;
 
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// Reads a list of at most `MAX` entries. Allocates memory only for entries that are there,
-/// whatever length the list claims to have.
-pub(crate) fn at_most<'de, const MAX: usize, T, D>(source: D) -> Result<Vec<T>, D::Error>
+/// Deserializes a list of at most `MAX` entries. Allocates only for the entries that are present,
+/// whatever length the list declares.
+pub(crate) fn at_most<'de, const MAX: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     T: Deserialize<'de>,
     D: Deserializer<'de>,
 {
-    struct List<const MAX: usize, T>(PhantomData<T>);
+    struct BoundedVisitor<const MAX: usize, T>(PhantomData<T>);
 
-    impl<'de, const MAX: usize, T: Deserialize<'de>> Visitor<'de> for List<MAX, T> {
+    impl<'de, const MAX: usize, T: Deserialize<'de>> Visitor<'de> for BoundedVisitor<MAX, T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -32,5 +34,5 @@ where
         }
     }
 
-    source.deserialize_seq(List::<MAX, T>(PhantomData))
+    deserializer.deserialize_seq(BoundedVisitor::<MAX, T>(PhantomData))
 }

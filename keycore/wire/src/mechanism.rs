@@ -1,6 +1,7 @@
-//! Hashes, and the mechanisms of signatures, encryption, derivation and wrapping: their names, and
-//! the keys and hashes that each of them takes. The engine and the command line both use these
-//! facts. A test of the engine compares them with what keys do and with `docs/mechanisms.md`.
+//! Hash functions, and mechanisms for signing, encryption, derivation and wrapping: their names,
+//! and the keys and hashes that each accepts. The engine and the command line both use these
+//! definitions. An engine test compares them with actual key behavior and with
+//! `docs/mechanisms.md`.
 
 use core::fmt;
 use core::str::FromStr;
@@ -18,7 +19,7 @@ macro_rules! hashes {
         }
 
         impl Hash {
-            /// All of them.
+            /// All hash functions.
             pub const ALL: [Self; [$(Self::$hash),*].len()] = [$(Self::$hash),*];
 
             /// The name that the command line uses.
@@ -39,8 +40,8 @@ macro_rules! hashes {
 }
 
 hashes! {
-    /// SHA-1. Old signatures are verified with it, but none are made. In HMAC and OAEP it is still
-    /// sound.
+    /// SHA-1. Used to verify old signatures, but never to create them. It is still sound in HMAC
+    /// and OAEP.
     Sha1 = "sha1", 20;
     /// SHA-224.
     Sha224 = "sha224", 28;
@@ -52,11 +53,11 @@ hashes! {
     Sha512 = "sha512", 64;
 }
 
-// The hashes of those mechanisms that do not take every hash.
-const RSA_SIGNATURE: [Hash; 3] = [Hash::Sha256, Hash::Sha384, Hash::Sha512];
-const RSA_OAEP: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512];
-const COUNTER_KDF: [Hash; 4] = [Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512];
-const HKDF: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512];
+// The hashes accepted by mechanisms that don't accept all of them.
+const RSA_SIGNATURE_HASHES: [Hash; 3] = [Hash::Sha256, Hash::Sha384, Hash::Sha512];
+const RSA_OAEP_HASHES: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512];
+const COUNTER_KDF_HASHES: [Hash; 4] = [Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512];
+const HKDF_HASHES: [Hash; 4] = [Hash::Sha1, Hash::Sha256, Hash::Sha384, Hash::Sha512];
 
 impl fmt::Display for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -75,17 +76,17 @@ impl FromStr for Hash {
     }
 }
 
-/// How an ECDSA signature is written.
+/// The encoding of an ECDSA signature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EcdsaEncoding {
     /// A DER sequence of r and s (RFC 3279, section 2.2.3).
     Der,
-    /// r and s, each as long as the curve's order, as PKCS#11 and JOSE have it.
+    /// r and s, each as long as the curve's order, as in PKCS#11 and JOSE.
     Fixed,
 }
 
 impl EcdsaEncoding {
-    /// Returns the words for it that approvers read.
+    /// Returns the description used in approval texts.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Der => "DER",
@@ -94,13 +95,13 @@ impl EcdsaEncoding {
     }
 }
 
-/// How a signature or an authentication code is made.
+/// A signature or MAC algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SignMechanism {
     /// RSASSA-PKCS1-v1_5 (RFC 8017, section 8.2).
     RsaPkcs1(Hash),
-    /// RSASSA-PKCS1-v1_5 of a DigestInfo in DER that the caller made: PKCS#11's CKM_RSA_PKCS. The
-    /// DigestInfo must be that of a supported hash.
+    /// RSASSA-PKCS1-v1_5 over a DER DigestInfo supplied by the caller: PKCS#11's CKM_RSA_PKCS. The
+    /// DigestInfo must use a supported hash.
     RsaPkcs1DigestInfo,
     /// RSASSA-PSS (RFC 8017, section 8.1), MGF1 with the same hash and a salt as long as it.
     RsaPss(Hash),
@@ -119,7 +120,7 @@ pub enum SignMechanism {
 impl SignMechanism {
     /// Returns every mechanism with every hash and encoding, even those that no key supports.
     pub fn all() -> impl Iterator<Item = Self> {
-        let of_a_hash = Hash::ALL.into_iter().flat_map(|hash| {
+        let per_hash = Hash::ALL.into_iter().flat_map(|hash| {
             [
                 Self::RsaPkcs1(hash),
                 Self::RsaPss(hash),
@@ -128,14 +129,14 @@ impl SignMechanism {
                 Self::Hmac(hash),
             ]
         });
-        of_a_hash.chain([Self::RsaPkcs1DigestInfo, Self::Ed25519, Self::MlDsa, Self::AesCmac])
+        per_hash.chain([Self::RsaPkcs1DigestInfo, Self::Ed25519, Self::MlDsa, Self::AesCmac])
     }
 
     /// Whether keys of this algorithm can sign with it.
     pub fn is_of(self, key: KeyAlgorithm) -> bool {
         match self {
             Self::RsaPkcs1(hash) | Self::RsaPss(hash) => {
-                key.is_rsa() && RSA_SIGNATURE.contains(&hash)
+                key.is_rsa() && RSA_SIGNATURE_HASHES.contains(&hash)
             }
             Self::RsaPkcs1DigestInfo => key.is_rsa(),
             Self::Ecdsa(..) => key.is_ec(),
@@ -169,7 +170,7 @@ impl FromStr for SignMechanism {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        named(Self::all(), Self::name, text)
+        find_by_name(Self::all(), Self::name, text)
     }
 }
 
@@ -208,7 +209,7 @@ impl fmt::Display for SignMechanism {
     }
 }
 
-/// How data is encrypted.
+/// An encryption algorithm and its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CipherMechanism<'a> {
     /// AES in ECB mode (SP 800-38A), for whole blocks. The ciphertext shows which blocks are equal.
@@ -229,12 +230,12 @@ pub enum CipherMechanism<'a> {
     RsaOaep {
         /// The hash function. SHA-224 is not supported.
         hash: Hash,
-        /// The label, which is mostly empty.
+        /// The label, usually empty.
         #[serde(borrow, with = "serde_bytes")]
         label: &'a [u8],
     },
-    /// RSAES-PKCS1-v1_5, for a key that has `pkcs1-decrypt`. Wrong padding causes no error:
-    /// decryption then returns other bytes.
+    /// RSAES-PKCS1-v1_5, for a key that has `pkcs1-decrypt`. Invalid padding causes no error:
+    /// decryption returns unrelated bytes instead (implicit rejection).
     RsaPkcs1,
 }
 
@@ -242,7 +243,7 @@ impl CipherMechanism<'_> {
     /// Returns every mechanism with every hash, even those that no key supports. Other parameters
     /// are empty.
     pub fn all() -> impl Iterator<Item = Self> {
-        let of_a_hash = Hash::ALL.into_iter().map(|hash| Self::RsaOaep { hash, label: &[] });
+        let per_hash = Hash::ALL.into_iter().map(|hash| Self::RsaOaep { hash, label: &[] });
         [
             Self::AesGcm { aad: &[] },
             Self::AesCbcPad,
@@ -252,7 +253,7 @@ impl CipherMechanism<'_> {
             Self::RsaPkcs1,
         ]
         .into_iter()
-        .chain(of_a_hash)
+        .chain(per_hash)
     }
 
     /// Whether keys of this algorithm can encrypt with it.
@@ -261,7 +262,7 @@ impl CipherMechanism<'_> {
             Self::AesEcb | Self::AesCtr | Self::AesCbc | Self::AesCbcPad | Self::AesGcm { .. } => {
                 key.is_aes()
             }
-            Self::RsaOaep { hash, .. } => key.is_rsa() && RSA_OAEP.contains(&hash),
+            Self::RsaOaep { hash, .. } => key.is_rsa() && RSA_OAEP_HASHES.contains(&hash),
             Self::RsaPkcs1 => key.is_rsa(),
         }
     }
@@ -281,18 +282,18 @@ impl fmt::Display for CipherMechanism<'_> {
     }
 }
 
-/// How a key is derived from another.
+/// A key derivation algorithm and its parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeriveMechanism<'a> {
     /// ECDH (SP 800-56A, cofactor 1). The key is the leftmost bytes of the shared x coordinate.
     Ecdh {
-        /// The other side's public key: SubjectPublicKeyInfo in DER, or an uncompressed point.
+        /// The peer's public key: SubjectPublicKeyInfo in DER, or an uncompressed point.
         #[serde(borrow, with = "serde_bytes")]
         peer: &'a [u8],
     },
     /// ECDH, then the KDF of ANSI X9.63 (SEC 1, section 3.6.1).
     EcdhX963 {
-        /// The other side's public key, as for `Ecdh`.
+        /// The peer's public key, as for `Ecdh`.
         #[serde(borrow, with = "serde_bytes")]
         peer: &'a [u8],
         /// The hash function of the KDF.
@@ -306,7 +307,7 @@ pub enum DeriveMechanism<'a> {
     CounterKdf {
         /// The hash function of HMAC.
         hash: Hash,
-        /// Label, context and length as the protocol has them.
+        /// Label, context and length, encoded as the caller's protocol requires.
         #[serde(borrow, with = "serde_bytes")]
         fixed_input: &'a [u8],
     },
@@ -327,14 +328,14 @@ impl DeriveMechanism<'_> {
     /// Returns every mechanism with every hash, even those that no key supports. Other parameters
     /// are empty.
     pub fn all() -> impl Iterator<Item = Self> {
-        let of_a_hash = Hash::ALL.into_iter().flat_map(|hash| {
+        let per_hash = Hash::ALL.into_iter().flat_map(|hash| {
             [
                 Self::EcdhX963 { peer: &[], hash, info: &[] },
                 Self::CounterKdf { hash, fixed_input: &[] },
                 Self::Hkdf { hash, salt: &[], info: &[] },
             ]
         });
-        [Self::Ecdh { peer: &[] }].into_iter().chain(of_a_hash)
+        [Self::Ecdh { peer: &[] }].into_iter().chain(per_hash)
     }
 
     /// Whether it can derive keys from keys of this algorithm.
@@ -344,9 +345,11 @@ impl DeriveMechanism<'_> {
                 key.is_ec() && key != KeyAlgorithm::Secp256k1
             }
             Self::CounterKdf { hash, .. } => {
-                key.class() == KeyClass::SecretKey && COUNTER_KDF.contains(&hash)
+                key.class() == KeyClass::SecretKey && COUNTER_KDF_HASHES.contains(&hash)
             }
-            Self::Hkdf { hash, .. } => key.class() == KeyClass::SecretKey && HKDF.contains(&hash),
+            Self::Hkdf { hash, .. } => {
+                key.class() == KeyClass::SecretKey && HKDF_HASHES.contains(&hash)
+            }
         }
     }
 }
@@ -362,7 +365,7 @@ impl fmt::Display for DeriveMechanism<'_> {
     }
 }
 
-/// How a key is wrapped.
+/// A key wrapping algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WrapMechanism {
     /// AES key wrap (RFC 3394): AES-128 and AES-256, for keys of a multiple of 8 bytes, 16 at
@@ -382,9 +385,9 @@ pub enum WrapMechanism {
 impl WrapMechanism {
     /// Returns every mechanism with every hash, even those that no key supports.
     pub fn all() -> impl Iterator<Item = Self> {
-        let of_a_hash =
+        let per_hash =
             Hash::ALL.into_iter().flat_map(|hash| [Self::RsaOaep(hash), Self::RsaAes(hash)]);
-        [Self::AesKwp, Self::AesKw, Self::AesGcm].into_iter().chain(of_a_hash)
+        [Self::AesKwp, Self::AesKw, Self::AesGcm].into_iter().chain(per_hash)
     }
 
     /// Whether keys of this algorithm can wrap others with it.
@@ -392,7 +395,9 @@ impl WrapMechanism {
         match self {
             Self::AesKw | Self::AesKwp => key.is_aes() && key != KeyAlgorithm::Aes192,
             Self::AesGcm => key.is_aes(),
-            Self::RsaOaep(hash) | Self::RsaAes(hash) => key.is_rsa() && RSA_OAEP.contains(&hash),
+            Self::RsaOaep(hash) | Self::RsaAes(hash) => {
+                key.is_rsa() && RSA_OAEP_HASHES.contains(&hash)
+            }
         }
     }
 }
@@ -402,8 +407,8 @@ impl FromStr for WrapMechanism {
 
     /// Accepts only mechanisms that some key supports.
     fn from_str(text: &str) -> Result<Self, String> {
-        let has = |mechanism: &Self| KeyAlgorithm::all().any(|key| mechanism.is_of(key));
-        named(Self::all().filter(has), |mechanism| mechanism.to_string(), text)
+        let is_supported = |mechanism: &Self| KeyAlgorithm::all().any(|key| mechanism.is_of(key));
+        find_by_name(Self::all().filter(is_supported), |mechanism| mechanism.to_string(), text)
     }
 }
 
@@ -420,7 +425,7 @@ impl fmt::Display for WrapMechanism {
 }
 
 /// Finds a mechanism by its name on the command line.
-fn named<T: Copy>(
+fn find_by_name<T: Copy>(
     all: impl Iterator<Item = T>,
     name: impl Fn(T) -> String,
     text: &str,
@@ -441,7 +446,7 @@ mod tests {
     const PROTOCOL: &str = include_str!("../../../docs/wire-protocol.md");
 
     #[test]
-    fn names_go_both_ways() {
+    fn mechanism_names_round_trip() {
         for mechanism in SignMechanism::all() {
             assert_eq!(mechanism.name().parse(), Ok(mechanism));
         }
@@ -472,8 +477,8 @@ mod tests {
             let start = format!("| {name} | enum: ");
             let row = PROTOCOL.lines().find_map(|line| line.strip_prefix(&start)).unwrap();
             for code in known {
-                let is_told = format!(", {row}").contains(&format!(", {code} "));
-                assert!(is_told, "docs/wire-protocol.md, row {name}, lacks the code {code}");
+                let is_documented = format!(", {row}").contains(&format!(", {code} "));
+                assert!(is_documented, "docs/wire-protocol.md, row {name}, lacks the code {code}");
             }
         }
         fn decodes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> bool {

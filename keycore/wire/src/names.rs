@@ -1,11 +1,11 @@
-//! Names that people choose. Their types accept only valid ones.
+//! Validated names of users, keys and zones.
 
 use core::fmt;
 use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// Text that can't be a name of the kind asked for.
+/// The text is not a valid name of the requested kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a {kind} has 1 to {max} {allowed}")]
 pub struct InvalidName {
@@ -22,7 +22,7 @@ macro_rules! name {
         pub struct $name(Box<str>);
 
         impl $name {
-            /// Longest name, in bytes.
+            /// Maximum length of a name, in bytes.
             pub const MAX: usize = $max;
 
             /// The name as text.
@@ -35,8 +35,8 @@ macro_rules! name {
             type Err = InvalidName;
 
             fn from_str(text: &str) -> Result<Self, InvalidName> {
-                let permit: fn(char) -> bool = $permit;
-                if text.is_empty() || text.len() > $max || !text.chars().all(permit) {
+                let is_allowed: fn(char) -> bool = $permit;
+                if text.is_empty() || text.len() > $max || !text.chars().all(is_allowed) {
                     return Err(InvalidName { kind: $kind, max: $max, allowed: $allowed });
                 }
                 Ok(Self(text.into()))
@@ -66,7 +66,7 @@ macro_rules! name {
 }
 
 name! {
-    /// Name of a user: 1 to 31 ASCII letters, digits, `-`, `_`, `.` or `@`. Case counts.
+    /// Name of a user: 1 to 31 ASCII letters, digits, `-`, `_`, `.` or `@`. Case-sensitive.
     UserName, "user name", 31, "ASCII letters, digits, '-', '_', '.' or '@'",
     |c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '@')
 }

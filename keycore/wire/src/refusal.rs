@@ -1,17 +1,17 @@
-//! Refusals: why an engine did not do what it was asked.
+//! Refusals: the errors that an engine returns.
 
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Who has to change something so that the same request succeeds.
+/// The party that has to act for a refused request to succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blame {
-    /// The program that sent it: the request is not well formed, or against the protocol.
+    /// The client program: the request is malformed or violates the protocol.
     Request,
     /// The user: credentials, session or permissions.
     Credentials,
-    /// The content: what the request names does not exist, or does not fit.
+    /// The request's content: something that it refers to does not exist or is unsuitable.
     Content,
     /// The engine: try another one, or later.
     Engine,
@@ -41,7 +41,7 @@ macro_rules! codes {
                 }
             }
 
-            /// Who has to change something.
+            /// Returns the party that has to act.
             pub fn blame(self) -> Blame {
                 match self {
                     $(Self::$name => Blame::$blame,)*
@@ -49,8 +49,8 @@ macro_rules! codes {
                 }
             }
 
-            /// Whether the request may well succeed if it is sent again: to another engine, a
-            /// moment later, or after a new login.
+            /// Whether a retry is likely to succeed: at another engine, a moment later, or after a
+            /// new login.
             pub fn is_worth_retrying(self) -> bool {
                 match self {
                     $(Self::$name => $retry,)*
@@ -58,7 +58,7 @@ macro_rules! codes {
                 }
             }
 
-            /// The name in logs and in JSON: kebab-case.
+            /// Returns the variant's name, for logs and JSON.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$name => stringify!($name),)*
@@ -110,23 +110,23 @@ codes! {
     NoCredential = 39, Content, false;
     /// The password is right, and the user has a second factor: ask for a challenge and sign it.
     SecondFactorRequired = 40, Credentials, false;
-    /// A signature with the user's registered key does not verify, or the key is of a sort that
-    /// can't be registered.
+    /// A signature with the user's registered key does not verify, or the key's type can't be
+    /// registered.
     BadSignature = 41, Credentials, false;
     /// Too few of the users who could approve have a registered key.
     QuorumUnreachable = 42, Content, false;
     /// The operation needs no approval and can be sent directly.
     QuorumNotNeeded = 43, Content, false;
-    /// The user has reached the limit of sessions at this engine. The open sessions go on.
+    /// The user has reached the limit of sessions at this engine. Existing sessions are unaffected.
     TooManySessions = 45, Engine, true;
 
-    /// There is no such key, object or user, or this user may not know of it.
+    /// There is no such key, object or user, or it is not visible to this user.
     NotFound = 64, Content, false;
-    /// The name or the key is taken already.
+    /// The name or the key already exists.
     AlreadyExists = 65, Content, false;
     /// The key's algorithm or usage does not allow the signature scheme or the operation.
     KeyNotSuitable = 66, Content, false;
-    /// A TLS-bound key was asked to sign something else than its handshakes.
+    /// A TLS-bound key was asked to sign something other than its handshakes.
     NotATlsHandshake = 67, Content, false;
     /// An imported key is not a valid private key of a supported algorithm.
     InvalidKey = 68, Content, false;
@@ -140,70 +140,69 @@ codes! {
     LastAdmin = 72, Content, false;
     /// The user still owns keys or objects.
     OwnsKeys = 73, Content, false;
-    /// The attributes don't go together, or don't fit the key's algorithm or origin.
+    /// The attributes are incompatible with each other, or with the key's algorithm or origin.
     InvalidAttributes = 74, Content, false;
-    /// The key's attributes don't let it be changed, or not in this way.
+    /// The key's attributes forbid this change.
     AttributeFixed = 75, Content, false;
-    /// Somebody else has changed the object, or the state of the key, since it was read: read it
-    /// again.
+    /// The object or the key's state has changed since it was read. Read it again.
     ChangedMeanwhile = 76, Content, false;
     /// The key is disabled. Its owner can enable it.
     KeyDisabled = 77, Content, false;
-    /// The key is going to be deleted. Until then its owner can cancel that.
+    /// The key is scheduled for deletion. Until then, its owner can cancel that.
     KeyPendingDeletion = 78, Content, false;
-    /// This engine makes no backups: its configuration names no directory or no recipients, or the
-    /// directory fails.
+    /// This engine can't make backups: no directory or no recipients are configured, or the
+    /// directory is unusable.
     BackupsUnavailable = 89, Content, false;
-    /// It is no backup, or it was changed since it was made, or these are not the bytes that are
-    /// expected next.
+    /// The data is not a backup, has been modified, or is not the next expected chunk.
     BadBackup = 90, Content, false;
-    /// The identity does not open the backup.
+    /// The identity does not decrypt the backup.
     WrongIdentity = 91, Content, false;
 
     /// The key's algorithm does not support this mechanism, or not with these parameters.
     MechanismNotOffered = 80, Content, false;
-    /// It is not the signature, or the authentication code, of this data.
+    /// The signature or MAC does not match the data.
     WrongSignature = 81, Content, false;
     /// A ciphertext or a wrapped key is wrong. The refusal does not say what is wrong with it.
     DecryptionFailed = 82, Content, false;
-    /// The input does not fit the mechanism: its length, an initialization vector, a public key.
+    /// The input is invalid for the mechanism: its length, an initialization vector or a public
+    /// key.
     WrongInput = 83, Content, false;
-    /// The key has reached the limit of encryptions. Make a new one.
+    /// The key has reached its encryption limit. Generate a new one.
     KeyExhausted = 84, Content, false;
 
     /// The engine's queues are full.
     Overloaded = 96, Engine, true;
     /// The store can't be read or written.
     StoreUnavailable = 97, Engine, true;
-    /// The audit log can't be written, so nothing is done.
+    /// The audit log can't be written, so the request was not executed.
     AuditUnavailable = 98, Engine, true;
     /// The engine is shutting down.
     ShuttingDown = 99, Engine, true;
-    /// A fault of the engine; its log says more.
+    /// An internal error. The engine's log has the details.
     Internal = 100, Engine, true;
-    /// This engine is sealed and does nothing until it is unsealed. Ask another one.
+    /// This engine is sealed and does nothing until it is unsealed. Try another engine.
     Sealed = 101, Engine, true;
     /// The share or secret does not unseal this cluster.
     WrongUnsealPart = 102, Content, false;
-    /// The engine's unseal secret does not fit the method: it is no key, or there is none.
+    /// The engine's unseal secret does not suit the method: it is missing, or is not a key.
     UnsealSecretUnfit = 103, Content, false;
-    /// A self-test of this engine failed. It does nothing more until it is restarted. Ask another
-    /// one.
+    /// A self-test of this engine failed. It does nothing more until it is restarted. Try another
+    /// engine.
     SelfTestFailed = 104, Engine, true;
-    /// A certificate of the cluster can't be read, is not valid now, or lacks what it needs.
+    /// A cluster certificate can't be parsed, is not currently valid, or lacks a required property.
     InvalidCertificate = 105, Content, false;
-    /// The certificate is not of the cluster's identity key.
+    /// The certificate does not match the cluster's identity key.
     CertificateOfAnotherKey = 106, Content, false;
-    /// The certificate does not lead to the trust anchor.
+    /// The certificate does not chain to the trust anchor.
     UntrustedCertificate = 107, Content, false;
     /// This engine has been cut off from the other machines for too long, so it may not know what
-    /// was deleted. Ask another one.
+    /// was deleted. Try another engine.
     CutOff = 108, Engine, true;
     /// The machine's clock differs from those of most other machines, so the engine sets no
-    /// deletion date and deletes nothing by time. Nothing was done: ask another one.
+    /// deletion date and deletes nothing by time. Nothing was done: try another engine.
     ClockOff = 109, Engine, true;
     /// This engine can't reach the shared store, so it changes nothing and checks no password. It
-    /// still uses the keys that it knows. Nothing was done: ask another one.
+    /// still uses the keys that it knows. Nothing was done: try another engine.
     ReadOnly = 110, Engine, true;
 }
 
@@ -213,21 +212,21 @@ impl From<RefusalCode> for u8 {
     }
 }
 
-/// A refused request: the reason as a code and as text. The connection goes on.
+/// A refused request, with the reason as a code and as text. The connection remains usable.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub struct Refusal {
-    /// The reason, for programs.
+    /// The machine-readable reason.
     pub code: RefusalCode,
-    /// What is wrong and what to do about it, for people: one line, no secrets, at most
+    /// A human-readable description of the problem and its remedy: one line, no secrets, at most
     /// [`Refusal::MAX_DETAIL`] bytes.
     pub detail: String,
 }
 
 impl Refusal {
-    /// Longest detail, in bytes.
+    /// Maximum length of a detail, in bytes.
     pub const MAX_DETAIL: usize = 256;
 
-    /// Makes a refusal with a detail for people, cut to [`Refusal::MAX_DETAIL`].
+    /// Creates a refusal, truncating `detail` to [`Refusal::MAX_DETAIL`].
     pub fn new(code: RefusalCode, detail: impl Into<String>) -> Self {
         let mut detail = detail.into();
         if detail.len() > Self::MAX_DETAIL {
@@ -254,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_distinct_and_go_both_ways() {
+    fn refusal_codes_are_distinct_and_round_trip() {
         let mut seen = std::collections::HashSet::new();
         for &code in RefusalCode::ALL {
             assert!(seen.insert(code.code()), "{code:?} shares its code");
@@ -264,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_detail_is_cut_at_a_character() {
+    fn long_detail_is_truncated_at_a_char_boundary() {
         let refusal = Refusal::new(RefusalCode::Malformed, "é".repeat(200));
         assert_eq!(refusal.detail.len(), Refusal::MAX_DETAIL);
     }

@@ -13,7 +13,7 @@ use zeroize::{Zeroize, Zeroizing};
 pub struct Secret(#[serde(with = "serde_bytes")] Vec<u8>);
 
 impl Secret {
-    /// Takes over the bytes.
+    /// Takes ownership of the bytes.
     pub fn new(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }

@@ -5,20 +5,20 @@ use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What a user may do.
+/// A user's role, which determines the permitted operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
     /// Manages users; owns no keys and uses none. CloudHSM's CO.
     Admin,
-    /// Makes, owns and uses keys. CloudHSM's CU.
+    /// Creates, owns and uses keys. CloudHSM's CU.
     CryptoUser,
-    /// Looks after the machines: sees the state of the cluster, and can't touch users or keys.
+    /// Monitors the machines: can read the cluster's state, but not change users or use keys.
     /// CloudHSM's AU.
     ApplianceUser,
 }
 
 impl Role {
-    /// All of them.
+    /// All roles.
     pub const ALL: [Self; 3] = [Self::Admin, Self::CryptoUser, Self::ApplianceUser];
 
     /// The name that the command line uses.
@@ -53,7 +53,7 @@ impl FromStr for Role {
 pub struct UnixMillis(pub u64);
 
 impl UnixMillis {
-    /// Returns the time `duration` later, or the last one that can be represented.
+    /// Returns the time `duration` later, saturating on overflow.
     #[must_use]
     pub fn plus(self, duration: core::time::Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))

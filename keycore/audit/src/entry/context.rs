@@ -1,42 +1,44 @@
-//! What a client says of its request, as a record keeps it.
+//! Encoding of a client's audit context in a record.
 //!
-//! It stands at the beginning of the record's detail, so programs that know no contexts still read
-//! and verify the log. Each field is its length in decimal, a colon, its text and a space. The
-//! opcode tells whether a detail begins so: no client's text can pass for a context or a field.
+//! The context is a prefix of the record's detail, so versions that predate contexts can still read
+//! and verify the log. Each field is encoded as its length in decimal, a colon, its text and a
+//! space. The opcode determines whether a detail has this prefix, so client-supplied text can't be
+//! mistaken for a context or a field.
 
 use core::fmt::Write;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use keycore_wire::AuditContext;
 
-use crate::entry::{Entry, MAX_DETAIL, cut};
+use crate::entry::{Entry, MAX_DETAIL, truncate};
 
-/// A context is recorded whole if its fields and the error have at most this many bytes together.
+/// A context is recorded in full if its fields and the error total at most this many bytes.
 pub const MAX_RECORDED_CONTEXT: usize = 2048;
 
-/// What is kept of each field of a longer context, in bytes. The parameters get what is left.
-const KEPT: [usize; 6] = [64, 64, 1024, 128, 128, MAX_RECORDED_CONTEXT];
+/// Length to which each field of a longer context is truncated, in bytes. The parameters get the
+/// remaining space.
+const FIELD_LIMITS: [usize; 6] = [64, 64, 1024, 128, 128, MAX_RECORDED_CONTEXT];
 
-/// Most bytes of the hash, and of the lengths and separators of all seven fields.
-const FRAMING: usize = 64 + 7 * "2048: ".len();
+/// Maximum size of the hash plus the lengths and separators of all seven fields.
+const MAX_FRAMING: usize = 64 + 7 * "2048: ".len();
 
-/// Longest detail that begins with a context, in bytes.
-pub(crate) const MAX_DETAIL_IN_CONTEXT: usize = MAX_RECORDED_CONTEXT + FRAMING + MAX_DETAIL;
+/// Maximum length of a detail with a context, in bytes.
+pub(crate) const MAX_DETAIL_IN_CONTEXT: usize = MAX_RECORDED_CONTEXT + MAX_FRAMING + MAX_DETAIL;
 
 /// The context in a record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecordedContext<'a> {
-    /// What the client said.
+    /// The context that the client sent.
     pub said: AuditContext<'a>,
     /// The error of an event that the client reported; otherwise empty.
     pub error: &'a str,
-    /// If the fields were cut: the SHA-256 of their whole encoding, in hexadecimal.
+    /// If the fields were truncated, the SHA-256 of their full encoding, in hexadecimal.
     pub whole_sha256: Option<&'a str>,
 }
 
 impl<'a> Entry<'a> {
-    /// Splits the detail into the context, unless there is none or it is empty, and the engine's
-    /// own words.
+    /// Splits the detail into the context and the engine's own text. The context is `None` if it is
+    /// absent or empty.
     pub fn context_and_detail(&self) -> (Option<RecordedContext<'a>>, &'a str) {
         match AuditContext::comes_with(self.opcode).then(|| parse(self.detail)).flatten() {
             Some((context, rest)) => {
@@ -52,7 +54,7 @@ pub fn detail_in_context(context: &AuditContext<'_>, error: &str, detail: &str) 
     let AuditContext { service, action, principal, request_id, parameters } = *context;
     let fields = [service, action, principal, request_id, error, parameters];
     let size = context.size() + error.len();
-    let mut text = String::with_capacity(size + FRAMING + detail.len());
+    let mut text = String::with_capacity(size + MAX_FRAMING + detail.len());
     for field in fields {
         push(&mut text, field);
     }
@@ -62,15 +64,15 @@ pub fn detail_in_context(context: &AuditContext<'_>, error: &str, detail: &str) 
             let _ = write!(hash, "{byte:02x}");
         }
         text.clear();
-        let mut room = MAX_RECORDED_CONTEXT;
-        for (field, most) in fields.into_iter().zip(KEPT) {
-            let field = cut(field, most.min(room));
-            room -= field.len();
+        let mut remaining = MAX_RECORDED_CONTEXT;
+        for (field, limit) in fields.into_iter().zip(FIELD_LIMITS) {
+            let field = truncate(field, limit.min(remaining));
+            remaining -= field.len();
             push(&mut text, field);
         }
     }
     push(&mut text, &hash);
-    text.push_str(cut(detail, MAX_DETAIL));
+    text.push_str(truncate(detail, MAX_DETAIL));
     text
 }
 

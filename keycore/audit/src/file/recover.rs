@@ -1,19 +1,19 @@
-//! Finds the end of a log, whose last record may be incomplete after a crash.
+//! Crash recovery: finds the end of a log, whose last record may be incomplete.
 
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::chain::{self, Broken, Chain};
-use crate::file::segment::{self, HEADER, Header, HeaderError};
-use crate::file::{Current, Cut, OpenError, Recovery, private, read_segment};
+use crate::chain::{self, Chain, ChainError};
+use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
+use crate::file::{Cut, OpenError, OpenSegment, Recovery, private_file_options, read_segment};
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
 pub(super) fn recover(
     directory: &Path,
     replica: u16,
-) -> Result<(Chain, Option<Current>, Recovery), OpenError> {
+) -> Result<(Chain, Option<OpenSegment>, Recovery), OpenError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |source| OpenError::Io { path, source }
@@ -21,7 +21,7 @@ pub(super) fn recover(
     let mut recovery = Recovery::default();
     let mut segments = segment::list(directory).map_err(failed(directory))?;
     while let Some((first, path)) = segments.pop() {
-        let file = private().open(&path).map_err(failed(&path))?;
+        let file = private_file_options().open(&path).map_err(failed(&path))?;
         let bytes = read_segment(&file).map_err(failed(&path))?;
         let damaged =
             |offset, detail: String| Err(OpenError::Damaged { path: path.clone(), offset, detail });
@@ -47,7 +47,7 @@ pub(super) fn recover(
             return damaged(10, detail);
         }
         let mut chain = header.chain();
-        let mut end = HEADER as usize;
+        let mut end = HEADER_LEN as usize;
         while end < bytes.len() {
             match chain.follow(&bytes[end..]) {
                 Ok((_, length)) => end += length,
@@ -58,30 +58,37 @@ pub(super) fn recover(
             }
         }
         if end < bytes.len() {
-            recovery.cut = Some(cut(&file, &path, end, &bytes[end..]).map_err(failed(&path))?);
+            recovery.cut =
+                Some(move_torn_tail(&file, &path, end, &bytes[end..]).map_err(failed(&path))?);
         }
-        if end == HEADER as usize {
-            // The segment has no record. The next record creates it again, with its own boot
-            // counter in the header.
+        if end == HEADER_LEN as usize {
+            // The segment has no record. The next write recreates it, with the new boot counter in
+            // the header.
             fs::remove_file(&path).map_err(failed(&path))?;
             return Ok((chain, None, recovery));
         }
         // The records of an earlier process may not be durable yet.
         file.sync_data().map_err(failed(&path))?;
         let end = end as u64;
-        let current =
-            Current { file, end, since: Instant::now(), synced: (end, chain.head), suspect: false };
+        let current = OpenSegment {
+            file,
+            end,
+            since: Instant::now(),
+            synced: (end, chain.head),
+            sync_failed: false,
+        };
         return Ok((chain, Some(current), recovery));
     }
     Ok((Chain::new(replica), None, recovery))
 }
 
-/// Whether `rest`, which does not begin with the next record, can be the remains of an interrupted
-/// write. Then no record in it continues the one before it. If one does, somebody has changed a
-/// record in the middle of the log.
-fn is_torn(broken: Broken, rest: &[u8]) -> bool {
+/// Whether `rest`, which does not start with the next record, can be a torn write. In a torn write,
+/// no record chains to its predecessor. If one does, a record in the middle of the log was
+/// modified.
+fn is_torn(broken: ChainError, rest: &[u8]) -> bool {
     let mut at = match (broken, chain::parse(rest)) {
-        (Broken::Undecodable | Broken::Sequence(_), _) => return false, // the hash is right: this was written
+        // A valid hash means that the write was complete.
+        (ChainError::Undecodable | ChainError::Sequence(_), _) => return false,
         (_, Err(_)) => return true,
         (_, Ok((body, head))) => (body.len() + chain::OVERHEAD, head),
     };
@@ -94,10 +101,10 @@ fn is_torn(broken: Broken, rest: &[u8]) -> bool {
     true
 }
 
-/// Moves the incomplete end into a file of its own, so that nothing is lost if this is wrong.
-fn cut(file: &File, segment: &Path, end: usize, torn: &[u8]) -> std::io::Result<Cut> {
+/// Moves the torn tail to a separate file, so that nothing is lost if it was misjudged.
+fn move_torn_tail(file: &File, segment: &Path, end: usize, torn: &[u8]) -> std::io::Result<Cut> {
     let kept_in = segment.with_extension(format!("{end}.torn"));
-    let mut copy = private().create(true).truncate(true).open(&kept_in)?;
+    let mut copy = private_file_options().create(true).truncate(true).open(&kept_in)?;
     copy.write_all(torn)?;
     copy.sync_all()?;
     file.set_len(end as u64)?;

@@ -1,4 +1,4 @@
-//! Decides which old segments are deleted.
+//! Selects and deletes expired segments.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::chain::{self, Head};
 use crate::entry::Subject;
 use crate::file::open_regular;
-use crate::file::segment::{self, HEADER, Header};
+use crate::file::segment::{self, HEADER_LEN, Header};
 use crate::retention::{Outlived, Retention};
 
 /// Finds the segments that may be deleted. They must end before a checkpoint, and the anchor, whose
@@ -28,19 +28,20 @@ pub(super) fn outlived(
         sizes.push(path.metadata()?.len());
     }
     let mut rest: u64 = sizes.iter().sum();
-    let (mut bytes, mut found) = (0, None);
+    let mut bytes = 0;
+    let mut found = None;
     for (n, (first, path)) in segments.iter().enumerate().skip(1) {
         if first - 1 > anchored {
             break;
         }
-        let too_much = keep.bytes.is_some_and(|most| rest > most);
+        let over_limit = keep.bytes.is_some_and(|limit| rest > limit);
         bytes += sizes[n - 1];
         rest -= sizes[n - 1];
-        // The rest of the log must begin with a checkpoint: nothing else vouches for the deleted
-        // records.
-        let Some((head, begun_micros)) = checkpoint_at_start(path)? else { continue };
-        let age = Duration::from_micros(now_micros.saturating_sub(begun_micros));
-        if !too_much && keep.age.is_none_or(|most| age <= most) {
+        // The remaining log must start with a checkpoint, because nothing else authenticates the
+        // deleted records.
+        let Some((head, start_micros)) = checkpoint_at_start(path)? else { continue };
+        let age = Duration::from_micros(now_micros.saturating_sub(start_micros));
+        if !over_limit && keep.age.is_none_or(|limit| age <= limit) {
             break;
         }
         found = Some(Outlived { first_kept: *first, head, segments: n, bytes });
@@ -48,8 +49,8 @@ pub(super) fn outlived(
     Ok(found)
 }
 
-/// Deletes all segments before the one that begins with `first`. The oldest go first, so that a
-/// crash in between leaves no gap.
+/// Deletes all segments before the one that begins with `first`. The oldest are deleted first, so
+/// that a crash in between leaves no gap.
 pub(super) fn remove_before(directory: &Path, first: u64) -> io::Result<()> {
     for (number, path) in segment::list(directory)? {
         if number < first {
@@ -59,28 +60,28 @@ pub(super) fn remove_before(directory: &Path, first: u64) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Finds the segment to begin with if only the last `segments` segments are of interest. It must
-/// begin with a checkpoint, so a few more may be read. Returns its first record and the time of
-/// that; `None` means to begin with the first segment.
-pub(crate) fn late_start(directory: &Path, segments: usize) -> io::Result<Option<(u64, u64)>> {
+/// Finds where to start reading to cover the last `segments` segments. The starting segment must
+/// begin with a checkpoint, so a few more may be included. Returns its first sequence number and
+/// that record's time, or `None` to start at the first segment.
+pub(crate) fn find_tail_start(directory: &Path, segments: usize) -> io::Result<Option<(u64, u64)>> {
     let all = segment::list(directory)?;
     let last = all.len().saturating_sub(segments);
     for (first, path) in all.iter().take(last + 1).skip(1).rev() {
-        if let Some((_, begun_micros)) = checkpoint_at_start(path)? {
-            return Ok(Some((*first, begun_micros)));
+        if let Some((_, start_micros)) = checkpoint_at_start(path)? {
+            return Ok(Some((*first, start_micros)));
         }
     }
     Ok(None)
 }
 
-/// If a segment begins with a checkpoint, the head before it and the time of the checkpoint.
+/// If the segment starts with a checkpoint, returns the preceding head and the checkpoint's time.
 fn checkpoint_at_start(path: &Path) -> io::Result<Option<(Head, u64)>> {
-    let longest = HEADER as usize + chain::MAX_BODY + chain::OVERHEAD;
-    let mut bytes = Vec::with_capacity(longest);
-    open_regular(path)?.take(longest as u64).read_to_end(&mut bytes)?;
+    let max_len = HEADER_LEN as usize + chain::MAX_BODY_LEN + chain::OVERHEAD;
+    let mut bytes = Vec::with_capacity(max_len);
+    open_regular(path)?.take(max_len as u64).read_to_end(&mut bytes)?;
     let Ok(header) = Header::decode(&bytes) else { return Ok(None) };
     let mut chain = header.chain();
-    let Ok((entry, _)) = chain.follow(&bytes[HEADER as usize..]) else { return Ok(None) };
+    let Ok((entry, _)) = chain.follow(&bytes[HEADER_LEN as usize..]) else { return Ok(None) };
     let is_checkpoint = matches!(entry.subject, Subject::Checkpoint { .. });
     Ok(is_checkpoint.then_some((header.head, entry.time_micros)))
 }

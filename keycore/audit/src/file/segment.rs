@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use crate::chain::{Chain, Head};
 
 /// Length of a header in bytes.
-pub(crate) const HEADER: u64 = 56;
+pub(crate) const HEADER_LEN: u64 = 56;
 
 const MAGIC: [u8; 8] = *b"HSMAUDIT";
 const FORMAT: u16 = 2;
 
-/// The header of a segment: its place in the log.
+/// The header of a segment, which gives its position in the log.
 ///
 /// ```text
 /// 0       8        10        12     16               24            56
@@ -20,7 +20,7 @@ const FORMAT: u16 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) replica: u16,
-    /// How many times the replica had started when its first record was written.
+    /// The replica's boot counter when the segment's first record was written.
     pub(crate) boot: u32,
     pub(crate) first: u64,
     pub(crate) head: Head,
@@ -34,8 +34,8 @@ pub(crate) enum HeaderError {
 }
 
 impl Header {
-    pub(crate) fn encode(&self) -> [u8; HEADER as usize] {
-        let mut bytes = [0; HEADER as usize];
+    pub(crate) fn encode(&self) -> [u8; HEADER_LEN as usize] {
+        let mut bytes = [0; HEADER_LEN as usize];
         bytes[..8].copy_from_slice(&MAGIC);
         bytes[8..10].copy_from_slice(&FORMAT.to_be_bytes());
         bytes[10..12].copy_from_slice(&self.replica.to_be_bytes());
@@ -66,7 +66,7 @@ impl Header {
         }
     }
 
-    /// The chain before the segment's first record.
+    /// Returns the chain before the segment's first record.
     pub(crate) fn chain(&self) -> Chain {
         Chain { next: self.first, head: self.head, boot: self.boot }
     }
@@ -76,7 +76,7 @@ pub(crate) fn replica_directory(dir: &Path, replica: u16) -> PathBuf {
     dir.join(format!("engine-{replica}"))
 }
 
-/// The logs under `dir`, by replica.
+/// Lists the log directories under `dir`, ordered by replica.
 pub(crate) fn replica_directories(dir: &Path) -> io::Result<Vec<(u16, PathBuf)>> {
     let mut found = Vec::new();
     for entry in dir.read_dir()? {
@@ -97,7 +97,7 @@ pub(super) fn path(directory: &Path, first: u64) -> PathBuf {
     directory.join(format!("{first:020}.log"))
 }
 
-/// The segments of a replica in order, each with the sequence number that its name gives.
+/// Lists a replica's segments in order, each with the first sequence number from its file name.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in directory.read_dir()? {

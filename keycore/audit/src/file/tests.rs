@@ -1,3 +1,5 @@
+//! Tests of segment files and crash recovery.
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
@@ -25,12 +27,12 @@ fn entry(detail: &str) -> Entry<'_> {
 
 fn open_small(dir: &Path) -> (Log, Recovery) {
     let (chain, sink, recovery) =
-        open_with(dir, 0, Sizes { rotate_at: 500, max_segment: 1000 }).unwrap();
+        open_with(dir, 0, SegmentLimits { rotate_at: 500, max_segment: 1000 }).unwrap();
     (Log::new(chain, Box::new(sink)), recovery)
 }
 
 /// Writes a log of `count` records, each in a batch of its own, in segments of at most 1000 bytes.
-fn written(count: usize) -> TempDir {
+fn write_log(count: usize) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _) = open_small(dir.path());
     for n in 0..count {
@@ -45,8 +47,8 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn segments_follow_each_other_and_reopening_goes_on() {
-    let dir = written(30);
+fn log_continues_across_segments_and_reopening() {
+    let dir = write_log(30);
     assert!(segments(dir.path()).len() > 2);
     let (mut log, recovery) = open_small(dir.path());
     assert_eq!((recovery, log.next_sequence()), (Recovery::default(), 31));
@@ -65,7 +67,7 @@ fn segments_follow_each_other_and_reopening_goes_on() {
 
 #[test]
 fn a_log_has_one_writer() {
-    let dir = written(1);
+    let dir = write_log(1);
     let (first, _) = open_small(dir.path());
     assert!(matches!(open(dir.path(), 0), Err(OpenError::InUse(_))));
     assert!(open(dir.path(), 1).is_ok(), "another replica has its own");
@@ -74,8 +76,8 @@ fn a_log_has_one_writer() {
 }
 
 #[test]
-fn an_end_torn_at_any_byte_is_set_aside_and_the_log_goes_on() {
-    let dir = written(14);
+fn tail_torn_at_any_byte_is_recovered() {
+    let dir = write_log(14);
     let last = segments(dir.path()).pop().unwrap();
     let whole = fs::read(&last).unwrap();
     let count_before = list(&replica_directory(dir.path(), 0)).unwrap().last().unwrap().0 - 1;
@@ -103,9 +105,9 @@ fn an_end_torn_at_any_byte_is_set_aside_and_the_log_goes_on() {
 }
 
 #[test]
-fn zeros_and_garbage_behind_the_last_record_are_a_torn_end() {
+fn trailing_zeros_and_garbage_are_a_torn_tail() {
     for tail in [vec![0; 700], vec![0xa5; 700], b"\0\0\0\x02ab".repeat(20)] {
-        let dir = written(14);
+        let dir = write_log(14);
         let last = segments(dir.path()).pop().unwrap();
         fs::write(&last, [fs::read(&last).unwrap(), tail.clone()].concat()).unwrap();
         let (log, recovery) = open_small(dir.path());
@@ -116,22 +118,22 @@ fn zeros_and_garbage_behind_the_last_record_are_a_torn_end() {
 
 #[test]
 fn a_record_changed_in_the_middle_is_not_mistaken_for_a_torn_end() {
-    let dir = written(14);
+    let dir = write_log(14);
     let last = segments(dir.path()).pop().unwrap();
     let whole = fs::read(&last).unwrap();
     let mut changed = whole.clone();
-    changed[HEADER as usize + 6] ^= 1;
+    changed[HEADER_LEN as usize + 6] ^= 1;
     fs::write(&last, &changed).unwrap();
     let error = open(dir.path(), 0).err().unwrap();
-    assert!(matches!(error, OpenError::Damaged { offset: HEADER, .. }), "{error}");
+    assert!(matches!(error, OpenError::Damaged { offset: HEADER_LEN, .. }), "{error}");
     assert_eq!(fs::read(&last).unwrap(), changed, "left as it was found");
 }
 
 #[test]
-fn a_failed_write_is_written_over() {
-    let dir = written(2);
+fn a_failed_write_is_overwritten() {
+    let dir = write_log(2);
     let (mut log, _) = open_small(dir.path());
-    // A write that failed half-way leaves such bytes behind the last record.
+    // Simulate the bytes that a partial write leaves after the last record.
     let last = segments(dir.path()).pop().unwrap();
     let whole = fs::read(&last).unwrap();
     fs::write(&last, [&whole[..], &[0xff; 500]].concat()).unwrap();
@@ -141,7 +143,7 @@ fn a_failed_write_is_written_over() {
 }
 
 #[test]
-fn what_a_failed_fdatasync_may_have_dropped_is_written_again() {
+fn unsynced_records_are_rewritten_after_a_failed_fdatasync() {
     let dir = tempfile::tempdir().unwrap();
     let (mut chain, mut sink, _) = open(dir.path(), 0).unwrap();
     let mut batch = Vec::new();
@@ -149,17 +151,17 @@ fn what_a_failed_fdatasync_may_have_dropped_is_written_again() {
         chain.append(&entry(&n.to_string()), &mut batch).unwrap();
     }
     sink.write(&batch).unwrap();
-    sink.current.as_mut().unwrap().suspect = true;
+    sink.current.as_mut().unwrap().sync_failed = true;
     sink.sync().unwrap();
-    assert!(!sink.current.as_ref().unwrap().suspect);
+    assert!(!sink.current.as_ref().unwrap().sync_failed);
     assert_eq!(verify(dir.path(), Trust::default()).unwrap().records(), 3);
 
-    // The second batch reads back changed from the disk.
+    // Corrupt the second batch on disk.
     batch.clear();
     chain.append(&entry("lost"), &mut batch).unwrap();
     sink.write(&batch).unwrap();
     let current = sink.current.as_mut().unwrap();
-    current.suspect = true;
+    current.sync_failed = true;
     current.file.write_all_at(&[0; 8], current.end - 40).unwrap();
     assert_eq!(sink.sync().unwrap_err().kind(), io::ErrorKind::InvalidData);
     assert!(sink.sync().is_err(), "and it stays so");
@@ -167,9 +169,10 @@ fn what_a_failed_fdatasync_may_have_dropped_is_written_again() {
 
 #[test]
 fn a_directory_that_vanishes_fails_the_log_until_it_is_back() {
-    let dir = written(0);
+    let dir = write_log(0);
     let (mut log, _) = open_small(dir.path());
-    let (here, away) = (replica_directory(dir.path(), 0), dir.path().join("away"));
+    let here = replica_directory(dir.path(), 0);
+    let away = dir.path().join("away");
     fs::rename(&here, &away).unwrap();
     log.append(&entry("kept in memory")).unwrap();
     assert!(matches!(log.flush(), Err(AuditError::Sink(_))));
@@ -185,26 +188,30 @@ fn a_fifo_a_device_or_a_huge_file_in_place_of_a_segment_is_an_error() {
     let fifo = |path: &Path| rustix::fs::mkfifoat(rustix::fs::CWD, path, Mode::RWXU).unwrap();
     let device = |path: &Path| std::os::unix::fs::symlink("/dev/zero", path).unwrap();
     for replace in [&fifo as &dyn Fn(&Path), &device] {
-        let dir = written(30);
+        let dir = write_log(30);
         let last = segments(dir.path()).pop().unwrap();
         fs::remove_file(&last).unwrap();
         replace(&last);
         let errors = [
             open(dir.path(), 0).err().unwrap().to_string(),
             verify(dir.path(), Trust::default()).unwrap_err().to_string(),
-            late_start(last.parent().unwrap(), 1).unwrap_err().to_string(),
+            find_tail_start(last.parent().unwrap(), 1).unwrap_err().to_string(),
         ];
         assert!(errors.iter().all(|error| error.contains("not a regular file")), "{errors:?}");
     }
 
-    let dir = written(1);
+    let dir = write_log(1);
     let lock = replica_directory(dir.path(), 0).join("lock");
     fs::remove_file(&lock).unwrap();
     fifo(&lock);
     verify(dir.path(), Trust::default()).unwrap();
 
-    let dir = written(1);
-    private().open(&segments(dir.path())[0]).unwrap().set_len(MAX_SEGMENT + 1).unwrap();
+    let dir = write_log(1);
+    private_file_options()
+        .open(&segments(dir.path())[0])
+        .unwrap()
+        .set_len(MAX_SEGMENT_LEN + 1)
+        .unwrap();
     let error = open(dir.path(), 0).err().unwrap().to_string();
     assert!(error.contains("longer than 268435456 bytes"), "{error}");
 }

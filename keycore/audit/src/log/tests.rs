@@ -1,3 +1,5 @@
+//! Tests of the log writer against a failing in-memory sink.
+
 use std::sync::{Arc, Mutex};
 
 use super::*;
@@ -43,7 +45,9 @@ impl Disk {
     /// Returns the details of all records, after checking their hash chain.
     fn details(&self) -> Vec<String> {
         let disk = self.0.lock().unwrap();
-        let (mut chain, mut rest, mut details) = (Chain::new(0), &disk.bytes[..], Vec::new());
+        let mut chain = Chain::new(0);
+        let mut rest = &disk.bytes[..];
+        let mut details = Vec::new();
         while !rest.is_empty() {
             let (entry, length) = chain.follow(rest).unwrap();
             details.push(entry.detail.to_owned());
@@ -86,7 +90,7 @@ fn entries_reach_the_sink_in_order_when_flushed() {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_that_was_taken_and_takes_nothing_more() {
+fn full_disk_keeps_accepted_entries_and_rejects_new_ones() {
     let disk = Disk::default();
     let mut log = Log::new(Chain::new(0), Box::new(disk.clone()));
     log.append(&entry("a")).unwrap();
@@ -127,25 +131,25 @@ fn a_full_buffer_is_flushed_and_never_grows() {
     let disk = Disk::default();
     let mut log = Log::new(Chain::new(0), Box::new(disk.clone()));
     let detail = "d".repeat(crate::MAX_DETAIL);
-    let mut taken = 0;
+    let mut accepted = 0;
     while disk.0.lock().unwrap().bytes.is_empty() {
         log.append(&entry(&detail)).unwrap();
-        taken += 1;
+        accepted += 1;
     }
-    assert!(taken > 1000, "buffered before: {taken}");
+    assert!(accepted > 1000, "buffered before: {accepted}");
     disk.set(|disk| disk.write_fails = true);
     let capacity = log.buffer.capacity();
     while log.append(&entry(&detail)).is_ok() {
-        taken += 1;
+        accepted += 1;
     }
     assert_eq!(log.buffer.capacity(), capacity);
     disk.set(|disk| disk.write_fails = false);
     log.flush().unwrap();
-    assert_eq!(disk.details().len(), taken);
+    assert_eq!(disk.details().len(), accepted);
 }
 
 #[test]
-fn long_texts_are_cut_at_a_character() {
+fn long_texts_are_truncated_at_a_char_boundary() {
     let disk = Disk::default();
     let mut log = Log::new(Chain::new(0), Box::new(disk.clone()));
     let long = "é".repeat(100_000);
@@ -169,10 +173,11 @@ fn the_longest_context_fits_into_a_record_and_only_its_opcodes_have_one() {
     };
     let detail = crate::detail_in_context(&context, long, long);
     assert_eq!(entry(&detail).context_and_detail(), (None, &*detail));
-    let (user, subject) = (Some(crate::User { id: None, name: long }), Subject::User(long));
+    let user = Some(crate::User { id: None, name: long });
+    let subject = Subject::User(long);
     let longest = Entry { opcode: 0x66, operation: long, user, subject, ..entry(&detail) };
-    let (context, own_words) = longest.context_and_detail();
-    assert_eq!((context.unwrap().said.principal.len(), own_words.len()), (1023, 510));
+    let (context, engine_detail) = longest.context_and_detail();
+    assert_eq!((context.unwrap().said.principal.len(), engine_detail.len()), (1023, 510));
     log.append(&longest).unwrap();
     log.flush().unwrap();
     assert_eq!(disk.details(), [&*detail]);

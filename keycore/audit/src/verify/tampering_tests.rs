@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::entry::{Command, Entry, Outcome, Subject};
-use crate::file::{HEADER, Sizes, replica_directory};
+use crate::file::{HEADER_LEN, SegmentLimits, replica_directory};
 use crate::{AuditKey, Head, Log};
 
 const CLUSTER: ClusterId = ClusterId([0xcc; 16]);
@@ -26,7 +26,7 @@ fn public(seed: u8) -> AuditKey {
 /// Appends `count` records to a replica's log, with a checkpoint after every third record and at
 /// the end. A segment ends at the first checkpoint after 700 bytes.
 fn extend(dir: &Path, replica: u16, seed: u8, count: u64) -> AuditAnchor {
-    let sizes = Sizes { rotate_at: 700, max_segment: 100_000 };
+    let sizes = SegmentLimits { rotate_at: 700, max_segment: 100_000 };
     let (chain, sink, _) = file::open_with(dir, replica, sizes).unwrap();
     let mut log = Log::new(chain, Box::new(sink));
     let pair = key_pair(seed);
@@ -65,7 +65,7 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the byte range of each record of a segment.
 fn records(bytes: &[u8]) -> Vec<core::ops::Range<usize>> {
-    let mut at = usize::try_from(HEADER).unwrap();
+    let mut at = usize::try_from(HEADER_LEN).unwrap();
     let mut ranges = Vec::new();
     while at < bytes.len() {
         let (body, _) = crate::chain::parse(&bytes[at..]).unwrap();
@@ -112,7 +112,7 @@ fn verdict(dir: &Path, trust: Trust<'_>) -> Verdict {
 type Tampering = fn(&Path, &Path);
 
 #[test]
-fn every_tampering_is_named_with_its_record() {
+fn every_tampering_is_reported_with_its_record() {
     let unchanged: Tampering = |_, _| {};
     // Two starts of 6 records and 3 checkpoints each, 18 in all; segments end before a checkpoint.
     #[rustfmt::skip]
@@ -133,7 +133,8 @@ fn every_tampering_is_named_with_its_record() {
         }), Some((3, Wrong::Hash)), Some((3, Wrong::Hash))),
         ("swapped records", |dir, _| edit(&segments(dir)[0], |bytes| {
             let ranges = records(bytes);
-            let (a, b) = (ranges[0].clone(), ranges[1].clone());
+            let a = ranges[0].clone();
+            let b = ranges[1].clone();
             let swapped = [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat();
             *bytes = swapped;
         }), Some((1, Wrong::Hash)), Some((1, Wrong::Hash))),
@@ -144,7 +145,7 @@ fn every_tampering_is_named_with_its_record() {
             let ranges = records(bytes);
             bytes.truncate(ranges[ranges.len() - 2].start);
         }), None, Some((17, Wrong::RolledBack { anchor: 17 }))),
-        ("whole log put back", |dir, old| {
+        ("whole log rolled back", |dir, old| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             copy(&replica_directory(old, 0), &replica_directory(dir, 0));
         }, None, Some((10, Wrong::RolledBack { anchor: 17 }))),
@@ -165,7 +166,7 @@ fn every_tampering_is_named_with_its_record() {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 0, 2, 12);
         }, None, Some((4, Wrong::Signature))),
-        ("written anew, every hash right", |dir, _| {
+        ("rewritten with valid hashes", |dir, _| {
             edit(&segments(dir)[0], |bytes| {
                 replace_text(bytes, b"replica 0, 2th", b"replica 0, 9th");
                 forge_chain(bytes);
@@ -173,7 +174,8 @@ fn every_tampering_is_named_with_its_record() {
         }, Some((8, Wrong::NotContinued)), Some((4, Wrong::Signature))),
     ];
     for (what, tamper, by_files, by_anchor) in table {
-        let (dir, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let old = tempfile::tempdir().unwrap();
         extend(dir.path(), 0, 1, 6);
         copy(&replica_directory(dir.path(), 0), &replica_directory(old.path(), 0));
         let anchor = extend(dir.path(), 0, 1, 6);
@@ -234,7 +236,7 @@ fn each_start_counts_in_the_boot_counter() {
 
 /// A machine had logs of its own before it joined a cluster as machine 2.
 #[test]
-fn a_machine_is_held_against_its_own_anchors_and_older_logs_do_no_harm() {
+fn verify_own_checks_anchors_only_for_own_replicas() {
     let dir = tempfile::tempdir().unwrap();
     extend(dir.path(), 0, 2, 6);
     let elsewhere = tempfile::tempdir().unwrap();

@@ -1,3 +1,5 @@
+//! Tests of reading and verifying logs without a key or anchors.
+
 use std::fs;
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -52,7 +54,7 @@ fn segment(dir: &Path, replica: u16) -> PathBuf {
 
 /// Returns the byte range of each record of a segment.
 fn records(bytes: &[u8]) -> Vec<core::ops::Range<usize>> {
-    let mut at = file::HEADER as usize;
+    let mut at = file::HEADER_LEN as usize;
     let mut ranges = Vec::new();
     while at < bytes.len() {
         let (body, _) = crate::chain::parse(&bytes[at..]).unwrap();
@@ -72,7 +74,7 @@ fn tampered(change: impl FnOnce(Vec<u8>) -> Vec<u8>) -> VerifyError {
 }
 
 #[test]
-fn what_was_written_is_read_back() {
+fn written_records_are_read_back() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), 0, 10);
     write(dir.path(), 3, 4);
@@ -91,7 +93,7 @@ fn what_was_written_is_read_back() {
 }
 
 #[test]
-fn nothing_is_not_a_verified_log() {
+fn empty_or_missing_directory_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(verify(dir.path(), Trust::default()), Err(VerifyError::Empty(_))));
     assert!(matches!(
@@ -101,7 +103,7 @@ fn nothing_is_not_a_verified_log() {
 }
 
 #[test]
-fn a_record_taken_out_moved_or_cut_is_named() {
+fn removed_moved_or_truncated_record_is_reported() {
     let taken_out = tampered(|mut bytes| {
         let range = records(&bytes).swap_remove(4);
         bytes.drain(range);
@@ -114,7 +116,8 @@ fn a_record_taken_out_moved_or_cut_is_named() {
 
     let swapped = tampered(|bytes| {
         let ranges = records(&bytes);
-        let (a, b) = (ranges[2].clone(), ranges[3].clone());
+        let a = ranges[2].clone();
+        let b = ranges[3].clone();
         [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat()
     });
     assert!(
@@ -134,11 +137,12 @@ fn a_record_taken_out_moved_or_cut_is_named() {
 }
 
 #[test]
-fn a_missing_or_foreign_segment_is_named() {
+fn missing_or_foreign_segment_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let directory = file::replica_directory(dir.path(), 0);
     let (mut chain, mut sink, _) =
-        file::open_with(dir.path(), 0, file::Sizes { rotate_at: 700, max_segment: 700 }).unwrap();
+        file::open_with(dir.path(), 0, file::SegmentLimits { rotate_at: 700, max_segment: 700 })
+            .unwrap();
     for n in 0..12 {
         let mut batch = Vec::new();
         chain.append(&entry(n, "ordinary"), &mut batch).unwrap();
@@ -160,7 +164,7 @@ fn a_missing_or_foreign_segment_is_named() {
     assert_eq!((path, sequence, found), (segments[2].1.clone(), first_of_second, segments[2].0));
     fs::write(&second, &content).unwrap();
 
-    // The log of another replica is put in the place of this one.
+    // Replace this replica's log with another replica's.
     let other = tempfile::tempdir().unwrap();
     write(other.path(), 1, 12);
     fs::copy(segment(other.path(), 1), &segments[0].1).unwrap();
@@ -169,7 +173,7 @@ fn a_missing_or_foreign_segment_is_named() {
 }
 
 #[test]
-fn an_incomplete_end_is_excused_while_an_engine_writes() {
+fn incomplete_tail_is_accepted_while_an_engine_writes() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), 0, 3);
     let (_, sink, _) = file::open(dir.path(), 0).unwrap();
@@ -196,8 +200,8 @@ fn a_flipped_bit_anywhere_is_found() {
     let ranges = records(bytes);
     let path = segment(dir.path(), 0);
     let mut changed = bytes.clone();
-    // Changes one bit of every byte. The bit moves on by one with each byte, so 8 neighbours cover
-    // all positions.
+    // Flip one bit in every byte. The bit position advances with each byte, so 8 consecutive bytes
+    // cover all positions.
     for at in 0..bytes.len() {
         changed[at] ^= 1 << (at % 8);
         fs::write(&path, &changed).unwrap();

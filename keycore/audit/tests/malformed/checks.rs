@@ -8,7 +8,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use keycore_audit::{Trust, VerifyError, read, verify};
 
 /// Length of a segment's header.
-pub(crate) const HEADER: usize = 56;
+pub(crate) const HEADER_LEN: usize = 56;
 
 /// Path of the first segment of replica 0 in the log directory `log`.
 pub(crate) fn first_segment(log: &Path) -> PathBuf {
@@ -21,8 +21,9 @@ pub(crate) fn first_segment(log: &Path) -> PathBuf {
 pub(crate) fn segment(log: &Path, bytes: &[u8]) -> bool {
     fs::create_dir_all(log.join("engine-0")).unwrap();
     fs::write(first_segment(log), bytes).unwrap();
-    let (mut records, mut next) = (0, None);
-    let given = read(log, None, 1, &mut |record| {
+    let mut records = 0;
+    let mut next = None;
+    let read_result = read(log, None, 1, &mut |record| {
         assert!(
             next.is_none_or(|next| next == record.sequence),
             "a gap before {}",
@@ -31,7 +32,7 @@ pub(crate) fn segment(log: &Path, bytes: &[u8]) -> bool {
         records += 1;
         next = record.sequence.checked_add(1);
     });
-    match (verify(log, Trust::default()), given) {
+    match (verify(log, Trust::default()), read_result) {
         (Ok(report), Ok(again)) => {
             assert_eq!((report.records(), &report), (records, &again));
             true
@@ -47,10 +48,10 @@ pub(crate) fn segment(log: &Path, bytes: &[u8]) -> bool {
     }
 }
 
-/// Builds a segment with the given entries, whatever they contain, and with correct numbers and
-/// hashes, as anybody can who knows the format. The records continue from the number and the chain
-/// head in `header`, in boot 1.
-pub(crate) fn forged(header: &[u8; HEADER], entries: &[&[u8]]) -> Vec<u8> {
+/// Builds a segment from arbitrary entries, with correct sequence numbers and hashes, as anyone who
+/// knows the format can. The records continue from the sequence number and head in `header`, in
+/// boot 1.
+pub(crate) fn forged(header: &[u8; HEADER_LEN], entries: &[&[u8]]) -> Vec<u8> {
     let mut bytes = header.to_vec();
     let mut number = u64::from_be_bytes(header[16..24].try_into().unwrap());
     let mut head: [u8; 32] = header[24..].try_into().unwrap();

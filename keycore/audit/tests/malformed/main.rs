@@ -1,4 +1,4 @@
-//! Changed audit logs: with a broken hash chain, and with a chain that was computed again.
+//! Mutated audit logs, with a broken hash chain and with a recomputed one.
 
 #![allow(clippy::unwrap_used)]
 
@@ -60,10 +60,11 @@ fn written() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
     }
     log.sync().unwrap();
     let bytes = fs::read(checks::first_segment(directory.path())).unwrap();
-    let (mut at, mut entries) = (checks::HEADER, Vec::new());
+    let mut at = checks::HEADER_LEN;
+    let mut entries = Vec::new();
     while at < bytes.len() {
         let length = u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
-        assert_eq!(bytes[at + 5], 1, "the boot counter, behind the number");
+        assert_eq!(bytes[at + 5], 1, "the boot counter, after the sequence number");
         entries.push(at + 6..at + 4 + length);
         at += 4 + length + 32;
     }
@@ -71,11 +72,12 @@ fn written() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
 }
 
 #[test]
-fn no_changed_log_verifies_but_one_cut_between_records() {
+fn mutated_log_verifies_only_if_truncated_between_records() {
     let (whole, entries) = written();
     let directory = directory();
     assert!(checks::segment(directory.path(), &whole));
-    let ends: Vec<_> = entries.iter().map(|range| range.end + 32).chain([checks::HEADER]).collect();
+    let ends: Vec<_> =
+        entries.iter().map(|range| range.end + 32).chain([checks::HEADER_LEN]).collect();
     let mut random = Random(7);
     for n in 0..10_000 {
         let mut bytes = whole.clone();
@@ -87,14 +89,15 @@ fn no_changed_log_verifies_but_one_cut_between_records() {
 }
 
 #[test]
-fn changed_entries_in_a_chain_that_was_made_good_are_read_or_refused() {
+fn mutated_entries_with_recomputed_hashes_are_read_or_refused() {
     let (whole, ranges) = written();
     let directory = directory();
     let entries: Vec<_> = ranges.into_iter().map(|range| &whole[range]).collect();
-    let mut header: [u8; checks::HEADER] = whole[..checks::HEADER].try_into().unwrap();
-    assert_eq!(checks::forged(&header, &entries), whole, "the format is as the checks know it");
+    let mut header: [u8; checks::HEADER_LEN] = whole[..checks::HEADER_LEN].try_into().unwrap();
+    assert_eq!(checks::forged(&header, &entries), whole, "the checks use the real format");
     let mut random = Random(8);
-    let (mut verified, mut refused) = (0, 0);
+    let mut verified = 0;
+    let mut refused = 0;
     for _ in 0..10_000 {
         let mut changed = entries[random.below(entries.len())].to_vec();
         mutate(&mut random, &mut changed);
@@ -102,7 +105,7 @@ fn changed_entries_in_a_chain_that_was_made_good_are_read_or_refused() {
         *(if checks::segment(directory.path(), &bytes) { &mut verified } else { &mut refused }) +=
             1;
     }
-    // The highest record numbers that exist. They follow a checkpoint (the third entry), as in a
+    // The highest possible sequence numbers. They follow a checkpoint (the third entry), as in a
     // log whose oldest segments were deleted.
     for (first, good) in [(u64::MAX - 2, true), (u64::MAX - 1, false), (u64::MAX, false)] {
         header[16..24].copy_from_slice(&first.to_be_bytes());

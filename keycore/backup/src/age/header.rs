@@ -3,21 +3,21 @@
 use aws_lc_rs::hmac;
 use data_encoding::BASE64_NOPAD;
 
-use super::{FileKey, Wrapped};
+use super::{FileKey, WrappedFileKey};
 use crate::error::BackupError;
 
 const VERSION: &str = "age-encryption.org/v1";
 const X25519: &str = "X25519";
 
-/// Longest header that is accepted, in bytes. The manifest and all recipients fit.
-pub(crate) const MAX: usize = 32 * 1024;
+/// Maximum header length, in bytes. Enough for the manifest and all recipients.
+pub(crate) const MAX_LEN: usize = 32 * 1024;
 
-/// Columns of a stanza's body.
+/// Line width of a stanza's body.
 const COLUMNS: usize = 64;
 
 /// A header that was read from a file.
 pub(crate) struct Header {
-    /// For each stanza its arguments, beginning with its type, and its body.
+    /// The arguments (starting with the type) and the body of each stanza.
     stanzas: Vec<(Vec<String>, Vec<u8>)>,
     /// The bytes that the MAC covers.
     signed: Vec<u8>,
@@ -28,10 +28,10 @@ pub(crate) struct Header {
 pub(crate) fn write(
     key: &FileKey,
     manifest: &str,
-    wrapped: &[Wrapped],
+    wrapped: &[WrappedFileKey],
 ) -> Result<Vec<u8>, BackupError> {
     let mut text = format!("{VERSION}\n-> {manifest}\n\n");
-    for Wrapped { share, body } in wrapped {
+    for WrappedFileKey { share, body } in wrapped {
         // 32 bytes are 43 characters. A line shorter than 64 ends the body.
         text.push_str(&format!(
             "-> {X25519} {}\n{}\n",
@@ -93,15 +93,16 @@ impl Header {
         }
     }
 
-    /// The arguments of the first stanza without its type.
+    /// Returns the arguments of the first stanza, without its type, if it has this type and no
+    /// body.
     pub(crate) fn manifest(&self, stanza_type: &str) -> Option<&[String]> {
         let (arguments, body) = self.stanzas.first()?;
         let (first, rest) = arguments.split_first()?;
         (first == stanza_type && body.is_empty()).then_some(rest)
     }
 
-    /// The encrypted file key of each X25519 recipient.
-    pub(crate) fn wrapped(&self) -> impl Iterator<Item = Result<Wrapped, BackupError>> {
+    /// Returns the encrypted file key of each X25519 recipient.
+    pub(crate) fn wrapped(&self) -> impl Iterator<Item = Result<WrappedFileKey, BackupError>> {
         self.stanzas.iter().filter(|(arguments, _)| arguments[0] == X25519).map(
             |(arguments, body)| {
                 let bad = || {
@@ -111,7 +112,7 @@ impl Header {
                 };
                 let [_, share] = &arguments[..] else { return Err(bad()) };
                 let share = BASE64_NOPAD.decode(share.as_bytes()).map_err(|_| bad())?;
-                Ok(Wrapped {
+                Ok(WrappedFileKey {
                     share: share.try_into().map_err(|_| bad())?,
                     body: body[..].try_into().map_err(|_| bad())?,
                 })
@@ -119,7 +120,7 @@ impl Header {
         )
     }
 
-    /// Checks that whoever wrote the header had the file key.
+    /// Verifies the header's MAC, which proves that its writer had the file key.
     pub(crate) fn check_mac(&self, key: &FileKey) -> Result<(), BackupError> {
         hmac::verify(&key.mac_key()?, &self.signed, &self.mac)
             .map_err(|_| BackupError::Damaged("its header was changed".to_owned()))
@@ -140,13 +141,13 @@ impl<'a> Lines<'a> {
     fn next(&mut self) -> Result<Option<&'a str>, BackupError> {
         let rest = &self.bytes[self.at..];
         let Some(length) = rest.iter().position(|&byte| byte == b'\n') else {
-            if self.bytes.len() >= MAX {
+            if self.bytes.len() >= MAX_LEN {
                 return Err(BackupError::NotABackup("its header has no end"));
             }
             return Ok(None);
         };
         self.at += length + 1;
-        if self.at > MAX {
+        if self.at > MAX_LEN {
             return Err(BackupError::NotABackup("its header is too long"));
         }
         let line = core::str::from_utf8(&rest[..length]);

@@ -6,19 +6,19 @@ use std::io::{self, Write};
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use zeroize::{Zeroize, Zeroizing};
 
-use super::{FileKey, TAG};
+use super::{FileKey, TAG_LEN};
 use crate::error::BackupError;
 
-/// Plaintext of a chunk, in bytes.
-const CHUNK: usize = 64 * 1024;
+/// Plaintext length of a chunk, in bytes.
+const CHUNK_LEN: usize = 64 * 1024;
 
 /// Length of the nonce before the chunks, in bytes.
-pub(crate) const NONCE: usize = 16;
+pub(crate) const PAYLOAD_NONCE_LEN: usize = 16;
 
-/// Makes the nonces of the chunks: a counter, and a last byte that marks the last chunk.
-struct Counter(u64);
+/// Generates the chunk nonces: a counter, and a final byte that marks the last chunk.
+struct NonceCounter(u64);
 
-impl Counter {
+impl NonceCounter {
     fn nonce(&mut self, last: bool) -> Nonce {
         let mut nonce = [0; NONCE_LEN];
         nonce[3..11].copy_from_slice(&self.0.to_be_bytes());
@@ -29,31 +29,31 @@ impl Counter {
 }
 
 /// Encrypts a stream. One chunk of plaintext is in memory at a time; it is wiped afterwards.
-pub(crate) struct Sealer {
+pub(crate) struct StreamSealer {
     key: LessSafeKey,
-    counter: Counter,
+    counter: NonceCounter,
     chunk: Zeroizing<Vec<u8>>,
 }
 
-impl Sealer {
-    pub(crate) fn new(key: &FileKey, nonce: &[u8; NONCE]) -> Result<Self, BackupError> {
-        let chunk = Zeroizing::new(Vec::with_capacity(CHUNK));
-        Ok(Self { key: key.payload_key(nonce)?, counter: Counter(0), chunk })
+impl StreamSealer {
+    pub(crate) fn new(key: &FileKey, nonce: &[u8; PAYLOAD_NONCE_LEN]) -> Result<Self, BackupError> {
+        let chunk = Zeroizing::new(Vec::with_capacity(CHUNK_LEN));
+        Ok(Self { key: key.payload_key(nonce)?, counter: NonceCounter(0), chunk })
     }
 
-    /// Takes plaintext. Writes a whole chunk once more plaintext follows, so that it can't be the
-    /// last.
+    /// Buffers plaintext. A full chunk is written only once more plaintext follows, because only
+    /// then is it known not to be the last.
     pub(crate) fn write(
         &mut self,
         mut plain: &[u8],
         out: &mut impl Write,
     ) -> Result<(), BackupError> {
         while !plain.is_empty() {
-            if self.chunk.len() == CHUNK {
+            if self.chunk.len() == CHUNK_LEN {
                 self.seal(false, out)?;
             }
-            let (fits, rest) = plain.split_at(plain.len().min(CHUNK - self.chunk.len()));
-            self.chunk.extend_from_slice(fits);
+            let (head, rest) = plain.split_at(plain.len().min(CHUNK_LEN - self.chunk.len()));
+            self.chunk.extend_from_slice(head);
             plain = rest;
         }
         Ok(())
@@ -77,29 +77,31 @@ impl Sealer {
 /// Decrypts a stream that arrives in pieces of any size.
 pub(crate) struct StreamOpener {
     key: LessSafeKey,
-    counter: Counter,
+    counter: NonceCounter,
     /// The ciphertext of a chunk, which is decrypted in place.
     chunk: Zeroizing<Vec<u8>>,
 }
 
 impl StreamOpener {
-    pub(crate) fn new(key: &FileKey, nonce: &[u8; NONCE]) -> Result<Self, BackupError> {
-        let chunk = Zeroizing::new(Vec::with_capacity(CHUNK + TAG));
-        Ok(Self { key: key.payload_key(nonce)?, counter: Counter(0), chunk })
+    pub(crate) fn new(key: &FileKey, nonce: &[u8; PAYLOAD_NONCE_LEN]) -> Result<Self, BackupError> {
+        let chunk = Zeroizing::new(Vec::with_capacity(CHUNK_LEN + TAG_LEN));
+        Ok(Self { key: key.payload_key(nonce)?, counter: NonceCounter(0), chunk })
     }
 
-    /// Takes ciphertext. Appends the plaintext of a chunk to `plain` once more ciphertext follows.
+    /// Buffers ciphertext. A full chunk is decrypted and appended to `plain` once more ciphertext
+    /// follows.
     pub(crate) fn push(
         &mut self,
         mut sealed: &[u8],
         plain: &mut Vec<u8>,
     ) -> Result<(), BackupError> {
         while !sealed.is_empty() {
-            if self.chunk.len() == CHUNK + TAG {
+            if self.chunk.len() == CHUNK_LEN + TAG_LEN {
                 self.open(false, plain)?;
             }
-            let (fits, rest) = sealed.split_at(sealed.len().min(CHUNK + TAG - self.chunk.len()));
-            self.chunk.extend_from_slice(fits);
+            let (head, rest) =
+                sealed.split_at(sealed.len().min(CHUNK_LEN + TAG_LEN - self.chunk.len()));
+            self.chunk.extend_from_slice(head);
             sealed = rest;
         }
         Ok(())
@@ -107,7 +109,7 @@ impl StreamOpener {
 
     /// Ends the stream: the remaining bytes are the last chunk.
     pub(crate) fn finish(mut self, plain: &mut Vec<u8>) -> Result<(), BackupError> {
-        if self.chunk.len() < TAG || (self.chunk.len() == TAG && self.counter.0 > 0) {
+        if self.chunk.len() < TAG_LEN || (self.chunk.len() == TAG_LEN && self.counter.0 > 0) {
             return Err(BackupError::Truncated("it ends in the middle"));
         }
         self.open(true, plain)
@@ -118,15 +120,14 @@ impl StreamOpener {
         let nonce = self.counter.nonce(last);
         match self.key.open_in_place(nonce, Aad::empty(), &mut self.chunk) {
             Ok(opened) => plain.extend_from_slice(opened),
-            // The chunk is not marked as the last, so the file ended too early, or it was cut or
-            // damaged.
+            // The chunk does not authenticate as the last one, so the file is truncated or damaged.
             Err(_) if last => {
                 return Err(BackupError::Truncated(
                     "its end is missing, or its last 64 KiB are damaged",
                 ));
             }
             Err(_) => {
-                let from = at.saturating_mul((CHUNK + TAG) as u64);
+                let from = at.saturating_mul((CHUNK_LEN + TAG_LEN) as u64);
                 return Err(BackupError::Damaged(format!(
                     "the 64 KiB at {from} bytes of its payload were changed"
                 )));

@@ -1,4 +1,4 @@
-//! Shares of an identity that opens backups.
+//! Shares of an identity that decrypts backups.
 
 use aws_lc_rs::error::Unspecified;
 use zeroize::Zeroizing;
@@ -8,14 +8,14 @@ use crate::identity::{Fingerprint, Identity};
 
 const PURPOSE: SharePurpose = SharePurpose::BackupIdentity;
 
-/// One custodian's share of an identity. Shares that belong together name the same recipient, by
-/// which the restored identity is checked.
+/// One custodian's share of an identity. All shares of a split carry the recipient's fingerprint,
+/// against which the restored identity is checked.
 pub struct CustodianShare(Share);
 
 impl CustodianShare {
-    /// Longest text of a share, in bytes.
+    /// Maximum length of a share's text, in bytes.
     pub const MAX_TEXT: usize = Share::MAX_TEXT;
-    /// Most custodians.
+    /// Maximum number of custodians.
     pub const MAX: u8 = Share::MAX;
 
     /// Splits an identity into the texts of `count` shares, any `threshold` of which restore it.
@@ -37,7 +37,7 @@ impl CustodianShare {
         )
     }
 
-    /// Reads the text of a share, without blanks around it.
+    /// Parses the text of a share, ignoring surrounding whitespace.
     ///
     /// # Errors
     ///
@@ -46,7 +46,7 @@ impl CustodianShare {
         Share::parse(PURPOSE, text).map(Self)
     }
 
-    /// Restores the identity. A share that is given twice counts once.
+    /// Restores the identity. Duplicate shares count once.
     ///
     /// # Errors
     ///
@@ -55,9 +55,9 @@ impl CustodianShare {
         let shares: Vec<_> = shares.into_iter().map(|share| share.0).collect();
         let mut secret = Share::combine(&shares)?;
         let identity = Identity::from_bytes(&mut secret);
-        let made = identity.recipient().map_err(|_| ShareError::Crypto)?.fingerprint();
-        let named = shares.first().map(|share| Fingerprint(share.of()));
-        if Some(made) == named { Ok(identity) } else { Err(ShareError::Mixed) }
+        let restored = identity.recipient().map_err(|_| ShareError::Crypto)?.fingerprint();
+        let expected = shares.first().map(|share| Fingerprint(share.of()));
+        if Some(restored) == expected { Ok(identity) } else { Err(ShareError::Mixed) }
     }
 }
 
@@ -71,11 +71,12 @@ mod tests {
 
     fn combine(texts: &[&Zeroizing<String>]) -> Result<[u8; 32], ShareError> {
         let shares = texts.iter().map(|text| CustodianShare::parse(text.as_bytes()));
-        CustodianShare::combine(shares.collect::<Result<Vec<_>, _>>()?).map(|made| *made.expose())
+        CustodianShare::combine(shares.collect::<Result<Vec<_>, _>>()?)
+            .map(|restored| *restored.expose())
     }
 
     #[test]
-    fn any_m_of_n_bring_the_identity_back_and_fewer_do_not() {
+    fn any_m_of_n_shares_restore_the_identity_and_fewer_do_not() {
         let all = shares(7, 3, 5);
         for [a, b, c] in [[0, 1, 2], [4, 2, 0], [3, 4, 1]] {
             assert_eq!(combine(&[&all[a], &all[b], &all[c]]), Ok([7; 32]));
@@ -91,8 +92,10 @@ mod tests {
     }
 
     #[test]
-    fn foreign_and_mistyped_shares_are_told() {
-        let (ours, theirs, again) = (shares(7, 2, 3), shares(8, 2, 3), shares(7, 2, 3));
+    fn foreign_and_mistyped_shares_are_detected() {
+        let ours = shares(7, 2, 3);
+        let theirs = shares(8, 2, 3);
+        let again = shares(7, 2, 3);
         assert_eq!(combine(&[&ours[0], &theirs[1]]), Err(ShareError::Mixed));
         assert_eq!(
             combine(&[&ours[0], &again[1]]),

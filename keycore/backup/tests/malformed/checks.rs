@@ -10,8 +10,8 @@ pub(crate) fn identity() -> Identity {
     Identity::from_bytes(&mut [1; 32])
 }
 
-/// Reads `file` in pieces. Either it is a complete backup, or there is an error with a message. A
-/// damaged file gives no item that was not authenticated.
+/// Reads `file` in pieces. The result must be a complete backup, or an error with a message. A
+/// damaged file must yield no unauthenticated item.
 pub(crate) fn backup(file: &[u8], piece: usize) -> bool {
     let peeked = BackupReader::peek(file);
     let mut reader = BackupReader::new(Opener::Identity(identity()));
@@ -39,8 +39,8 @@ pub(crate) fn backup(file: &[u8], piece: usize) -> bool {
     }
 }
 
-/// Parses texts that people type or paste: identities, recipients and shares. What is accepted must
-/// survive being printed and parsed again.
+/// Parses the input as an identity, a recipient and a share. Anything accepted must round-trip
+/// through its text form.
 pub(crate) fn texts(text: &[u8]) {
     if let Ok(identity) = Identity::parse(text) {
         let again = Identity::parse(identity.to_text().as_bytes()).ok();
@@ -54,7 +54,7 @@ pub(crate) fn texts(text: &[u8]) {
     // A single share never restores the key, unless its own threshold is 1. This program makes no
     // such share.
     if let Ok(share) = CustodianShare::parse(text) {
-        let _of_a_forged_one = CustodianShare::combine(vec![share]);
+        let _ignored = CustodianShare::combine(vec![share]);
     }
     if let Ok(share) = Share::parse(SharePurpose::Unseal, text) {
         let enough = share.threshold() < 2;

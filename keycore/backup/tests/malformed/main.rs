@@ -1,4 +1,4 @@
-//! Changed backups, identities and shares are refused with a message and without a panic.
+//! Mutated backups, identities and shares are refused with a message and without a panic.
 
 #![allow(clippy::unwrap_used)]
 
@@ -28,7 +28,8 @@ fn small() -> Vec<u8> {
     let mut writer = BackupWriter::new(Cursor::new(Vec::new()), manifest, &recipients).unwrap();
     let keys = vec![ClusterKey { generation: 1, key: Secret::new(vec![0x77; 32]) }];
     writer.add(&Item::Cluster { cluster: ClusterId([0xcc; 16]), revision: 9, keys }).unwrap();
-    let (index, sealed) = (vec![[7; 32]], vec![9; 200]);
+    let index = vec![[7; 32]];
+    let sealed = vec![9; 200];
     writer
         .add(&Item::Record(SealedRecord {
             kind: 4,
@@ -44,7 +45,7 @@ fn small() -> Vec<u8> {
 }
 
 #[test]
-fn no_changed_backup_is_one() {
+fn mutated_backups_are_refused() {
     let whole = small();
     assert!(checks::backup(&whole, 1000) && checks::backup(&whole, 1));
     let mut random = Random(5);
@@ -57,7 +58,7 @@ fn no_changed_backup_is_one() {
 }
 
 #[test]
-fn changed_texts_are_refused_or_mean_the_same_again() {
+fn mutated_texts_are_refused_or_round_trip() {
     let identity = checks::identity();
     let share = CustodianShare::split(&identity, 2, 3).unwrap().remove(0);
     let unseal = Share::split(SharePurpose::Unseal, [3; 8], &[4; 32], 2, 3).unwrap().remove(0);

@@ -1,20 +1,20 @@
-//! A commit is repeated as it is until the shared store answers; if another one took its place,
-//! that one's id says so. Then what was told to be made is there, once, and what was told not to be
-//! made never appears.
+//! Model of lost replies. A commit is resent unchanged until the shared store replies, and commit
+//! ids distinguish a real conflict from an earlier attempt that succeeded. Invariant: a commit
+//! reported as made is in the store exactly once, and one reported as not made never appears.
 
 use std::collections::BTreeSet;
 
 use super::explore;
 
-/// Commits that each of two writers tries.
+/// Number of commits that each of the two writers attempts.
 const TRIES: u8 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rule {
-    Right,
-    /// Without an answer until the deadline, a commit is told not to be made.
+    Correct,
+    /// Bug: a commit that times out is reported as not made.
     UnknownIsNotMade,
-    /// A conflict is believed without a look at the id.
+    /// Bug: a conflict is reported without checking the commit id.
     ConflictWithoutId,
 }
 
@@ -22,7 +22,7 @@ enum Rule {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
     chain: Vec<u8>,
-    /// Requests under way: the commit that one was decided on, and the new one.
+    /// Requests in flight, as (base commit, new commit).
     requests: BTreeSet<(u8, u8)>,
     writers: [Writer; 2],
     made: BTreeSet<u8>,
@@ -32,19 +32,19 @@ struct State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Writer {
     tried: u8,
-    waits_for: Option<(u8, u8)>,
+    pending: Option<(u8, u8)>,
 }
 
 fn steps(state: &State, rule: Rule) -> Vec<State> {
     let mut next = Vec::new();
-    for (at, &Writer { tried, waits_for }) in state.writers.iter().enumerate() {
-        let with = |waits_for, tried| {
+    for (at, &Writer { tried, pending }) in state.writers.iter().enumerate() {
+        let with = |pending, tried| {
             let mut state = state.clone();
-            state.writers[at] = Writer { tried, waits_for };
+            state.writers[at] = Writer { tried, pending };
             state
         };
-        match waits_for {
-            // Its copy may end at any commit.
+        match pending {
+            // The writer's copy may end at any commit.
             None if tried < TRIES => {
                 let new = 1 + tried + TRIES * u8::from(at == 1);
                 for &base in &state.chain {
@@ -73,21 +73,22 @@ fn steps(state: &State, rule: Rule) -> Vec<State> {
         if follows {
             arrived.chain.push(new);
         }
-        // Without the answer, and with it.
+        // The reply is either lost or delivered.
         next.push(arrived.clone());
-        let waiting = arrived.writers.iter().position(|one| one.waits_for == Some((base, new)));
+        let waiting = arrived.writers.iter().position(|one| one.pending == Some((base, new)));
         if let Some(writer) = waiting {
-            arrived.writers[writer].waits_for = None;
-            let before = rule != Rule::ConflictWithoutId && state.chain.contains(&new);
-            let told = if follows || before { &mut arrived.made } else { &mut arrived.not_made };
-            told.insert(new);
+            arrived.writers[writer].pending = None;
+            let already_made = rule != Rule::ConflictWithoutId && state.chain.contains(&new);
+            let reported =
+                if follows || already_made { &mut arrived.made } else { &mut arrived.not_made };
+            reported.insert(new);
             next.push(arrived);
         }
     }
     next
 }
 
-fn is_wrong(state: &State) -> bool {
+fn is_invalid(state: &State) -> bool {
     let chain: BTreeSet<_> = state.chain.iter().copied().collect();
     chain.len() < state.chain.len()
         || !state.made.is_subset(&chain)
@@ -95,7 +96,7 @@ fn is_wrong(state: &State) -> bool {
 }
 
 fn check(rule: Rule) -> Result<usize, State> {
-    let writer = Writer { tried: 0, waits_for: None };
+    let writer = Writer { tried: 0, pending: None };
     let start = State {
         chain: vec![0],
         requests: BTreeSet::new(),
@@ -103,12 +104,12 @@ fn check(rule: Rule) -> Result<usize, State> {
         made: BTreeSet::new(),
         not_made: BTreeSet::new(),
     };
-    explore(start, |state| steps(state, rule), is_wrong)
+    explore(start, |state| steps(state, rule), is_invalid)
 }
 
 #[test]
-fn what_a_writer_is_told_of_its_commit_is_true() {
-    let states = check(Rule::Right).unwrap();
+fn reported_commit_outcome_is_accurate() {
+    let states = check(Rule::Correct).unwrap();
     assert!(states > 1000, "only {states} states");
 }
 

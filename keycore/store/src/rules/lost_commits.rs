@@ -1,6 +1,6 @@
-//! A shared store may lose its last commits. A machine whose copy is ahead, and has the store's
-//! last commit at that number, makes the missing ones again. Then no acknowledged commit is gone
-//! while all machines are content.
+//! Model of a shared store that loses its latest commits. A machine resends the missing commits if
+//! its copy is ahead and contains the store's head. Invariant: when all machines consider
+//! themselves in sync, no acknowledged commit is missing.
 
 use std::collections::BTreeSet;
 
@@ -18,18 +18,18 @@ struct State {
     losses: u8,
 }
 
-/// Whether two chains are compared by number and id, as they should, or by number alone.
+/// How chains are compared: by revision and id, which is correct, or by revision alone.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Compared {
+enum Comparison {
     WithId,
     WithoutId,
 }
 
-impl Compared {
-    /// Whether the longer chain seems to go on where the shorter one ends.
+impl Comparison {
+    /// Whether `long` appears to extend `short`.
     fn continues(self, short: &[u8], long: &[u8]) -> bool {
-        let there = short.len().checked_sub(1).and_then(|last| long.get(last));
-        there.is_some() && (self == Self::WithoutId || there == short.last())
+        let at_same_revision = short.len().checked_sub(1).and_then(|last| long.get(last));
+        at_same_revision.is_some() && (self == Self::WithoutId || at_same_revision == short.last())
     }
 
     fn are_equal(self, one: &[u8], other: &[u8]) -> bool {
@@ -37,11 +37,11 @@ impl Compared {
     }
 }
 
-fn steps(state: &State, compared: Compared) -> Vec<State> {
+fn steps(state: &State, comparison: Comparison) -> Vec<State> {
     let mut next = Vec::new();
     let store = &state.store;
-    for (at, mine) in state.copies.iter().enumerate() {
-        if compared.are_equal(mine, store) {
+    for (at, local) in state.copies.iter().enumerate() {
+        if comparison.are_equal(local, store) {
             if state.made < COMMITS {
                 let mut unanswered = state.clone();
                 unanswered.made += 1;
@@ -51,13 +51,13 @@ fn steps(state: &State, compared: Compared) -> Vec<State> {
                 answered.acknowledged.insert(answered.made);
                 next.extend([unanswered, answered]);
             }
-        } else if compared.continues(mine, store) {
+        } else if comparison.continues(local, store) {
             let mut follows = state.clone();
-            follows.copies[at].extend(&store[mine.len()..]);
+            follows.copies[at].extend(&store[local.len()..]);
             next.push(follows);
-        } else if compared.continues(store, mine) {
+        } else if comparison.continues(store, local) {
             let mut restores = state.clone();
-            restores.store.push(mine[store.len()]);
+            restores.store.push(local[store.len()]);
             next.push(restores);
         }
     }
@@ -72,15 +72,16 @@ fn steps(state: &State, compared: Compared) -> Vec<State> {
     next
 }
 
-/// Whether all machines think that they have what the store has, and are wrong or lack something.
-fn is_wrong(state: &State, compared: Compared) -> bool {
+/// Whether all machines consider themselves in sync although a copy differs or an acknowledged
+/// commit is missing.
+fn is_invalid(state: &State, comparison: Comparison) -> bool {
     let State { store, copies, acknowledged, .. } = state;
-    copies.iter().all(|copy| compared.are_equal(copy, store))
+    copies.iter().all(|copy| comparison.are_equal(copy, store))
         && (copies.iter().any(|copy| copy != store)
             || acknowledged.iter().any(|commit| !store.contains(commit)))
 }
 
-fn check(compared: Compared) -> Result<usize, State> {
+fn check(comparison: Comparison) -> Result<usize, State> {
     let start = State {
         store: vec![0],
         copies: [vec![0], vec![0]],
@@ -88,16 +89,16 @@ fn check(compared: Compared) -> Result<usize, State> {
         made: 0,
         losses: 0,
     };
-    explore(start, |state| steps(state, compared), |state| is_wrong(state, compared))
+    explore(start, |state| steps(state, comparison), |state| is_invalid(state, comparison))
 }
 
 #[test]
-fn no_acknowledged_commit_is_lost_in_silence() {
-    let states = check(Compared::WithId).unwrap();
+fn no_acknowledged_commit_is_silently_lost() {
+    let states = check(Comparison::WithId).unwrap();
     assert!(states > 1000, "only {states} states");
 }
 
 #[test]
-fn numbers_without_ids_hide_that_machines_have_parted() {
-    check(Compared::WithoutId).unwrap_err();
+fn revisions_without_ids_hide_divergence() {
+    check(Comparison::WithoutId).unwrap_err();
 }

@@ -1,5 +1,5 @@
-//! The way between a machine and the shared store. It does what `hsm-store-link` and the engine's
-//! link do: a commit is repeated until it is answered, and news are applied by any replica.
+//! The simulated link between a machine and the shared store. As with `hsm-store-link` and the
+//! engine's link, a commit is resent until it gets a reply, and any replica may apply updates.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -12,35 +12,35 @@ use crate::error::StoreError;
 use crate::sharing::{Carried, Link, Sharing};
 use crate::sqlite::{Lost, SharedCopy, Standing, Taken};
 
-/// How often a commit is sent.
-const ATTEMPTS: usize = 3;
+/// Maximum number of times that a commit is sent.
+const MAX_ATTEMPTS: usize = 3;
 
-/// After this time without an answer the shared store is known to be out of reach.
-const SILENCE: Duration = Duration::from_secs(1);
+/// Time without a reply after which the shared store is considered unreachable.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the link of a machine knows.
-pub(super) struct Contact {
+/// State of one machine's link.
+pub(super) struct LinkState {
     path: PathBuf,
     pub(super) cut: Cut,
-    /// When the copy was last complete.
-    complete: Option<Duration>,
-    /// The copy's last commit when it was last complete.
-    copied: Option<Head>,
-    trouble: Option<String>,
-    /// Its replicas that run.
+    /// When the copy was last up to date.
+    synced_at: Option<Duration>,
+    /// The copy's head at that time.
+    synced_head: Option<Head>,
+    error: Option<String>,
+    /// The machine's running replicas.
     pub(super) replicas: Vec<Weak<Sharing>>,
     pub(super) ahead_millis: i64,
     forgotten: bool,
 }
 
-impl Contact {
+impl LinkState {
     pub(super) fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
             cut: Cut::Nothing,
-            complete: None,
-            copied: None,
-            trouble: None,
+            synced_at: None,
+            synced_head: None,
+            error: None,
             replicas: Vec::new(),
             ahead_millis: 0,
             forgotten: false,
@@ -56,15 +56,15 @@ pub(super) struct SimulatedLink {
 
 impl Link for SimulatedLink {
     fn commit(&self, commit: &Commit) -> Carried {
-        self.world.turns.pause();
-        let carried = self.world.state().commit(self.machine, commit);
-        // Others may learn of the commit before the one who made it.
-        self.world.turns.pause();
-        carried
+        self.world.scheduler.pause();
+        let outcome = self.world.state().commit(self.machine, commit);
+        // Other machines may see the commit before its sender does.
+        self.world.scheduler.pause();
+        outcome
     }
 
     fn refresh(&self) -> bool {
-        self.world.turns.pause();
+        self.world.scheduler.pause();
         self.world.state().follow(self.machine)
     }
 
@@ -73,16 +73,16 @@ impl Link for SimulatedLink {
         if state.bug == Some(Bug::SilenceIsContact) {
             return Some(state.now);
         }
-        state.machines[self.machine].complete
+        state.machines[self.machine].synced_at
     }
 
     fn forget(&self, machine: u16) -> bool {
         let mut state = self.world.state();
-        let reaches = state.machines[self.machine].cut == Cut::Nothing;
-        if reaches && let Some(gone) = state.machines.get_mut(usize::from(machine)) {
-            gone.forgotten = true;
+        let is_reachable = state.machines[self.machine].cut == Cut::Nothing;
+        if is_reachable && let Some(removed) = state.machines.get_mut(usize::from(machine)) {
+            removed.forgotten = true;
         }
-        reaches
+        is_reachable
     }
 
     fn machines(&self) -> Vec<Seen> {
@@ -93,14 +93,15 @@ impl Link for SimulatedLink {
     }
 
     fn trouble(&self) -> Option<String> {
-        self.world.state().machines[self.machine].trouble.clone()
+        self.world.state().machines[self.machine].error.clone()
     }
 }
 
-impl Contact {
-    /// What others know of this machine; `None` if it never was in contact.
+impl LinkState {
+    /// Returns this machine's status as other machines see it, or `None` if it never connected.
     fn seen(&self, number: usize, now: Duration, own_ahead: i64) -> Option<Seen> {
-        let (heard, copied) = (self.complete?, self.copied?);
+        let synced_at = self.synced_at?;
+        let synced_head = self.synced_head?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap();
         let id = CommitId([u8::try_from(number).unwrap(); 16]);
         let machine = Machine {
@@ -109,22 +110,24 @@ impl Contact {
             name: format!("machine-{number}"),
             zone: None,
             addresses: Vec::new(),
-            applied: copied.revision,
-            engines: u16::try_from(self.replicas.iter().filter(|of| of.strong_count() > 0).count())
-                .unwrap(),
+            applied: synced_head.revision,
+            engines: u16::try_from(
+                self.replicas.iter().filter(|replica| replica.strong_count() > 0).count(),
+            )
+            .unwrap(),
             stale_for_secs: 3600,
-            clock: millis(heard).saturating_add_signed(self.ahead_millis),
-            beat: millis(heard),
+            clock: millis(synced_at).saturating_add_signed(self.ahead_millis),
+            beat: millis(synced_at),
             writer: id,
             boot: id,
         };
         let ahead_millis = self.ahead_millis - own_ahead;
-        Some(Seen { machine, silent_millis: millis(now.saturating_sub(heard)), ahead_millis })
+        Some(Seen { machine, silent_millis: millis(now.saturating_sub(synced_at)), ahead_millis })
     }
 }
 
 impl State {
-    /// Each late commit arrives with this chance.
+    /// Delivers each delayed commit with the given probability.
     pub(super) fn deliver_late(&mut self, percent: u8) {
         for commit in std::mem::take(&mut self.late) {
             if self.random.percent(percent) {
@@ -137,15 +140,17 @@ impl State {
 
     fn commit(&mut self, machine: usize, commit: &Commit) -> Carried {
         self.deliver_late(20);
-        let Contact { cut, complete, .. } = self.machines[machine];
-        if cut != Cut::Nothing && complete.is_none_or(|heard| self.now - heard >= SILENCE) {
+        let LinkState { cut, synced_at, .. } = self.machines[machine];
+        if cut != Cut::Nothing
+            && synced_at.is_none_or(|synced_at| self.now - synced_at >= REPLY_TIMEOUT)
+        {
             return Carried::Unreachable;
         }
         if self.bug == Some(Bug::AcknowledgedEarly) && self.random.percent(30) {
             self.late.push(commit.clone());
             return Carried::Made;
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             if cut == Cut::Everything || self.random.percent(self.faults.lost) {
                 continue;
             }
@@ -156,14 +161,14 @@ impl State {
             if self.random.percent(self.faults.repeated) {
                 self.late.push(commit.clone());
             }
-            let now = self.server.commit(commit);
+            let accepted = self.server.commit(commit);
             if cut == Cut::Answers || self.random.percent(self.faults.unanswered) {
                 continue;
             }
-            // An earlier attempt may have made it.
-            let before =
+            // An earlier attempt may have succeeded.
+            let already_made =
                 self.server.has(commit.head.id) && self.bug != Some(Bug::ConflictWithoutId);
-            return if now || before {
+            return if accepted || already_made {
                 Carried::Made
             } else {
                 Carried::Conflict(self.server.head())
@@ -175,15 +180,15 @@ impl State {
         Carried::Unknown
     }
 
-    /// Brings a machine's copy up to date. Returns whether it is.
+    /// Brings a machine's copy up to date. Returns whether that succeeded.
     pub(super) fn follow(&mut self, machine: usize) -> bool {
-        let Contact { cut, copied, ref replicas, ref path, .. } = self.machines[machine];
+        let LinkState { cut, synced_head, ref replicas, ref path, .. } = self.machines[machine];
         if cut != Cut::Nothing {
             return self.bug == Some(Bug::SilenceIsContact);
         }
         let Some(head) = self.server.head() else { return false };
-        if copied != Some(head) {
-            // Any replica may be the first to apply something.
+        if synced_head != Some(head) {
+            // Any replica may be the first to apply a commit.
             let running: Vec<_> = replicas.iter().filter_map(Weak::upgrade).collect();
             if running.is_empty() {
                 return false;
@@ -193,44 +198,46 @@ impl State {
             let followed = self.bring_up_to_date(&mut copy);
             let contact = &mut self.machines[machine];
             match followed {
-                Ok(Some(head)) => (contact.copied, contact.trouble) = (Some(head), None),
-                // It has no copy yet.
+                Ok(Some(head)) => (contact.synced_head, contact.error) = (Some(head), None),
+                // The machine has no copy yet.
                 Ok(None) => return false,
-                Err(trouble) => {
-                    contact.trouble = Some(trouble.to_owned());
+                Err(error) => {
+                    contact.error = Some(error.to_owned());
                     return false;
                 }
             }
         }
-        self.machines[machine].complete = Some(self.now);
+        self.machines[machine].synced_at = Some(self.now);
         true
     }
 
     fn bring_up_to_date(&mut self, copy: &mut SharedCopy) -> Result<Option<Head>, &'static str> {
-        const PARTED: &str = "this machine and the shared store have gone different ways";
+        const DIVERGED: &str = "this machine and the shared store have gone different ways";
         const FORGED: &str = "the shared store was not written by this cluster's engines";
         loop {
             let standing = copy.standing().unwrap();
-            let Standing::Shared { machine, mark, head: mine } = standing else { return Ok(None) };
+            let Standing::Shared { machine, mark, head: local_head } = standing else {
+                return Ok(None);
+            };
             let head = self.server.head().unwrap();
-            if mine == head {
-                return if copy.check().unwrap() { Ok(Some(mine)) } else { Err(FORGED) };
+            if local_head == head {
+                return if copy.check().unwrap() { Ok(Some(local_head)) } else { Err(FORGED) };
             }
-            if head.revision <= mine.revision {
-                let Lost::These(lost) = copy.lost_by(head).unwrap() else { return Err(PARTED) };
+            if head.revision <= local_head.revision {
+                let Lost::These(lost) = copy.lost_by(head).unwrap() else { return Err(DIVERGED) };
                 for commit in &lost {
                     self.server.commit(commit);
                 }
                 continue;
             }
-            let mut news = self.server.after(mine.revision);
-            if let (Some(Bug::OutOfOrder), [first, second, ..]) = (self.bug, &mut news[..]) {
+            let mut updates = self.server.after(local_head.revision);
+            if let (Some(Bug::OutOfOrder), [first, second, ..]) = (self.bug, &mut updates[..]) {
                 std::mem::swap(&mut first.content, &mut second.content);
             }
-            for commit in news {
+            for commit in updates {
                 match copy.take(&commit).unwrap() {
                     Taken::Applied | Taken::Known => {}
-                    Taken::Parted => return Err(PARTED),
+                    Taken::Parted => return Err(DIVERGED),
                     Taken::Forged => return Err(FORGED),
                     Taken::TooOld => {
                         self.replace(copy, machine, mark).map_err(|_| FORGED)?;

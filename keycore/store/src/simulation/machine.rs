@@ -1,4 +1,4 @@
-//! A machine with its copy.
+//! A simulated machine and its copy of the store.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,12 +24,12 @@ impl Machine {
         Self { world: Arc::clone(world), number, path: path.to_owned() }
     }
 
-    /// Its number in the cluster.
+    /// Returns the machine's number in the cluster.
     pub fn number(&self) -> u16 {
         u16::try_from(self.number).unwrap()
     }
 
-    /// What one of its replicas shares its store by. The replica runs until this is dropped.
+    /// Starts a replica and returns its [`Sharing`]. The replica runs until that is dropped.
     pub fn sharing(&self) -> Arc<Sharing> {
         let link = SimulatedLink { world: Arc::clone(&self.world), machine: self.number };
         let sharing = Sharing::new(Box::new(link));
@@ -40,12 +40,12 @@ impl Machine {
         sharing
     }
 
-    /// A handle of its store, for a replica.
+    /// Opens a store handle for a replica.
     pub fn store(&self, sharing: &Arc<Sharing>) -> SharedStore {
         SharedStore::open(&self.path, Arc::clone(sharing)).unwrap()
     }
 
-    /// Makes its store the shared one.
+    /// Publishes this machine's store as the shared store.
     ///
     /// # Errors
     ///
@@ -56,7 +56,7 @@ impl Machine {
         let commit = copy.founding_commit()?;
         let records = copy.records(None, usize::MAX)?;
         let mut state = self.world.state();
-        state.server.found(records, commit.clone());
+        state.server.initialize(records, commit.clone());
         copy.end_publish(&commit)?;
         state.follow(self.number);
         Ok(())
@@ -75,22 +75,22 @@ impl Machine {
         Ok(())
     }
 
-    /// Cuts its network, or mends it.
+    /// Partitions the machine from the shared store, or reconnects it.
     pub fn cut(&self, cut: Cut) {
         self.world.state().machines[self.number].cut = cut;
     }
 
-    /// Sets how far its clock is ahead of the right time, as other machines see it.
+    /// Sets how far the machine's clock is ahead, as other machines see it.
     pub fn set_ahead(&self, millis: i64) {
         self.world.state().machines[self.number].ahead_millis = millis;
     }
 
-    /// Takes the news now. Returns whether its copy is complete.
+    /// Fetches updates now. Returns whether the copy is up to date.
     pub fn follow(&self) -> bool {
         self.world.state().follow(self.number)
     }
 
-    /// All records of its copy, ordered by kind and id.
+    /// Returns all records of the machine's copy, ordered by kind and id.
     pub fn records(&self) -> Vec<ArchivedRecord> {
         let mut store = SqliteStore::open(&self.path).unwrap();
         store.export(None, usize::MAX).unwrap()

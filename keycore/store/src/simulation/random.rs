@@ -1,4 +1,4 @@
-//! Random numbers that a seed decides.
+//! A seeded pseudo-random number generator.
 
 /// SplitMix64.
 pub struct Random(u64);

@@ -1,4 +1,4 @@
-//! The shared store: a chain of commits, and the records.
+//! The simulated shared store: a chain of commits, and the records.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,15 +10,15 @@ type Records = BTreeMap<(Kind, RecordId), ArchivedRecord>;
 
 #[derive(Default)]
 pub(super) struct Server {
-    /// The commits that are kept.
+    /// The retained commits.
     commits: VecDeque<Commit>,
-    /// The records as they were after the first of them.
+    /// The records as of the first retained commit.
     records: Records,
-    most: Option<usize>,
+    max_commits: Option<usize>,
 }
 
 impl Server {
-    pub(super) fn found(&mut self, records: Vec<ArchivedRecord>, commit: Commit) {
+    pub(super) fn initialize(&mut self, records: Vec<ArchivedRecord>, commit: Commit) {
         self.records =
             records.into_iter().map(|record| ((record.kind, record.id), record)).collect();
         self.commits = [commit].into();
@@ -28,14 +28,14 @@ impl Server {
         self.commits.back().map(|commit| commit.head)
     }
 
-    /// Makes a commit if it follows the last one. Returns whether it is made now.
+    /// Appends a commit if its base is the current head. Returns whether it was appended.
     pub(super) fn commit(&mut self, commit: &Commit) -> bool {
         if self.head() != Some(commit.base()) {
             return false;
         }
         self.commits.push_back(commit.clone());
-        if let Some(most) = self.most {
-            self.keep(most);
+        if let Some(max_commits) = self.max_commits {
+            self.keep(max_commits);
         }
         true
     }
@@ -44,20 +44,20 @@ impl Server {
         self.commits.iter().any(|commit| commit.head.id == id)
     }
 
-    /// The kept commits after this one.
+    /// Returns the retained commits after a revision.
     pub(super) fn after(&self, after: Revision) -> Vec<Commit> {
         self.commits.iter().filter(|commit| commit.head.revision > after).cloned().collect()
     }
 
-    /// Loses the last commits, but not the first one that is kept.
+    /// Drops the latest commits, but never the first retained one.
     pub(super) fn forget(&mut self, number: usize) {
         let left = self.commits.len().saturating_sub(number).max(1);
         self.commits.truncate(left);
     }
 
-    pub(super) fn keep(&mut self, most: usize) {
-        self.most = Some(most);
-        while self.commits.len() > most.max(1) {
+    pub(super) fn keep(&mut self, max_commits: usize) {
+        self.max_commits = Some(max_commits);
+        while self.commits.len() > max_commits.max(1) {
             self.commits.pop_front();
             apply(&mut self.records, &self.commits[0]);
         }

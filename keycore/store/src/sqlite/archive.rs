@@ -1,4 +1,5 @@
-//! Exports a whole store in one read transaction, and fills an empty one in one write transaction.
+//! Exports a whole store in one read transaction, and imports into an empty one in one write
+//! transaction.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +11,8 @@ use crate::sqlite::error::Error;
 use crate::sqlite::{read, schema};
 use keycore_link::{ArchivedRecord, GroupTag, IndexTag, Kind, RecordId, Revision};
 
-/// What to do instead of restoring a backup into a shared store.
-const RESTORE_ELSEWHERE: &str = "restore the backup on a machine with a store of its own, and \
+/// Advice for an attempt to restore a backup into a shared store.
+const RESTORE_REMEDY: &str = "restore the backup on a machine with a store of its own, and \
     run hsm-engine store publish there";
 
 /// Begins a read transaction; its snapshot is taken by the first read.
@@ -45,8 +46,8 @@ pub(super) fn export(
     Ok(records)
 }
 
-/// One record with everything that the store keeps about it.
-pub(super) fn one(db: &Connection, kind: Kind, id: RecordId) -> Result<Option<ArchivedRecord>> {
+/// Loads one record with its tags and group.
+pub(super) fn load(db: &Connection, kind: Kind, id: RecordId) -> Result<Option<ArchivedRecord>> {
     let mut record = db
         .prepare_cached(
             "SELECT kind, id, version, group_tag, sealed FROM records WHERE kind = ?1 AND id = ?2",
@@ -81,7 +82,7 @@ pub(super) fn begin_import(db: &Connection) -> Result<Revision, Error> {
     db.execute_batch("BEGIN IMMEDIATE")?;
     if schema::is_shared(db)? {
         end(db);
-        return Err(Error::Shared(RESTORE_ELSEWHERE));
+        return Err(Error::Shared(RESTORE_REMEDY));
     }
     let records: bool =
         db.query_row("SELECT EXISTS (SELECT 1 FROM records)", [], |row| row.get(0))?;
@@ -96,7 +97,8 @@ pub(super) fn import(db: &Connection, records: &[ArchivedRecord]) -> Result<(), 
     if db.is_autocommit() {
         return Err(Error::Conflict);
     }
-    // Two of five statements for each record would else count.
+    // Counts are updated once per batch. Otherwise they would take two of the five statements per
+    // record.
     let mut counts = BTreeMap::new();
     for ArchivedRecord { kind, id, version, index, group, sealed } in records {
         let inserted = db
@@ -128,24 +130,24 @@ pub(super) fn commit_import(db: &Connection, revision: Revision) -> Result<(), E
     if read::revision(db)? >= revision || newest_version(db)? > revision {
         return Err(Error::Conflict);
     }
-    // The feed of changes stays empty, so a process that followed the empty store learns that
-    // everything has changed.
+    // The change feed stays empty, so a process that followed the empty store sees that everything
+    // has changed.
     set_revision(db, revision)?;
     db.execute_batch("COMMIT")?;
     Ok(())
 }
 
-/// The highest version of a record, or 0.
+/// Returns the highest version of a record, or 0.
 pub(super) fn newest_version(db: &Connection) -> Result<Revision> {
     let newest: Option<u64> =
         db.query_row("SELECT max(version) FROM records", [], |row| row.get(0))?;
     Ok(Revision(newest.unwrap_or(0)))
 }
 
-/// Ends the transaction, if there is one.
+/// Rolls back the transaction, if there is one.
 pub(super) fn end(db: &Connection) {
     if !db.is_autocommit() {
-        // Fails only if SQLite has ended it by itself, after an error.
-        let _already_over = db.execute_batch("ROLLBACK");
+        // Fails only if SQLite has already rolled back, after an error.
+        let _ignored = db.execute_batch("ROLLBACK");
     }
 }

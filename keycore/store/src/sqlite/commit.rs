@@ -10,27 +10,27 @@ use crate::sqlite::error::Error;
 use crate::sqlite::{FEED_LENGTH, read, schema};
 use keycore_link::{Change, GroupTag, IndexTag, Kind, RecordId, Revision};
 
-/// What to do instead of changing a shared store by itself.
-const THROUGH_ENGINES: &str = "only engines with [cluster] in their configuration change it";
+/// Advice for an attempt to change a shared store locally.
+const COMMIT_REMEDY: &str = "only engines with [cluster] in their configuration change it";
 
-/// Makes all changes or none: dropping the transaction undoes it.
+/// Applies the changes atomically: dropping the transaction rolls it back.
 pub(super) fn commit(
     db: &mut Connection,
     base: Revision,
     changes: &[Change],
 ) -> Result<Revision, Error> {
-    check_named_once(changes)?;
-    let transaction = begin(db, THROUGH_ENGINES)?;
+    check_no_duplicates(changes)?;
+    let transaction = begin(db, COMMIT_REMEDY)?;
     if read::revision(&transaction)? != base {
         return Err(Error::Conflict);
     }
     let new = base.next();
-    make(&transaction, new, changes)?;
+    apply_all(&transaction, new, changes)?;
     transaction.commit()?;
     Ok(new)
 }
 
-/// Begins to change a store that is the machine's own. One that is shared is refused with `remedy`.
+/// Begins a write transaction on a local store. A shared store is refused with `remedy`.
 pub(super) fn begin<'a>(
     db: &'a mut Connection,
     remedy: &'static str,
@@ -39,21 +39,22 @@ pub(super) fn begin<'a>(
     if schema::is_shared(&transaction)? { Err(Error::Shared(remedy)) } else { Ok(transaction) }
 }
 
-/// Refuses changes of which two are of the same record.
-pub(super) fn check_named_once(changes: &[Change]) -> Result<(), Error> {
-    let mut named = HashSet::with_capacity(changes.len());
-    match changes.iter().map(Change::record).find(|&record| !named.insert(record)) {
+/// Rejects a commit that changes the same record twice.
+pub(super) fn check_no_duplicates(changes: &[Change]) -> Result<(), Error> {
+    let mut seen = HashSet::with_capacity(changes.len());
+    match changes.iter().map(Change::record).find(|&record| !seen.insert(record)) {
         Some((kind, id)) => Err(Error::Repeated(kind, id)),
         None => Ok(()),
     }
 }
 
-/// Makes the changes of the commit `new` within a transaction, which must be undone after an error.
-pub(super) fn make(db: &Connection, new: Revision, changes: &[Change]) -> Result<(), Error> {
+/// Applies the changes of commit `new` within a transaction, which the caller must roll back on
+/// error.
+pub(super) fn apply_all(db: &Connection, new: Revision, changes: &[Change]) -> Result<(), Error> {
     for change in changes {
         apply(db, new, change)?;
     }
-    // Only after all records have given up their tags, so that a tag can move between two records.
+    // Insert tags only after all old tags are removed, so that a tag can move between two records.
     for change in changes {
         if let Change::Put { kind, id, index, .. } = change {
             insert_tags(db, *kind, *id, index)?;
@@ -65,9 +66,9 @@ pub(super) fn make(db: &Connection, new: Revision, changes: &[Change]) -> Result
     Ok(())
 }
 
-/// Deletes all records. [`empty_journal`] removes what the write-ahead log still has of them.
+/// Deletes all records. [`empty_journal`] then removes them from the write-ahead log.
 pub(super) fn erase(db: &mut Connection) -> Result<Revision, Error> {
-    let transaction = begin(db, THROUGH_ENGINES)?;
+    let transaction = begin(db, COMMIT_REMEDY)?;
     let new = read::revision(&transaction)?.next();
     clear(&transaction)?;
     set_revision(&transaction, new)?;
@@ -169,7 +170,7 @@ pub(super) fn insert_tags(
     Ok(())
 }
 
-/// Counts records in their kind (the empty group) and in their group.
+/// Adds `step` to the record counts of the kind (stored as the empty group) and of the group.
 pub(super) fn add_to_counts(
     db: &Connection,
     kind: Kind,

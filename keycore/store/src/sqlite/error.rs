@@ -1,4 +1,4 @@
-//! Why SQLite, or a store in it, did not do something.
+//! Internal errors, and their conversion to the public ones.
 
 use std::io;
 use std::path::Path;
@@ -13,13 +13,13 @@ pub(super) enum Error {
     Conflict,
     Taken(Kind),
     Repeated(Kind, RecordId),
-    /// The store is shared with other machines; what to do instead.
+    /// The store is shared with other machines. Holds the advice for the operator.
     Shared(&'static str),
     Copying,
     Occupied,
     Sealed,
     Forged,
-    /// The system gave no random numbers.
+    /// The system's random number generator failed.
     Random,
     Sqlite(rusqlite::Error),
 }
@@ -35,13 +35,13 @@ pub(super) fn commit_error(path: &Path, error: Error) -> CommitError {
         Error::Conflict => CommitError::Conflict,
         Error::Taken(kind) => CommitError::Taken(kind),
         Error::Repeated(kind, id) => CommitError::Repeated { kind, id },
-        other => CommitError::Store(without_changes(path, other)),
+        other => CommitError::Store(into_store_error(path, other)),
     }
 }
 
-/// Converts an error of something whose caller did not choose the changes: where they contradict
-/// the store or each other, no engine made them.
-pub(super) fn without_changes(path: &Path, error: Error) -> StoreError {
+/// Converts the error of an operation whose caller did not supply the changes. Changes that
+/// conflict with the store or with each other can't come from an engine, so they count as forged.
+pub(super) fn into_store_error(path: &Path, error: Error) -> StoreError {
     let path = path.to_owned();
     match error {
         Error::Shared(remedy) => StoreError::Shared { path, remedy },
@@ -59,7 +59,7 @@ pub(super) fn without_changes(path: &Path, error: Error) -> StoreError {
     }
 }
 
-/// Converts an error of SQLite.
+/// Converts a SQLite error.
 pub(super) fn store_error(path: &Path, error: rusqlite::Error) -> StoreError {
     let path = path.to_owned();
     match error.sqlite_error_code() {
@@ -69,7 +69,7 @@ pub(super) fn store_error(path: &Path, error: rusqlite::Error) -> StoreError {
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => StoreError::Busy { path },
         Some(_) => StoreError::Sqlite { path, source: error },
         None => match error {
-            // A value has the wrong type or length, or a row is missing that must exist.
+            // A value has the wrong type or length, or a required row is missing.
             rusqlite::Error::FromSqlConversionFailure(..)
             | rusqlite::Error::IntegralValueOutOfRange(..)
             | rusqlite::Error::InvalidColumnType(..)

@@ -1,4 +1,4 @@
-//! Opens the file.
+//! Opening and configuring the database file.
 
 use std::fs;
 use std::io::{self, Read};
@@ -16,8 +16,8 @@ use crate::sqlite::schema::{create, index_changes, inspect, is_store};
 /// How long an operation waits for another process's commit. A commit takes milliseconds.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Size to which the write-ahead log is truncated when it begins again. After a restore or a
-/// rotation it is as large as the store. This must be above the 4 MiB at which SQLite makes a
+/// Size to which the write-ahead log is truncated when it is reset. After a restore or a rotation,
+/// the log is as large as the store. The limit must be above the 4 MiB at which SQLite runs a
 /// checkpoint.
 const JOURNAL_SIZE_LIMIT: i64 = 8 << 20;
 
@@ -32,15 +32,16 @@ pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     db.busy_timeout(BUSY_TIMEOUT).map_err(failed)?;
     // The file is checked before anything is written: WAL mode would change another program's file.
     let snapshot = db.transaction().map_err(failed)?;
-    let fresh = inspect(&snapshot, path)?;
+    let is_empty = inspect(&snapshot, path)?;
     drop(snapshot);
     enter_wal(&db).map_err(failed)?;
     db.pragma_update(None, "journal_size_limit", JOURNAL_SIZE_LIMIT).map_err(failed)?;
     for (pragma, value) in [
-        // A confined engine can't write temporary files, and whatever it sorts fits into memory.
+        // A sandboxed engine can't write temporary files, and everything that it sorts fits in
+        // memory.
         ("temp_store", "MEMORY"),
         ("synchronous", "FULL"),
-        ("secure_delete", "ON"), // a deleted key is overwritten, though it is sealed
+        ("secure_delete", "ON"), // overwrite deleted keys, even though they are sealed
         ("trusted_schema", "OFF"),
         ("cell_size_check", "ON"),
     ] {
@@ -50,16 +51,16 @@ pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     // cost of a lookup.
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(failed)?;
     db.set_prepared_statement_cache_capacity(32);
-    if fresh {
+    if is_empty {
         create(&mut db, path)?;
     }
     index_changes(&mut db).map_err(failed)?;
     Ok(db)
 }
 
-/// Checks what [`open`] checks, as far as that changes nothing: the permissions, the owner, and the
-/// format in the header.
-pub(super) fn look(path: &Path) -> Result<(), StoreError> {
+/// Runs those checks of [`open`] that change nothing: the permissions, the owner, and the format in
+/// the header.
+pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     let failed = |source| StoreError::Open { path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
         Ok(_) => check_directory(path)?,
@@ -67,8 +68,8 @@ pub(super) fn look(path: &Path) -> Result<(), StoreError> {
         Err(error) => return Err(failed(error)),
     }
     check_file(path)?;
-    // Reads the database header itself (SQLite's file format, 1.3), because opening a database
-    // creates other files.
+    // Parse the database header (SQLite file format, section 1.3) directly, because opening a
+    // database creates other files.
     let mut header = [0; 100];
     match fs::File::open(path).and_then(|mut file| file.read_exact(&mut header)) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
@@ -77,7 +78,9 @@ pub(super) fn look(path: &Path) -> Result<(), StoreError> {
     let number = |at: usize| {
         header[at..].first_chunk().map_or(0, |bytes| i64::from(i32::from_be_bytes(*bytes)))
     };
-    let (schema, format, application) = (number(40), number(60), number(68));
+    let schema = number(40);
+    let format = number(60);
+    let application = number(68);
     // If the header has no schema yet, the first commit may still be in the write-ahead log.
     let is_new = (schema, format, application) == (0, 0, 0);
     let is_store = header.starts_with(b"SQLite format 3\0")
@@ -85,8 +88,8 @@ pub(super) fn look(path: &Path) -> Result<(), StoreError> {
     if is_store { Ok(()) } else { Err(StoreError::NotAStore { path: path.to_owned() }) }
 }
 
-/// Switches to WAL mode. The busy timeout does not apply to this, so it is tried again while
-/// another process does it.
+/// Switches to WAL mode. The busy timeout does not apply to this pragma, so it is retried while
+/// another process is switching.
 fn enter_wal(db: &Connection) -> Result<(), rusqlite::Error> {
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {

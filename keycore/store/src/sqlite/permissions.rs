@@ -1,4 +1,4 @@
-//! Who can read and replace the file.
+//! Ownership and permission checks of the store's file and directory.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -53,9 +53,9 @@ pub(super) fn check_file(path: &Path) -> Result<(), StoreError> {
             format!("is accessible to other users (mode {:04o})", metadata.mode() & 0o7777);
         return Err(exposed(path, problem, "run chmod 600 on it"));
     }
-    let myself = rustix::process::geteuid().as_raw();
-    if metadata.uid() != myself && metadata.uid() != 0 {
-        let problem = format!("belongs to the user {}, not to {myself}", metadata.uid());
+    let euid = rustix::process::geteuid().as_raw();
+    if metadata.uid() != euid && metadata.uid() != 0 {
+        let problem = format!("belongs to the user {}, not to {euid}", metadata.uid());
         return Err(exposed(path, problem, "run the engine as the owner, or chown it"));
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The queries.
+//! Read-only queries.
 
 use rusqlite::{Connection, OptionalExtension, Result, Row, TransactionBehavior, params};
 
@@ -15,7 +15,7 @@ pub(super) const SCAN_CHANGED: &str = "SELECT id, version, sealed FROM records
      WHERE kind = ?1 AND group_tag = ?2 AND (version, id) > (?3, ?4)
      ORDER BY version, id LIMIT ?5";
 
-/// A number that changes when another connection commits.
+/// Returns a number that changes when another connection commits.
 pub(super) fn data_version(db: &Connection) -> Result<i64> {
     db.prepare_cached("PRAGMA data_version")?.query_row([], |row| row.get(0))
 }
@@ -24,7 +24,7 @@ pub(super) fn revision(db: &Connection) -> Result<Revision> {
     db.prepare_cached("SELECT revision FROM state")?.query_row([], |row| Ok(Revision(row.get(0)?)))
 }
 
-/// The revision, and the id of its commit if the store is shared.
+/// Returns the revision, and the id of its commit if the store is shared.
 pub(super) fn last(db: &Connection) -> Result<(Revision, Option<CommitId>)> {
     if schema::is_shared(db)? {
         let last = db
@@ -32,7 +32,7 @@ pub(super) fn last(db: &Connection) -> Result<(Revision, Option<CommitId>)> {
             .and_then(|mut last| {
                 last.query_row([], |row| Ok((Revision(row.get(0)?), Some(CommitId(row.get(1)?)))))
             });
-        // The machine may have left its cluster just now, and with it the table.
+        // The machine may have just left its cluster, which drops the table.
         if last.is_ok() || schema::is_shared(db)? {
             return last;
         }
@@ -84,9 +84,9 @@ pub(super) fn scan_changed(
     limit: usize,
 ) -> Result<Vec<Record>> {
     // Sorts after every id.
-    const BEHIND_ALL: [u8; 17] = [0xff; 17];
+    const AFTER_ALL_IDS: [u8; 17] = [0xff; 17];
     let since = i64::try_from(since.0).unwrap_or(i64::MAX);
-    let after: &[u8] = after.as_ref().map_or(&BEHIND_ALL, |id| &id.0);
+    let after: &[u8] = after.as_ref().map_or(&AFTER_ALL_IDS, |id| &id.0);
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     db.prepare_cached(SCAN_CHANGED)?
         .query_map(params![kind.0, group.0, since, after, limit], record)?
@@ -126,30 +126,30 @@ pub(super) fn total(db: &Connection) -> Result<u64> {
 }
 
 pub(super) fn changes_since(db: &mut Connection, since: Revision) -> Result<(Revision, Changes)> {
-    // One transaction, so that the revision and the feed belong together.
+    // Read in one transaction, so that the revision and the feed are consistent.
     let snapshot = db.transaction_with_behavior(TransactionBehavior::Deferred)?;
     let now = revision(&snapshot)?;
     Ok((now, changes_until(&snapshot, now, since)?))
 }
 
-/// The records that changed after `since`, within a transaction that reads the store at `now`.
+/// Returns the records that changed after `since`. Must be called within a transaction that sees
+/// revision `now`.
 pub(super) fn changes_until(db: &Connection, now: Revision, since: Revision) -> Result<Changes> {
     // If `since` is in the future, the store was replaced by an older one.
     if since > now || now.0 - since.0 > FEED_LENGTH {
         return Ok(Changes::All);
     }
-    // The feed contains every commit, but not what a restore brought. If commits are missing in it,
-    // everything may have changed.
+    // The feed covers every commit, but not restores. If it has a gap, anything may have changed.
     let first: Option<u64> =
         db.prepare_cached("SELECT min(revision) FROM changes")?.query_row([], |row| row.get(0))?;
     if since < now && first.is_none_or(|first| first > since.0 + 1) {
         return Ok(Changes::All);
     }
-    let these = db
+    let changed = db
         .prepare_cached("SELECT DISTINCT kind, id FROM changes WHERE revision > ?1")?
         .query_map([since.0], |row| Ok((Kind(row.get(0)?), RecordId(row.get(1)?))))?
         .collect::<Result<_>>()?;
-    Ok(Changes::These(these))
+    Ok(Changes::These(changed))
 }
 
 fn record(row: &Row<'_>) -> Result<Record> {

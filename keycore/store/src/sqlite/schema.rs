@@ -1,4 +1,4 @@
-//! The tables, and the formats of the file.
+//! The database schema and file format versions.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,14 +12,13 @@ use crate::sqlite::open::BUSY_TIMEOUT;
 /// `PRAGMA application_id` of a store: "HSMK".
 pub(super) const APPLICATION_ID: i32 = i32::from_be_bytes(*b"HSMK");
 
-/// `PRAGMA user_version`: the formats that `docs/store-format.md` describes. This is a machine's
-/// own store.
+/// `PRAGMA user_version` of a local store. `docs/store-format.md` describes the formats.
 pub(super) const FORMAT: u32 = 1;
 
 /// The format of a store that is shared with other machines.
 pub(super) const SHARED_FORMAT: u32 = 2;
 
-/// How long a program waits while another one indexes a large store that an older version made.
+/// How long to wait while another process indexes a large store created by an older version.
 const INDEX_TIMEOUT: Duration = Duration::from_secs(60);
 
 const SCHEMA: &str = "
@@ -62,15 +61,15 @@ CREATE TABLE changes (
 ) STRICT, WITHOUT ROWID;
 ";
 
-/// Finds what has changed in a group. Older versions neither need this index nor mind it: SQLite
-/// keeps it up to date for them, too.
-const INDEX_OF_CHANGES: &str = "
+/// Index for finding the changed records of a group. It is compatible with older versions, for
+/// which SQLite keeps it up to date.
+const CHANGES_INDEX: &str = "
 CREATE INDEX IF NOT EXISTS records_by_change ON records (kind, group_tag, version, id)
 WHERE group_tag IS NOT NULL;
 ";
 
-/// Whether the file is still empty. Refuses one that is not a store or has a newer format. Must be
-/// called within a transaction, because another process may be creating the store.
+/// Returns whether the file is still empty. Refuses one that is not a store or has a newer format.
+/// Must be called within a transaction, because another process may be creating the store.
 pub(super) fn inspect(db: &Connection, path: &Path) -> Result<bool, StoreError> {
     let number = |sql| {
         db.query_row(sql, [], |row| row.get::<_, i64>(0)).map_err(|error| store_error(path, error))
@@ -87,7 +86,7 @@ pub(super) fn inspect(db: &Connection, path: &Path) -> Result<bool, StoreError> 
     Err(StoreError::NotAStore { path: path.to_owned() })
 }
 
-/// Whether these numbers belong to a store. Refuses a format that this program does not know.
+/// Whether these header values identify a store. Rejects an unknown format.
 pub(super) fn is_store(application: i64, format: i64, path: &Path) -> Result<bool, StoreError> {
     if application != i64::from(APPLICATION_ID) {
         return Ok(false);
@@ -122,12 +121,12 @@ pub(super) fn index_changes(db: &mut Connection) -> Result<(), rusqlite::Error> 
     }
     db.busy_timeout(INDEX_TIMEOUT)?;
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    transaction.execute_batch(INDEX_OF_CHANGES)?;
+    transaction.execute_batch(CHANGES_INDEX)?;
     transaction.commit()?;
     db.busy_timeout(BUSY_TIMEOUT)
 }
 
-/// Whether the store is shared with other machines. Within a transaction this stays true or false.
+/// Whether the store is shared with other machines. The result is stable within a transaction.
 pub(super) fn is_shared(db: &Connection) -> Result<bool, rusqlite::Error> {
     let format =
         db.prepare_cached("PRAGMA user_version")?.query_row([], |row| row.get::<_, u32>(0));

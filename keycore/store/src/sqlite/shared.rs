@@ -25,19 +25,19 @@ use crate::sharing::{Carried, Sharing};
 use crate::sqlite::read;
 use crate::store::Store;
 
-/// How often an erasure is tried again because another change came first.
-const ATTEMPTS: usize = 64;
+/// Maximum number of attempts at an erasure that conflicts with other commits.
+const MAX_ERASE_ATTEMPTS: usize = 64;
 
-/// The store of a machine that may share it with others.
+/// A store that can be shared with other machines.
 ///
-/// A store that was never published works as [`SqliteStore`](crate::SqliteStore) does. Once it is
-/// shared, everything is read from this machine's copy, and commits go through the
-/// [`Link`](crate::Link) to the shared store before they are applied here. A commit that returned
-/// is seen by all handles of this machine at once, and by other machines once they have heard of
-/// it: [`Link::refresh`](crate::Link::refresh) makes sure of that.
+/// Until it is published, it behaves like [`SqliteStore`](crate::SqliteStore). Once it is shared,
+/// all reads use the local copy, and commits go through the [`Link`](crate::Link) to the shared
+/// store before they are applied locally. A completed commit is immediately visible to all handles
+/// on this machine. Other machines see it once they have fetched it, which
+/// [`Link::refresh`](crate::Link::refresh) ensures.
 pub struct SharedStore {
     copy: SharedCopy,
-    /// The last commit that [`Store::changes_since`] told of, with its id if the store was shared.
+    /// The last commit that [`Store::changes_since`] returned, with its id if the store was shared.
     followed: Option<(Revision, Option<CommitId>)>,
 }
 
@@ -51,18 +51,22 @@ impl SharedStore {
         Ok(Self { copy: SharedCopy::open(path, sharing)?, followed: None })
     }
 
-    /// Makes a commit in the shared store, and then here.
-    fn share(&mut self, base: Option<Revision>, content: Content) -> Result<Revision, CommitError> {
+    /// Commits to the shared store, and then to the local copy.
+    fn commit_shared(
+        &mut self,
+        base: Option<Revision>,
+        content: Content,
+    ) -> Result<Revision, CommitError> {
         let commit = self.copy.draft(base, content)?;
         let sharing = Arc::clone(&self.copy.sharing);
         let error = match sharing.link().commit(&commit) {
-            // If the copy can't be written, its other changes will be missing as well, and what
-            // follows it says why.
+            // If the copy can't be written, other updates fail too, and the code that applies them
+            // reports the cause.
             Carried::Made => match self.copy.take(&commit) {
                 Ok(Taken::Applied | Taken::Known) => return Ok(commit.head.revision),
                 _ => StoreError::OutcomeUnknown,
             },
-            // Whoever decides again needs the commit that came first.
+            // To retry, the caller needs the conflicting commit.
             Carried::Conflict(_) if sharing.link().refresh() => return Err(CommitError::Conflict),
             Carried::Conflict(_) | Carried::Unreachable => StoreError::Unreachable,
             Carried::Unknown => StoreError::OutcomeUnknown,
@@ -124,23 +128,23 @@ impl Store for SharedStore {
     fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError> {
         match self.copy.store.commit(base, changes) {
             Err(CommitError::Store(StoreError::Shared { .. })) => {
-                self.share(Some(base), Content::Changes(changes.to_vec()))
+                self.commit_shared(Some(base), Content::Changes(changes.to_vec()))
             }
-            own => own,
+            local => local,
         }
     }
 
     fn erase(&mut self) -> Result<Revision, StoreError> {
         match self.copy.store.erase() {
             Err(StoreError::Shared { .. }) => {}
-            own => {
+            local => {
                 // The next cluster has another key.
                 self.copy.sharing.set_key(None);
-                return own;
+                return local;
             }
         }
-        for _ in 0..ATTEMPTS {
-            match self.share(None, Content::Erasure) {
+        for _ in 0..MAX_ERASE_ATTEMPTS {
+            match self.commit_shared(None, Content::Erasure) {
                 Ok(revision) => return Ok(revision),
                 Err(CommitError::Store(error)) => return Err(error),
                 Err(_) => {}
@@ -149,16 +153,16 @@ impl Store for SharedStore {
         Err(StoreError::Busy { path: self.copy.store.path.clone() })
     }
 
-    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError> {
-        self.copy.store.purge(patience)
+    fn purge(&mut self, timeout: Duration) -> Result<bool, StoreError> {
+        self.copy.store.purge(timeout)
     }
 
-    /// As the trait says. If the machine has taken over another history, [`Changes::All`] comes
-    /// even if its last commit has the same number.
+    /// Returns [`Changes::All`] if the copy was replaced by a different history, even if the
+    /// revision is unchanged.
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
         let last = self.copy.store.last()?;
         let known = self.followed.filter(|(revision, _)| *revision == since).and_then(|(_, id)| id);
-        if last.revision == since && is_same(known, last.id) {
+        if last.revision == since && ids_match(known, last.id) {
             self.followed = Some((since, last.id));
             return Ok((since, Changes::These(Vec::new())));
         }
@@ -224,7 +228,7 @@ impl Archive for SharedStore {
     }
 }
 
-/// The last commit, and what has changed since the one that has the number `since` and this id.
+/// Returns the last commit, and the changes since the commit with revision `since` and id `known`.
 fn changes_since(
     db: &Connection,
     since: Revision,
@@ -232,12 +236,12 @@ fn changes_since(
 ) -> rusqlite::Result<((Revision, Option<CommitId>), Changes)> {
     let snapshot = db.unchecked_transaction()?;
     let last = read::last(&snapshot)?;
-    let then = match last {
+    let id_at_since = match last {
         (_, None) => None,
         (revision, id) if revision == since => id,
         _ => tables::id(&snapshot, since)?,
     };
-    let changes = if is_same(known, then) {
+    let changes = if ids_match(known, id_at_since) {
         read::changes_until(&snapshot, last.0, since)?
     } else {
         Changes::All
@@ -245,8 +249,7 @@ fn changes_since(
     Ok((last, changes))
 }
 
-/// Whether two ids of one number are those of one commit, as far as they are known. A store that is
-/// not shared has none.
-fn is_same(one: Option<CommitId>, other: Option<CommitId>) -> bool {
+/// Whether two ids for the same revision match. A missing id, as in a local store, matches any id.
+fn ids_match(one: Option<CommitId>, other: Option<CommitId>) -> bool {
     one.zip(other).is_none_or(|(one, other)| one == other)
 }

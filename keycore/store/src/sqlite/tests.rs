@@ -1,3 +1,5 @@
+//! Tests of [`SqliteStore`], and fixtures for the submodules.
+
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -28,7 +30,7 @@ impl StoreFile {
         Self { directory: tempfile::tempdir().unwrap() }
     }
 
-    /// Where a sync costs nothing, if there is such a place.
+    /// Uses a RAM disk if there is one, where syncs are free.
     fn in_memory() -> Self {
         let memory = Path::new("/dev/shm");
         if memory.is_dir() {
@@ -80,9 +82,9 @@ fn a_lookup_is_planned_once() {
         .commit(Revision(0), &[put(1, None, b"one", &[1]), put(2, None, b"two", &[2])])
         .unwrap();
     for n in [1, 2, 1, 3] {
-        let there = (n < 3).then_some(first);
-        assert_eq!(store.load(KEYS, id(n)).unwrap().map(|record| record.version), there);
-        assert_eq!(store.find(KEYS, &tag(n)).unwrap().map(|record| record.version), there);
+        let expected = (n < 3).then_some(first);
+        assert_eq!(store.load(KEYS, id(n)).unwrap().map(|record| record.version), expected);
+        assert_eq!(store.find(KEYS, &tag(n)).unwrap().map(|record| record.version), expected);
     }
     for lookup in [read::LOAD, read::FIND] {
         let statement = store.db.prepare_cached(lookup).unwrap();
@@ -92,7 +94,7 @@ fn a_lookup_is_planned_once() {
 }
 
 #[test]
-fn what_was_committed_is_there_after_reopening() {
+fn commits_persist_after_reopening() {
     let file = StoreFile::new();
     let mut store = file.open();
     assert_eq!(store.revision().unwrap(), Revision(0));
@@ -110,7 +112,8 @@ fn what_was_committed_is_there_after_reopening() {
 #[test]
 fn a_stale_base_or_version_is_a_conflict_and_changes_nothing() {
     let file = StoreFile::new();
-    let (mut one, mut two) = (file.open(), file.open());
+    let mut one = file.open();
+    let mut two = file.open();
     assert_eq!((one.revision().unwrap(), two.revision().unwrap()), (Revision(0), Revision(0)));
     one.commit(Revision(0), &[put(1, None, b"one", &[])]).unwrap();
 
@@ -141,7 +144,7 @@ fn a_stale_base_or_version_is_a_conflict_and_changes_nothing() {
 }
 
 #[test]
-fn a_tag_has_one_owner_until_it_is_given_up() {
+fn a_tag_is_unique_until_it_is_released() {
     let file = StoreFile::new();
     let mut store = file.open();
     store.commit(Revision(0), &[put(1, None, b"one", &[1])]).unwrap();
@@ -211,7 +214,7 @@ fn scans_and_counts_by_kind_and_group() {
     assert_eq!(store.count(KEYS, None).unwrap(), 10);
     assert_eq!(store.count(KEYS, Some(&group(0))).unwrap(), 5);
 
-    let leaves = Change::Put {
+    let regroup = Change::Put {
         kind: KEYS,
         id: id(0),
         expect: Some(Revision(1)),
@@ -219,7 +222,7 @@ fn scans_and_counts_by_kind_and_group() {
         index: vec![],
         group: Some(group(1)),
     };
-    store.commit(Revision(1), &[leaves, delete(1, 1)]).unwrap();
+    store.commit(Revision(1), &[regroup, delete(1, 1)]).unwrap();
     assert_eq!(store.count(KEYS, None).unwrap(), 9);
     assert_eq!(store.count(KEYS, Some(&group(0))).unwrap(), 4);
     assert_eq!(store.count(KEYS, Some(&group(1))).unwrap(), 5);
@@ -227,7 +230,7 @@ fn scans_and_counts_by_kind_and_group() {
 }
 
 #[test]
-fn changes_of_a_group_are_read_from_an_index_that_older_stores_get() {
+fn scan_changed_uses_an_index_that_is_added_to_older_stores() {
     let file = StoreFile::new();
     let mut store = file.open();
     store.db.execute_batch("DROP INDEX records_by_change").unwrap();
@@ -261,9 +264,10 @@ fn changes_of_a_group_are_read_from_an_index_that_older_stores_get() {
 }
 
 #[test]
-fn the_feed_names_what_changed_once_and_forgets_what_is_long_ago() {
+fn change_feed_is_deduplicated_and_pruned() {
     let file = StoreFile::new();
-    let (mut writer, mut follower) = (file.open(), file.open());
+    let mut writer = file.open();
+    let mut follower = file.open();
     writer.commit(Revision(0), &[put(1, None, b"a", &[]), put(2, None, b"b", &[])]).unwrap();
     writer.commit(Revision(1), &[put(1, Some(Revision(1)), b"c", &[])]).unwrap();
     writer.commit(Revision(2), &[delete(2, 1)]).unwrap();
@@ -283,7 +287,8 @@ fn the_feed_names_what_changed_once_and_forgets_what_is_long_ago() {
     );
 
     writer.db.execute_batch("PRAGMA synchronous = OFF").unwrap();
-    let (mut revision, mut version) = (now, Revision(2));
+    let mut revision = now;
+    let mut version = Revision(2);
     for _ in 0..FEED_LENGTH {
         revision = writer.commit(revision, &[put(1, Some(version), b"", &[])]).unwrap();
         version = revision;
@@ -300,7 +305,7 @@ fn the_feed_names_what_changed_once_and_forgets_what_is_long_ago() {
 }
 
 #[test]
-fn the_file_and_its_companions_are_private() {
+fn database_wal_and_shm_files_are_private() {
     let file = StoreFile::new();
     let mut store = file.open();
     store.commit(Revision(0), &[put(1, None, b"one", &[])]).unwrap();
@@ -311,7 +316,7 @@ fn the_file_and_its_companions_are_private() {
 }
 
 #[test]
-fn a_store_that_others_can_reach_is_refused() {
+fn store_accessible_to_other_users_is_refused() {
     let file = StoreFile::new();
     drop(file.open());
     let refused = |mode, path: &Path| {
@@ -337,7 +342,7 @@ fn a_store_that_others_can_reach_is_refused() {
 }
 
 #[test]
-fn a_look_makes_no_file() {
+fn look_creates_no_file() {
     let file = StoreFile::new();
     let files = || fs::read_dir(file.directory.path()).unwrap().count();
     SqliteStore::look(&file.path()).unwrap();
@@ -350,7 +355,7 @@ fn a_look_makes_no_file() {
 }
 
 #[test]
-fn foreign_newer_and_broken_files_are_told_apart_and_left_alone() {
+fn foreign_newer_and_damaged_files_are_distinguished_and_not_modified() {
     let foreign = StoreFile::new();
     let db = Connection::open(foreign.path()).unwrap();
     db.execute_batch("CREATE TABLE theirs (x)").unwrap();

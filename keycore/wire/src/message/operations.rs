@@ -1,4 +1,4 @@
-//! The table of operations: everything about one that is not its content or its words.
+//! The table of operations: all their properties except their fields and their descriptions.
 
 use crate::message::ops::quorum::QuorumService;
 use crate::message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
@@ -11,13 +11,14 @@ use crate::refusal::{Refusal, RefusalCode};
 //   secret    request or reply holds a secret, so their buffers are wiped
 //   quick     a healthy engine answers within milliseconds, so clients hedge a late request
 //   health    which engines answer besides healthy ones: those that failed a self-test, sealed ones,
-//             either of these; those left behind as well; always
-//   who may   Nobody (whoever may open the socket), Pre-officer (the first admin of a cluster that
+//             either of these; also those that can't follow the cluster; always
+//   who may   Nobody (an unauthenticated client), Pre-officer (the first admin of a cluster that
 //             has no users yet), Admin, Crypto user, appliance User. Keys are always the acting
 //             user's own, or shared with it. docs/permissions.md has the same table, and a test
 //             compares it with the answers of a live engine.
 //
-// A case with a rule of its own is a line with `or` and the method that tells it apart.
+// A special case with its own rule is a line that starts with `or`, and names the method that
+// detects it.
 //
 // Opcodes are part of the protocol: never reuse one, add new ones at the end of their group.
 #[rustfmt::skip]
@@ -45,7 +46,7 @@ operations! {
     0x14 LoginChallenge        safe   secret -     login   synced -      heavy  N P A C U -;
     0x15 SignedLogin           safe   secret -     login   synced -      change N P A C U -;
     0x16 SessionList           safe   -      -     read    soon   -      lookup - - A C U -
-      or ListOthersSessions if is_about_others                          lookup - - A - - -;
+      or ListOthersSessions if is_for_other_users                       lookup - - A - - -;
     0x17 SessionEnd            unsafe -      -     change  twice  -      change - - A C U -;
     0x18 EndWithConnection     safe   -      -     session soon   -      change - - A C U -;
     0x1e BackupEndBy           unsafe secret -     change  twice  -      heavy  N P A C U -;
@@ -54,7 +55,7 @@ operations! {
     0x21 UserList              safe   -      quick read    soon   -      lookup N P A C U -;
     0x22 UserDelete            unsafe -      -     change  twice  -      change - - A - - user;
     0x23 UserChangePassword    unsafe secret -     change  twice  -      heavy  - - A C U -
-      or ChangeOthersPassword if is_anothers                            heavy  - - A - - user;
+      or ChangeOthersPassword if is_for_other_user                      heavy  - - A - - user;
     0x24 UserSetPeerUid        unsafe -      -     change  twice  -      change - - A - - user;
     0x25 UserLogout            safe   -      -     change  twice  -      change - - A - - -;
     0x26 UserRegisterKey       safe   secret -     change  twice  -      heavy  - - A C - -
@@ -137,71 +138,72 @@ operations! {
     0xb2 StoreHealth           safe   -      quick read    -      -      lookup - - A C U -;
 }
 
-/// What the table says of an operation, whoever asks.
+/// The properties of an operation that don't depend on the caller.
 #[derive(Debug)]
 pub struct Row {
     /// First byte of the request's body.
     pub opcode: u8,
     /// The name in logs and audit records.
     pub name: &'static str,
-    /// Whether it may be sent again.
+    /// Whether it can be retried.
     pub repeat: Repeat,
     /// Whether the request or its reply holds a secret.
     pub secret: bool,
-    /// Whether an engine in good health answers within milliseconds.
+    /// Whether a healthy engine answers within milliseconds.
     pub quick: bool,
-    /// What it does.
+    /// The kind of effect that it has.
     pub effect: Effect,
-    /// What of its success is recorded.
+    /// How its success is audited.
     pub recorded: Recorded,
-    /// Which engines answer it.
+    /// The engine states in which it is answered.
     pub health: Health,
     /// Its cases, each with a [`rule`](Action::rule).
     pub actions: &'static [Action],
 }
 
-/// What an operation does.
+/// The kind of effect that an operation has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// Tells how something is.
+    /// Reads state.
     Read,
-    /// Uses a key, or the engine's cryptography, and leaves everything as it was.
+    /// Uses a key or the engine's cryptography, without changing any state.
     Use,
     /// Changes users, keys or the cluster.
     Change,
-    /// Checks a credential that could be guessed: wrong guesses are counted, and limited.
+    /// Checks a guessable credential. Failed attempts are counted and limited.
     Login,
-    /// Concerns this connection, or the session that it is in.
+    /// Affects only this connection or its session.
     Session,
 }
 
-/// What the audit log has of an operation that succeeds. Refusals are always recorded.
+/// How a successful operation is audited. Refusals are always recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recorded {
-    /// Nothing: it tells no secret and needs no login, or it writes its records itself.
+    /// No record: the operation reveals no secret and needs no login, or it writes its own records.
     Never,
-    /// A record that is on the disk within about a second.
+    /// One record, which reaches the disk within about a second.
     Soon,
-    /// A record that is on the disk before the reply.
+    /// One record, synced to disk before the reply.
     Synced,
-    /// One record before it begins and one of how it ended, both on the disk before what follows.
+    /// Two records: one synced before the operation starts, and one with the outcome synced before
+    /// the reply.
     Twice,
 }
 
-/// Which engines answer an operation, besides healthy ones.
+/// The unhealthy states in which an engine still answers an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
-    /// No others.
+    /// None: only healthy engines answer.
     Healthy,
-    /// Those that failed a self-test.
+    /// After a failed self-test.
     FailedSelfTest,
-    /// Sealed ones.
+    /// While sealed.
     Sealed,
-    /// Those that failed a self-test or are sealed.
+    /// After a failed self-test, or while sealed.
     FailedOrSealed,
-    /// Those, and engines that can't follow their cluster any more.
+    /// As `FailedOrSealed`, and also when the engine can no longer follow its cluster.
     LeftBehind,
-    /// All, even if the cluster was destroyed.
+    /// In every state, even after the cluster was destroyed.
     Destroyed,
 }
 
@@ -216,23 +218,23 @@ impl Health {
         self.allows_left_behind() || matches!(self, Self::Sealed | Self::FailedOrSealed)
     }
 
-    /// Whether an engine answers that can't follow its cluster any more.
+    /// Whether an engine that can no longer follow its cluster answers.
     pub const fn allows_left_behind(self) -> bool {
         matches!(self, Self::LeftBehind | Self::Destroyed)
     }
 
-    /// Whether an engine answers whose cluster was destroyed.
+    /// Whether an engine whose cluster was destroyed answers.
     pub const fn allows_destroyed(self) -> bool {
         matches!(self, Self::Destroyed)
     }
 }
 
-/// Who may do something, with whose approvals, and what it costs.
+/// The permissions, required approvals and cost of an action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
-    /// What makes it slow; none if the event loop may do it.
+    /// The class of slow work; `None` if it can run on the event loop.
     pub cost: Option<Cost>,
-    /// Whoever may open the socket.
+    /// Unauthenticated clients: anyone who can open the socket.
     pub nobody: bool,
     /// The first admin of a cluster that has no users yet.
     pub pre_officer: bool,
@@ -242,19 +244,20 @@ pub struct Rule {
     pub crypto_user: bool,
     /// Appliance users.
     pub appliance_user: bool,
-    /// Whose approvals it takes, if the value of that service, or of the key, is above 1.
+    /// The quorum service whose approvals are required, if the quorum of that service or key is
+    /// above 1.
     pub approvals: Option<QuorumService>,
 }
 
-/// What makes a request slow; for fairness between connections and between kinds of work.
+/// A class of slow work, used to schedule fairly between connections and between classes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Cost {
-    /// The store is read: well under a millisecond, unless a writer is at work.
+    /// A store read: well under a millisecond, unless a writer is active.
     Lookup,
     /// A signature with RSA or P-521, or of a long message: up to two milliseconds.
     Signature,
-    /// The store is written: as long as its disk takes.
+    /// A store write: depends on the disk.
     Change,
-    /// A password is hashed, or a key made: tens of milliseconds, seconds for RSA-4096.
+    /// Password hashing or key generation: tens of milliseconds, or seconds for RSA-4096.
     Heavy,
 }

@@ -1,4 +1,4 @@
-//! One file per operation: the request's content, its reply, its limits.
+//! The request types, reply types and limits of all operations, grouped by topic.
 //!
 //! A released request or reply keeps its fields, because older programs can't decode additional
 //! ones. New fields need a new operation, such as `TlsSignTimed` beside `TlsSign`.

@@ -1,4 +1,4 @@
-//! What an engine answers.
+//! Replies and their encoding.
 
 use serde::de::DeserializeOwned;
 
@@ -21,7 +21,7 @@ pub trait ReplyContent: DeserializeOwned + Into<Reply> {
 
 macro_rules! replies {
     ($($name:ident($content:ty) $($boxed:ident)?;)*) => {
-        /// What an engine answers, before it is encoded.
+        /// A successful reply, before it is encoded.
         #[derive(Debug)]
         #[expect(missing_docs, reason = "each is named after its content")]
         #[non_exhaustive]

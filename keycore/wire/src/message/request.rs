@@ -1,4 +1,4 @@
-//! Requests: what the table of operations makes, and how they are encoded.
+//! Requests, their encoding, and the macro that expands the table of operations.
 
 use serde::Serialize;
 
@@ -7,16 +7,16 @@ use crate::message::ops::tls_sign::TlsSignTimed;
 use crate::message::reply::{ReplyContent, ReplyError};
 use crate::refusal::{Refusal, RefusalCode};
 
-/// Whether a request may be sent again when its answer was lost.
+/// Whether a request can be retried when its reply was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repeat {
-    /// Changes nothing, or the same thing again: any engine may be asked again.
+    /// Read-only or idempotent: it can be retried at any engine.
     Safe,
-    /// May have taken effect: the caller must look before it asks again.
+    /// It may have taken effect: the caller must check before retrying.
     Unsafe,
 }
 
-/// One operation of the engine: the request's content, and what answers it.
+/// An engine operation: the request's content, and its reply type.
 ///
 /// An implementation defines either `ROW`, or all of `OPCODE`, `NAME` and `REPEAT`.
 pub trait Operation: Serialize {
@@ -37,12 +37,12 @@ pub trait Operation: Serialize {
     const OPCODE: u8 = Self::ROW.opcode;
     /// The name in logs and audit records.
     const NAME: &'static str = Self::ROW.name;
-    /// Whether it may be sent again.
+    /// Whether it can be retried.
     const REPEAT: Repeat = Self::ROW.repeat;
-    /// Whether the request or its reply holds a secret: whoever has their bytes in a buffer wipes
-    /// it.
+    /// Whether the request or its reply contains a secret, so that buffers holding them must be
+    /// wiped.
     const SECRET: bool = Self::ROW.secret;
-    /// What a success returns.
+    /// The content of a successful reply.
     type Reply: ReplyContent;
 }
 
@@ -56,8 +56,8 @@ impl From<()> for Done {
     }
 }
 
-/// Makes requests, actions and rules of the table in `operations.rs`. A cell that is missing, or is
-/// none of its column's values, does not compile.
+/// Generates [`Request`], `Action` and the rules from the table in `operations.rs`. A missing or
+/// invalid cell is a compile error.
 macro_rules! operations {
     ($(
         $opcode:literal $name:ident $(<$life:lifetime>)?
@@ -81,7 +81,7 @@ macro_rules! operations {
             type Reply = <Self as Described>::Reply;
         })*
 
-        /// What a request is about, as far as permissions tell cases apart.
+        /// The unit of permission checks: an operation, or a special case of one.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[expect(missing_docs, reason = "each is an operation, or a case of one")]
         #[non_exhaustive]
@@ -90,7 +90,7 @@ macro_rules! operations {
         }
 
         impl Action {
-            /// Who may do it, with whose approvals, and what it costs.
+            /// Returns the action's permissions, required approvals and cost.
             pub const fn rule(self) -> Rule {
                 match self {
                     $(Self::$name => operations!(@rule $cost $n $p $a $c $u $approvals),
@@ -121,8 +121,8 @@ macro_rules! operations {
             ///
             /// # Errors
             ///
-            /// [`RefusalCode::UnknownOperation`] or [`RefusalCode::Malformed`]; the connection can
-            /// go on.
+            /// [`RefusalCode::UnknownOperation`] or [`RefusalCode::Malformed`]. The connection
+            /// remains usable.
             pub fn decode(body: &'a [u8]) -> Result<Self, Refusal> {
                 let Some((&opcode, content)) = body.split_first() else {
                     return Err(Refusal::new(RefusalCode::Malformed, "empty request"));
@@ -155,7 +155,7 @@ macro_rules! operations {
                 }
             }
 
-            /// What it is about, if it is `user` (or nobody) who asks.
+            /// Returns the action to authorize. `user` is the caller, or `None` before login.
             pub fn action(&self, user: Option<&UserName>) -> Action {
                 match self {
                     $(Self::$name(_operation) => {
@@ -167,7 +167,8 @@ macro_rules! operations {
                 }
             }
 
-            /// What the audit log says of it besides its name; with the `reply` once it is done.
+            /// Returns the target and details for the audit record. Pass `reply` once the operation
+            /// has succeeded.
             pub fn about(&self, reply: Option<&Reply>) -> About<'_> {
                 match self {
                     $(Self::$name(operation) => {
@@ -176,8 +177,8 @@ macro_rules! operations {
                 }
             }
 
-            /// What approvers read and sign: the operation, and its arguments where it takes
-            /// approvals.
+            /// Returns the text that approvers read and sign: the operation and, if it can require
+            /// approvals, its arguments.
             pub fn approval(&self) -> Words<'_> {
                 let words = Words::default().line("operation", self.row().name);
                 match self {
@@ -238,7 +239,7 @@ macro_rules! operations {
     (@approvals manage) => { Some(QuorumService::KeyManagement) };
     (@approvals use) => { Some(QuorumService::KeyUsage) };
 
-    // An operation has words for approvers if one of its cases takes approvals.
+    // An operation implements `Approved` if one of its cases can require approvals.
     (@approval $operation:ident $words:ident) => { $words };
     (@approval $operation:ident $words:ident - $($more:tt)*) => {
         operations!(@approval $operation $words $($more)*)
@@ -247,7 +248,7 @@ macro_rules! operations {
         Approved::approval($operation, $words)
     };
 
-    // After all others: a dash in a column of roles.
+    // Must come last: a dash in a role column.
     (@$role:ident -) => { false };
 }
 
@@ -264,8 +265,8 @@ impl Request<'_> {
         self.row().name
     }
 
-    /// The same without a wish to know its times, which is nothing to permissions, approvals and
-    /// the audit log: a [`TlsSignTimed`] becomes the `TlsSign` in it.
+    /// Converts a [`TlsSignTimed`] into the `TlsSign` that it wraps, because permissions, approvals
+    /// and the audit log treat both alike. Other requests are unchanged.
     #[must_use]
     pub fn untimed(self) -> Self {
         match self {

@@ -1,4 +1,4 @@
-//! Descriptions of operations, for the audit log and for those who approve them.
+//! Descriptions of operations for the audit log and for approvers.
 
 use core::fmt::{Display, Write};
 
@@ -8,28 +8,28 @@ use crate::message::reply::ReplyContent;
 use crate::names::{KeyLabel, UserName};
 use crate::{KeySelector, SignatureScheme};
 
-/// What describes an operation besides its content and the table of operations.
+/// An operation's reply type and audit description.
 pub trait Described {
     /// The content of a successful reply.
     type Reply: ReplyContent;
 
-    /// Returns what the audit log says besides the operation's name. `reply` is `None` in the
-    /// record that a change begins. It is also `None` for a refusal, whose record has a reason
-    /// instead of details.
+    /// Returns the target and details for the audit record. `reply` is `None` for the record
+    /// written before a change. It is also `None` for a refusal, whose record has a reason instead
+    /// of details.
     fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a>;
 }
 
 /// An operation that needs approvals according to the table of operations.
 pub trait Approved {
-    /// Adds the arguments, a line each, to the text that approvers read and sign. Adds the effect,
-    /// too, if the arguments don't show it. An approval is valid for all requests with the same
-    /// text. So the text contains everything except secrets and idempotency keys.
+    /// Adds one line per argument to the text that approvers read and sign. Adds the effect, too,
+    /// if the arguments don't show it. An approval is valid for all requests with the same text. So
+    /// the text contains everything except secrets and idempotency keys.
     ///
-    /// Never change the text of an operation: approvals that were given before would be lost.
+    /// Never change the text of an operation: that would invalidate existing approvals.
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a>;
 }
 
-/// Describes operations of which an audit record has only the name.
+/// Implements [`Described`] for operations whose audit record has no target or details.
 macro_rules! plain {
     ($($operation:ty => $reply:ty;)*) => {
         $(impl $crate::message::words::Described for $operation {
@@ -44,12 +44,12 @@ macro_rules! plain {
 
 pub(crate) use plain;
 
-/// What an audit record says besides the operation's name.
+/// The target and details of an audit record.
 #[derive(Debug)]
 pub struct About<'a> {
-    /// What the operation is done to.
+    /// The target of the operation.
     pub target: Target<'a>,
-    /// What is done, if the name and the target don't say it.
+    /// Details that the operation's name and target don't convey.
     pub details: Words<'a>,
 }
 
@@ -90,7 +90,7 @@ impl<'a> About<'a> {
         self
     }
 
-    /// Adds to the details what is known only once the operation is done.
+    /// Adds details derived from the reply, if there is one.
     #[must_use]
     pub fn once_done<R, T: Display>(self, reply: Option<&R>, text: impl FnOnce(&R) -> T) -> Self {
         match reply {
@@ -100,35 +100,35 @@ impl<'a> About<'a> {
     }
 }
 
-/// What an operation is done to, as far as the request says it.
+/// The target of an operation, as far as the request identifies it.
 #[derive(Debug, Clone, Copy)]
 pub enum Target<'a> {
     /// Nothing in particular, or the cluster.
     Nothing,
-    /// The user who asks.
+    /// The caller.
     Asker,
     /// A user.
     User(&'a UserName),
-    /// The user who logs in by this request.
+    /// The user who is logging in.
     Login(&'a UserName),
     /// A key.
     Key {
-        /// The key's id, if the request says it.
+        /// The key's id, if the request contains it.
         id: Option<KeyId>,
-        /// Its label, if the request says it.
+        /// Its label, if the request contains it.
         label: &'a str,
     },
     /// A signature.
     Signature {
         /// The key, if it is named by its id.
         key: Option<KeyId>,
-        /// Its public key, if it is named by that.
+        /// Its public key hash, if it is selected by that.
         spki: Option<SpkiSha256>,
         /// The site that the TLS client asked for; empty if none.
         site: &'a str,
-        /// The scheme, if it is one of TLS.
+        /// The scheme, if it is a TLS scheme.
         scheme: Option<SignatureScheme>,
-        /// What is signed; the record has its SHA-256.
+        /// The signed message. The record contains its SHA-256.
         message: &'a [u8],
     },
 }
@@ -157,7 +157,7 @@ impl<'a> Words<'a> {
         self
     }
 
-    /// Adds what `sha256sum` prints of a file with these bytes.
+    /// Adds the SHA-256 of `bytes`, as `sha256sum` prints it.
     #[must_use]
     pub fn sha256(mut self, bytes: &'a [u8]) -> Self {
         self.0.push(Piece::Sha256(bytes));
@@ -170,7 +170,7 @@ impl<'a> Words<'a> {
         self.text(format_args!("{name}: {value}\n"))
     }
 
-    /// Adds a line with the hash of a value that is no text, or too long to read.
+    /// Adds a line with the hash of a value that is binary or too long to read.
     #[must_use]
     pub fn line_sha256(self, name: &str, bytes: &'a [u8]) -> Self {
         self.text(format_args!("{name}-sha256: ")).sha256(bytes).text('\n')

@@ -31,8 +31,8 @@ fn framed(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 
 /// Returns the body of the only frame in `bytes`.
 fn body(bytes: &[u8]) -> &[u8] {
-    let (frame, took) = frame::split(bytes, frame::MAX_FRAME).unwrap().unwrap();
-    assert_eq!((frame.id, took), (ID, bytes.len()));
+    let (frame, consumed) = frame::split(bytes, frame::MAX_FRAME).unwrap().unwrap();
+    assert_eq!((frame.id, consumed), (ID, bytes.len()));
     frame.body
 }
 
@@ -52,10 +52,10 @@ macro_rules! operations {
             frames
         }
 
-        /// Returns, for each operation, whether its sample or the reply has a field of the type
-        /// `Secret`, and whether the table says so.
-        fn secrecy() -> Vec<(&'static str, bool, bool)> {
-            // `Debug` names the type, and nothing of its content.
+        /// Returns, for each operation, whether its sample request or reply contains a `Secret`,
+        /// and whether the table marks it as secret.
+        fn secret_flags() -> Vec<(&'static str, bool, bool)> {
+            // `Debug` prints the type's name, but not its content.
             let has_secret = |printed: String| printed.contains(&format!("{:?}", secret()));
             vec![$((
                 stringify!($name),
@@ -65,17 +65,17 @@ macro_rules! operations {
         }
 
         /// Decodes a request and encodes it again.
-        fn request_again(bytes: &[u8]) -> (&'static str, Vec<u8>) {
+        fn reencode_request(bytes: &[u8]) -> (&'static str, Vec<u8>) {
             let request = Request::decode(body(bytes)).unwrap();
-            let again = framed(|out| match &request {
+            let encoded = framed(|out| match &request {
                 $(Request::$name(operation) => encode_request(operation, out).unwrap(),)*
                 other => panic!("{} has no sample", other.name()),
             });
-            (request.name(), again)
+            (request.name(), encoded)
         }
 
         /// Decodes a reply to the operation and encodes it again.
-        fn reply_again(operation: &str, bytes: &[u8]) -> Vec<u8> {
+        fn reencode_reply(operation: &str, bytes: &[u8]) -> Vec<u8> {
             let result = match operation {
                 $(stringify!($name) => decode_reply::<$name>(body(bytes)).map(|reply| Reply::$reply(reply.into())),)*
                 other => panic!("no operation {other}"),
@@ -113,11 +113,11 @@ operations! {
                                            v1\n".into(), signature: vec![0x30, 0x00] }) => SessionGrant (grant());
     UserRegisterKey (UserRegisterKey { purpose: KeyPurpose::Approval, spki: vec![0x30, 0x00], proof: vec![0x30, 0x00], current: Some(secret()) }) => UserInfo (user());
     UserRemoveKey (UserRemoveKey { name: "web".parse().unwrap(), purpose: KeyPurpose::SecondFactor }) => UserInfo (user());
-    QuorumPropose (QuorumPropose { operation: Secret::new(vec![0x22, 3, b'w', b'e', b'b']) }) => QuorumToken (token_of_quorum());
-    QuorumApprove (QuorumApprove { token: QuorumTokenId([0xab; 16]), approver: "alice".parse().unwrap(), signature: vec![0x30, 0x00] }) => QuorumToken (token_of_quorum());
+    QuorumPropose (QuorumPropose { operation: Secret::new(vec![0x22, 3, b'w', b'e', b'b']) }) => QuorumToken (quorum_token());
+    QuorumApprove (QuorumApprove { token: QuorumTokenId([0xab; 16]), approver: "alice".parse().unwrap(), signature: vec![0x30, 0x00] }) => QuorumToken (quorum_token());
     QuorumDelete (QuorumDelete { token: QuorumTokenId([0xab; 16]) }) => Done (Done);
-    QuorumList (QuorumList) => QuorumTokens (QuorumTokens { tokens: vec![token_of_quorum()] });
-    QuorumListOwn (QuorumListOwn) => QuorumTokens (QuorumTokens { tokens: vec![token_of_quorum()] });
+    QuorumList (QuorumList) => QuorumTokens (QuorumTokens { tokens: vec![quorum_token()] });
+    QuorumListOwn (QuorumListOwn) => QuorumTokens (QuorumTokens { tokens: vec![quorum_token()] });
     CreateObject (CreateObject { idempotency_key: IdempotencyKey([0xdd; 16]), content: certificate() }) => ObjectInfo (object().into());
     ReplaceObject (ReplaceObject { object: ObjectId([0xac; 16]), expected: 12, content: certificate() }) => ObjectInfo (object().into());
     DeleteObject (DeleteObject { object: ObjectId([0xac; 16]) }) => Done (Done);
@@ -415,7 +415,7 @@ fn template() -> KeyTemplate {
     KeyTemplate::new("tls/www".parse().unwrap(), Attributes::TLS_SERVER)
 }
 
-fn token_of_quorum() -> QuorumToken {
+fn quorum_token() -> QuorumToken {
     QuorumToken {
         id: QuorumTokenId([0xab; 16]),
         service: QuorumService::User,
@@ -457,14 +457,14 @@ fn key() -> KeyInfo {
     }
 }
 
-/// Prints frames as the document has them: the operations by their codes, each with its request,
-/// its reply and, for one of them, a refusal.
-fn printed(frames: &Frames) -> String {
+/// Formats frames as in the document: by opcode, each with its request, its reply and, for one
+/// operation, a refusal.
+fn format_samples(frames: &Frames) -> String {
     let mut page = String::new();
     for (opcode, name) in Request::TABLE {
         writeln!(page, "\n## {opcode:#04x} {name}").unwrap();
-        for what in ["request", "reply", "refusal"] {
-            let name = format!("{name} {what}");
+        for kind in ["request", "reply", "refusal"] {
+            let name = format!("{name} {kind}");
             let Some(frame) = frames.get(&name) else { continue };
             writeln!(page, "\n```hex {name}").unwrap();
             for line in frame.chunks(32) {
@@ -483,21 +483,21 @@ fn the_document_prints_the_samples() {
     let text = page.data();
     let introduction = text.split_inclusive('\n').take_while(|line| !line.starts_with("## "));
     let introduction: String = introduction.collect();
-    page.assert_eq(&format!("{}\n{}", introduction.trim_end(), printed(&samples())));
+    page.assert_eq(&format!("{}\n{}", introduction.trim_end(), format_samples(&samples())));
 }
 
 /// The client wipes its buffers after operations that are marked.
 #[test]
 fn every_operation_with_a_secret_is_marked_in_the_table() {
-    let secrecy = secrecy();
-    let unmarked: Vec<_> = secrecy
+    let secret_flags = secret_flags();
+    let unmarked: Vec<_> = secret_flags
         .iter()
         .filter(|(_, has_secret, marked)| *has_secret && !marked)
         .map(|(name, ..)| name)
         .collect();
     assert!(unmarked.is_empty(), "{unmarked:?} hold a secret: write so in the table of operations");
     assert_eq!(
-        secrecy.iter().filter(|(_, has_secret, _)| *has_secret).count(),
+        secret_flags.iter().filter(|(_, has_secret, _)| *has_secret).count(),
         22,
         "samples lost their secrets"
     );
@@ -506,10 +506,10 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
 #[test]
 fn every_documented_frame_decodes_and_encodes_to_the_same_bytes() {
     for (name, bytes) in documented() {
-        let (operation, what) = name.split_once(' ').unwrap();
-        match what {
-            "request" => assert_eq!(request_again(&bytes), (operation, bytes)),
-            "reply" => assert_eq!(reply_again(operation, &bytes), bytes, "{name}"),
+        let (operation, kind) = name.split_once(' ').unwrap();
+        match kind {
+            "request" => assert_eq!(reencode_request(&bytes), (operation, bytes)),
+            "reply" => assert_eq!(reencode_reply(operation, &bytes), bytes, "{name}"),
             "refusal" => {
                 let error = decode_reply::<DeleteKey>(body(&bytes)).unwrap_err();
                 assert_eq!(error, ReplyError::Refused(refusal()));
@@ -538,9 +538,9 @@ fn every_operation_and_every_refusal_code_is_documented() {
     }
 }
 
-/// Readers of the audit log go by the opcode, engines by the request.
+/// Audit log readers decide by the opcode, and engines by the decoded request.
 #[test]
-fn the_opcode_tells_whether_a_request_has_a_context() {
+fn opcode_determines_whether_a_request_has_a_context() {
     for (name, bytes) in samples().iter().filter(|(name, _)| name.ends_with(" request")) {
         let request = Request::decode(body(bytes)).unwrap();
         assert_eq!(

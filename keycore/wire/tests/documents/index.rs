@@ -1,5 +1,4 @@
-//! Checks that the index of operations in `docs/wire-protocol.md` says the same as the table of
-//! operations.
+//! Checks that the index of operations in `docs/wire-protocol.md` matches the table of operations.
 
 use keycore_wire::{Recorded, Repeat, Request, Row};
 
@@ -12,7 +11,7 @@ fn repeat(row: &Row) -> &'static str {
     }
 }
 
-/// Returns an operation's row in the index: what stands before and after the description.
+/// Returns the parts of an operation's index row before and after the description.
 fn cells(row: &Row) -> (String, String) {
     let Row { opcode, name, .. } = row;
     let heading = format!("{opcode:#04x} {name} ({})", repeat(row));
@@ -30,22 +29,22 @@ fn cells(row: &Row) -> (String, String) {
 }
 
 #[test]
-fn the_index_is_the_table_of_operations() {
+fn index_matches_the_table_of_operations() {
     let (_, index) = PROTOCOL.split_once("\n| code | operation | what it does |").unwrap();
     let mut lines = index.lines().skip(2);
     for row in Request::ROWS {
-        let (before, behind) = cells(row);
+        let (before, after) = cells(row);
         let line = lines.next().unwrap_or_default();
-        let what = line.strip_prefix(&*before).and_then(|rest| rest.strip_suffix(&*behind));
+        let description = line.strip_prefix(&*before).and_then(|rest| rest.strip_suffix(&*after));
         assert!(
-            what.is_some_and(|what| !what.is_empty()),
-            "the index in docs/wire-protocol.md should have\n{before}WHAT IT DOES{behind}\nnot\n{line}"
+            description.is_some_and(|description| !description.is_empty()),
+            "the index in docs/wire-protocol.md should have\n{before}WHAT IT DOES{after}\nnot\n{line}"
         );
     }
     assert_eq!(lines.next(), Some(""), "the index has more operations than there are");
 }
 
 #[test]
-fn the_table_is_in_the_order_of_opcodes_and_has_each_once() {
+fn opcodes_are_sorted_and_unique() {
     assert!(Request::ROWS.is_sorted_by(|one, next| one.opcode < next.opcode));
 }

@@ -1,4 +1,4 @@
-//! The documents of the wire protocol agree with this crate.
+//! Checks that the wire protocol documents match this crate.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 

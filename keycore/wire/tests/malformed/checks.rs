@@ -3,17 +3,21 @@
 
 use keycore_wire::{Refusal, RefusalCode, Request, frame};
 
-/// Cuts `stream` into frames, as a reader does, and passes each body to `each`.
+/// Splits `stream` into frames, as a reader does, and passes each body to `each`.
 pub(crate) fn frames(stream: &[u8], limit: usize, mut each: impl FnMut(&[u8])) {
     let mut rest = stream;
     loop {
         match frame::split(rest, limit) {
-            Ok(Some((frame, took))) => {
-                assert!(took <= limit && took <= rest.len(), "took {took} of {}", rest.len());
-                assert_eq!(frame.body.len() + frame::HEADER, took);
+            Ok(Some((frame, consumed))) => {
+                assert!(
+                    consumed <= limit && consumed <= rest.len(),
+                    "consumed {consumed} of {}",
+                    rest.len()
+                );
+                assert_eq!(frame.body.len() + frame::HEADER, consumed);
                 assert!(!frame.body.is_empty());
                 each(frame.body);
-                rest = &rest[took..];
+                rest = &rest[consumed..];
             }
             // More bytes are needed, but never more than the limit.
             Ok(None) => return assert!(rest.len() < limit),
@@ -23,7 +27,7 @@ pub(crate) fn frames(stream: &[u8], limit: usize, mut each: impl FnMut(&[u8])) {
     }
 }
 
-/// Decodes `body` as a request. Otherwise there must be a refusal that can be sent.
+/// Decodes `body` as a request. If that fails, checks that the refusal is valid.
 pub(crate) fn request(body: &[u8]) -> bool {
     match Request::decode(body) {
         Ok(_) => true,

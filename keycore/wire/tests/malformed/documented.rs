@@ -1,5 +1,5 @@
-//! The frames that `docs/wire-samples.md` prints: one request and one reply of every operation, as
-//! `golden.rs` beside this directory makes sure.
+//! The frames in `docs/wire-samples.md`. `documents/golden.rs` checks that there is one request and
+//! one reply for every operation.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ const SAMPLES: &str = include_str!("../../../../docs/wire-samples.md");
 /// Frames by name: `Hello request`, `Hello reply`.
 pub(crate) type Frames = BTreeMap<String, Vec<u8>>;
 
-/// The fenced blocks that begin with "```hex NAME".
+/// Parses the fenced blocks that begin with "```hex NAME".
 pub(crate) fn documented() -> Frames {
     let mut frames = Frames::new();
     let mut lines = SAMPLES.lines();

@@ -3,7 +3,7 @@
 //!
 //! The bytes come from a generator with a fixed seed, so failures can be reproduced.
 
-#![allow(unsafe_code, reason = "an allocator that watches; it exists in this test only")]
+#![allow(unsafe_code, reason = "a tracking allocator, used only in this test")]
 #![allow(clippy::unwrap_used)]
 
 mod checks;
@@ -23,18 +23,18 @@ use keycore_wire::{BackupChunk, BackupList, BackupRestore, MAX_SHARES, UserName}
 
 use mutation::{Random, mutate};
 
-/// The system's allocator, which also remembers the largest allocation of each thread.
-struct Watching;
+/// Wraps the system allocator, and tracks each thread's largest allocation.
+struct TrackingAllocator;
 
 thread_local! {
     static LARGEST: Cell<usize> = const { Cell::new(0) };
 }
 
 // SAFETY: every call goes to the system's allocator unchanged; the bookkeeping allocates nothing.
-unsafe impl GlobalAlloc for Watching {
+unsafe impl GlobalAlloc for TrackingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let _ = LARGEST.try_with(|largest| largest.set(largest.get().max(layout.size())));
-        // SAFETY: the caller's promises are the system allocator's.
+        // SAFETY: the caller upholds the same contract that the system allocator requires.
         unsafe { System.alloc(layout) }
     }
 
@@ -45,39 +45,42 @@ unsafe impl GlobalAlloc for Watching {
 }
 
 #[global_allocator]
-static ALLOCATOR: Watching = Watching;
+static ALLOCATOR: TrackingAllocator = TrackingAllocator;
 
-/// What may be allocated besides the length of the body: the text of a refusal, or the names that a
+/// Allocation allowed beyond the length of the body: for the text of a refusal, or the names that a
 /// new key is shared with.
-const ROOM: usize = MAX_SHARES * size_of::<UserName>();
+const ALLOCATION_SLACK: usize = MAX_SHARES * size_of::<UserName>();
 
 /// Decodes `body` as a request, and checks how much it allocates.
-fn watched_request(body: &[u8]) -> bool {
+fn check_request(body: &[u8]) -> bool {
     LARGEST.set(0);
     let accepted = checks::request(body);
     let largest = LARGEST.get();
-    assert!(largest <= body.len() + ROOM, "{largest} bytes allocated for a body of {}", body.len());
+    assert!(
+        largest <= body.len() + ALLOCATION_SLACK,
+        "{largest} bytes allocated for a body of {}",
+        body.len()
+    );
     accepted
 }
 
-/// Most bytes that serde allocates for a list before it has read the entries.
-const AHEAD: usize = 1 << 20;
+/// Maximum number of bytes that serde preallocates for a list.
+const MAX_PREALLOCATION: usize = 1 << 20;
 
 /// Decodes `body` as a reply, and checks how much it allocates.
-fn watched_reply(opcode: u8, body: &[u8]) -> bool {
+fn check_reply(opcode: u8, body: &[u8]) -> bool {
     LARGEST.set(0);
     let accepted = checks::reply(opcode, body);
     let largest = LARGEST.get();
     assert!(
-        largest <= AHEAD,
+        largest <= MAX_PREALLOCATION,
         "{largest} bytes allocated for a reply of {} to {opcode:#04x}",
         body.len()
     );
     accepted
 }
 
-/// Returns the bodies that the document prints for every operation, as its `request` or its
-/// `reply`, with the operation's opcode.
+/// Returns the opcode and documented body of every operation. `which` is `request` or `reply`.
 fn documented_bodies(which: &str) -> Vec<(u8, Vec<u8>)> {
     let frames = documented::documented();
     let printed = |&(opcode, name): &(u8, &str)| {
@@ -89,8 +92,8 @@ fn documented_bodies(which: &str) -> Vec<(u8, Vec<u8>)> {
     Request::TABLE.iter().map(printed).collect()
 }
 
-/// Returns the bodies of well-formed requests: one of every operation, and more with every sort of
-/// field.
+/// Returns the bodies of well-formed requests: one per operation, plus some that cover every field
+/// type.
 fn well_formed() -> Vec<Vec<u8>> {
     let mut bodies: Vec<_> =
         documented_bodies("request").into_iter().map(|(_, body)| body).collect();
@@ -117,7 +120,8 @@ fn with_every_field() -> Vec<Vec<u8>> {
         body(&|out| {
             let algorithm = KeyAlgorithm::GenericSecret(20);
             let mut template = KeyTemplate::new("tls/www".parse().unwrap(), Attributes::WRAP);
-            let (on, off) = (Attributes::SIGN, Attributes::WRAP);
+            let on = Attributes::SIGN;
+            let off = Attributes::WRAP;
             template.wrap_template = Some(AttributeTemplate { on, off });
             encode_request(&GenerateKey { idempotency_key, algorithm, template }, out).unwrap();
         }),
@@ -127,7 +131,8 @@ fn with_every_field() -> Vec<Vec<u8>> {
             encode_request(&ImportKey { idempotency_key, template, key }, out).unwrap();
         }),
         body(&|out| {
-            let (name, role) = ("web".parse().unwrap(), Role::CryptoUser);
+            let name = "web".parse().unwrap();
+            let role = Role::CryptoUser;
             let password = Some(secret());
             encode_request(
                 &UserCreate { idempotency_key, name, role, password, peer_uid: Some(990) },
@@ -153,7 +158,8 @@ fn with_every_field() -> Vec<Vec<u8>> {
             encode_request(&share, out).unwrap();
         }),
         body(&|out| {
-            let (key, scheme) = (SpkiSha256([2; 32]), SignatureScheme::EcdsaP256Sha256);
+            let key = SpkiSha256([2; 32]);
+            let scheme = SignatureScheme::EcdsaP256Sha256;
             encode_request(
                 &TlsSign { key, scheme, site: "example.org", message: &[b' '; 130] },
                 out,
@@ -161,14 +167,16 @@ fn with_every_field() -> Vec<Vec<u8>> {
             .unwrap();
         }),
         body(&|out| {
-            let (key, mechanism) = (KeyId([3; 16]), CipherMechanism::AesGcm { aad: b"header" });
+            let key = KeyId([3; 16]);
+            let mechanism = CipherMechanism::AesGcm { aad: b"header" };
             encode_request(&Encrypt { key, mechanism, iv: &[], data: b"message" }, out).unwrap();
         }),
         body(&|out| {
             let mechanism =
                 DeriveMechanism::EcdhX963 { peer: &[4; 65], hash: Hash::Sha256, info: b"info" };
             let template = KeyTemplate::new("derived".parse().unwrap(), Attributes::ENCRYPT);
-            let (key, algorithm) = (KeyId([3; 16]), KeyAlgorithm::GenericSecret(32));
+            let key = KeyId([3; 16]);
+            let algorithm = KeyAlgorithm::GenericSecret(32);
             encode_request(
                 &DeriveKey { idempotency_key, key, mechanism, algorithm, template },
                 out,
@@ -203,10 +211,9 @@ fn random_bodies_under_every_opcode() {
             body.push(Request::TABLE[random.below(Request::TABLE.len())].0);
         }
         body.extend((0..random.below(120)).map(|_| random.byte()));
-        watched_request(&body);
+        check_request(&body);
         let (opcode, _) = Request::TABLE[random.below(Request::TABLE.len())];
-        // The status byte of a reply. Only 2 of the 256 values are valid, so they would be rare at
-        // random.
+        // Bias the reply's status byte, because only 2 of its 256 values are valid.
         if let Some(status) = body.first_mut() {
             *status = random.byte() % 4;
         }
@@ -215,34 +222,36 @@ fn random_bodies_under_every_opcode() {
 }
 
 #[test]
-fn well_formed_replies_that_were_changed() {
+fn mutated_replies() {
     let mut random = Random(4);
     let samples = documented_bodies("reply");
-    let (mut accepted, mut refused) = (0, 0);
+    let mut accepted = 0;
+    let mut refused = 0;
     for _ in 0..200_000 {
         let (opcode, body) = &samples[random.below(samples.len())];
         let mut body = body.clone();
         mutate(&mut random, &mut body);
-        *(if watched_reply(*opcode, &body) { &mut accepted } else { &mut refused }) += 1;
+        *(if check_reply(*opcode, &body) { &mut accepted } else { &mut refused }) += 1;
     }
     assert!(accepted > 10_000 && refused > 10_000, "{accepted} accepted, {refused} refused");
 }
 
 #[test]
-fn well_formed_bodies_that_were_changed() {
+fn mutated_requests() {
     let mut random = Random(2);
     let samples = well_formed();
-    let (mut accepted, mut refused) = (0, 0);
+    let mut accepted = 0;
+    let mut refused = 0;
     for _ in 0..400_000 {
         let mut body = samples[random.below(samples.len())].clone();
         mutate(&mut random, &mut body);
-        *(if watched_request(&body) { &mut accepted } else { &mut refused }) += 1;
+        *(if check_request(&body) { &mut accepted } else { &mut refused }) += 1;
     }
     assert!(accepted > 10_000 && refused > 10_000, "{accepted} accepted, {refused} refused");
 }
 
 #[test]
-fn random_and_changed_streams_of_frames() {
+fn random_and_mutated_frame_streams() {
     let mut random = Random(3);
     let samples = well_formed();
     let mut seen = 0;
@@ -262,7 +271,7 @@ fn random_and_changed_streams_of_frames() {
         }
         let limit = if n % 2 == 0 { frame::MAX_HELLO_FRAME } else { frame::MAX_FRAME };
         checks::frames(&stream, limit, |body| {
-            watched_request(body);
+            check_request(body);
             seen += 1;
         });
     }
@@ -272,20 +281,20 @@ fn random_and_changed_streams_of_frames() {
 #[test]
 fn the_unchanged_samples_are_accepted() {
     for body in well_formed() {
-        assert!(watched_request(&body), "{body:02x?}");
+        assert!(check_request(&body), "{body:02x?}");
     }
     for (opcode, body) in documented_bodies("reply") {
-        assert!(watched_reply(opcode, &body), "{opcode:#04x}: {body:02x?}");
+        assert!(check_reply(opcode, &body), "{opcode:#04x}: {body:02x?}");
     }
 }
 
 #[test]
-fn a_reply_that_claims_a_million_entries_gets_no_memory_for_them() {
+fn huge_declared_list_length_is_not_preallocated() {
     // A success whose list claims to have 2^32 - 1 entries, with the claim at each position.
     for (opcode, body) in documented_bodies("reply") {
         for at in 1..=body.len() {
             let claims = [&body[..at], &[0xff, 0xff, 0xff, 0xff, 0x0f]].concat();
-            watched_reply(opcode, &claims);
+            check_reply(opcode, &claims);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Random changes of bytes. The tests of malformed backups and audit logs use them, too.
+//! Random byte mutations. Also used by the tests of malformed backups and audit logs.
 
-/// SplitMix64. The same seed gives the same changes.
+/// SplitMix64. The same seed gives the same mutations.
 pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
@@ -21,7 +21,8 @@ impl Random {
     }
 }
 
-/// Changes, cuts, repeats or lengthens bytes at one to four places.
+/// Applies one to four mutations: a bit flip, truncation, insertion, repetition or oversized
+/// length.
 pub(crate) fn mutate(random: &mut Random, body: &mut Vec<u8>) {
     for _ in 0..=random.below(4) {
         let at = random.below(body.len().max(1));
@@ -29,7 +30,7 @@ pub(crate) fn mutate(random: &mut Random, body: &mut Vec<u8>) {
             0 => body.truncate(at),
             1 => body.insert(at.min(body.len()), random.byte()),
             2 => body.extend_from_within(at.min(body.len())..),
-            // A varint that claims a great length.
+            // A varint that declares a huge length.
             3 if at + 6 < body.len() => {
                 body[at..at + 5].copy_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
             }

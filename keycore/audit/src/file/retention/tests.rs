@@ -1,3 +1,5 @@
+//! Tests of pruning and of size warnings.
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -5,7 +7,7 @@ use keycore_wire::{AuditAnchor, ClusterId};
 
 use super::*;
 use crate::entry::Entry;
-use crate::file::{Sizes, open_with, replica_directory};
+use crate::file::{SegmentLimits, open_with, replica_directory};
 use crate::{Log, SpaceWarning, Trust, verify};
 
 const MINUTE: u64 = 60_000_000;
@@ -14,7 +16,7 @@ const MINUTE: u64 = 60_000_000;
 /// its anchor after each segment.
 fn log(dir: &Path, segments: u64) -> (Log, Vec<AuditAnchor>) {
     let (chain, sink, _) =
-        open_with(dir, 0, Sizes { rotate_at: 400, max_segment: 100_000 }).unwrap();
+        open_with(dir, 0, SegmentLimits { rotate_at: 400, max_segment: 100_000 }).unwrap();
     let mut log = Log::new(chain, Box::new(sink));
     let mut anchors = Vec::new();
     for n in 0..segments {
@@ -36,7 +38,7 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn what_is_too_old_goes_and_the_rest_verifies() {
+fn old_segments_are_pruned_and_the_rest_verifies() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, anchors) = log(dir.path(), 6);
     let before = segments(dir.path());
@@ -49,14 +51,14 @@ fn what_is_too_old_goes_and_the_rest_verifies() {
     assert_eq!((outlived.segments, outlived.first_kept), (3, anchors[2].sequence + 1));
     let report = verify(dir.path(), Trust { key: None, anchors: &anchors[5..] }).unwrap();
     assert_eq!(report.replicas[0].first, outlived.first_kept);
-    let mut told = Vec::new();
+    let mut details = Vec::new();
     crate::read(dir.path(), None, 1, &mut |record| {
         if record.entry.operation == "AuditPrune" {
-            told.push(record.entry.detail.to_owned());
+            details.push(record.entry.detail.to_owned());
         }
     })
     .unwrap();
-    assert_eq!(told, [outlived.to_string()]);
+    assert_eq!(details, [outlived.to_string()]);
     assert_eq!(log.prune(&keep, now, anchors[5].sequence).unwrap(), None, "once");
     // An engine that starts afterwards continues the log and finds its anchor.
     drop(log);
@@ -67,7 +69,7 @@ fn what_is_too_old_goes_and_the_rest_verifies() {
 }
 
 #[test]
-fn what_is_too_much_goes() {
+fn segments_over_the_size_limit_are_pruned() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, anchors) = log(dir.path(), 6);
     let before = segments(dir.path());
@@ -79,7 +81,7 @@ fn what_is_too_much_goes() {
 }
 
 #[test]
-fn nothing_goes_that_is_not_anchored_or_does_not_end_at_a_checkpoint() {
+fn only_anchored_segments_ending_at_a_checkpoint_are_pruned() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, anchors) = log(dir.path(), 4);
     let before = segments(dir.path());
@@ -91,7 +93,7 @@ fn nothing_goes_that_is_not_anchored_or_does_not_end_at_a_checkpoint() {
     assert_eq!(segments(dir.path()), before[2..]);
     // Without a valid checkpoint at the beginning of a segment, the segments before it are kept.
     let mut bytes = fs::read(&before[3]).unwrap();
-    bytes[HEADER as usize + 10] ^= 1;
+    bytes[HEADER_LEN as usize + 10] ^= 1;
     fs::write(&before[3], bytes).unwrap();
     let kept = log.prune(&all, u64::MAX, anchors[2].sequence).unwrap();
     assert_eq!(kept, None);
@@ -104,7 +106,7 @@ fn a_warning_precedes_the_first_deletion() {
     let (mut log, anchors) = log(dir.path(), 20);
     let size: u64 = segments(dir.path()).iter().map(|path| path.metadata().unwrap().len()).sum();
     let keep = |limit| Retention { age: None, bytes: Some(limit) };
-    // The disk of the test may be nearly full; that warning comes first.
+    // Ignore `DiskLow`, because the test machine's disk may be nearly full.
     let warning = |log: &mut Log, limit| {
         let last = log.space_warnings(&keep(limit)).pop();
         last.filter(|warning| !matches!(warning, SpaceWarning::DiskLow { .. }))

@@ -1,170 +1,173 @@
-//! Checking that the copy has what the cluster's engines wrote: commit by commit, or all records.
+//! Verifies that the cluster's engines wrote the local copy, either commit by commit or by reading
+//! all records.
 
 use keycore_link::{Changes, Revision};
 use rusqlite::{Connection, TransactionBehavior};
 
-use crate::authentication::{Authenticator, Sum, digest};
+use crate::authentication::{Authenticator, Checksum, digest};
 use crate::error::StoreError;
 use crate::sharing::Sharing;
 use crate::sqlite::shared::copy::SharedCopy;
 use crate::sqlite::shared::following::shared;
-use crate::sqlite::shared::tables::{self, Copy};
+use crate::sqlite::shared::tables::{self, CopyMeta};
 use crate::sqlite::{SqliteStore, archive, read};
 
 /// Number of records that are read at a time.
-const PAGE: usize = 256;
+const PAGE_SIZE: usize = 256;
 
-/// What is known of the copy's last commit.
-pub(in crate::sqlite) enum Checked {
-    /// An engine of the cluster made it, and this is the sum over all records.
-    Good(Sum),
-    /// All records have to be read.
+/// The result of verifying the copy's last commit.
+pub(in crate::sqlite) enum Verification {
+    /// The commit is authentic. Holds the checksum of all records.
+    Good(Checksum),
+    /// Undecided: all records have to be read.
     Unknown,
-    /// No engine of the cluster made it, or the records are others.
+    /// The commit is not authentic, or the records don't match it.
     Forged,
 }
 
 impl SharedCopy {
-    /// Checks that the cluster's engines wrote what is in the copy. Costs microseconds if that is
-    /// known, and little if only some commits were taken without a key. Otherwise reads all
-    /// records. Returns false if somebody else has changed them; true without a key.
+    /// Verifies that the cluster's engines wrote the copy. Takes microseconds if it is already
+    /// verified, and little more if only some commits were applied without a key. Otherwise reads
+    /// all records. Returns false if the records were tampered with, and true if there is no key.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be read or written.
     pub fn check(&mut self) -> Result<bool, StoreError> {
         loop {
-            let (db, sharing) = (&mut self.store.db, &self.sharing);
+            let db = &mut self.store.db;
+            let sharing = &self.sharing;
             let checked = check_commits(db, sharing).map_err(|error| self.store.fail(error))?;
             match checked {
-                Checked::Good(_) => return Ok(true),
-                Checked::Forged => return Ok(false),
-                Checked::Unknown => {}
+                Verification::Good(_) => return Ok(true),
+                Verification::Forged => return Ok(false),
+                Verification::Unknown => {}
             }
-            // Forged records stay until they are replaced, and reading them takes long.
+            // Forged records stay until they are replaced, so avoid the slow full read.
             let copy = tables::copy(&self.store.db).map_err(|error| self.store.fail(error))?;
             let copied = copy.map(|copy| copy.copied);
             if self.forged.is_some() && self.forged == copied {
                 return Ok(false);
             }
-            // Commits go on while the records are read.
-            let snapshot = SqliteStore::open(&self.store.path)?;
-            let checked = snapshot
+            // Use a separate snapshot, so that commits can continue while the records are read.
+            let reader = SqliteStore::open(&self.store.path)?;
+            let checked = reader
                 .db
                 .unchecked_transaction()
-                .and_then(|then| check_records(&mut self.store.db, &then, &self.sharing));
+                .and_then(|snapshot| check_records(&mut self.store.db, &snapshot, &self.sharing));
             match checked.map_err(|error| self.store.fail(error))? {
-                Checked::Good(_) => return Ok(true),
-                Checked::Forged => {
+                Verification::Good(_) => return Ok(true),
+                Verification::Forged => {
                     self.forged = copied;
                     return Ok(false);
                 }
-                // It was replaced meanwhile.
-                Checked::Unknown => {}
+                // The copy was replaced in the meantime.
+                Verification::Unknown => {}
             }
         }
     }
 }
 
-/// The sum over all records at the last commit, which has the number `last`, if that was checked.
-pub(super) fn sum_at(
+/// Returns the checksum at the last commit, whose revision is `last`, if that commit was verified.
+pub(super) fn checksum_at(
     db: &Connection,
-    copy: &Copy,
+    copy: &CopyMeta,
     last: Revision,
     key: &Authenticator,
-) -> rusqlite::Result<Option<Sum>> {
+) -> rusqlite::Result<Option<Checksum>> {
     if copy.erased == last {
-        return Ok(Some(Sum::EMPTY));
+        return Ok(Some(Checksum::EMPTY));
     }
-    let checked = tables::last_checked(db)?.filter(|(head, _)| head.revision == last);
-    Ok(checked.map(|(head, hidden)| key.reveal(hidden, head.id)))
+    let checked = tables::last_verified(db)?.filter(|(head, _)| head.revision == last);
+    Ok(checked.map(|(head, encrypted)| key.decrypt_checksum(encrypted, head.id)))
 }
 
-/// Checks the commits that were taken without a key, within a write transaction.
-pub(super) fn check_kept(
+/// Verifies the commits that were applied without a key. Must be called within a write transaction.
+pub(super) fn check_retained(
     db: &Connection,
-    copy: &Copy,
+    copy: &CopyMeta,
     key: &Authenticator,
-) -> rusqlite::Result<Checked> {
+) -> rusqlite::Result<Verification> {
     let last = read::revision(db)?;
-    let (mut at, mut sum) = match tables::last_checked(db)? {
-        Some((head, hidden)) if head.revision > copy.erased => {
-            (head.revision, key.reveal(hidden, head.id))
+    let (mut at, mut sum) = match tables::last_verified(db)? {
+        Some((head, encrypted)) if head.revision > copy.erased => {
+            (head.revision, key.decrypt_checksum(encrypted, head.id))
         }
-        // An erasure was made with the key of the cluster that it ended.
-        _ => (copy.erased, Sum::EMPTY),
+        // Start after the erasure, which was authenticated with the previous cluster's key.
+        _ => (copy.erased, Checksum::EMPTY),
     };
     while at < last {
         at = at.next();
-        let Some(commit) = tables::kept(db, at)? else { return Ok(Checked::Unknown) };
-        let Some(changed) = commit.changed else { return Ok(Checked::Unknown) };
+        let Some(commit) = tables::retained(db, at)? else { return Ok(Verification::Unknown) };
+        let Some(changed) = commit.changed else { return Ok(Verification::Unknown) };
         changed.iter().for_each(|record| key.toggle(&mut sum, record));
         if !key.verifies(&commit.encoded, sum) {
-            return Ok(Checked::Forged);
+            return Ok(Verification::Forged);
         }
-        tables::note_checked(db, at, key.hide(sum, commit.id))?;
+        tables::mark_verified(db, at, key.encrypt_checksum(sum, commit.id))?;
     }
-    Ok(Checked::Good(sum))
+    Ok(Verification::Good(sum))
 }
 
-fn check_commits(db: &mut Connection, sharing: &Sharing) -> rusqlite::Result<Checked> {
-    let nothing_to_do = Ok(Checked::Good(Sum::EMPTY));
+fn check_commits(db: &mut Connection, sharing: &Sharing) -> rusqlite::Result<Verification> {
+    let nothing_to_do = Ok(Verification::Good(Checksum::EMPTY));
     let snapshot = db.transaction()?;
     let Some(copy) = shared(&snapshot)? else { return nothing_to_do };
     let Some(key) = sharing.key_since(copy.erased) else { return nothing_to_do };
     let key = Authenticator::new(&key);
-    if let Some(sum) = sum_at(&snapshot, &copy, read::revision(&snapshot)?, &key)? {
-        return Ok(Checked::Good(sum));
+    if let Some(sum) = checksum_at(&snapshot, &copy, read::revision(&snapshot)?, &key)? {
+        return Ok(Verification::Good(sum));
     }
     drop(snapshot);
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let Some(copy) = shared(&transaction)? else { return nothing_to_do };
-    let checked = check_kept(&transaction, &copy, &key)?;
+    let checked = check_retained(&transaction, &copy, &key)?;
     transaction.commit()?;
     Ok(checked)
 }
 
-/// Reads all records as they were when the transaction of `then` began, and what has changed since.
-/// Returns [`Checked::Unknown`] if the copy was replaced meanwhile.
+/// Verifies all records in the snapshot `snapshot`, plus the changes made since. Returns
+/// [`Verification::Unknown`] if the copy was replaced in the meantime.
 pub(in crate::sqlite) fn check_records(
     db: &mut Connection,
-    then: &Connection,
+    snapshot: &Connection,
     sharing: &Sharing,
-) -> rusqlite::Result<Checked> {
-    let Some(was) = shared(then)? else { return Ok(Checked::Unknown) };
-    let Some(key) = sharing.key_since(was.erased) else { return Ok(Checked::Unknown) };
+) -> rusqlite::Result<Verification> {
+    let Some(old_copy) = shared(snapshot)? else { return Ok(Verification::Unknown) };
+    let Some(key) = sharing.key_since(old_copy.erased) else { return Ok(Verification::Unknown) };
     let key = Authenticator::new(&key);
-    let first = read::revision(then)?;
-    let mut sum = sum_of_all(then, &key)?;
+    let first = read::revision(snapshot)?;
+    let mut sum = compute_checksum(snapshot, &key)?;
 
-    let now = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let last = read::revision(&now)?;
-    let Some(copy) = shared(&now)? else { return Ok(Checked::Unknown) };
-    if copy.erased != was.erased || tables::id(&now, first)? != Some(was.id) {
-        return Ok(Checked::Unknown);
+    let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    let last = read::revision(&transaction)?;
+    let Some(copy) = shared(&transaction)? else { return Ok(Verification::Unknown) };
+    if copy.erased != old_copy.erased || tables::id(&transaction, first)? != Some(old_copy.id) {
+        return Ok(Verification::Unknown);
     }
-    let Changes::These(changed) = read::changes_until(&now, last, first)? else {
-        return Ok(Checked::Unknown);
+    let Changes::These(changed) = read::changes_until(&transaction, last, first)? else {
+        return Ok(Verification::Unknown);
     };
     for (kind, id) in changed {
-        for record in [archive::one(then, kind, id)?, archive::one(&now, kind, id)?] {
+        for record in [archive::load(snapshot, kind, id)?, archive::load(&transaction, kind, id)?] {
             record.iter().for_each(|record| key.toggle(&mut sum, &digest(record)));
         }
     }
-    let commit = tables::kept(&now, last)?;
+    let commit = tables::retained(&transaction, last)?;
     let Some(commit) = commit.filter(|commit| key.verifies(&commit.encoded, sum)) else {
-        return Ok(Checked::Forged);
+        return Ok(Verification::Forged);
     };
-    tables::note_checked(&now, last, key.hide(sum, commit.id))?;
-    now.commit()?;
-    Ok(Checked::Good(sum))
+    tables::mark_verified(&transaction, last, key.encrypt_checksum(sum, commit.id))?;
+    transaction.commit()?;
+    Ok(Verification::Good(sum))
 }
 
-/// Reads all records and returns their sum.
-pub(super) fn sum_of_all(db: &Connection, key: &Authenticator) -> rusqlite::Result<Sum> {
-    let (mut sum, mut after) = (Sum::EMPTY, None);
+/// Reads all records and returns their checksum.
+pub(super) fn compute_checksum(db: &Connection, key: &Authenticator) -> rusqlite::Result<Checksum> {
+    let mut sum = Checksum::EMPTY;
+    let mut after = None;
     loop {
-        let page = archive::export(db, after, PAGE)?;
+        let page = archive::export(db, after, PAGE_SIZE)?;
         let Some(last) = page.last() else { return Ok(sum) };
         after = Some((last.kind, last.id));
         page.iter().for_each(|record| key.toggle(&mut sum, &digest(record)));

@@ -1,4 +1,4 @@
-//! A machine's copy of the shared store, for what publishes it and brings it up to date.
+//! The replication interface of the local copy of a shared store.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,30 +8,30 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use crate::error::StoreError;
 use crate::sharing::Sharing;
-use crate::sqlite::error::{Error, without_changes};
+use crate::sqlite::error::{Error, into_store_error};
 use crate::sqlite::shared::replacement::Replacement;
 use crate::sqlite::shared::tables::{self, Stage};
 use crate::sqlite::{SqliteStore, archive, commit, read, schema};
 
-/// A machine's copy of the shared store, for what publishes it and brings it up to date. It takes a
-/// handle of its own; all replicas of the machine may have one.
+/// A handle for publishing the local store and for updating it from the shared store. It has its
+/// own database connection, and every replica of the machine may have one.
 pub struct SharedCopy {
     pub(in crate::sqlite) store: SqliteStore,
     pub(super) sharing: Arc<Sharing>,
     pub(super) replacement: Option<Replacement>,
-    /// When the records had been copied this often, they were found to be others.
+    /// The copy's replacement count when its records were found to be forged.
     pub(super) forged: Option<u64>,
 }
 
-/// What a store is to its machine.
+/// Replication state of the local store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// The machine's own.
+    /// The store is local, not shared.
     Own {
-        /// The last commit's number.
+        /// The revision of the last commit.
         revision: Revision,
     },
-    /// It is being published, since [`SharedCopy::begin_publish`]. It can't be changed meanwhile.
+    /// The store is being published ([`SharedCopy::begin_publish`]), and is read-only meanwhile.
     Publishing {
         /// The machine's number.
         machine: u16,
@@ -40,8 +40,8 @@ pub enum Standing {
         /// The last commit.
         head: Head,
     },
-    /// A copy is about to come from the shared store, since [`SharedCopy::begin_replacement`]. The
-    /// store is empty, and can't be changed meanwhile.
+    /// The store is waiting for its first copy of the shared store
+    /// ([`SharedCopy::begin_replacement`]), and is empty and read-only meanwhile.
     Joining {
         /// The machine's number.
         machine: u16,
@@ -54,33 +54,33 @@ pub enum Standing {
         machine: u16,
         /// The machine's random mark.
         mark: CommitId,
-        /// The last commit that it has.
+        /// The last commit in the copy.
         head: Head,
     },
 }
 
-/// What became of a commit from the shared store.
+/// The outcome of applying a commit from the shared store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Taken {
-    /// The copy has it now.
+    /// The commit was applied.
     Applied,
-    /// The copy had it already.
+    /// The commit had already been applied.
     Known,
-    /// There is a gap before it, or no copy yet: all records have to be copied.
+    /// Earlier commits are missing, or there is no copy yet. All records have to be copied.
     TooOld,
-    /// The copy and the shared store have gone different ways.
+    /// The copy and the shared store have diverged.
     Parted,
-    /// It was not made by this cluster's engines.
+    /// The commit was not made by this cluster's engines.
     Forged,
 }
 
-/// What a shared store lacks that ends before this machine's copy.
+/// The commits missing from a shared store that is behind the local copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Lost {
-    /// These commits, in this order; none if it lacks nothing. If they are many, these are the
-    /// first few megabytes: ask again when the shared store has them.
+    /// The missing commits, in order; empty if there are none. At most a few megabytes are
+    /// returned, so call again once the shared store has them.
     These(Vec<Commit>),
-    /// The copy and the shared store have gone different ways, or too much is lost.
+    /// The copy and the shared store have diverged, or too many commits are missing.
     Parted,
 }
 
@@ -94,7 +94,7 @@ impl SharedCopy {
         Ok(Self { store: SqliteStore::open(path)?, sharing, replacement: None, forged: None })
     }
 
-    /// What the store is to this machine. Costs microseconds.
+    /// Returns the replication state. Takes microseconds.
     ///
     /// # Errors
     ///
@@ -107,7 +107,7 @@ impl SharedCopy {
         let (revision, copy) = read().map_err(|error| self.store.fail(error))?;
         Ok(match copy {
             None => Standing::Own { revision },
-            Some(tables::Copy { stage, machine, mark, id, .. }) => {
+            Some(tables::CopyMeta { stage, machine, mark, id, .. }) => {
                 let head = Head { revision, id };
                 match stage {
                     Stage::Publishing | Stage::PublishingAgain => {
@@ -127,7 +127,8 @@ impl SharedCopy {
     /// [`StoreError`] if the store can't be read.
     pub fn cluster_id(&mut self) -> Result<Option<[u8; 16]>, StoreError> {
         let (kind, id) = CLUSTER_RECORD;
-        let record = archive::one(&self.store.db, kind, id).map_err(|error| self.store.fail(error));
+        let record =
+            archive::load(&self.store.db, kind, id).map_err(|error| self.store.fail(error));
         Ok(record?.and_then(|record| cluster_id(&record.sealed)))
     }
 
@@ -145,28 +146,28 @@ impl SharedCopy {
         read().map_err(|error| self.store.fail(error))
     }
 
-    /// Notes when the shared store last answered, in milliseconds since 1970-01-01T00:00:00Z. A
-    /// power cut may undo that.
+    /// Records when the shared store last replied, in milliseconds since the Unix epoch. The value
+    /// may be lost in a power cut.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be written.
     pub fn note_contact(&mut self, wall: u64) -> Result<(), StoreError> {
         let db = &self.store.db;
-        let note = || {
+        let write = || {
             if !schema::is_shared(db)? {
                 return Ok(());
             }
-            // Does not wait for the disk.
+            // Skip the fsync.
             db.pragma_update(None, "synchronous", "NORMAL")?;
-            let noted = tables::note_contact(db, wall);
+            let result = tables::note_contact(db, wall);
             db.pragma_update(None, "synchronous", "FULL")?;
-            noted
+            result
         };
-        note().map_err(|error| self.store.fail(error))
+        write().map_err(|error| self.store.fail(error))
     }
 
-    /// What [`SharedCopy::note_contact`] noted last.
+    /// Returns the time last recorded by [`SharedCopy::note_contact`].
     ///
     /// # Errors
     ///
@@ -177,27 +178,27 @@ impl SharedCopy {
         read().map_err(|error| self.store.fail(error))
     }
 
-    /// Leaves the cluster's shared store. With `last`, the records stay and are the machine's own;
-    /// otherwise they are erased. Does nothing if the store is the machine's own already.
+    /// Leaves the shared store. If `last` is set, the records are kept as a local store; otherwise
+    /// they are erased. Does nothing if the store is already local.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be written, or is being published.
     pub fn leave(&mut self, last: bool) -> Result<(), StoreError> {
-        let left = leave(&mut self.store.db, last);
-        self.store.seen = None;
-        left.map_err(|error| self.fail(error))
+        let result = leave(&mut self.store.db, last);
+        self.store.cached_head = None;
+        result.map_err(|error| self.fail(error))
     }
 
     pub(super) fn fail(&self, error: Error) -> StoreError {
-        without_changes(&self.store.path, error)
+        into_store_error(&self.store.path, error)
     }
 }
 
 fn leave(db: &mut Connection, last: bool) -> Result<(), Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let Some(copy) = tables::copy(&transaction)? else { return Ok(()) };
-    if copy.is_published() {
+    if copy.is_publishing() {
         return Err(Error::Copying);
     }
     if !last {

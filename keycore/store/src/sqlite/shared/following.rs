@@ -1,20 +1,20 @@
-//! Taking commits of the shared store, and preparing those of this machine.
+//! Applies commits from the shared store, and prepares this machine's own commits.
 
 use aws_lc_rs::rand;
 use keycore_link::{Change, Commit, CommitId, Content, Head, Revision};
 use rusqlite::{Connection, TransactionBehavior};
 
-use crate::authentication::{Authenticator, Digest, Sum, digest};
+use crate::authentication::{Authenticator, Checksum, Digest, digest};
 use crate::error::{CommitError, StoreError};
 use crate::sharing::Sharing;
 use crate::sqlite::error::{Error, commit_error};
-use crate::sqlite::shared::checking::{Checked, check_kept, sum_at};
+use crate::sqlite::shared::checking::{Verification, check_retained, checksum_at};
 use crate::sqlite::shared::copy::{Lost, SharedCopy, Taken};
-use crate::sqlite::shared::tables::{self, Copy, Proof, Stage};
+use crate::sqlite::shared::tables::{self, CopyMeta, Proof, Stage};
 use crate::sqlite::{archive, commit, read};
 
-/// Most bytes of commits that are made again at once.
-const LOST_BYTES: usize = 8 << 20;
+/// Maximum total size of the commits that are resent in one batch.
+const MAX_RESEND_BYTES: usize = 8 << 20;
 
 impl SharedCopy {
     /// Applies a commit of the shared store, if it is the next one.
@@ -25,11 +25,11 @@ impl SharedCopy {
     pub fn take(&mut self, commit: &Commit) -> Result<Taken, StoreError> {
         let taken = take(&mut self.store.db, &self.sharing, commit);
         // `data_version` does not count this connection's own commits.
-        self.store.seen = None;
+        self.store.cached_head = None;
         taken.map_err(|error| self.fail(error))
     }
 
-    /// What the shared store lacks if it has this head.
+    /// Returns the commits that a shared store with this head is missing.
     ///
     /// # Errors
     ///
@@ -38,8 +38,8 @@ impl SharedCopy {
         lost_by(&self.store.db, head).map_err(|error| self.store.fail(error))
     }
 
-    /// Whether `head` is older than all commits that the copy keeps. [`SharedCopy::lost_by`] can't
-    /// tell then whether it belongs to the copy's history.
+    /// Whether `head` is older than all commits that the copy retains. In that case,
+    /// [`SharedCopy::lost_by`] can't determine whether it belongs to the copy's history.
     ///
     /// # Errors
     ///
@@ -54,7 +54,7 @@ impl SharedCopy {
         check().map_err(|error| self.store.fail(error))
     }
 
-    /// The commits after `after`, in order, as far as they are kept.
+    /// Returns the retained commits after `after`, in order.
     ///
     /// # Errors
     ///
@@ -71,16 +71,16 @@ impl SharedCopy {
         kept().map_err(|error| self.store.fail(error))
     }
 
-    /// Makes a commit out of these changes, to follow the copy's last one, which must be `base` if
-    /// that is given. The copy stays as it is.
+    /// Builds an authenticated commit on top of the copy's head, which must be at `base` if that is
+    /// given. Does not change the copy.
     pub(super) fn draft(
         &mut self,
         base: Option<Revision>,
         content: Content,
     ) -> Result<Commit, CommitError> {
-        let nothing = CommitId([0; 16]);
-        let head = Head { revision: Revision(0), id: nothing };
-        let mut commit = Commit { before: nothing, head, machine: 0, content, mac: [0; 32] };
+        let zero_id = CommitId([0; 16]);
+        let head = Head { revision: Revision(0), id: zero_id };
+        let mut commit = Commit { before: zero_id, head, machine: 0, content, mac: [0; 32] };
         loop {
             match complete(&mut self.store.db, &self.sharing, base, &mut commit) {
                 Ok(true) => return Ok(commit),
@@ -93,12 +93,12 @@ impl SharedCopy {
 }
 
 fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken, Error> {
-    // Another replica has applied most commits already, which is found without the write lock.
-    if let Err(taken) = place(&*db.transaction()?, commit)? {
+    // Usually another replica has already applied the commit. Check that without the write lock.
+    if let Err(taken) = check_position(&*db.transaction()?, commit)? {
         return Ok(taken);
     }
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let copy = match place(&transaction, commit)? {
+    let copy = match check_position(&transaction, commit)? {
         Ok(copy) => copy,
         Err(taken) => return Ok(taken),
     };
@@ -106,10 +106,10 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
     let key = sharing.key_since(copy.erased).map(|key| Authenticator::new(&key));
     let before = match &key {
         None => None,
-        Some(key) => match check_kept(&transaction, &copy, key)? {
-            Checked::Good(sum) => Some(sum),
-            Checked::Unknown => None,
-            Checked::Forged => return Ok(Taken::Forged),
+        Some(key) => match check_retained(&transaction, &copy, key)? {
+            Verification::Good(sum) => Some(sum),
+            Verification::Unknown => None,
+            Verification::Forged => return Ok(Taken::Forged),
         },
     };
     let changed = match apply(&transaction, revision, &commit.content) {
@@ -118,7 +118,7 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
     };
     let encoded = commit.encode();
     let erases = commit.content == Content::Erasure;
-    let before = if erases { Some(Sum::EMPTY) } else { before };
+    let before = if erases { Some(Checksum::EMPTY) } else { before };
     let proof = match key.as_ref().zip(before) {
         None => Proof::Changed(changed),
         Some((key, mut sum)) => {
@@ -126,7 +126,7 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
             if !key.verifies(&encoded, sum) {
                 return Ok(Taken::Forged);
             }
-            Proof::Sum(key.hide(sum, id))
+            Proof::Checksum(key.encrypt_checksum(sum, id))
         }
     };
     if erases {
@@ -134,17 +134,19 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
     }
     tables::keep(&transaction, commit.head, &encoded, &proof)?;
     let erased = if erases { revision } else { copy.erased };
-    Copy { id, erased, ..copy }.write(&transaction)?;
+    CopyMeta { id, erased, ..copy }.write(&transaction)?;
     transaction.commit()?;
-    // After an erasure this forgets the key: the next cluster has another one.
+    // After an erasure, this discards the key, because the next cluster has a different one.
     sharing.key_since(erased);
     Ok(Taken::Applied)
 }
 
-/// Returns the copy if this commit is the next one, or why it is not.
-fn place(db: &Connection, commit: &Commit) -> rusqlite::Result<Result<Copy, Taken>> {
+/// Returns the copy's metadata if `commit` directly follows its head, and otherwise the reason why
+/// not.
+fn check_position(db: &Connection, commit: &Commit) -> rusqlite::Result<Result<CopyMeta, Taken>> {
     let Some(copy) = shared(db)? else { return Ok(Err(Taken::TooOld)) };
-    let (last, next) = (read::revision(db)?, commit.head.revision);
+    let last = read::revision(db)?;
+    let next = commit.head.revision;
     if next > last.next() {
         return Ok(Err(Taken::TooOld));
     }
@@ -163,16 +165,16 @@ fn lost_by(db: &Connection, head: Head) -> rusqlite::Result<Lost> {
     if tables::id(&snapshot, head.revision)? != Some(head.id) {
         return Ok(Lost::Parted);
     }
-    Ok(Lost::These(tables::commits(&snapshot, head.revision, LOST_BYTES)?))
+    Ok(Lost::These(tables::commits(&snapshot, head.revision, MAX_RESEND_BYTES)?))
 }
 
-/// The copy, if the store is one.
-pub(super) fn shared(db: &Connection) -> rusqlite::Result<Option<Copy>> {
+/// Returns the copy's metadata if it is in the shared state.
+pub(super) fn shared(db: &Connection) -> rusqlite::Result<Option<CopyMeta>> {
     Ok(tables::copy(db)?.filter(|copy| copy.stage == Stage::Shared))
 }
 
-/// Makes the changes of a commit within a transaction. Returns the digests of the changed records,
-/// as they were before and as they are after it.
+/// Applies a commit's changes within a transaction. Returns the digests of the changed records,
+/// both before and after the change.
 fn apply(db: &Connection, at: Revision, content: &Content) -> Result<Vec<Digest>, Error> {
     let changes = match content {
         Content::Changes(changes) => changes,
@@ -182,20 +184,20 @@ fn apply(db: &Connection, at: Revision, content: &Content) -> Result<Vec<Digest>
             return Ok(Vec::new());
         }
     };
-    commit::check_named_once(changes)?;
+    commit::check_no_duplicates(changes)?;
     let mut digests = Vec::with_capacity(2 * changes.len());
-    let mut note = |change: &Change| {
+    let mut add_digest = |change: &Change| {
         let (kind, id) = change.record();
-        digests.extend(archive::one(db, kind, id)?.as_ref().map(digest));
+        digests.extend(archive::load(db, kind, id)?.as_ref().map(digest));
         Ok::<_, rusqlite::Error>(())
     };
-    changes.iter().try_for_each(&mut note)?;
-    commit::make(db, at, changes)?;
-    changes.iter().try_for_each(&mut note)?;
+    changes.iter().try_for_each(&mut add_digest)?;
+    commit::apply_all(db, at, changes)?;
+    changes.iter().try_for_each(&mut add_digest)?;
     Ok(digests)
 }
 
-/// Completes a commit that has its content. Returns false if the copy has to be checked first.
+/// Fills in a commit's header and MAC. Returns false if the copy has to be verified first.
 fn complete(
     db: &mut Connection,
     sharing: &Sharing,
@@ -203,10 +205,11 @@ fn complete(
     commit: &mut Commit,
 ) -> Result<bool, Error> {
     if let Content::Changes(changes) = &commit.content {
-        commit::check_named_once(changes)?;
+        commit::check_no_duplicates(changes)?;
     }
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    // The machine may have left its cluster since its own commit was refused: decide again.
+    // The machine may have left its cluster since the local commit was refused. The caller then
+    // retries.
     let copy = tables::copy(&transaction)?.ok_or(Error::Conflict)?;
     if copy.stage != Stage::Shared {
         return Err(Error::Copying);
@@ -216,12 +219,11 @@ fn complete(
         return Err(Error::Conflict);
     }
     let key = Authenticator::new(&sharing.key_since(copy.erased).ok_or(Error::Sealed)?);
-    let Some(mut sum) = sum_at(&transaction, &copy, last, &key)? else { return Ok(false) };
+    let Some(mut sum) = checksum_at(&transaction, &copy, last, &key)? else { return Ok(false) };
     if commit.content == Content::Erasure {
-        sum = Sum::EMPTY;
+        sum = Checksum::EMPTY;
     } else {
-        // Makes the changes, which finds whatever is wrong with them. They are undone with the
-        // transaction.
+        // Apply the changes to validate them. They are rolled back with the transaction.
         let changed = apply(&transaction, last.next(), &commit.content)?;
         changed.iter().for_each(|record| key.toggle(&mut sum, record));
     }

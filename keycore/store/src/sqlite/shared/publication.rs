@@ -1,4 +1,4 @@
-//! Making a machine's store the shared one.
+//! Publishing a local store as the shared store.
 
 use aws_lc_rs::rand;
 use keycore_link::{ArchivedRecord, Commit, CommitId, Content, Head, Kind, RecordId, Revision};
@@ -8,14 +8,14 @@ use crate::authentication::Authenticator;
 use crate::error::StoreError;
 use crate::sharing::Sharing;
 use crate::sqlite::error::Error;
-use crate::sqlite::shared::checking::sum_of_all;
+use crate::sqlite::shared::checking::compute_checksum;
 use crate::sqlite::shared::copy::SharedCopy;
-use crate::sqlite::shared::tables::{self, Copy, Proof, Stage};
+use crate::sqlite::shared::tables::{self, CopyMeta, Proof, Stage};
 use crate::sqlite::{archive, read};
 
 impl SharedCopy {
-    /// Begins to publish the store: nobody can change it until [`SharedCopy::end_publish`] or
-    /// [`SharedCopy::abort_publish`]. Returns its last commit. May be repeated, also by another
+    /// Begins to publish the store, which is read-only until [`SharedCopy::end_publish`] or
+    /// [`SharedCopy::abort_publish`]. Returns its last commit. May be called again, even by another
     /// process.
     ///
     /// # Errors
@@ -26,7 +26,7 @@ impl SharedCopy {
         begin(&mut self.store.db, machine, mark).map_err(|error| self.fail(error))
     }
 
-    /// At most `limit` records of a store that is being published, ordered by kind and id,
+    /// Returns at most `limit` records of a store that is being published, ordered by kind and id,
     /// beginning after `after`.
     ///
     /// # Errors
@@ -37,22 +37,22 @@ impl SharedCopy {
         after: Option<(Kind, RecordId)>,
         limit: usize,
     ) -> Result<Vec<ArchivedRecord>, StoreError> {
-        // Nobody changes the store meanwhile, so all pages are of one moment.
+        // The store is read-only meanwhile, so the pages are consistent.
         archive::export(&self.store.db, after, limit).map_err(|error| self.store.fail(error))
     }
 
-    /// The commit that the shared store begins with: the last one, or an empty one where there
-    /// never was any. Reads all records then.
+    /// Returns the first commit of the shared store: the copy's last commit or, if it has none, a
+    /// new empty one. Creating that reads all records.
     ///
     /// # Errors
     ///
     /// [`StoreError::Sealed`] if the engine has no key yet; [`StoreError`] if the store can't be
     /// read, or is not being published.
     pub fn founding_commit(&mut self) -> Result<Commit, StoreError> {
-        found(&mut self.store.db, &self.sharing).map_err(|error| self.fail(error))
+        founding_commit(&mut self.store.db, &self.sharing).map_err(|error| self.fail(error))
     }
 
-    /// Ends the publishing: from now on the store is a copy of the shared store, which has this
+    /// Finishes publishing. The store becomes a copy of the shared store, which starts with this
     /// [founding commit](SharedCopy::founding_commit).
     ///
     /// # Errors
@@ -62,7 +62,7 @@ impl SharedCopy {
         end(&mut self.store.db, commit).map_err(|error| self.fail(error))
     }
 
-    /// Gives the publishing up: the store is again what it was before. Does nothing if it is not
+    /// Cancels publishing, and returns the store to its previous state. Does nothing if it is not
     /// being published.
     ///
     /// # Errors
@@ -83,7 +83,7 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Head, Erro
                 Stage::Publishing => Stage::Publishing,
                 Stage::Shared | Stage::PublishingAgain => Stage::PublishingAgain,
             };
-            Copy { stage, machine, mark, ..copy }
+            CopyMeta { stage, machine, mark, ..copy }
         }
         None => {
             let mut id = [0; 16];
@@ -91,7 +91,14 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Head, Erro
             let empty = read::total(&transaction)? == 0;
             let erased = if empty { revision } else { Revision(0) };
             tables::create(&transaction)?;
-            Copy { stage: Stage::Publishing, machine, mark, id: CommitId(id), erased, copied: 0 }
+            CopyMeta {
+                stage: Stage::Publishing,
+                machine,
+                mark,
+                id: CommitId(id),
+                erased,
+                copied: 0,
+            }
         }
     };
     copy.write(&transaction)?;
@@ -99,30 +106,32 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Head, Erro
     Ok(Head { revision, id: copy.id })
 }
 
-/// The store, if it is being published.
-fn published(db: &Connection) -> Result<Copy, Error> {
-    tables::copy(db)?.filter(Copy::is_published).ok_or(Error::Copying)
+/// Returns the copy's metadata, or an error unless the store is being published.
+fn require_publishing(db: &Connection) -> Result<CopyMeta, Error> {
+    tables::copy(db)?.filter(CopyMeta::is_publishing).ok_or(Error::Copying)
 }
 
-fn found(db: &mut Connection, sharing: &Sharing) -> Result<Commit, Error> {
-    let copy = published(db)?;
+fn founding_commit(db: &mut Connection, sharing: &Sharing) -> Result<Commit, Error> {
+    let copy = require_publishing(db)?;
     let revision = read::revision(db)?;
     if let Some(last) = tables::commit(db, revision)? {
         return Ok(last);
     }
     let head = Head { revision, id: copy.id };
-    let (before, machine) = (CommitId([0; 16]), copy.machine);
+    let before = CommitId([0; 16]);
+    let machine = copy.machine;
     let content = Content::Changes(Vec::new());
     let mut commit = Commit { before, head, machine, content, mac: [0; 32] };
     let proof = if copy.erased == revision {
-        // There is no cluster yet, and so no key. An erasure needs none, for no record follows it.
+        // There is no cluster yet, and so no key. An erasure needs none, because it leaves no
+        // records.
         commit.content = Content::Erasure;
         Proof::None
     } else {
         let key = Authenticator::new(&sharing.key_since(copy.erased).ok_or(Error::Sealed)?);
-        let sum = sum_of_all(db, &key)?;
+        let sum = compute_checksum(db, &key)?;
         key.sign(&mut commit, sum);
-        Proof::Sum(key.hide(sum, copy.id))
+        Proof::Checksum(key.encrypt_checksum(sum, copy.id))
     };
     tables::keep(db, head, &commit.encode(), &proof)?;
     Ok(commit)
@@ -130,11 +139,11 @@ fn found(db: &mut Connection, sharing: &Sharing) -> Result<Commit, Error> {
 
 fn end(db: &mut Connection, commit: &Commit) -> Result<(), Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let copy = published(&transaction)?;
+    let copy = require_publishing(&transaction)?;
     if tables::commit(&transaction, commit.head.revision)?.as_ref() != Some(commit) {
         return Err(Error::Forged);
     }
-    Copy { stage: Stage::Shared, ..copy }.write(&transaction)?;
+    CopyMeta { stage: Stage::Shared, ..copy }.write(&transaction)?;
     Ok(transaction.commit()?)
 }
 
@@ -142,7 +151,7 @@ fn abort(db: &mut Connection) -> Result<(), Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     match tables::copy(&transaction)? {
         Some(copy) if copy.stage == Stage::PublishingAgain => {
-            Copy { stage: Stage::Shared, ..copy }.write(&transaction)?;
+            CopyMeta { stage: Stage::Shared, ..copy }.write(&transaction)?;
         }
         Some(copy) if copy.stage == Stage::Publishing => tables::remove(&transaction)?,
         _ => {}

@@ -1,5 +1,5 @@
-//! The two tables that a shared store has besides those of a machine's own: what it is, and its
-//! last commits.
+//! The two extra tables of a shared store: `copy` holds the replication state, and `commits` the
+//! latest commits.
 
 use keycore_link::{Commit, CommitId, Head, Revision};
 use rusqlite::types::Type;
@@ -8,12 +8,12 @@ use rusqlite::{Connection, Error, OptionalExtension, Result, Row, params};
 use crate::authentication::Digest;
 use crate::sqlite::schema::{FORMAT, SHARED_FORMAT, is_shared};
 
-/// Number of commits that are kept, to be made again if the shared store loses them.
-const KEPT: u64 = 4096;
+/// Maximum number of commits retained for resending, in case the shared store loses them.
+const MAX_RETAINED_COMMITS: u64 = 4096;
 
-/// Most bytes of kept commits, besides the oldest. After a rotation of the cluster key they would
-/// else be half a gigabyte.
-const KEPT_BYTES: u64 = 64 << 20;
+/// Maximum total size of the retained commits, not counting the oldest. Without this limit, they
+/// would take half a gigabyte after a rotation of the cluster key.
+const MAX_RETAINED_BYTES: u64 = 64 << 20;
 
 const TABLES: &str = "
 CREATE TABLE copy (
@@ -39,17 +39,17 @@ CREATE TABLE commits (
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The machine's own store is being published.
+    /// A local store is being published.
     Publishing = 1,
     Shared = 2,
     Joining = 3,
-    /// A copy is being published anew, because the shared store was lost.
+    /// A copy is being published again, because the shared store was lost.
     PublishingAgain = 4,
 }
 
 /// The row of the table `copy`, without the time of the last contact.
 #[derive(Clone, Copy)]
-pub(super) struct Copy {
+pub(super) struct CopyMeta {
     pub(super) stage: Stage,
     pub(super) machine: u16,
     pub(super) mark: CommitId,
@@ -57,12 +57,12 @@ pub(super) struct Copy {
     pub(super) id: CommitId,
     /// The last commit that deleted all records; 0 if there is none.
     pub(super) erased: Revision,
-    /// How often all records were copied from the shared store.
+    /// Number of times that all records were copied from the shared store.
     pub(super) copied: u64,
 }
 
-impl Copy {
-    pub(super) fn is_published(&self) -> bool {
+impl CopyMeta {
+    pub(super) fn is_publishing(&self) -> bool {
         matches!(self.stage, Stage::Publishing | Stage::PublishingAgain)
     }
 
@@ -85,14 +85,14 @@ impl Copy {
     }
 }
 
-/// What a shared store is; `None` if the store is the machine's own.
-pub(super) fn copy(db: &Connection) -> Result<Option<Copy>> {
+/// Returns the copy's metadata, or `None` for a local store.
+pub(super) fn copy(db: &Connection) -> Result<Option<CopyMeta>> {
     if !is_shared(db)? {
         return Ok(None);
     }
     db.prepare_cached("SELECT standing, machine, mark, id, erased, copied FROM copy")?
         .query_row([], |row| {
-            Ok(Copy {
+            Ok(CopyMeta {
                 stage: stage(row)?,
                 machine: row.get(1)?,
                 mark: CommitId(row.get(2)?),
@@ -110,17 +110,17 @@ fn stage(row: &Row<'_>) -> Result<Stage> {
         2 => Ok(Stage::Shared),
         3 => Ok(Stage::Joining),
         4 => Ok(Stage::PublishingAgain),
-        unknown => Err(Error::IntegralValueOutOfRange(0, unknown)),
+        invalid => Err(Error::IntegralValueOutOfRange(0, invalid)),
     }
 }
 
-/// Makes the store a shared one. Must be called within a transaction.
+/// Converts the store to the shared format. Must be called within a transaction.
 pub(super) fn create(db: &Connection) -> Result<()> {
     db.execute_batch(TABLES)?;
     db.pragma_update(None, "user_version", SHARED_FORMAT)
 }
 
-/// Makes the store the machine's own. Must be called within a transaction.
+/// Converts the store to the local format. Must be called within a transaction.
 pub(super) fn remove(db: &Connection) -> Result<()> {
     db.execute_batch("DROP TABLE commits; DROP TABLE copy;")?;
     db.pragma_update(None, "user_version", FORMAT)
@@ -134,18 +134,18 @@ pub(super) fn last_contact(db: &Connection) -> Result<Option<u64>> {
     db.prepare_cached("SELECT contact FROM copy")?.query_row([], |row| row.get(0))
 }
 
-/// How it is known that a kept commit was made by the cluster's engines.
+/// The verification data stored with a retained commit.
 pub(in crate::sqlite) enum Proof {
-    /// It was checked: the sum over all records after it, hidden.
-    Sum([u8; 32]),
-    /// It was not. These are the digests of the records that it changed, as they were before and as
-    /// they are after it.
+    /// Verified. Holds the encrypted checksum of all records after the commit.
+    Checksum([u8; 32]),
+    /// Not verified yet. Holds the digests of the changed records, both before and after the
+    /// commit.
     Changed(Vec<Digest>),
-    /// It was not, and came with all records.
+    /// Not verified yet, and received with a full copy of the records.
     None,
 }
 
-/// Keeps the last commit, and forgets the oldest that are too many.
+/// Stores the latest commit, and prunes the oldest ones that exceed the limits.
 pub(in crate::sqlite) fn keep(
     db: &Connection,
     last: Head,
@@ -156,8 +156,7 @@ pub(in crate::sqlite) fn keep(
         .prepare_cached("SELECT written FROM commits ORDER BY revision DESC LIMIT 1")?
         .query_row([], |row| row.get(0))
         .optional()?;
-    // Bytes of all commits that were ever kept, so that the oldest can go without counting the
-    // rest.
+    // A running total of all commit sizes, so that pruning need not sum the remaining rows.
     let written = before.unwrap_or(0) + encoded.len() as u64;
     loop {
         let oldest: Option<(u64, u64)> = db
@@ -165,14 +164,17 @@ pub(in crate::sqlite) fn keep(
             .query_row([], |row| Ok((row.get(0)?, row.get(1)?)))
             .optional()?;
         match oldest {
-            Some((at, until)) if at + KEPT <= last.revision.0 || until + KEPT_BYTES < written => {
+            Some((at, until))
+                if at + MAX_RETAINED_COMMITS <= last.revision.0
+                    || until + MAX_RETAINED_BYTES < written =>
+            {
                 db.prepare_cached("DELETE FROM commits WHERE revision = ?1")?.execute([at])?;
             }
             _ => break,
         }
     }
     let (sum, changed) = match proof {
-        Proof::Sum(sum) => (Some(sum), None),
+        Proof::Checksum(sum) => (Some(sum), None),
         Proof::Changed(digests) => (None, Some(digests.as_flattened())),
         Proof::None => (None, None),
     };
@@ -188,15 +190,15 @@ pub(super) fn forget_commits(db: &Connection) -> Result<()> {
     db.execute_batch("DELETE FROM commits")
 }
 
-/// The id of a commit, if it is kept.
+/// Returns the id of a commit, if it is retained.
 pub(super) fn id(db: &Connection, revision: Revision) -> Result<Option<CommitId>> {
     db.prepare_cached("SELECT id FROM commits WHERE revision = ?1")?
         .query_row([i64::try_from(revision.0).unwrap_or(i64::MAX)], |row| Ok(CommitId(row.get(0)?)))
         .optional()
 }
 
-/// The newest commit that was checked, with its hidden sum.
-pub(super) fn last_checked(db: &Connection) -> Result<Option<(Head, [u8; 32])>> {
+/// Returns the latest verified commit and its encrypted checksum.
+pub(super) fn last_verified(db: &Connection) -> Result<Option<(Head, [u8; 32])>> {
     db.prepare_cached(
         "SELECT revision, id, sum FROM commits WHERE sum IS NOT NULL
          ORDER BY revision DESC LIMIT 1",
@@ -208,37 +210,38 @@ pub(super) fn last_checked(db: &Connection) -> Result<Option<(Head, [u8; 32])>> 
     .optional()
 }
 
-/// A kept commit with what it takes to check it.
-pub(super) struct Kept {
+/// A retained commit, with the data needed to verify it.
+pub(super) struct RetainedCommit {
     pub(super) id: CommitId,
     pub(super) encoded: Vec<u8>,
-    /// See [`Proof::Changed`]; `None` if it was checked, or came with all records.
+    /// See [`Proof::Changed`]; `None` if the commit is verified, or came with a full copy.
     pub(super) changed: Option<Vec<Digest>>,
 }
 
-pub(super) fn kept(db: &Connection, revision: Revision) -> Result<Option<Kept>> {
+pub(super) fn retained(db: &Connection, revision: Revision) -> Result<Option<RetainedCommit>> {
     db.prepare_cached("SELECT id, encoded, changed FROM commits WHERE revision = ?1")?
         .query_row([revision.0], |row| {
             let changed: Option<Vec<u8>> = row.get(2)?;
             let changed = changed.map(|digests| digests.as_chunks().0.to_vec());
-            Ok(Kept { id: CommitId(row.get(0)?), encoded: row.get(1)?, changed })
+            Ok(RetainedCommit { id: CommitId(row.get(0)?), encoded: row.get(1)?, changed })
         })
         .optional()
 }
 
-/// Notes that a commit was checked, with the hidden sum after it.
-pub(super) fn note_checked(db: &Connection, revision: Revision, sum: [u8; 32]) -> Result<()> {
+/// Marks a commit as verified, and stores the encrypted checksum after it.
+pub(super) fn mark_verified(db: &Connection, revision: Revision, sum: [u8; 32]) -> Result<()> {
     db.prepare_cached("UPDATE commits SET sum = ?2, changed = NULL WHERE revision = ?1")?
         .execute(params![revision.0, sum])
         .map(drop)
 }
 
-/// The commits after `after`, in order, until they are more than `bytes`; one at least if there is
-/// any.
+/// Returns the commits after `after`, in order, up to a total size of `bytes`. Returns at least one
+/// if there is any.
 pub(super) fn commits(db: &Connection, after: Revision, bytes: usize) -> Result<Vec<Commit>> {
     let mut statement =
         db.prepare_cached("SELECT encoded FROM commits WHERE revision > ?1 ORDER BY revision")?;
-    let (mut found, mut length) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    let mut length = 0;
     let mut rows = statement.query([after.0])?;
     while let Some(row) = rows.next()? {
         let encoded = row.get_ref(0)?.as_blob()?;
@@ -251,12 +254,12 @@ pub(super) fn commits(db: &Connection, after: Revision, bytes: usize) -> Result<
     Ok(found)
 }
 
-/// A commit, if it is kept.
+/// Returns a commit, if it is retained.
 pub(super) fn commit(db: &Connection, revision: Revision) -> Result<Option<Commit>> {
-    kept(db, revision)?.map(|kept| decode(&kept.encoded)).transpose()
+    retained(db, revision)?.map(|retained| decode(&retained.encoded)).transpose()
 }
 
 fn decode(encoded: &[u8]) -> Result<Commit> {
     Commit::decode(encoded)
-        .map_err(|unknown| Error::FromSqlConversionFailure(0, Type::Blob, Box::new(unknown)))
+        .map_err(|invalid| Error::FromSqlConversionFailure(0, Type::Blob, Box::new(invalid)))
 }

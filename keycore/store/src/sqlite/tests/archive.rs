@@ -34,7 +34,7 @@ fn all(store: &mut SqliteStore, page: usize) -> Vec<ArchivedRecord> {
 }
 
 #[test]
-fn an_export_sees_one_moment_and_holds_nobody_up() {
+fn export_reads_a_snapshot_without_blocking_writers() {
     let (file, mut writer) = filled();
     let mut reader = file.open();
     let inventory = reader.begin_export().unwrap();
@@ -58,12 +58,13 @@ fn an_export_sees_one_moment_and_holds_nobody_up() {
 }
 
 #[test]
-fn what_was_exported_is_imported_as_it_was() {
+fn export_and_import_round_trip() {
     let (_file, mut source) = filled();
     source.begin_export().unwrap();
     let records = all(&mut source, 3);
     let file = StoreFile::new();
-    let (mut target, mut sibling) = (file.open(), file.open());
+    let mut target = file.open();
+    let mut sibling = file.open();
     assert_eq!(target.begin_import().unwrap(), Revision(0));
     for page in records.chunks(2) {
         target.import(page).unwrap();
@@ -85,7 +86,7 @@ fn what_was_exported_is_imported_as_it_was() {
 }
 
 #[test]
-fn an_import_needs_an_empty_store_and_leaves_one_when_it_does_not_end() {
+fn import_requires_an_empty_store_and_rolls_back_if_unfinished() {
     let (_file, mut full) = filled();
     assert!(matches!(full.begin_import(), Err(CommitError::Conflict)));
     let record = |n| ArchivedRecord {

@@ -26,7 +26,7 @@ struct ModelRecord {
 
 /// A randomly chosen change. The expected version is chosen randomly as well, so it may be wrong.
 #[derive(Debug, Clone)]
-struct Draw {
+struct RandomChange {
     kind: u8,
     id: u8,
     content: u8,
@@ -36,7 +36,7 @@ struct Draw {
     group: Option<u8>,
 }
 
-fn draw() -> impl Strategy<Value = Draw> {
+fn draw() -> impl Strategy<Value = RandomChange> {
     (
         1..3u8,
         0..5u8,
@@ -44,16 +44,16 @@ fn draw() -> impl Strategy<Value = Draw> {
         prop::bool::weighted(0.3),
         prop::bool::weighted(0.95),
         prop::collection::btree_set(0..8u8, 0..3),
-        prop::option::of(0..3u8),
+        prop::option::records_of_kind(0..3u8),
     )
         .prop_map(|(kind, id, content, delete, right_version, tags, group)| {
             let tags = tags.into_iter().collect();
-            Draw { kind, id, content, delete, right_version, tags, group }
+            RandomChange { kind, id, content, delete, right_version, tags, group }
         })
 }
 
 impl Model {
-    fn change(&self, draw: &Draw) -> Change {
+    fn change(&self, draw: &RandomChange) -> Change {
         let version = self.records.get(&(draw.kind, draw.id)).map(|record| record.version);
         let expect = if draw.right_version {
             version
@@ -61,7 +61,8 @@ impl Model {
             Some(version.map_or(1, |version| version - 1))
         };
         let expect = expect.map(Revision);
-        let (kind, id) = (Kind(draw.kind), id(draw.id));
+        let kind = Kind(draw.kind);
+        let id = id(draw.id);
         match expect {
             Some(expect) if draw.delete => Change::Delete { kind, id, expect },
             Some(expect) if draw.content.is_multiple_of(4) => {
@@ -117,7 +118,8 @@ impl Model {
             new.feed.push((new.revision, kind, id));
         }
         for kind in 1..3 {
-            let mut tags: Vec<_> = new.of(kind).flat_map(|(_, record)| &record.tags).collect();
+            let mut tags: Vec<_> =
+                new.records_of_kind(kind).flat_map(|(_, record)| &record.tags).collect();
             let all = tags.len();
             tags.sort_unstable();
             tags.dedup();
@@ -128,10 +130,10 @@ impl Model {
         Ok(new)
     }
 
-    fn of(&self, kind: u8) -> impl Iterator<Item = (u8, &ModelRecord)> {
+    fn records_of_kind(&self, kind: u8) -> impl Iterator<Item = (u8, &ModelRecord)> {
         self.records
             .iter()
-            .filter(move |((of, _), _)| *of == kind)
+            .filter(move |((record_kind, _), _)| *record_kind == kind)
             .map(|((_, id), record)| (*id, record))
     }
 
@@ -140,7 +142,7 @@ impl Model {
         let walked: Vec<_> = self
             .records
             .iter()
-            .map(|((kind, n), of)| (Kind(*kind), record(*n, of.version, &[of.content])))
+            .map(|((kind, n), model)| (Kind(*kind), record(*n, model.version, &[model.content])))
             .collect();
         prop_assert_eq!(store.total().unwrap(), walked.len() as u64);
         let first = store.walk(None, 2).unwrap();
@@ -150,11 +152,12 @@ impl Model {
         for kind in 1..3 {
             let as_stored =
                 |(n, model): (u8, &ModelRecord)| record(n, model.version, &[model.content]);
-            let all: Vec<_> = self.of(kind).map(as_stored).collect();
+            let all: Vec<_> = self.records_of_kind(kind).map(as_stored).collect();
             prop_assert_eq!(store.count(Kind(kind), None).unwrap(), all.len() as u64);
             prop_assert_eq!(store.scan(Kind(kind), None, None, 100).unwrap(), all);
             for n in 0..3 {
-                let of_group = self.of(kind).filter(|(_, record)| record.group == Some(n));
+                let of_group =
+                    self.records_of_kind(kind).filter(|(_, record)| record.group == Some(n));
                 let mut members: Vec<_> = of_group.map(as_stored).collect();
                 prop_assert_eq!(
                     store.count(Kind(kind), Some(&group(n))).unwrap(),
@@ -173,8 +176,10 @@ impl Model {
                 );
             }
             for n in 0..8 {
-                let owner =
-                    self.of(kind).find(|(_, record)| record.tags.contains(&n)).map(as_stored);
+                let owner = self
+                    .records_of_kind(kind)
+                    .find(|(_, record)| record.tags.contains(&n))
+                    .map(as_stored);
                 prop_assert_eq!(store.find(Kind(kind), &tag(n)).unwrap(), owner);
             }
         }
@@ -196,8 +201,11 @@ impl Model {
     }
 }
 
-/// Makes the commits by both handles in turn, and compares what they say with the model.
-fn compare(mut handles: [Box<dyn Store>; 2], commits: &[Vec<Draw>]) -> Result<(), TestCaseError> {
+/// Alternates the commits between both handles, and compares the results with the model.
+fn compare(
+    mut handles: [Box<dyn Store>; 2],
+    commits: &[Vec<RandomChange>],
+) -> Result<(), TestCaseError> {
     let mut model = Model::default();
     for (at, draws) in commits.iter().enumerate() {
         let changes: Vec<_> = draws.iter().map(|draw| model.change(draw)).collect();
@@ -224,7 +232,7 @@ fn compare(mut handles: [Box<dyn Store>; 2], commits: &[Vec<Draw>]) -> Result<()
     Ok(())
 }
 
-/// Other machines learn of a commit after a moment, or when they ask.
+/// Fetches other machines' commits, which would otherwise arrive later.
 fn refresh(store: &mut dyn Store) {
     if store.is_shared().unwrap() {
         assert!(store.sharing().unwrap().link().refresh());
@@ -235,23 +243,24 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_does_what_the_model_does(commits in vec(vec(draw(), 1..4), 1..20)) {
+    fn local_store_matches_the_model(commits in vec(vec(draw(), 1..4), 1..20)) {
         let file = StoreFile::in_memory();
         compare([Box::new(file.open()), Box::new(file.open())], &commits)?;
     }
 
     #[test]
-    fn a_store_that_could_be_shared_does_what_the_model_does(
+    fn unpublished_shared_store_matches_the_model(
         commits in vec(vec(draw(), 1..4), 1..20),
     ) {
-        let (file, cluster) = (StoreFile::in_memory(), Simulation::new(0));
+        let file = StoreFile::in_memory();
+        let cluster = Simulation::new(0);
         let machine = cluster.machine(&file.path());
         let sharing = machine.sharing();
         compare([Box::new(machine.store(&sharing)), Box::new(file.open())], &commits)?;
     }
 
     #[test]
-    fn two_machines_do_what_the_model_does(commits in vec(vec(draw(), 1..4), 1..20)) {
+    fn two_machines_match_the_model(commits in vec(vec(draw(), 1..4), 1..20)) {
         let cluster = Cluster::new();
         compare([Box::new(cluster.store(0)), Box::new(cluster.store(1))], &commits)?;
     }

@@ -1,5 +1,5 @@
-//! A copy of a shared store is whole after a power cut at any write or sync. The engine's tests
-//! have what records a history and makes the disks that a cut leaves.
+//! The copy of a shared store stays consistent after a power cut at any write or sync. Recording
+//! system calls and building the disk images is shared with the engine's tests.
 
 #[path = "../../../../engine/tests/engine/crash/disk.rs"]
 mod disk;
@@ -25,39 +25,42 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     let recorded = "sqlite::tests::power_cut::recorded";
     let events = recording::record(recorded);
     let (writes, syncs) = recording::census(&events);
-    let (mut disk, mut seen) = (Disk::default(), HashSet::new());
-    let (mut told, mut standings) = (Revision(0), HashSet::new());
+    let mut disk = Disk::default();
+    let mut seen = HashSet::new();
+    let mut acknowledged = Revision(0);
+    let mut states = HashSet::new();
     for (at, event) in events.iter().enumerate() {
         if let Event::Acknowledged(revision) = event {
-            told = Revision(revision.parse().unwrap());
+            acknowledged = Revision(revision.parse().unwrap());
             continue;
         }
         disk.apply(event);
         for left in [Left::Nothing, Left::Everything, Left::Picked(at as u64)] {
             let image = disk.after_power_cut(left);
-            if seen.insert((image.digest(), told)) {
-                let place = recording::fast_directory();
-                image.write_to(place.path());
+            if seen.insert((image.digest(), acknowledged)) {
+                let directory = recording::fast_directory();
+                image.write_to(directory.path());
                 println!(
-                    "a power cut at {at}, {event}, of which the disk has {left:?}; {told} told"
+                    "a power cut at {at}, {event}, of which the disk has {left:?}; {acknowledged} acknowledged"
                 );
-                standings.insert(check(&place.path().join("store.db"), told));
+                states.insert(check(&directory.path().join("store.db"), acknowledged));
             }
         }
     }
     println!("{writes} writes, {syncs} syncs, {} different disks", seen.len());
     assert!(seen.len() > 200, "the history is too short");
-    assert_eq!(standings.len(), 4, "some moments are missing: {standings:?}");
+    assert_eq!(states.len(), 4, "some moments are missing: {states:?}");
 }
 
-/// Checks the store that a power cut left, whose commits up to `told` were acknowledged. Returns
-/// what it was.
-fn check(path: &Path, told: Revision) -> &'static str {
+/// Checks the store after a power cut. Commits up to `acknowledged` were acknowledged. Returns the name of
+/// its replication state.
+fn check(path: &Path, acknowledged: Revision) -> &'static str {
     let sharing = Simulation::new(0).machine(path).sharing();
     sharing.set_key(Some(key(7)));
     let mut copy = SharedCopy::open(path, sharing).unwrap();
-    let (last, records) = (copy.store.revision().unwrap(), copy.records(None, 999).unwrap());
-    assert!(last >= told, "only {last} is left");
+    let last = copy.store.revision().unwrap();
+    let records = copy.records(None, 999).unwrap();
+    assert!(last >= acknowledged, "only {last} is left");
     assert_eq!(copy.store.total().unwrap(), records.len() as u64);
     assert!(records.iter().all(|record| record.version <= last));
     let mark = CommitId([1; 16]);
@@ -74,7 +77,7 @@ fn check(path: &Path, told: Revision) -> &'static str {
             "joining"
         }
         Standing::Shared { .. } => {
-            // Reads all records, instead of believing what was noted about them.
+            // Clear the stored verification results, to force a read of all records.
             let forget = "UPDATE commits SET sum = NULL, changed = NULL";
             copy.store.db.execute_batch(forget).unwrap();
             assert!(copy.check().unwrap(), "other records than those of the last commit");
@@ -83,24 +86,27 @@ fn check(path: &Path, told: Revision) -> &'static str {
     }
 }
 
-/// The process that is recorded: everything that happens to a copy. Without the variable that names
-/// its directory there is nothing to do.
+/// The recorded child process, which takes a copy through its whole life cycle. The parent test
+/// passes the directory in an environment variable.
 #[test]
 #[ignore = "helper"]
 fn recorded() {
     let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let path = Path::new(&directory).join("store.db");
-    let mut told = File::create(Path::new(&directory).join(ACKNOWLEDGEMENTS)).unwrap();
+    let mut acknowledged = File::create(Path::new(&directory).join(ACKNOWLEDGEMENTS)).unwrap();
     let elsewhere = StoreFile::in_memory();
     let cluster = Simulation::new(0);
-    let (other, here) = (cluster.machine(&elsewhere.path()), cluster.machine(&path));
-    let (its, sharing) = (other.sharing(), here.sharing());
-    its.set_key(Some(key(7)));
+    let other = cluster.machine(&elsewhere.path());
+    let here = cluster.machine(&path);
+    let other_sharing = other.sharing();
+    let sharing = here.sharing();
+    other_sharing.set_key(Some(key(7)));
     sharing.set_key(Some(key(7)));
-    let (mut store, mut others) = (here.store(&sharing), other.store(&its));
-    let mut tell = |store: &mut dyn Store| {
+    let mut store = here.store(&sharing);
+    let mut other_store = other.store(&other_sharing);
+    let mut acknowledge = |store: &mut dyn Store| {
         let revision = store.revision().unwrap().to_string();
-        assert_eq!(told.write(revision.as_bytes()).unwrap(), revision.len());
+        assert_eq!(acknowledged.write(revision.as_bytes()).unwrap(), revision.len());
     };
     let make = |store: &mut dyn Store, n: u8| {
         let base = store.revision().unwrap();
@@ -108,38 +114,38 @@ fn recorded() {
         store.commit(base, &changes).unwrap();
     };
 
-    // The other machine's cluster is joined, followed, changed and copied again.
-    (1..=12).for_each(|n| make(&mut others, n));
-    other.publish(&its).unwrap();
+    // Join the other machine's cluster, follow it, commit to it, and copy it again.
+    (1..=12).for_each(|n| make(&mut other_store, n));
+    other.publish(&other_sharing).unwrap();
     here.join(&sharing).unwrap();
-    tell(&mut store);
+    acknowledge(&mut store);
     for n in 13..=16 {
-        make(&mut others, n);
+        make(&mut other_store, n);
         sharing.set_key((n % 2 == 0).then(|| key(7)));
         assert!(here.follow());
-        tell(&mut store);
+        acknowledge(&mut store);
     }
     for n in 17..=19 {
         make(&mut store, n);
-        tell(&mut store);
+        acknowledge(&mut store);
     }
     here.cut(Cut::Everything);
     cluster.keep_commits(1);
     assert!(other.follow());
     let gone = [delete(1, 1), delete(2, 2), put(3, Some(Revision(3)), b"new", &[1])];
-    let base = others.revision().unwrap();
-    others.commit(base, &gone).unwrap();
-    make(&mut others, 20);
+    let base = other_store.revision().unwrap();
+    other_store.commit(base, &gone).unwrap();
+    make(&mut other_store, 20);
     here.cut(Cut::Nothing);
     assert!(here.follow());
-    tell(&mut store);
+    acknowledge(&mut store);
 
-    // The machine leaves, and publishes what it has.
+    // The machine leaves, and publishes its own records.
     let mut copy = SharedCopy::open(&path, std::sync::Arc::clone(&sharing)).unwrap();
     copy.leave(true).unwrap();
     make(&mut store, 21);
-    tell(&mut store);
+    acknowledge(&mut store);
     here.publish(&sharing).unwrap();
     make(&mut store, 22);
-    tell(&mut store);
+    acknowledge(&mut store);
 }

@@ -4,7 +4,7 @@ use super::*;
 
 impl StoreFile {
     /// Whether the database and its write-ahead log contain these bytes.
-    fn keeps(&self, bytes: &[u8]) -> [bool; 2] {
+    fn contains(&self, bytes: &[u8]) -> [bool; 2] {
         ["store.db", "store.db-wal"].map(|file| {
             let content = fs::read(self.directory.path().join(file)).unwrap_or_default();
             content.windows(bytes.len()).any(|window| window == bytes)
@@ -13,35 +13,36 @@ impl StoreFile {
 }
 
 /// Returns bytes that no store contains by chance.
-fn marked(n: u8) -> Vec<u8> {
+fn marker(n: u8) -> Vec<u8> {
     [b"the secret of the deleted key ", [n; 40].as_slice()].concat()
 }
 
 #[test]
-fn a_deleted_record_leaves_the_journal_too() {
+fn purge_removes_a_deleted_record_from_the_journal() {
     let file = StoreFile::new();
     let mut store = file.open();
-    store.commit(Revision(0), &[put(1, None, &marked(1), &[1])]).unwrap();
+    store.commit(Revision(0), &[put(1, None, &marker(1), &[1])]).unwrap();
     store.commit(Revision(1), &[delete(1, 1)]).unwrap();
-    assert_eq!(file.keeps(&marked(1)), [false, true]);
+    assert_eq!(file.contains(&marker(1)), [false, true]);
     assert!(store.purge(Duration::ZERO).unwrap());
-    assert_eq!(file.keeps(&marked(1)), [false, false]);
+    assert_eq!(file.contains(&marker(1)), [false, false]);
     // A second purge has nothing to do, and succeeds.
     assert!(store.purge(Duration::ZERO).unwrap());
 }
 
 #[test]
-fn while_somebody_reads_the_store_as_it_was_a_purge_says_so() {
+fn purge_returns_false_while_a_snapshot_is_open() {
     let file = StoreFile::new();
-    let (mut store, mut reader) = (file.open(), file.open());
-    store.commit(Revision(0), &[put(1, None, &marked(2), &[1])]).unwrap();
+    let mut store = file.open();
+    let mut reader = file.open();
+    store.commit(Revision(0), &[put(1, None, &marker(2), &[1])]).unwrap();
     reader.begin_export().unwrap();
     store.erase().unwrap();
     assert!(!store.purge(Duration::from_millis(20)).unwrap());
-    assert_eq!(file.keeps(&marked(2)), [false, true]);
+    assert_eq!(file.contains(&marker(2)), [false, true]);
     reader.end_export();
     assert!(store.purge(Duration::from_millis(20)).unwrap());
-    assert_eq!(file.keeps(&marked(2)), [false, false]);
+    assert_eq!(file.contains(&marker(2)), [false, false]);
 }
 
 #[test]
@@ -52,7 +53,7 @@ fn the_journal_shrinks_after_a_large_commit() {
     store.commit(Revision(0), &large).unwrap();
     let length = || fs::metadata(file.directory.path().join("store.db-wal")).unwrap().len();
     assert!(length() > 12 << 20);
-    // After a checkpoint, which SQLite makes on its own, the next commit begins the log anew.
+    // After SQLite's automatic checkpoint, the next commit resets the log.
     for n in 0..2 {
         store
             .commit(Revision(1 + n), &[put(20, (n > 0).then_some(Revision(2)), b"small", &[20])])

@@ -1,4 +1,4 @@
-//! Copies of a shared store: who may change them, and that nobody but the cluster's engines can.
+//! Tests of shared store copies, including that only the cluster's engines can change them.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use keycore_link::{Commit, CommitId, Content, Head};
 
 use super::*;
 use crate::simulation::{Machine, Simulation};
-use crate::sqlite::shared::checking::{Checked, check_records};
+use crate::sqlite::shared::checking::{Verification, check_records};
 use crate::sqlite::shared::tables::{self, Proof};
 use crate::{CommitKey, Lost, SharedCopy, SharedStore, Sharing, Standing, Taken};
 
@@ -42,8 +42,8 @@ impl Cluster {
         SharedCopy::open(&self.files[machine].path(), Arc::clone(&self.sharing[machine])).unwrap()
     }
 
-    /// Makes a record on the first machine for each of these numbers.
-    fn make(&self, numbers: std::ops::RangeInclusive<u8>) {
+    /// Creates a record on the first machine for each of these numbers.
+    fn create_records(&self, numbers: std::ops::RangeInclusive<u8>) {
         let mut store = self.store(0);
         for n in numbers {
             let base = store.revision().unwrap();
@@ -61,7 +61,7 @@ fn format(file: &StoreFile) -> u32 {
 }
 
 #[test]
-fn a_store_that_was_never_published_is_the_machines_own() {
+fn unpublished_store_is_local() {
     let cluster = Cluster::unpublished();
     let mut store = cluster.store(0);
     assert!(!store.is_shared().unwrap());
@@ -76,13 +76,14 @@ fn a_store_that_was_never_published_is_the_machines_own() {
 #[test]
 fn handles_notice_that_another_process_publishes_the_store() {
     let cluster = Cluster::unpublished();
-    let (mut store, mut plain) = (cluster.store(0), cluster.files[0].open());
+    let mut store = cluster.store(0);
+    let mut plain = cluster.files[0].open();
     store.commit(Revision(0), &[put(1, None, b"one", &[1])]).unwrap();
     let mut copy = cluster.copy(0);
     let mark = CommitId([3; 16]);
     let head = copy.begin_publish(5, mark).unwrap();
     assert_eq!(copy.standing().unwrap(), Standing::Publishing { machine: 5, mark, head });
-    assert_eq!(copy.begin_publish(5, mark).unwrap(), head, "another process goes on with it");
+    assert_eq!(copy.begin_publish(5, mark).unwrap(), head, "another process can resume");
     let two = [put(2, None, b"two", &[2])];
     let refused = store.commit(Revision(1), &two).unwrap_err();
     assert!(matches!(refused, CommitError::Store(StoreError::Copying { .. })), "{refused}");
@@ -98,10 +99,10 @@ fn handles_notice_that_another_process_publishes_the_store() {
     assert_eq!(store.commit(Revision(2), &[delete(2, 2)]).unwrap(), Revision(3));
     assert_eq!(plain.revision().unwrap(), Revision(3));
 
-    let alone = "only engines with [cluster]";
+    let remedy = "only engines with [cluster]";
     let refused = plain.commit(Revision(3), &[delete(1, 1)]).unwrap_err();
-    assert!(refused.to_string().contains(alone), "{refused}");
-    assert!(plain.erase().unwrap_err().to_string().contains(alone));
+    assert!(refused.to_string().contains(remedy), "{refused}");
+    assert!(plain.erase().unwrap_err().to_string().contains(remedy));
     for refused in [plain.begin_import(), store.begin_import()] {
         assert!(refused.unwrap_err().to_string().contains("hsm-engine store publish"));
     }
@@ -114,9 +115,9 @@ fn handles_notice_that_another_process_publishes_the_store() {
 }
 
 #[test]
-fn who_leaves_a_cluster_that_goes_on_keeps_nothing() {
+fn leaving_a_running_cluster_erases_the_copy() {
     let cluster = Cluster::new();
-    cluster.make(1..=3);
+    cluster.create_records(1..=3);
     assert!(cluster.machines[1].follow());
     let mut follower = cluster.store(1);
     follower.changes_since(Revision(0)).unwrap();
@@ -138,20 +139,21 @@ fn a_machine_with_a_cluster_of_its_own_does_not_join() {
 }
 
 #[test]
-fn commits_are_taken_in_their_order_and_as_they_were_made() {
+fn commits_are_applied_only_in_order_and_unmodified() {
     let cluster = Cluster::new();
-    cluster.make(1..=3);
+    cluster.create_records(1..=3);
     let commits = cluster.copy(0).commits(Revision(0)).unwrap();
     let [one, two, three] = &commits[..] else { panic!("{commits:?}") };
     let mut copy = cluster.copy(1);
     let mut take = |commit: &Commit| copy.take(commit).unwrap();
     assert_eq!(take(two), Taken::TooOld, "the first one was dropped");
-    let of_another = |commit: &Commit| Commit { content: two.content.clone(), ..commit.clone() };
-    assert_eq!(take(&of_another(one)), Taken::Forged);
+    let with_other_content =
+        |commit: &Commit| Commit { content: two.content.clone(), ..commit.clone() };
+    assert_eq!(take(&with_other_content(one)), Taken::Forged);
     assert_eq!(take(&Commit { content: Content::Erasure, ..one.clone() }), Taken::Forged);
     assert_eq!(take(one), Taken::Applied);
     assert_eq!(take(one), Taken::Known);
-    // The third one in the place of the second.
+    // The third commit at the position of the second.
     let early = Commit { before: one.head.id, head: two.head, ..three.clone() };
     assert_eq!(take(&early), Taken::Forged);
     let another = Head { id: CommitId([1; 16]), ..one.head };
@@ -162,10 +164,10 @@ fn commits_are_taken_in_their_order_and_as_they_were_made() {
 }
 
 #[test]
-fn a_sealed_engine_takes_commits_and_an_unsealed_one_checks_them() {
+fn commits_applied_while_sealed_are_verified_after_unsealing() {
     for forged in [false, true] {
         let cluster = Cluster::new();
-        cluster.make(1..=3);
+        cluster.create_records(1..=3);
         cluster.sharing[1].set_key(None);
         let mut copy = cluster.copy(1);
         for mut commit in cluster.copy(0).commits(Revision(0)).unwrap() {
@@ -190,11 +192,12 @@ fn a_sealed_engine_takes_commits_and_an_unsealed_one_checks_them() {
 }
 
 #[test]
-fn all_records_are_checked_that_a_new_machine_copies() {
+fn full_copy_is_verified() {
     let cluster = Cluster::new();
-    cluster.make(1..=5);
+    cluster.create_records(1..=5);
     let mut source = cluster.copy(0);
-    let (records, last) = (source.records(None, 99).unwrap(), source.commits(Revision(4)).unwrap());
+    let records = source.records(None, 99).unwrap();
+    let last = source.commits(Revision(4)).unwrap();
     let another = ArchivedRecord { sealed: b"forged".to_vec(), ..records[0].clone() };
     let wrong = [
         records[1..].to_vec(),
@@ -212,7 +215,7 @@ fn all_records_are_checked_that_a_new_machine_copies() {
             records.chunks(2).for_each(|page| copy.replace(page).unwrap());
             let outcome = copy.end_replacement(&last[0]);
             assert_eq!(outcome.is_err(), forged && !sealed, "{outcome:?}");
-            // A sealed engine finds out when it is unsealed.
+            // A sealed engine detects the forgery once it is unsealed.
             cluster.sharing[1].set_key(Some(key(7)));
             assert_eq!(copy.check().unwrap(), !(forged && sealed));
             assert_eq!(copy.check().unwrap(), !(forged && sealed), "without reading them again");
@@ -225,15 +228,15 @@ fn all_records_are_checked_that_a_new_machine_copies() {
 #[test]
 fn records_can_change_while_all_are_checked() {
     let cluster = Cluster::new();
-    cluster.make(1..=9);
+    cluster.create_records(1..=9);
     let mut copy = cluster.copy(1);
     cluster.sharing[1].set_key(None);
-    let (records, commits) =
-        (cluster.copy(0).records(None, 99).unwrap(), cluster.copy(0).commits(Revision(8)).unwrap());
+    let records = cluster.copy(0).records(None, 99).unwrap();
+    let commits = cluster.copy(0).commits(Revision(8)).unwrap();
     copy.begin_replacement(1, CommitId([1; 16])).unwrap();
     copy.replace(&records).unwrap();
     copy.end_replacement(&commits[0]).unwrap();
-    // Changes that are taken while the first records are read already.
+    // Apply changes after the snapshot for verification has been taken.
     let mut snapshot = cluster.files[1].open();
     snapshot.begin_export().unwrap();
     let changes = [delete(1, 1), put(2, Some(Revision(2)), b"new", &[1]), put(10, None, b"", &[2])];
@@ -242,7 +245,7 @@ fn records_can_change_while_all_are_checked() {
     assert_eq!(copy.take(&next[0]).unwrap(), Taken::Applied);
     cluster.sharing[1].set_key(Some(key(7)));
     let checked = check_records(&mut copy.store.db, &snapshot.db, &cluster.sharing[1]);
-    assert!(matches!(checked.unwrap(), Checked::Good(_)));
+    assert!(matches!(checked.unwrap(), Verification::Good(_)));
     assert!(copy.check().unwrap());
     assert_eq!(cluster.store(1).commit(Revision(10), &[delete(2, 10)]).unwrap(), Revision(11));
 }
@@ -250,45 +253,49 @@ fn records_can_change_while_all_are_checked() {
 #[test]
 fn after_an_erasure_another_cluster_has_another_key() {
     let cluster = Cluster::new();
-    cluster.make(1..=3);
-    // Another replica of the second machine takes the erasure, and the commits before it.
+    cluster.create_records(1..=3);
+    // Another replica of the second machine applies the erasure, and the commits before it.
     let replica = cluster.machines[1].sharing();
     replica.set_key(Some(key(7)));
-    let mut its_copy = SharedCopy::open(&cluster.files[1].path(), Arc::clone(&replica)).unwrap();
+    let mut replica_copy =
+        SharedCopy::open(&cluster.files[1].path(), Arc::clone(&replica)).unwrap();
     let mut copy = cluster.copy(1);
-    // An engine does that when it is unsealed.
-    assert!(its_copy.check().unwrap() && copy.check().unwrap());
+    // An engine runs this check when it is unsealed.
+    assert!(replica_copy.check().unwrap() && copy.check().unwrap());
     let erased = cluster.store(0).erase().unwrap();
     assert_eq!(erased, Revision(4));
     assert!(cluster.sharing[0].key().is_none(), "the key is forgotten");
-    let before_it = cluster.copy(1).standing().unwrap();
-    assert!(matches!(before_it, Standing::Shared { head, .. } if head.revision == Revision(0)));
+    let before_erasure = cluster.copy(1).standing().unwrap();
+    assert!(
+        matches!(before_erasure, Standing::Shared { head, .. } if head.revision == Revision(0))
+    );
     assert!(cluster.machines[1].follow());
     assert_eq!(cluster.files[1].open().total().unwrap(), 0);
 
     cluster.sharing[0].set_key(Some(key(8)));
-    cluster.make(4..=5);
+    cluster.create_records(4..=5);
     for commit in cluster.copy(0).commits(erased).unwrap() {
-        // Neither replica may take the new cluster for a forgery because of the old key.
-        assert_eq!(its_copy.take(&commit).unwrap(), Taken::Applied);
+        // Neither replica may reject the new cluster as forged because of the old key.
+        assert_eq!(replica_copy.take(&commit).unwrap(), Taken::Applied);
         assert_eq!(copy.take(&commit).unwrap(), Taken::Known);
     }
     assert!(replica.key().is_none());
     replica.set_key(Some(key(8)));
-    assert!(its_copy.check().unwrap());
+    assert!(replica_copy.check().unwrap());
 }
 
 #[test]
-fn a_history_of_the_same_length_is_another_one() {
+fn different_history_of_the_same_length_is_detected() {
     let cluster = Cluster::new();
-    cluster.make(1..=3);
+    cluster.create_records(1..=3);
     assert!(cluster.machines[1].follow());
-    let (mut follower, mut copy) = (cluster.store(1), cluster.copy(1));
+    let mut follower = cluster.store(1);
+    let mut copy = cluster.copy(1);
     let (now, _) = follower.changes_since(Revision(0)).unwrap();
     assert_eq!(follower.changes_since(now).unwrap(), (now, Changes::These(vec![])));
 
     let other = Cluster::new();
-    other.make(4..=6);
+    other.create_records(4..=6);
     let last = other.copy(0).commits(Revision(2)).unwrap().remove(0);
     assert_eq!(copy.lost_by(last.head).unwrap(), Lost::Parted);
     copy.begin_replacement(1, CommitId([1; 16])).unwrap();
@@ -296,7 +303,7 @@ fn a_history_of_the_same_length_is_another_one() {
     copy.end_replacement(&last).unwrap();
     assert_eq!(follower.changes_since(now).unwrap(), (now, Changes::All));
     assert_eq!(follower.changes_since(now).unwrap(), (now, Changes::These(vec![])));
-    // Also if commits have followed by the time of the look.
+    // The same holds if more commits are made before the poll.
     let mut late = cluster.store(1);
     late.changes_since(now).unwrap();
     copy.begin_replacement(1, CommitId([1; 16])).unwrap();
@@ -309,19 +316,19 @@ fn a_history_of_the_same_length_is_another_one() {
 #[test]
 fn a_copy_knows_what_the_shared_store_has_lost() {
     let cluster = Cluster::new();
-    cluster.make(1..=4);
+    cluster.create_records(1..=4);
     let mut copy = cluster.copy(0);
     let commits = copy.commits(Revision(0)).unwrap();
     assert_eq!(copy.lost_by(commits[1].head).unwrap(), Lost::These(commits[2..].to_vec()));
     assert_eq!(copy.lost_by(commits[3].head).unwrap(), Lost::These(vec![]));
     let ahead = Head { revision: Revision(9), id: CommitId([1; 16]) };
     assert_eq!(copy.lost_by(ahead).unwrap(), Lost::These(vec![]));
-    let parted = Head { revision: Revision(2), ..ahead };
-    assert_eq!(copy.lost_by(parted).unwrap(), Lost::Parted);
+    let diverged = Head { revision: Revision(2), ..ahead };
+    assert_eq!(copy.lost_by(diverged).unwrap(), Lost::Parted);
 }
 
 #[test]
-fn old_commits_are_forgotten_by_number_and_by_size() {
+fn old_commits_are_pruned_by_count_and_size() {
     let cluster = Cluster::new();
     let copy = cluster.copy(0);
     let db = copy.store.db.unchecked_transaction().unwrap();
@@ -340,15 +347,15 @@ fn old_commits_are_forgotten_by_number_and_by_size() {
 }
 
 #[test]
-fn a_machine_keeps_its_key_when_it_leaves_and_publishes_anew() {
+fn key_survives_leaving_and_publishing_again() {
     let cluster = Cluster::new();
-    cluster.make(1..=3);
+    cluster.create_records(1..=3);
     cluster.store(0).erase().unwrap();
     cluster.sharing[0].set_key(Some(key(8)));
-    cluster.make(4..=5);
+    cluster.create_records(4..=5);
     cluster.copy(0).leave(true).unwrap();
     cluster.machines[0].publish(&cluster.sharing[0]).unwrap();
-    cluster.make(6..=6);
+    cluster.create_records(6..=6);
     assert_eq!(cluster.store(0).erase().unwrap(), Revision(8));
     assert!(cluster.sharing[0].key().is_none());
 }
@@ -356,7 +363,7 @@ fn a_machine_keeps_its_key_when_it_leaves_and_publishes_anew() {
 #[test]
 fn a_shared_store_that_is_lost_is_published_again() {
     let cluster = Cluster::new();
-    cluster.make(1..=3);
+    cluster.create_records(1..=3);
     let mut copy = cluster.copy(0);
     let Standing::Shared { machine, mark, head } = copy.standing().unwrap() else { panic!() };
     assert_eq!(copy.begin_publish(machine, mark).unwrap(), head);
@@ -364,7 +371,7 @@ fn a_shared_store_that_is_lost_is_published_again() {
     copy.abort_publish().unwrap();
     assert_eq!(copy.standing().unwrap(), Standing::Shared { machine, mark, head });
     cluster.machines[0].publish(&cluster.sharing[0]).unwrap();
-    cluster.make(4..=4);
+    cluster.create_records(4..=4);
     assert!(cluster.machines[1].follow());
     assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
 }

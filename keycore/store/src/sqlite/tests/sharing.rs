@@ -1,12 +1,12 @@
-//! Several handles at once: threads here, processes by running this test binary again.
+//! Concurrent access from threads and from processes. The processes are copies of this test binary.
 
 use std::process::Command;
 use std::thread;
 
 use super::*;
 
-/// Adds `count` to the number in record 1 by steps of one, as a replica would: read, decide,
-/// commit, again on conflict.
+/// Increments the number in record 1 `count` times, as a replica would: read, modify, commit, and
+/// retry on conflict.
 fn add(store: &mut SqliteStore, count: u32) {
     for _ in 0..count {
         loop {
@@ -37,7 +37,7 @@ fn threads_that_open_and_commit_at_once_lose_nothing() {
     let file = StoreFile::new();
     thread::scope(|scope| {
         for _ in 0..4 {
-            // Each makes the store if it is the first.
+            // The first thread creates the store.
             scope.spawn(|| add(&mut file.open(), 25));
         }
     });
@@ -78,7 +78,8 @@ fn child_of_the_test_above() {
 #[test]
 fn a_follower_sees_the_commits_of_others_and_of_itself() {
     let file = StoreFile::new();
-    let (mut one, mut two) = (file.open(), file.open());
+    let mut one = file.open();
+    let mut two = file.open();
     for round in 0..20 {
         let (writer, other) =
             if round % 3 == 0 { (&mut one, &mut two) } else { (&mut two, &mut one) };

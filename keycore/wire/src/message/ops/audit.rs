@@ -1,27 +1,29 @@
+//! Operations that return the audit key and the anchors of the audit logs.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
 use crate::message::words::plain;
 
-/// Asks for the cluster's audit key and the newest checkpoint of every replica's audit log. Needs a
-/// login. The reply contains no secret.
+/// Requests the cluster's audit key and the newest checkpoint of every replica's audit log.
+/// Requires a login. The reply contains no secret.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct AuditAnchors;
 
-/// Most anchors in one page.
+/// Maximum number of anchors in one page.
 pub const MAX_ANCHOR_PAGE: u16 = 512;
 
-/// Asks for the same as [`AuditAnchors`], page by page: a cluster of many machines has more anchors
-/// than one reply can hold. Needs a login.
+/// The paginated form of [`AuditAnchors`], because a large cluster has more anchors than fit in one
+/// reply. Requires a login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListAnchors {
-    /// The last replica of the previous page, or none for the first page.
+    /// The last replica of the previous page, or `None` for the first page.
     pub after: Option<u16>,
-    /// Most anchors that the client wants. It gets at most [`MAX_ANCHOR_PAGE`].
+    /// Maximum number of anchors to return, capped at [`MAX_ANCHOR_PAGE`].
     pub limit: u16,
 }
 
-/// One page of what audit logs are verified against.
+/// One page of audit anchors.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnchorPage {
     /// The cluster's audit key, and the anchors of this page.
@@ -30,15 +32,14 @@ pub struct AnchorPage {
     pub more: bool,
 }
 
-/// What audit logs are verified against.
+/// The audit key and anchors, against which audit logs are verified.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditAnchorList {
     /// The cluster.
     pub cluster: ClusterId,
     /// Its Ed25519 public key. The private key signs checkpoints and nothing else.
     pub public_key: [u8; 32],
-    /// The newest checkpoint of each replica that ever made one, in the order of the replicas'
-    /// numbers.
+    /// The latest checkpoint of each replica that has one, ordered by replica number.
     pub anchors: Vec<AuditAnchor>,
 }
 

@@ -1,3 +1,5 @@
+//! Operations that create, list, verify and restore backups.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
@@ -8,16 +10,16 @@ use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
-/// Most bytes of a backup file in one request.
+/// Maximum number of bytes of a backup file in one request.
 pub const MAX_BACKUP_CHUNK: usize = 64 * 1024;
 
-/// Most backups in one page.
+/// Maximum number of backups in one page.
 pub const MAX_BACKUP_PAGE: u16 = 64;
 
-/// Makes a backup now and verifies it, then deletes the oldest ones beyond the number to be kept.
-/// The engine's configuration names the directory, the recipients and that number. Needs the role
-/// admin. The reply comes when the backup is on the disk, which takes seconds for a hundred
-/// thousand keys.
+/// Creates and verifies a backup, then deletes the oldest backups beyond the retention count. The
+/// engine's configuration sets the directory, the recipients and that count. Requires the admin
+/// role. The reply is sent once the backup is on disk, which takes seconds for a hundred thousand
+/// keys.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct BackupCreate;
 
@@ -39,47 +41,49 @@ impl Approved for BackupCreate {
     }
 }
 
-/// Lists the backups in the engine's directory in the order of their names, and so of their times.
-/// Needs the role admin.
+/// Lists the backups in the engine's directory by name, which is also chronological order. Requires
+/// the admin role.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct BackupList {
-    /// The last name of the previous page, or none for the first page.
+    /// The last name of the previous page, or `None` for the first page.
     pub after: Option<String>,
-    /// Most entries that the client wants. It gets at most [`MAX_BACKUP_PAGE`].
+    /// Maximum number of entries to return, capped at [`MAX_BACKUP_PAGE`].
     pub limit: u16,
 }
 
-/// What is known of a backup without decrypting it.
+/// Metadata of a backup, readable without decrypting it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupInfo {
     /// The file's name in the engine's directory.
     pub name: String,
     /// The file's length in bytes.
     pub size: u64,
-    /// What is in it.
+    /// Summary of its contents.
     pub content: Box<BackupContent>,
     /// Fingerprints of the recipients: the first 16 hexadecimal digits of the SHA-256 of `age1…`.
     pub recipients: Vec<String>,
-    /// SHA-256 of everything behind the header, in hexadecimal.
+    /// SHA-256 of everything after the header, in hexadecimal.
     pub payload_sha256: String,
 }
 
 impl BackupInfo {
-    /// Returns the description for the audit log, by which the file can be recognized.
+    /// Returns a description that identifies the file in the audit log.
     pub fn summary(&self) -> String {
-        let (name, records, hash) = (&self.name, self.content.records, &self.payload_sha256);
+        let name = &self.name;
+        let records = self.content.records;
+        let hash = &self.payload_sha256;
         format!("{name} with {records} records, payload SHA-256 {hash}")
     }
 }
 
-/// What a backup holds.
+/// Summary of a backup's contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupContent {
-    /// The cluster whose backup it is.
+    /// The cluster that was backed up.
     pub cluster: ClusterId,
     /// The revision of the store that the backup contains.
     pub revision: u64,
-    /// When it was made.
+    /// When it was created.
     pub made_at: UnixMillis,
     /// The version of the engine that made it.
     pub engine: String,
@@ -92,7 +96,7 @@ pub struct BackupContent {
 }
 
 impl BackupContent {
-    /// Returns the description that the audit log has of a verified or restored backup.
+    /// Returns the description of a verified or restored backup for the audit log.
     pub fn summary(&self) -> String {
         format!("cluster {} at revision {}", self.cluster, self.revision)
     }
@@ -109,17 +113,17 @@ pub struct BackupPage {
     pub more: bool,
 }
 
-/// Begins to verify a backup. Its bytes follow on this connection, in requests of the type
-/// [`BackupChunk`]. Needs the role admin.
+/// Begins to verify a backup. Its bytes follow on this connection, in [`BackupChunk`] requests.
+/// Requires the admin role.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackupVerify {
     /// The identity of one of the backup's recipients: `AGE-SECRET-KEY-1…`.
     pub identity: Secret,
 }
 
-/// Begins to restore a backup. Its bytes follow on this connection, in requests of the type
-/// [`BackupChunk`]. Needs the state `Uninitialized`. Anybody who can open the socket may do it,
-/// once. An earlier restore that was not completed is undone.
+/// Begins to restore a backup. Its bytes follow on this connection, in [`BackupChunk`] requests.
+/// Requires the state `Uninitialized`. Anyone who can open the socket may call it, once. An earlier
+/// restore that was not completed is rolled back.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackupRestore {
     /// The identity of one of the backup's recipients: `AGE-SECRET-KEY-1…`.
@@ -138,8 +142,8 @@ pub struct BackupChunk<'a> {
     pub bytes: &'a [u8],
 }
 
-/// Ends the backup that is verified or restored on this connection. When this is answered, the
-/// restored cluster exists.
+/// Finishes the verification or restore on this connection. After a restore, the cluster exists by
+/// the time of the reply.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct BackupEnd;
 
@@ -151,10 +155,10 @@ impl Described for BackupEnd {
     }
 }
 
-/// Ends the backup that is restored on this connection, and sets what unseals its cluster from now
-/// on: the secret in the engine's configuration, or new custodians' shares. The shares are only in
-/// this reply, and the engine is sealed until they are given to it. [`BackupEnd`] does the same
-/// with the configured secret, which it takes for a key if it looks like one.
+/// Finishes the restore on this connection, and sets the cluster's unseal method: the secret in the
+/// engine's configuration, or new custodian shares. The shares appear only in this reply, and the
+/// engine stays sealed until they are submitted. [`BackupEnd`] does the same with the configured
+/// secret, which it treats as a key if it looks like one.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct BackupEndBy {
     /// The method.

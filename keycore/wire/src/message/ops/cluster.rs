@@ -1,3 +1,5 @@
+//! Operations that initialize and activate a cluster, and report its state.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
@@ -9,7 +11,7 @@ use crate::refusal::Refusal;
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
-/// State of a cluster, in CloudHSM's words.
+/// State of a cluster, named as in CloudHSM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterState {
     /// The store is empty.
@@ -23,7 +25,7 @@ pub enum ClusterState {
 }
 
 impl ClusterState {
-    /// Returns the word that people read.
+    /// Returns the display name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Uninitialized => "uninitialized",
@@ -34,7 +36,7 @@ impl ClusterState {
     }
 }
 
-/// Asks for the cluster's and this engine's state. Needs no login.
+/// Requests the cluster's and this engine's state. Requires no login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ClusterInfo;
 
@@ -60,8 +62,7 @@ pub struct ClusterStatus {
     pub users: u32,
     /// Keys in the cluster.
     pub keys: u64,
-    /// The self-test that failed, if one did. The engine then only answers questions about its own
-    /// state.
+    /// The self-test that failed, if one did. The engine then only answers status requests.
     pub failed_self_test: Option<String>,
     /// The backup that the cluster was restored from, if it was.
     pub restored: Option<Box<RestoredFrom>>,
@@ -69,18 +70,18 @@ pub struct ClusterStatus {
     pub backups: Option<Box<BackupHealth>>,
     /// How the cluster is unsealed, once it has a cluster key.
     pub unseal: Option<Box<UnsealStatus>>,
-    /// Where the answering engine runs, if its configuration says so.
+    /// The answering engine's zone, if one is configured.
     pub zone: Option<ZoneName>,
     /// Open connections to the answering engine, including this one.
     pub connections: u32,
     /// How many of these connections are logged in.
     pub sessions: u32,
-    /// The certificate that the engines show on the network, once it is set; none while the engine
-    /// is sealed.
+    /// The TLS certificate that the engines present to network clients; `None` if it is not set or
+    /// the engine is sealed.
     pub certificate: Option<Box<ClusterCertificateStatus>>,
 }
 
-/// Which backup a cluster was restored from.
+/// The backup that a cluster was restored from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredFrom {
     /// The revision of the store in the backup. Later changes are lost.
@@ -104,26 +105,25 @@ pub struct BackupHealth {
     pub failure: String,
 }
 
-/// Asks what stops the answering engine from working. Needs no login, and costs the engine next to
-/// nothing.
+/// Requests the answering engine's current problems. Requires no login, and is very cheap.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct EngineHealth;
 
-/// What stops an engine from working at the moment.
+/// The problems that currently stop an engine from working.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineTroubles {
-    /// The refusals that requests get while the troubles last: a full disk, a store or an audit log
-    /// that fails, a failed self-test, a sealed engine. Empty if the engine works.
+    /// The refusals that requests currently get, for example because of a full disk, a failing
+    /// store or audit log, a failed self-test or a sealed engine. Empty if the engine is healthy.
     pub troubles: Vec<Refusal>,
 }
 
-/// Makes the cluster key, and seals it with the secret in the engine's configuration. Needs the
-/// state `Uninitialized`. Anybody who can open the socket may do it, once.
+/// Generates the cluster key, and seals it with the secret in the engine's configuration. Requires
+/// the state `Uninitialized`. Anyone who can open the socket may call it, once.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct InitializeCluster;
 
-/// Makes the first admin. Needs the state `Initialized`. Anybody who can open the socket may do it,
-/// once.
+/// Creates the first admin. Requires the state `Initialized`. Anyone who can open the socket may
+/// call it, once.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ActivateCluster {
     /// The first admin's name.

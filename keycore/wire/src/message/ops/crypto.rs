@@ -1,3 +1,5 @@
+//! General-purpose cryptographic operations: sign, verify, encrypt, decrypt and digest.
+
 use serde::{Deserialize, Serialize};
 
 use crate::hex::Hex;
@@ -8,12 +10,12 @@ use crate::message::request::Done;
 use crate::message::words::{About, Approved, Described, Target, Words};
 use crate::secret::Secret;
 
-/// Longest input of a signature, a digest or a cipher, in bytes. The caller has to hash longer data
-/// itself, or to cut it.
+/// Maximum input length of a signature, digest or cipher, in bytes. The caller has to hash or split
+/// longer data.
 pub const MAX_CRYPTO_INPUT: usize = 64 * 1024;
 
-/// Signs, or makes an authentication code, with any mechanism that the key's algorithm supports.
-/// The key needs `sign`.
+/// Creates a signature or MAC with any mechanism that the key's algorithm supports. The key needs
+/// `sign`.
 ///
 /// Refused with `MechanismNotOffered` if the key does not support the mechanism, and for RSA with
 /// SHA-1 and SHA-224.
@@ -21,7 +23,7 @@ pub const MAX_CRYPTO_INPUT: usize = 64 * 1024;
 pub struct SignData<'a> {
     /// The key.
     pub key: KeyId,
-    /// How the signature is made.
+    /// The signature or MAC algorithm.
     pub mechanism: SignMechanism,
     /// Whether `data` is the message's digest; for RSA and ECDSA.
     pub prehashed: bool,
@@ -57,7 +59,7 @@ impl Approved for SignData<'_> {
     }
 }
 
-/// Whose signature is verified.
+/// The key that a signature is verified with.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum Signer<'a> {
     /// A key of the engine, which needs `verify`.
@@ -66,13 +68,13 @@ pub enum Signer<'a> {
     PublicKey(#[serde(borrow, with = "serde_bytes")] &'a [u8]),
 }
 
-/// Verifies a signature or an authentication code. Refused with `WrongSignature` if it is wrong.
+/// Verifies a signature or MAC. Refused with `WrongSignature` if it is invalid.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VerifyData<'a> {
     /// The key that it is verified with.
     #[serde(borrow)]
     pub signer: Signer<'a>,
-    /// How it was made.
+    /// The signature or MAC algorithm.
     pub mechanism: SignMechanism,
     /// Whether `data` is the message's digest; for RSA and ECDSA.
     pub prehashed: bool,
@@ -96,16 +98,16 @@ impl Described for VerifyData<'_> {
     }
 }
 
-/// Encrypts. The key needs `encrypt`.
+/// Encrypts data. The key needs `encrypt`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Encrypt<'a> {
-    /// The key. Of an RSA key pair, the public half encrypts.
+    /// The key. For an RSA key pair, the public key is used.
     pub key: KeyId,
-    /// How the data is encrypted.
+    /// The cipher and its parameters.
     #[serde(borrow)]
     pub mechanism: CipherMechanism<'a>,
-    /// Initialization vector of CBC and CTR, 16 bytes. If it is empty, the engine makes one, which
-    /// is better. Always empty for GCM.
+    /// Initialization vector of CBC and CTR, 16 bytes. If it is empty, the engine generates one,
+    /// which is recommended. Always empty for GCM.
     #[serde(borrow, with = "serde_bytes")]
     pub iv: &'a [u8],
     /// At most [`MAX_CRYPTO_INPUT`] bytes.
@@ -123,11 +125,12 @@ impl Described for Encrypt<'_> {
 
 impl Approved for Encrypt<'_> {
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        cipher(words.line("key", self.key), &self.mechanism, self.iv).line_sha256("data", self.data)
+        describe_cipher(words.line("key", self.key), &self.mechanism, self.iv)
+            .line_sha256("data", self.data)
     }
 }
 
-/// What was encrypted.
+/// The result of an encryption.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ciphertext {
     /// Initialization vector: 12 bytes for GCM, 16 for CBC and CTR, otherwise empty.
@@ -138,13 +141,13 @@ pub struct Ciphertext {
     pub bytes: Vec<u8>,
 }
 
-/// Decrypts. The key needs `decrypt`. Refused with `DecryptionFailed`, whatever is wrong with the
-/// ciphertext.
+/// Decrypts data. The key needs `decrypt`. Refused with `DecryptionFailed`, whatever is wrong with
+/// the ciphertext.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Decrypt<'a> {
     /// The key.
     pub key: KeyId,
-    /// How it was encrypted.
+    /// The cipher and its parameters.
     #[serde(borrow)]
     pub mechanism: CipherMechanism<'a>,
     /// The initialization vector, as `Encrypt` returned it.
@@ -165,18 +168,19 @@ impl Described for Decrypt<'_> {
 
 impl Approved for Decrypt<'_> {
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        cipher(words.line("key", self.key), &self.mechanism, self.iv).line_sha256("data", self.data)
+        describe_cipher(words.line("key", self.key), &self.mechanism, self.iv)
+            .line_sha256("data", self.data)
     }
 }
 
-/// What was decrypted.
+/// The result of a decryption.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Plaintext {
     /// The bytes.
     pub bytes: Secret,
 }
 
-/// Hashes.
+/// Hashes data.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Digest<'a> {
     /// The hash function.
@@ -202,8 +206,8 @@ pub struct DigestValue {
     pub bytes: Vec<u8>,
 }
 
-/// Adds to the text for approvers how data is encrypted.
-pub(crate) fn cipher<'a>(
+/// Adds the cipher and its parameters to an approval text.
+pub(crate) fn describe_cipher<'a>(
     words: Words<'a>,
     mechanism: &CipherMechanism<'a>,
     iv: &[u8],

@@ -1,10 +1,12 @@
+//! The `DeleteKey` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
 use crate::message::request::Done;
 use crate::message::words::{About, Approved, Described, Words};
 
-/// Deletes a key of the user, on all replicas, for good. Refused with `NotFound`, and with
+/// Permanently deletes one of the user's keys on all replicas. Refused with `NotFound`, and with
 /// `AttributeFixed` for every version of a key that keeps its versions.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct DeleteKey {

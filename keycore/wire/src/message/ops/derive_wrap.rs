@@ -1,3 +1,5 @@
+//! Operations that derive, wrap and unwrap keys.
+
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::KeyAlgorithm;
@@ -7,20 +9,20 @@ use crate::message::ops::generate_key::KeyInfo;
 use crate::message::ops::generate_key::KeyTemplate;
 use crate::message::words::{About, Approved, Described, Words};
 
-/// Longest wrapped key, in bytes: the longest private key, and what wrapping adds to it.
+/// Maximum length of a wrapped key, in bytes: the longest private key plus the wrapping overhead.
 pub const MAX_WRAPPED: usize = 12 * 1024;
 
-/// Derives a secret key from another key, which needs `derive`. The new key belongs to the user who
-/// asks. It counts as imported, because the other party of a key agreement knows it, too.
+/// Derives a secret key from another key, which needs `derive`. The new key belongs to the caller.
+/// It counts as imported, because the other party of a key agreement knows it, too.
 ///
-/// Repeated requests, labels and attributes are treated as by `GenerateKey`.
+/// Retries, labels and attributes are handled as in `GenerateKey`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DeriveKey<'a> {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// The key to derive from.
     pub key: KeyId,
-    /// How the key is derived.
+    /// The derivation algorithm and its parameters.
     #[serde(borrow)]
     pub mechanism: DeriveMechanism<'a>,
     /// Type of the new key: AES or generic secret.
@@ -40,7 +42,7 @@ impl Described for DeriveKey<'_> {
 
 impl Approved for DeriveKey<'_> {
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        let words = derivation(words.line("key", self.key), &self.mechanism);
+        let words = describe_derivation(words.line("key", self.key), &self.mechanism);
         self.template.approval(words.line("algorithm", self.algorithm))
     }
 }
@@ -48,11 +50,11 @@ impl Approved for DeriveKey<'_> {
 /// Wraps a key that is `extractable` under one that has `wrap`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct WrapKey {
-    /// The wrapping key. Of an RSA key pair, the public half wraps.
+    /// The wrapping key. For an RSA key pair, the public key is used.
     pub wrapping: KeyId,
-    /// The key to wrap. What is wrapped is a secret key's bytes, or a private key's PKCS#8.
+    /// The key to wrap. A secret key is wrapped as raw bytes, a private key as PKCS#8.
     pub key: KeyId,
-    /// How the key is wrapped.
+    /// The wrapping algorithm.
     pub mechanism: WrapMechanism,
 }
 
@@ -94,7 +96,7 @@ pub enum KeyForm {
 }
 
 impl KeyForm {
-    /// Returns the words for it that approvers read.
+    /// Returns the description used in approval texts.
     fn description(self) -> &'static str {
         match self {
             Self::Pkcs8 => "a private key in PKCS#8",
@@ -107,14 +109,14 @@ impl KeyForm {
 /// Imports a key that is wrapped under a key with `unwrap`. Refused with `DecryptionFailed`,
 /// whatever is wrong with the wrapped key.
 ///
-/// Repeated requests, labels and attributes are treated as by `GenerateKey`.
+/// Retries, labels and attributes are handled as in `GenerateKey`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UnwrapKey<'a> {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// The key that it is wrapped under.
     pub unwrapping: KeyId,
-    /// How it was wrapped.
+    /// The wrapping algorithm.
     pub mechanism: WrapMechanism,
     /// Type of the wrapped key.
     pub form: KeyForm,
@@ -145,8 +147,8 @@ impl Approved for UnwrapKey<'_> {
     }
 }
 
-/// Adds to the text for approvers how a key is derived.
-fn derivation<'a>(words: Words<'a>, mechanism: &DeriveMechanism<'a>) -> Words<'a> {
+/// Adds the derivation algorithm and its parameters to an approval text.
+fn describe_derivation<'a>(words: Words<'a>, mechanism: &DeriveMechanism<'a>) -> Words<'a> {
     let words = words.line("mechanism", mechanism);
     match mechanism {
         DeriveMechanism::Ecdh { peer } => words.line_sha256("peer", peer),

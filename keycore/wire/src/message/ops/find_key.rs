@@ -1,3 +1,5 @@
+//! The `FindKey` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{KeyId, SpkiSha256};
@@ -5,7 +7,7 @@ use crate::message::ops::generate_key::KeyInfo;
 use crate::message::words::{About, Described};
 use crate::names::KeyLabel;
 
-/// Names one key of the user who asks.
+/// Selects one of the caller's keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeySelector {
     /// By its id.
@@ -16,7 +18,8 @@ pub enum KeySelector {
     SpkiSha256(SpkiSha256),
 }
 
-/// Finds a key of the user. Refused with `NotFound` if there is none, or if it is another user's.
+/// Finds one of the user's keys. Refused with `NotFound` if there is none, or if it is another
+/// user's.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct FindKey {
     /// The key.

@@ -1,21 +1,23 @@
+//! The `GenerateKey` operation, and the types that describe keys.
+
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::KeyAlgorithm;
 use crate::attribute::{Attribute, AttributeTemplate, Attributes};
 use crate::ids::{IdempotencyKey, KeyId, SpkiSha256, UserId};
-use crate::message::ops::share_key::sharees;
+use crate::message::ops::share_key::deserialize_sharees;
 use crate::message::words::{About, Approved, Described, Words};
 use crate::names::{KeyLabel, UserName};
 use crate::session::UnixMillis;
 
-/// Makes a key or key pair that belongs to the user who asks. Needs the role crypto user.
+/// Generates a key or key pair owned by the caller. Requires the crypto user role.
 ///
-/// If it is sent again with the same idempotency key, the reply has the key that it made the first
-/// time. Refused with `AlreadyExists` if the user has a key with that label, and with
-/// `InvalidAttributes` if the attributes don't go together or don't fit the algorithm.
+/// A retry with the same idempotency key returns the key from the first attempt. Refused with
+/// `AlreadyExists` if the user has a key with that label, and with `InvalidAttributes` if the
+/// attributes are incompatible with each other or with the algorithm.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GenerateKey {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// Type and size.
     pub algorithm: KeyAlgorithm,
@@ -36,22 +38,21 @@ impl Described for GenerateKey {
 pub struct KeyTemplate {
     /// Unique among the user's keys.
     pub label: KeyLabel,
-    /// The attributes that shall be on. `trusted` can't be among them, because only an admin can
-    /// set it. Nor can `private`, `local`, `always-sensitive` and `never-extractable`, which the
-    /// engine sets.
+    /// The attributes to enable. `trusted` can't be among them, because only an admin can set it.
+    /// Nor can `private`, `local`, `always-sensitive` and `never-extractable`, which the engine
+    /// sets.
     pub attributes: Attributes,
-    /// How many of the key's users have to approve when it is changed, shared, wrapped, rotated or
+    /// Number of the key's users who must approve before it is changed, shared, wrapped, rotated or
     /// deleted, or unwraps another key: 2 to [`MAX_QUORUM`](crate::MAX_QUORUM). 0 and 1 mean none.
     pub quorum_management: u8,
-    /// How many have to approve when it signs, encrypts, decrypts or derives.
+    /// Number of users who must approve before it signs, encrypts, decrypts or derives.
     pub quorum_usage: u8,
-    /// What it demands of keys that it wraps.
+    /// The attributes that it requires of keys that it wraps.
     pub wrap_template: Option<AttributeTemplate>,
-    /// What it changes in keys that it unwraps.
+    /// The attributes that it applies to keys that it unwraps.
     pub unwrap_template: Option<AttributeTemplate>,
-    /// Crypto users whom it is shared with from the beginning; at most
-    /// [`MAX_SHARES`](crate::MAX_SHARES).
-    #[serde(deserialize_with = "sharees")]
+    /// Crypto users with whom it is initially shared; at most [`MAX_SHARES`](crate::MAX_SHARES).
+    #[serde(deserialize_with = "deserialize_sharees")]
     pub share_with: Vec<UserName>,
 }
 
@@ -59,18 +60,19 @@ impl Approved for KeyTemplate {
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
         let sharees: Vec<_> = self.share_with.iter().map(UserName::as_str).collect();
         let sharees = if sharees.is_empty() { "none".to_owned() } else { sharees.join(", ") };
-        let (change, usage) = (self.quorum_management, self.quorum_usage);
+        let change = self.quorum_management;
+        let usage = self.quorum_usage;
         words
             .line("new-label", &self.label)
             .line("new-attributes", self.attributes)
             .line("new-quorum", format_args!("{change} to change, {usage} to use"))
-            .line("new-wrap-template", template_words(self.wrap_template))
-            .line("new-unwrap-template", template_words(self.unwrap_template))
+            .line("new-wrap-template", describe_template(self.wrap_template))
+            .line("new-unwrap-template", describe_template(self.unwrap_template))
             .line("new-shares", sharees)
     }
 }
 
-fn template_words(template: Option<AttributeTemplate>) -> String {
+fn describe_template(template: Option<AttributeTemplate>) -> String {
     let none_or = |attributes: Attributes| match attributes.is_empty() {
         true => "none".to_owned(),
         false => attributes.to_string(),
@@ -110,24 +112,24 @@ pub struct KeyInfo {
     pub attributes: Attributes,
     /// SHA-256 of its SubjectPublicKeyInfo; none for a secret key.
     pub spki_sha256: Option<SpkiSha256>,
-    /// First bytes of a value by which equal keys can be recognized. For AES this is an encrypted
-    /// block of zeros. For others it is the SHA-1 of the public key (RFC 5280's subjectPublicKey)
-    /// or of the generic secret.
+    /// The key check value, for recognizing equal keys. For AES, the first bytes of an encrypted
+    /// block of zeros. Otherwise the first bytes of the SHA-1 of the public key (RFC 5280's
+    /// subjectPublicKey) or of the generic secret.
     pub check_value: [u8; 3],
     /// Number of approvals that are needed to change, share, wrap or delete it. 0 and 1 mean none.
     pub quorum_management: u8,
     /// Number of approvals that are needed to use it.
     pub quorum_usage: u8,
-    /// What it demands of keys that it wraps.
+    /// The attributes that it requires of keys that it wraps.
     pub wrap_template: Option<AttributeTemplate>,
-    /// What it changes in keys that it unwraps.
+    /// The attributes that it applies to keys that it unwraps.
     pub unwrap_template: Option<AttributeTemplate>,
-    /// The key that it replaced by a rotation.
+    /// The key that it replaced in a rotation.
     pub predecessor: Option<KeyId>,
     /// Set when the key was rotated. Until this time it still verifies, unwraps and decrypts. Then
     /// it is deleted, unless the time is [`KEPT_FOR_EVER`](crate::KEPT_FOR_EVER).
     pub retired_until: Option<UnixMillis>,
-    /// When it was made or imported.
+    /// When it was created or imported.
     pub created_at: UnixMillis,
 }
 

@@ -1,4 +1,5 @@
-//! Keys as programs find them: with the ids and labels that they gave, and with public keys.
+//! Operations on keys as applications see them: with application-assigned ids and labels, and with
+//! public keys.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,14 +10,14 @@ use crate::message::request::Done;
 use crate::message::words::{About, Approved, Described, Words, plain};
 use crate::names::KeyLabel;
 
-/// Names a key for programs. Users name their own keys.
+/// Sets the application-assigned id and label of one of the caller's keys.
 ///
 /// Refused with `AttributeFixed` if the key is not modifiable.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SetGivenNames {
     /// The key.
     pub key: KeyId,
-    /// Its names from now on.
+    /// The new names.
     pub names: GivenNames,
 }
 
@@ -34,7 +35,7 @@ impl Approved for SetGivenNames {
     }
 }
 
-/// What programs call a key.
+/// The application-assigned id and label of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GivenNames {
     /// `None`: the 16 bytes of the key's own id.
@@ -56,46 +57,46 @@ impl core::fmt::Display for GivenNames {
     }
 }
 
-/// Lists keys that the user may use, own ones and shared ones, a page at a time.
+/// Lists the keys that the user may use, owned or shared, a page at a time.
 ///
-/// They come in the order of their ids; with [`KeysWanted::ChangedSince`], in the order of their
-/// changes.
+/// Keys are ordered by id or, with [`KeysWanted::ChangedSince`], by the revision of their last
+/// change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListNamedKeys {
-    /// Which keys.
+    /// The filter.
     pub which: KeysWanted,
-    /// The last id of the previous page, or none for the first page.
+    /// The last id of the previous page, or `None` for the first page.
     pub after: Option<KeyId>,
-    /// Most entries that the client wants. It gets at most [`MAX_PAGE`](crate::MAX_PAGE), and fewer
-    /// if a reply would grow too long.
+    /// Maximum number of entries to return, capped at [`MAX_PAGE`](crate::MAX_PAGE), and fewer if a
+    /// reply would grow too long.
     pub limit: u16,
 }
 
-/// Which keys a list has.
+/// A filter for [`ListNamedKeys`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeysWanted {
-    /// All, without those of sessions.
+    /// All keys except session keys.
     All,
-    /// Those of them that were made, changed, named or shared after this revision, which an earlier
-    /// page named. The next page is asked for with the revision and the last id of this one.
+    /// Those that were created, changed, named or shared after this revision, taken from an earlier
+    /// page. To get the next page, pass the revision and the last id of the current one.
     ChangedSince(u64),
-    /// This one, if there is such a key.
+    /// The key with this id, if it exists.
     One(KeyId),
-    /// Those that programs find by this id, keys of this session included.
+    /// Keys with this application-visible id, including this session's keys.
     WithId(GivenId),
-    /// Those that programs find by this label, keys of this session included. A key that was
-    /// rotated is not found by its own label any more.
+    /// Keys with this application-visible label, including this session's keys. A rotated key no
+    /// longer matches its own label.
     WithLabel(GivenLabel),
-    /// The keys of the session that asks.
+    /// The keys of the calling session.
     OfSession,
 }
 
-/// A key with what programs ask for.
+/// A key with its application-assigned names and its public key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NamedKey {
     /// Its properties.
     pub info: KeyInfo,
-    /// What programs call it.
+    /// Its application-assigned names.
     pub names: GivenNames,
     /// DER SubjectPublicKeyInfo; empty for a secret key.
     #[serde(with = "serde_bytes")]
@@ -109,17 +110,17 @@ pub struct NamedKeyPage {
     pub keys: Vec<NamedKey>,
     /// Whether more entries follow the last one.
     pub more: bool,
-    /// The list is complete up to this revision: whoever has all pages of
-    /// [`All`](KeysWanted::All) asks for what has [`ChangedSince`](KeysWanted::ChangedSince) the
-    /// revision of the first one.
+    /// The list is complete up to this revision. After reading all pages of
+    /// [`All`](KeysWanted::All), a client polls with [`ChangedSince`](KeysWanted::ChangedSince) and
+    /// the first page's revision.
     pub revision: u64,
-    /// Number of keys that `All` lists. If it is lower than what the client knows with the changed
-    /// ones, some were deleted.
+    /// Number of keys that `All` lists. If the client knows more keys after applying the changes,
+    /// some were deleted.
     pub total: u64,
 }
 
-/// Makes a key of the session permanent, under a label that no permanent key of the user has. Its
-/// id stays.
+/// Makes a session key permanent, under a label that no permanent key of the user has. Its id is
+/// unchanged.
 ///
 /// Refused with `NotFound` if it is not a key of this session, with `AttributeFixed` if it is not
 /// modifiable, and with `AlreadyExists` if the user has a key with that label or with the same key
@@ -128,7 +129,7 @@ pub struct NamedKeyPage {
 pub struct KeepKey {
     /// The key.
     pub key: KeyId,
-    /// Its label from now on.
+    /// The new label.
     pub label: KeyLabel,
 }
 

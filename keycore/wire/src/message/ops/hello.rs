@@ -1,3 +1,5 @@
+//! The `Hello` operation, which negotiates the protocol version.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
@@ -10,7 +12,7 @@ pub const MAGIC: [u8; 4] = *b"HSMK";
 /// The protocol version of this crate.
 pub const VERSION: u16 = 1;
 
-/// First request on every connection. It says which protocol versions the client speaks.
+/// The first request on every connection. It states which protocol versions the client supports.
 ///
 /// Refused with `UnsupportedVersion` if client and engine have no version in common. If anything
 /// else is sent first, that is refused with `HelloExpected`.
@@ -18,9 +20,9 @@ pub const VERSION: u16 = 1;
 pub struct Hello<'a> {
     /// Always [`MAGIC`].
     pub magic: [u8; 4],
-    /// Lowest version that the client speaks.
+    /// Lowest version that the client supports.
     pub min_version: u16,
-    /// Highest version that the client speaks.
+    /// Highest version that the client supports.
     pub max_version: u16,
     /// Name and version of the client program, for the engine's log; at most 64 bytes are kept.
     pub client: &'a str,
@@ -36,7 +38,7 @@ impl<'a> Hello<'a> {
 /// The engine's reply to a hello.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HelloReply {
-    /// The version that both speak from now on: the highest that both know.
+    /// The negotiated version: the highest that both sides support.
     pub version: u16,
     /// The cluster, once it is initialized.
     pub cluster: Option<ClusterId>,
@@ -51,9 +53,10 @@ pub struct HelloReply {
 /// Limits of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Longest frame either side may send, header included, in bytes.
+    /// Maximum size of a frame that either side may send, header included, in bytes.
     pub max_frame: u32,
-    /// Most requests that may wait for a reply. Further ones are refused with `TooManyInFlight`.
+    /// Maximum number of requests that may wait for a reply. Further ones are refused with
+    /// `TooManyInFlight`.
     pub max_in_flight: u16,
 }
 

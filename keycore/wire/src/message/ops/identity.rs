@@ -1,3 +1,5 @@
+//! Operations on the cluster's TLS certificate.
+
 use core::net::IpAddr;
 
 use serde::{Deserialize, Deserializer, Serialize};
@@ -8,13 +10,13 @@ use crate::message::ops::cluster::ClusterStatus;
 use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::session::UnixMillis;
 
-/// Most names in a request for the cluster's certificate.
+/// Maximum number of names in a request for the cluster's certificate.
 pub const MAX_CLUSTER_NAMES: usize = 32;
 
-/// Most certificates in the cluster's chain.
+/// Maximum number of certificates in the cluster's chain.
 pub const MAX_CLUSTER_CHAIN: usize = 8;
 
-/// Longest chain and trust anchor together, in bytes of DER.
+/// Maximum total size of the chain and the trust anchor, in bytes of DER.
 pub const MAX_CLUSTER_CERTIFICATES: usize = 16 * 1024;
 
 /// A name by which clients reach the engines: a subject alternative name (RFC 5280, section
@@ -27,9 +29,9 @@ pub enum ClusterName {
     Ip(IpAddr),
 }
 
-/// Asks for a certification request for the cluster's identity key. The first such request makes
-/// the key. Before the cluster is active, anybody who can open the socket may ask; afterwards only
-/// an admin.
+/// Returns a certification request for the cluster's identity key, which the first call generates.
+/// Before the cluster is active, anyone who can open the socket may call it; afterwards only an
+/// admin.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterCsr {
     /// The names for the certificate; at most [`MAX_CLUSTER_NAMES`].
@@ -45,14 +47,14 @@ pub struct CertificationRequest {
     pub der: Vec<u8>,
 }
 
-/// Sets the certificate that the engines show to clients on the network, and the CA that both sides
+/// Sets the certificate that the engines present to network clients, and the CA that both sides
 /// trust. Replaces earlier ones. Before the cluster is active, anybody who can open the socket may
 /// do it; afterwards only an admin.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SetClusterCertificate {
-    /// X.509 in DER: the certificate of the cluster's identity key, then those above it without the
-    /// root; 1 to [`MAX_CLUSTER_CHAIN`].
-    #[serde(deserialize_with = "chain")]
+    /// X.509 in DER: the certificate of the cluster's identity key, then the intermediates, without
+    /// the root; 1 to [`MAX_CLUSTER_CHAIN`].
+    #[serde(deserialize_with = "deserialize_chain")]
     pub chain: Vec<Vec<u8>>,
     /// The self-signed CA certificate, in DER. With the chain at most [`MAX_CLUSTER_CERTIFICATES`]
     /// bytes.
@@ -83,12 +85,12 @@ impl Approved for SetClusterCertificate {
     }
 }
 
-/// The certificate that the cluster has.
+/// Summary of the cluster's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterCertificateStatus {
     /// The subject, in the order of the certificate: `CN=…`.
     pub subject: String,
-    /// The last moment at which it is valid.
+    /// The end of its validity period.
     pub not_after: UnixMillis,
     /// SHA-256 of the certificate in DER.
     pub sha256: [u8; 32],
@@ -96,10 +98,9 @@ pub struct ClusterCertificateStatus {
     pub trust_anchor_sha256: [u8; 32],
 }
 
-/// Reads a chain. Allocates memory only for certificates that are there, whatever length the chain
-/// claims to have.
-fn chain<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Vec<u8>>, D::Error> {
-    let chain = at_most::<MAX_CLUSTER_CHAIN, ByteBuf, D>(source)?;
+/// Deserializes a chain of at most [`MAX_CLUSTER_CHAIN`] certificates.
+fn deserialize_chain<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Vec<u8>>, D::Error> {
+    let chain = at_most::<MAX_CLUSTER_CHAIN, ByteBuf, D>(deserializer)?;
     Ok(chain.into_iter().map(ByteBuf::into_vec).collect())
 }
 

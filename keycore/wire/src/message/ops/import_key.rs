@@ -1,3 +1,5 @@
+//! The `ImportKey` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::IdempotencyKey;
@@ -6,19 +8,19 @@ use crate::message::ops::generate_key::KeyTemplate;
 use crate::message::words::{About, Described};
 use crate::secret::Secret;
 
-/// Longest private key that can be imported, in bytes of DER: RSA-4096 takes about 2,400, ML-DSA-87
-/// 4,950.
+/// Maximum length of a private key that can be imported, in bytes of DER: RSA-4096 takes about
+/// 2,400, ML-DSA-87 4,950.
 pub const MAX_PKCS8: usize = 8192;
 
-/// Imports a key that was made elsewhere. It belongs to the user who asks.
+/// Imports a key that was generated elsewhere. The caller becomes its owner.
 ///
-/// Repeated requests and labels are treated as by `GenerateKey`. Refused with `AlreadyExists` if
-/// the user already has the same key pair, and with `InvalidKey` if it is not a valid key of a
-/// supported algorithm. An imported key wraps sensitive keys only if an admin trusts it, because
-/// the person who imported it may know it.
+/// Retries and labels are handled as in `GenerateKey`. Refused with `AlreadyExists` if the user
+/// already has the same key pair, and with `InvalidKey` if it is not a valid key of a supported
+/// algorithm. An imported key wraps sensitive keys only if an admin trusts it, because the person
+/// who imported it may know it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ImportKey {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// The properties of the new key.
     pub template: KeyTemplate,
@@ -34,7 +36,7 @@ impl Described for ImportKey {
     }
 }
 
-/// A key outside of an engine.
+/// Unencrypted key material.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PlainKey {
     /// A private key: unencrypted PKCS#8 (RFC 5958) in DER, at most [`MAX_PKCS8`] bytes; it names

@@ -1,4 +1,4 @@
-//! Operations of a client that acts for others, and says for whom.
+//! Operations for a client that acts on behalf of others, and names them in the audit log.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,31 +6,31 @@ use crate::ids::KeyId;
 use crate::mechanism::CipherMechanism;
 use crate::message::operations::Request;
 use crate::message::ops::crypto::{
-    Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, cipher,
+    Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, describe_cipher,
 };
 use crate::message::ops::sign::Signature;
 use crate::message::request::{Done, Operation};
 use crate::message::words::{About, Approved, Described, Words, plain};
 use crate::secret::Secret;
 
-/// Longest [`AuditContext`], all fields together, in bytes. A longer one is refused with
+/// Maximum length of [`AuditContext`], all fields together, in bytes. A longer one is refused with
 /// `Malformed`.
 pub const MAX_AUDIT_CONTEXT: usize = 24 * 1024;
 
-/// Longest data key, in bytes.
+/// Maximum length of a data key, in bytes.
 pub const MAX_DATA_KEY: u16 = 1024;
 
-/// For whom, and why, a client sends a request. All fields may be empty.
+/// On whose behalf, and why, a client sends a request. All fields may be empty.
 ///
-/// The engine writes it into the audit log, so it must hold no secret. It is the client's claim:
-/// it gives no rights, and approvers don't sign it.
+/// The engine writes it to the audit log, so it must contain no secret. It is only the client's
+/// claim: it grants no rights, and approvers don't sign it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuditContext<'a> {
     /// The service that the client offers, such as `kms`.
     pub service: &'a str,
-    /// What that service was asked to do, such as `Decrypt`.
+    /// The action requested of that service, such as `Decrypt`.
     pub action: &'a str,
-    /// Who asked for it, such as an ARN.
+    /// The service's caller, such as an ARN.
     pub principal: &'a str,
     /// The service's id of that request.
     pub request_id: &'a str,
@@ -39,7 +39,7 @@ pub struct AuditContext<'a> {
 }
 
 impl AuditContext<'_> {
-    /// Returns the bytes of all fields together.
+    /// Returns the total length of all fields, in bytes.
     pub fn size(&self) -> usize {
         let Self { service, action, principal, request_id, parameters } = self;
         service.len() + action.len() + principal.len() + request_id.len() + parameters.len()
@@ -70,10 +70,10 @@ impl<'a> Request<'a> {
 /// [`Encrypt`], with a context for its audit record.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct EncryptInContext<'a> {
-    /// For whom it is done.
+    /// The context for the audit record.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
-    /// What is done.
+    /// The operation.
     #[serde(borrow)]
     pub request: Encrypt<'a>,
 }
@@ -95,10 +95,10 @@ impl Approved for EncryptInContext<'_> {
 /// [`Decrypt`], with a context for its audit record.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DecryptInContext<'a> {
-    /// For whom it is done.
+    /// The context for the audit record.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
-    /// What is done.
+    /// The operation.
     #[serde(borrow)]
     pub request: Decrypt<'a>,
 }
@@ -120,10 +120,10 @@ impl Approved for DecryptInContext<'_> {
 /// [`SignData`], with a context for its audit record.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SignInContext<'a> {
-    /// For whom it is done.
+    /// The context for the audit record.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
-    /// What is done.
+    /// The operation.
     #[serde(borrow)]
     pub request: SignData<'a>,
 }
@@ -145,10 +145,10 @@ impl Approved for SignInContext<'_> {
 /// [`VerifyData`], with a context for its audit record.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct VerifyInContext<'a> {
-    /// For whom it is done.
+    /// The context for the audit record.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
-    /// What is done.
+    /// The operation.
     #[serde(borrow)]
     pub request: VerifyData<'a>,
 }
@@ -161,10 +161,10 @@ impl Described for VerifyInContext<'_> {
     }
 }
 
-/// Makes random bytes, and encrypts them with AES-GCM. The engine does not keep them.
+/// Generates a random data key, and encrypts it with AES-GCM. The engine does not store it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct GenerateDataKey<'a> {
-    /// For whom it is done.
+    /// The context for the audit record.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
     /// An AES key, which needs `encrypt`.
@@ -174,7 +174,7 @@ pub struct GenerateDataKey<'a> {
     pub aad: &'a [u8],
     /// 1 to [`MAX_DATA_KEY`] bytes.
     pub length: u16,
-    /// Whether the reply has the data key in plain, too.
+    /// Whether the reply also contains the plaintext data key.
     pub with_plaintext: bool,
 }
 
@@ -206,19 +206,19 @@ pub struct DataKey {
     pub plaintext: Option<Secret>,
 }
 
-/// Decrypts, and encrypts the plaintext again, which does not leave the engine. Needs the approvals
-/// that each of the two keys asks for.
+/// Decrypts data and encrypts it again, without the plaintext leaving the engine. Requires the
+/// approvals of both keys.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReEncrypt<'a> {
-    /// For whom it is done.
+    /// The context for the audit record.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
-    /// What is decrypted.
+    /// The decryption request.
     #[serde(borrow)]
     pub from: Decrypt<'a>,
     /// The key that encrypts, which needs `encrypt`.
     pub to: KeyId,
-    /// How it encrypts. The engine makes the initialization vector.
+    /// The cipher for the new ciphertext. The engine generates the initialization vector.
     #[serde(borrow)]
     pub mechanism: CipherMechanism<'a>,
 }
@@ -234,15 +234,15 @@ impl Described for ReEncrypt<'_> {
 
 impl Approved for ReEncrypt<'_> {
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        cipher(self.from.approval(words).line("to-key", self.to), &self.mechanism, &[])
+        describe_cipher(self.from.approval(words).line("to-key", self.to), &self.mechanism, &[])
     }
 }
 
-/// Puts an event of the client into the audit log. The record's operation is always `RecordEvent`,
-/// so it can't pass for something that the engine did.
+/// Writes a client's event to the audit log. The record's operation is always `RecordEvent`, so it
+/// can't be mistaken for something that the engine did.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RecordEvent<'a> {
-    /// What happened.
+    /// The event.
     #[serde(borrow)]
     pub context: AuditContext<'a>,
     /// The name of the error that the client answered with; empty for a success.

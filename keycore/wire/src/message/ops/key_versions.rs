@@ -1,4 +1,4 @@
-//! The versions of a key, and the state that they have in common.
+//! Operations on the versions of a key and their common state.
 
 use core::fmt;
 
@@ -10,8 +10,8 @@ use crate::message::ops::generate_key::KeyInfo;
 use crate::message::words::{About, Approved, Described, Words};
 use crate::session::UnixMillis;
 
-/// Most versions of a key. RSA-3072, RSA-4096 and ML-DSA keys have half as many, because a change
-/// of state writes all versions in one commit.
+/// Maximum number of versions of a key. RSA-3072, RSA-4096 and ML-DSA keys have half as many,
+/// because a change of state writes all versions in one commit.
 pub const MAX_KEY_VERSIONS: usize = 1000;
 
 /// The [`retired_until`](KeyInfo::retired_until) of a version that [`RotateAndKeep`] replaced.
@@ -20,19 +20,19 @@ pub const KEPT_FOR_EVER: UnixMillis = UnixMillis(u64::MAX);
 /// Whether a key, with all its versions, can be used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyState {
-    /// It does what its attributes allow.
+    /// The key can be used as its attributes allow.
     #[default]
     Enabled,
     /// Every use is refused with `KeyDisabled`.
     Disabled,
     /// Every use is refused with `KeyPendingDeletion`.
     PendingDeletion {
-        /// From when on the engines delete all versions.
+        /// The earliest time at which the engines delete all versions.
         at: UnixMillis,
     },
 }
 
-/// A change of a key's state. Each has no further effect when it is sent again.
+/// A change of a key's state. All changes are idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StateChange {
     /// Refused with `KeyPendingDeletion` while a deletion is pending.
@@ -61,7 +61,7 @@ impl fmt::Display for StateChange {
     }
 }
 
-/// Changes the state of a key of the user, and of all its older versions, in one commit.
+/// Changes the state of one of the user's keys, and of all its older versions, in one commit.
 ///
 /// Refused with `AttributeFixed` for an older version, and for a session key. Refused with
 /// `ChangedMeanwhile` if it would replace a state that the client has not seen.
@@ -71,8 +71,9 @@ pub struct SetKeyState {
     pub key: KeyId,
     /// The change.
     pub change: StateChange,
-    /// The [`revision`](KeyVersions::revision) that the client has read. A request that waited in a
-    /// frozen engine must not undo what was decided after it was repeated at another one.
+    /// The [`revision`](KeyVersions::revision) that the client last read. It prevents a request
+    /// that was delayed in a frozen engine from undoing changes made after its retry at another
+    /// engine.
     pub seen: u64,
 }
 
@@ -97,7 +98,7 @@ impl Approved for SetKeyState {
 /// Refused unless the key is enabled, and with `LimitReached` at [`MAX_KEY_VERSIONS`].
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RotateAndKeep {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// The newest version; it has to be `local`, `token` and `modifiable`.
     pub key: KeyId,
@@ -136,11 +137,12 @@ impl Described for ListKeyVersions {
 /// A key with its state and its versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyVersions {
-    /// The newest version. Unlike in lists of keys, it has its usages also while it is not enabled.
+    /// The newest version. Unlike in key lists, its usages are included even while it is not
+    /// enabled.
     pub current: KeyInfo,
     /// The state of all versions.
     pub state: KeyState,
-    /// Grows with each change of the state.
+    /// Increases with each change of the state.
     pub revision: u64,
     /// The versions that exist: the oldest first, `current` last.
     #[serde(deserialize_with = "crate::list::at_most::<MAX_KEY_VERSIONS, _, _>")]
@@ -150,9 +152,9 @@ pub struct KeyVersions {
 /// One version of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyVersion {
-    /// The id by which it is used.
+    /// The key id of this version.
     pub id: KeyId,
-    /// When it was made.
+    /// When it was created.
     pub created_at: UnixMillis,
 }
 

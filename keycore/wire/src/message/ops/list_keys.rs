@@ -1,18 +1,20 @@
+//! The `ListKeys` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::words::plain;
 
-/// Most entries in one page of a list.
+/// Maximum number of entries in one page of a list.
 pub const MAX_PAGE: u16 = 256;
 
 /// Lists the user's keys in the order of their ids, a page at a time.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListKeys {
-    /// The last id of the previous page, or none for the first page.
+    /// The last id of the previous page, or `None` for the first page.
     pub after: Option<KeyId>,
-    /// Most entries that the client wants. It gets at most [`MAX_PAGE`].
+    /// Maximum number of entries to return, capped at [`MAX_PAGE`].
     pub limit: u16,
 }
 

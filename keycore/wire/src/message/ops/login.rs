@@ -1,3 +1,5 @@
+//! Operations for logging in and out.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::UserId;
@@ -7,7 +9,7 @@ use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::{Role, UnixMillis};
 
-/// Longest session token, in bytes.
+/// Maximum length of a session token, in bytes.
 pub const MAX_SESSION_TOKEN: usize = 256;
 
 /// Logs the connection in. This replaces an earlier session of the connection.
@@ -40,11 +42,11 @@ pub struct Resume {
     pub token: SessionToken,
 }
 
-/// Logs the connection in as the user who has the uid of the client's process. Needs no password,
-/// and so no password hash.
+/// Logs the connection in by the uid of the client's process. Requires no password, and so no
+/// password hash.
 ///
-/// Works only over a Unix socket, where the kernel tells the engine the uid of the process
-/// (SO_PEERCRED). Refused with `BadCredentials` if the user does not have that uid.
+/// Works only over a Unix socket, where the kernel reports the peer's uid (SO_PEERCRED). Refused
+/// with `BadCredentials` if the user does not have that uid.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PeerLogin {
     /// The user.
@@ -81,7 +83,7 @@ impl Described for LoginChallenge {
 /// A challenge. It is valid for five minutes and one login, on every replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Challenge {
-    /// What is to be signed, byte for byte.
+    /// The exact text to sign.
     pub text: String,
 }
 
@@ -99,7 +101,7 @@ pub struct SignedLogin {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Logout;
 
-/// A secret that stands for a login until it expires; at most [`MAX_SESSION_TOKEN`] bytes.
+/// A bearer token that represents a login until it expires; at most [`MAX_SESSION_TOKEN`] bytes.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionToken(pub Secret);
@@ -109,11 +111,11 @@ pub struct SessionToken(pub Secret);
 pub struct SessionGrant {
     /// The user.
     pub user: UserId,
-    /// What the user may do.
+    /// The user's role.
     pub role: Role,
     /// Token for further logins, on this or another replica.
     pub token: SessionToken,
-    /// When the session ends, by the engine's clock.
+    /// When the session expires, by the engine's clock.
     pub expires_at: UnixMillis,
     /// Seconds until then, for clients whose clock differs.
     pub lifetime_secs: u32,

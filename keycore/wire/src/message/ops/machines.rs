@@ -1,18 +1,20 @@
+//! Operations on the machines of a cluster and their connection to the shared store.
+
 use serde::{Deserialize, Serialize};
 
 use crate::message::request::Done;
 use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::names::ZoneName;
 
-/// Most machines of a cluster.
+/// Maximum number of machines of a cluster.
 pub const MAX_MACHINES: usize = 64;
 
-/// Most engines of one machine. The engine `index` of a machine has the number
-/// `machine * ENGINES_OF_A_MACHINE + index` in the cluster, in audit logs and their anchors, too.
+/// Maximum number of engines per machine. Engine `index` of a machine has the cluster-wide number
+/// `machine * ENGINES_OF_A_MACHINE + index`, which audit logs and their anchors also use.
 pub const ENGINES_OF_A_MACHINE: u16 = 64;
 
-/// Asks for the machines of the cluster, and how far each has applied the changes. Needs a login.
-/// Clients learn the addresses of all engines by it.
+/// Lists the cluster's machines, with the revision that each has applied. Requires a login. Clients
+/// use it to discover the addresses of all engines.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListMachines;
 
@@ -23,30 +25,30 @@ pub struct MachineList {
     pub own: u16,
     /// The newest change that the answering engine has applied.
     pub revision: u64,
-    /// Whether the answering engine learns of changes on other machines.
+    /// Whether the answering engine receives updates from other machines.
     pub contact: Contact,
     /// All machines, by number; none if the cluster has no shared store.
     pub machines: Vec<MachineStatus>,
 }
 
-/// Whether an engine learns of changes on other machines.
+/// Whether an engine receives updates from other machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contact {
-    /// There are no others: the store is this machine's own.
+    /// There are no other machines: the store is local.
     Alone,
-    /// It does, within 100 ms.
+    /// It receives updates within 100 ms.
     InTouch,
-    /// It does not. It can't change anything, and goes on signing for some time.
+    /// It receives no updates. It can't change anything, but keeps signing for a limited time.
     CutOff {
-        /// For how long it has not learned anything, in seconds.
+        /// Seconds since the last update.
         since_secs: u32,
-        /// How long it goes on signing, in seconds; 0 if it does not sign any more.
+        /// Seconds until it stops signing; 0 if it has stopped.
         signs_for_secs: u32,
     },
-    /// The shared store has gone another way than this machine, and a person has to choose. It goes
-    /// on signing, and can't change anything.
+    /// The shared store and this machine's copy have diverged, and an operator has to choose
+    /// between them. The engine keeps signing, but can't change anything.
     Parted {
-        /// What happened.
+        /// The reason.
         why: String,
     },
 }
@@ -58,7 +60,7 @@ pub struct MachineStatus {
     pub machine: u16,
     /// Its host name.
     pub name: String,
-    /// Its zone, if its engines' configuration says so.
+    /// Its zone, if one is configured.
     pub zone: Option<ZoneName>,
     /// Addresses of its engines, as `tcp://host:port`.
     pub addresses: Vec<String>,
@@ -68,9 +70,9 @@ pub struct MachineStatus {
     pub engines: u16,
     /// How far its clock is ahead of that of the answering engine, in milliseconds.
     pub clock_ahead_millis: i64,
-    /// For how long nothing has been heard of it, in seconds.
+    /// Seconds since its last heartbeat.
     pub silent_secs: u32,
-    /// How long its engines go on signing when they are cut off, in seconds.
+    /// How long its engines keep signing when they are cut off, in seconds.
     pub stale_for_secs: u32,
 }
 
@@ -81,16 +83,16 @@ impl MachineStatus {
     }
 }
 
-/// Asks for the engine's contact with the shared store. Needs a login.
+/// Requests the status of the engine's connection to the shared store. Requires a login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct StoreHealth;
 
-/// An engine's contact with the shared store.
+/// Status of an engine's connection to the shared store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StoreStatus {
     /// Seconds until the engine stops using keys, unless it hears from the shared store. `None` if
-    /// the store is the machine's own.
+    /// the store is local.
     pub signs_for_secs: Option<u32>,
     /// Whether the engine gets updates, so that `signs_for_secs` does not run out.
     pub is_in_contact: bool,
@@ -100,8 +102,8 @@ pub struct StoreStatus {
     pub warning: Option<String>,
 }
 
-/// Forgets a machine that is gone for good: its entry, its uids of users, and the anchors of its
-/// audit logs. Needs the role admin. A machine that is in contact can't be forgotten.
+/// Removes a permanently retired machine: its entry, its users' peer uids, and the anchors of its
+/// audit logs. Requires the admin role. A machine that is still connected can't be removed.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ForgetMachine {
     /// Its number.

@@ -1,4 +1,4 @@
-//! Objects of a user that hold no secret: certificates, public keys, data.
+//! Operations on objects that hold no secret: certificates, public keys and data.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,19 +9,19 @@ use crate::message::request::Done;
 use crate::message::words::{About, Described, Target, Words, plain};
 use crate::session::UnixMillis;
 
-/// Largest value of an object together with its further attributes, in bytes.
+/// Maximum size of an object's value plus its extra attributes, in bytes.
 pub const MAX_OBJECT: usize = 16 * 1024;
 
-/// Most further attributes of an object.
+/// Maximum number of extra attributes of an object.
 pub const MAX_OBJECT_ATTRIBUTES: usize = 64;
 
-/// Stores an object that belongs to the user who asks. Needs the role crypto user.
+/// Stores an object that belongs to the caller. Requires the crypto user role.
 ///
-/// If it is sent again with the same idempotency key, the reply has the object that it made the
-/// first time. Names need not be unique.
+/// A retry with the same idempotency key returns the object from the first attempt. Names need not
+/// be unique.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CreateObject {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// The object.
     pub content: ObjectContent,
@@ -31,19 +31,19 @@ impl Described for CreateObject {
     type Reply = ObjectInfo;
 
     fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        self.content.about(reply.map(|made| made.id))
+        self.content.about(reply.map(|created| created.id))
     }
 }
 
-/// Replaces the content of an object. Refused with `ChangedMeanwhile` if somebody else has changed
-/// it since the client read it, and with `InvalidAttributes` if the class is another one.
+/// Replaces the content of an object. Refused with `ChangedMeanwhile` if it has changed since the
+/// client read it, and with `InvalidAttributes` if the class differs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ReplaceObject {
     /// The object.
     pub object: ObjectId,
     /// The version that the client has seen.
     pub expected: u64,
-    /// The new content. The class stays.
+    /// The new content, which must have the same class.
     pub content: ObjectContent,
 }
 
@@ -72,27 +72,27 @@ impl Described for DeleteObject {
 
 /// Lists objects of the user, a page at a time.
 ///
-/// They come in the order of their ids; with [`ObjectsWanted::ChangedSince`], in the order of their
-/// changes.
+/// Objects are ordered by id or, with [`ObjectsWanted::ChangedSince`], by the revision of their
+/// last change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListObjects {
-    /// Which objects.
+    /// The filter.
     pub which: ObjectsWanted,
-    /// The last id of the previous page, or none for the first page.
+    /// The last id of the previous page, or `None` for the first page.
     pub after: Option<ObjectId>,
-    /// Most entries that the client wants. A page also ends before it grows too long for a reply.
+    /// Maximum number of entries to return. A page may have fewer, to fit in a reply.
     pub limit: u16,
 }
 
-/// Which objects a list has.
+/// A filter for [`ListObjects`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ObjectsWanted {
-    /// All.
+    /// All objects.
     All,
-    /// Those that were made or changed after this revision, which an earlier page named. The next
-    /// page is asked for with the revision and the last id of this one.
+    /// Those that were created or changed after this revision, taken from an earlier page. To get
+    /// the next page, pass the revision and the last id of the current one.
     ChangedSince(u64),
-    /// This one, if there is such an object.
+    /// The object with this id, if it exists.
     One(ObjectId),
     /// Those with this id.
     WithId(GivenId),
@@ -105,7 +105,7 @@ pub enum ObjectsWanted {
 pub enum ObjectClass {
     /// An X.509 certificate.
     Certificate,
-    /// Data of a program.
+    /// Application data.
     Data,
     /// A public key without its private key.
     PublicKey,
@@ -122,28 +122,29 @@ impl ObjectClass {
     }
 }
 
-/// What an object holds.
+/// The content of an object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectContent {
     /// Its class.
     pub class: ObjectClass,
-    /// The id that it has in common with its key.
+    /// The application-assigned id, shared with its key.
     pub id: GivenId,
     /// Its label.
     pub label: GivenLabel,
     /// The certificate or the SubjectPublicKeyInfo in DER, or any data.
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
-    /// What programs note besides. The engine does not interpret it. At most
+    /// Extra application attributes, which the engine does not interpret. At most
     /// [`MAX_OBJECT_ATTRIBUTES`].
-    #[serde(deserialize_with = "attributes")]
+    #[serde(deserialize_with = "deserialize_attributes")]
     pub attributes: Vec<ObjectAttribute>,
 }
 
 impl ObjectContent {
     /// The number of bytes that [`MAX_OBJECT`] limits.
     pub fn length(&self) -> usize {
-        self.value.len() + self.attributes.iter().map(|other| other.value.len()).sum::<usize>()
+        self.value.len()
+            + self.attributes.iter().map(|attribute| attribute.value.len()).sum::<usize>()
     }
 
     fn about(&self, object: Option<ObjectId>) -> About<'_> {
@@ -161,7 +162,7 @@ impl ObjectContent {
 
     fn describe_after<'a>(&'a self, words: Words<'a>) -> Words<'a> {
         let Self { class, id, label, value, .. } = self;
-        // The names come last, because the log cuts long details.
+        // The names come last, because the log truncates long details.
         let words = words.text("sha256 ").sha256(value);
         words.text(format_args!(", {} {label} with id {id}", class.name()))
     }
@@ -172,7 +173,7 @@ impl ObjectContent {
 pub struct ObjectAttribute {
     /// Its number in PKCS#11.
     pub code: u64,
-    /// Its value, as PKCS#11 has it.
+    /// Its value, in PKCS#11's encoding.
     #[serde(with = "serde_bytes")]
     pub value: Vec<u8>,
 }
@@ -180,15 +181,15 @@ pub struct ObjectAttribute {
 /// An object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectInfo {
-    /// Its name among all objects; nobody chooses it.
+    /// Its unique id, assigned by the engine.
     pub id: ObjectId,
     /// The user who owns it.
     pub owner: UserId,
     /// Changes with every change of the object.
     pub version: u64,
-    /// When it was made.
+    /// When it was created.
     pub created_at: UnixMillis,
-    /// What it holds.
+    /// Its content.
     pub content: ObjectContent,
 }
 
@@ -199,19 +200,19 @@ pub struct ObjectPage {
     pub objects: Vec<ObjectInfo>,
     /// Whether more entries follow the last one.
     pub more: bool,
-    /// The list is complete up to this revision: whoever has all pages of
-    /// [`All`](ObjectsWanted::All) asks for what has
-    /// [`ChangedSince`](ObjectsWanted::ChangedSince) the revision of the first one.
+    /// The list is complete up to this revision. After reading all pages of
+    /// [`All`](ObjectsWanted::All), a client polls with
+    /// [`ChangedSince`](ObjectsWanted::ChangedSince) and the first page's revision.
     pub revision: u64,
-    /// Number of objects that the user has. If it is lower than what the client knows with the
-    /// changed ones, some were deleted.
+    /// Number of objects that the user has. If the client knows more objects after applying the
+    /// changes, some were deleted.
     pub total: u64,
 }
 
-fn attributes<'de, D: serde::Deserializer<'de>>(
-    source: D,
+fn deserialize_attributes<'de, D: serde::Deserializer<'de>>(
+    deserializer: D,
 ) -> Result<Vec<ObjectAttribute>, D::Error> {
-    at_most::<MAX_OBJECT_ATTRIBUTES, _, _>(source)
+    at_most::<MAX_OBJECT_ATTRIBUTES, _, _>(deserializer)
 }
 
 plain! {

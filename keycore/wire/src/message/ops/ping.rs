@@ -1,8 +1,10 @@
+//! The `Ping` operation.
+
 use crate::message::request::Done;
 use crate::message::words::plain;
 use serde::{Deserialize, Serialize};
 
-/// Asks whether the engine's loop is alive. Needs no login.
+/// Checks that the engine's event loop is running. Requires no login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Ping;
 

@@ -1,10 +1,12 @@
+//! The `PublicKey` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::message::ops::find_key::KeySelector;
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::words::{About, Described};
 
-/// Asks for the public half of a key of the user. Refused with `NotFound`.
+/// Returns the public key of one of the user's key pairs. Refused with `NotFound`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct PublicKey {
     /// The key.

@@ -1,3 +1,5 @@
+//! Operations for M-of-N approval, and for registering users' own signing keys.
+
 use core::fmt;
 use core::str::FromStr;
 
@@ -11,16 +13,16 @@ use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
-/// Longest public key and longest signature of a user's own key, in bytes.
+/// Maximum length of a user's own public key and of its signatures, in bytes.
 pub const MAX_OWN_KEY: usize = 1024;
 
-/// Most approvals that a value may ask for; 1 asks for none.
+/// Maximum number of approvals that can be required. A value of 1 requires none.
 pub const MAX_QUORUM: u8 = 8;
 
 /// A group of operations that need the same number of approvals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QuorumService {
-    /// Making, deleting and changing users.
+    /// Creating, deleting and changing users.
     User,
     /// The cluster: its key, how it is unsealed, backups.
     Cluster,
@@ -34,11 +36,11 @@ pub enum QuorumService {
 }
 
 impl QuorumService {
-    /// The services whose values are set for the whole cluster. Those of keys are set when a key is
-    /// made.
+    /// The services whose quorum is set cluster-wide. A key's quorums are set when the key is
+    /// created.
     pub const OF_CLUSTER: [Self; 3] = [Self::User, Self::Cluster, Self::Quorum];
 
-    /// Whether each key has a value of its own.
+    /// Whether the quorum is set per key.
     pub const fn is_of_key(self) -> bool {
         matches!(self, Self::KeyManagement | Self::KeyUsage)
     }
@@ -71,17 +73,17 @@ impl FromStr for QuorumService {
     }
 }
 
-/// What a user's own key signs.
+/// The purpose of a user's own signing key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyPurpose {
-    /// Approvals of what others propose.
+    /// Approving proposals.
     Approval,
     /// Login challenges.
     SecondFactor,
 }
 
 impl KeyPurpose {
-    /// Returns the word for it in the text that is signed.
+    /// Returns the name used in the signed text.
     pub fn name(self) -> &'static str {
         match self {
             Self::Approval => "approval",
@@ -98,15 +100,14 @@ impl KeyPurpose {
     }
 }
 
-/// Registers a public key of the user who asks: RSA of 2,048 bits or more, P-256 or Ed25519. A
-/// crypto user can only register a key for approvals. A new second factor ends the user's other
-/// sessions.
+/// Registers a public key of the caller: RSA of 2,048 bits or more, P-256 or Ed25519. A crypto user
+/// can only register a key for approvals. A new second factor ends the user's other sessions.
 ///
 /// Signatures are those of openssl: `openssl dgst -sha256 -sign` for RSA (PKCS#1 v1.5) and P-256
 /// (ASN.1), `openssl pkeyutl -sign -rawin` for Ed25519.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UserRegisterKey {
-    /// What the key signs.
+    /// The key's purpose.
     pub purpose: KeyPurpose,
     /// DER SubjectPublicKeyInfo.
     #[serde(with = "serde_bytes")]
@@ -140,7 +141,7 @@ impl Described for UserRegisterKey {
     }
 }
 
-/// Removes a user's registered key. Needs the role admin.
+/// Removes a user's registered key. Requires the admin role.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserRemoveKey {
     /// The user.
@@ -163,9 +164,9 @@ impl Approved for UserRemoveKey {
     }
 }
 
-/// Proposes one operation with its arguments, and returns a token that others approve. If it is
-/// proposed again in the same session, the token is the same. Once it is approved, the client sends
-/// the operation as usual. The engine then finds the token and uses it up.
+/// Proposes an operation with its arguments, and returns a token for others to approve. Proposing
+/// it again in the same session returns the same token. Once it is approved, the client sends the
+/// operation as usual, and the engine finds and consumes the token.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct QuorumPropose {
     /// Body of the request: opcode and content. Secrets and the idempotency key are not part of
@@ -216,13 +217,13 @@ pub struct QuorumDelete {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct QuorumList;
 
-/// Lists the tokens that this session proposed, and that no other session can use. Needs a login.
-/// If [`QuorumList`] has more tokens of the same proposer, they belong to other logins of that
-/// user.
+/// Lists the tokens that this session proposed, and that no other session can use. Requires a
+/// login. If [`QuorumList`] has more tokens of the same proposer, they belong to other logins of
+/// that user.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct QuorumListOwn;
 
-/// Asks for the current rules for approvals.
+/// Requests the current rules for approvals.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct QuorumPolicy;
 
@@ -231,7 +232,7 @@ pub struct QuorumPolicy;
 pub struct QuorumSetValue {
     /// The service.
     pub service: QuorumService,
-    /// 2 to [`MAX_QUORUM`] approvals; 1 asks for none.
+    /// 2 to [`MAX_QUORUM`] approvals; 1 requires none.
     pub value: u8,
 }
 
@@ -252,9 +253,9 @@ pub struct QuorumSetPolicy {
 
 impl Approved for QuorumSetPolicy {
     fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        let kept = || "as it is".to_owned();
-        let timeout = self.timeout_secs.map_or_else(kept, |secs| format!("{secs} seconds"));
-        let self_approval = self.self_approval.map_or_else(kept, |on| on.to_string());
+        let unchanged = || "as it is".to_owned();
+        let timeout = self.timeout_secs.map_or_else(unchanged, |secs| format!("{secs} seconds"));
+        let self_approval = self.self_approval.map_or_else(unchanged, |on| on.to_string());
         words.line("timeout", timeout).line("self-approval", self_approval)
     }
 }
@@ -285,7 +286,8 @@ pub struct QuorumToken {
     pub service: QuorumService,
     /// The user who proposed it. Only this user can use it, and only in the same session.
     pub proposer: UserName,
-    /// The approval data: the operation and its arguments in words. Approvers sign these bytes.
+    /// The approval text, which describes the operation and its arguments. Approvers sign these
+    /// bytes.
     pub text: String,
     /// Number of approvals that it needs. If it is about two keys, this is the higher of their
     /// values.
@@ -299,7 +301,7 @@ pub struct QuorumToken {
 impl QuorumToken {
     /// Returns the operation and its arguments in one line.
     pub fn summary(&self) -> String {
-        let operation = self.text.split_once("\noperation: ").map_or("", |(_, said)| said);
+        let operation = self.text.split_once("\noperation: ").map_or("", |(_, rest)| rest);
         format!("{} (token {})", operation.trim_end().replace('\n', ","), self.id)
     }
 }

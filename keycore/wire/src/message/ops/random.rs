@@ -1,10 +1,12 @@
+//! The `Random` operation.
+
 use crate::message::words::plain;
 use serde::{Deserialize, Serialize};
 
-/// Most random bytes in one request.
+/// Maximum number of random bytes in one request.
 pub const MAX_RANDOM: u16 = 4096;
 
-/// Asks for random bytes from the engine's generator. Needs a login.
+/// Requests random bytes from the engine's generator. Requires a login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Random {
     /// Number of bytes, from 1 to [`MAX_RANDOM`].

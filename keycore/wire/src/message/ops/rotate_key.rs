@@ -1,20 +1,22 @@
+//! Operations that rotate a key and list session keys.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdempotencyKey, KeyId};
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::words::{About, Approved, Described, Words, plain};
 
-/// Replaces a key of the user by a new one of the same type, attributes, label and shares. Repeated
-/// requests are treated as by `GenerateKey`.
+/// Replaces one of the user's keys by a new one of the same type, attributes, label and shares.
+/// Retries are handled as in `GenerateKey`.
 ///
 /// The old key loses its label, and no longer signs, encrypts or wraps. For `grace_secs` it still
-/// verifies, decrypts, unwraps and derives. It also makes TLS handshakes, as long as certificates
-/// name it. Then it is deleted.
+/// verifies, decrypts, unwraps and derives. It also signs TLS handshakes, for certificates that
+/// still use it. Then it is deleted.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RotateKey {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
-    /// Which key; it has to be `local`, `token`, `modifiable` and `destroyable`.
+    /// The key; it has to be `local`, `token`, `modifiable` and `destroyable`.
     pub key: KeyId,
     /// How long the old key is kept.
     pub grace_secs: u32,
@@ -24,7 +26,8 @@ impl Described for RotateKey {
     type Reply = KeyInfo;
 
     fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        let (old, grace) = (self.key, self.grace_secs);
+        let old = self.key;
+        let grace = self.grace_secs;
         let target = reply.map_or(old, |new| new.id);
         About::key(target).saying(format_args!("replaces {old} for {grace} s"))
     }
@@ -36,10 +39,11 @@ impl Approved for RotateKey {
     }
 }
 
-/// Most keys of one session.
+/// Maximum number of keys of one session.
 pub const MAX_SESSION_KEYS: usize = 256;
 
-/// Lists the keys that end with this session: those that were made without `token`.
+/// Lists this session's keys: those created without `token`, which are deleted when the session
+/// ends.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListSessionKeys;
 

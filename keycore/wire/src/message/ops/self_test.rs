@@ -1,9 +1,11 @@
+//! The `SelfTest` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::message::words::plain;
 use crate::session::UnixMillis;
 
-/// Runs the engine's self-tests again, and returns the results. Needs no login: an engine with a
+/// Runs the engine's self-tests again, and returns the results. Requires no login: an engine with a
 /// failed self-test refuses logins, but can still be asked which test failed.
 ///
 /// They run at most once in [`SELF_TEST_PAUSE_SECS`] seconds. A request in between gets the last
@@ -11,7 +13,7 @@ use crate::session::UnixMillis;
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SelfTest;
 
-/// Least time between two runs that were asked for, in seconds.
+/// Minimum interval between two requested runs, in seconds.
 pub const SELF_TEST_PAUSE_SECS: u64 = 10;
 
 /// Results of the self-tests.
@@ -23,22 +25,22 @@ pub struct SelfTestReport {
     pub library: String,
     /// Whether the library is the FIPS 140-3 module.
     pub fips: bool,
-    /// The test that failed and stopped this engine. It is one of those below, or one that runs
-    /// when it is needed (pairwise consistency of a new key, health of the random generator). The
-    /// engine does nothing else until it is restarted.
+    /// The test that failed and stopped this engine. It is one of those below, or a conditional
+    /// test (pairwise consistency of a new key, health of the random generator). The engine does
+    /// nothing else until it is restarted.
     pub failed: Option<String>,
-    /// Each test that ran at that time, in its order.
+    /// The tests of that run, in order.
     pub tests: Vec<SelfTestOutcome>,
 }
 
 /// One self-test.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelfTestOutcome {
-    /// What was tested.
+    /// The name of the test.
     pub name: String,
     /// The source of the known answer.
     pub source: String,
-    /// Whether the result was the known answer.
+    /// Whether the result matched the known answer.
     pub passed: bool,
 }
 

@@ -1,3 +1,5 @@
+//! Operations that list and end sessions.
+
 use core::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -8,30 +10,30 @@ use crate::message::words::{About, Described, Target, plain};
 use crate::names::UserName;
 use crate::session::{Role, UnixMillis};
 
-/// Most entries of one [`SessionPage`].
+/// Maximum number of entries of one [`SessionPage`].
 pub const MAX_SESSION_PAGE: u16 = 64;
 
-/// Most peers that one entry names.
+/// Maximum number of peers listed per session.
 pub const MAX_SESSION_PEERS: usize = 16;
 
 /// Lists the sessions that have a connection to this replica, in the order of their handles, a page
-/// at a time. Needs a login. Only admins can list the sessions of others.
+/// at a time. Requires a login. Only admins can list the sessions of others.
 ///
 /// Engines don't store logins. So a session without a connection is in no replica's list, but is
 /// still valid.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionList {
-    /// Whose sessions are listed.
+    /// The filter.
     pub of: SessionsOf,
-    /// The last handle of the previous page, or none for the first page.
+    /// The last handle of the previous page, or `None` for the first page.
     pub after: Option<SessionHandle>,
-    /// Most entries that the client wants. It gets at most [`MAX_SESSION_PAGE`].
+    /// Maximum number of entries to return, capped at [`MAX_SESSION_PAGE`].
     pub limit: u16,
 }
 
 impl SessionList {
-    /// Whether it asks for sessions of other users than `user`, who asks.
-    pub(crate) fn is_about_others(&self, user: Option<&UserName>) -> bool {
+    /// Whether the request covers sessions of users other than the caller, `user`.
+    pub(crate) fn is_for_other_users(&self, user: Option<&UserName>) -> bool {
         match &self.of {
             SessionsOf::Own => false,
             SessionsOf::User(name) => Some(name) != user,
@@ -40,10 +42,10 @@ impl SessionList {
     }
 }
 
-/// Whose sessions are listed.
+/// A filter for [`SessionList`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SessionsOf {
-    /// Those of the user who asks.
+    /// The caller's sessions.
     Own,
     /// Those of this user.
     User(UserName),
@@ -57,7 +59,7 @@ pub enum SessionsOf {
 /// end it. Ask each replica.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct SessionEnd {
-    /// The key.
+    /// The session.
     pub session: SessionHandle,
 }
 
@@ -69,14 +71,14 @@ impl Described for SessionEnd {
     }
 }
 
-/// Has the session end soon after the processes that use it, so that its keys don't stay until it
-/// expires when a process crashes.
+/// Makes the session end soon after the processes that use it exit, so that a crashed process does
+/// not leave its session keys until the session expires.
 ///
-/// The session is tied to this connection. When the client closes it, or dies, the process has a
-/// minute to send this on another connection, to any replica. If no process has the session tied to
-/// a connection any more, it ends on every replica, as by [`Logout`](crate::Logout). A connection
-/// that an engine has ended is not the client's doing: the session goes on, and the process sends
-/// this again at its next request, however late that is.
+/// The session is tied to this connection. When the client closes the connection or dies, the
+/// process has one minute to send this request on another connection, to any replica. Once no
+/// process has the session tied to a connection, it ends on every replica, as with
+/// [`Logout`](crate::Logout). If an engine closes the connection, the session stays valid, and the
+/// process sends this again with its next request, however late that is.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct EndWithConnection {
     /// The process that sends this. Several may share a session: it ends after the last of them.
@@ -86,11 +88,11 @@ pub struct EndWithConnection {
 /// A session that has a connection to the replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionInfo {
-    /// Its name. Nobody can log in with it.
+    /// Its handle, which can't be used to log in.
     pub handle: SessionHandle,
     /// The user.
     pub user: UserName,
-    /// What the user may do.
+    /// The user's role.
     pub role: Role,
     /// When it began, by the clock of the engine that logged it in.
     pub issued_at: UnixMillis,

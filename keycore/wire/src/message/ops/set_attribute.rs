@@ -1,3 +1,5 @@
+//! The `SetAttribute` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::attribute::Attribute;

@@ -1,3 +1,5 @@
+//! Operations for sharing keys between users.
+
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ids::KeyId;
@@ -7,11 +9,11 @@ use crate::message::request::Done;
 use crate::message::words::{About, Approved, Described, Words, plain};
 use crate::names::UserName;
 
-/// Most users that a key is shared with.
+/// Maximum number of users that a key is shared with.
 pub const MAX_SHARES: usize = 64;
 
-/// Lets another crypto user use a key of the user, but not change, share or delete it. Sending it
-/// twice has no further effect.
+/// Lets another crypto user use one of the user's keys, but not change, share or delete it. Sending
+/// it twice has no further effect.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ShareKey {
     /// The key.
@@ -57,7 +59,7 @@ impl Approved for UnshareKey {
     }
 }
 
-/// Asks which users a key of the user is shared with.
+/// Lists the users that one of the user's keys is shared with.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListShares {
     /// The key.
@@ -82,16 +84,17 @@ pub struct KeyShares {
 /// Lists the keys that others share with the user, in the order of their ids, a page at a time.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ListSharedKeys {
-    /// The last id of the previous page, or none for the first page.
+    /// The last id of the previous page, or `None` for the first page.
     pub after: Option<KeyId>,
-    /// Most entries that the client wants. It gets at most [`MAX_PAGE`](crate::MAX_PAGE).
+    /// Maximum number of entries to return, capped at [`MAX_PAGE`](crate::MAX_PAGE).
     pub limit: u16,
 }
 
-/// Reads the users that a new key is shared with, at most [`MAX_SHARES`]. Allocates memory only for
-/// names that are there, whatever length the list claims to have.
-pub(crate) fn sharees<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<UserName>, D::Error> {
-    at_most::<MAX_SHARES, _, _>(source)
+/// Deserializes the users that a new key is shared with, at most [`MAX_SHARES`].
+pub(crate) fn deserialize_sharees<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<UserName>, D::Error> {
+    at_most::<MAX_SHARES, _, _>(deserializer)
 }
 
 plain! {

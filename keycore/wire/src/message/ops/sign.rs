@@ -1,13 +1,15 @@
+//! The `Sign` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::SignatureScheme;
 use crate::ids::KeyId;
 use crate::message::words::{About, Approved, Described, Target, Words};
 
-/// Longest message to sign, in bytes.
+/// Maximum length of a message to sign, in bytes.
 pub const MAX_SIGN_MESSAGE: usize = 64 * 1024;
 
-/// Signs a message with a key of the user.
+/// Signs a message with one of the user's keys.
 ///
 /// A key of usage `TlsServer` or `TlsClient` signs only its own certification request here;
 /// anything else is refused with `NotATlsHandshake`.

@@ -1,3 +1,5 @@
+//! Operations that sign TLS handshakes.
+
 use serde::{Deserialize, Serialize};
 
 use crate::algorithm::SignatureScheme;
@@ -5,15 +7,15 @@ use crate::ids::SpkiSha256;
 use crate::message::ops::sign::Signature;
 use crate::message::words::{About, Approved, Described, Target, Words};
 
-/// Longest message of a handshake, in bytes. TLS 1.3 needs 98 + 48 bytes, TLS 1.2 with P-521 needs
-/// 64 + 4 + 133.
+/// Maximum length of a message of a handshake, in bytes. TLS 1.3 needs 98 + 48 bytes, TLS 1.2 with
+/// P-521 needs 64 + 4 + 133.
 pub const MAX_TLS_MESSAGE: usize = 512;
 
-/// Longest site name, in bytes: the longest DNS name.
+/// Maximum length of a site name, in bytes: the longest DNS name.
 pub const MAX_SITE: usize = 253;
 
-/// Signs a TLS handshake with a key of the user: a server's with a key of usage `tls-server`, a
-/// client's with one of usage `tls-client`.
+/// Signs a TLS handshake with one of the user's keys: a server's with a key of usage `tls-server`,
+/// a client's with one of usage `tls-client`.
 ///
 /// A server's message must be the content of a TLS 1.3 server CertificateVerify (RFC 8446, section
 /// 4.4.3) or of a TLS 1.2 ServerKeyExchange with ECDHE parameters (RFC 8422, section 5.4). In TLS
@@ -63,8 +65,8 @@ impl Approved for TlsSign<'_> {
 }
 
 /// Does the same as [`TlsSign`], and also returns how long the engine took. It is encoded in the
-/// same way. Permissions, approvals and the audit log make no difference between the two. The extra
-/// cost is too small to measure. Older engines refuse it as an unknown operation.
+/// same way. Permissions, approvals and the audit log treat both alike. The extra cost is too small
+/// to measure. Older engines refuse it as an unknown operation.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct TlsSignTimed<'a>(#[serde(borrow)] pub TlsSign<'a>);
 

@@ -1,3 +1,5 @@
+//! Operations that unseal a cluster, change its unseal method, and rotate the cluster key.
+
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -8,13 +10,13 @@ use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
-/// Longest share or secret that unseals, in bytes, wherever it comes from.
+/// Maximum length of an unseal share or secret from any source, in bytes.
 pub const MAX_UNSEAL_PART: usize = 4096;
 
-/// Most custodians.
+/// Maximum number of custodians.
 pub const MAX_CUSTODIANS: usize = 16;
 
-/// What unseals a cluster.
+/// The method by which a cluster is unsealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UnsealMethod {
     /// A key of 32 random bytes or more, in each engine's configuration.
@@ -23,9 +25,9 @@ pub enum UnsealMethod {
     Passphrase,
     /// Custodians' shares (Shamir's scheme).
     Custodians {
-        /// How many are needed: 2 to `of`.
+        /// The threshold: 2 to `of`.
         needed: u8,
-        /// How many there are: at most 16.
+        /// The total number of shares: at most 16.
         of: u8,
     },
 }
@@ -40,7 +42,7 @@ impl fmt::Display for UnsealMethod {
 }
 
 impl UnsealMethod {
-    /// Returns the word that people read.
+    /// Returns the display name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Secret => "secret",
@@ -53,17 +55,17 @@ impl UnsealMethod {
 /// How the cluster is unsealed, as one engine sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnsealStatus {
-    /// What unseals the cluster.
+    /// The unseal method.
     pub method: UnsealMethod,
     /// Number of custodians' shares that were given to this sealed engine.
     pub shares_given: u8,
     /// The generation of the cluster key that seals records now; none while the engine is sealed.
     pub generation: Option<u32>,
-    /// How far a rotation of the cluster key is, while one goes on.
+    /// Progress of the cluster key rotation, if one is running.
     pub resealing: Option<Resealing>,
 }
 
-/// How far a rotation of the cluster key is.
+/// Progress of a cluster key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resealing {
     /// Number of records that were checked and are sealed with the new generation.
@@ -72,16 +74,16 @@ pub struct Resealing {
     pub total: u64,
 }
 
-/// Makes the cluster key, and sets what unseals it: the secret in the engine's configuration, as a
-/// key or as a passphrase, or custodians' shares. Needs the state `Uninitialized`. Anybody who can
-/// open the socket may do it, once.
+/// Generates the cluster key, and sets the unseal method: the secret in the engine's configuration,
+/// as a key or as a passphrase, or custodians' shares. Requires the state `Uninitialized`. Anyone
+/// who can open the socket may call it, once.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct InitializeBy {
-    /// What unseals the cluster from then on.
+    /// The unseal method.
     pub method: UnsealMethod,
 }
 
-/// The reply to a request that sets what unseals a cluster.
+/// The reply to a request that sets the unseal method.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NewUnseal {
     /// State of the cluster.
@@ -91,13 +93,13 @@ pub struct NewUnseal {
     pub shares: Vec<Secret>,
 }
 
-/// Changes what unseals the cluster to a new secret or passphrase, without interrupting the
-/// cluster. Needs the role admin. Replicas that run go on. Replicas that start need the new secret
-/// in their configuration. To change to custodians, use [`PrepareCustodians`] and
-/// [`ConfirmCustodians`]: the new shares have to reach them first.
+/// Changes the unseal method to a new secret or passphrase, without interrupting the cluster.
+/// Requires the admin role. Running replicas are unaffected, but need the new secret in their
+/// configuration when they next start. To change to custodians, use [`PrepareCustodians`] and
+/// [`ConfirmCustodians`], because the custodians have to receive their shares first.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ChangeUnseal {
-    /// What unseals the cluster from then on; custodians are refused.
+    /// The new unseal method; `Custodians` is refused.
     pub method: UnsealMethod,
     /// The new secret, 16 bytes or more.
     pub secret: Option<Secret>,
@@ -119,14 +121,14 @@ impl Approved for ChangeUnseal {
     }
 }
 
-/// Makes shares for new custodians. They don't unseal the cluster until [`ConfirmCustodians`]
-/// proves that the custodians have them. Needs the role admin. A second request replaces the shares
-/// of the first.
+/// Creates shares for new custodians. They don't unseal the cluster until [`ConfirmCustodians`]
+/// proves that the custodians have them. Requires the admin role. A second request replaces the
+/// shares of the first.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct PrepareCustodians {
-    /// How many shares are needed: 2 to `of`.
+    /// The threshold: 2 to `of`.
     pub needed: u8,
-    /// How many there are: at most 16.
+    /// The total number of shares: at most 16.
     pub of: u8,
 }
 
@@ -150,18 +152,18 @@ impl Approved for PrepareCustodians {
     }
 }
 
-/// Shares that unseal nothing yet.
+/// New custodian shares that are not active yet.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PreparedCustodians {
     /// The custodians' shares, `hsm-unseal-share-1-…`. No later reply contains them.
     pub shares: Vec<Secret>,
-    /// Until when they can be confirmed.
+    /// The deadline for confirming them.
     pub expires_at: UnixMillis,
 }
 
-/// Lets the prepared custodians unseal the cluster, and ends what unsealed it before. Needs the
-/// role admin. Replicas that run go on. Replicas that start need the shares. If these shares
-/// already unseal the cluster, the request changes nothing.
+/// Activates the prepared custodians' shares, replacing the previous unseal method. Requires the
+/// admin role. Running replicas are unaffected, but need the shares when they next start. If these
+/// shares are already active, the request changes nothing.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ConfirmCustodians {
     /// At least as many shares as are needed, to prove that the custodians have them. Additional
@@ -179,9 +181,9 @@ impl Described for ConfirmCustodians {
     }
 }
 
-/// Makes a new generation of the cluster key, which seals records from then on. All existing
+/// Creates a new generation of the cluster key, which seals records from then on. All existing
 /// records are sealed again in the background. Then the old generation is deleted, and session
-/// tokens that it signed are no longer valid. Needs the role admin.
+/// tokens that it signed are no longer valid. Requires the admin role.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RotateClusterKey;
 
@@ -197,7 +199,7 @@ impl Approved for RotateClusterKey {
 
 /// Gives a sealed engine one custodian's share or, without custodians, the whole secret. The engine
 /// keeps a share in locked memory until it is unsealed, or until ten minutes have passed since the
-/// first share. Needs no login.
+/// first share. Requires no login.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UnsealCluster {
     /// `hsm-unseal-share-1-…`, or the unseal secret; at most [`MAX_UNSEAL_PART`] bytes.
@@ -208,7 +210,7 @@ impl Described for UnsealCluster {
     type Reply = ClusterStatus;
 
     fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, shares_or_unsealed)
+        About::of(Target::Nothing).once_done(reply, describe_progress)
     }
 }
 
@@ -217,8 +219,8 @@ plain! {
     RotateClusterKey => ClusterStatus;
 }
 
-/// Returns what a sealed engine did with a share or secret.
-fn shares_or_unsealed(status: &ClusterStatus) -> String {
+/// Describes the unseal progress for the audit log.
+fn describe_progress(status: &ClusterStatus) -> String {
     match status.unseal.as_deref() {
         Some(UnsealStatus {
             generation: None,

@@ -1,3 +1,5 @@
+//! Operations that manage users.
+
 use core::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -9,22 +11,22 @@ use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::{Role, UnixMillis};
 
-/// Shortest new password, in bytes. Logins don't check it, so that older, shorter passwords stay
-/// valid.
+/// Minimum length of a new password, in bytes. Logins don't check it, so that older, shorter
+/// passwords stay valid.
 pub const MIN_PASSWORD: usize = 8;
 
-/// Longest password, in bytes.
+/// Maximum length of a password, in bytes.
 pub const MAX_PASSWORD: usize = 128;
 
-/// Makes a user, who logs in with a password, by the uid of a process, or either way. Needs the
-/// role admin. Repeated requests are treated as by `GenerateKey`.
+/// Creates a user, who logs in with a password, by the uid of a process, or both. Requires the
+/// admin role. Retries are handled as in `GenerateKey`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UserCreate {
-    /// Identifies this request, should it be sent twice.
+    /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
     /// The name; refused with `AlreadyExists` if it is taken.
     pub name: UserName,
-    /// What the user may do.
+    /// The user's role.
     pub role: Role,
     /// UTF-8, [`MIN_PASSWORD`] to [`MAX_PASSWORD`] bytes.
     pub password: Option<Secret>,
@@ -51,16 +53,16 @@ impl Approved for UserCreate {
     }
 }
 
-/// Lists users in the order of their ids, a page at a time. Needs a login.
+/// Lists users in the order of their ids, a page at a time. Requires a login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct UserList {
-    /// The last id of the previous page, or none for the first page.
+    /// The last id of the previous page, or `None` for the first page.
     pub after: Option<UserId>,
-    /// Most entries that the client wants. It gets at most [`MAX_PAGE`](crate::MAX_PAGE).
+    /// Maximum number of entries to return, capped at [`MAX_PAGE`](crate::MAX_PAGE).
     pub limit: u16,
 }
 
-/// Deletes a user. Needs the role admin. Refused with `LastAdmin`, `OwnsKeys` or `NotFound`.
+/// Deletes a user. Requires the admin role. Refused with `LastAdmin`, `OwnsKeys` or `NotFound`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserDelete {
     /// The user.
@@ -85,7 +87,7 @@ impl Approved for UserDelete {
 /// that user's other sessions and unlocks the account.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct UserChangePassword {
-    /// The user whose password is set; none for the user who asks.
+    /// The user whose password is set; `None` for the caller.
     pub name: Option<UserName>,
     /// The current password. Only needed by users who set their own.
     pub current: Option<Secret>,
@@ -94,9 +96,9 @@ pub struct UserChangePassword {
 }
 
 impl UserChangePassword {
-    /// Whether it sets the password of another user than `user`, who asks. Users who set their own
-    /// password need the current one, even if the request contains their name.
-    pub(crate) fn is_anothers(&self, user: Option<&UserName>) -> bool {
+    /// Whether the request sets the password of a user other than the caller, `user`. Users who set
+    /// their own password need the current one, even if the request contains their name.
+    pub(crate) fn is_for_other_user(&self, user: Option<&UserName>) -> bool {
         self.name.is_some() && self.name.as_ref() != user
     }
 }
@@ -116,7 +118,7 @@ impl Approved for UserChangePassword {
 }
 
 /// Sets or removes the uid whose processes log in without a password. Ends that user's sessions.
-/// Needs the role admin. Refused with `NoCredential` if the user could not log in any more.
+/// Requires the admin role. Refused with `NoCredential` if the user could not log in any more.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserSetPeerUid {
     /// The user.
@@ -139,7 +141,7 @@ impl Approved for UserSetPeerUid {
     }
 }
 
-/// Ends all sessions of a user on all replicas. Needs the role admin; the user may log in again.
+/// Ends all sessions of a user on all replicas. Requires the admin role; the user may log in again.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserLogout {
     /// The user.
@@ -154,7 +156,7 @@ impl Described for UserLogout {
     }
 }
 
-/// What all users may know of a user.
+/// Information about a user that is visible to all users.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserInfo {
     /// The user.
@@ -173,7 +175,7 @@ pub struct UserInfo {
     pub second_factor: Option<SpkiSha256>,
     /// The public key that approvals are signed with.
     pub approval_key: Option<SpkiSha256>,
-    /// When the user was made.
+    /// When the user was created.
     pub created_at: UnixMillis,
 }
 
@@ -190,7 +192,7 @@ plain! {
     UserList => UserPage;
 }
 
-/// A uid in the words that approvers read.
+/// Formats an optional uid for an approval text.
 struct Uid(Option<u32>);
 
 impl fmt::Display for Uid {

@@ -1,13 +1,15 @@
+//! The `ZeroizeCluster` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
 use crate::message::request::Done;
 use crate::message::words::{Approved, Words, plain};
 
-/// Destroys the cluster: its key, all users, all keys, everything in the store. Needs the role
-/// admin.
+/// Destroys the cluster: its key, all users, all keys, everything in the store. Requires the admin
+/// role.
 ///
-/// All engines forget the cluster, and start again uninitialized. The audit logs stay.
+/// All engines discard the cluster and restart uninitialized. The audit logs are kept.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ZeroizeCluster {
     /// The cluster to destroy. An engine of another cluster refuses, so that none is destroyed by

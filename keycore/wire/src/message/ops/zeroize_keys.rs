@@ -1,10 +1,12 @@
+//! The `ZeroizeKeys` operation.
+
 use serde::{Deserialize, Serialize};
 
 use crate::message::words::{About, Approved, Described, Words};
 use crate::names::UserName;
 
-/// Deletes all keys of a user on all replicas, for good, even those that are not `destroyable`, and
-/// the user's objects. Needs the role admin. If it is sent again, it deletes what is left.
+/// Permanently deletes all of a user's objects and keys on all replicas, even keys that are not
+/// `destroyable`. Requires the admin role. A retry deletes whatever is left.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ZeroizeKeys {
     /// The user.

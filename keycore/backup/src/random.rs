@@ -1,26 +1,25 @@
-//! Random numbers of the cryptographic module, for a library that takes them through the traits of
-//! `rand_core`.
+//! Adapts aws-lc-rs's random generator to the `rand_core` traits, which `blahaj` requires.
 
 use core::convert::Infallible;
 
 use aws_lc_rs::rand;
 use rand_core::{TryCryptoRng, TryRng};
 
-/// The traits can report a failure only by a panic. So a failure is remembered here, and the caller
-/// must ask [`Self::has_failed`] before it uses the result.
+/// A generator backed by aws-lc-rs. The traits can report a failure only by panicking, so it is
+/// recorded instead. The caller must check [`Self::has_failed`] before using the output.
 #[derive(Debug, Default)]
-pub(crate) struct ModuleRandom {
+pub(crate) struct AwsLcRandom {
     failed: bool,
 }
 
-impl ModuleRandom {
-    /// Whether the module has failed to fill any buffer.
+impl AwsLcRandom {
+    /// Whether any call to the generator has failed.
     pub(crate) const fn has_failed(&self) -> bool {
         self.failed
     }
 }
 
-impl TryRng for ModuleRandom {
+impl TryRng for AwsLcRandom {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -41,4 +40,4 @@ impl TryRng for ModuleRandom {
     }
 }
 
-impl TryCryptoRng for ModuleRandom {}
+impl TryCryptoRng for AwsLcRandom {}

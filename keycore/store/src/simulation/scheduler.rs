@@ -1,4 +1,4 @@
-//! Threads of which one runs at a time, in an order that a seed decides.
+//! A deterministic scheduler: threads run one at a time, in an order determined by a seed.
 
 use std::cell::Cell;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ thread_local! {
     static TASK: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
-pub(super) struct Turns {
+pub(super) struct Scheduler {
     state: Mutex<State>,
     changed: Condvar,
 }
@@ -31,7 +31,7 @@ impl State {
     }
 }
 
-impl Turns {
+impl Scheduler {
     pub(super) fn new(random: Random) -> Self {
         let state = State { random, running: None, tasks: Vec::new() };
         Self { state: Mutex::new(state), changed: Condvar::new() }
@@ -47,7 +47,7 @@ impl Turns {
             for (number, task) in tasks.into_iter().enumerate() {
                 scope.spawn(move || {
                     TASK.set(Some(number));
-                    let _end = End { turns: self, number };
+                    let _guard = TaskGuard { scheduler: self, number };
                     self.wait(self.state(), number);
                     task();
                 });
@@ -55,7 +55,7 @@ impl Turns {
         });
     }
 
-    /// Lets another task go on, or this one. Does nothing outside of tasks.
+    /// Yields to a randomly chosen task, possibly this one. Does nothing outside a task.
     pub(super) fn pause(&self) {
         let Some(number) = TASK.get() else { return };
         let mut state = self.state();
@@ -74,17 +74,17 @@ impl Turns {
     }
 }
 
-/// Lets the others go on when a task has ended, also by a panic.
-struct End<'a> {
-    turns: &'a Turns,
+/// Schedules the next task when a task ends, even by a panic.
+struct TaskGuard<'a> {
+    scheduler: &'a Scheduler,
     number: usize,
 }
 
-impl Drop for End<'_> {
+impl Drop for TaskGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.turns.state();
+        let mut state = self.scheduler.state();
         state.tasks.retain(|task| *task != self.number);
         state.choose();
-        self.turns.changed.notify_all();
+        self.scheduler.changed.notify_all();
     }
 }
