@@ -20,14 +20,18 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 
 use crate::chain::{self, Chain, Head};
-use crate::log::{Past, Sink};
+use crate::log::{HeadLookup, Sink};
 use crate::space::DiskSpace;
 
-pub use crate::retention::{Outlived, Retention};
+pub use crate::retention::{ExpiredSegments, Retention};
 pub(crate) use retention::find_tail_start;
 pub(crate) use segment::{
     HEADER_LEN, Header, HeaderError, list, replica_directories, replica_directory,
 };
+
+/// The former name of [`ExpiredSegments`].
+#[deprecated(note = "renamed to `ExpiredSegments`")]
+pub type Outlived = ExpiredSegments;
 
 /// Maximum segment length, in bytes. Reached only if no checkpoint is written.
 const MAX_SEGMENT_LEN: u64 = 256 << 20;
@@ -230,10 +234,10 @@ impl Sink for FileSink {
         Ok(())
     }
 
-    fn head_at(&mut self, sequence: u64) -> io::Result<Past> {
+    fn head_at(&mut self, sequence: u64) -> io::Result<HeadLookup> {
         let segments = list(&self.directory)?;
         let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
-        let Some((_, path)) = containing else { return Ok(Past::Unknown) };
+        let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
         let bytes = read_segment(&open_regular(path)?)?;
         let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
         let header = Header::decode(&bytes)
@@ -246,7 +250,7 @@ impl Sink for FileSink {
             })?;
             at += length;
         }
-        Ok(if chain.next == sequence + 1 { Past::Was(chain.head) } else { Past::Future })
+        Ok(if chain.next == sequence + 1 { HeadLookup::Was(chain.head) } else { HeadLookup::Future })
     }
 
     fn outlived(
@@ -254,7 +258,7 @@ impl Sink for FileSink {
         keep: &Retention,
         now_micros: u64,
         anchored: u64,
-    ) -> io::Result<Option<Outlived>> {
+    ) -> io::Result<Option<ExpiredSegments>> {
         retention::outlived(&self.directory, keep, now_micros, anchored)
     }
 

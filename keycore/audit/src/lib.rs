@@ -30,13 +30,25 @@ pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{Command, Entry, MAX_DETAIL, Outcome, Subject, User};
-pub use log::{AuditError, Log, Past, Sink};
+pub use log::{AuditError, Log, HeadLookup, Sink};
 pub use merged::Merged;
 pub use pairing::{Changes, Unfinished};
 pub use peer::{CertificateSha256, Peer, network_of};
 pub use reader::{Reader, Trust};
 pub use record::{KeptRecord, Record};
-pub use report::{ReplicaReport, Report, VerifyError, Wrong};
-pub use retention::{Outlived, Retention};
+pub use report::{ReplicaReport, Report, VerifyError, Violation};
+pub use retention::{ExpiredSegments, Retention};
 pub use space::{DiskSpace, SpaceWarning};
 pub use verify::{read, replicas_in, verify, verify_own};
+
+/// The former name of [`ExpiredSegments`].
+#[deprecated(note = "renamed to `ExpiredSegments`")]
+pub type Outlived = ExpiredSegments;
+
+/// The former name of [`HeadLookup`].
+#[deprecated(note = "renamed to `HeadLookup`")]
+pub type Past = HeadLookup;
+
+/// The former name of [`Violation`].
+#[deprecated(note = "renamed to `Violation`")]
+pub type Wrong = Violation;

@@ -7,7 +7,7 @@ use keycore_wire::{AuditAnchor, ClusterId};
 use crate::chain::{Chain, Head};
 use crate::checkpoint;
 use crate::entry::{Entry, Subject};
-use crate::retention::{Outlived, Retention};
+use crate::retention::{ExpiredSegments, Retention};
 use crate::space::{DiskSpace, SpaceMonitor, SpaceWarning};
 
 /// Maximum number of bytes buffered before they are written to the sink.
@@ -40,14 +40,14 @@ pub trait Sink: Send {
         Ok(())
     }
 
-    /// Returns the head after an earlier record, or [`Past::Unknown`] if the sink can't read its
+    /// Returns the head after an earlier record, or [`HeadLookup::Unknown`] if the sink can't read its
     /// records.
     ///
     /// # Errors
     ///
     /// Errors of the operating system, or a damaged record.
-    fn head_at(&mut self, _sequence: u64) -> io::Result<Past> {
-        Ok(Past::Unknown)
+    fn head_at(&mut self, _sequence: u64) -> io::Result<HeadLookup> {
+        Ok(HeadLookup::Unknown)
     }
 
     /// Finds records up to `anchored` that need not be kept. A sink without files has none.
@@ -60,7 +60,7 @@ pub trait Sink: Send {
         _keep: &Retention,
         _now_micros: u64,
         _anchored: u64,
-    ) -> io::Result<Option<Outlived>> {
+    ) -> io::Result<Option<ExpiredSegments>> {
         Ok(None)
     }
 
@@ -89,7 +89,7 @@ const PRUNE_OPERATION: &str = "AuditPrune";
 
 /// The result of looking up an earlier head of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Past {
+pub enum HeadLookup {
     /// The head after that record.
     Was(Head),
     /// The log has not reached that record yet.
@@ -246,9 +246,9 @@ impl Log {
     /// # Errors
     ///
     /// As [`Log::flush`], which is called first.
-    pub fn head_at(&mut self, sequence: u64) -> Result<Past, AuditError> {
+    pub fn head_at(&mut self, sequence: u64) -> Result<HeadLookup, AuditError> {
         if sequence >= self.chain.next {
-            return Ok(Past::Future);
+            return Ok(HeadLookup::Future);
         }
         self.flush()?;
         self.sink.head_at(sequence).map_err(AuditError::Sink)
@@ -299,7 +299,7 @@ impl Log {
         keep: &Retention,
         now_micros: u64,
         anchored: u64,
-    ) -> Result<Option<Outlived>, AuditError> {
+    ) -> Result<Option<ExpiredSegments>, AuditError> {
         let outlived = self.sink.outlived(keep, now_micros, anchored).map_err(AuditError::Sink)?;
         let Some(outlived) = outlived else { return Ok(None) };
         self.append(&Entry::by_engine(

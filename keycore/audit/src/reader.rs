@@ -13,7 +13,7 @@ use crate::entry::{Entry, Subject};
 use crate::file::{self, HEADER_LEN, Header, HeaderError};
 use crate::pairing::Changes;
 use crate::record::Record;
-use crate::report::{ReplicaReport, VerifyError, Wrong};
+use crate::report::{ReplicaReport, VerifyError, Violation};
 use window::Window;
 
 /// Trusted data from outside the logs, to verify them against.
@@ -57,7 +57,7 @@ struct Segment {
 }
 
 /// An error and its offset in the segment. The chain is not advanced past it.
-type SegmentError = (u64, Wrong);
+type SegmentError = (u64, Violation);
 
 impl<'a> Reader<'a> {
     /// Reads the log of `replica` under `dir` from its beginning.
@@ -138,7 +138,7 @@ impl<'a> Reader<'a> {
             if rest.is_empty() {
                 if segment.pruned && segment.window.offset() == HEADER_LEN {
                     let path = segment.path.clone();
-                    let wrong = Wrong::NoCheckpoint;
+                    let wrong = Violation::NoCheckpoint;
                     return Err(VerifyError::Broken {
                         path,
                         offset: HEADER_LEN,
@@ -181,7 +181,7 @@ impl<'a> Reader<'a> {
             Some(anchor) if anchor.sequence >= self.chain.next => {
                 let path = self.segment.map_or(self.directory, |segment| segment.path);
                 let offset = path.metadata().map_or(0, |metadata| metadata.len());
-                let wrong = Wrong::RolledBack { anchor: anchor.sequence };
+                let wrong = Violation::RolledBack { anchor: anchor.sequence };
                 Err(VerifyError::Broken { path, offset, sequence: self.chain.next, wrong })
             }
             _ => Ok(self.report),
@@ -237,19 +237,19 @@ impl<'a> Reader<'a> {
         let header = match Header::decode(bytes) {
             Ok(header) => header,
             Err(HeaderError::Incomplete) if may_be_growing => return Ok(None),
-            Err(_) => return Err((0, Wrong::Header)),
+            Err(_) => return Err((0, Violation::Header)),
         };
         if header.replica != self.replica {
-            return Err((10, Wrong::Header));
+            return Err((10, Violation::Header));
         }
         if is_first && header.first > 1 {
             self.chain = header.chain();
         }
         if header.first != self.chain.next {
-            return Err((16, Wrong::MissingBefore { found: header.first }));
+            return Err((16, Violation::MissingBefore { found: header.first }));
         }
         if header.head != self.chain.head {
-            return Err((24, Wrong::NotContinued));
+            return Err((24, Violation::NotContinued));
         }
         Ok(Some(header))
     }
@@ -272,18 +272,18 @@ impl<'a> Reader<'a> {
         let (entry, length) = chain.follow(record).map_err(|wrong| broken(offset, wrong.into()))?;
         let is_first = before.next == segment.header.first;
         let verified = if is_first && chain.boot != segment.header.boot {
-            Err((12, Wrong::Header))
+            Err((12, Violation::Header))
         } else {
             let checkpoint = parse_checkpoint(*replica, before, *chain, &entry);
             match (&checkpoint, key, anchor) {
                 (Some((cluster, signed)), Some(key), _) if !key.signed(*cluster, signed) => {
-                    Err((offset, Wrong::Signature))
+                    Err((offset, Violation::Signature))
                 }
-                (None, ..) if segment.pruned && is_first => Err((offset, Wrong::NoCheckpoint)),
+                (None, ..) if segment.pruned && is_first => Err((offset, Violation::NoCheckpoint)),
                 (_, _, Some(anchor))
                     if !(matches_anchor(anchor, before) && matches_anchor(anchor, *chain)) =>
                 {
-                    Err((offset, Wrong::NotAnchored))
+                    Err((offset, Violation::NotAnchored))
                 }
                 _ => Ok(checkpoint.is_some()),
             }

@@ -72,13 +72,13 @@ pub enum VerifyError {
         /// The number of the record that should be there.
         sequence: u64,
         /// The kind of violation.
-        wrong: Wrong,
+        wrong: Violation,
     },
 }
 
 /// The kind of integrity violation found in a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wrong {
+pub enum Violation {
     /// The file does not begin with a header of this format and replica.
     Header,
     /// Records are missing before this segment: it does not start with the next sequence number.
@@ -113,7 +113,7 @@ pub enum Wrong {
     NotAnchored,
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Header => f.write_str("not the header of a segment of this replica"),
@@ -153,7 +153,7 @@ impl fmt::Display for Wrong {
     }
 }
 
-impl From<ChainError> for Wrong {
+impl From<ChainError> for Violation {
     fn from(broken: ChainError) -> Self {
         match broken {
             ChainError::Incomplete => Self::Truncated,

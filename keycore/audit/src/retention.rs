@@ -17,7 +17,7 @@ pub struct Retention {
 
 /// Segments that may be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outlived {
+pub struct ExpiredSegments {
     /// The first record that is kept, which is a checkpoint.
     pub first_kept: u64,
     /// The head before that record.
@@ -28,7 +28,7 @@ pub struct Outlived {
     pub bytes: u64,
 }
 
-impl fmt::Display for Outlived {
+impl fmt::Display for ExpiredSegments {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { first_kept, head, segments, bytes } = self;
         write!(

@@ -14,7 +14,7 @@ use crate::file;
 use crate::pairing::Pairing;
 use crate::reader::{Reader, Trust};
 use crate::record::Record;
-use crate::report::{ReplicaReport, Report, VerifyError, Wrong};
+use crate::report::{ReplicaReport, Report, VerifyError, Violation};
 
 /// Verifies every record of all replicas' logs under `dir`. Engines may be writing meanwhile.
 ///
@@ -93,7 +93,7 @@ fn walk(
             && !replicas.iter().any(|report| report.replica == anchor.replica)
     };
     if let Some(anchor) = trust.anchors.iter().find(missing).filter(|_| only.is_none()) {
-        let wrong = Wrong::RolledBack { anchor: anchor.sequence };
+        let wrong = Violation::RolledBack { anchor: anchor.sequence };
         let path = file::replica_directory(dir, anchor.replica);
         return Err(VerifyError::Broken { path, offset: 0, sequence: 1, wrong });
     }

@@ -67,7 +67,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
 /// Checks that the store is usable and that the secret unseals the cluster in it.
 fn check_store(config: &Config, secret: Option<&UnsealSecret>) -> Result<(), StartError> {
     let path = &config.store_path();
-    SqliteStore::look(path)?;
+    SqliteStore::check_path(path)?;
     if !path.exists() {
         return Ok(());
     }

@@ -21,7 +21,7 @@ use keycore_link::{
     Answer, ArchivedRecord, Commit, CommitId, Condition, FromEngine, Head, Revision, Seen, VERSION,
     replica_number,
 };
-use keycore_store::{Carried, Link, SharedCopy, Sharing, Standing, StoreError};
+use keycore_store::{CommitOutcome, Link, SharedCopy, Sharing, ReplicationState, StoreError};
 
 mod copier;
 mod diagnosis;
@@ -220,7 +220,7 @@ impl StoreLink {
 
     /// Reads the store's replication state and the time of the last contact, in milliseconds since
     /// the Unix epoch. For use outside of a replica.
-    pub(crate) fn read_state(config: &Config) -> Result<(Standing, Option<u64>), StartError> {
+    pub(crate) fn read_state(config: &Config) -> Result<(ReplicationState, Option<u64>), StartError> {
         let placeholder = ReplicaInfo {
             index: 0,
             machine: 0,
@@ -230,7 +230,7 @@ impl StoreLink {
         };
         let sharing = Sharing::new(Box::new(Self::new(placeholder, Clock)));
         let mut copy = SharedCopy::open(&config.store_path(), sharing)?;
-        Ok((copy.standing()?, copy.last_contact()?))
+        Ok((copy.replication_state()?, copy.last_contact()?))
     }
 
     /// Opens the machine's copy, and reads the machine's number and last contact from it.
@@ -244,15 +244,15 @@ impl StoreLink {
         // unconnected link breaks the cycle.
         let unconnected = Self::new(info.clone(), clock);
         let mut copy = SharedCopy::open(path, Sharing::new(Box::new(unconnected)))?;
-        let standing = copy.standing()?;
+        let replication = copy.replication_state()?;
         let contact = copy.last_contact()?;
         let saved = || number::load(&config.state_dir);
-        let machine = machine(&standing).map_or_else(saved, |(machine, _)| machine);
+        let machine = machine(&replication).map_or_else(saved, |(machine, _)| machine);
         let link = Self::new(ReplicaInfo { machine, ..info }, clock);
         {
             let mut state = link.state();
             state.saved_contact = contact.and_then(|wall| link.0.contact_from_wall_clock(wall));
-            state.copy = follower::head(&standing);
+            state.copy = follower::head(&replication);
         }
         let sharing = Sharing::new(Box::new(link.clone()));
         let copy = SharedCopy::open(path, Arc::clone(&sharing))?;
@@ -505,7 +505,7 @@ impl State {
 }
 
 impl Link for StoreLink {
-    fn commit(&self, commit: &Commit) -> Carried {
+    fn commit(&self, commit: &Commit) -> CommitOutcome {
         let deadline = Instant::now() + COMMIT_TIMEOUT;
         let mut sent = false;
         self.state().refusal = None;
@@ -516,21 +516,21 @@ impl Link for StoreLink {
             });
             let replies = match submitted {
                 Ok(replies) => replies,
-                Err(Unreachable) if !sent => return Carried::Unreachable,
+                Err(Unreachable) if !sent => return CommitOutcome::Unreachable,
                 Err(Unreachable) if self.await_reachable(deadline) => continue,
-                Err(Unreachable) => return Carried::Unknown,
+                Err(Unreachable) => return CommitOutcome::Unknown,
             };
             match replies.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(Reply::Answer(Answer::Done)) => return Carried::Made,
-                Ok(Reply::Answer(Answer::Conflict(head))) => return Carried::Conflict(head),
+                Ok(Reply::Answer(Answer::Done)) => return CommitOutcome::Made,
+                Ok(Reply::Answer(Answer::Conflict(head))) => return CommitOutcome::Conflict(head),
                 Ok(Reply::Answer(Answer::Refused(why))) => {
                     tracing::error!("the shared store refuses a change: {why}");
                     let mut state = self.state();
                     // The reason for an outage names internal addresses, and is for the log only.
                     state.refusal = state.unreachable.is_none().then_some(why);
-                    return if sent { Carried::Unknown } else { Carried::Unreachable };
+                    return if sent { CommitOutcome::Unknown } else { CommitOutcome::Unreachable };
                 }
-                Ok(_) | Err(RecvTimeoutError::Timeout) => return Carried::Unknown,
+                Ok(_) | Err(RecvTimeoutError::Timeout) => return CommitOutcome::Unknown,
                 // The link has disconnected. Resending is safe, because a commit applies at most
                 // once: the next link finds out whether it was applied.
                 Err(RecvTimeoutError::Disconnected) => sent = true,

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use keycore_files::duration_text;
-use keycore_store::Standing;
+use keycore_store::ReplicationState;
 use serde_json::json;
 
 use crate::config::Config;
@@ -32,7 +32,7 @@ pub(crate) fn print(config: &Config, as_json: bool) -> Result<(), StartError> {
 
 /// The state of the local store, combined with what the running replicas report.
 struct StoreStatus {
-    standing: Standing,
+    replication: ReplicationState,
     /// The number of running replicas.
     engines: usize,
     last_contact_secs: Option<u64>,
@@ -53,9 +53,9 @@ struct StoreStatus {
 
 impl StoreStatus {
     fn read(config: &Config) -> Result<Self, StartError> {
-        let (standing, contact) = match config.store_path().exists() {
+        let (replication, contact) = match config.store_path().exists() {
             true => StoreLink::read_state(config)?,
-            false => (Standing::Own { revision: keycore_store::Revision(0) }, None),
+            false => (ReplicationState::Own { revision: keycore_store::Revision(0) }, None),
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let now = u64::try_from(now).unwrap_or(u64::MAX);
@@ -63,10 +63,10 @@ impl StoreStatus {
         let replicas = status::read_all(config);
         let all_stale = !replicas.is_empty() && replicas.iter().all(|replica| replica.is_stale);
         let cluster =
-            config.cluster.as_ref().filter(|_| matches!(standing, Standing::Shared { .. }));
+            config.cluster.as_ref().filter(|_| matches!(replication, ReplicationState::Shared { .. }));
         let warnings = replicas.iter().map(|it| &it.warnings).max_by_key(|it| it.len());
         Ok(Self {
-            standing,
+            replication,
             engines: replicas.len(),
             last_contact_secs,
             in_contact: replicas.iter().any(|replica| replica.in_contact)
@@ -85,7 +85,7 @@ impl StoreStatus {
     }
 
     fn is_shared(&self) -> bool {
-        matches!(self.standing, Standing::Shared { .. })
+        matches!(self.replication, ReplicationState::Shared { .. })
     }
 
     fn is_healthy(&self) -> bool {
@@ -94,18 +94,18 @@ impl StoreStatus {
     }
 
     fn machine(&self) -> Option<u16> {
-        link::machine(&self.standing).map(|(machine, _)| machine)
+        link::machine(&self.replication).map(|(machine, _)| machine)
     }
 
     fn to_json(&self) -> serde_json::Value {
-        let (standing, revision) = match &self.standing {
-            Standing::Own { revision } => ("own", Some(revision.0)),
-            Standing::Publishing { head, .. } => ("publishing", Some(head.revision.0)),
-            Standing::Joining { .. } => ("joining", None),
-            Standing::Shared { head, .. } => ("shared", Some(head.revision.0)),
+        let (replication, revision) = match &self.replication {
+            ReplicationState::Own { revision } => ("own", Some(revision.0)),
+            ReplicationState::Publishing { head, .. } => ("publishing", Some(head.revision.0)),
+            ReplicationState::Joining { .. } => ("joining", None),
+            ReplicationState::Shared { head, .. } => ("shared", Some(head.revision.0)),
         };
         json!({
-            "standing": standing,
+            "standing": replication,
             "revision": revision,
             "machine": self.machine(),
             "last_contact_secs": self.last_contact_secs,
@@ -123,13 +123,13 @@ impl StoreStatus {
 
     fn to_text(&self) -> String {
         let machine = self.machine().unwrap_or(0);
-        let mut lines = vec![match &self.standing {
-            Standing::Own { .. } => "The store is this machine's own.".to_owned(),
-            Standing::Publishing { .. } => "The store is being published.".to_owned(),
-            Standing::Joining { .. } => format!(
+        let mut lines = vec![match &self.replication {
+            ReplicationState::Own { .. } => "The store is this machine's own.".to_owned(),
+            ReplicationState::Publishing { .. } => "The store is being published.".to_owned(),
+            ReplicationState::Joining { .. } => format!(
                 "This is machine {machine}, and the shared store's records are being copied."
             ),
-            Standing::Shared { head, .. } => format!(
+            ReplicationState::Shared { head, .. } => format!(
                 "The store is shared. This is machine {machine}; it has change {}.",
                 head.revision.0
             ),

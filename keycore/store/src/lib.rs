@@ -30,6 +30,22 @@ pub use keycore_link::{
     ArchivedRecord, Change, Changes, Commit, CommitId, GroupTag, Head, IndexTag, Kind, Record,
     RecordId, Revision,
 };
-pub use sharing::{Carried, CommitKey, Link, Sharing};
-pub use sqlite::{Lost, SharedCopy, SharedStore, SqliteStore, Standing, Taken};
+pub use sharing::{CommitOutcome, CommitKey, Link, Sharing};
+pub use sqlite::{MissingCommits, SharedCopy, SharedStore, SqliteStore, ReplicationState, ApplyOutcome};
 pub use store::Store;
+
+/// The former name of [`CommitOutcome`].
+#[deprecated(note = "renamed to `CommitOutcome`")]
+pub type Carried = CommitOutcome;
+
+/// The former name of [`MissingCommits`].
+#[deprecated(note = "renamed to `MissingCommits`")]
+pub type Lost = MissingCommits;
+
+/// The former name of [`ReplicationState`].
+#[deprecated(note = "renamed to `ReplicationState`")]
+pub type Standing = ReplicationState;
+
+/// The former name of [`ApplyOutcome`].
+#[deprecated(note = "renamed to `ApplyOutcome`")]
+pub type Taken = ApplyOutcome;

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 pub trait Link: Send + Sync {
     /// Submits a commit, which succeeds if the shared store's head is still the commit's base.
     /// Returns within a few seconds, or immediately if the shared store is unreachable.
-    fn commit(&self, commit: &Commit) -> Carried;
+    fn commit(&self, commit: &Commit) -> CommitOutcome;
 
     /// Waits until the local copy has everything that the shared store had at the time of the call.
     /// Returns false if that is currently impossible. Concurrent callers share one request.
@@ -45,7 +45,7 @@ pub trait Link: Send + Sync {
 
 /// The outcome of submitting a commit to the shared store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Carried {
+pub enum CommitOutcome {
     /// The commit succeeded.
     Made,
     /// The commit failed permanently, because the shared store has this other head.

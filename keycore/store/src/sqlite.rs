@@ -24,7 +24,7 @@ use keycore_link::{
     ArchivedRecord, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record, RecordId, Revision,
 };
 
-pub use shared::{Lost, SharedCopy, SharedStore, Standing, Taken};
+pub use shared::{MissingCommits, SharedCopy, SharedStore, ReplicationState, ApplyOutcome};
 
 /// Number of commits that the change feed covers.
 const FEED_LENGTH: u64 = 4096;
@@ -68,8 +68,18 @@ impl SqliteStore {
     /// # Errors
     ///
     /// As [`SqliteStore::open`].
-    pub fn look(path: &Path) -> Result<(), StoreError> {
+    pub fn check_path(path: &Path) -> Result<(), StoreError> {
         open::check(path)
+    }
+
+    /// The former name of [`Self::check_path`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::check_path`].
+    #[deprecated(note = "renamed to `check_path`")]
+    pub fn look(path: &Path) -> Result<(), StoreError> {
+        Self::check_path(path)
     }
 
     /// Returns the last commit. Takes microseconds.

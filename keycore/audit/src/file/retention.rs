@@ -9,7 +9,7 @@ use crate::chain::{self, Head};
 use crate::entry::Subject;
 use crate::file::open_regular;
 use crate::file::segment::{self, HEADER_LEN, Header};
-use crate::retention::{Outlived, Retention};
+use crate::retention::{ExpiredSegments, Retention};
 
 /// Finds the segments that may be deleted. They must end before a checkpoint, and the anchor, whose
 /// last record is `anchored`, must cover them.
@@ -18,7 +18,7 @@ pub(super) fn outlived(
     keep: &Retention,
     now_micros: u64,
     anchored: u64,
-) -> io::Result<Option<Outlived>> {
+) -> io::Result<Option<ExpiredSegments>> {
     if *keep == Retention::default() {
         return Ok(None);
     }
@@ -44,7 +44,7 @@ pub(super) fn outlived(
         if !over_limit && keep.age.is_none_or(|limit| age <= limit) {
             break;
         }
-        found = Some(Outlived { first_kept: *first, head, segments: n, bytes });
+        found = Some(ExpiredSegments { first_kept: *first, head, segments: n, bytes });
     }
     Ok(found)
 }

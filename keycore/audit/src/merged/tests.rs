@@ -8,7 +8,7 @@ use keycore_wire::ClusterId;
 use super::*;
 use crate::entry::{Entry, Subject};
 use crate::file::{self, SegmentLimits};
-use crate::{Log, Wrong};
+use crate::{Log, Violation};
 
 /// Opens a replica's log whose segments end at `rotate_at` bytes.
 fn writer(dir: &Path, replica: u16, rotate_at: u64) -> Log {
@@ -110,7 +110,7 @@ fn only_selected_replicas_are_read_and_corruption_is_reported() {
         }
     };
     assert!(
-        matches!(error, VerifyError::Broken { sequence: 3, wrong: Wrong::Hash, .. }),
+        matches!(error, VerifyError::Broken { sequence: 3, wrong: Violation::Hash, .. }),
         "{error}"
     );
 }

@@ -97,7 +97,7 @@ fn replace_text(bytes: &mut [u8], from: &[u8], to: &[u8]) {
 }
 
 /// The number of the first bad record and what is wrong with it, or `None` for an intact log.
-type Verdict = Option<(u64, Wrong)>;
+type Verdict = Option<(u64, Violation)>;
 
 fn verdict(dir: &Path, trust: Trust<'_>) -> Verdict {
     match verify(dir, trust) {
@@ -122,56 +122,56 @@ fn every_tampering_is_reported_with_its_record() {
         ("flipped bit", |dir, _| edit(&segments(dir)[0], |bytes| {
             let second = records(bytes)[1].clone();
             bytes[second.start + 20] ^= 4;
-        }), Some((2, Wrong::Hash)), Some((2, Wrong::Hash))),
+        }), Some((2, Violation::Hash)), Some((2, Violation::Hash))),
         ("flipped bit in a header", |dir, _| edit(&segments(dir)[1], |bytes| bytes[30] ^= 1),
-            Some((8, Wrong::NotContinued)), Some((8, Wrong::NotContinued))),
+            Some((8, Violation::NotContinued)), Some((8, Violation::NotContinued))),
         ("flipped bit in a boot counter", |dir, _| edit(&segments(dir)[1], |bytes| bytes[15] ^= 2),
-            Some((8, Wrong::Header)), Some((8, Wrong::Header))),
+            Some((8, Violation::Header)), Some((8, Violation::Header))),
         ("deleted record", |dir, _| edit(&segments(dir)[0], |bytes| {
             let third = records(bytes)[2].clone();
             bytes.drain(third);
-        }), Some((3, Wrong::Hash)), Some((3, Wrong::Hash))),
+        }), Some((3, Violation::Hash)), Some((3, Violation::Hash))),
         ("swapped records", |dir, _| edit(&segments(dir)[0], |bytes| {
             let ranges = records(bytes);
             let a = ranges[0].clone();
             let b = ranges[1].clone();
             let swapped = [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat();
             *bytes = swapped;
-        }), Some((1, Wrong::Hash)), Some((1, Wrong::Hash))),
+        }), Some((1, Violation::Hash)), Some((1, Violation::Hash))),
         ("truncated \
           record", |dir, _| edit(segments(dir).last().unwrap(), |bytes| bytes.truncate(bytes.len() - 9)),
-            Some((18, Wrong::Truncated)), Some((18, Wrong::Truncated))),
+            Some((18, Violation::Truncated)), Some((18, Violation::Truncated))),
         ("last two records cut off", |dir, _| edit(segments(dir).last().unwrap(), |bytes| {
             let ranges = records(bytes);
             bytes.truncate(ranges[ranges.len() - 2].start);
-        }), None, Some((17, Wrong::RolledBack { anchor: 17 }))),
+        }), None, Some((17, Violation::RolledBack { anchor: 17 }))),
         ("whole log rolled back", |dir, old| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             copy(&replica_directory(old, 0), &replica_directory(dir, 0));
-        }, None, Some((10, Wrong::RolledBack { anchor: 17 }))),
+        }, None, Some((10, Violation::RolledBack { anchor: 17 }))),
         ("last segment removed", |dir, _| fs::remove_file(segments(dir).last().unwrap()).unwrap(),
-            None, Some((17, Wrong::RolledBack { anchor: 17 }))),
+            None, Some((17, Violation::RolledBack { anchor: 17 }))),
         ("segment in the middle removed", |dir, _| fs::remove_file(&segments(dir)[1]).unwrap(),
-            Some((8, Wrong::MissingBefore { found: 17 })), Some((8, Wrong::MissingBefore { found: 17 }))),
+            Some((8, Violation::MissingBefore { found: 17 })), Some((8, Violation::MissingBefore { found: 17 }))),
         ("whole log removed", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 1, 1, 1);
-        }, None, Some((1, Wrong::RolledBack { anchor: 17 }))),
+        }, None, Some((1, Violation::RolledBack { anchor: 17 }))),
         ("log of another replica", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 1, 1, 12);
             fs::rename(replica_directory(dir, 1), replica_directory(dir, 0)).unwrap();
-        }, Some((1, Wrong::Header)), Some((1, Wrong::Header))),
+        }, Some((1, Violation::Header)), Some((1, Violation::Header))),
         ("log of another cluster", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 0, 2, 12);
-        }, None, Some((4, Wrong::Signature))),
+        }, None, Some((4, Violation::Signature))),
         ("rewritten with valid hashes", |dir, _| {
             edit(&segments(dir)[0], |bytes| {
                 replace_text(bytes, b"replica 0, 2th", b"replica 0, 9th");
                 forge_chain(bytes);
             });
-        }, Some((8, Wrong::NotContinued)), Some((4, Wrong::Signature))),
+        }, Some((8, Violation::NotContinued)), Some((4, Violation::Signature))),
     ];
     for (what, tamper, by_files, by_anchor) in table {
         let dir = tempfile::tempdir().unwrap();
@@ -210,7 +210,7 @@ fn a_log_without_its_oldest_segments_verifies_from_the_checkpoint() {
     assert_eq!(rest.first + rest.records, whole.records + 1);
     // A checkpoint signed with another key proves nothing, and neither does an ordinary record.
     let another = Trust { key: Some(public(2)), anchors: &[] };
-    assert_eq!(verdict(dir.path(), another), Some((all[2].0, Wrong::Signature)));
+    assert_eq!(verdict(dir.path(), another), Some((all[2].0, Violation::Signature)));
     edit(&all[2].1, |bytes| {
         let ranges = records(bytes);
         let after: [u8; 32] = bytes[ranges[0].end - 32..ranges[0].end].try_into().unwrap();
@@ -220,7 +220,7 @@ fn a_log_without_its_oldest_segments_verifies_from_the_checkpoint() {
     });
     let moved = replica_directory(dir.path(), 0).join(format!("{:020}.log", all[2].0 + 1));
     fs::rename(&all[2].1, moved).unwrap();
-    assert_eq!(verdict(dir.path(), trust), Some((all[2].0 + 1, Wrong::NoCheckpoint)));
+    assert_eq!(verdict(dir.path(), trust), Some((all[2].0 + 1, Violation::NoCheckpoint)));
 }
 
 #[test]
@@ -245,11 +245,11 @@ fn verify_own_checks_anchors_only_for_own_replicas() {
     let trust = Trust { key: Some(public(1)), anchors: &anchors };
     let own = 128..=191;
     assert_eq!(verify_own(dir.path(), trust, &own).unwrap().replicas.len(), 3);
-    assert_eq!(verdict(dir.path(), trust), Some((4, Wrong::Signature)), "not all machines' logs");
+    assert_eq!(verdict(dir.path(), trust), Some((4, Violation::Signature)), "not all machines' logs");
 
     fs::remove_dir_all(replica_directory(dir.path(), 129)).unwrap();
     let removed = verify_own(dir.path(), trust, &own).unwrap_err();
     let VerifyError::Broken { wrong, path, .. } = removed else { panic!("{removed}") };
-    assert_eq!(wrong, Wrong::RolledBack { anchor: anchors[3].sequence });
+    assert_eq!(wrong, Violation::RolledBack { anchor: anchors[3].sequence });
     assert_eq!(path, replica_directory(dir.path(), 129));
 }

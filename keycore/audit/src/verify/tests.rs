@@ -110,7 +110,7 @@ fn removed_moved_or_truncated_record_is_reported() {
         bytes
     });
     assert!(
-        matches!(taken_out, VerifyError::Broken { sequence: 5, wrong: Wrong::Hash, .. }),
+        matches!(taken_out, VerifyError::Broken { sequence: 5, wrong: Violation::Hash, .. }),
         "{taken_out}"
     );
 
@@ -121,7 +121,7 @@ fn removed_moved_or_truncated_record_is_reported() {
         [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat()
     });
     assert!(
-        matches!(swapped, VerifyError::Broken { sequence: 3, wrong: Wrong::Hash, .. }),
+        matches!(swapped, VerifyError::Broken { sequence: 3, wrong: Violation::Hash, .. }),
         "{swapped}"
     );
 
@@ -130,7 +130,7 @@ fn removed_moved_or_truncated_record_is_reported() {
         bytes
     });
     assert!(
-        matches!(cut, VerifyError::Broken { sequence: 10, wrong: Wrong::Truncated, .. }),
+        matches!(cut, VerifyError::Broken { sequence: 10, wrong: Violation::Truncated, .. }),
         "{cut}"
     );
     assert!(cut.to_string().contains("record 10: the record is cut short"), "{cut}");
@@ -157,7 +157,7 @@ fn missing_or_foreign_segment_is_reported() {
     let content = fs::read(&second).unwrap();
     fs::remove_file(&second).unwrap();
     let error = verify(dir.path(), Trust::default()).unwrap_err();
-    let VerifyError::Broken { path, sequence, wrong: Wrong::MissingBefore { found }, .. } = error
+    let VerifyError::Broken { path, sequence, wrong: Violation::MissingBefore { found }, .. } = error
     else {
         panic!("{error}")
     };
@@ -169,7 +169,7 @@ fn missing_or_foreign_segment_is_reported() {
     write(other.path(), 1, 12);
     fs::copy(segment(other.path(), 1), &segments[0].1).unwrap();
     let error = verify(dir.path(), Trust::default()).unwrap_err();
-    assert!(matches!(error, VerifyError::Broken { wrong: Wrong::Header, .. }), "{error}");
+    assert!(matches!(error, VerifyError::Broken { wrong: Violation::Header, .. }), "{error}");
 }
 
 #[test]

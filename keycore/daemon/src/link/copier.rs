@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keycore_link::{Answer, FromEngine, Revision};
-use keycore_store::{Lost, SharedCopy, Sharing, Standing, StoreError};
+use keycore_store::{MissingCommits, SharedCopy, Sharing, ReplicationState, StoreError};
 
 use super::request::{Progress, RequestFiles, StoreAction, StoreRequest};
 use super::{StoreLink, Task, follower, number, status};
@@ -111,15 +111,15 @@ enum CopyError {
 
 impl Copier {
     fn work(&mut self, task: Option<Task>) -> Result<(), CopyError> {
-        let standing = self.copy.standing()?;
+        let replication = self.copy.replication_state()?;
         let own = number::load(&self.config.state_dir);
-        let number = follower::machine(&standing).map_or(own, |(number, _)| number);
+        let number = follower::machine(&replication).map_or(own, |(number, _)| number);
         if number != self.link.0.info.machine {
             self.link.restart_for_new_number();
             return Ok(());
         }
         self.write_status();
-        if let Standing::Shared { .. } = standing {
+        if let ReplicationState::Shared { .. } = replication {
             // A replica that is still sealed may have applied commits without verifying them.
             let is_forged = !self.copy.check()?;
             self.link.state().forged = is_forged;
@@ -127,17 +127,17 @@ impl Copier {
         if let Some(request) = self.requests.pending() {
             return self.handle_request(request);
         }
-        match (task, standing) {
+        match (task, replication) {
             (Some(Task::Restore), _) => self.restore(),
             // If the heads differ, the task predates the last full copy.
-            (Some(Task::CopyAll(old)), Standing::Shared { head, .. }) if old == head => {
-                self.catch_up(standing, Purpose::CatchUp(head.revision))
+            (Some(Task::CopyAll(old)), ReplicationState::Shared { head, .. }) if old == head => {
+                self.catch_up(replication, Purpose::CatchUp(head.revision))
             }
-            (_, Standing::Joining { .. }) => self.catch_up(standing, Purpose::Requested),
-            (None, Standing::Shared { .. }) if Instant::now() >= self.next_count => {
+            (_, ReplicationState::Joining { .. }) => self.catch_up(replication, Purpose::Requested),
+            (None, ReplicationState::Shared { .. }) if Instant::now() >= self.next_count => {
                 self.compare_counts().map(drop)
             }
-            (_, Standing::Publishing { .. }) => match self.try_lock()? {
+            (_, ReplicationState::Publishing { .. }) => match self.try_lock()? {
                 Some(_lock) => self.end_interrupted_publication(),
                 None => Ok(()),
             },
@@ -146,14 +146,14 @@ impl Copier {
     }
 
     /// Copies all records, unless another replica does.
-    fn catch_up(&mut self, standing: Standing, purpose: Purpose) -> Result<(), CopyError> {
-        let is_due = Instant::now() >= self.next_copy && self.is_join_delay_over(&standing);
-        let Some(machine) = follower::machine(&standing) else { return Ok(()) };
+    fn catch_up(&mut self, replication: ReplicationState, purpose: Purpose) -> Result<(), CopyError> {
+        let is_due = Instant::now() >= self.next_copy && self.is_join_delay_over(&replication);
+        let Some(machine) = follower::machine(&replication) else { return Ok(()) };
         if !is_due || !self.link.is_reachable() {
             return Ok(());
         }
         let Some(lock) = self.try_lock()? else { return Ok(()) };
-        if self.copy.standing()? != standing {
+        if self.copy.replication_state()? != replication {
             return Ok(());
         }
         let copied = self.copy_all(machine, purpose, &lock, |_| {});
@@ -182,8 +182,8 @@ impl Copier {
         Ok(self.link.state().record_counts.is_none_or(|(shared, own)| shared == own))
     }
 
-    fn is_join_delay_over(&self, standing: &Standing) -> bool {
-        !matches!(standing, Standing::Joining { .. }) || self.started.elapsed() >= JOIN_DELAY
+    fn is_join_delay_over(&self, replication: &ReplicationState) -> bool {
+        !matches!(replication, ReplicationState::Joining { .. }) || self.started.elapsed() >= JOIN_DELAY
     }
 
     fn try_lock(&self) -> Result<Option<Lock>, CopyError> {
@@ -206,7 +206,7 @@ impl Copier {
     /// concurrently, because each commit applies only once.
     fn restore(&mut self) -> Result<(), CopyError> {
         let Some(Some(shared)) = self.link.state().shared else { return Ok(()) };
-        let Lost::These(commits) = self.copy.lost_by(shared)? else { return Ok(()) };
+        let MissingCommits::These(commits) = self.copy.lost_by(shared)? else { return Ok(()) };
         let count = commits.len();
         let from = shared.revision.next();
         let Some(last) = commits.last().map(|commit| commit.head.revision) else { return Ok(()) };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keycore_link::{Commit, CommitId, Head};
-use keycore_store::{Lost, SharedCopy, Standing, StoreError, Taken};
+use keycore_store::{MissingCommits, SharedCopy, ReplicationState, StoreError, ApplyOutcome};
 
 use crate::clock::Clock;
 
@@ -16,7 +16,7 @@ pub(super) struct Follower {
     /// When the last contact was saved in the store.
     saved_at: Duration,
     /// The store's replication state at the last update.
-    standing: Option<Standing>,
+    replication: Option<ReplicationState>,
 }
 
 /// The result of comparing the copy with the shared store.
@@ -48,25 +48,25 @@ impl Follower {
     const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
     pub(super) fn new(copy: SharedCopy, clock: Clock) -> Self {
-        Self { copy, clock, head_since: None, saved_at: Duration::ZERO, standing: None }
+        Self { copy, clock, head_since: None, saved_at: Duration::ZERO, replication: None }
     }
 
     /// The machine's number and mark, if it belongs to a cluster.
     pub(super) fn machine(&mut self) -> Result<Option<(u16, CommitId)>, StoreError> {
-        self.copy.standing().map(|standing| machine(&standing))
+        self.copy.replication_state().map(|replication| machine(&replication))
     }
 
     /// The id of the cluster in the copy, if the store is shared.
     pub(super) fn cluster_id(&mut self) -> Result<Option<[u8; 16]>, StoreError> {
-        if head(&self.copy.standing()?).is_some() { self.copy.cluster_id() } else { Ok(None) }
+        if head(&self.copy.replication_state()?).is_some() { self.copy.cluster_id() } else { Ok(None) }
     }
 
     /// Whether the machine's identity at the last update differed from `known`. Always `false`
     /// during a publication, whose outcome is still open.
     pub(super) fn identity_differs_from(&self, known: Option<(u16, CommitId)>) -> bool {
-        match &self.standing {
-            None | Some(Standing::Publishing { .. }) => false,
-            Some(standing) => machine(standing) != known,
+        match &self.replication {
+            None | Some(ReplicationState::Publishing { .. }) => false,
+            Some(replication) => machine(replication) != known,
         }
     }
 
@@ -83,9 +83,9 @@ impl Follower {
         shared: Option<Head>,
         commits: &[Commit],
     ) -> Result<SyncStatus, StoreError> {
-        let standing = self.copy.standing()?;
-        self.standing = Some(standing);
-        let Some(mut local) = head(&standing) else {
+        let replication = self.copy.replication_state()?;
+        self.replication = Some(replication);
+        let Some(mut local) = head(&replication) else {
             self.head_since = None;
             return Ok(SyncStatus::NotShared);
         };
@@ -100,10 +100,10 @@ impl Follower {
                 return Ok(SyncStatus::TooOld);
             }
             match self.copy.take(commit)? {
-                Taken::Applied | Taken::Known => local = commit.head,
-                Taken::TooOld => return Ok(SyncStatus::TooOld),
-                Taken::Parted => return Ok(SyncStatus::Diverged),
-                Taken::Forged => return Ok(SyncStatus::Forged),
+                ApplyOutcome::Applied | ApplyOutcome::Known => local = commit.head,
+                ApplyOutcome::TooOld => return Ok(SyncStatus::TooOld),
+                ApplyOutcome::Parted => return Ok(SyncStatus::Diverged),
+                ApplyOutcome::Forged => return Ok(SyncStatus::Forged),
             }
             self.set_head(local);
         }
@@ -116,10 +116,10 @@ impl Follower {
         // Commits applied after the poll began are expected to be missing from its result.
         let is_poll_newer = self.head_since.is_some_and(|(_, since)| asked_at > since);
         Ok(match self.copy.lost_by(shared)? {
-            Lost::These(commits) if is_poll_newer && !commits.is_empty() => SyncStatus::Lost,
-            Lost::These(_) => SyncStatus::Complete,
-            Lost::Parted if self.copy.is_too_far_ahead_of(shared)? => SyncStatus::Older,
-            Lost::Parted => SyncStatus::Diverged,
+            MissingCommits::These(commits) if is_poll_newer && !commits.is_empty() => SyncStatus::Lost,
+            MissingCommits::These(_) => SyncStatus::Complete,
+            MissingCommits::Parted if self.copy.is_too_far_ahead_of(shared)? => SyncStatus::Older,
+            MissingCommits::Parted => SyncStatus::Diverged,
         })
     }
 
@@ -149,19 +149,19 @@ impl Follower {
 }
 
 /// The last commit of a copy; `None` if the store is not shared.
-pub(super) fn head(standing: &Standing) -> Option<Head> {
-    match standing {
-        Standing::Shared { head, .. } => Some(*head),
-        Standing::Own { .. } | Standing::Publishing { .. } | Standing::Joining { .. } => None,
+pub(super) fn head(replication: &ReplicationState) -> Option<Head> {
+    match replication {
+        ReplicationState::Shared { head, .. } => Some(*head),
+        ReplicationState::Own { .. } | ReplicationState::Publishing { .. } | ReplicationState::Joining { .. } => None,
     }
 }
 
 /// Returns the machine's number and mark, or `None` if its store is standalone.
-pub(crate) fn machine(standing: &Standing) -> Option<(u16, CommitId)> {
-    match standing {
-        Standing::Own { .. } => None,
-        Standing::Publishing { machine, mark, .. }
-        | Standing::Joining { machine, mark }
-        | Standing::Shared { machine, mark, .. } => Some((*machine, *mark)),
+pub(crate) fn machine(replication: &ReplicationState) -> Option<(u16, CommitId)> {
+    match replication {
+        ReplicationState::Own { .. } => None,
+        ReplicationState::Publishing { machine, mark, .. }
+        | ReplicationState::Joining { machine, mark }
+        | ReplicationState::Shared { machine, mark, .. } => Some((*machine, *mark)),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, OnceLock, TryLockError};
 
 use keycore_audit::{
-    AuditError, Command, Entry, Log, Outcome, Past, Retention, SpaceWarning, Subject,
+    AuditError, Command, Entry, Log, Outcome, HeadLookup, Retention, SpaceWarning, Subject,
 };
 use keycore_wire::{AuditAnchor, ClusterId, Refusal, RefusalCode, SessionHandle};
 
@@ -147,7 +147,7 @@ impl AuditWriter {
     }
 
     /// Returns the head of the log after an earlier record.
-    pub(crate) fn head_at(&self, sequence: u64) -> Result<Past, AuditError> {
+    pub(crate) fn head_at(&self, sequence: u64) -> Result<HeadLookup, AuditError> {
         locked(&self.log).head_at(sequence)
     }
 

@@ -7,7 +7,7 @@ use std::sync::{Mutex, OnceLock};
 
 use aws_lc_rs::rand;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use keycore_audit::{AuditError, Entry, Past, Subject};
+use keycore_audit::{AuditError, Entry, HeadLookup, Subject};
 use keycore_store::{Kind, RecordId, Store};
 use keycore_wire::{
     AnchorPage, AuditAnchor, AuditAnchorList, ListAnchors, MAX_ANCHOR_PAGE, RefusalCode, Secret,
@@ -241,12 +241,12 @@ impl Engine {
     /// Describes how the log differs from its anchor; `None` if it matches.
     fn describe_mismatch(&self, anchor: &AuditAnchor) -> Result<Option<String>, AuditError> {
         Ok(match self.audit.head_at(anchor.sequence)? {
-            Past::Was(head) if head.0 == anchor.head => None,
-            Past::Was(_) => Some("has another record there".to_owned()),
-            Past::Future => Some(format!("ends at record {}", self.audit.records())),
+            HeadLookup::Was(head) if head.0 == anchor.head => None,
+            HeadLookup::Was(_) => Some("has another record there".to_owned()),
+            HeadLookup::Future => Some(format!("ends at record {}", self.audit.records())),
             // The anchored record is older than the records that are kept. Those begin with a
             // checkpoint, which the verifier checks.
-            Past::Unknown => None,
+            HeadLookup::Unknown => None,
         })
     }
 

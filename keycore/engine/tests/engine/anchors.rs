@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use keycore_audit::{
-    AuditKey, Chain, Log, Outlived, Retention, Sink, Trust, VerifyError, Wrong, file, verify,
+    AuditKey, Chain, Log, ExpiredSegments, Retention, Sink, Trust, VerifyError, Violation, file, verify,
 };
 use keycore_engine::{
     Engine, FollowError, LifeEvent, NotaryError, OpenError, Options, PasswordCost, UnsealSecret,
@@ -176,7 +176,7 @@ fn the_verifier_takes_what_the_engine_tells() {
     assert!(
         matches!(
             error,
-            VerifyError::Broken { sequence: 1, wrong: Wrong::RolledBack { anchor: 3 }, .. }
+            VerifyError::Broken { sequence: 1, wrong: Violation::RolledBack { anchor: 3 }, .. }
         ),
         "{error}"
     );
@@ -285,10 +285,10 @@ impl Sink for Forgetful {
         keep: &Retention,
         now: u64,
         anchored: u64,
-    ) -> io::Result<Option<Outlived>> {
+    ) -> io::Result<Option<ExpiredSegments>> {
         self.0.lock().unwrap().push(format!("asked {keep:?} {now} {anchored}"));
         let head = keycore_audit::Head([0; 32]);
-        Ok(Some(Outlived { first_kept: anchored, head, segments: 1, bytes: 1 }))
+        Ok(Some(ExpiredSegments { first_kept: anchored, head, segments: 1, bytes: 1 }))
     }
 
     fn remove_before(&mut self, first: u64) -> io::Result<()> {

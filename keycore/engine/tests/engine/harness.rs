@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use keycore_audit::{Chain, Entry, Log, Past, Sink};
+use keycore_audit::{Chain, Entry, Log, HeadLookup, Sink};
 use keycore_engine::{
     Answer, Connection, Engine, LoopLoad, Now, OpenError, Options, PasswordCost, Peer, Step,
     UnsealSecret,
@@ -380,11 +380,11 @@ impl AuditTrail {
 }
 
 impl Sink for AuditTrail {
-    fn head_at(&mut self, _sequence: u64) -> io::Result<Past> {
+    fn head_at(&mut self, _sequence: u64) -> io::Result<HeadLookup> {
         if self.unreadable.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        Ok(Past::Unknown)
+        Ok(HeadLookup::Unknown)
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {

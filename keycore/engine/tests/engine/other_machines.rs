@@ -7,7 +7,7 @@ use std::time::Duration;
 use keycore_engine::{Now, Resealed};
 use keycore_link::{Commit, CommitId, Machine, Seen};
 use keycore_store::{
-    Carried, Change, Changes, CommitError, GroupTag, IndexTag, Kind, Link, Record, RecordId,
+    CommitOutcome, Change, Changes, CommitError, GroupTag, IndexTag, Kind, Link, Record, RecordId,
     Revision, Sharing, Store, StoreError,
 };
 use keycore_wire::{
@@ -55,8 +55,8 @@ impl Others {
 }
 
 impl Link for Others {
-    fn commit(&self, _commit: &Commit) -> Carried {
-        Carried::Unreachable
+    fn commit(&self, _commit: &Commit) -> CommitOutcome {
+        CommitOutcome::Unreachable
     }
 
     fn refresh(&self) -> bool {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use keycore_engine::{FollowError, Resealed};
 use keycore_link::{Content, Seen};
 use keycore_store::simulation::Cut;
-use keycore_store::{Carried, Change, Commit, CommitId, Head, Link, SharedCopy, Sharing, Taken};
+use keycore_store::{CommitOutcome, Change, Commit, CommitId, Head, Link, SharedCopy, Sharing, ApplyOutcome};
 use keycore_wire::{
     Attributes, ChangeUnseal, ClusterInfo, Contact, DeleteKey, EngineHealth, InitializeCluster,
     KeyAlgorithm, KeyId, ListMachines, Logout, PeerLogin, RefusalCode, Resume, Role,
@@ -291,8 +291,8 @@ fn a_forged_change_that_a_sealed_replica_has_taken_stops_its_machine() {
     let delete = Change::Delete { kind: record.kind, id: record.id, expect: record.version };
     let commit = forged(&cluster, Content::Changes(vec![delete]));
     let take = |link| SharedCopy::open(&cluster.file(1), link).unwrap().take(&commit).unwrap();
-    assert_eq!(take(Arc::clone(&cluster.links[1])), Taken::Forged);
-    assert_eq!(take(cluster.machines[1].sharing()), Taken::Applied);
+    assert_eq!(take(Arc::clone(&cluster.links[1])), ApplyOutcome::Forged);
+    assert_eq!(take(cluster.machines[1].sharing()), ApplyOutcome::Applied);
 
     let replica = &cluster.engines[1];
     assert!(matches!(replica.engine.follow(replica.now()), Err(FollowError::Forged)));
@@ -313,8 +313,8 @@ fn a_shared_store_that_claims_to_be_erased_empties_no_copy() {
 /// A link with a function that may answer a commit in its place.
 struct Disturbed<F>(Arc<Sharing>, F);
 
-impl<F: Fn() -> Option<Carried> + Send + Sync> Link for Disturbed<F> {
-    fn commit(&self, commit: &Commit) -> Carried {
+impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for Disturbed<F> {
+    fn commit(&self, commit: &Commit) -> CommitOutcome {
         self.1().unwrap_or_else(|| self.0.link().commit(commit))
     }
 
@@ -346,7 +346,7 @@ fn an_outage_while_right_passwords_are_checked_locks_nobody_for_good() {
         // The first commit counts the attempt, and the second would reset it.
         let commits = AtomicU32::new(0);
         let fail =
-            move || (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(Carried::Unreachable);
+            move || (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(CommitOutcome::Unreachable);
         let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), fail)));
         let replica = cluster.open(1, index, &link, Some(UNSEAL)).unwrap();
         replica.client().login("web", PASSWORD).unwrap_err();
@@ -368,7 +368,7 @@ fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
         hangs.send(release).unwrap();
         let ended = released.recv_timeout(Duration::from_mins(1));
         assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected), "others waited for it");
-        Some(Carried::Unknown)
+        Some(CommitOutcome::Unknown)
     };
     let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), hang)));
     let replica = cluster.open(1, 1, &link, Some(UNSEAL)).unwrap();

@@ -9,8 +9,8 @@ use keycore_link::{Commit, CommitId, Head, Machine, Seen};
 
 use super::{Bug, Cut, State, World};
 use crate::error::StoreError;
-use crate::sharing::{Carried, Link, Sharing};
-use crate::sqlite::{Lost, SharedCopy, Standing, Taken};
+use crate::sharing::{CommitOutcome, Link, Sharing};
+use crate::sqlite::{MissingCommits, SharedCopy, ReplicationState, ApplyOutcome};
 
 /// Maximum number of times that a commit is sent.
 const MAX_ATTEMPTS: usize = 3;
@@ -55,7 +55,7 @@ pub(super) struct SimulatedLink {
 }
 
 impl Link for SimulatedLink {
-    fn commit(&self, commit: &Commit) -> Carried {
+    fn commit(&self, commit: &Commit) -> CommitOutcome {
         self.world.scheduler.pause();
         let outcome = self.world.state().commit(self.machine, commit);
         // Other machines may see the commit before its sender does.
@@ -138,17 +138,17 @@ impl State {
         }
     }
 
-    fn commit(&mut self, machine: usize, commit: &Commit) -> Carried {
+    fn commit(&mut self, machine: usize, commit: &Commit) -> CommitOutcome {
         self.deliver_late(20);
         let LinkState { cut, synced_at, .. } = self.machines[machine];
         if cut != Cut::Nothing
             && synced_at.is_none_or(|synced_at| self.now - synced_at >= REPLY_TIMEOUT)
         {
-            return Carried::Unreachable;
+            return CommitOutcome::Unreachable;
         }
         if self.bug == Some(Bug::AcknowledgedEarly) && self.random.percent(30) {
             self.late.push(commit.clone());
-            return Carried::Made;
+            return CommitOutcome::Made;
         }
         for _ in 0..MAX_ATTEMPTS {
             if cut == Cut::Everything || self.random.percent(self.faults.lost) {
@@ -169,15 +169,15 @@ impl State {
             let already_made =
                 self.server.has(commit.head.id) && self.bug != Some(Bug::ConflictWithoutId);
             return if accepted || already_made {
-                Carried::Made
+                CommitOutcome::Made
             } else {
-                Carried::Conflict(self.server.head())
+                CommitOutcome::Conflict(self.server.head())
             };
         }
         if self.bug == Some(Bug::UnknownIsNotMade) {
-            return Carried::Unreachable;
+            return CommitOutcome::Unreachable;
         }
-        Carried::Unknown
+        CommitOutcome::Unknown
     }
 
     /// Brings a machine's copy up to date. Returns whether that succeeded.
@@ -215,8 +215,8 @@ impl State {
         const DIVERGED: &str = "this machine and the shared store have gone different ways";
         const FORGED: &str = "the shared store was not written by this cluster's engines";
         loop {
-            let standing = copy.standing().unwrap();
-            let Standing::Shared { machine, mark, head: local_head } = standing else {
+            let replication = copy.replication_state().unwrap();
+            let ReplicationState::Shared { machine, mark, head: local_head } = replication else {
                 return Ok(None);
             };
             let head = self.server.head().unwrap();
@@ -224,7 +224,7 @@ impl State {
                 return if copy.check().unwrap() { Ok(Some(local_head)) } else { Err(FORGED) };
             }
             if head.revision <= local_head.revision {
-                let Lost::These(lost) = copy.lost_by(head).unwrap() else { return Err(DIVERGED) };
+                let MissingCommits::These(lost) = copy.lost_by(head).unwrap() else { return Err(DIVERGED) };
                 for commit in &lost {
                     self.server.commit(commit);
                 }
@@ -236,10 +236,10 @@ impl State {
             }
             for commit in updates {
                 match copy.take(&commit).unwrap() {
-                    Taken::Applied | Taken::Known => {}
-                    Taken::Parted => return Err(DIVERGED),
-                    Taken::Forged => return Err(FORGED),
-                    Taken::TooOld => {
+                    ApplyOutcome::Applied | ApplyOutcome::Known => {}
+                    ApplyOutcome::Parted => return Err(DIVERGED),
+                    ApplyOutcome::Forged => return Err(FORGED),
+                    ApplyOutcome::TooOld => {
                         self.replace(copy, machine, mark).map_err(|_| FORGED)?;
                         break;
                     }

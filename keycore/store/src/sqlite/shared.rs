@@ -17,11 +17,11 @@ use keycore_link::{
 };
 use rusqlite::Connection;
 
-pub use copy::{Lost, SharedCopy, Standing, Taken};
+pub use copy::{MissingCommits, SharedCopy, ReplicationState, ApplyOutcome};
 
 use crate::archive::{Archive, Inventory};
 use crate::error::{CommitError, StoreError};
-use crate::sharing::{Carried, Sharing};
+use crate::sharing::{CommitOutcome, Sharing};
 use crate::sqlite::read;
 use crate::store::Store;
 
@@ -62,14 +62,14 @@ impl SharedStore {
         let error = match sharing.link().commit(&commit) {
             // If the copy can't be written, other updates fail too, and the code that applies them
             // reports the cause.
-            Carried::Made => match self.copy.take(&commit) {
-                Ok(Taken::Applied | Taken::Known) => return Ok(commit.head.revision),
+            CommitOutcome::Made => match self.copy.take(&commit) {
+                Ok(ApplyOutcome::Applied | ApplyOutcome::Known) => return Ok(commit.head.revision),
                 _ => StoreError::OutcomeUnknown,
             },
             // To retry, the caller needs the conflicting commit.
-            Carried::Conflict(_) if sharing.link().refresh() => return Err(CommitError::Conflict),
-            Carried::Conflict(_) | Carried::Unreachable => StoreError::Unreachable,
-            Carried::Unknown => StoreError::OutcomeUnknown,
+            CommitOutcome::Conflict(_) if sharing.link().refresh() => return Err(CommitError::Conflict),
+            CommitOutcome::Conflict(_) | CommitOutcome::Unreachable => StoreError::Unreachable,
+            CommitOutcome::Unknown => StoreError::OutcomeUnknown,
         };
         Err(error.into())
     }

@@ -324,7 +324,7 @@ fn store_accessible_to_other_users_is_refused() {
         let error = SqliteStore::open(&file.path()).err().unwrap();
         assert!(matches!(error, StoreError::Exposed { .. }), "{error}");
         assert!(error.to_string().contains("chmod"), "{error}");
-        assert_eq!(SqliteStore::look(&file.path()).err().unwrap().to_string(), error.to_string());
+        assert_eq!(SqliteStore::check_path(&file.path()).err().unwrap().to_string(), error.to_string());
     };
     refused(0o640, &file.path());
     fs::set_permissions(file.path(), Permissions::from_mode(0o600)).unwrap();
@@ -342,15 +342,15 @@ fn store_accessible_to_other_users_is_refused() {
 }
 
 #[test]
-fn look_creates_no_file() {
+fn check_path_creates_no_file() {
     let file = StoreFile::new();
     let files = || fs::read_dir(file.directory.path()).unwrap().count();
-    SqliteStore::look(&file.path()).unwrap();
+    SqliteStore::check_path(&file.path()).unwrap();
     assert_eq!(files(), 0);
     let store = file.open();
-    SqliteStore::look(&file.path()).unwrap();
+    SqliteStore::check_path(&file.path()).unwrap();
     drop(store);
-    SqliteStore::look(&file.path()).unwrap();
+    SqliteStore::check_path(&file.path()).unwrap();
     assert_eq!(files(), 1);
 }
 
@@ -363,14 +363,14 @@ fn foreign_newer_and_damaged_files_are_distinguished_and_not_modified() {
     fs::set_permissions(foreign.path(), Permissions::from_mode(0o600)).unwrap();
     let before = fs::read(foreign.path()).unwrap();
     assert!(matches!(SqliteStore::open(&foreign.path()), Err(StoreError::NotAStore { .. })));
-    assert!(matches!(SqliteStore::look(&foreign.path()), Err(StoreError::NotAStore { .. })));
+    assert!(matches!(SqliteStore::check_path(&foreign.path()), Err(StoreError::NotAStore { .. })));
     assert_eq!(fs::read(foreign.path()).unwrap(), before);
 
     let newer = StoreFile::new();
     newer.open().db.pragma_update(None, "user_version", 3).unwrap();
     let error = SqliteStore::open(&newer.path()).err().unwrap();
     assert!(matches!(error, StoreError::TooNew { found: 3, known: 2, .. }), "{error}");
-    assert_eq!(SqliteStore::look(&newer.path()).err().unwrap().to_string(), error.to_string());
+    assert_eq!(SqliteStore::check_path(&newer.path()).err().unwrap().to_string(), error.to_string());
 
     let garbage = StoreFile::new();
     fs::write(
@@ -380,7 +380,7 @@ fn foreign_newer_and_damaged_files_are_distinguished_and_not_modified() {
     .unwrap();
     fs::set_permissions(garbage.path(), Permissions::from_mode(0o600)).unwrap();
     assert!(matches!(SqliteStore::open(&garbage.path()), Err(StoreError::NotAStore { .. })));
-    assert!(matches!(SqliteStore::look(&garbage.path()), Err(StoreError::NotAStore { .. })));
+    assert!(matches!(SqliteStore::check_path(&garbage.path()), Err(StoreError::NotAStore { .. })));
 
     let damaged = StoreFile::new();
     let mut store = damaged.open();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use keycore_link::{Answer, ArchivedRecord, Commit, FromEngine, Head};
-use keycore_store::Standing;
+use keycore_store::ReplicationState;
 
 use super::requests::{BULK_TIMEOUT, random_id};
 use super::{Copier, CopyError, refused};
@@ -21,15 +21,15 @@ impl Copier {
     /// With `replace`, overwrites a store that is older than this machine or has diverged from it.
     pub(super) fn publish(&mut self, request_id: u64, replace: bool) -> Result<String, CopyError> {
         let shared = self.shared_head()?;
-        let standing = self.copy.standing()?;
+        let replication = self.copy.replication_state()?;
         let store = self.link.state().store.clone();
-        match (&standing, shared) {
-            (Standing::Joining { .. }, _) => {
+        match (&replication, shared) {
+            (ReplicationState::Joining { .. }, _) => {
                 return Err(refused(
                     "this machine is about to join a cluster: wait, or have it leave",
                 ));
             }
-            (Standing::Shared { machine, head, .. }, Some(shared)) => {
+            (ReplicationState::Shared { machine, head, .. }, Some(shared)) => {
                 if !replace {
                     self.check_no_problem()?;
                 }
@@ -40,22 +40,22 @@ impl Copier {
                 }
                 self.check_may_overwrite(*head, shared)?;
             }
-            (Standing::Shared { .. }, None) => self.check_peers(true)?,
-            (Standing::Own { .. }, None) => Membership::remove(&self.config.state_dir)?,
-            (Standing::Own { .. }, Some(_)) => {
+            (ReplicationState::Shared { .. }, None) => self.check_peers(true)?,
+            (ReplicationState::Own { .. }, None) => Membership::remove(&self.config.state_dir)?,
+            (ReplicationState::Own { .. }, Some(_)) => {
                 return Err(CopyError::Refused(format!(
                     "{store} exists already. If this machine is to be one of its machines, give it \
                      an empty store, then `hsm-engine store join`. If this is to be another \
                      cluster, name it in the configuration of hsm-store-link"
                 )));
             }
-            (Standing::Publishing { .. }, Some(_)) => {
+            (ReplicationState::Publishing { .. }, Some(_)) => {
                 self.end_interrupted_publication()?;
                 return Err(refused("an earlier publication has just ended: check the status"));
             }
-            (Standing::Publishing { .. }, None) => {}
+            (ReplicationState::Publishing { .. }, None) => {}
         }
-        let (machine, mark) = match follower::machine(&standing) {
+        let (machine, mark) = match follower::machine(&replication) {
             Some(known) => known,
             None => (number::load(&self.config.state_dir), random_id()?),
         };
@@ -178,7 +178,7 @@ impl Copier {
 
     /// Resolves a publication whose outcome is unknown.
     pub(super) fn end_interrupted_publication(&mut self) -> Result<(), CopyError> {
-        let Standing::Publishing { head, .. } = self.copy.standing()? else { return Ok(()) };
+        let ReplicationState::Publishing { head, .. } = self.copy.replication_state()? else { return Ok(()) };
         let shared = self.link.state().shared;
         let Some(shared) = shared.filter(|_| self.link.is_reachable()) else {
             self.interrupted = None;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand;
 use keycore_link::{Answer, Commit, CommitId, FromEngine, Head, Revision};
-use keycore_store::{Link, SharedStore, Standing};
+use keycore_store::{Link, SharedStore, ReplicationState};
 
 use super::{Copier, CopyError, JOIN_DELAY, Purpose, refused};
 use crate::directory::Lock;
@@ -43,14 +43,14 @@ impl Copier {
     }
 
     fn join(&mut self, request_id: u64, lock: &Lock) -> Result<Option<String>, CopyError> {
-        let (machine, mark) = match self.copy.standing()? {
-            Standing::Shared { machine, .. } => {
+        let (machine, mark) = match self.copy.replication_state()? {
+            ReplicationState::Shared { machine, .. } => {
                 self.check_no_problem()?;
                 return Ok(Some(format!("this machine shares its store; it is machine {machine}")));
             }
-            Standing::Joining { machine, mark } => (machine, mark),
-            Standing::Publishing { .. } => return Err(refused("this store is being published")),
-            Standing::Own { .. } => {
+            ReplicationState::Joining { machine, mark } => (machine, mark),
+            ReplicationState::Publishing { .. } => return Err(refused("this store is being published")),
+            ReplicationState::Own { .. } => {
                 self.shared_head()?;
                 if !self.copy.records(None, 1)?.is_empty() {
                     return Err(refused(
@@ -108,12 +108,12 @@ impl Copier {
     }
 
     fn leave(&mut self, last: bool) -> Result<String, CopyError> {
-        let standing = self.copy.standing()?;
-        let Some((machine, _)) = follower::machine(&standing) else {
+        let replication = self.copy.replication_state()?;
+        let Some((machine, _)) = follower::machine(&replication) else {
             return Ok("this machine's store is already standalone".to_owned());
         };
         // The records are about to be erased, so the shared store must have them all.
-        if !last && matches!(standing, Standing::Shared { .. }) && !self.link.refresh() {
+        if !last && matches!(replication, ReplicationState::Shared { .. }) && !self.link.refresh() {
             let why = self.check_no_problem().err().unwrap_or_else(|| self.unreachable_error());
             return Err(CopyError::Refused(format!(
                 "this machine may have records that no other has: {why}. To discard them, \
@@ -177,7 +177,7 @@ impl Copier {
         lock: &Lock,
     ) -> Result<String, CopyError> {
         let shared = self.shared_head()?;
-        let Standing::Shared { machine, mark, head } = self.copy.standing()? else {
+        let ReplicationState::Shared { machine, mark, head } = self.copy.replication_state()? else {
             return Err(refused("this machine's store is not shared"));
         };
         let sync_status = {

@@ -25,7 +25,7 @@ pub struct SharedCopy {
 
 /// Replication state of the local store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum ReplicationState {
     /// The store is local, not shared.
     Own {
         /// The revision of the last commit.
@@ -61,7 +61,7 @@ pub enum Standing {
 
 /// The outcome of applying a commit from the shared store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
+pub enum ApplyOutcome {
     /// The commit was applied.
     Applied,
     /// The commit had already been applied.
@@ -76,7 +76,7 @@ pub enum Taken {
 
 /// The commits missing from a shared store that is behind the local copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Lost {
+pub enum MissingCommits {
     /// The missing commits, in order; empty if there are none. At most a few megabytes are
     /// returned, so call again once the shared store has them.
     These(Vec<Commit>),
@@ -99,25 +99,35 @@ impl SharedCopy {
     /// # Errors
     ///
     /// [`StoreError`] if the store can't be read.
-    pub fn standing(&mut self) -> Result<Standing, StoreError> {
+    pub fn replication_state(&mut self) -> Result<ReplicationState, StoreError> {
         let read = || {
             let snapshot = self.store.db.unchecked_transaction()?;
             Ok((read::revision(&snapshot)?, tables::copy(&snapshot)?))
         };
         let (revision, copy) = read().map_err(|error| self.store.fail(error))?;
         Ok(match copy {
-            None => Standing::Own { revision },
+            None => ReplicationState::Own { revision },
             Some(tables::CopyMeta { stage, machine, mark, id, .. }) => {
                 let head = Head { revision, id };
                 match stage {
                     Stage::Publishing | Stage::PublishingAgain => {
-                        Standing::Publishing { machine, mark, head }
+                        ReplicationState::Publishing { machine, mark, head }
                     }
-                    Stage::Joining => Standing::Joining { machine, mark },
-                    Stage::Shared => Standing::Shared { machine, mark, head },
+                    Stage::Joining => ReplicationState::Joining { machine, mark },
+                    Stage::Shared => ReplicationState::Shared { machine, mark, head },
                 }
             }
         })
+    }
+
+    /// The former name of [`Self::replication_state`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::replication_state`].
+    #[deprecated(note = "renamed to `replication_state`")]
+    pub fn standing(&mut self) -> Result<ReplicationState, StoreError> {
+        self.replication_state()
     }
 
     /// Returns the id of the cluster in the copy; `None` if it is not initialized.

@@ -9,7 +9,7 @@ use crate::error::{CommitError, StoreError};
 use crate::sharing::Sharing;
 use crate::sqlite::error::{Error, commit_error};
 use crate::sqlite::shared::checking::{Verification, check_retained, checksum_at};
-use crate::sqlite::shared::copy::{Lost, SharedCopy, Taken};
+use crate::sqlite::shared::copy::{MissingCommits, SharedCopy, ApplyOutcome};
 use crate::sqlite::shared::tables::{self, CopyMeta, Proof, Stage};
 use crate::sqlite::{archive, commit, read};
 
@@ -22,11 +22,11 @@ impl SharedCopy {
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be read or written.
-    pub fn take(&mut self, commit: &Commit) -> Result<Taken, StoreError> {
-        let taken = take(&mut self.store.db, &self.sharing, commit);
+    pub fn take(&mut self, commit: &Commit) -> Result<ApplyOutcome, StoreError> {
+        let outcome = take(&mut self.store.db, &self.sharing, commit);
         // `data_version` does not count this connection's own commits.
         self.store.cached_head = None;
-        taken.map_err(|error| self.fail(error))
+        outcome.map_err(|error| self.fail(error))
     }
 
     /// Returns the commits that a shared store with this head is missing.
@@ -34,7 +34,7 @@ impl SharedCopy {
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be read.
-    pub fn lost_by(&mut self, head: Head) -> Result<Lost, StoreError> {
+    pub fn lost_by(&mut self, head: Head) -> Result<MissingCommits, StoreError> {
         lost_by(&self.store.db, head).map_err(|error| self.store.fail(error))
     }
 
@@ -92,15 +92,15 @@ impl SharedCopy {
     }
 }
 
-fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken, Error> {
+fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<ApplyOutcome, Error> {
     // Usually another replica has already applied the commit. Check that without the write lock.
-    if let Err(taken) = check_position(&*db.transaction()?, commit)? {
-        return Ok(taken);
+    if let Err(outcome) = check_position(&*db.transaction()?, commit)? {
+        return Ok(outcome);
     }
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let copy = match check_position(&transaction, commit)? {
         Ok(copy) => copy,
-        Err(taken) => return Ok(taken),
+        Err(outcome) => return Ok(outcome),
     };
     let Head { revision, id } = commit.head;
     let key = sharing.key_since(copy.erased).map(|key| Authenticator::new(&key));
@@ -109,11 +109,11 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
         Some(key) => match check_retained(&transaction, &copy, key)? {
             Verification::Good(sum) => Some(sum),
             Verification::Unknown => None,
-            Verification::Forged => return Ok(Taken::Forged),
+            Verification::Forged => return Ok(ApplyOutcome::Forged),
         },
     };
     let changed = match apply(&transaction, revision, &commit.content) {
-        Err(Error::Conflict | Error::Taken(_) | Error::Repeated(..)) => return Ok(Taken::Forged),
+        Err(Error::Conflict | Error::Taken(_) | Error::Repeated(..)) => return Ok(ApplyOutcome::Forged),
         applied => applied?,
     };
     let encoded = commit.encode();
@@ -124,7 +124,7 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
         Some((key, mut sum)) => {
             changed.iter().for_each(|record| key.toggle(&mut sum, record));
             if !key.verifies(&encoded, sum) {
-                return Ok(Taken::Forged);
+                return Ok(ApplyOutcome::Forged);
             }
             Proof::Checksum(key.encrypt_checksum(sum, id))
         }
@@ -138,34 +138,34 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Taken
     transaction.commit()?;
     // After an erasure, this discards the key, because the next cluster has a different one.
     sharing.key_since(erased);
-    Ok(Taken::Applied)
+    Ok(ApplyOutcome::Applied)
 }
 
 /// Returns the copy's metadata if `commit` directly follows its head, and otherwise the reason why
 /// not.
-fn check_position(db: &Connection, commit: &Commit) -> rusqlite::Result<Result<CopyMeta, Taken>> {
-    let Some(copy) = shared(db)? else { return Ok(Err(Taken::TooOld)) };
+fn check_position(db: &Connection, commit: &Commit) -> rusqlite::Result<Result<CopyMeta, ApplyOutcome>> {
+    let Some(copy) = shared(db)? else { return Ok(Err(ApplyOutcome::TooOld)) };
     let last = read::revision(db)?;
     let next = commit.head.revision;
     if next > last.next() {
-        return Ok(Err(Taken::TooOld));
+        return Ok(Err(ApplyOutcome::TooOld));
     }
     if next == last.next() {
-        return Ok(if commit.before == copy.id { Ok(copy) } else { Err(Taken::Parted) });
+        return Ok(if commit.before == copy.id { Ok(copy) } else { Err(ApplyOutcome::Parted) });
     }
     let same = tables::id(db, next)?.is_none_or(|id| id == commit.head.id);
-    Ok(Err(if same { Taken::Known } else { Taken::Parted }))
+    Ok(Err(if same { ApplyOutcome::Known } else { ApplyOutcome::Parted }))
 }
 
-fn lost_by(db: &Connection, head: Head) -> rusqlite::Result<Lost> {
+fn lost_by(db: &Connection, head: Head) -> rusqlite::Result<MissingCommits> {
     let snapshot = db.unchecked_transaction()?;
     if shared(&snapshot)?.is_none() || head.revision > read::revision(&snapshot)? {
-        return Ok(Lost::These(Vec::new()));
+        return Ok(MissingCommits::These(Vec::new()));
     }
     if tables::id(&snapshot, head.revision)? != Some(head.id) {
-        return Ok(Lost::Parted);
+        return Ok(MissingCommits::Parted);
     }
-    Ok(Lost::These(tables::commits(&snapshot, head.revision, MAX_RESEND_BYTES)?))
+    Ok(MissingCommits::These(tables::commits(&snapshot, head.revision, MAX_RESEND_BYTES)?))
 }
 
 /// Returns the copy's metadata if it is in the shared state.

@@ -85,7 +85,7 @@ impl SharedCopy {
     }
 
     /// Aborts the replacement. The old records stay. A store that was empty stays
-    /// [`Standing::Joining`](crate::Standing::Joining), with the machine's number, until another
+    /// [`ReplicationState::Joining`](crate::ReplicationState::Joining), with the machine's number, until another
     /// replacement ends or the machine [leaves](SharedCopy::leave). Does nothing if none is in
     /// progress.
     pub fn abort_replacement(&mut self) {

@@ -17,7 +17,7 @@ use recording::{ACKNOWLEDGEMENTS, DIRECTORY, Event};
 use super::shared::key;
 use super::*;
 use crate::simulation::{Cut, Simulation};
-use crate::{SharedCopy, Standing};
+use crate::{SharedCopy, ReplicationState};
 
 #[test]
 #[ignore = "needs strace"]
@@ -64,19 +64,19 @@ fn check(path: &Path, acknowledged: Revision) -> &'static str {
     assert_eq!(copy.store.total().unwrap(), records.len() as u64);
     assert!(records.iter().all(|record| record.version <= last));
     let mark = CommitId([1; 16]);
-    match copy.standing().unwrap() {
-        Standing::Own { .. } => "own",
-        Standing::Publishing { .. } => {
+    match copy.replication_state().unwrap() {
+        ReplicationState::Own { .. } => "own",
+        ReplicationState::Publishing { .. } => {
             copy.abort_publish().unwrap();
-            assert_eq!(copy.standing().unwrap(), Standing::Own { revision: last });
+            assert_eq!(copy.replication_state().unwrap(), ReplicationState::Own { revision: last });
             "publishing"
         }
-        Standing::Joining { .. } => {
+        ReplicationState::Joining { .. } => {
             assert_eq!(records, []);
             copy.begin_replacement(1, mark).unwrap();
             "joining"
         }
-        Standing::Shared { .. } => {
+        ReplicationState::Shared { .. } => {
             // Clear the stored verification results, to force a read of all records.
             let forget = "UPDATE commits SET sum = NULL, changed = NULL";
             copy.store.db.execute_batch(forget).unwrap();

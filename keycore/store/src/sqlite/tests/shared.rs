@@ -8,7 +8,7 @@ use super::*;
 use crate::simulation::{Machine, Simulation};
 use crate::sqlite::shared::checking::{Verification, check_records};
 use crate::sqlite::shared::tables::{self, Proof};
-use crate::{CommitKey, Lost, SharedCopy, SharedStore, Sharing, Standing, Taken};
+use crate::{CommitKey, MissingCommits, SharedCopy, SharedStore, Sharing, ReplicationState, ApplyOutcome};
 
 /// Two machines that share a store, and have the cluster's key.
 pub(super) struct Cluster {
@@ -66,7 +66,7 @@ fn unpublished_store_is_local() {
     let mut store = cluster.store(0);
     assert!(!store.is_shared().unwrap());
     assert_eq!(store.commit(Revision(0), &[put(1, None, b"one", &[1])]).unwrap(), Revision(1));
-    assert_eq!(cluster.copy(0).standing().unwrap(), Standing::Own { revision: Revision(1) });
+    assert_eq!(cluster.copy(0).replication_state().unwrap(), ReplicationState::Own { revision: Revision(1) });
     assert_eq!(store.erase().unwrap(), Revision(2));
     store.begin_import().unwrap();
     store.abort_import();
@@ -82,7 +82,7 @@ fn handles_notice_that_another_process_publishes_the_store() {
     let mut copy = cluster.copy(0);
     let mark = CommitId([3; 16]);
     let head = copy.begin_publish(5, mark).unwrap();
-    assert_eq!(copy.standing().unwrap(), Standing::Publishing { machine: 5, mark, head });
+    assert_eq!(copy.replication_state().unwrap(), ReplicationState::Publishing { machine: 5, mark, head });
     assert_eq!(copy.begin_publish(5, mark).unwrap(), head, "another process can resume");
     let two = [put(2, None, b"two", &[2])];
     let refused = store.commit(Revision(1), &two).unwrap_err();
@@ -146,20 +146,20 @@ fn commits_are_applied_only_in_order_and_unmodified() {
     let [one, two, three] = &commits[..] else { panic!("{commits:?}") };
     let mut copy = cluster.copy(1);
     let mut take = |commit: &Commit| copy.take(commit).unwrap();
-    assert_eq!(take(two), Taken::TooOld, "the first one was dropped");
+    assert_eq!(take(two), ApplyOutcome::TooOld, "the first one was dropped");
     let with_other_content =
         |commit: &Commit| Commit { content: two.content.clone(), ..commit.clone() };
-    assert_eq!(take(&with_other_content(one)), Taken::Forged);
-    assert_eq!(take(&Commit { content: Content::Erasure, ..one.clone() }), Taken::Forged);
-    assert_eq!(take(one), Taken::Applied);
-    assert_eq!(take(one), Taken::Known);
+    assert_eq!(take(&with_other_content(one)), ApplyOutcome::Forged);
+    assert_eq!(take(&Commit { content: Content::Erasure, ..one.clone() }), ApplyOutcome::Forged);
+    assert_eq!(take(one), ApplyOutcome::Applied);
+    assert_eq!(take(one), ApplyOutcome::Known);
     // The third commit at the position of the second.
     let early = Commit { before: one.head.id, head: two.head, ..three.clone() };
-    assert_eq!(take(&early), Taken::Forged);
+    assert_eq!(take(&early), ApplyOutcome::Forged);
     let another = Head { id: CommitId([1; 16]), ..one.head };
-    assert_eq!(take(&Commit { head: another, ..one.clone() }), Taken::Parted);
-    assert_eq!(take(&Commit { before: another.id, ..two.clone() }), Taken::Parted);
-    assert_eq!((take(two), take(three)), (Taken::Applied, Taken::Applied));
+    assert_eq!(take(&Commit { head: another, ..one.clone() }), ApplyOutcome::Parted);
+    assert_eq!(take(&Commit { before: another.id, ..two.clone() }), ApplyOutcome::Parted);
+    assert_eq!((take(two), take(three)), (ApplyOutcome::Applied, ApplyOutcome::Applied));
     assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
 }
 
@@ -174,7 +174,7 @@ fn commits_applied_while_sealed_are_verified_after_unsealing() {
             if forged && commit.head.revision == Revision(2) {
                 commit.content = Content::Changes(vec![delete(1, 1)]);
             }
-            assert_eq!(copy.take(&commit).unwrap(), Taken::Applied);
+            assert_eq!(copy.take(&commit).unwrap(), ApplyOutcome::Applied);
         }
         let refused = cluster.store(1).commit(Revision(3), &[put(9, None, b"", &[])]).unwrap_err();
         assert!(matches!(refused, CommitError::Store(StoreError::Sealed { .. })), "{refused}");
@@ -242,7 +242,7 @@ fn records_can_change_while_all_are_checked() {
     let changes = [delete(1, 1), put(2, Some(Revision(2)), b"new", &[1]), put(10, None, b"", &[2])];
     cluster.store(0).commit(Revision(9), &changes).unwrap();
     let next = cluster.copy(0).commits(Revision(9)).unwrap();
-    assert_eq!(copy.take(&next[0]).unwrap(), Taken::Applied);
+    assert_eq!(copy.take(&next[0]).unwrap(), ApplyOutcome::Applied);
     cluster.sharing[1].set_key(Some(key(7)));
     let checked = check_records(&mut copy.store.db, &snapshot.db, &cluster.sharing[1]);
     assert!(matches!(checked.unwrap(), Verification::Good(_)));
@@ -265,9 +265,9 @@ fn after_an_erasure_another_cluster_has_another_key() {
     let erased = cluster.store(0).erase().unwrap();
     assert_eq!(erased, Revision(4));
     assert!(cluster.sharing[0].key().is_none(), "the key is forgotten");
-    let before_erasure = cluster.copy(1).standing().unwrap();
+    let before_erasure = cluster.copy(1).replication_state().unwrap();
     assert!(
-        matches!(before_erasure, Standing::Shared { head, .. } if head.revision == Revision(0))
+        matches!(before_erasure, ReplicationState::Shared { head, .. } if head.revision == Revision(0))
     );
     assert!(cluster.machines[1].follow());
     assert_eq!(cluster.files[1].open().total().unwrap(), 0);
@@ -276,8 +276,8 @@ fn after_an_erasure_another_cluster_has_another_key() {
     cluster.create_records(4..=5);
     for commit in cluster.copy(0).commits(erased).unwrap() {
         // Neither replica may reject the new cluster as forged because of the old key.
-        assert_eq!(replica_copy.take(&commit).unwrap(), Taken::Applied);
-        assert_eq!(copy.take(&commit).unwrap(), Taken::Known);
+        assert_eq!(replica_copy.take(&commit).unwrap(), ApplyOutcome::Applied);
+        assert_eq!(copy.take(&commit).unwrap(), ApplyOutcome::Known);
     }
     assert!(replica.key().is_none());
     replica.set_key(Some(key(8)));
@@ -297,7 +297,7 @@ fn different_history_of_the_same_length_is_detected() {
     let other = Cluster::new();
     other.create_records(4..=6);
     let last = other.copy(0).commits(Revision(2)).unwrap().remove(0);
-    assert_eq!(copy.lost_by(last.head).unwrap(), Lost::Parted);
+    assert_eq!(copy.lost_by(last.head).unwrap(), MissingCommits::Parted);
     copy.begin_replacement(1, CommitId([1; 16])).unwrap();
     copy.replace(&other.copy(0).records(None, 99).unwrap()).unwrap();
     copy.end_replacement(&last).unwrap();
@@ -319,12 +319,12 @@ fn a_copy_knows_what_the_shared_store_has_lost() {
     cluster.create_records(1..=4);
     let mut copy = cluster.copy(0);
     let commits = copy.commits(Revision(0)).unwrap();
-    assert_eq!(copy.lost_by(commits[1].head).unwrap(), Lost::These(commits[2..].to_vec()));
-    assert_eq!(copy.lost_by(commits[3].head).unwrap(), Lost::These(vec![]));
+    assert_eq!(copy.lost_by(commits[1].head).unwrap(), MissingCommits::These(commits[2..].to_vec()));
+    assert_eq!(copy.lost_by(commits[3].head).unwrap(), MissingCommits::These(vec![]));
     let ahead = Head { revision: Revision(9), id: CommitId([1; 16]) };
-    assert_eq!(copy.lost_by(ahead).unwrap(), Lost::These(vec![]));
+    assert_eq!(copy.lost_by(ahead).unwrap(), MissingCommits::These(vec![]));
     let diverged = Head { revision: Revision(2), ..ahead };
-    assert_eq!(copy.lost_by(diverged).unwrap(), Lost::Parted);
+    assert_eq!(copy.lost_by(diverged).unwrap(), MissingCommits::Parted);
 }
 
 #[test]
@@ -365,11 +365,11 @@ fn a_shared_store_that_is_lost_is_published_again() {
     let cluster = Cluster::new();
     cluster.create_records(1..=3);
     let mut copy = cluster.copy(0);
-    let Standing::Shared { machine, mark, head } = copy.standing().unwrap() else { panic!() };
+    let ReplicationState::Shared { machine, mark, head } = copy.replication_state().unwrap() else { panic!() };
     assert_eq!(copy.begin_publish(machine, mark).unwrap(), head);
     assert_eq!(copy.founding_commit().unwrap().head, head);
     copy.abort_publish().unwrap();
-    assert_eq!(copy.standing().unwrap(), Standing::Shared { machine, mark, head });
+    assert_eq!(copy.replication_state().unwrap(), ReplicationState::Shared { machine, mark, head });
     cluster.machines[0].publish(&cluster.sharing[0]).unwrap();
     cluster.create_records(4..=4);
     assert!(cluster.machines[1].follow());
