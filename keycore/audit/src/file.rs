@@ -250,7 +250,11 @@ impl Sink for FileSink {
             })?;
             at += length;
         }
-        Ok(if chain.next == sequence + 1 { HeadLookup::Was(chain.head) } else { HeadLookup::Future })
+        Ok(if chain.next == sequence + 1 {
+            HeadLookup::Was(chain.head)
+        } else {
+            HeadLookup::Future
+        })
     }
 
     fn outlived(

@@ -30,7 +30,7 @@ pub use chain::{Chain, Head};
 pub use checkpoint::AuditKey;
 pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_context};
 pub use entry::{Command, Entry, MAX_DETAIL, Outcome, Subject, User};
-pub use log::{AuditError, Log, HeadLookup, Sink};
+pub use log::{AuditError, HeadLookup, Log, Sink};
 pub use merged::Merged;
 pub use pairing::{Changes, Unfinished};
 pub use peer::{CertificateSha256, Peer, network_of};

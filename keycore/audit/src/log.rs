@@ -40,8 +40,8 @@ pub trait Sink: Send {
         Ok(())
     }
 
-    /// Returns the head after an earlier record, or [`HeadLookup::Unknown`] if the sink can't read its
-    /// records.
+    /// Returns the head after an earlier record, or [`HeadLookup::Unknown`] if the sink can't read
+    /// its records.
     ///
     /// # Errors
     ///

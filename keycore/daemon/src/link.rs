@@ -21,7 +21,7 @@ use keycore_link::{
     Answer, ArchivedRecord, Commit, CommitId, Condition, FromEngine, Head, Revision, Seen, VERSION,
     replica_number,
 };
-use keycore_store::{CommitOutcome, Link, SharedCopy, Sharing, ReplicationState, StoreError};
+use keycore_store::{CommitOutcome, Link, ReplicationState, SharedCopy, Sharing, StoreError};
 
 mod copier;
 mod diagnosis;
@@ -220,7 +220,9 @@ impl StoreLink {
 
     /// Reads the store's replication state and the time of the last contact, in milliseconds since
     /// the Unix epoch. For use outside of a replica.
-    pub(crate) fn read_state(config: &Config) -> Result<(ReplicationState, Option<u64>), StartError> {
+    pub(crate) fn read_state(
+        config: &Config,
+    ) -> Result<(ReplicationState, Option<u64>), StartError> {
         let placeholder = ReplicaInfo {
             index: 0,
             machine: 0,

@@ -62,8 +62,10 @@ impl StoreStatus {
         let last_contact_secs = contact.map(|at| now.saturating_sub(at) / 1000);
         let replicas = status::read_all(config);
         let all_stale = !replicas.is_empty() && replicas.iter().all(|replica| replica.is_stale);
-        let cluster =
-            config.cluster.as_ref().filter(|_| matches!(replication, ReplicationState::Shared { .. }));
+        let cluster = config
+            .cluster
+            .as_ref()
+            .filter(|_| matches!(replication, ReplicationState::Shared { .. }));
         let warnings = replicas.iter().map(|it| &it.warnings).max_by_key(|it| it.len());
         Ok(Self {
             replication,

@@ -30,8 +30,10 @@ pub use keycore_link::{
     ArchivedRecord, Change, Changes, Commit, CommitId, GroupTag, Head, IndexTag, Kind, Record,
     RecordId, Revision,
 };
-pub use sharing::{CommitOutcome, CommitKey, Link, Sharing};
-pub use sqlite::{MissingCommits, SharedCopy, SharedStore, SqliteStore, ReplicationState, ApplyOutcome};
+pub use sharing::{CommitKey, CommitOutcome, Link, Sharing};
+pub use sqlite::{
+    ApplyOutcome, MissingCommits, ReplicationState, SharedCopy, SharedStore, SqliteStore,
+};
 pub use store::Store;
 
 /// The former name of [`CommitOutcome`].

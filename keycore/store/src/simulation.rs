@@ -8,14 +8,19 @@
 //! ```no_run
 //! # use std::path::Path;
 //! # use keycore_store::{CommitKey, simulation::Simulation};
-//! # let (one, two, key) = (Path::new("one.db"), Path::new("two.db"), CommitKey::new([7; 32].into()));
+//! # let one = Path::new("one.db");
+//! # let two = Path::new("two.db");
+//! # let key = CommitKey::new([7; 32].into());
 //! let cluster = Simulation::new(1);
-//! let (first, second) = (cluster.machine(one), cluster.machine(two));
-//! let (here, there) = (first.sharing(), second.sharing());
+//! let first = cluster.machine(one);
+//! let second = cluster.machine(two);
+//! let here = first.sharing();
+//! let there = second.sharing();
 //! first.publish(&here).unwrap();
 //! second.join(&there).unwrap();
 //! here.set_key(Some(key)); // an engine does that when it is unsealed
-//! let (store, other) = (first.store(&here), second.store(&there));
+//! let store = first.store(&here);
+//! let other = second.store(&there);
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "test-only code, where a panic fails the test")]

@@ -24,7 +24,7 @@ use keycore_link::{
     ArchivedRecord, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record, RecordId, Revision,
 };
 
-pub use shared::{MissingCommits, SharedCopy, SharedStore, ReplicationState, ApplyOutcome};
+pub use shared::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy, SharedStore};
 
 /// Number of commits that the change feed covers.
 const FEED_LENGTH: u64 = 4096;

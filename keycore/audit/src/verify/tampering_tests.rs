@@ -152,7 +152,8 @@ fn every_tampering_is_reported_with_its_record() {
         ("last segment removed", |dir, _| fs::remove_file(segments(dir).last().unwrap()).unwrap(),
             None, Some((17, Violation::RolledBack { anchor: 17 }))),
         ("segment in the middle removed", |dir, _| fs::remove_file(&segments(dir)[1]).unwrap(),
-            Some((8, Violation::MissingBefore { found: 17 })), Some((8, Violation::MissingBefore { found: 17 }))),
+            Some((8, Violation::MissingBefore { found: 17 })),
+            Some((8, Violation::MissingBefore { found: 17 }))),
         ("whole log removed", |dir, _| {
             fs::remove_dir_all(replica_directory(dir, 0)).unwrap();
             extend(dir, 1, 1, 1);
@@ -245,7 +246,11 @@ fn verify_own_checks_anchors_only_for_own_replicas() {
     let trust = Trust { key: Some(public(1)), anchors: &anchors };
     let own = 128..=191;
     assert_eq!(verify_own(dir.path(), trust, &own).unwrap().replicas.len(), 3);
-    assert_eq!(verdict(dir.path(), trust), Some((4, Violation::Signature)), "not all machines' logs");
+    assert_eq!(
+        verdict(dir.path(), trust),
+        Some((4, Violation::Signature)),
+        "not all machines' logs"
+    );
 
     fs::remove_dir_all(replica_directory(dir.path(), 129)).unwrap();
     let removed = verify_own(dir.path(), trust, &own).unwrap_err();

@@ -157,7 +157,8 @@ fn missing_or_foreign_segment_is_reported() {
     let content = fs::read(&second).unwrap();
     fs::remove_file(&second).unwrap();
     let error = verify(dir.path(), Trust::default()).unwrap_err();
-    let VerifyError::Broken { path, sequence, wrong: Violation::MissingBefore { found }, .. } = error
+    let VerifyError::Broken { path, sequence, wrong: Violation::MissingBefore { found }, .. } =
+        error
     else {
         panic!("{error}")
     };

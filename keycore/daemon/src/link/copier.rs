@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keycore_link::{Answer, FromEngine, Revision};
-use keycore_store::{MissingCommits, SharedCopy, Sharing, ReplicationState, StoreError};
+use keycore_store::{MissingCommits, ReplicationState, SharedCopy, Sharing, StoreError};
 
 use super::request::{Progress, RequestFiles, StoreAction, StoreRequest};
 use super::{StoreLink, Task, follower, number, status};
@@ -146,7 +146,11 @@ impl Copier {
     }
 
     /// Copies all records, unless another replica does.
-    fn catch_up(&mut self, replication: ReplicationState, purpose: Purpose) -> Result<(), CopyError> {
+    fn catch_up(
+        &mut self,
+        replication: ReplicationState,
+        purpose: Purpose,
+    ) -> Result<(), CopyError> {
         let is_due = Instant::now() >= self.next_copy && self.is_join_delay_over(&replication);
         let Some(machine) = follower::machine(&replication) else { return Ok(()) };
         if !is_due || !self.link.is_reachable() {
@@ -183,7 +187,8 @@ impl Copier {
     }
 
     fn is_join_delay_over(&self, replication: &ReplicationState) -> bool {
-        !matches!(replication, ReplicationState::Joining { .. }) || self.started.elapsed() >= JOIN_DELAY
+        !matches!(replication, ReplicationState::Joining { .. })
+            || self.started.elapsed() >= JOIN_DELAY
     }
 
     fn try_lock(&self) -> Result<Option<Lock>, CopyError> {

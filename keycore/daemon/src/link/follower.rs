@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keycore_link::{Commit, CommitId, Head};
-use keycore_store::{MissingCommits, SharedCopy, ReplicationState, StoreError, ApplyOutcome};
+use keycore_store::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy, StoreError};
 
 use crate::clock::Clock;
 
@@ -58,7 +58,11 @@ impl Follower {
 
     /// The id of the cluster in the copy, if the store is shared.
     pub(super) fn cluster_id(&mut self) -> Result<Option<[u8; 16]>, StoreError> {
-        if head(&self.copy.replication_state()?).is_some() { self.copy.cluster_id() } else { Ok(None) }
+        if head(&self.copy.replication_state()?).is_some() {
+            self.copy.cluster_id()
+        } else {
+            Ok(None)
+        }
     }
 
     /// Whether the machine's identity at the last update differed from `known`. Always `false`
@@ -116,7 +120,9 @@ impl Follower {
         // Commits applied after the poll began are expected to be missing from its result.
         let is_poll_newer = self.head_since.is_some_and(|(_, since)| asked_at > since);
         Ok(match self.copy.lost_by(shared)? {
-            MissingCommits::These(commits) if is_poll_newer && !commits.is_empty() => SyncStatus::Lost,
+            MissingCommits::These(commits) if is_poll_newer && !commits.is_empty() => {
+                SyncStatus::Lost
+            }
             MissingCommits::These(_) => SyncStatus::Complete,
             MissingCommits::Parted if self.copy.is_too_far_ahead_of(shared)? => SyncStatus::Older,
             MissingCommits::Parted => SyncStatus::Diverged,
@@ -152,7 +158,9 @@ impl Follower {
 pub(super) fn head(replication: &ReplicationState) -> Option<Head> {
     match replication {
         ReplicationState::Shared { head, .. } => Some(*head),
-        ReplicationState::Own { .. } | ReplicationState::Publishing { .. } | ReplicationState::Joining { .. } => None,
+        ReplicationState::Own { .. }
+        | ReplicationState::Publishing { .. }
+        | ReplicationState::Joining { .. } => None,
     }
 }
 

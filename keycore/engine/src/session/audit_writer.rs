@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, OnceLock, TryLockError};
 
 use keycore_audit::{
-    AuditError, Command, Entry, Log, Outcome, HeadLookup, Retention, SpaceWarning, Subject,
+    AuditError, Command, Entry, HeadLookup, Log, Outcome, Retention, SpaceWarning, Subject,
 };
 use keycore_wire::{AuditAnchor, ClusterId, Refusal, RefusalCode, SessionHandle};
 

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use keycore_audit::{
-    AuditKey, Chain, Log, ExpiredSegments, Retention, Sink, Trust, VerifyError, Violation, file, verify,
+    AuditKey, Chain, ExpiredSegments, Log, Retention, Sink, Trust, VerifyError, Violation, file,
+    verify,
 };
 use keycore_engine::{
     Engine, FollowError, LifeEvent, NotaryError, OpenError, Options, PasswordCost, UnsealSecret,

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use keycore_audit::{Chain, Entry, Log, HeadLookup, Sink};
+use keycore_audit::{Chain, Entry, HeadLookup, Log, Sink};
 use keycore_engine::{
     Answer, Connection, Engine, LoopLoad, Now, OpenError, Options, PasswordCost, Peer, Step,
     UnsealSecret,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use keycore_engine::{Now, Resealed};
 use keycore_link::{Commit, CommitId, Machine, Seen};
 use keycore_store::{
-    CommitOutcome, Change, Changes, CommitError, GroupTag, IndexTag, Kind, Link, Record, RecordId,
+    Change, Changes, CommitError, CommitOutcome, GroupTag, IndexTag, Kind, Link, Record, RecordId,
     Revision, Sharing, Store, StoreError,
 };
 use keycore_wire::{

@@ -10,7 +10,9 @@ use std::time::Duration;
 use keycore_engine::{FollowError, Resealed};
 use keycore_link::{Content, Seen};
 use keycore_store::simulation::Cut;
-use keycore_store::{CommitOutcome, Change, Commit, CommitId, Head, Link, SharedCopy, Sharing, ApplyOutcome};
+use keycore_store::{
+    ApplyOutcome, Change, Commit, CommitId, CommitOutcome, Head, Link, SharedCopy, Sharing,
+};
 use keycore_wire::{
     Attributes, ChangeUnseal, ClusterInfo, Contact, DeleteKey, EngineHealth, InitializeCluster,
     KeyAlgorithm, KeyId, ListMachines, Logout, PeerLogin, RefusalCode, Resume, Role,
@@ -345,8 +347,9 @@ fn an_outage_while_right_passwords_are_checked_locks_nobody_for_good() {
     let interrupted = |index| {
         // The first commit counts the attempt, and the second would reset it.
         let commits = AtomicU32::new(0);
-        let fail =
-            move || (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(CommitOutcome::Unreachable);
+        let fail = move || {
+            (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(CommitOutcome::Unreachable)
+        };
         let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), fail)));
         let replica = cluster.open(1, index, &link, Some(UNSEAL)).unwrap();
         replica.client().login("web", PASSWORD).unwrap_err();

@@ -10,7 +10,7 @@ use keycore_link::{Commit, CommitId, Head, Machine, Seen};
 use super::{Bug, Cut, State, World};
 use crate::error::StoreError;
 use crate::sharing::{CommitOutcome, Link, Sharing};
-use crate::sqlite::{MissingCommits, SharedCopy, ReplicationState, ApplyOutcome};
+use crate::sqlite::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy};
 
 /// Maximum number of times that a commit is sent.
 const MAX_ATTEMPTS: usize = 3;
@@ -224,7 +224,9 @@ impl State {
                 return if copy.check().unwrap() { Ok(Some(local_head)) } else { Err(FORGED) };
             }
             if head.revision <= local_head.revision {
-                let MissingCommits::These(lost) = copy.lost_by(head).unwrap() else { return Err(DIVERGED) };
+                let MissingCommits::These(lost) = copy.lost_by(head).unwrap() else {
+                    return Err(DIVERGED);
+                };
                 for commit in &lost {
                     self.server.commit(commit);
                 }

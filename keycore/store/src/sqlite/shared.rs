@@ -17,7 +17,7 @@ use keycore_link::{
 };
 use rusqlite::Connection;
 
-pub use copy::{MissingCommits, SharedCopy, ReplicationState, ApplyOutcome};
+pub use copy::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy};
 
 use crate::archive::{Archive, Inventory};
 use crate::error::{CommitError, StoreError};
@@ -67,7 +67,9 @@ impl SharedStore {
                 _ => StoreError::OutcomeUnknown,
             },
             // To retry, the caller needs the conflicting commit.
-            CommitOutcome::Conflict(_) if sharing.link().refresh() => return Err(CommitError::Conflict),
+            CommitOutcome::Conflict(_) if sharing.link().refresh() => {
+                return Err(CommitError::Conflict);
+            }
             CommitOutcome::Conflict(_) | CommitOutcome::Unreachable => StoreError::Unreachable,
             CommitOutcome::Unknown => StoreError::OutcomeUnknown,
         };

@@ -324,7 +324,10 @@ fn store_accessible_to_other_users_is_refused() {
         let error = SqliteStore::open(&file.path()).err().unwrap();
         assert!(matches!(error, StoreError::Exposed { .. }), "{error}");
         assert!(error.to_string().contains("chmod"), "{error}");
-        assert_eq!(SqliteStore::check_path(&file.path()).err().unwrap().to_string(), error.to_string());
+        assert_eq!(
+            SqliteStore::check_path(&file.path()).err().unwrap().to_string(),
+            error.to_string()
+        );
     };
     refused(0o640, &file.path());
     fs::set_permissions(file.path(), Permissions::from_mode(0o600)).unwrap();
@@ -370,7 +373,10 @@ fn foreign_newer_and_damaged_files_are_distinguished_and_not_modified() {
     newer.open().db.pragma_update(None, "user_version", 3).unwrap();
     let error = SqliteStore::open(&newer.path()).err().unwrap();
     assert!(matches!(error, StoreError::TooNew { found: 3, known: 2, .. }), "{error}");
-    assert_eq!(SqliteStore::check_path(&newer.path()).err().unwrap().to_string(), error.to_string());
+    assert_eq!(
+        SqliteStore::check_path(&newer.path()).err().unwrap().to_string(),
+        error.to_string()
+    );
 
     let garbage = StoreFile::new();
     fs::write(

@@ -64,7 +64,10 @@ fn old_segments_are_pruned_and_the_rest_verifies() {
     drop(log);
     let (chain, sink, _) = crate::file::open(dir.path(), 0).unwrap();
     let mut log = Log::new(chain, Box::new(sink));
-    assert_eq!(log.head_at(anchors[5].sequence).unwrap(), crate::HeadLookup::Was(Head(anchors[5].head)));
+    assert_eq!(
+        log.head_at(anchors[5].sequence).unwrap(),
+        crate::HeadLookup::Was(Head(anchors[5].head))
+    );
     assert_eq!(log.head_at(anchors[1].sequence).unwrap(), crate::HeadLookup::Unknown);
 }
 

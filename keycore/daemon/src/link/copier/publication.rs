@@ -178,7 +178,9 @@ impl Copier {
 
     /// Resolves a publication whose outcome is unknown.
     pub(super) fn end_interrupted_publication(&mut self) -> Result<(), CopyError> {
-        let ReplicationState::Publishing { head, .. } = self.copy.replication_state()? else { return Ok(()) };
+        let ReplicationState::Publishing { head, .. } = self.copy.replication_state()? else {
+            return Ok(());
+        };
         let shared = self.link.state().shared;
         let Some(shared) = shared.filter(|_| self.link.is_reachable()) else {
             self.interrupted = None;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::rand;
 use keycore_link::{Answer, Commit, CommitId, FromEngine, Head, Revision};
-use keycore_store::{Link, SharedStore, ReplicationState};
+use keycore_store::{Link, ReplicationState, SharedStore};
 
 use super::{Copier, CopyError, JOIN_DELAY, Purpose, refused};
 use crate::directory::Lock;
@@ -49,7 +49,9 @@ impl Copier {
                 return Ok(Some(format!("this machine shares its store; it is machine {machine}")));
             }
             ReplicationState::Joining { machine, mark } => (machine, mark),
-            ReplicationState::Publishing { .. } => return Err(refused("this store is being published")),
+            ReplicationState::Publishing { .. } => {
+                return Err(refused("this store is being published"));
+            }
             ReplicationState::Own { .. } => {
                 self.shared_head()?;
                 if !self.copy.records(None, 1)?.is_empty() {
@@ -177,7 +179,8 @@ impl Copier {
         lock: &Lock,
     ) -> Result<String, CopyError> {
         let shared = self.shared_head()?;
-        let ReplicationState::Shared { machine, mark, head } = self.copy.replication_state()? else {
+        let ReplicationState::Shared { machine, mark, head } = self.copy.replication_state()?
+        else {
             return Err(refused("this machine's store is not shared"));
         };
         let sync_status = {

@@ -126,7 +126,7 @@ fn check_commits(db: &mut Connection, sharing: &Sharing) -> rusqlite::Result<Ver
     Ok(checked)
 }
 
-/// Verifies all records in the snapshot `snapshot`, plus the changes made since. Returns
+/// Verifies all records in `snapshot`, plus the changes made since. Returns
 /// [`Verification::Unknown`] if the copy was replaced in the meantime.
 pub(in crate::sqlite) fn check_records(
     db: &mut Connection,

@@ -9,7 +9,7 @@ use crate::error::{CommitError, StoreError};
 use crate::sharing::Sharing;
 use crate::sqlite::error::{Error, commit_error};
 use crate::sqlite::shared::checking::{Verification, check_retained, checksum_at};
-use crate::sqlite::shared::copy::{MissingCommits, SharedCopy, ApplyOutcome};
+use crate::sqlite::shared::copy::{ApplyOutcome, MissingCommits, SharedCopy};
 use crate::sqlite::shared::tables::{self, CopyMeta, Proof, Stage};
 use crate::sqlite::{archive, commit, read};
 
@@ -113,7 +113,9 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Apply
         },
     };
     let changed = match apply(&transaction, revision, &commit.content) {
-        Err(Error::Conflict | Error::Taken(_) | Error::Repeated(..)) => return Ok(ApplyOutcome::Forged),
+        Err(Error::Conflict | Error::Taken(_) | Error::Repeated(..)) => {
+            return Ok(ApplyOutcome::Forged);
+        }
         applied => applied?,
     };
     let encoded = commit.encode();
@@ -143,7 +145,10 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Apply
 
 /// Returns the copy's metadata if `commit` directly follows its head, and otherwise the reason why
 /// not.
-fn check_position(db: &Connection, commit: &Commit) -> rusqlite::Result<Result<CopyMeta, ApplyOutcome>> {
+fn check_position(
+    db: &Connection,
+    commit: &Commit,
+) -> rusqlite::Result<Result<CopyMeta, ApplyOutcome>> {
     let Some(copy) = shared(db)? else { return Ok(Err(ApplyOutcome::TooOld)) };
     let last = read::revision(db)?;
     let next = commit.head.revision;

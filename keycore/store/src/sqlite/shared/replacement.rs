@@ -85,9 +85,9 @@ impl SharedCopy {
     }
 
     /// Aborts the replacement. The old records stay. A store that was empty stays
-    /// [`ReplicationState::Joining`](crate::ReplicationState::Joining), with the machine's number, until another
-    /// replacement ends or the machine [leaves](SharedCopy::leave). Does nothing if none is in
-    /// progress.
+    /// [`ReplicationState::Joining`](crate::ReplicationState::Joining), with the machine's number,
+    /// until another replacement ends or the machine [leaves](SharedCopy::leave). Does nothing if
+    /// none is in progress.
     pub fn abort_replacement(&mut self) {
         archive::end(&self.store.db);
         self.store.cached_head = None;

@@ -44,7 +44,7 @@ fn draw() -> impl Strategy<Value = RandomChange> {
         prop::bool::weighted(0.3),
         prop::bool::weighted(0.95),
         prop::collection::btree_set(0..8u8, 0..3),
-        prop::option::records_of_kind(0..3u8),
+        prop::option::of(0..3u8),
     )
         .prop_map(|(kind, id, content, delete, right_version, tags, group)| {
             let tags = tags.into_iter().collect();

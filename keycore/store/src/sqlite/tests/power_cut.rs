@@ -17,7 +17,7 @@ use recording::{ACKNOWLEDGEMENTS, DIRECTORY, Event};
 use super::shared::key;
 use super::*;
 use crate::simulation::{Cut, Simulation};
-use crate::{SharedCopy, ReplicationState};
+use crate::{ReplicationState, SharedCopy};
 
 #[test]
 #[ignore = "needs strace"]
@@ -41,7 +41,7 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
                 let directory = recording::fast_directory();
                 image.write_to(directory.path());
                 println!(
-                    "a power cut at {at}, {event}, of which the disk has {left:?}; {acknowledged} acknowledged"
+                    "power cut at {at}, {event}; on disk: {left:?}; acknowledged: {acknowledged}"
                 );
                 states.insert(check(&directory.path().join("store.db"), acknowledged));
             }
@@ -52,8 +52,8 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     assert_eq!(states.len(), 4, "some moments are missing: {states:?}");
 }
 
-/// Checks the store after a power cut. Commits up to `acknowledged` were acknowledged. Returns the name of
-/// its replication state.
+/// Checks the store after a power cut. `acknowledged` is the last acknowledged revision. Returns
+/// the name of its replication state.
 fn check(path: &Path, acknowledged: Revision) -> &'static str {
     let sharing = Simulation::new(0).machine(path).sharing();
     sharing.set_key(Some(key(7)));

@@ -8,7 +8,9 @@ use super::*;
 use crate::simulation::{Machine, Simulation};
 use crate::sqlite::shared::checking::{Verification, check_records};
 use crate::sqlite::shared::tables::{self, Proof};
-use crate::{CommitKey, MissingCommits, SharedCopy, SharedStore, Sharing, ReplicationState, ApplyOutcome};
+use crate::{
+    ApplyOutcome, CommitKey, MissingCommits, ReplicationState, SharedCopy, SharedStore, Sharing,
+};
 
 /// Two machines that share a store, and have the cluster's key.
 pub(super) struct Cluster {
@@ -66,7 +68,10 @@ fn unpublished_store_is_local() {
     let mut store = cluster.store(0);
     assert!(!store.is_shared().unwrap());
     assert_eq!(store.commit(Revision(0), &[put(1, None, b"one", &[1])]).unwrap(), Revision(1));
-    assert_eq!(cluster.copy(0).replication_state().unwrap(), ReplicationState::Own { revision: Revision(1) });
+    assert_eq!(
+        cluster.copy(0).replication_state().unwrap(),
+        ReplicationState::Own { revision: Revision(1) }
+    );
     assert_eq!(store.erase().unwrap(), Revision(2));
     store.begin_import().unwrap();
     store.abort_import();
@@ -82,7 +87,10 @@ fn handles_notice_that_another_process_publishes_the_store() {
     let mut copy = cluster.copy(0);
     let mark = CommitId([3; 16]);
     let head = copy.begin_publish(5, mark).unwrap();
-    assert_eq!(copy.replication_state().unwrap(), ReplicationState::Publishing { machine: 5, mark, head });
+    assert_eq!(
+        copy.replication_state().unwrap(),
+        ReplicationState::Publishing { machine: 5, mark, head }
+    );
     assert_eq!(copy.begin_publish(5, mark).unwrap(), head, "another process can resume");
     let two = [put(2, None, b"two", &[2])];
     let refused = store.commit(Revision(1), &two).unwrap_err();
@@ -265,9 +273,9 @@ fn after_an_erasure_another_cluster_has_another_key() {
     let erased = cluster.store(0).erase().unwrap();
     assert_eq!(erased, Revision(4));
     assert!(cluster.sharing[0].key().is_none(), "the key is forgotten");
-    let before_erasure = cluster.copy(1).replication_state().unwrap();
+    let before = cluster.copy(1).replication_state().unwrap();
     assert!(
-        matches!(before_erasure, ReplicationState::Shared { head, .. } if head.revision == Revision(0))
+        matches!(before, ReplicationState::Shared { head, .. } if head.revision == Revision(0))
     );
     assert!(cluster.machines[1].follow());
     assert_eq!(cluster.files[1].open().total().unwrap(), 0);
@@ -319,7 +327,10 @@ fn a_copy_knows_what_the_shared_store_has_lost() {
     cluster.create_records(1..=4);
     let mut copy = cluster.copy(0);
     let commits = copy.commits(Revision(0)).unwrap();
-    assert_eq!(copy.lost_by(commits[1].head).unwrap(), MissingCommits::These(commits[2..].to_vec()));
+    assert_eq!(
+        copy.lost_by(commits[1].head).unwrap(),
+        MissingCommits::These(commits[2..].to_vec())
+    );
     assert_eq!(copy.lost_by(commits[3].head).unwrap(), MissingCommits::These(vec![]));
     let ahead = Head { revision: Revision(9), id: CommitId([1; 16]) };
     assert_eq!(copy.lost_by(ahead).unwrap(), MissingCommits::These(vec![]));
@@ -365,7 +376,9 @@ fn a_shared_store_that_is_lost_is_published_again() {
     let cluster = Cluster::new();
     cluster.create_records(1..=3);
     let mut copy = cluster.copy(0);
-    let ReplicationState::Shared { machine, mark, head } = copy.replication_state().unwrap() else { panic!() };
+    let ReplicationState::Shared { machine, mark, head } = copy.replication_state().unwrap() else {
+        panic!()
+    };
     assert_eq!(copy.begin_publish(machine, mark).unwrap(), head);
     assert_eq!(copy.founding_commit().unwrap().head, head);
     copy.abort_publish().unwrap();
