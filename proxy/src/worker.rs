@@ -516,7 +516,7 @@ async fn warn_if_not_ready(keys: Arc<dyn KeySource>) {
             signers.iter().map(|signer| format!("{}: {}", signer.name, signer.state)).collect();
         tracing::warn!(
             engines = states.join("; "),
-            "no engine can be asked: new handshakes fail until one can"
+            "no engine is available: new handshakes fail until one is"
         );
     }
 }
