@@ -1,5 +1,5 @@
-//! The audit log is signed and anchored in the store, and an engine does not go on with a different
-//! log.
+//! The audit log is signed and anchored in the store, and an engine refuses to run with a log that
+//! does not match its anchor.
 
 use std::io;
 use std::path::Path;
@@ -37,8 +37,8 @@ fn open(world: &World, dir: &Path, losses: &[(u16, u64)]) -> Result<Engine, Open
     Engine::open(world.store(), world.store(), log, unseal, options, world.now())
 }
 
-/// Writes some records, of refused requests without a login.
-fn act(world: &World, engine: &Engine, times: usize) {
+/// Writes `times` audit records by sending invalid requests.
+fn write_records(world: &World, engine: &Engine, times: usize) {
     for _ in 0..times {
         world.pass(Duration::from_secs(2));
         let mut connection = engine.connect(crate::harness::PEER);
@@ -52,7 +52,7 @@ fn act(world: &World, engine: &Engine, times: usize) {
 }
 
 #[test]
-fn checkpoints_are_signed_anchored_and_told() {
+fn checkpoints_are_signed_anchored_and_listed() {
     let (world, replica) = World::active();
     let sibling = world.replica(1);
     replica.engine.checkpoint_audit(replica.now()).unwrap();
@@ -89,82 +89,85 @@ fn without_activity_nothing_is_signed_and_nothing_committed() {
 }
 
 #[test]
-fn a_log_that_was_put_back_is_refused_until_the_loss_is_accepted() {
+fn a_rolled_back_log_is_refused_until_the_loss_is_accepted() {
     let (world, replica) = World::active();
     drop(replica);
-    let (dir, old) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let life = |losses: &[(u16, u64)], records| -> Result<(), OpenError> {
+    let dir = tempfile::tempdir().unwrap();
+    let old = tempfile::tempdir().unwrap();
+    let run_engine = |losses: &[(u16, u64)], records| -> Result<(), OpenError> {
         let engine = open(&world, dir.path(), losses)?;
-        act(&world, &engine, records);
+        write_records(&world, &engine, records);
         engine.checkpoint_audit(world.now()).unwrap();
         Ok(())
     };
-    life(&[], 3).unwrap();
+    run_engine(&[], 3).unwrap();
     copy_log(dir.path(), old.path());
-    life(&[], 4).unwrap();
-    life(&[], 1).unwrap();
+    run_engine(&[], 4).unwrap();
+    run_engine(&[], 1).unwrap();
 
     // An older copy of the log and a missing log are both refused. Accepting a loss is valid for
     // one anchor only.
     copy_log(old.path(), dir.path());
-    let Err(OpenError::AuditRolledBack(lost)) = life(&[], 1) else { panic!("went on") };
+    let Err(OpenError::AuditRolledBack(lost)) = run_engine(&[], 1) else {
+        panic!("the engine started")
+    };
     assert_eq!((lost.replica, lost.anchored), (0, 10));
     assert!(lost.to_string().contains("ends at record 4"), "{lost}");
     assert!(lost.to_string().contains("accept-audit-loss = [\"0@10\"]"), "{lost}");
     std::fs::remove_dir_all(dir.path().join("engine-0")).unwrap();
-    assert!(matches!(life(&[], 1), Err(OpenError::AuditRolledBack(_))));
-    assert!(matches!(life(&[(0, 9), (1, 10)], 1), Err(OpenError::AuditRolledBack(_))));
+    assert!(matches!(run_engine(&[], 1), Err(OpenError::AuditRolledBack(_))));
+    assert!(matches!(run_engine(&[(0, 9), (1, 10)], 1), Err(OpenError::AuditRolledBack(_))));
     copy_log(old.path(), dir.path());
-    life(&[(0, 10)], 1).unwrap();
-    life(&[], 1).unwrap();
+    run_engine(&[(0, 10)], 1).unwrap();
+    run_engine(&[], 1).unwrap();
 
-    let mut told = Vec::new();
+    let mut recorded = Vec::new();
     keycore_audit::read(dir.path(), Some(0), 1, &mut |record| {
         if record.entry.operation == "AuditLoss" {
-            told.push(record.entry.detail.to_owned());
+            recorded.push(record.entry.detail.to_owned());
         }
     })
     .unwrap();
-    assert_eq!(told.len(), 1);
+    assert_eq!(recorded.len(), 1);
     assert!(
-        told[0].starts_with("accepted: the log ends at record 4, and was anchored at 10"),
+        recorded[0].starts_with("accepted: the log ends at record 4, and was anchored at 10"),
         "{}",
-        told[0]
+        recorded[0]
     );
 }
 
 #[test]
-fn a_whole_log_written_anew_leads_to_another_head_than_its_anchor() {
+fn a_rewritten_log_does_not_match_its_anchor() {
     let (world, replica) = World::active();
     drop(replica);
-    let (dir, forged) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let forged = tempfile::tempdir().unwrap();
     let engine = open(&world, dir.path(), &[]).unwrap();
-    act(&world, &engine, 3);
+    write_records(&world, &engine, 3);
     engine.checkpoint_audit(world.now()).unwrap();
     drop(engine);
-    // The forged log is as long as the true one. It comes from another cluster, which the forger
-    // has.
-    let (world_of_forger, _replica) = World::active();
-    world_of_forger.pass(Duration::from_secs(1));
-    let engine = open(&world_of_forger, forged.path(), &[]).unwrap();
-    act(&world_of_forger, &engine, 3);
-    engine.checkpoint_audit(world_of_forger.now()).unwrap();
-    act(&world_of_forger, &engine, 9);
+    // The forged log is as long as the real one. It comes from a cluster that the forger controls.
+    let (forged_world, _replica) = World::active();
+    forged_world.pass(Duration::from_secs(1));
+    let engine = open(&forged_world, forged.path(), &[]).unwrap();
+    write_records(&forged_world, &engine, 3);
+    engine.checkpoint_audit(forged_world.now()).unwrap();
+    write_records(&forged_world, &engine, 9);
     engine.sync_audit().unwrap();
     drop(engine);
     let Err(OpenError::AuditRolledBack(lost)) = open(&world, forged.path(), &[]) else {
-        panic!("went on")
+        panic!("the engine started")
     };
     assert!(lost.to_string().contains("has another record there"), "{lost}");
     assert!(verify(forged.path(), Trust::default()).is_ok());
 }
 
 #[test]
-fn the_verifier_takes_what_the_engine_tells() {
+fn the_verifier_uses_the_key_and_anchors_from_the_engine() {
     let (world, replica) = World::active();
     let dir = tempfile::tempdir().unwrap();
     let engine = open(&world, dir.path(), &[]).unwrap();
-    act(&world, &engine, 3);
+    write_records(&world, &engine, 3);
     engine.checkpoint_audit(world.now()).unwrap();
     drop(engine);
     let list = replica.client_of("web").call(&AuditAnchors).unwrap();
@@ -183,10 +186,10 @@ fn the_verifier_takes_what_the_engine_tells() {
     );
 }
 
-/// The store is empty when the engine starts. Later it has a cluster whose anchor covers more than
-/// there is in this replica's log.
+/// The store is empty when the engine starts. A cluster appears later, and its anchor is ahead of
+/// this replica's log.
 #[test]
-fn nothing_is_served_before_the_log_is_held_against_an_anchor_that_came_later() {
+fn nothing_is_served_until_the_log_is_checked_against_a_late_anchor() {
     let world = World::new();
     let late = world.replica(0);
     let other = world.replica(0);
@@ -200,11 +203,12 @@ fn nothing_is_served_before_the_log_is_held_against_an_anchor_that_came_later() 
     assert!(matches!(lost, NotaryError::RolledBack(_)), "{lost}");
 }
 
-/// Records at the end of a different log prove nothing, and would make it look like the right one.
+/// Appending to a mismatched log would prove nothing, and would make it look like the right one.
 #[test]
-fn a_log_that_is_another_one_takes_no_record_at_all() {
+fn a_mismatched_log_accepts_no_records() {
     let world = World::new();
-    let (late, other) = (world.replica(0), world.replica(0));
+    let late = world.replica(0);
+    let other = world.replica(0);
     other.client().call(&InitializeCluster).unwrap();
     other.engine.checkpoint_audit(other.now()).unwrap();
     late.follow();
@@ -221,7 +225,7 @@ fn a_log_that_is_another_one_takes_no_record_at_all() {
 /// A sibling initializes the cluster after the engine checked that its log is ready, and before the
 /// engine executes the request.
 #[test]
-fn nobody_becomes_admin_by_an_engine_whose_log_is_another_one() {
+fn an_engine_with_a_mismatched_log_refuses_activation() {
     let world = World::new();
     let other = world.replica(0);
     let hook = Hook::default();
@@ -235,16 +239,17 @@ fn nobody_becomes_admin_by_an_engine_whose_log_is_another_one() {
     });
     let activate = ActivateCluster { admin: name("mallory"), password: secret(PASSWORD) };
     assert_eq!(client.refused(&activate), RefusalCode::AuditUnavailable);
-    assert!(hook.is_over());
+    assert!(hook.is_done());
     other.follow();
     assert_eq!(other.engine.cluster_state(), ClusterState::Initialized);
 }
 
 #[test]
-fn a_log_that_can_t_be_read_for_a_moment_is_looked_at_again() {
+fn a_temporarily_unreadable_log_is_checked_again() {
     let world = World::new();
-    let (late, other) = (world.replica(0), world.replica(0));
-    act(&world, &late.engine, 9);
+    let late = world.replica(0);
+    let other = world.replica(0);
+    write_records(&world, &late.engine, 9);
     other.client().call(&InitializeCluster).unwrap();
     other.engine.checkpoint_audit(other.now()).unwrap();
     late.audit.unreadable.store(true, Ordering::SeqCst);
@@ -257,7 +262,8 @@ fn a_log_that_can_t_be_read_for_a_moment_is_looked_at_again() {
 }
 
 fn copy_log(from: &Path, to: &Path) {
-    let (from, to) = (from.join("engine-0"), to.join("engine-0"));
+    let from = from.join("engine-0");
+    let to = to.join("engine-0");
     let _absent = std::fs::remove_dir_all(&to);
     std::fs::create_dir_all(&to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
@@ -266,10 +272,10 @@ fn copy_log(from: &Path, to: &Path) {
     }
 }
 
-/// A log that always has records to remove, and notes what it is asked to do.
-struct Forgetful(Arc<Mutex<Vec<String>>>);
+/// A sink that always has records to prune, and records the calls that it receives.
+struct PruningSink(Arc<Mutex<Vec<String>>>);
 
-impl Sink for Forgetful {
+impl Sink for PruningSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if bytes.windows(10).any(|name| name == b"AuditPrune") {
             self.0.lock().unwrap().push("recorded".into());
@@ -299,9 +305,9 @@ impl Sink for Forgetful {
 }
 
 #[test]
-fn what_is_anchored_may_go_and_a_record_says_so_first() {
+fn anchored_records_are_pruned_after_the_pruning_is_recorded() {
     let (world, replica) = World::active();
-    let told = Arc::new(Mutex::new(Vec::new()));
+    let recorded = Arc::new(Mutex::new(Vec::new()));
     let unseal = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
     let keep = Retention { age: Some(Duration::from_secs(60)), bytes: None };
     let options = Options {
@@ -310,27 +316,28 @@ fn what_is_anchored_may_go_and_a_record_says_so_first() {
         audit_retention: keep,
         ..Options::new(5, 1)
     };
-    let log = Log::new(Chain::new(5), Box::new(Forgetful(Arc::clone(&told))));
+    let log = Log::new(Chain::new(5), Box::new(PruningSink(Arc::clone(&recorded))));
     let engine =
         Engine::open(world.store(), world.store(), log, unseal, options, world.now()).unwrap();
-    act(&world, &engine, 3);
-    assert!(told.lock().unwrap().is_empty(), "before it is anchored");
+    write_records(&world, &engine, 3);
+    assert!(recorded.lock().unwrap().is_empty(), "before it is anchored");
     engine.checkpoint_audit(world.now()).unwrap();
     let anchors = replica.client_of("web").call(&AuditAnchors).unwrap().anchors;
     let anchored = anchors.iter().find(|anchor| anchor.replica == 5).unwrap();
-    let (now, last) = (anchored.at_micros, anchored.sequence);
+    let now = anchored.at_micros;
+    let last = anchored.sequence;
     // The engine has not run long enough to be sure of its clock, so no record is removed because
     // of its age.
     let by_size = Retention { age: None, ..keep };
     let expected = |keep: &Retention, now: u64, last: u64| {
         [format!("asked {keep:?} {now} {last}"), "recorded".into(), format!("removed {last}")]
     };
-    assert_eq!(*told.lock().unwrap(), expected(&by_size, now, last));
-    told.lock().unwrap().clear();
+    assert_eq!(*recorded.lock().unwrap(), expected(&by_size, now, last));
+    recorded.lock().unwrap().clear();
     world.pass(Duration::from_hours(1));
-    act(&world, &engine, 1);
+    write_records(&world, &engine, 1);
     engine.checkpoint_audit(world.now()).unwrap();
     let anchors = replica.client_of("web").call(&AuditAnchors).unwrap().anchors;
     let anchored = anchors.iter().find(|anchor| anchor.replica == 5).unwrap();
-    assert_eq!(*told.lock().unwrap(), expected(&keep, anchored.at_micros, anchored.sequence));
+    assert_eq!(*recorded.lock().unwrap(), expected(&keep, anchored.at_micros, anchored.sequence));
 }

@@ -24,12 +24,12 @@ thread_local! {
     static SIGN_AND_DECRYPT: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The engine that an attack is tried on.
-fn attacked() -> (World, Replica) {
+/// Returns the engine under attack.
+fn target_engine() -> (World, Replica) {
     World::active_with(|options| options.rsa_sign_and_decrypt = SIGN_AND_DECRYPT.get())
 }
 
-fn make(web: &mut Client, usage: Attributes, label: &str) -> KeyId {
+fn generate_aes(web: &mut Client, usage: Attributes, label: &str) -> KeyId {
     web.call(&generate(KeyAlgorithm::Aes256, usage, label)).unwrap().id
 }
 
@@ -52,11 +52,18 @@ fn unwrap(
 ) -> Result<KeyInfo, Refusal> {
     let template =
         KeyTemplate { attributes, ..KeyTemplate::new(label.parse().unwrap(), Attributes::NONE) };
-    let (idempotency_key, mechanism, form) = (random_key(), KWP, KeyForm::Aes);
+    let idempotency_key = random_key();
+    let mechanism = KWP;
+    let form = KeyForm::Aes;
     web.call(&UnwrapKey { idempotency_key, unwrapping, mechanism, form, wrapped, template })
 }
 
-fn turn(web: &mut Client, key: KeyId, attribute: Attribute, on: bool) -> Result<KeyInfo, Refusal> {
+fn set_attribute(
+    web: &mut Client,
+    key: KeyId,
+    attribute: Attribute,
+    on: bool,
+) -> Result<KeyInfo, Refusal> {
     web.call(&SetAttribute { key, change: AttributeChange::Set(attribute, on) })
 }
 
@@ -67,7 +74,7 @@ fn code<T>(result: Result<T, Refusal>) -> RefusalCode {
 /// Clulow 3.1: wrap the target with a key, decrypt the blob with the same key.
 #[test]
 fn wrap_and_decrypt_with_one_key() {
-    let (_world, replica) = attacked();
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
     let both = Attributes::WRAP.with(Attributes::ENCRYPT);
     assert_eq!(
@@ -76,8 +83,8 @@ fn wrap_and_decrypt_with_one_key() {
     );
     assert_eq!(code(import(&mut web, both, "both")), RefusalCode::InvalidAttributes);
 
-    let kek = make(&mut web, Attributes::WRAP, "kek");
-    let target = make(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
+    let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
+    let target = generate_aes(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
     let blob = wrap(&mut web, kek, target).unwrap();
     let decrypt = Decrypt { key: kek, mechanism: CipherMechanism::AesEcb, iv: &[], data: &blob };
     assert_eq!(web.refused(&decrypt), RefusalCode::KeyNotSuitable);
@@ -86,29 +93,35 @@ fn wrap_and_decrypt_with_one_key() {
 /// Tookan's first variant: the key gets the two roles one after the other instead of at once.
 #[test]
 fn wrap_then_change_the_key_to_one_that_decrypts() {
-    let (_world, replica) = attacked();
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
-    let kek = make(&mut web, Attributes::WRAP, "kek");
-    let target = make(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
+    let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
+    let target = generate_aes(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
     wrap(&mut web, kek, target).unwrap();
     for usage in [Attribute::Wrap, Attribute::Unwrap] {
-        turn(&mut web, kek, usage, false).unwrap();
+        set_attribute(&mut web, kek, usage, false).unwrap();
     }
-    assert_eq!(code(turn(&mut web, kek, Attribute::Decrypt, true)), RefusalCode::AttributeFixed);
-    assert_eq!(code(turn(&mut web, kek, Attribute::Wrap, true)), RefusalCode::AttributeFixed);
+    assert_eq!(
+        code(set_attribute(&mut web, kek, Attribute::Decrypt, true)),
+        RefusalCode::AttributeFixed
+    );
+    assert_eq!(
+        code(set_attribute(&mut web, kek, Attribute::Wrap, true)),
+        RefusalCode::AttributeFixed
+    );
 }
 
 /// Clulow 3.3: encrypt a chosen key, and unwrap it as if it had been wrapped.
 #[test]
 fn encrypt_and_unwrap_with_one_key() {
-    let (_world, replica) = attacked();
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
     let both = Attributes::of(&[Attribute::Encrypt, Attribute::Unwrap]);
     assert_eq!(
         web.refused(&generate(KeyAlgorithm::Aes256, both, "both")),
         RefusalCode::InvalidAttributes
     );
-    let kek = make(&mut web, Attributes::WRAP, "kek");
+    let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
     let encrypt = Encrypt { key: kek, mechanism: CipherMechanism::AesEcb, iv: &[], data: &KNOWN };
     assert_eq!(web.refused(&encrypt), RefusalCode::KeyNotSuitable);
 }
@@ -117,7 +130,7 @@ fn encrypt_and_unwrap_with_one_key() {
 /// unwrapping it.
 #[test]
 fn wrap_and_unwrap_into_conflicting_roles() {
-    let (_world, replica) = attacked();
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
     // A key that wraps is not extractable, so it can't get a second handle.
     let leaving = Attributes::WRAP.with(EXTRACTABLE);
@@ -125,21 +138,21 @@ fn wrap_and_unwrap_into_conflicting_roles() {
         web.refused(&generate(KeyAlgorithm::Aes256, leaving, "w")),
         RefusalCode::InvalidAttributes
     );
-    let kek = make(&mut web, Attributes::WRAP, "kek");
-    let other = make(&mut web, Attributes::WRAP, "other");
+    let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
+    let other = generate_aes(&mut web, Attributes::WRAP, "other");
     assert_eq!(code(wrap(&mut web, other, kek)), RefusalCode::KeyNotSuitable);
     assert_eq!(
-        code(turn(&mut web, kek, Attribute::Extractable, true)),
+        code(set_attribute(&mut web, kek, Attribute::Extractable, true)),
         RefusalCode::AttributeFixed
     );
     // An extractable key can come back as one that decrypts, but not as one that wraps.
-    let data = make(&mut web, Attributes::ENCRYPT.with(EXTRACTABLE), "data");
+    let data = generate_aes(&mut web, Attributes::ENCRYPT.with(EXTRACTABLE), "data");
     let blob = wrap(&mut web, kek, data).unwrap();
     unwrap(&mut web, kek, &blob, Attributes::ENCRYPT, "decrypts").unwrap();
     for usage in [Attributes::WRAP, Attributes::of(&[Attribute::Unwrap]), Attributes::DERIVE] {
-        let asked = usage.with(Attributes::DEFAULT);
+        let request = usage.with(Attributes::DEFAULT);
         assert_eq!(
-            code(unwrap(&mut web, kek, &blob, asked, "wraps")),
+            code(unwrap(&mut web, kek, &blob, request, "wraps")),
             RefusalCode::InvalidAttributes,
             "{usage}"
         );
@@ -149,9 +162,9 @@ fn wrap_and_unwrap_into_conflicting_roles() {
 /// Clulow 3.2: import a known key, and wrap the target with it.
 #[test]
 fn wrap_with_a_key_that_is_known_outside() {
-    let (_world, replica) = attacked();
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
-    let target = make(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
+    let target = generate_aes(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
     let known = import(&mut web, Attributes::WRAP, "known").unwrap().id;
     assert_eq!(code(wrap(&mut web, known, target)), RefusalCode::KeyNotSuitable);
     // An RSA key whose private half the attacker has is refused, too.
@@ -171,33 +184,37 @@ fn wrap_with_a_key_that_is_known_outside() {
     );
     // Only an admin can mark the key as trusted, not its user.
     assert_eq!(
-        code(turn(&mut web, known, Attribute::Trusted, true)),
+        code(set_attribute(&mut web, known, Attribute::Trusted, true)),
         RefusalCode::PermissionDenied
     );
-    turn(&mut replica.client_of("root"), known, Attribute::Trusted, true).unwrap();
+    set_attribute(&mut replica.client_of("root"), known, Attribute::Trusted, true).unwrap();
     wrap(&mut web, known, target).unwrap();
 }
 
 /// Clulow 3.4 and Tookan A3: take a key out and in again, with weaker attributes.
 #[test]
 fn unwrap_again_with_weaker_attributes() {
-    let (_world, replica) = attacked();
-    let (mut web, mut root) = (replica.client_of("web"), replica.client_of("root"));
-    let kek = make(&mut web, Attributes::WRAP, "kek");
+    let (_world, replica) = target_engine();
+    let mut web = replica.client_of("web");
+    let mut root = replica.client_of("root");
+    let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
     let known = import(&mut web, Attributes::WRAP, "known").unwrap().id;
-    let target = make(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
+    let target = generate_aes(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
     let blob = wrap(&mut web, kek, target).unwrap();
     let again = unwrap(&mut web, kek, &blob, Attributes::SIGN.with(EXTRACTABLE), "again").unwrap();
-    assert!(again.attributes.has(Attribute::Sensitive), "it was not asked for, and is so");
+    assert!(
+        again.attributes.has(Attribute::Sensitive),
+        "it is sensitive although that was not requested"
+    );
     assert!(
         !again.attributes.has_any(Attributes::of(&[Attribute::Local, Attribute::AlwaysSensitive]))
     );
     assert_eq!(code(wrap(&mut web, known, again.id)), RefusalCode::KeyNotSuitable);
     // A key that only trusted keys may wrap keeps this restriction after it was wrapped and
     // unwrapped.
-    turn(&mut root, kek, Attribute::Trusted, true).unwrap();
-    turn(&mut web, target, Attribute::WrapWithTrusted, true).unwrap();
-    let plain = make(&mut web, Attributes::WRAP, "plain");
+    set_attribute(&mut root, kek, Attribute::Trusted, true).unwrap();
+    set_attribute(&mut web, target, Attribute::WrapWithTrusted, true).unwrap();
+    let plain = generate_aes(&mut web, Attributes::WRAP, "plain");
     assert_eq!(code(wrap(&mut web, plain, target)), RefusalCode::KeyNotSuitable);
     let blob = wrap(&mut web, kek, target).unwrap();
     let again = unwrap(&mut web, kek, &blob, Attributes::SIGN.with(EXTRACTABLE), "third").unwrap();
@@ -205,27 +222,28 @@ fn unwrap_again_with_weaker_attributes() {
     assert_eq!(code(wrap(&mut web, plain, again.id)), RefusalCode::KeyNotSuitable);
 }
 
-/// A protection can't be turned off again, neither on the replica that was asked nor on the other.
+/// A protection can't be turned off again, neither on the replica that set it nor on the other.
 #[test]
 fn change_attributes_back() {
-    let (world, here) = attacked();
+    let (world, here) = target_engine();
     let there = world.replica(1);
-    let (mut web, mut other) = (here.client_of("web"), there.client_of("web"));
+    let mut web = here.client_of("web");
+    let mut other = there.client_of("web");
     let mut request = generate(KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "target");
     request.template.attributes = request.template.attributes.set(Attribute::Sensitive, false);
     let target = web.call(&request).unwrap().id;
-    let kek = make(&mut web, Attributes::WRAP, "kek");
+    let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
     wrap(&mut other, kek, target).unwrap();
     for (attribute, on) in [
         (Attribute::Sensitive, true),
         (Attribute::WrapWithTrusted, true),
         (Attribute::Extractable, false),
     ] {
-        turn(&mut web, target, attribute, on).unwrap();
+        set_attribute(&mut web, target, attribute, on).unwrap();
         there.follow();
         for client in [&mut web, &mut other] {
             assert_eq!(
-                code(turn(client, target, attribute, !on)),
+                code(set_attribute(client, target, attribute, !on)),
                 RefusalCode::AttributeFixed,
                 "{attribute}"
             );
@@ -234,7 +252,7 @@ fn change_attributes_back() {
     assert_eq!(code(wrap(&mut other, kek, target)), RefusalCode::KeyNotSuitable);
     for attribute in [Attribute::Local, Attribute::AlwaysSensitive, Attribute::NeverExtractable] {
         assert_eq!(
-            code(turn(&mut web, target, attribute, true)),
+            code(set_attribute(&mut web, target, attribute, true)),
             RefusalCode::AttributeFixed,
             "{attribute}"
         );
@@ -244,10 +262,10 @@ fn change_attributes_back() {
 /// Clulow 2.3: unwrap random data as keys, until one is weak. Every mechanism authenticates, so
 /// this fails.
 #[test]
-fn conjure_keys_out_of_noise() {
-    let (_world, replica) = attacked();
+fn unwrap_random_data() {
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
-    let aes = make(&mut web, Attributes::WRAP, "aes");
+    let aes = generate_aes(&mut web, Attributes::WRAP, "aes");
     let rsa = web.generate(KeyAlgorithm::Rsa2048, Attributes::WRAP, "rsa").id;
     for (unwrapping, mechanism, lengths) in [
         (aes, WrapMechanism::AesKw, &[24, 32, 40][..]),
@@ -259,7 +277,9 @@ fn conjure_keys_out_of_noise() {
         for (n, &length) in lengths.iter().cycle().take(50).enumerate() {
             let mut wrapped = vec![0; length];
             rand::fill(&mut wrapped).unwrap();
-            let (idempotency_key, form, wrapped) = (random_key(), KeyForm::Aes, &wrapped[..]);
+            let idempotency_key = random_key();
+            let form = KeyForm::Aes;
+            let wrapped = &wrapped[..];
             let template =
                 KeyTemplate::new(format!("conjured-{n}").parse().unwrap(), Attributes::SIGN);
             let unwrap =
@@ -273,7 +293,7 @@ fn conjure_keys_out_of_noise() {
 /// it; or derive the same key twice.
 #[test]
 fn derive_keys_that_can_be_guessed_or_that_wrap() {
-    let (_world, replica) = attacked();
+    let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
     let base = web.generate(KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base").id;
     let mut derive = |algorithm, usage| {
@@ -302,17 +322,17 @@ fn derive_keys_that_can_be_guessed_or_that_wrap() {
     assert!(made.attributes.has(Attribute::Sensitive) && !made.attributes.has(Attribute::Local));
 }
 
-/// What an RSA key has that signs and decrypts.
+/// Attributes of an RSA key that both signs and decrypts.
 const BOTH: Attributes =
     Attributes::SIGN.with(Attributes::ENCRYPT).with(Attributes::of(&[Attribute::Pkcs1Decrypt]));
 
-fn set_allowed() -> (World, Replica) {
+fn engine_allowing_sign_and_decrypt() -> (World, Replica) {
     SIGN_AND_DECRYPT.set(true);
-    attacked()
+    target_engine()
 }
 
 #[test]
-fn all_of_them_again_where_rsa_keys_may_sign_and_decrypt() {
+fn all_attacks_fail_when_rsa_keys_may_sign_and_decrypt() {
     SIGN_AND_DECRYPT.set(true);
     for attack in [
         wrap_and_decrypt_with_one_key,
@@ -322,28 +342,28 @@ fn all_of_them_again_where_rsa_keys_may_sign_and_decrypt() {
         wrap_with_a_key_that_is_known_outside,
         unwrap_again_with_weaker_attributes,
         change_attributes_back,
-        conjure_keys_out_of_noise,
+        unwrap_random_data,
         derive_keys_that_can_be_guessed_or_that_wrap,
     ] {
         attack();
     }
 }
 
-/// Clulow's attacks with an RSA key that signs and decrypts: it handles no other keys.
+/// Clulow's attacks with an RSA key that signs and decrypts. Such a key can't wrap or unwrap.
 #[test]
 fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts() {
-    let (_world, replica) = set_allowed();
+    let (_world, replica) = engine_allowing_sign_and_decrypt();
     let mut web = replica.client_of("web");
     for more in [Attribute::Wrap, Attribute::Unwrap, Attribute::TlsServer, Attribute::TlsClient] {
-        let asked = generate(KeyAlgorithm::Rsa2048, BOTH.set(more, true), "more");
-        assert_eq!(web.refused(&asked), RefusalCode::InvalidAttributes, "{more}");
+        let request = generate(KeyAlgorithm::Rsa2048, BOTH.set(more, true), "more");
+        assert_eq!(web.refused(&request), RefusalCode::InvalidAttributes, "{more}");
     }
     // Other types of keys still have one purpose.
     let aes = generate(KeyAlgorithm::Aes256, Attributes::SIGN.with(Attributes::ENCRYPT), "aes");
     assert_eq!(web.refused(&aes), RefusalCode::InvalidAttributes);
 
     let both = web.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
-    let target = make(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
+    let target = generate_aes(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
     let mechanism = WrapMechanism::RsaOaep(Hash::Sha256);
     let wrap = WrapKey { wrapping: both, key: target, mechanism };
     assert_eq!(web.refused(&wrap), RefusalCode::KeyNotSuitable);
@@ -360,15 +380,15 @@ fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts() {
     };
     assert_eq!(web.refused(&unwrap), RefusalCode::KeyNotSuitable);
     for usage in [Attribute::Wrap, Attribute::Unwrap] {
-        assert_eq!(code(turn(&mut web, both, usage, true)), RefusalCode::AttributeFixed);
+        assert_eq!(code(set_attribute(&mut web, both, usage, true)), RefusalCode::AttributeFixed);
     }
 }
 
-/// Decrypting is the same computation as signing. So have a padded digest "decrypted", which is its
-/// signature, and a ciphertext "signed", which is its plaintext.
+/// Decrypting is the same computation as signing. The attacker tries to "decrypt" a padded digest
+/// to get its signature, and to "sign" a ciphertext to get its plaintext.
 #[test]
 fn decrypt_for_a_signature_and_sign_for_a_plaintext() {
-    let (_world, replica) = set_allowed();
+    let (_world, replica) = engine_allowing_sign_and_decrypt();
     let mut web = replica.client_of("web");
     let key = web.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
     let digest = digest::digest(&digest::SHA256, b"I owe you");
@@ -400,13 +420,13 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext() {
     }
 }
 
-/// Without the setting no such key is made, in any way. One that was made before goes on, and can
-/// only lose usages.
+/// Without the setting, no such key can be generated or created by rotation. An existing key keeps
+/// working, and can only lose usages.
 #[test]
 fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
-    let (world, allowing) = set_allowed();
-    let (mut there, mut web) =
-        (allowing.client_of("web"), world.limited(1, |_| {}).client_of("web"));
+    let (world, allowing) = engine_allowing_sign_and_decrypt();
+    let mut there = allowing.client_of("web");
+    let mut web = world.limited(1, |_| {}).client_of("web");
     let key = there.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
     let refusal = web.call(&generate(KeyAlgorithm::Rsa2048, BOTH, "more")).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::InvalidAttributes);
@@ -422,8 +442,8 @@ fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let sign = SignData { key, mechanism: pkcs1, prehashed: false, data: b"message" };
     web.call(&sign).unwrap();
     for usage in [Attribute::Pkcs1Decrypt, Attribute::Decrypt, Attribute::Encrypt] {
-        turn(&mut web, key, usage, false).unwrap();
-        assert_eq!(code(turn(&mut web, key, usage, true)), RefusalCode::AttributeFixed);
+        set_attribute(&mut web, key, usage, false).unwrap();
+        assert_eq!(code(set_attribute(&mut web, key, usage, true)), RefusalCode::AttributeFixed);
     }
     assert_eq!(web.refused(&decrypt), RefusalCode::KeyNotSuitable);
     web.call(&sign).unwrap();

@@ -1,3 +1,5 @@
+//! The audit records that operations write, and the behaviour when the log can't be written.
+
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -192,11 +194,11 @@ fn a_flood_of_connections_makes_few_records_and_counts_the_rest() {
         token
     };
     for _ in 0..500 {
-        let mut stranger = replica.stranger();
-        stranger.send(b"GET / HTTP/1.1");
-        stranger.send(b"GET / HTTP/1.1");
+        let mut unauthenticated = replica.raw_client();
+        unauthenticated.send(b"GET / HTTP/1.1");
+        unauthenticated.send(b"GET / HTTP/1.1");
         let now = replica.now();
-        replica.engine.disconnect(stranger.connection, now);
+        replica.engine.disconnect(unauthenticated.connection, now);
         // These requests go to a worker. Its refusals cost the client just as little.
         let mut client = replica.client();
         assert_eq!(client.refused(&InitializeCluster), RefusalCode::WrongClusterState);
@@ -205,7 +207,7 @@ fn a_flood_of_connections_makes_few_records_and_counts_the_rest() {
     }
     assert_eq!(replica.audit.map(&replica.engine, |_| ()).len(), before + 2 + 32);
     world.pass(Duration::from_secs(1));
-    replica.stranger().send(b"GET / HTTP/1.1");
+    replica.raw_client().send(b"GET / HTTP/1.1");
     let last = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned()).pop().unwrap();
     assert!(last.contains(&format!("{} refused before it", 500 * 4 - 32)), "{last}");
 }

@@ -25,22 +25,22 @@ use crate::key_versions::{DATA, aes, decrypt, encrypt, keep, versions};
 use crate::quorum::{OwnKey, propose, register};
 use crate::{named_keys, objects};
 
-/// The records that say which audit logs are on another machine since a restore.
+/// Records that mark audit logs as being on another machine after a restore.
 const ELSEWHERE: Kind = Kind(56);
 
-/// A directory of backups in memory.
+/// An in-memory backup directory.
 #[derive(Clone, Default)]
-struct Shelf {
+struct MemoryDirectory {
     files: Arc<Mutex<BTreeMap<String, Vec<u8>>>>,
     full: Arc<AtomicBool>,
 }
 
-struct Unnamed {
-    shelf: Shelf,
+struct PendingFile {
+    backups: MemoryDirectory,
     content: Cursor<Vec<u8>>,
 }
 
-impl Shelf {
+impl MemoryDirectory {
     fn names(&self) -> Vec<String> {
         self.files.lock().unwrap().keys().cloned().collect()
     }
@@ -50,9 +50,9 @@ impl Shelf {
     }
 }
 
-impl BackupPlace for Shelf {
+impl BackupPlace for MemoryDirectory {
     fn create(&self) -> io::Result<Box<dyn BackupFile>> {
-        Ok(Box::new(Unnamed { shelf: self.clone(), content: Cursor::default() }))
+        Ok(Box::new(PendingFile { backups: self.clone(), content: Cursor::default() }))
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
@@ -75,20 +75,20 @@ impl BackupPlace for Shelf {
     }
 }
 
-impl BackupFile for Unnamed {
+impl BackupFile for PendingFile {
     fn sync(&mut self) -> io::Result<()> {
         Ok(())
     }
 
     fn publish(self: Box<Self>, name: &str) -> io::Result<()> {
-        self.shelf.files.lock().unwrap().insert(name.to_owned(), self.content.into_inner());
+        self.backups.files.lock().unwrap().insert(name.to_owned(), self.content.into_inner());
         Ok(())
     }
 }
 
-impl Write for Unnamed {
+impl Write for PendingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.shelf.full.load(Ordering::SeqCst) {
+        if self.backups.full.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.content.write(bytes)
@@ -99,13 +99,13 @@ impl Write for Unnamed {
     }
 }
 
-impl Read for Unnamed {
+impl Read for PendingFile {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         self.content.read(bytes)
     }
 }
 
-impl Seek for Unnamed {
+impl Seek for PendingFile {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.content.seek(to)
     }
@@ -119,26 +119,27 @@ fn identity_text(fill: u8) -> Secret {
     Secret::new(identity(fill).to_text().as_bytes().to_vec())
 }
 
-/// Lets a replica make backups for the identity 1.
+/// Enables backups on a replica, encrypted to `identity(1)`.
 fn enable(
     world: &World,
     replica: &mut Replica,
-    shelf: &Shelf,
+    backups: &MemoryDirectory,
     every: Option<Duration>,
     keep: usize,
 ) {
     let recipients = vec![identity(1).recipient().unwrap()];
-    let plan = BackupPlan { place: Box::new(shelf.clone()), recipients, every, keep };
+    let plan = BackupPlan { place: Box::new(backups.clone()), recipients, every, keep };
     Arc::get_mut(&mut replica.engine).unwrap().enable_backups(world.archive(), Some(plan));
 }
 
 /// An active cluster with backups.
-fn active() -> (World, Replica, Shelf) {
+fn active() -> (World, Replica, MemoryDirectory) {
     let (world, replica) = World::active();
     drop(replica);
-    let (mut replica, shelf) = (world.replica(0), Shelf::default());
-    enable(&world, &mut replica, &shelf, None, 90);
-    (world, replica, shelf)
+    let mut replica = world.replica(0);
+    let backups = MemoryDirectory::default();
+    enable(&world, &mut replica, &backups, None, 90);
+    (world, replica, backups)
 }
 
 /// Returns an engine without a cluster, which can restore backups. It has an unseal secret of its
@@ -160,24 +161,24 @@ fn send(client: &mut Client, file: &[u8], size: usize) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Sends a file in chunks of `size`, and says that it is complete.
-fn feed(client: &mut Client, file: &[u8], size: usize) -> Result<BackupContent, Refusal> {
+/// Sends a file in chunks of `size`, followed by `BackupEnd`.
+fn upload(client: &mut Client, file: &[u8], size: usize) -> Result<BackupContent, Refusal> {
     send(client, file, size)?;
     client.call(&BackupEnd)
 }
 
 fn restore(client: &mut Client, file: &[u8], fill: u8) -> Result<BackupContent, Refusal> {
     client.call(&BackupRestore { identity: identity_text(fill), rehearse: false })?;
-    feed(client, file, 10_000)
+    upload(client, file, 10_000)
 }
 
 fn state(replica: &Replica) -> ClusterStatus {
     replica.client().call(&ClusterInfo).unwrap()
 }
 
-fn backup(replica: &Replica, shelf: &Shelf) -> (BackupInfo, Vec<u8>) {
+fn backup(replica: &Replica, backups: &MemoryDirectory) -> (BackupInfo, Vec<u8>) {
     let info = replica.client_of("root").call(&BackupCreate).unwrap();
-    let file = shelf.file(&info.name);
+    let file = backups.file(&info.name);
     (info, file)
 }
 
@@ -187,7 +188,7 @@ fn public_key(client: &mut Client, label: &str) -> Vec<u8> {
 
 #[test]
 fn a_restored_cluster_has_the_same_keys_users_and_policies() {
-    let (_world, old, shelf) = active();
+    let (_world, old, backups) = active();
     let mut web = old.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "p");
     for n in 0..40 {
@@ -202,9 +203,9 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
     }
     old.engine.checkpoint_audit(old.now()).unwrap();
     let anchored = old.client_of("root").call(&AuditAnchors).unwrap();
-    let (info, file) = backup(&old, &shelf);
+    let (info, file) = backup(&old, &backups);
     assert_eq!((info.content.users, info.content.keys), (2, 41));
-    assert_eq!((info.size, shelf.names()), (file.len() as u64, vec![info.name.clone()]));
+    assert_eq!((info.size, backups.names()), (file.len() as u64, vec![info.name.clone()]));
     let page = old.client_of("root").call(&BackupList { after: None, limit: 10 }).unwrap();
     assert_eq!(
         (&page.backups[..], &page.damaged[..], page.more),
@@ -261,7 +262,7 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
         RefusalCode::PermissionDenied
     );
     assert_eq!(root.refused(&sign), RefusalCode::PermissionDenied);
-    // Earlier sessions are not valid in the restored cluster. In the original cluster they go on.
+    // Earlier sessions are not valid in the restored cluster, but stay valid in the original one.
     let resume = || Resume { token: SessionToken(token.0.duplicate()) };
     assert_eq!(new.client().refused(&resume()), RefusalCode::SessionEnded);
     old.client().call(&resume()).unwrap();
@@ -278,8 +279,8 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
             .any(|(operation, detail)| operation == "AuditRestored"
                 && detail.contains("anchored at"))
     );
-    let said = format!("cluster {} at revision {}", content.cluster, content.revision);
-    assert!(what.contains(&("BackupEnd".to_owned(), said)), "{what:?}");
+    let expected = format!("cluster {} at revision {}", content.cluster, content.revision);
+    assert!(what.contains(&("BackupEnd".to_owned(), expected)), "{what:?}");
 }
 
 fn verify_p256(spki: &[u8], message: &[u8], signature: &[u8]) {
@@ -290,13 +291,13 @@ fn verify_p256(spki: &[u8], message: &[u8], signature: &[u8]) {
 }
 
 #[test]
-fn what_is_no_whole_backup_leaves_the_store_empty_and_the_next_try_succeeds() {
-    let (_world, old, shelf) = active();
+fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
+    let (_world, old, backups) = active();
     let mut web = old.client_of("web");
     for n in 0..300 {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
-    let (_, file) = backup(&old, &shelf);
+    let (_, file) = backup(&old, &backups);
     let (_world, new) = fresh();
     let mut client = new.client();
     let flipped = |at: usize| {
@@ -306,7 +307,7 @@ fn what_is_no_whole_backup_leaves_the_store_empty_and_the_next_try_succeeds() {
     };
     // A digit whose last bit is flipped is still a digit.
     let time = file.windows(8).position(|bytes| bytes == b"time-ms=").unwrap() + 10;
-    for (what, file, fill, code, said) in [
+    for (what, file, fill, code, expected) in [
         ("another's", file.clone(), 2, RefusalCode::WrongIdentity, "does not open"),
         ("header", flipped(time), 1, RefusalCode::BadBackup, "header was changed"),
         ("first chunk", flipped(900), 1, RefusalCode::BadBackup, "at 0 bytes"),
@@ -319,8 +320,12 @@ fn what_is_no_whole_backup_leaves_the_store_empty_and_the_next_try_succeeds() {
     ] {
         let refusal = restore(&mut client, &file, fill).unwrap_err();
         assert_eq!(refusal.code, code, "{what}: {refusal}");
-        assert!(refusal.detail.contains(said), "{what}: {refusal}");
-        assert_eq!(client.refused(&BackupEnd), RefusalCode::BadBackup, "{what}: it is over");
+        assert!(refusal.detail.contains(expected), "{what}: {refusal}");
+        assert_eq!(
+            client.refused(&BackupEnd),
+            RefusalCode::BadBackup,
+            "{what}: the restore was aborted"
+        );
         assert_eq!(state(&new).state, ClusterState::Uninitialized, "{what}");
     }
     let begin = BackupRestore { identity: identity_text(1), rehearse: false };
@@ -334,93 +339,98 @@ fn what_is_no_whole_backup_leaves_the_store_empty_and_the_next_try_succeeds() {
 
     // Another connection began a restore and did not complete it. That connection may still be
     // open.
-    let mut left = new.client();
-    left.call(&begin).unwrap();
+    let mut abandoned = new.client();
+    abandoned.call(&begin).unwrap();
     let sent = &file[..file.len() - 10];
     for (n, bytes) in sent.chunks(10_000).enumerate() {
-        left.call(&BackupChunk { offset: n as u64 * 10_000, bytes }).unwrap();
+        abandoned.call(&BackupChunk { offset: n as u64 * 10_000, bytes }).unwrap();
     }
     client.call(&begin).unwrap();
     let rest = BackupChunk { offset: sent.len() as u64, bytes: &file[sent.len()..] };
-    assert_eq!(left.refused(&rest), RefusalCode::BadBackup, "another has taken its place");
+    assert_eq!(abandoned.refused(&rest), RefusalCode::BadBackup, "another has taken its place");
     restore(&mut client, &file, 1).unwrap();
-    assert_eq!(left.refused(&BackupEnd), RefusalCode::BadBackup);
+    assert_eq!(abandoned.refused(&BackupEnd), RefusalCode::BadBackup);
     assert_eq!(state(&new).keys, 300);
 }
 
 #[test]
-fn a_connection_that_ends_leaves_nothing_behind() {
-    let (_world, old, shelf) = active();
+fn a_disconnect_aborts_the_restore() {
+    let (_world, old, backups) = active();
     let mut web = old.client_of("web");
     for n in 0..300 {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
-    let (_, file) = backup(&old, &shelf);
+    let (_, file) = backup(&old, &backups);
     let (_world, new) = fresh();
-    let mut left = new.client();
-    left.call(&BackupRestore { identity: identity_text(1), rehearse: false }).unwrap();
+    let mut abandoned = new.client();
+    abandoned.call(&BackupRestore { identity: identity_text(1), rehearse: false }).unwrap();
     let sent = &file[..file.len() - 10];
     for (n, bytes) in sent.chunks(10_000).enumerate() {
-        left.call(&BackupChunk { offset: n as u64 * 10_000, bytes }).unwrap();
+        abandoned.call(&BackupChunk { offset: n as u64 * 10_000, bytes }).unwrap();
     }
-    new.engine.disconnect(left.connection, new.now());
+    new.engine.disconnect(abandoned.connection, new.now());
     new.follow();
     new.client().call(&InitializeCluster).unwrap();
 }
 
 #[test]
 fn only_an_uninitialized_cluster_is_restored_and_a_rehearsal_restores_nothing() {
-    let (_world, old, shelf) = active();
-    let (info, file) = backup(&old, &shelf);
+    let (_world, old, backups) = active();
+    let (info, file) = backup(&old, &backups);
     let mut root = old.client_of("root");
     let begin = |rehearse| BackupRestore { identity: identity_text(1), rehearse };
     assert_eq!(old.client().refused(&begin(false)), RefusalCode::WrongClusterState);
 
     root.call(&BackupVerify { identity: identity_text(1) }).unwrap();
-    assert_eq!(feed(&mut root, &file, 65_536).unwrap(), *info.content);
+    assert_eq!(upload(&mut root, &file, 65_536).unwrap(), *info.content);
     root.call(&BackupVerify { identity: identity_text(2) }).unwrap();
-    assert_eq!(feed(&mut root, &file, 65_536).unwrap_err().code, RefusalCode::WrongIdentity);
+    assert_eq!(upload(&mut root, &file, 65_536).unwrap_err().code, RefusalCode::WrongIdentity);
 
     let (_world, new) = fresh();
     let mut client = new.client();
     client.call(&begin(true)).unwrap();
-    assert_eq!(feed(&mut client, &file, 65_536).unwrap(), *info.content);
+    assert_eq!(upload(&mut client, &file, 65_536).unwrap(), *info.content);
     assert_eq!(state(&new).state, ClusterState::Uninitialized);
     // Another client initializes the cluster during the restore.
     client.call(&begin(false)).unwrap();
     new.client().call(&InitializeCluster).unwrap();
-    assert_eq!(feed(&mut client, &file, 65_536).unwrap_err().code, RefusalCode::WrongClusterState);
+    assert_eq!(
+        upload(&mut client, &file, 65_536).unwrap_err().code,
+        RefusalCode::WrongClusterState
+    );
     // Without a login, a client can only send long requests in a restore that it began.
     let chunk = BackupChunk { offset: 0, bytes: &file };
     assert_eq!(new.client().refused(&chunk), RefusalCode::Malformed);
 }
 
 #[test]
-fn a_cluster_that_was_destroyed_comes_back_in_its_place() {
-    let (world, replica, shelf) = active();
-    let (_, file) = backup(&replica, &shelf);
+fn a_zeroized_cluster_is_restored_in_place() {
+    let (world, replica, backups) = active();
+    let (_, file) = backup(&replica, &backups);
     let destroyed = state(&replica);
     let cluster = destroyed.cluster.unwrap();
     replica.client_of("root").call(&ZeroizeCluster { cluster }).unwrap();
     drop(replica);
-    let mut anew = world.replica(0);
-    enable(&world, &mut anew, &shelf, None, 90);
-    restore(&mut anew.client(), &file, 1).unwrap();
-    anew.client_of("web");
-    assert!(state(&anew).revision > destroyed.revision, "never back");
+    let mut restarted = world.replica(0);
+    enable(&world, &mut restarted, &backups, None, 90);
+    restore(&mut restarted.client(), &file, 1).unwrap();
+    restarted.client_of("web");
+    assert!(state(&restarted).revision > destroyed.revision, "revisions never decrease");
 }
 
 #[test]
-fn a_record_that_does_not_open_makes_no_backup() {
-    let (world, replica, shelf) = active();
+fn a_damaged_record_fails_the_backup() {
+    let (world, replica, backups) = active();
     let key = replica.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "p");
     let mut store = world.store();
     let revision = store.revision().unwrap();
-    let (kind, id) = (Kind(5), keycore_store::RecordId(key.id.0));
+    let kind = Kind(5);
+    let id = keycore_store::RecordId(key.id.0);
     let record = store.load(kind, id).unwrap().unwrap();
     let mut sealed = record.sealed;
     sealed[60] ^= 1;
-    let (expect, index) = (Some(record.version), Vec::new());
+    let expect = Some(record.version);
+    let index = Vec::new();
     store
         .commit(
             revision,
@@ -429,55 +439,55 @@ fn a_record_that_does_not_open_makes_no_backup() {
         .unwrap();
     let refusal = replica.client_of("root").call(&BackupCreate).unwrap_err();
     assert!(refusal.detail.contains("kind 5 does not open"), "{refusal}");
-    assert!(shelf.names().is_empty());
+    assert!(backups.names().is_empty());
 }
 
 #[test]
-fn one_replica_at_a_time_makes_the_scheduled_backup_and_the_oldest_go() {
+fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
     let (world, replica) = World::active();
     drop(replica);
-    let shelf = Shelf::default();
+    let backups = MemoryDirectory::default();
     let hour = Duration::from_hours(1);
     let replicas = [0, 1].map(|number| {
         let mut replica = world.replica(number);
-        enable(&world, &mut replica, &shelf, Some(hour * 24), 3);
+        enable(&world, &mut replica, &backups, Some(hour * 24), 3);
         replica
     });
-    let turn = |number: usize| {
+    let run_schedule = |number: usize| {
         let replica: &Replica = &replicas[number];
         replica.follow();
         replica.engine.backup_if_due(replica.now())
     };
-    let mut first = turn(0).unwrap().unwrap();
-    assert_eq!(turn(1).unwrap(), None, "the other one has made it");
+    let mut first = run_schedule(0).unwrap().unwrap();
+    assert_eq!(run_schedule(1).unwrap(), None, "the other one has made it");
     world.pass(hour * 23);
-    assert_eq!((turn(0).unwrap(), turn(1).unwrap()), (None, None));
+    assert_eq!((run_schedule(0).unwrap(), run_schedule(1).unwrap()), (None, None));
     for day in 1..6 {
         world.pass(hour * 24);
         let number = day % 2;
-        let made = turn(number).unwrap().unwrap();
+        let made = run_schedule(number).unwrap().unwrap();
         assert!(made.name > first.name);
         first = made;
-        assert_eq!(turn(1 - number).unwrap(), None);
+        assert_eq!(run_schedule(1 - number).unwrap(), None);
     }
-    assert_eq!(shelf.names().len(), 3);
-    assert_eq!(shelf.names().last(), Some(&first.name));
+    assert_eq!(backups.names().len(), 3);
+    assert_eq!(backups.names().last(), Some(&first.name));
     let healthy = state(&replicas[0]).backups.unwrap();
     assert_eq!((healthy.name, healthy.failures), (first.name.clone(), 0));
 
-    shelf.full.store(true, Ordering::SeqCst);
+    backups.full.store(true, Ordering::SeqCst);
     world.pass(hour * 24);
-    assert_eq!(turn(0).unwrap_err().code, RefusalCode::BackupsUnavailable);
-    assert_eq!(turn(1).unwrap(), None, "not tried again at once");
+    assert_eq!(run_schedule(0).unwrap_err().code, RefusalCode::BackupsUnavailable);
+    assert_eq!(run_schedule(1).unwrap(), None, "not tried again at once");
     world.pass(hour / 4);
-    turn(1).unwrap_err();
+    run_schedule(1).unwrap_err();
     let failing = state(&replicas[0]).backups.unwrap();
     assert_eq!((failing.name, failing.failures), (first.name.clone(), 2));
     assert!(failing.failure.contains("no storage space"), "{}", failing.failure);
-    assert_eq!(shelf.names().len(), 3, "what is there is kept");
-    shelf.full.store(false, Ordering::SeqCst);
+    assert_eq!(backups.names().len(), 3, "existing backups are kept");
+    backups.full.store(false, Ordering::SeqCst);
     world.pass(hour / 4);
-    turn(0).unwrap().unwrap();
+    run_schedule(0).unwrap().unwrap();
     assert_eq!(state(&replicas[1]).backups.unwrap().failures, 0);
     let recorded = replicas[0].audit.map(&replicas[0].engine, |entry| {
         (entry.operation == "BackupCreate").then(|| entry.detail.to_owned())
@@ -489,7 +499,7 @@ fn one_replica_at_a_time_makes_the_scheduled_backup_and_the_oldest_go() {
 }
 
 #[test]
-fn an_engine_without_a_plan_says_so() {
+fn backups_are_unavailable_unless_configured() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     assert_eq!(root.refused(&BackupCreate), RefusalCode::BackupsUnavailable);
@@ -502,7 +512,7 @@ fn an_engine_without_a_plan_says_so() {
 
 #[test]
 fn a_backup_on_demand_is_made_once_when_it_is_approved() {
-    let (_world, replica, shelf) = active();
+    let (_world, replica, backups) = active();
     let mut root = replica.client_of("root");
     let keys = ["alice", "bob"].map(|user| {
         let key = OwnKey::p256();
@@ -515,7 +525,7 @@ fn a_backup_on_demand_is_made_once_when_it_is_approved() {
     let token = propose(&mut root, &BackupCreate).unwrap();
     for (at, (user, key)) in keys.iter().enumerate() {
         assert_eq!(
-            (shelf.names().len(), root.refused(&BackupCreate)),
+            (backups.names().len(), root.refused(&BackupCreate)),
             (0, RefusalCode::QuorumRequired),
             "{at}"
         );
@@ -523,7 +533,7 @@ fn a_backup_on_demand_is_made_once_when_it_is_approved() {
         root.call(&QuorumApprove { token: token.id, approver: name(user), signature }).unwrap();
     }
     root.call(&BackupCreate).unwrap();
-    assert_eq!(shelf.names().len(), 1);
+    assert_eq!(backups.names().len(), 1);
     assert_eq!(root.refused(&BackupCreate), RefusalCode::QuorumRequired);
 }
 
@@ -538,17 +548,17 @@ fn finish_rotation(replica: &Replica) {
 }
 
 #[test]
-fn a_backup_amid_a_rotation_is_whole_and_the_rotation_goes_on_where_it_is_restored() {
-    let (_world, old, shelf) = active();
+fn a_backup_during_a_rotation_is_complete_and_the_rotation_resumes_after_restore() {
+    let (_world, old, backups) = active();
     let mut web = old.client_of("web");
     for n in 0..100 {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
     old.client_of("root").call(&RotateClusterKey).unwrap();
     assert_eq!(old.engine.reseal(old.now()).unwrap(), Resealed::Batch);
-    let (_, file) = backup(&old, &shelf);
+    let (_, file) = backup(&old, &backups);
     finish_rotation(&old);
-    let (_, later) = backup(&old, &shelf);
+    let (_, later) = backup(&old, &backups);
 
     for file in [file, later] {
         let (world, new) = fresh();
@@ -561,7 +571,8 @@ fn a_backup_amid_a_rotation_is_whole_and_the_rotation_goes_on_where_it_is_restor
         }
         assert_eq!(state(&new).unseal.unwrap().resealing, None);
         for label in ["e0", "e99"] {
-            let (mut here, mut there) = (old.client_of("web"), new.client_of("web"));
+            let mut here = old.client_of("web");
+            let mut there = new.client_of("web");
             assert_eq!(public_key(&mut here, label), public_key(&mut there, label));
         }
         let again = world.open(world.store(), 1, 99).unwrap();
@@ -570,8 +581,8 @@ fn a_backup_amid_a_rotation_is_whole_and_the_rotation_goes_on_where_it_is_restor
 }
 
 /// Replicas 0 and 5 with anchors, and a hundred keys.
-fn anchored() -> (World, Replica, Shelf) {
-    let (world, old, shelf) = active();
+fn anchored() -> (World, Replica, MemoryDirectory) {
+    let (world, old, backups) = active();
     let sibling = world.replica(5);
     for replica in [&old, &sibling] {
         // This writes a record for the checkpoint to sign.
@@ -582,7 +593,7 @@ fn anchored() -> (World, Replica, Shelf) {
     for n in 0..100 {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
-    (world, old, shelf)
+    (world, old, backups)
 }
 
 /// Checks that replica 5 starts without its earlier audit log, which is on another machine. Replica
@@ -595,9 +606,9 @@ fn check_logs(world: &World) {
 }
 
 #[test]
-fn no_moment_of_a_rotation_takes_an_anchor_from_here_for_one_of_a_log_elsewhere_or_the_reverse() {
-    let (_old_world, old, shelf) = anchored();
-    let (_, file) = backup(&old, &shelf);
+fn local_and_remote_anchors_stay_distinct_throughout_a_rotation() {
+    let (_old_world, old, backups) = anchored();
+    let (_, file) = backup(&old, &backups);
     let (world, new) = fresh();
     restore(&mut new.client(), &file, 1).unwrap();
     let elsewhere = || world.store().scan(ELSEWHERE, None, None, 9).unwrap().len();
@@ -616,11 +627,11 @@ fn no_moment_of_a_rotation_takes_an_anchor_from_here_for_one_of_a_log_elsewhere_
 }
 
 #[test]
-fn anchors_of_a_backup_amid_a_rotation_are_of_logs_elsewhere() {
-    let (_old_world, old, shelf) = anchored();
+fn anchors_restored_during_a_rotation_are_marked_as_remote() {
+    let (_old_world, old, backups) = anchored();
     old.client_of("root").call(&RotateClusterKey).unwrap();
     assert_eq!(old.engine.reseal(old.now()).unwrap(), Resealed::Batch);
-    let (_, file) = backup(&old, &shelf);
+    let (_, file) = backup(&old, &backups);
     let (world, new) = fresh();
     restore(&mut new.client(), &file, 1).unwrap();
     new.engine.checkpoint_audit(new.now()).unwrap();
@@ -630,16 +641,16 @@ fn anchors_of_a_backup_amid_a_rotation_are_of_logs_elsewhere() {
 }
 
 #[test]
-fn a_cluster_that_was_restored_twice_begins_its_logs_anew_again() {
-    let (_old_world, old, shelf) = anchored();
-    let (_, file) = backup(&old, &shelf);
+fn a_second_restore_also_starts_new_audit_logs() {
+    let (_old_world, old, backups) = anchored();
+    let (_, file) = backup(&old, &backups);
     let (second_world, second) = fresh();
     restore(&mut second.client(), &file, 1).unwrap();
     second.engine.checkpoint_audit(second.now()).unwrap();
     drop(second);
     let mut second = second_world.open(second_world.store(), 6, 99).unwrap();
-    enable(&second_world, &mut second, &shelf, None, 90);
-    let (_, file) = backup(&second, &shelf);
+    enable(&second_world, &mut second, &backups, None, 90);
+    let (_, file) = backup(&second, &backups);
     let (third_world, third) = fresh();
     restore(&mut third.client(), &file, 1).unwrap();
     third.engine.checkpoint_audit(third.now()).unwrap();
@@ -647,10 +658,10 @@ fn a_cluster_that_was_restored_twice_begins_its_logs_anew_again() {
 }
 
 #[test]
-fn an_engine_of_custodians_restores_under_new_shares() {
-    let (_old_world, old, shelf) = active();
+fn a_restore_with_custodians_issues_new_shares() {
+    let (_old_world, old, backups) = active();
     old.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "www");
-    let (info, file) = backup(&old, &shelf);
+    let (info, file) = backup(&old, &backups);
     let world = World::new();
     let mut new = world.unsealed_by(0, None).unwrap();
     Arc::get_mut(&mut new.engine).unwrap().enable_backups(world.archive(), None);
@@ -683,22 +694,24 @@ fn an_engine_of_custodians_restores_under_new_shares() {
     for share in &made.shares[1..] {
         client.call(&UnsealCluster { part: share.duplicate() }).unwrap();
     }
-    let (mut here, mut there) = (old.client_of("web"), new.client_of("web"));
+    let mut here = old.client_of("web");
+    let mut there = new.client_of("web");
     assert_eq!(public_key(&mut here, "www"), public_key(&mut there, "www"));
-    let told = new.audit.map(&new.engine, |entry| format!("{} {}", entry.operation, entry.detail));
+    let recorded =
+        new.audit.map(&new.engine, |entry| format!("{} {}", entry.operation, entry.detail));
     let revision = info.content.revision;
     let restored = format!(
         "BackupEndBy cluster {} at revision {revision}; 2 of 3 custodians",
         info.content.cluster
     );
-    assert!(told.contains(&restored), "{told:?}");
+    assert!(recorded.contains(&restored), "{recorded:?}");
 }
 
 /// The disk may be full when the restore ends. By then the record that it began is on the disk.
 #[test]
-fn a_restore_is_on_record_before_there_is_a_cluster() {
-    let (_old_world, old, shelf) = active();
-    let (_, file) = backup(&old, &shelf);
+fn a_restore_is_audited_before_the_cluster_exists() {
+    let (_old_world, old, backups) = active();
+    let (_, file) = backup(&old, &backups);
     let (_world, new) = fresh();
     let mut client = new.client();
     client.call(&BackupRestore { identity: identity_text(1), rehearse: false }).unwrap();
@@ -707,33 +720,33 @@ fn a_restore_is_on_record_before_there_is_a_cluster() {
     assert_eq!(client.refused(&BackupEnd), RefusalCode::AuditUnavailable);
     assert_eq!(state(&new).state, ClusterState::Active);
     new.audit.broken.store(false, Ordering::SeqCst);
-    let told = new.audit.map(&new.engine, |entry| (entry.operation.to_owned(), entry.outcome));
-    assert!(told.contains(&("BackupEnd".to_owned(), Outcome::Begun)), "{told:?}");
+    let recorded = new.audit.map(&new.engine, |entry| (entry.operation.to_owned(), entry.outcome));
+    assert!(recorded.contains(&("BackupEnd".to_owned(), Outcome::Begun)), "{recorded:?}");
 }
 
 #[test]
-fn pieces_of_a_backup_that_nobody_began_do_not_fill_the_log() {
+fn unsolicited_backup_chunks_do_not_fill_the_log() {
     let (_world, replica) = World::active();
-    let mut stranger = replica.client();
+    let mut client = replica.client();
     for _ in 0..100 {
         assert_eq!(
-            stranger.refused(&BackupChunk { offset: 0, bytes: b"piece" }),
+            client.refused(&BackupChunk { offset: 0, bytes: b"piece" }),
             RefusalCode::BadBackup
         );
     }
-    let told = replica.audit.map(&replica.engine, |entry| entry.operation == "BackupChunk");
-    assert!(told.iter().filter(|chunk| **chunk).count() <= 32, "{}", told.len());
+    let recorded = replica.audit.map(&replica.engine, |entry| entry.operation == "BackupChunk");
+    assert!(recorded.iter().filter(|chunk| **chunk).count() <= 32, "{}", recorded.len());
 }
 
 #[test]
 fn a_restored_key_has_its_versions_and_an_overdue_deletion_can_be_cancelled() {
-    let (_world, old, shelf) = active();
+    let (_world, old, backups) = active();
     let mut web = old.client_of("web");
     let first = aes(&mut web, "k");
     let sealed = web.call(&encrypt(first)).unwrap();
     let key = (0..10).fold(first, |key, _| web.call(&keep(key)).unwrap().id);
     let before = web.call(&set(key, StateChange::ScheduleDeletion { after_secs: 60 })).unwrap();
-    let (_, file) = backup(&old, &shelf);
+    let (_, file) = backup(&old, &backups);
 
     let (world, new) = fresh();
     world.pass(Duration::from_hours(24));

@@ -1,6 +1,5 @@
-//! Checks what documents claim of the code and of each other: that the tests, files and headings
-//! that they name exist, that every page is found from `docs/README.md`, and that
-//! `docs/security-claims.md` leaves no cell out.
+//! Consistency checks for the documentation: the tests, files and headings that it mentions exist,
+//! `docs/README.md` links to every page, and the tables of `docs/security-claims.md` are complete.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -30,7 +29,7 @@ fn pages() -> Vec<String> {
     pages
 }
 
-/// Returns the targets of the links on a page, but for those to the web.
+/// Returns the link targets on a page, except URLs.
 fn links(page: &str) -> Vec<String> {
     let targets = page.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
     targets.filter(|target| !target.contains(':')).map(str::to_owned).collect()
@@ -58,9 +57,9 @@ fn cells(line: &str) -> Vec<&str> {
 }
 
 #[test]
-fn what_documents_name_exists() {
+fn tests_and_files_named_in_documents_exist() {
     for document in pages() {
-        let least = match &*document {
+        let min_tests = match &*document {
             "docs/past-cves.md" => 15,
             "docs/security-claims.md" => 60,
             _ => 0,
@@ -78,7 +77,7 @@ fn what_documents_name_exists() {
                 assert!(root().join(word).is_file(), "{document}: no file {word}");
             }
         }
-        assert!(named >= least, "{document} names {named} tests");
+        assert!(named >= min_tests, "{document} names {named} tests");
     }
 }
 
@@ -118,7 +117,7 @@ fn every_page_is_found_from_the_index() {
 }
 
 #[test]
-fn every_actor_is_held_against_every_asset() {
+fn the_security_claims_cover_every_actor_and_asset() {
     let document = read("docs/security-claims.md");
     let mut sections = document.split("\n## ");
     let overview = sections.next().unwrap();
@@ -142,8 +141,8 @@ fn every_actor_is_held_against_every_asset() {
         assert_eq!(assets, ASSETS, "{actor}");
         for (cell, row) in row[2..].iter().zip(&table[1..]) {
             let [asset, stops, nothing_stops] = row[..] else { panic!("{actor}: {row:?}") };
-            assert!(!stops.is_empty(), "{actor}, {asset}: say what stops him, if it is nothing");
-            // Bold text marks what nothing stops. The section has to name it.
+            assert!(!stops.is_empty(), "{actor}, {asset}: name the mitigation, or write `nothing`");
+            // Bold text marks an unmitigated risk, which the section has to describe.
             let open = cell.contains("**") && stops != "nothing";
             assert!(
                 !open || !nothing_stops.is_empty(),

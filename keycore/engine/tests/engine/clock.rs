@@ -1,4 +1,5 @@
-//! A wall clock that jumps and is corrected must not destroy, bring back or lock anything.
+//! A wall clock that jumps and is then corrected must not delete keys, revive sessions or lock
+//! accounts.
 
 use core::time::Duration;
 
@@ -20,7 +21,7 @@ fn rotate(web: &mut Client, label: &str, grace: Duration) -> KeyId {
     old
 }
 
-fn tidied(replica: &Replica, web: &mut Client) -> Vec<KeyId> {
+fn keys_after_tidy(replica: &Replica, web: &mut Client) -> Vec<KeyId> {
     replica.engine.tidy(replica.now()).unwrap();
     web.call(&ListKeys { after: None, limit: 99 })
         .unwrap()
@@ -35,14 +36,14 @@ fn a_clock_that_jumps_deletes_no_key() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = rotate(&mut web, "key", 30 * DAY);
-    let of_session = {
+    let session_key = {
         let mut request = generate(KeyAlgorithm::Aes128, Attributes::ENCRYPT, "session");
         request.template.attributes = request.template.attributes.set(Attribute::Token, false);
         web.call(&request).unwrap().id
     };
     world.pass(2 * HOUR);
-    assert!(tidied(&replica, &mut web).contains(&old));
-    // The clock is wrong for an engine that runs, and for one that starts now.
+    assert!(keys_after_tidy(&replica, &mut web).contains(&old));
+    // The wrong clock affects both a running engine and a newly started one.
     world.set_ahead(60 * DAY);
     let started = world.replica(1);
     for _ in 0..3 {
@@ -52,33 +53,33 @@ fn a_clock_that_jumps_deletes_no_key() {
         }
     }
     world.set_ahead(Duration::ZERO);
-    assert!(tidied(&replica, &mut web).contains(&old));
-    assert_eq!(web.call(&ListSessionKeys).unwrap().keys[0].id, of_session);
+    assert!(keys_after_tidy(&replica, &mut web).contains(&old));
+    assert_eq!(web.call(&ListSessionKeys).unwrap().keys[0].id, session_key);
 
     // When the old key is due, it is deleted at once, because the clock has been right since.
     world.pass(30 * DAY);
     let mut web = replica.client_of("web");
-    assert!(!tidied(&replica, &mut web).contains(&old));
+    assert!(!keys_after_tidy(&replica, &mut web).contains(&old));
 }
 
 #[test]
-fn a_time_that_lasts_for_an_hour_is_believed() {
+fn the_clock_is_trusted_after_an_hour() {
     let (world, replica) = World::active();
     let old = rotate(&mut replica.client_of("web"), "key", 30 * DAY);
     world.pass(30 * DAY);
     let started = world.replica(1);
     let mut web = started.client_of("web");
-    assert!(tidied(&started, &mut web).contains(&old));
+    assert!(keys_after_tidy(&started, &mut web).contains(&old));
     world.pass(HOUR);
-    assert!(!tidied(&started, &mut web).contains(&old));
+    assert!(!keys_after_tidy(&started, &mut web).contains(&old));
     // If a key is rotated while the process runs, the old key is deleted when it is due, without
     // waiting for an hour.
     let fresh = world.replica(2);
     let mut web = fresh.client_of("web");
     let soon = rotate(&mut web, "other", Duration::from_secs(8));
-    assert!(tidied(&fresh, &mut web).contains(&soon));
+    assert!(keys_after_tidy(&fresh, &mut web).contains(&soon));
     world.pass(Duration::from_secs(8));
-    assert!(!tidied(&fresh, &mut web).contains(&soon));
+    assert!(!keys_after_tidy(&fresh, &mut web).contains(&soon));
 }
 
 #[test]
@@ -99,7 +100,7 @@ fn correct_a_slow_clock(restarts_first: bool) {
     let change = StateChange::ScheduleDeletion { after_secs: 86_400 };
     web.call(&SetKeyState { key, change, seen: 0 }).unwrap();
     let count = |replica: &Replica| {
-        let keys = tidied(replica, &mut replica.client_of("web"));
+        let keys = keys_after_tidy(replica, &mut replica.client_of("web"));
         [old, key].iter().filter(|key| keys.contains(key)).count()
     };
     // The clock was two days behind.
@@ -129,9 +130,9 @@ fn a_rotated_key_that_is_not_destroyable_any_more_stays() {
         |on| SetAttribute { key: old, change: AttributeChange::Set(Attribute::Destroyable, on) };
     web.call(&destroyable(false)).unwrap();
     world.pass(2 * HOUR);
-    assert!(tidied(&replica, &mut web).contains(&old));
+    assert!(keys_after_tidy(&replica, &mut web).contains(&old));
     web.call(&destroyable(true)).unwrap();
-    assert!(!tidied(&replica, &mut web).contains(&old));
+    assert!(!keys_after_tidy(&replica, &mut web).contains(&old));
 }
 
 #[test]
@@ -170,8 +171,7 @@ fn a_clock_that_jumps_locks_nobody_out() {
     world.set_ahead(Duration::ZERO);
     other.login("root", PASSWORD).unwrap();
 
-    // A wrong clock during a change of what unseals the cluster doesn't lock the cluster key,
-    // either.
+    // A wrong clock during `ChangeUnseal` does not block later cluster key rotations, either.
     world.set_ahead(60 * DAY);
     let mut ahead = replica.client_of("root");
     ahead.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();

@@ -1,3 +1,5 @@
+//! Cluster initialization and activation, and the handling of malformed requests.
+
 use keycore_engine::{OpenError, UnsealError};
 use keycore_wire::{
     ActivateCluster, ClusterInfo, ClusterState, Hello, InitializeCluster, ListKeys, Ping, Random,
@@ -30,9 +32,10 @@ fn goes_from_uninitialized_to_active_once() {
 }
 
 #[test]
-fn a_sibling_picks_the_cluster_up() {
+fn a_sibling_discovers_the_new_cluster() {
     let world = World::new();
-    let (first, second) = (world.replica(0), world.replica(1));
+    let first = world.replica(0);
+    let second = world.replica(1);
     first.client().call(&InitializeCluster).unwrap();
     assert_eq!(second.engine.cluster_state(), ClusterState::Uninitialized);
     // The second replica has not seen the new cluster yet. It must not make another one.
@@ -89,16 +92,16 @@ fn a_hello_comes_first_and_once() {
         encode_request(&Hello { magic, ..Hello::new("test") }, &mut body).unwrap();
         body
     };
-    let mut stranger = replica.stranger();
-    let answered = stranger.send(&[2]);
+    let mut raw = replica.raw_client();
+    let answered = raw.send(&[2]);
     assert_eq!(
         (answered.body[..2].to_vec(), answered.close),
         (vec![1, RefusalCode::HelloExpected.code()], true)
     );
-    assert!(replica.stranger().send(&body(*b"GET ")).close);
+    assert!(replica.raw_client().send(&body(*b"GET ")).close);
     let newer = Hello { min_version: 2, max_version: 9, ..Hello::new("test") };
-    assert_eq!(replica.stranger().refused(&newer), RefusalCode::UnsupportedVersion);
-    assert!(replica.stranger().send(&[]).close);
+    assert_eq!(replica.raw_client().refused(&newer), RefusalCode::UnsupportedVersion);
+    assert!(replica.raw_client().send(&[]).close);
 
     let mut client = replica.client();
     let again = client.send(&body(keycore_wire::MAGIC));
@@ -107,7 +110,7 @@ fn a_hello_comes_first_and_once() {
 }
 
 #[test]
-fn bad_requests_are_refused_and_the_connection_goes_on() {
+fn bad_requests_are_refused_without_closing_the_connection() {
     let (_world, replica) = World::active();
     let mut client = replica.client();
     for (body, code) in [
@@ -128,7 +131,7 @@ fn bad_requests_are_refused_and_the_connection_goes_on() {
 fn random_bytes_are_bounded() {
     let (_world, replica) = World::active();
     let mut client = replica.client_of("web");
-    let (bytes, inline) = client.call_where(&Random { length: 4096 });
+    let (bytes, inline) = client.call_with_inline(&Random { length: 4096 });
     assert_eq!((bytes.unwrap().bytes.len(), inline), (4096, true));
     for length in [0, 4097] {
         assert_eq!(client.refused(&Random { length }), RefusalCode::Malformed);
@@ -136,7 +139,7 @@ fn random_bytes_are_bounded() {
 }
 
 #[test]
-fn chance_bodies_never_panic_and_never_close_a_connection() {
+fn random_bodies_never_panic_or_close_the_connection() {
     let (_world, replica) = World::active();
     let mut client = replica.client_of("web");
     let opcodes: Vec<u8> = keycore_wire::Request::TABLE.iter().map(|(opcode, _)| *opcode).collect();

@@ -1,4 +1,4 @@
-//! Rotating the cluster key and changing what unseals it, on replicas that go on meanwhile.
+//! Rotating the cluster key and changing the unseal method while replicas keep running.
 
 use core::time::Duration;
 
@@ -12,7 +12,7 @@ use keycore_wire::{
 
 use crate::harness::{Client, PASSWORD, Replica, World};
 use crate::identity::{Ca, csr};
-use crate::key_lives::session_key;
+use crate::key_lifetimes::session_key;
 
 const CLUSTER: Kind = Kind(1);
 const ROTATION: Kind = Kind(49);
@@ -41,7 +41,8 @@ fn make_keys(replica: &Replica, labels: core::ops::Range<usize>) {
 
 /// Signs with every key of the user, and returns their number.
 fn sign_with_all(client: &mut Client) -> usize {
-    let (mut count, mut after) = (0, None);
+    let mut count = 0;
+    let mut after = None;
     loop {
         let page = client.call(&ListKeys { after, limit: 100 }).unwrap();
         for key in &page.keys {
@@ -76,11 +77,12 @@ fn generation(replica: &Replica) -> u32 {
 }
 
 #[test]
-fn everything_is_sealed_anew_while_two_replicas_go_on() {
+fn all_records_are_resealed_while_two_replicas_serve() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..200);
-    let (mut here, mut there) = (first.client_of("web"), second.client_of("web"));
+    let mut here = first.client_of("web");
+    let mut there = second.client_of("web");
     assert_eq!(generations(&mut *world.store()), [1]);
 
     let mut root = first.client_of("root");
@@ -98,17 +100,21 @@ fn everything_is_sealed_anew_while_two_replicas_go_on() {
         assert_eq!(sign_with_all(&mut here), 210 + batches - 1);
         assert_eq!(sign_with_all(&mut there), 210 + batches - 1);
         make_keys(if batches % 2 == 0 { &first } else { &second }, 1000 + batches..1001 + batches);
-        let told = first.client().call(&ClusterInfo).unwrap().unseal.unwrap().resealing.unwrap();
-        assert!(told.done <= told.total && told.total == progress.total, "{told:?}");
+        let reported =
+            first.client().call(&ClusterInfo).unwrap().unseal.unwrap().resealing.unwrap();
+        assert!(
+            reported.done <= reported.total && reported.total == progress.total,
+            "{reported:?}"
+        );
     }
     assert!(batches > 3, "{batches} batches");
     assert_eq!(generations(&mut *world.store()), [2]);
     assert!(world.store().scan(ROTATION, None, None, 1).unwrap().is_empty());
-    let told =
+    let reported =
         first.audit.map(&first.engine, |entry| format!("{} {}", entry.operation, entry.detail));
     let complete =
         |line: &String| line.starts_with("ClusterKeyRotated generation 2 of the cluster key");
-    assert!(told.iter().any(complete), "{told:?}");
+    assert!(reported.iter().any(complete), "{reported:?}");
 
     // All replicas find old and new names, including one that starts now.
     second.follow();
@@ -155,14 +161,14 @@ fn tokens_last_until_the_old_generation_is_dropped() {
 }
 
 #[test]
-fn another_replica_goes_on_where_a_dead_one_stopped() {
+fn another_replica_resumes_a_dead_replicas_rotation() {
     let (world, first) = World::active();
     make_keys(&first, 0..100);
     first.client_of("root").call(&RotateClusterKey).unwrap();
     assert_eq!(reseal(&first), Resealed::Batch);
     drop(first);
     let second = world.replica(1);
-    assert_eq!(reseal(&second), Resealed::Idle, "the first one may still be at it");
+    assert_eq!(reseal(&second), Resealed::Idle, "the first one may still be resealing");
     world.pass(Duration::from_secs(11));
     finish(&second);
     assert_eq!(generations(&mut *world.store()), [2]);
@@ -188,7 +194,7 @@ fn a_damaged_record_keeps_the_old_generation_and_is_named() {
 }
 
 #[test]
-fn what_unseals_is_changed_on_replicas_that_go_on() {
+fn the_unseal_method_changes_while_replicas_serve() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..3);
@@ -206,20 +212,20 @@ fn what_unseals_is_changed_on_replicas_that_go_on() {
     ] {
         assert_eq!(root.refused(&wrong), RefusalCode::Malformed);
     }
-    for unfit in [
+    for invalid in [
         change(UnsealMethod::Secret, Some(b"correct horse battery staple, which is no key")),
         change(UnsealMethod::Passphrase, Some(b"too short")),
     ] {
-        assert_eq!(root.refused(&unfit), RefusalCode::UnsealSecretUnfit);
+        assert_eq!(root.refused(&invalid), RefusalCode::UnsealSecretUnfit);
     }
-    let words = b"correct horse battery staple";
-    root.call(&change(UnsealMethod::Passphrase, Some(words))).unwrap();
+    let passphrase = b"correct horse battery staple";
+    root.call(&change(UnsealMethod::Passphrase, Some(passphrase))).unwrap();
     assert_eq!(
-        root.refused(&change(UnsealMethod::Passphrase, Some(words))),
+        root.refused(&change(UnsealMethod::Passphrase, Some(passphrase))),
         RefusalCode::Overloaded
     );
     assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded);
-    // Both replicas go on. The second one gets the new key, and so can follow a rotation.
+    // Both replicas keep running. The second one receives the new key, so it can follow a rotation.
     second.follow();
     make_keys(&second, 3..5);
     let tidy = |replica: &Replica| replica.engine.tidy(replica.now()).unwrap();
@@ -230,21 +236,21 @@ fn what_unseals_is_changed_on_replicas_that_go_on() {
     assert!(world.store().scan(Kind(48), None, None, 9).unwrap().is_empty());
     let old = world.unsealed_by(2, Some(&[7; 32])).err().unwrap();
     assert!(matches!(old, OpenError::Unseal(UnsealError::WrongSecret)), "{old}");
-    let third = world.unsealed_by(2, Some(words)).unwrap();
+    let third = world.unsealed_by(2, Some(passphrase)).unwrap();
     root.call(&RotateClusterKey).unwrap();
     finish(&first);
     for replica in [&first, &second, &third] {
         assert_eq!(sign_with_all(&mut replica.client_of("web")), 5);
     }
-    let told =
+    let reported =
         first.audit.map(&first.engine, |entry| format!("{} {}", entry.operation, entry.detail));
-    assert!(told.contains(&"ChangeUnseal passphrase".to_owned()), "{told:?}");
+    assert!(reported.contains(&"ChangeUnseal passphrase".to_owned()), "{reported:?}");
 }
 
 /// The handover is sealed with the new generation, which a replica that lags behind does not have
 /// yet.
 #[test]
-fn a_replica_that_lags_behind_a_rotation_is_not_left_behind_by_a_change_of_what_unseals() {
+fn an_unseal_change_waits_for_replicas_to_follow_a_rotation() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..1);
@@ -271,7 +277,7 @@ fn a_replica_that_lags_behind_a_rotation_is_not_left_behind_by_a_change_of_what_
 }
 
 #[test]
-fn what_keeps_the_reply_from_being_told_keeps_the_old_method() {
+fn a_failure_to_build_the_reply_keeps_the_old_unseal_method() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     let mut store = world.store();
@@ -297,7 +303,7 @@ fn what_keeps_the_reply_from_being_told_keeps_the_old_method() {
 
 /// Otherwise it would sign for deleted users and with deleted keys until its process ends.
 #[test]
-fn a_replica_that_missed_the_handover_does_nothing_more() {
+fn a_replica_that_missed_the_handover_stops_serving() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..1);
@@ -305,10 +311,10 @@ fn a_replica_that_missed_the_handover_does_nothing_more() {
     assert_eq!(sign_with_all(&mut there), 1);
     let key = there.call(&ListKeys { after: None, limit: 1 }).unwrap().keys[0].id;
     there.call(&session_key("of-a-session")).unwrap();
-    let words = b"correct horse battery staple";
+    let passphrase = b"correct horse battery staple";
     let change = ChangeUnseal {
         method: UnsealMethod::Passphrase,
-        secret: Some(Secret::new(words.to_vec())),
+        secret: Some(Secret::new(passphrase.to_vec())),
     };
     first.client_of("root").call(&change).unwrap();
     world.pass(Duration::from_secs(11));
@@ -322,13 +328,13 @@ fn a_replica_that_missed_the_handover_does_nothing_more() {
     assert_eq!(there.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::ShuttingDown);
     assert_eq!(second.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ShuttingDown);
     there.call(&Ping).unwrap();
-    let told =
+    let reported =
         second.audit.map(&second.engine, |entry| format!("{} {}", entry.operation, entry.detail));
     assert!(
-        told.iter().any(|line| line.contains("was changed while this engine did not follow")),
-        "{told:?}"
+        reported.iter().any(|line| line.contains("was changed while this engine did not follow")),
+        "{reported:?}"
     );
-    // It does not tidy up the store either, because its knowledge may be outdated.
+    // It does not clean up the store either, because its state may be stale.
     world.pass(Duration::from_hours(13));
     let before = world.store().revision().unwrap();
     second.engine.tidy(second.now()).unwrap();
@@ -337,13 +343,13 @@ fn a_replica_that_missed_the_handover_does_nothing_more() {
     assert_ne!(world.store().revision().unwrap(), before);
 
     // Its process is restarted.
-    let anew = world.unsealed_by(1, Some(words)).unwrap();
-    assert_eq!(sign_with_all(&mut anew.client_of("web")), 1);
+    let restarted = world.unsealed_by(1, Some(passphrase)).unwrap();
+    assert_eq!(sign_with_all(&mut restarted.client_of("web")), 1);
 }
 
-/// It would not know which generation seals records, or whose certificate it shows.
+/// It can't know which generation is current, or which cluster its certificate belongs to.
 #[test]
-fn a_replica_that_was_left_behind_seals_nothing_anew_and_shows_no_certificate() {
+fn a_replica_that_was_left_behind_neither_reseals_nor_presents_a_certificate() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..1);
@@ -361,8 +367,8 @@ fn a_replica_that_was_left_behind_seals_nothing_anew_and_shows_no_certificate() 
     world.pass(Duration::from_secs(11));
     first.engine.tidy(first.now()).unwrap();
 
-    // It still knows two generations. So it believes that the rotation goes on, and that no replica
-    // works on it.
+    // It still has two generations, so it assumes that the rotation is in progress and that no
+    // replica is working on it.
     assert!(
         second.engine.reseal(second.now()).is_err(),
         "it can't read the cluster's record any more"
@@ -379,7 +385,7 @@ fn a_replica_that_was_left_behind_seals_nothing_anew_and_shows_no_certificate() 
 }
 
 #[test]
-fn a_replica_whose_cluster_was_replaced_while_it_stood_still_forgets_the_old_one() {
+fn a_stalled_replica_forgets_a_cluster_that_was_replaced() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..1);

@@ -1,16 +1,16 @@
 //! Simulates a power cut at every write and every sync of a long history. Nothing that was
 //! acknowledged may be lost.
 //!
-//! The history runs in a process of its own under strace. So the test has the calls that the
-//! unchanged store and audit log made, in their order ("All File Systems Are Not Created Equal",
-//! OSDI 2014, section 3, works the same way). For every call that changes or syncs a file, `disk`
-//! makes what a power cut at that moment may leave. This is what was synced, and of the rest
-//! nothing, everything, or the sectors that a seed picks. The ordinary code opens each result, and
-//! the test compares it with the replies that clients had by then.
+//! The history runs in a separate process under strace, which records the system calls of the
+//! unmodified store and audit log in order (as in "All File Systems Are Not Created Equal", OSDI
+//! 2014, section 3). For every call that changes or syncs a file, `disk` builds the images that a
+//! power cut at that moment could leave: all synced data, plus none, all or a random subset of the
+//! unsynced sectors. The production code opens each image, and the test compares its state with the
+//! replies that clients had received by then.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "the environment tells the recorded process what it is"
+    reason = "the recorded process is configured through the environment"
 )]
 
 use std::collections::HashSet;
@@ -28,8 +28,8 @@ use check::Expected;
 use disk::{Disk, Left};
 use recording::Event;
 
-/// How many seeds pick what is left of the unsynced writes, for every cut. `KEYCORE_CRASH_SEEDS`
-/// asks for more.
+/// Number of random subsets of the unsynced writes to try per cut. `KEYCORE_CRASH_SEEDS` overrides
+/// it.
 const SEEDS: u64 = 1;
 
 #[test]
@@ -37,7 +37,7 @@ const SEEDS: u64 = 1;
 fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
     let events = recording::record("crash::history::recorded");
     let seeds = std::env::var("KEYCORE_CRASH_SEEDS").map_or(SEEDS, |text| text.parse().unwrap());
-    let (writes, syncs) = recording::census(&events);
+    let (writes, syncs) = recording::count_writes_and_syncs(&events);
     assert!(
         writes > 1000 && syncs > 100,
         "{writes} writes, {syncs} syncs: the history is too short"
@@ -45,14 +45,15 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
 
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
     let (queue, cuts) = mpsc::sync_channel(4 * workers);
-    let (cuts, failed) = (Mutex::new(cuts), AtomicBool::new(false));
+    let cuts = Mutex::new(cuts);
+    let failed = AtomicBool::new(false);
     let made = std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 let next = || cuts.lock().ok()?.recv().ok();
                 while let Some(cut) = next() {
-                    // After a failure the queue is only emptied.
-                    if !failed.load(Ordering::Relaxed) && !is_good(&cut) {
+                    // After a failure, only drain the queue.
+                    if !failed.load(Ordering::Relaxed) && !check_cut(&cut) {
                         failed.store(true, Ordering::Relaxed);
                     }
                 }
@@ -66,17 +67,18 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
     println!("{writes} writes and {syncs} syncs, {made} different disks after a power cut");
 }
 
-/// What a disk looks like after a cut, and what must be found on it.
+/// A disk image after a power cut, and its expected state.
 struct Cut {
-    /// Which call of the history the power failed at, and what was left, for the message.
+    /// Description for the failure message: the interrupted call and the surviving writes.
     what: String,
     image: disk::Image,
     expected: Expected,
 }
 
-/// Queues all disks that the history can leave, each one once. Returns their number.
+/// Queues each distinct disk image that the history can leave, and returns their number.
 fn make_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Cut>) -> usize {
-    let (mut disk, mut expected) = (Disk::default(), Expected::default());
+    let mut disk = Disk::default();
+    let mut expected = Expected::default();
     let mut seen = HashSet::new();
     for (at, event) in events.iter().enumerate() {
         if let Event::Acknowledged(line) = event {
@@ -96,10 +98,10 @@ fn make_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Cut>) -> usi
     seen.len()
 }
 
-fn is_good(cut: &Cut) -> bool {
-    let place = recording::fast_directory();
-    cut.image.write_to(place.path());
-    let good = catch_unwind(AssertUnwindSafe(|| cut.expected.check(place.path()))).is_ok();
+fn check_cut(cut: &Cut) -> bool {
+    let directory = recording::fast_directory();
+    cut.image.write_to(directory.path());
+    let good = catch_unwind(AssertUnwindSafe(|| cut.expected.check(directory.path()))).is_ok();
     if !good {
         eprintln!(
             "that was a power cut at {}; acknowledged: {}",

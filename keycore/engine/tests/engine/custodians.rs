@@ -1,4 +1,5 @@
-//! Changing to custodians. What unseals the cluster stays valid until the new shares are confirmed.
+//! Changing the unseal method to custodians. The old method stays valid until the new shares are
+//! confirmed.
 
 use core::time::Duration;
 use std::sync::atomic::Ordering;
@@ -37,9 +38,9 @@ fn method(client: &mut Client) -> UnsealMethod {
 fn unsealed_by(world: &World, number: u16, shares: &[Secret]) -> (Replica, Option<ClusterStatus>) {
     let replica = world.unsealed_by(number, None).unwrap();
     let mut client = replica.client();
-    let told = shares.iter().map(|share| client.call(&UnsealCluster { part: share.duplicate() }));
-    let told = told.last().unwrap().ok();
-    (replica, told)
+    let status = shares.iter().map(|share| client.call(&UnsealCluster { part: share.duplicate() }));
+    let status = status.last().unwrap().ok();
+    (replica, status)
 }
 
 fn tidy(replica: &Replica) {
@@ -47,7 +48,7 @@ fn tidy(replica: &Replica) {
 }
 
 #[test]
-fn what_unseals_stays_until_the_shares_are_shown_and_ends_then() {
+fn the_old_method_is_valid_until_the_shares_are_confirmed() {
     let (world, first) = World::active();
     let second = world.replica(1);
     first.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "key");
@@ -55,8 +56,8 @@ fn what_unseals_stays_until_the_shares_are_shown_and_ends_then() {
     let shares = prepare(&mut root);
     assert_eq!(method(&mut root), UnsealMethod::Passphrase);
     world.unsealed_by(2, Some(&SECRET)).unwrap();
-    let (_, told) = unsealed_by(&world, 2, &shares[..2]);
-    assert!(told.is_none(), "they open nothing yet");
+    let (_, status) = unsealed_by(&world, 2, &shares[..2]);
+    assert!(status.is_none(), "they open nothing yet");
 
     // Any two shares confirm the change, also on another replica and after a rotation of the
     // cluster key.
@@ -73,27 +74,27 @@ fn what_unseals_stays_until_the_shares_are_shown_and_ends_then() {
     first.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "after");
     let old = world.unsealed_by(2, Some(&SECRET)).unwrap();
     assert_eq!(old.engine.cluster_state(), ClusterState::Sealed);
-    let (unsealed, told) = unsealed_by(&world, 3, &shares[..2]);
-    assert_eq!(told.unwrap().state, ClusterState::Active);
+    let (unsealed, status) = unsealed_by(&world, 3, &shares[..2]);
+    assert_eq!(status.unwrap().state, ClusterState::Active);
     assert_eq!(
         unsealed.client_of("web").call(&ListKeys { after: None, limit: 9 }).unwrap().keys.len(),
         2
     );
 
-    let told = |replica: &Replica, what: &str| {
+    let assert_audited = |replica: &Replica, what: &str| {
         let lines = replica
             .audit
             .map(&replica.engine, |entry| format!("{} {}", entry.operation, entry.detail));
         assert!(lines.iter().any(|line| line == what), "{lines:?}");
         assert!(!lines.iter().any(|line| line.contains("hsm-unseal-share")), "{lines:?}");
     };
-    told(&first, "PrepareCustodians 2 of 3 custodians");
-    told(&second, "ConfirmCustodians 2 of 3 custodians");
+    assert_audited(&first, "PrepareCustodians 2 of 3 custodians");
+    assert_audited(&second, "ConfirmCustodians 2 of 3 custodians");
 }
 
 /// A client that did not get the reply sends the request again.
 #[test]
-fn what_is_confirmed_can_be_confirmed_again_and_changes_nothing() {
+fn confirmation_is_idempotent() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     let shares = prepare(&mut root);
@@ -110,7 +111,7 @@ fn what_is_confirmed_can_be_confirmed_again_and_changes_nothing() {
 }
 
 #[test]
-fn only_the_shares_of_the_last_preparation_confirm_it_and_only_all_true_ones() {
+fn confirmation_needs_valid_shares_of_the_latest_preparation() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     let replaced = prepare(&mut root);
@@ -121,7 +122,7 @@ fn only_the_shares_of_the_last_preparation_confirm_it_and_only_all_true_ones() {
     let forged: Vec<_> =
         forged.iter().map(|share| Secret::new(share.as_bytes().to_vec())).collect();
     let of_four = Share::split(SharePurpose::Unseal, ours.of(), &[1; 32], 2, 4).unwrap();
-    let strange = Secret::new(of_four[3].as_bytes().to_vec());
+    let from_other_split = Secret::new(of_four[3].as_bytes().to_vec());
     let copy = |at: usize| shares[at].duplicate();
     for wrong in [
         vec![copy(0)],
@@ -129,7 +130,7 @@ fn only_the_shares_of_the_last_preparation_confirm_it_and_only_all_true_ones() {
         vec![copy(0), replaced[1].duplicate()],
         vec![copy(0), forged[1].duplicate()],
         vec![copy(0), copy(1), forged[2].duplicate()],
-        vec![copy(0), strange],
+        vec![copy(0), from_other_split],
         forged,
         vec![copy(0), Secret::new(b"hsm-unseal-share-1-aaaa".to_vec())],
         vec![copy(0), Secret::new(vec![b'x'; 100_000])],
@@ -152,10 +153,10 @@ fn a_preparation_that_nobody_confirms_ends_after_a_day_or_with_another_change() 
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     let shares = prepare(&mut root);
-    let words = b"correct horse battery staple";
+    let passphrase = b"correct horse battery staple";
     let change = ChangeUnseal {
         method: UnsealMethod::Passphrase,
-        secret: Some(Secret::new(words.to_vec())),
+        secret: Some(Secret::new(passphrase.to_vec())),
     };
     root.call(&change).unwrap();
     world.pass(Duration::from_secs(11));
@@ -174,7 +175,7 @@ fn a_preparation_that_nobody_confirms_ends_after_a_day_or_with_another_change() 
     assert!(world.store().scan(PREPARED, None, None, 9).unwrap().is_empty());
     let old = world.unsealed_by(1, Some(&SECRET)).err().unwrap();
     assert!(matches!(old, OpenError::Unseal(UnsealError::WrongSecret)), "{old}");
-    world.unsealed_by(1, Some(words)).unwrap();
+    world.unsealed_by(1, Some(passphrase)).unwrap();
 }
 
 /// Running replicas first have to learn of the previous change.
@@ -191,10 +192,10 @@ fn a_confirmation_waits_until_replicas_know_of_the_change_before() {
 }
 
 #[test]
-fn an_audit_log_that_fails_keeps_shares_from_nobody_who_needs_them() {
+fn an_audit_failure_never_locks_out_the_custodians() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
-    // The log takes the record that the change begins, but not the one that says how it ended.
+    // The log accepts the `Begun` record, but fails on the outcome.
     let break_after = |syncs| first.audit.breaks_after.store(syncs, Ordering::SeqCst);
     let repair = || {
         first.audit.broken.store(false, Ordering::SeqCst);
@@ -213,8 +214,8 @@ fn an_audit_log_that_fails_keeps_shares_from_nobody_who_needs_them() {
     assert_eq!(root.refused(&confirmation(&shares)), RefusalCode::AuditUnavailable);
     repair();
     root.call(&confirmation(&shares)).unwrap();
-    let (_, told) = unsealed_by(&world, 1, &shares[1..]);
-    assert_eq!(told.unwrap().state, ClusterState::Active);
+    let (_, status) = unsealed_by(&world, 1, &shares[1..]);
+    assert_eq!(status.unwrap().state, ClusterState::Active);
     let outcomes =
         first.audit.map(&first.engine, |entry| (entry.operation.to_owned(), entry.outcome));
     for operation in ["PrepareCustodians", "ConfirmCustodians"] {

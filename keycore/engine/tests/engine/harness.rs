@@ -31,7 +31,7 @@ pub(crate) struct World {
     time: Arc<Time>,
 }
 
-/// Both clocks of a machine, in milliseconds.
+/// A machine's monotonic and wall clocks, in milliseconds.
 struct Time {
     mono: AtomicU64,
     /// How far the wall clock is ahead of the true time.
@@ -45,8 +45,8 @@ impl Time {
 
     fn now(&self) -> Now {
         let mono = self.mono.load(Ordering::SeqCst);
-        let right = 1_790_000_000_000 + mono;
-        let wall = right.checked_add_signed(self.ahead.load(Ordering::SeqCst)).unwrap();
+        let true_time = 1_790_000_000_000 + mono;
+        let wall = true_time.checked_add_signed(self.ahead.load(Ordering::SeqCst)).unwrap();
         Now { wall: UnixMillis(wall), mono: Duration::from_millis(mono) }
     }
 }
@@ -61,7 +61,7 @@ impl World {
         Self::active_with(|_| {})
     }
 
-    /// As [`World::active`], with other settings.
+    /// Like [`World::active`], with custom options.
     pub(crate) fn active_with(set: impl FnOnce(&mut Options)) -> (Self, Replica) {
         let world = Self::new();
         let replica = world.limited(0, set);
@@ -104,7 +104,7 @@ impl World {
         self.open_by(store, watch, number, Some(&[unseal; 32]), password_cost)
     }
 
-    /// A replica whose configuration has this unseal secret, or none.
+    /// Opens a replica that is configured with the given unseal secret, if any.
     pub(crate) fn unsealed_by(
         &self,
         number: u16,
@@ -125,7 +125,7 @@ impl World {
         self.open_as(store, watch, unseal, options)
     }
 
-    /// A replica with other limits.
+    /// Opens a replica with custom options.
     pub(crate) fn limited(&self, number: u16, limit: impl FnOnce(&mut Options)) -> Replica {
         let mut options =
             Options { password_cost: COST, unseal_cost: COST, ..Options::new(number, 100) };
@@ -148,7 +148,7 @@ impl World {
         Ok(Replica { engine: Arc::new(engine), audit, time: Arc::clone(&self.time) })
     }
 
-    /// A replica on the files of `directory`, as the daemon opens them, its audit log included.
+    /// Opens a replica whose store and audit log are files in `directory`, as in the daemon.
     pub(crate) fn on_disk(directory: &Path, number: u16) -> Replica {
         let store = || Box::new(SqliteStore::open(&directory.join("store.db")).unwrap());
         let (chain, sink, _cut) =
@@ -179,7 +179,7 @@ impl World {
         self.time.mono.fetch_add(u64::try_from(time.as_millis()).unwrap(), Ordering::SeqCst);
     }
 
-    /// Sets how far the wall clock is ahead from now on. With zero it is right again.
+    /// Sets the wall clock's offset from the true time. Zero corrects the clock.
     pub(crate) fn set_ahead(&self, time: Duration) {
         self.time.ahead.store(i64::try_from(time.as_millis()).unwrap(), Ordering::SeqCst);
     }
@@ -196,13 +196,13 @@ pub(crate) struct Replica {
 impl Replica {
     /// Returns a connection that has sent its hello.
     pub(crate) fn client(&self) -> Client {
-        let mut client = self.stranger();
+        let mut client = self.raw_client();
         client.call(&Hello::new("test")).unwrap();
         client
     }
 
     /// Returns a connection that has sent nothing yet.
-    pub(crate) fn stranger(&self) -> Client {
+    pub(crate) fn raw_client(&self) -> Client {
         Client {
             replica: self.clone(),
             connection: self.engine.connect(PEER),
@@ -210,7 +210,7 @@ impl Replica {
         }
     }
 
-    /// Returns a connection of a user, who has the same password as all users here.
+    /// Returns a connection that is logged in as `user` with [`PASSWORD`].
     pub(crate) fn client_of(&self, user: &str) -> Client {
         let mut client = self.client();
         client.login(user, PASSWORD).unwrap();
@@ -234,15 +234,15 @@ pub(crate) struct Client {
     pub(crate) loop_load: LoopLoad,
 }
 
-/// How a request was answered.
-pub(crate) struct Answered {
+/// The encoded reply to a request, and how it was produced.
+pub(crate) struct RawReply {
     pub(crate) body: Vec<u8>,
     pub(crate) close: bool,
     pub(crate) inline: bool,
 }
 
 impl Client {
-    pub(crate) fn send(&mut self, body: &[u8]) -> Answered {
+    pub(crate) fn send(&mut self, body: &[u8]) -> RawReply {
         let (Answer { result, close }, inline) = match self.replica.engine.begin(
             &mut self.connection,
             self.replica.now(),
@@ -257,15 +257,15 @@ impl Client {
         };
         let mut body = Vec::new();
         Reply::encode(&result, &mut body);
-        Answered { body, close, inline }
+        RawReply { body, close, inline }
     }
 
     pub(crate) fn call<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Refusal> {
-        self.call_where(operation).0
+        self.call_with_inline(operation).0
     }
 
-    /// Returns the reply, and whether it was given without a worker.
-    pub(crate) fn call_where<T: Operation>(
+    /// Returns the reply, and whether it was produced inline (without a worker).
+    pub(crate) fn call_with_inline<T: Operation>(
         &mut self,
         operation: &T,
     ) -> (Result<T::Reply, Refusal>, bool) {
@@ -337,13 +337,13 @@ pub(crate) fn handshake() -> Vec<u8> {
     [&[b' '; 64], &b"TLS 1.3, server CertificateVerify"[..], &[0], &[0xab; 32]].concat()
 }
 
-/// What an audit log wrote, and switches to break it.
+/// An in-memory audit log with fault injection.
 #[derive(Clone, Default)]
 pub(crate) struct AuditTrail {
     bytes: Arc<Mutex<Vec<u8>>>,
     synced: Arc<AtomicU64>,
     pub(crate) broken: Arc<AtomicBool>,
-    /// After how many more syncs it breaks by itself; 0 means never.
+    /// Number of syncs after which the log starts to fail; 0 means never.
     pub(crate) breaks_after: Arc<AtomicU64>,
     /// Whether reading its earlier heads fails.
     pub(crate) unreadable: Arc<AtomicBool>,
@@ -359,11 +359,12 @@ struct Body<'a> {
 }
 
 impl AuditTrail {
-    /// Returns what `read` makes of each entry written so far, after checking their sequence.
+    /// Applies `read` to each entry written so far, and checks the sequence numbers.
     pub(crate) fn map<T>(&self, engine: &Engine, mut read: impl FnMut(&Entry<'_>) -> T) -> Vec<T> {
         engine.flush_audit().unwrap();
         let bytes = self.bytes.lock().unwrap();
-        let (mut rest, mut seen) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut seen = Vec::new();
         while let Some((length, after)) = rest.split_first_chunk::<4>() {
             let (body, after) = after.split_at(u32::from_be_bytes(*length) as usize);
             let body: Body<'_> = postcard::from_bytes(body).unwrap();

@@ -1,4 +1,4 @@
-//! A store that lets something happen when it is read: a sibling is faster, or a disk fails.
+//! A store wrapper that runs a callback before reads, to inject races and disk failures.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,61 +8,64 @@ use keycore_store::{
     StoreError,
 };
 
-type Event = Box<dyn FnMut(Kind) -> Result<Then, StoreError> + Send>;
+type Callback = Box<dyn FnMut(Kind) -> Result<Next, StoreError> + Send>;
 
-/// What is to happen at the next read.
+/// Whether a callback runs again at the next read.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Then {
-    /// The same event.
-    Again,
-    /// No event any more.
-    Over,
+pub(crate) enum Next {
+    /// Keep the callback.
+    Keep,
+    /// Remove the callback.
+    Remove,
 }
 
-/// What happens before records of a kind are read.
+/// A callback that runs before records are read.
 #[derive(Clone, Default)]
-pub(crate) struct Hook(Arc<Mutex<Option<Event>>>, Arc<AtomicBool>);
+pub(crate) struct Hook(Arc<Mutex<Option<Callback>>>, Arc<AtomicBool>);
 
 impl Hook {
-    /// Sets whether the store's disk has no room for a change.
+    /// Sets whether commits fail because the disk is full.
     pub(crate) fn set_full(&self, full: bool) {
         self.1.store(full, Ordering::SeqCst);
     }
 
-    /// Sets what happens at each read from now on. If it returns an error, the read fails with it.
-    pub(crate) fn set(&self, event: impl FnMut(Kind) -> Result<Then, StoreError> + Send + 'static) {
-        *self.0.lock().unwrap() = Some(Box::new(event));
+    /// Sets a callback for every read from now on. If it returns an error, the read fails with it.
+    pub(crate) fn set(
+        &self,
+        callback: impl FnMut(Kind) -> Result<Next, StoreError> + Send + 'static,
+    ) {
+        *self.0.lock().unwrap() = Some(Box::new(callback));
     }
 
-    /// Sets what happens once, when records of `kind` are next read.
-    pub(crate) fn once(&self, kind: Kind, event: impl FnOnce() + Send + 'static) {
-        let mut event = Some(event);
+    /// Sets a callback that runs once, when records of `kind` are next read.
+    pub(crate) fn once(&self, kind: Kind, callback: impl FnOnce() + Send + 'static) {
+        let mut callback = Some(callback);
         self.set(move |read| {
             if read != kind {
-                return Ok(Then::Again);
+                return Ok(Next::Keep);
             }
-            event.take().unwrap()();
-            Ok(Then::Over)
+            callback.take().unwrap()();
+            Ok(Next::Remove)
         });
     }
 
-    /// Whether no event is left.
-    pub(crate) fn is_over(&self) -> bool {
+    /// Whether no callback is set any more.
+    pub(crate) fn is_done(&self) -> bool {
         self.0.lock().unwrap().is_none()
     }
 
     fn read(&self, kind: Kind) -> Result<(), StoreError> {
-        // The event is taken out while it runs, because it may read this store, too.
-        let Some(mut event) = self.0.lock().unwrap().take() else { return Ok(()) };
-        let then = event(kind);
-        if !matches!(then, Ok(Then::Over)) {
-            *self.0.lock().unwrap() = Some(event);
+        // The callback is taken out while it runs, because it may read this store, too.
+        let Some(mut callback) = self.0.lock().unwrap().take() else { return Ok(()) };
+        let then = callback(kind);
+        if !matches!(then, Ok(Next::Remove)) {
+            *self.0.lock().unwrap() = Some(callback);
         }
         then.map(|_| ())
     }
 }
 
-/// The store with the hook.
+/// A store with a [`Hook`].
 pub(crate) struct Hooked {
     pub(crate) store: Box<dyn Store>,
     pub(crate) hook: Hook,
@@ -133,7 +136,7 @@ impl Store for Hooked {
     }
 
     /// Uses a timeout of zero, so that no test waits.
-    fn purge(&mut self, _patience: core::time::Duration) -> Result<bool, StoreError> {
+    fn purge(&mut self, _timeout: core::time::Duration) -> Result<bool, StoreError> {
         self.store.purge(core::time::Duration::ZERO)
     }
 

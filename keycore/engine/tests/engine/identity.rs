@@ -44,8 +44,8 @@ impl Ca {
         Self { der, issuer: Issuer::new(params, key) }
     }
 
-    /// A CA below this one.
-    fn below(&self) -> Self {
+    /// Returns an intermediate CA signed by this one.
+    fn intermediate(&self) -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -72,14 +72,14 @@ impl Ca {
     }
 }
 
-fn asked() -> ClusterCsr {
+fn csr_request() -> ClusterCsr {
     ClusterCsr {
         names: vec![ClusterName::Dns("hsm.example".into()), ClusterName::Ip([192, 0, 2, 7].into())],
     }
 }
 
 pub(crate) fn csr(client: &mut Client) -> Vec<u8> {
-    client.call(&asked()).unwrap().der
+    client.call(&csr_request()).unwrap().der
 }
 
 fn identity(replica: &Replica) -> Option<std::sync::Arc<ClusterIdentity>> {
@@ -97,7 +97,7 @@ fn signs_for(replica: &Replica, csr: &[u8]) -> bool {
 }
 
 #[test]
-fn the_request_has_the_clusters_name_and_the_operators() {
+fn the_csr_has_the_cluster_id_and_the_requested_names() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let der = csr(&mut root);
@@ -109,7 +109,7 @@ fn the_request_has_the_clusters_name_and_the_operators() {
     let names: Vec<_> =
         read.params.subject_alt_names.iter().map(|name| format!("{name:?}")).collect();
     assert_eq!(names, [r#"DnsName(Ia5String("hsm.example"))"#, "IpAddress(192.0.2.7)"]);
-    // The key stays; only the signature is made anew.
+    // A second request has the same key, with a new signature.
     let again = csr(&mut root);
     let again = CertificateSigningRequestParams::from_der(&(&*again).into()).unwrap();
     assert_eq!(
@@ -122,19 +122,24 @@ fn the_request_has_the_clusters_name_and_the_operators() {
 fn a_certificate_is_set_and_renewed_and_followed_by_every_replica() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let (ca, other_ca) = (Ca::new(), Ca::with(|_| {}, &rcgen::PKCS_ECDSA_P384_SHA384));
+    let ca = Ca::new();
+    let other_ca = Ca::with(|_| {}, &rcgen::PKCS_ECDSA_P384_SHA384);
     let mut root = first.client_of("root");
     let csr = csr(&mut root);
     assert!(identity(&first).is_none());
     let status = ca.set(&mut root, &csr).unwrap();
-    let told = status.certificate.unwrap();
-    assert!(told.subject.contains(&status.cluster.unwrap().to_string()), "{}", told.subject);
+    let reported = status.certificate.unwrap();
+    assert!(
+        reported.subject.contains(&status.cluster.unwrap().to_string()),
+        "{}",
+        reported.subject
+    );
 
     assert!(second.follow());
     for replica in [&first, &second] {
         let known = identity(replica).unwrap();
         assert_eq!(known.trust_anchor(), ca.der);
-        assert_eq!(known.status(), &*told);
+        assert_eq!(known.status(), &*reported);
         assert!(signs_for(replica, &csr));
     }
     let before = identity(&second).unwrap().revision();
@@ -153,22 +158,22 @@ fn a_certificate_is_set_and_renewed_and_followed_by_every_replica() {
 }
 
 #[test]
-fn a_ca_in_between_belongs_into_the_chain() {
+fn an_intermediate_ca_must_be_in_the_chain() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let csr = csr(&mut root);
     let ca = Ca::new();
-    let below = ca.below();
-    let certificate = below.sign(&csr, |_| {});
+    let intermediate = ca.intermediate();
+    let certificate = intermediate.sign(&csr, |_| {});
     let mut set = SetClusterCertificate { chain: vec![certificate], trust_anchor: ca.der.clone() };
     assert_eq!(root.refused(&set), RefusalCode::UntrustedCertificate);
-    set.chain.push(below.der.clone());
+    set.chain.push(intermediate.der.clone());
     root.call(&set).unwrap();
     assert_eq!(identity(&replica).unwrap().certificate_chain(), set.chain);
 }
 
 #[test]
-fn every_algorithm_of_a_trust_anchor_is_taken_that_is_offered() {
+fn every_supported_trust_anchor_algorithm_is_accepted() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let csr = csr(&mut root);
@@ -182,7 +187,7 @@ fn every_algorithm_of_a_trust_anchor_is_taken_that_is_offered() {
 }
 
 #[test]
-fn what_no_client_would_take_is_refused_and_changes_nothing() {
+fn invalid_certificates_are_refused_and_change_nothing() {
     use RefusalCode::{
         CertificateOfAnotherKey, InvalidCertificate, Malformed, UntrustedCertificate,
     };
@@ -240,7 +245,7 @@ fn what_no_client_would_take_is_refused_and_changes_nothing() {
         ),
         (
             "no root",
-            SetClusterCertificate { trust_anchor: ca.below().der, ..ca.certificate(&csr) },
+            SetClusterCertificate { trust_anchor: ca.intermediate().der, ..ca.certificate(&csr) },
             InvalidCertificate,
         ),
         (
@@ -264,23 +269,23 @@ fn what_no_client_would_take_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn before_there_is_an_admin_it_is_the_pre_officers_to_set() {
+fn the_pre_officer_sets_the_certificate_before_activation() {
     let world = World::new();
     let replica = world.replica(0);
     let mut officer = replica.client();
-    assert_eq!(officer.refused(&asked()), RefusalCode::WrongClusterState);
+    assert_eq!(officer.refused(&csr_request()), RefusalCode::WrongClusterState);
     officer.call(&InitializeCluster).unwrap();
     let csr = csr(&mut officer);
     let ca = Ca::new();
     // This request is longer than others that a client without a login may queue.
-    let below = ca.below().below();
+    let intermediate = ca.intermediate().intermediate();
     let mut set = ca.certificate(&csr);
-    set.chain.extend([below.der.clone(), below.der]);
+    set.chain.extend([intermediate.der.clone(), intermediate.der]);
     officer.call(&set).unwrap();
     officer.call(&ActivateCluster { admin: name("root"), password: secret(PASSWORD) }).unwrap();
     assert!(signs_for(&replica, &csr));
 
-    assert_eq!(officer.refused(&asked()), RefusalCode::NotLoggedIn);
+    assert_eq!(officer.refused(&csr_request()), RefusalCode::NotLoggedIn);
     let small = ca.certificate(&csr);
     assert_eq!(officer.refused(&small), RefusalCode::NotLoggedIn);
     ca.set(&mut replica.client_of("root"), &csr).unwrap();
@@ -306,8 +311,8 @@ fn cluster_information_counts_connections_and_logins() {
     assert_eq!((after.connections, after.sessions), (before.connections + 1, before.sessions));
 }
 
-/// The last step of unsealing may fail. Until it is done, the engine shows the cluster's
-/// certificate to nobody.
+/// The last step of unsealing may fail. The engine must not present the cluster's certificate
+/// before that step succeeds.
 #[test]
 fn an_engine_that_stays_sealed_shows_no_certificate() {
     let world = World::new();
@@ -324,7 +329,8 @@ fn an_engine_that_stays_sealed_shows_no_certificate() {
     let maker = world.unsealed_by(0, None).unwrap();
     let method = UnsealMethod::Custodians { needed: 2, of: 2 };
     let NewUnseal { shares, .. } = maker.client().call(&InitializeBy { method }).unwrap();
-    let (ca, mut client) = (Ca::new(), maker.client());
+    let ca = Ca::new();
+    let mut client = maker.client();
     let csr = csr(&mut client);
     ca.set(&mut client, &csr).unwrap();
     maker.engine.checkpoint_audit(maker.now()).unwrap();

@@ -12,7 +12,7 @@ use crate::harness::{Client, World};
 use crate::key_states::set;
 use crate::key_versions::{DATA, aes, decrypt, encrypt, keep};
 
-/// Its texts look like the lengths and separators that a record has between them.
+/// The values mimic the length prefixes and separators of the record encoding.
 const CONTEXT: AuditContext<'_> = AuditContext {
     service: "kms",
     action: "0: 4:root ",
@@ -36,7 +36,7 @@ fn recorded<T: Operation>(client: &mut Client, request: &T) -> Result<T::Reply, 
     });
     assert_eq!(fits.last(), Some(&true), "{}", T::NAME);
     if answer.is_ok() {
-        assert!(client.call_where(request).1, "{} needs a worker for a cached key", T::NAME);
+        assert!(client.call_with_inline(request).1, "{} needs a worker for a cached key", T::NAME);
     }
     answer
 }
@@ -44,8 +44,10 @@ fn recorded<T: Operation>(client: &mut Client, request: &T) -> Result<T::Reply, 
 #[test]
 fn uses_and_refusals_are_recorded_with_their_context() {
     let (_world, replica) = World::active();
-    let (web, context) = (&mut replica.client_of("web"), CONTEXT);
-    let (key, other) = (aes(web, "k"), aes(web, "other"));
+    let web = &mut replica.client_of("web");
+    let context = CONTEXT;
+    let key = aes(web, "k");
+    let other = aes(web, "other");
     let sealed = recorded(web, &EncryptInContext { context, request: encrypt(key) }).unwrap();
     let open = |key| DecryptInContext { context, request: decrypt(key, &sealed) };
     assert_eq!(recorded(web, &open(key)).unwrap().bytes.expose(), DATA);
@@ -54,7 +56,8 @@ fn uses_and_refusals_are_recorded_with_their_context() {
     assert_eq!(recorded(web, &open(key)).unwrap_err(), RefusalCode::KeyDisabled);
 
     let key = web.generate(KeyAlgorithm::Aes256, Attributes::SIGN, "code").id;
-    let (mechanism, prehashed) = (SignMechanism::AesCmac, false);
+    let mechanism = SignMechanism::AesCmac;
+    let prehashed = false;
     let request = SignData { key, mechanism, prehashed, data: DATA };
     let signature = &recorded(web, &SignInContext { context, request }).unwrap().bytes;
     web.call(&keep(key)).unwrap();
@@ -67,7 +70,7 @@ fn uses_and_refusals_are_recorded_with_their_context() {
     recorded(web, &event).unwrap();
     assert_eq!(replica.client().refused(&event), RefusalCode::NotLoggedIn);
     let all = replica.audit.map(&replica.engine, |entry| entry.context_and_detail().0.is_some());
-    assert_eq!(all.last(), Some(&false), "a stranger names a principal");
+    assert_eq!(all.last(), Some(&false), "an unauthenticated client named a principal");
 }
 
 #[test]
@@ -94,7 +97,8 @@ fn a_data_key_is_new_and_its_ciphertext_opens() {
 fn encrypting_again_needs_both_keys() {
     let (_world, replica) = World::active();
     let web = &mut replica.client_of("web");
-    let (old, off) = (aes(web, "k"), aes(web, "off"));
+    let old = aes(web, "k");
+    let off = aes(web, "off");
     let sealed = web.call(&encrypt(old)).unwrap();
     let new = web.call(&keep(old)).unwrap().id;
     let mechanism = CipherMechanism::AesGcm { aad: b"another" };
@@ -117,7 +121,7 @@ fn encrypting_again_needs_both_keys() {
 }
 
 #[test]
-fn a_long_context_is_cut_and_has_the_hash_of_the_whole() {
+fn a_long_context_is_truncated_and_hashed() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let long = "é".repeat(MAX_AUDIT_CONTEXT);

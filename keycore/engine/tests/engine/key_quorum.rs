@@ -1,5 +1,5 @@
-//! M of N for a single key: what needs approvals, whose approvals count, and that there are always
-//! enough approvers.
+//! Per-key quorums: which operations need approvals, whose approvals count, and that enough
+//! approvers always remain.
 
 use keycore_wire::{
     Attribute, AttributeChange, Attributes, AuditContext, CipherMechanism, Decrypt,
@@ -23,17 +23,18 @@ const RULES: &str = include_str!("../../../../docs/quorum.md");
 const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
 
 /// A cluster whose crypto users web, ann and ben share keys; ann and ben have registered keys.
-struct Partners {
+struct Fixture {
     world: World,
     replica: Replica,
     ann: OwnKey,
     ben: OwnKey,
 }
 
-impl Partners {
+impl Fixture {
     fn new() -> Self {
         let (world, replica) = World::active();
-        let (ann, ben) = (OwnKey::p256(), OwnKey::p256());
+        let ann = OwnKey::p256();
+        let ben = OwnKey::p256();
         let mut root = replica.client_of("root");
         for (user, key) in [("ann", &ann), ("ben", &ben)] {
             root.create_user(user, Role::CryptoUser).unwrap();
@@ -57,7 +58,7 @@ impl Partners {
     }
 
     /// Proposes an operation and has ann and ben approve it.
-    fn agree<T: Operation>(&self, client: &mut Client, operation: &T) -> QuorumToken {
+    fn get_approval<T: Operation>(&self, client: &mut Client, operation: &T) -> QuorumToken {
         let token = propose(client, operation).unwrap();
         self.approve(&mut self.replica.client_of("ann"), "ann", &token).unwrap();
         self.approve(&mut self.replica.client_of("ben"), "ben", &token).unwrap()
@@ -71,10 +72,10 @@ fn shared(
     management: u8,
     using: u8,
 ) -> GenerateKey {
-    let mut asked = generate(algorithm, usage, label);
-    asked.template.share_with = vec![name("ann"), name("ben")];
-    (asked.template.quorum_management, asked.template.quorum_usage) = (management, using);
-    asked
+    let mut request = generate(algorithm, usage, label);
+    request.template.share_with = vec![name("ann"), name("ben")];
+    (request.template.quorum_management, request.template.quorum_usage) = (management, using);
+    request
 }
 
 fn sign(key: KeyId, data: &[u8]) -> SignData<'_> {
@@ -88,8 +89,7 @@ pub(crate) fn body<T: Operation>(operation: &T) -> Vec<u8> {
     body
 }
 
-/// Returns what docs/quorum.md says of a key's operations: the operation, then the value that it
-/// asks for.
+/// Returns the table in docs/quorum.md: each key operation and the quorum that it needs.
 fn documented() -> Vec<(String, Option<QuorumService>)> {
     let (_, table) = RULES.split_once("| operation | value of the key |\n|---|---|\n").unwrap();
     table
@@ -107,7 +107,7 @@ fn documented() -> Vec<(String, Option<QuorumService>)> {
         .collect()
 }
 
-/// Keys of web for each kind of operation, all with the same values.
+/// Keys of `web` for each kind of operation, all with the same quorum values.
 struct Keys {
     secret: KeyInfo,
     pair: KeyInfo,
@@ -121,9 +121,9 @@ struct Keys {
 impl Keys {
     fn new(web: &mut Client, management: u8, using: u8) -> Self {
         let mut make = |algorithm, usage: Attributes, label| {
-            let mut asked = shared(algorithm, usage, label, management, using);
-            asked.template.share_with.push(name("dan"));
-            web.call(&asked).unwrap()
+            let mut request = shared(algorithm, usage, label, management, using);
+            request.template.share_with.push(name("dan"));
+            web.call(&request).unwrap()
         };
         let extractable = Attributes::SIGN.with(Attributes::of(&[Attribute::Extractable]));
         Self {
@@ -154,7 +154,7 @@ impl Keys {
                 body(&SetGivenNames { key: self.secret.id, names })
             }
             "ShareKey" => body(&ShareKey { key: self.secret.id, with: name("eve") }),
-            // Dan has no key for approvals, so without him there are as many approvers as before.
+            // `dan` has no approval key, so the number of approvers stays the same.
             "UnshareKey" => body(&UnshareKey { key: self.secret.id, with: name("dan") }),
             "RotateKey" => body(&RotateKey {
                 idempotency_key: random_key(),
@@ -183,7 +183,8 @@ impl Keys {
             "Sign" => body(&Sign { key: self.pair.id, scheme, message: b"message" }),
             "SignData" => body(&sign(self.secret.id, b"message")),
             "TlsSignTimed" => {
-                let (key, site) = (self.tls.spki_sha256.unwrap(), "");
+                let key = self.tls.spki_sha256.unwrap();
+                let site = "";
                 body(&TlsSignTimed(TlsSign { key, scheme, site, message: &message }))
             }
             "TlsSign" => {
@@ -214,12 +215,13 @@ impl Keys {
                 signature: &[0; 32],
             }),
             "ListShares" => body(&ListShares { key: self.secret.id }),
-            other => self.request_of_a_gateway(other),
+            other => self.gateway_request(other),
         }
     }
 
-    fn request_of_a_gateway(&self, row: &str) -> Vec<u8> {
-        let (context, key) = (AuditContext::default(), self.cipher.id);
+    fn gateway_request(&self, row: &str) -> Vec<u8> {
+        let context = AuditContext::default();
+        let key = self.cipher.id;
         let from = Decrypt { key, mechanism: GCM, iv: &[0; 12], data: &[0; 32] };
         match row {
             "RotateAndKeep" => body(&keep(self.base.id)),
@@ -233,7 +235,8 @@ impl Keys {
             }
             "VerifyInContext" => {
                 let SignData { key, mechanism, prehashed, data } = sign(self.secret.id, b"");
-                let (signer, signature) = (Signer::Key(key), &[0; 32]);
+                let signer = Signer::Key(key);
+                let signature = &[0; 32];
                 let request = VerifyData { signer, mechanism, prehashed, data, signature };
                 body(&VerifyInContext { context, request })
             }
@@ -247,18 +250,18 @@ fn is_required(client: &mut Client, request: &[u8]) -> bool {
 }
 
 #[test]
-fn what_needs_a_keys_approvals_is_what_the_table_says() {
+fn key_operations_need_approvals_as_documented() {
     let documented = documented();
     for (management, using, on) in [
         (2, 0, Some(QuorumService::KeyManagement)),
         (0, 2, Some(QuorumService::KeyUsage)),
         (1, 1, None),
     ] {
-        let partners = Partners::new();
+        let fixture = Fixture::new();
         for user in ["eve", "dan"] {
-            partners.replica.client_of("root").create_user(user, Role::CryptoUser).unwrap();
+            fixture.replica.client_of("root").create_user(user, Role::CryptoUser).unwrap();
         }
-        let mut web = partners.replica.client_of("web");
+        let mut web = fixture.replica.client_of("web");
         let keys = Keys::new(&mut web, management, using);
         // Operations that need no approval may delete a key, so those that need approvals come
         // first.
@@ -277,61 +280,62 @@ fn what_needs_a_keys_approvals_is_what_the_table_says() {
 }
 
 #[test]
-fn a_signature_is_made_once_of_what_was_approved() {
-    let partners = Partners::new();
-    let (mut web, other) = (partners.replica.client_of("web"), partners.world.replica(1));
+fn an_approval_signs_the_approved_data_once() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
+    let other = fixture.world.replica(1);
     let key =
         web.call(&shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2)).unwrap();
     let token = propose(&mut web, &sign(key.id, b"pay 5")).unwrap();
     let hash = data_encoding::HEXLOWER.encode(&<sha2::Sha256 as sha2::Digest>::digest(b"pay 5"));
-    let said = format!(
+    let expected = format!(
         "needs: 2 approvals for key-usage of key {} k\noperation: SignData\nkey: {}\n\
          mechanism: hmac-sha256\n\
          data-is: the message\ndata-sha256: {hash}\n",
         key.id, key.id
     );
-    assert!(token.text.ends_with(&said), "{}", token.text);
+    assert!(token.text.ends_with(&expected), "{}", token.text);
     assert_eq!((token.needed, token.service), (2, QuorumService::KeyUsage));
     assert_eq!(propose(&mut web, &sign(key.id, b"pay 5")).unwrap().id, token.id);
 
-    partners.approve(&mut other.client_of("ann"), "ann", &token).unwrap();
+    fixture.approve(&mut other.client_of("ann"), "ann", &token).unwrap();
     assert_eq!(web.refused(&sign(key.id, b"pay 5")), REQUIRED);
     // Approvers may sign offline. Another user then submits the signature.
     assert_eq!(
-        partners.approve(&mut web, "ben", &token).unwrap().approvers,
+        fixture.approve(&mut web, "ben", &token).unwrap().approvers,
         [name("ann"), name("ben")]
     );
     // The approvals are not valid for other data or for another session.
     assert_eq!(web.refused(&sign(key.id, b"pay 9")), REQUIRED);
-    assert_eq!(partners.replica.client_of("web").refused(&sign(key.id, b"pay 5")), REQUIRED);
+    assert_eq!(fixture.replica.client_of("web").refused(&sign(key.id, b"pay 5")), REQUIRED);
     let code = web.call(&sign(key.id, b"pay 5")).unwrap();
     assert_eq!(code.bytes.len(), 32);
     assert_eq!(web.refused(&sign(key.id, b"pay 5")), REQUIRED);
     assert!(web.call(&QuorumList).unwrap().tokens.is_empty());
 
-    let notes = partners.replica.audit.map(&partners.replica.engine, |entry| {
+    let notes = fixture.replica.audit.map(&fixture.replica.engine, |entry| {
         (entry.operation.to_owned(), entry.detail.to_owned())
     });
     let note = format!("hmac-sha256; approved by ann, ben (token {})", token.id);
     assert!(notes.contains(&("SignData".to_owned(), note)), "{notes:?}");
     // A user who shares the key can propose, too, and then can't approve.
-    let mut ann = partners.replica.client_of("ann");
+    let mut ann = fixture.replica.client_of("ann");
     let token = propose(&mut ann, &sign(key.id, b"pay 5")).unwrap();
     assert_eq!(
-        partners.approve(&mut ann, "ann", &token).unwrap_err().code,
+        fixture.approve(&mut ann, "ann", &token).unwrap_err().code,
         RefusalCode::PermissionDenied
     );
 }
 
 #[test]
-fn approvals_reach_over_replicas_and_are_used_on_one_of_them() {
-    let partners = Partners::new();
-    let mut web = partners.replica.client();
+fn approvals_are_shared_by_replicas_and_used_once() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client();
     let grant = web.login("web", crate::harness::PASSWORD).unwrap();
     let key =
         web.call(&shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2)).unwrap();
-    partners.agree(&mut web, &sign(key.id, b"data"));
-    let second = partners.world.replica(1);
+    fixture.get_approval(&mut web, &sign(key.id, b"data"));
+    let second = fixture.world.replica(1);
     let mut same = second.client();
     same.call(&keycore_wire::Resume { token: grant.token }).unwrap();
     let results = std::thread::scope(|scope| {
@@ -343,10 +347,10 @@ fn approvals_reach_over_replicas_and_are_used_on_one_of_them() {
 }
 
 #[test]
-fn a_change_is_made_with_its_arguments_and_a_refused_one_leaves_its_token() {
-    let partners = Partners::new();
-    partners.replica.client_of("root").create_user("eve", Role::CryptoUser).unwrap();
-    let mut web = partners.replica.client_of("web");
+fn an_approval_covers_its_arguments_and_survives_a_refusal() {
+    let fixture = Fixture::new();
+    fixture.replica.client_of("root").create_user("eve", Role::CryptoUser).unwrap();
+    let mut web = fixture.replica.client_of("web");
     let key = web.call(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0)).unwrap();
     // Using the key needs no approvals. Sharing it with a user who already shares it needs none,
     // either.
@@ -354,7 +358,7 @@ fn a_change_is_made_with_its_arguments_and_a_refused_one_leaves_its_token() {
     web.call(&Sign { key: key.id, scheme, message: b"m" }).unwrap();
     web.call(&ShareKey { key: key.id, with: name("ann") }).unwrap();
 
-    partners.agree(&mut web, &ShareKey { key: key.id, with: name("eve") });
+    fixture.get_approval(&mut web, &ShareKey { key: key.id, with: name("eve") });
     assert_eq!(
         web.refused(&ShareKey { key: key.id, with: name("mallory") }),
         RefusalCode::NotFound
@@ -366,34 +370,34 @@ fn a_change_is_made_with_its_arguments_and_a_refused_one_leaves_its_token() {
     };
     web.generate(KeyAlgorithm::P256, Attributes::SIGN, "taken");
     assert_eq!(propose(&mut web, &label("taken")).unwrap_err().code, RefusalCode::AlreadyExists);
-    partners.agree(&mut web, &label("later"));
+    fixture.get_approval(&mut web, &label("later"));
     web.generate(KeyAlgorithm::P256, Attributes::SIGN, "later");
     for _ in 0..2 {
         assert_eq!(web.refused(&label("later")), RefusalCode::AlreadyExists);
     }
-    partners.agree(&mut web, &label("new"));
+    fixture.get_approval(&mut web, &label("new"));
     web.call(&label("new")).unwrap();
     assert_eq!(web.refused(&label("newer")), REQUIRED);
     // The new key of a rotation asks for as many approvals, from the same users.
     let rotate = RotateKey { idempotency_key: random_key(), key: key.id, grace_secs: 60 };
     assert_eq!(web.refused(&rotate), REQUIRED);
-    partners.agree(&mut web, &rotate);
+    fixture.get_approval(&mut web, &rotate);
     let successor = web.call(&rotate).unwrap();
     assert_eq!(web.call(&rotate).unwrap().id, successor.id);
     assert_eq!(web.refused(&DeleteKey { key: successor.id }), REQUIRED);
-    partners.agree(&mut web, &DeleteKey { key: successor.id });
+    fixture.get_approval(&mut web, &DeleteKey { key: successor.id });
     web.call(&DeleteKey { key: successor.id }).unwrap();
 }
 
 #[test]
-fn wrapping_takes_the_approvals_of_both_keys_by_one_token() {
-    let partners = Partners::new();
-    let mut web = partners.replica.client_of("web");
+fn one_token_holds_the_approvals_for_both_keys_of_a_wrap() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
     let extractable = Attributes::SIGN.with(Attributes::of(&[Attribute::Extractable]));
     let key = web.call(&shared(KeyAlgorithm::GenericSecret(32), extractable, "k", 2, 0)).unwrap();
     let kek = web.call(&shared(KeyAlgorithm::Aes256, Attributes::WRAP, "kek", 2, 0)).unwrap();
     let wrap = WrapKey { wrapping: kek.id, key: key.id, mechanism: WrapMechanism::AesKwp };
-    let token = partners.agree(&mut web, &wrap);
+    let token = fixture.get_approval(&mut web, &wrap);
     assert_eq!(token.text.matches("needs: 2 approvals").count(), 2, "{}", token.text);
     let wrapped = web.call(&wrap).unwrap().bytes;
     assert_eq!(web.refused(&wrap), REQUIRED);
@@ -406,7 +410,7 @@ fn wrapping_takes_the_approvals_of_both_keys_by_one_token() {
         template: KeyTemplate::new(label.parse().unwrap(), Attributes::SIGN),
     };
     let request = random_key();
-    partners.agree(&mut web, &unwrap(request, "again"));
+    fixture.get_approval(&mut web, &unwrap(request, "again"));
     let made = web.call(&unwrap(request, "again")).unwrap();
     // If the reply was lost, the same request returns the same key, although the approvals are used
     // up.
@@ -416,22 +420,21 @@ fn wrapping_takes_the_approvals_of_both_keys_by_one_token() {
 }
 
 #[test]
-fn whose_approvals_count_for_a_key() {
-    let partners = Partners::new();
-    let mut root = partners.replica.client_of("root");
+fn only_users_of_a_key_can_approve() {
+    let fixture = Fixture::new();
+    let mut root = fixture.replica.client_of("root");
     let eve_key = OwnKey::p256();
     for user in ["eve", "dan"] {
         root.create_user(user, Role::CryptoUser).unwrap();
     }
-    register(&mut partners.replica.client_of("eve"), "eve", KeyPurpose::Approval, &eve_key)
-        .unwrap();
+    register(&mut fixture.replica.client_of("eve"), "eve", KeyPurpose::Approval, &eve_key).unwrap();
     register(&mut root, "root", KeyPurpose::Approval, &OwnKey::p256()).unwrap();
-    let mut web = partners.replica.client_of("web");
-    let mut asked = shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2);
-    asked.template.share_with.push(name("dan"));
-    let key = web.call(&asked).unwrap();
+    let mut web = fixture.replica.client_of("web");
+    let mut request = shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2);
+    request.template.share_with.push(name("dan"));
+    let key = web.call(&request).unwrap();
     let token = propose(&mut web, &sign(key.id, b"data")).unwrap();
-    let handed = |approver: &str, signature| QuorumApprove {
+    let approval = |approver: &str, signature| QuorumApprove {
         token: token.id,
         approver: name(approver),
         signature,
@@ -440,19 +443,19 @@ fn whose_approvals_count_for_a_key() {
         // A user who may not use the key, one who has no registered key, and signatures of
         // something else or by another user.
         ("eve", eve_key.sign(&token.text), RefusalCode::PermissionDenied),
-        ("root", partners.ann.sign(&token.text), RefusalCode::PermissionDenied),
-        ("dan", partners.ann.sign(&token.text), RefusalCode::BadSignature),
-        ("ann", partners.ben.sign(&token.text), RefusalCode::BadSignature),
-        ("ann", partners.ann.sign(&token.text.replace("data", "date")), RefusalCode::BadSignature),
+        ("root", fixture.ann.sign(&token.text), RefusalCode::PermissionDenied),
+        ("dan", fixture.ann.sign(&token.text), RefusalCode::BadSignature),
+        ("ann", fixture.ben.sign(&token.text), RefusalCode::BadSignature),
+        ("ann", fixture.ann.sign(&token.text.replace("data", "date")), RefusalCode::BadSignature),
     ] {
-        assert_eq!(web.refused(&handed(approver, signature)), code, "{approver}");
+        assert_eq!(web.refused(&approval(approver, signature)), code, "{approver}");
     }
     // For other users the token does not exist, whether they list it, submit a signature or delete
     // it.
     for user in ["eve", "root"] {
-        let mut client = partners.replica.client_of(user);
+        let mut client = fixture.replica.client_of(user);
         assert!(client.call(&QuorumList).unwrap().tokens.is_empty(), "{user}");
-        let good = handed("ann", partners.ann.sign(&token.text));
+        let good = approval("ann", fixture.ann.sign(&token.text));
         assert_eq!(client.refused(&good), RefusalCode::NotFound, "{user}");
         assert_eq!(
             client.refused(&QuorumDelete { token: token.id }),
@@ -464,40 +467,35 @@ fn whose_approvals_count_for_a_key() {
             if user == "eve" { RefusalCode::NotFound } else { RefusalCode::PermissionDenied }
         );
     }
-    assert!(partners.replica.client().call(&QuorumList).unwrap().tokens.is_empty());
-    let listed = partners.replica.client_of("dan").call(&QuorumList).unwrap().tokens;
+    assert!(fixture.replica.client().call(&QuorumList).unwrap().tokens.is_empty());
+    let listed = fixture.replica.client_of("dan").call(&QuorumList).unwrap().tokens;
     assert_eq!(listed, std::slice::from_ref(&token));
     // An approval no longer counts when its user can't use the key any more.
     for approver in ["ann", "ben"] {
-        partners.approve(&mut web, approver, &token).unwrap();
+        fixture.approve(&mut web, approver, &token).unwrap();
     }
-    register(&mut partners.replica.client_of("dan"), "dan", KeyPurpose::Approval, &OwnKey::p256())
+    register(&mut fixture.replica.client_of("dan"), "dan", KeyPurpose::Approval, &OwnKey::p256())
         .unwrap();
     web.call(&UnshareKey { key: key.id, with: name("ann") }).unwrap();
     assert_eq!(web.refused(&sign(key.id, b"data")), REQUIRED);
 }
 
 #[test]
-fn proposals_of_the_cluster_are_no_crypto_users() {
-    let partners = Partners::new();
-    let mut root = partners.replica.client_of("root");
+fn crypto_users_have_no_access_to_cluster_proposals() {
+    let fixture = Fixture::new();
+    let mut root = fixture.replica.client_of("root");
     for user in ["alice", "bob"] {
         root.create_user(user, Role::Admin).unwrap();
-        register(
-            &mut partners.replica.client_of(user),
-            user,
-            KeyPurpose::Approval,
-            &OwnKey::p256(),
-        )
-        .unwrap();
+        register(&mut fixture.replica.client_of(user), user, KeyPurpose::Approval, &OwnKey::p256())
+            .unwrap();
     }
     root.call(&QuorumSetValue { service: QuorumService::User, value: 2 }).unwrap();
     let token = propose(&mut root, &UserDelete { name: name("web") }).unwrap();
-    let mut web = partners.replica.client_of("web");
+    let mut web = fixture.replica.client_of("web");
     let approve = QuorumApprove {
         token: token.id,
         approver: name("ann"),
-        signature: partners.ann.sign(&token.text),
+        signature: fixture.ann.sign(&token.text),
     };
     assert_eq!(web.refused(&approve), RefusalCode::PermissionDenied);
     // A crypto user's signature does not count either if an admin submits it.
@@ -508,33 +506,33 @@ fn proposals_of_the_cluster_are_no_crypto_users() {
 }
 
 #[test]
-fn a_keys_values_stay_within_reach() {
-    let partners = Partners::new();
-    let mut web = partners.replica.client_of("web");
+fn a_keys_quorum_stays_reachable() {
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
     for (management, using, code) in [
         (9, 0, RefusalCode::InvalidAttributes),
         (3, 0, RefusalCode::QuorumUnreachable),
         (0, 3, RefusalCode::QuorumUnreachable),
     ] {
-        let asked = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", management, using);
-        assert_eq!(web.refused(&asked), code, "{management} {using}");
+        let request = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", management, using);
+        assert_eq!(web.refused(&request), code, "{management} {using}");
     }
     let mut unshared = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0);
     unshared.template.share_with.clear();
     assert_eq!(web.refused(&unshared), RefusalCode::QuorumUnreachable);
     // A session key can't be shared.
-    let mut of_session = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 0);
-    of_session.template.attributes = of_session.template.attributes.set(Attribute::Token, false);
-    assert_eq!(web.refused(&of_session), RefusalCode::KeyNotSuitable);
+    let mut session_key = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 0);
+    session_key.template.attributes = session_key.template.attributes.set(Attribute::Token, false);
+    assert_eq!(web.refused(&session_key), RefusalCode::KeyNotSuitable);
 
     let key = web.call(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 2)).unwrap();
-    let mut root = partners.replica.client_of("root");
+    let mut root = fixture.replica.client_of("root");
     let remove = UserRemoveKey { name: name("ann"), purpose: KeyPurpose::Approval };
     let unshare = UnshareKey { key: key.id, with: name("ann") };
     assert_eq!(web.refused(&unshare), RefusalCode::QuorumUnreachable);
     assert_eq!(root.refused(&remove), RefusalCode::QuorumUnreachable);
     assert_eq!(root.refused(&UserDelete { name: name("ann") }), RefusalCode::QuorumUnreachable);
-    // Self-approval does not help to reach a value: approvers are counted as if it were off.
+    // Self-approval does not make a value reachable: approvers are counted as if it were off.
     root.call(&QuorumSetPolicy { timeout_secs: None, self_approval: Some(true) }).unwrap();
     assert_eq!(
         web.refused(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k2", 3, 0)),
@@ -542,7 +540,7 @@ fn a_keys_values_stay_within_reach() {
     );
     // With a third approver, any single one may leave.
     root.create_user("dan", Role::CryptoUser).unwrap();
-    register(&mut partners.replica.client_of("dan"), "dan", KeyPurpose::Approval, &OwnKey::p256())
+    register(&mut fixture.replica.client_of("dan"), "dan", KeyPurpose::Approval, &OwnKey::p256())
         .unwrap();
     web.call(&ShareKey { key: key.id, with: name("dan") }).unwrap();
     root.call(&remove).unwrap();
@@ -554,8 +552,8 @@ fn a_keys_values_stay_within_reach() {
 
 #[test]
 fn a_keys_proposals_end_with_their_session_and_are_limited_for_each_user() {
-    let partners = Partners::new();
-    let mut web = partners.replica.client_of("web");
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
     let key =
         web.call(&shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2)).unwrap();
     for n in 0..16_u8 {
@@ -563,19 +561,19 @@ fn a_keys_proposals_end_with_their_session_and_are_limited_for_each_user() {
     }
     let refused = propose(&mut web, &sign(key.id, &[16])).unwrap_err();
     assert_eq!(refused.code, RefusalCode::LimitReached);
-    propose(&mut partners.replica.client_of("ann"), &sign(key.id, b"another user's")).unwrap();
+    propose(&mut fixture.replica.client_of("ann"), &sign(key.id, b"another user's")).unwrap();
     web.call(&Logout).unwrap();
-    let mut web = partners.replica.client_of("web");
+    let mut web = fixture.replica.client_of("web");
     propose(&mut web, &sign(key.id, &[16])).unwrap();
     let needless = propose(&mut web, &DeleteKey { key: key.id }).unwrap_err();
     assert_eq!(needless.code, RefusalCode::QuorumNotNeeded);
 }
 
 #[test]
-fn nobody_is_asked_to_approve_what_can_t_be_done_with_a_key() {
-    let partners = Partners::new();
-    partners.replica.client_of("root").create_user("dan", Role::CryptoUser).unwrap();
-    let mut web = partners.replica.client_of("web");
+fn key_operations_that_would_fail_cannot_be_proposed() {
+    let fixture = Fixture::new();
+    fixture.replica.client_of("root").create_user("dan", Role::CryptoUser).unwrap();
+    let mut web = fixture.replica.client_of("web");
     let keys = Keys::new(&mut web, 2, 2);
     let mut fixed = shared(KeyAlgorithm::P256, Attributes::SIGN, "fixed", 2, 0);
     fixed.template.attributes = fixed.template.attributes.set(Attribute::Destroyable, false);
@@ -592,7 +590,7 @@ fn nobody_is_asked_to_approve_what_can_t_be_done_with_a_key() {
         algorithm: KeyAlgorithm::GenericSecret(32),
         template: KeyTemplate::new(label.parse().unwrap(), Attributes::SIGN),
     };
-    let revision = partners.world.store().revision().unwrap();
+    let revision = fixture.world.store().revision().unwrap();
     let mut refused = |body: Vec<u8>, code: RefusalCode| {
         let proposed =
             web.call(&keycore_wire::QuorumPropose { operation: keycore_wire::Secret::new(body) });
@@ -623,7 +621,7 @@ fn nobody_is_asked_to_approve_what_can_t_be_done_with_a_key() {
     refused(body(&encrypt), RefusalCode::KeyNotSuitable);
     refused(body(&sign(keys.cipher.id, b"data")), RefusalCode::KeyNotSuitable);
     refused(body(&derive("pair")), RefusalCode::AlreadyExists);
-    assert_eq!(partners.world.store().revision().unwrap(), revision, "nothing of it was done");
+    assert_eq!(fixture.world.store().revision().unwrap(), revision, "nothing of it was done");
     // Operations that would succeed can be proposed. That does not carry them out.
     for row in ["DeleteKey", "Decrypt", "Sign", "RotateKey", "UnwrapKey", "DeriveKey", "TlsSign"] {
         web.call(&keycore_wire::QuorumPropose {
@@ -636,18 +634,19 @@ fn nobody_is_asked_to_approve_what_can_t_be_done_with_a_key() {
 
 #[test]
 fn encrypting_again_needs_the_approvals_of_either_key() {
-    let partners = Partners::new();
-    let mut web = partners.replica.client_of("web");
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
     let free = aes(&mut web, "free");
     let [one, two] = ["one", "two"].map(|label| {
         web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, label, 0, 2)).unwrap().id
     });
     let mut sealed = web.call(&encrypt(free)).unwrap();
     for (from, to) in [(free, one), (one, one), (one, two), (two, free)] {
-        let (context, from) = (AuditContext::default(), decrypt(from, &sealed));
+        let context = AuditContext::default();
+        let from = decrypt(from, &sealed);
         let again = ReEncrypt { context, from, to, mechanism: GCM };
         assert_eq!(web.refused(&again), REQUIRED);
-        partners.agree(&mut web, &again);
+        fixture.get_approval(&mut web, &again);
         let elsewhere = if to == one { two } else { one };
         assert_eq!(web.refused(&ReEncrypt { to: elsewhere, ..again.clone() }), REQUIRED);
         let moved = web.call(&again).unwrap();
@@ -659,12 +658,12 @@ fn encrypting_again_needs_the_approvals_of_either_key() {
 
 #[test]
 fn the_approval_to_disable_a_key_deletes_none() {
-    let partners = Partners::new();
-    let mut web = partners.replica.client_of("web");
+    let fixture = Fixture::new();
+    let mut web = fixture.replica.client_of("web");
     let old = web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k", 2, 0)).unwrap().id;
-    partners.agree(&mut web, &keep(old));
+    fixture.get_approval(&mut web, &keep(old));
     let key = web.call(&keep(old)).unwrap().id;
-    partners.agree(&mut web, &set(key, StateChange::Disable));
+    fixture.get_approval(&mut web, &set(key, StateChange::Disable));
     assert_eq!(web.refused(&set(key, StateChange::ScheduleDeletion { after_secs: 0 })), REQUIRED);
     for _ in 0..2 {
         web.call(&set(key, StateChange::Disable)).unwrap();

@@ -29,12 +29,12 @@ pub(crate) fn tidy(replica: &Replica) {
     replica.engine.tidy(replica.now()).unwrap();
 }
 
-fn turn(key: KeyId, attribute: Attribute, on: bool) -> SetAttribute {
+fn set_attribute(key: KeyId, attribute: Attribute, on: bool) -> SetAttribute {
     SetAttribute { key, change: AttributeChange::Set(attribute, on) }
 }
 
 #[test]
-fn each_change_leads_to_its_state_also_when_it_is_sent_twice() {
+fn state_changes_are_idempotent() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let made = web.generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
@@ -79,7 +79,8 @@ fn a_request_that_comes_late_undoes_no_later_change() {
 fn a_state_holds_for_every_use_on_another_replica() {
     let (world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let (mut web, other) = (replica.client_of("web"), world.replica(1));
+    let mut web = replica.client_of("web");
+    let other = world.replica(1);
     let old = aes(&mut web, "data");
     let sealed = web.call(&encrypt(old)).unwrap();
     web.call(&ShareKey { key: old, with: name("app") }).unwrap();
@@ -90,7 +91,8 @@ fn a_state_holds_for_every_use_on_another_replica() {
     let pair = web.generate(KeyAlgorithm::P256, extractable, "pair").id;
     let wrapping = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping").id;
     let base = web.generate(KeyAlgorithm::Aes256, Attributes::DERIVE, "base").id;
-    let (scheme, message) = (SignatureScheme::EcdsaP256Sha256, &handshake());
+    let scheme = SignatureScheme::EcdsaP256Sha256;
+    let message = &handshake();
     let tls = TlsSign { key: site.spki_sha256.unwrap(), scheme, site: "", message };
     let wrap = WrapKey { wrapping, key: pair, mechanism: WrapMechanism::AesKwp };
     let derive = DeriveKey {
@@ -118,25 +120,25 @@ fn a_state_holds_for_every_use_on_another_replica() {
             other.follow();
             assert_eq!(user.send(&request).body[..2], [1, code.code()], "{:#x}", request[0]);
             assert_eq!([web.refused(&keep(key)), web.refused(&with_grace(key, 0))], [code; 2]);
-            // Engines that know no states go by these attributes.
+            // Older engines without key states rely on these attributes.
             let stored = web.call(&FindKey { key: KeySelector::Id(key) }).unwrap().attributes;
             assert!(!stored.has_any(Attributes::USAGES.with(extractable)));
         }
-        // The other replica has not followed, and uses the key all the same.
+        // The other replica can use the key even before it follows the store.
         web.call(&set(key, Enable)).unwrap();
         assert_eq!(user.send(&request).body[0], 0, "{:#x}", request[0]);
     }
     assert_eq!(other.client_of("app").refused(&set(data, Disable)), RefusalCode::PermissionDenied);
     assert_eq!(web.refused(&encrypt(old)), RefusalCode::KeyNotSuitable);
-    let mut of_session = generate(KeyAlgorithm::Aes128, Attributes::ENCRYPT, "session");
-    of_session.template.attributes = of_session.template.attributes.set(Attribute::Token, false);
-    for key in [old, site.id, web.call(&of_session).unwrap().id] {
+    let mut session_key = generate(KeyAlgorithm::Aes128, Attributes::ENCRYPT, "session");
+    session_key.template.attributes = session_key.template.attributes.set(Attribute::Token, false);
+    for key in [old, site.id, web.call(&session_key).unwrap().id] {
         assert_eq!(web.refused(&set(key, Disable)), AttributeFixed);
     }
 }
 
 #[test]
-fn a_state_reaches_past_a_version_that_is_deleted() {
+fn a_state_applies_across_a_deleted_version() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
@@ -156,13 +158,13 @@ fn a_state_reaches_past_a_version_that_is_deleted() {
 }
 
 #[test]
-fn a_state_reaches_versions_that_an_earlier_release_made() {
+fn a_state_applies_to_versions_from_an_earlier_release() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
     let sealed = web.call(&encrypt(first)).unwrap();
     let second = web.call(&with_grace(first, 60)).unwrap().id;
-    // That release wrote neither standings nor lists.
+    // That release wrote neither key states nor version lists.
     let mut store = world.store();
     for kind in [Kind(22), Kind(23)] {
         for record in store.scan(kind, None, None, 9).unwrap() {
@@ -180,14 +182,14 @@ fn a_state_reaches_versions_that_an_earlier_release_made() {
 }
 
 #[test]
-fn what_a_disabled_key_gives_up_does_not_come_back() {
+fn enabling_does_not_restore_a_usage_removed_while_disabled() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = aes(&mut web, "k");
     let sealed = web.call(&encrypt(key)).unwrap();
     web.call(&set(key, Disable)).unwrap();
-    web.call(&turn(key, Attribute::Encrypt, false)).unwrap();
-    web.call(&turn(key, Attribute::Decrypt, true)).unwrap();
+    web.call(&set_attribute(key, Attribute::Encrypt, false)).unwrap();
+    web.call(&set_attribute(key, Attribute::Decrypt, true)).unwrap();
     assert_eq!(web.refused(&decrypt(key, &sealed)), KeyDisabled);
     web.call(&set(key, Enable)).unwrap();
     web.call(&decrypt(key, &sealed)).unwrap();
@@ -200,11 +202,11 @@ fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
     let mut web = replica.client_of("web");
     let old = aes(&mut web, "k");
     let key = web.call(&keep(old)).unwrap().id;
-    web.call(&turn(old, Attribute::Destroyable, false)).unwrap();
+    web.call(&set_attribute(old, Attribute::Destroyable, false)).unwrap();
     assert_eq!(web.refused(&set(key, TOMORROW)), AttributeFixed);
-    web.call(&turn(old, Attribute::Destroyable, true)).unwrap();
+    web.call(&set_attribute(old, Attribute::Destroyable, true)).unwrap();
     web.call(&set(key, TOMORROW)).unwrap();
-    assert_eq!(web.refused(&turn(old, Attribute::Destroyable, false)), KeyPendingDeletion);
+    assert_eq!(web.refused(&set_attribute(old, Attribute::Destroyable, false)), KeyPendingDeletion);
     let before = records_of_keys(&world);
     for ahead in [2 * DAY, Duration::ZERO] {
         world.set_ahead(ahead);
@@ -222,7 +224,7 @@ fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
 }
 
 #[test]
-fn a_sibling_changes_the_state_at_the_worst_moment() {
+fn a_sibling_changes_the_state_during_a_read() {
     let (world, first) = World::active();
     let hook = Hook::default();
     let store = Box::new(Hooked { store: world.store(), hook: hook.clone() });
@@ -230,7 +232,7 @@ fn a_sibling_changes_the_state_at_the_worst_moment() {
     let mut web = second.client_of("web");
     let key = aes(&mut web, "k");
     let before_reading = |kind, change| {
-        assert!(hook.is_over());
+        assert!(hook.is_done());
         let mut sibling = first.client_of("web");
         hook.once(Kind(kind), move || drop(sibling.call(&set(key, change)).unwrap()));
     };

@@ -11,7 +11,7 @@ use keycore_wire::{
 };
 
 use crate::harness::{Client, World, name, random_key};
-use crate::hooked::{Hook, Hooked, Then};
+use crate::hooked::{Hook, Hooked, Next};
 use crate::key_states::{set, tidy};
 
 pub(crate) const GCM: CipherMechanism<'_> = CipherMechanism::AesGcm { aad: b"header" };
@@ -55,7 +55,8 @@ pub(crate) fn records_of_keys(world: &World) -> u64 {
 fn old_ciphertexts_open_after_ten_rotations_and_two_centuries() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let (mut all, mut sealed) = (vec![aes(&mut web, "k")], Vec::new());
+    let mut all = vec![aes(&mut web, "k")];
+    let mut sealed = Vec::new();
     for at in 0..10 {
         sealed.push(web.call(&encrypt(all[at])).unwrap());
         let rotate = keep(all[at]);
@@ -91,12 +92,12 @@ fn no_version_is_deleted_alone() {
         }
         assert_eq!(web.refused(&DeleteKey { key }), RefusalCode::AttributeFixed);
         assert_eq!(web.refused(&with_grace(key, 0)), RefusalCode::AttributeFixed);
-        // Engines that know no kept versions go by these attributes.
+        // Older engines without kept versions rely on these attributes.
         let stored = web.call(&FindKey { key: KeySelector::Id(key) }).unwrap().attributes;
         assert!(!stored.has(Attribute::Destroyable));
         assert_eq!(stored.has(Attribute::Modifiable), key == third);
     }
-    assert_eq!(world.store().count(Kind(18), None).unwrap(), 0, "a grace period goes on");
+    assert_eq!(world.store().count(Kind(18), None).unwrap(), 0, "a grace period is still pending");
     replica.client_of("root").call(&ZeroizeKeys { user: name("web") }).unwrap();
     assert_eq!(records_of_keys(&world), 0);
 }
@@ -105,7 +106,8 @@ fn no_version_is_deleted_alone() {
 fn a_share_begins_and_ends_for_all_kept_versions() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let (mut web, mut app) = (replica.client_of("web"), replica.client_of("app"));
+    let mut web = replica.client_of("web");
+    let mut app = replica.client_of("app");
     let old = aes(&mut web, "k");
     let sealed = web.call(&encrypt(old)).unwrap();
     let key = web.call(&keep(old)).unwrap().id;
@@ -141,7 +143,7 @@ fn unsharing_an_older_version_revokes_all_versions() {
 
 #[test]
 #[ignore = "slow"]
-fn the_most_versions_change_their_state_in_one_commit_and_are_all_deleted() {
+fn the_maximum_number_of_versions_change_state_in_one_commit_and_are_deleted() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
@@ -159,11 +161,12 @@ fn the_most_versions_change_their_state_in_one_commit_and_are_all_deleted() {
     let store = Box::new(Hooked { store: world.store(), hook: hook.clone() });
     let failing = world.open(store, 1, 7).unwrap();
     world.pass(Duration::from_hours(1));
-    let (disk, mut store) = (hook.clone(), world.store());
+    let disk = hook.clone();
+    let mut store = world.store();
     hook.set(move |_| {
         let has_begun = store.count(Kind(4), None)? < MAX_KEY_VERSIONS as u64;
         disk.set_full(has_begun);
-        Ok(if has_begun { Then::Over } else { Then::Again })
+        Ok(if has_begun { Next::Remove } else { Next::Keep })
     });
     failing.engine.tidy(failing.now()).unwrap_err();
     let cancel = set(newest, StateChange::CancelDeletion);

@@ -1,3 +1,5 @@
+//! Creating, importing, finding, listing and deleting keys.
+
 use keycore_wire::{
     Attribute, Attributes, DeleteKey, FindKey, GenerateKey, ImportKey, KeyAlgorithm, KeySelector,
     KeyTemplate, ListKeys, PlainKey, PublicKey, RefusalCode, Role, Secret, Sign, SignatureScheme,
@@ -74,9 +76,9 @@ fn other_users_keys_do_not_exist() {
         web.call(&Sign { key: info.id, scheme, message: b"m" }).unwrap();
         web.call(&sign).unwrap();
     }
-    let truth = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
+    let details = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
     let owner = format!("the key is of user {}", info.owner);
-    assert!(truth.contains(&owner), "the audit log tells whose key it is");
+    assert!(details.contains(&owner), "the audit log tells whose key it is");
     // Mallory can use the same label.
     mallory.generate(KeyAlgorithm::P256, Attributes::SIGN, "mine");
 }
@@ -103,7 +105,8 @@ fn lists_come_in_pages() {
         .map(|i| web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("k{i}")))
         .collect();
     made.sort_by_key(|key| key.id);
-    let (mut seen, mut after) = (Vec::new(), None);
+    let mut seen = Vec::new();
+    let mut after = None;
     loop {
         let page = web.call(&ListKeys { after, limit: 2 }).unwrap();
         after = page.keys.last().map(|key| key.id);
@@ -116,7 +119,7 @@ fn lists_come_in_pages() {
 }
 
 #[test]
-fn imports_what_foreign_software_made() {
+fn imports_keys_from_other_implementations() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let p256 = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();

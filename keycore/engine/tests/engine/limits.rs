@@ -1,4 +1,4 @@
-//! The limits of the configuration: what they allow, and the first thing that they refuse.
+//! Configured limits: requests succeed up to the limit, and the next one is refused.
 
 use keycore_wire::{
     Attribute, Attributes, KeyAlgorithm, RefusalCode, Role, Secret, ShareKey, UnsealCluster,
@@ -10,7 +10,7 @@ use crate::harness::{World, generate, name, random_key};
 const LIMIT: RefusalCode = RefusalCode::LimitReached;
 
 #[test]
-fn users_are_as_many_as_the_configuration_says() {
+fn the_user_limit_is_enforced() {
     let (world, _) = World::active();
     let replica = world.limited(1, |options| options.max_users = 4);
     let mut root = replica.client_of("root");
@@ -24,73 +24,75 @@ fn users_are_as_many_as_the_configuration_says() {
 }
 
 #[test]
-fn keys_are_as_many_as_the_configuration_says_for_each_user_and_for_all() {
+fn per_user_and_total_key_limits_are_enforced() {
     let (world, first) = World::active();
     first.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let replica = world.limited(1, |options| (options.max_user_keys, options.max_keys) = (2, 3));
-    let (mut web, mut app) = (replica.client_of("web"), replica.client_of("app"));
-    let asked = |label| generate(KeyAlgorithm::P256, Attributes::SIGN, label);
-    let made = web.call(&asked("1")).unwrap();
-    web.call(&asked("2")).unwrap();
-    assert_eq!(web.refused(&asked("3")), LIMIT);
+    let mut web = replica.client_of("web");
+    let mut app = replica.client_of("app");
+    let request = |label| generate(KeyAlgorithm::P256, Attributes::SIGN, label);
+    let made = web.call(&request("1")).unwrap();
+    web.call(&request("2")).unwrap();
+    assert_eq!(web.refused(&request("3")), LIMIT);
     // A rotated key counts until it is deleted.
     let rotate =
         keycore_wire::RotateKey { idempotency_key: random_key(), key: made.id, grace_secs: 60 };
     assert_eq!(web.refused(&rotate), LIMIT);
-    app.call(&asked("1")).unwrap();
-    assert_eq!(app.refused(&asked("2")), LIMIT, "there are three");
+    app.call(&request("1")).unwrap();
+    assert_eq!(app.refused(&request("2")), LIMIT, "there are three");
     web.call(&keycore_wire::DeleteKey { key: made.id }).unwrap();
-    app.call(&asked("2")).unwrap();
+    app.call(&request("2")).unwrap();
 }
 
 #[test]
-fn objects_are_as_many_as_the_configuration_says_for_each_user_and_for_all() {
+fn per_user_and_total_object_limits_are_enforced() {
     let (world, first) = World::active();
     first.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let replica =
         world.limited(1, |options| (options.max_user_objects, options.max_objects) = (2, 3));
-    let (mut web, mut app) = (replica.client_of("web"), replica.client_of("app"));
-    let asked = || crate::objects::certificate(b"1", "c", b"der");
-    let made = web.call(&asked()).unwrap();
-    web.call(&asked()).unwrap();
-    assert_eq!(web.refused(&asked()), LIMIT);
-    app.call(&asked()).unwrap();
-    assert_eq!(app.refused(&asked()), LIMIT, "there are three");
+    let mut web = replica.client_of("web");
+    let mut app = replica.client_of("app");
+    let request = || crate::objects::certificate(b"1", "c", b"der");
+    let made = web.call(&request()).unwrap();
+    web.call(&request()).unwrap();
+    assert_eq!(web.refused(&request()), LIMIT);
+    app.call(&request()).unwrap();
+    assert_eq!(app.refused(&request()), LIMIT, "there are three");
     web.call(&keycore_wire::DeleteObject { object: made.id }).unwrap();
-    app.call(&asked()).unwrap();
+    app.call(&request()).unwrap();
 }
 
 #[test]
-fn the_keys_of_all_sessions_count_as_the_user_s() {
+fn session_keys_count_towards_the_users_limit() {
     let (world, _) = World::active();
     let replica = world.limited(1, |options| options.max_user_keys = 3);
-    let asked = |label, is_token| {
-        let mut asked = generate(KeyAlgorithm::P256, Attributes::SIGN, label);
-        asked.template.attributes = asked.template.attributes.set(Attribute::Token, is_token);
-        asked
+    let request = |label, is_token| {
+        let mut request = generate(KeyAlgorithm::P256, Attributes::SIGN, label);
+        request.template.attributes = request.template.attributes.set(Attribute::Token, is_token);
+        request
     };
     let mut one = replica.client_of("web");
     let mut other = replica.client_of("web");
-    one.call(&asked("token", true)).unwrap();
-    let of_session = one.call(&asked("1", false)).unwrap();
-    other.call(&asked("2", false)).unwrap();
+    one.call(&request("token", true)).unwrap();
+    let session_key = one.call(&request("1", false)).unwrap();
+    other.call(&request("2", false)).unwrap();
     for client in [&mut one, &mut other] {
         for is_token in [true, false] {
-            assert_eq!(client.refused(&asked("more", is_token)), LIMIT);
+            assert_eq!(client.refused(&request("more", is_token)), LIMIT);
         }
     }
-    one.call(&keycore_wire::DeleteKey { key: of_session.id }).unwrap();
-    other.call(&asked("more", false)).unwrap();
-    // Keys of a session that ended make room once they are deleted.
+    one.call(&keycore_wire::DeleteKey { key: session_key.id }).unwrap();
+    other.call(&request("more", false)).unwrap();
+    // Keys of an ended session stop counting once they are deleted.
     other.call(&keycore_wire::Logout).unwrap();
     replica.engine.tidy(replica.now()).unwrap();
-    one.call(&asked("1", true)).unwrap();
-    one.call(&asked("2", true)).unwrap();
-    assert_eq!(one.refused(&asked("3", true)), LIMIT);
+    one.call(&request("1", true)).unwrap();
+    one.call(&request("2", true)).unwrap();
+    assert_eq!(one.refused(&request("3", true)), LIMIT);
 }
 
 #[test]
-fn shares_are_as_many_as_the_configuration_says() {
+fn the_share_limit_is_enforced() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     for user in ["a", "b", "c"] {
@@ -98,11 +100,11 @@ fn shares_are_as_many_as_the_configuration_says() {
     }
     let replica = world.limited(1, |options| options.max_key_shares = 2);
     let mut web = replica.client_of("web");
-    let mut asked = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
-    asked.template.share_with = ["a", "b", "c"].map(name).to_vec();
-    assert_eq!(web.refused(&asked), LIMIT);
-    asked.template.share_with.pop();
-    let key = web.call(&asked).unwrap().id;
+    let mut request = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
+    request.template.share_with = ["a", "b", "c"].map(name).to_vec();
+    assert_eq!(web.refused(&request), LIMIT);
+    request.template.share_with.pop();
+    let key = web.call(&request).unwrap().id;
     assert_eq!(web.refused(&ShareKey { key, with: name("c") }), LIMIT);
     // Without a lower limit in the configuration, the limit of the protocol applies.
     let mut web = first.client_of("web");
@@ -116,14 +118,15 @@ fn shares_are_as_many_as_the_configuration_says() {
 }
 
 #[test]
-fn a_shared_key_is_not_wrapped_by_whom_it_is_shared_with() {
+fn only_the_owner_wraps_a_shared_key() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let (mut web, mut app) = (replica.client_of("web"), replica.client_of("app"));
-    let mut asked = generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k");
-    asked.template.attributes = asked.template.attributes.set(Attribute::Extractable, true);
-    asked.template.share_with = vec![name("app")];
-    let key = web.call(&asked).unwrap().id;
+    let mut web = replica.client_of("web");
+    let mut app = replica.client_of("app");
+    let mut request = generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k");
+    request.template.attributes = request.template.attributes.set(Attribute::Extractable, true);
+    request.template.share_with = vec![name("app")];
+    let key = web.call(&request).unwrap().id;
     let wrapping = app.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "kek").id;
     let wrap = WrapKey { wrapping, key, mechanism: WrapMechanism::AesKwp };
     assert_eq!(app.refused(&wrap), RefusalCode::PermissionDenied);
@@ -134,12 +137,12 @@ fn a_shared_key_is_not_wrapped_by_whom_it_is_shared_with() {
 }
 
 #[test]
-fn only_a_sealed_engine_lets_strangers_queue_a_long_secret() {
+fn only_a_sealed_engine_queues_a_long_secret_before_login() {
     let unseal = UnsealCluster { part: Secret::new(vec![b'x'; 2000]) };
     let (_world, open) = World::active();
-    let (refused, inline) = open.client().call_where(&unseal);
+    let (refused, inline) = open.client().call_with_inline(&unseal);
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::Malformed, true));
     let (_world, sealed) = crate::unseal::sealed();
-    let (refused, inline) = sealed.client().call_where(&unseal);
+    let (refused, inline) = sealed.client().call_with_inline(&unseal);
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::WrongUnsealPart, false));
 }

@@ -26,7 +26,7 @@ fn client_at(replica: &Replica, address: &str) -> Client {
 }
 
 fn client_of(replica: &Replica, peer: Peer) -> Client {
-    let mut client = replica.stranger();
+    let mut client = replica.raw_client();
     client.connection = replica.engine.connect(peer);
     client.call(&keycore_wire::Hello::new("test")).unwrap();
     client
@@ -54,7 +54,8 @@ fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
     let replicas = [first, world.replica(1), world.replica(2)];
     let checked = || replicas.iter().map(|replica| replica.engine.password_checks()).sum::<u64>();
     let before = checked();
-    let (next, told) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let next = AtomicUsize::new(0);
+    let rejected = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for replica in replicas.iter().cycle().take(12) {
             scope.spawn(|| {
@@ -69,7 +70,7 @@ fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
                     let login =
                         Login { user: name("web"), password: secret(&format!("guess {guess}")) };
                     match client.refused(&login) {
-                        RefusalCode::BadCredentials => told.fetch_add(1, Ordering::Relaxed),
+                        RefusalCode::BadCredentials => rejected.fetch_add(1, Ordering::Relaxed),
                         RefusalCode::AccountLocked => 0,
                         other => panic!("{other:?}"),
                     };
@@ -77,12 +78,12 @@ fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
             });
         }
     });
-    assert_eq!((checked() - before, told.into_inner()), (6, 6));
+    assert_eq!((checked() - before, rejected.into_inner()), (6, 6));
     println!("{GUESSES} guesses over 3 replicas, 6 checked");
 }
 
-/// The workers of a web server log in like this when it starts. The password's hash takes as long
-/// as a real one, so all of them are being checked at the same time.
+/// A web server's workers log in like this at start-up. The password hash has its production cost,
+/// so all checks overlap.
 #[test]
 fn right_passwords_at_many_replicas_at_once_lock_nobody_out() {
     let real = |options: &mut Options| options.password_cost = PasswordCost::default();
@@ -109,7 +110,7 @@ fn a_peer_that_guesses_is_slowed_down_and_others_are_not() {
     for number in 0..32 {
         assert_eq!(guesser.refused(&guess(number)), RefusalCode::BadCredentials);
     }
-    let (refused, inline) = guesser.call_where(&guess(32));
+    let (refused, inline) = guesser.call_with_inline(&guess(32));
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::LoginThrottled, true));
     // Another connection of the same uid is the same peer. It is refused even with the right
     // password.
@@ -156,7 +157,7 @@ fn a_remote_client_has_no_uid_to_log_in_by() {
 }
 
 #[test]
-fn an_admins_account_opens_again_by_itself_and_a_crypto_users_does_not() {
+fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
     let (world, replica) = World::active();
     let mut client = replica.client();
     for user in ["root", "web"] {
@@ -230,7 +231,8 @@ fn a_local_user_logs_in_by_its_uid_alone() {
 fn an_admin_logs_a_user_out_on_every_replica() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let (mut here, mut there) = (first.client_of("web"), second.client_of("web"));
+    let mut here = first.client_of("web");
+    let mut there = second.client_of("web");
     first.follow();
     first.client_of("root").call(&UserLogout { name: name("web") }).unwrap();
     assert_eq!(here.refused(&Random { length: 1 }), RefusalCode::SessionEnded);

@@ -1,4 +1,4 @@
-//! A uid is one program on this machine and another one on the next, so each machine has its own.
+//! The same uid can belong to different programs on different machines, so uids are per machine.
 
 use keycore_wire::{
     PeerLogin, RefusalCode, Role, UserCreate, UserDelete, UserInfo, UserList, UserSetPeerUid,
@@ -49,7 +49,8 @@ fn listed(client: &mut Client, user: &str) -> UserInfo {
 #[test]
 fn a_uid_logs_in_on_the_machine_that_it_was_set_on() {
     let (world, first) = World::active();
-    let (second, third) = (world.replica(SECOND), world.replica(THIRD));
+    let second = world.replica(SECOND);
+    let third = world.replica(THIRD);
     let [mut here, mut there, mut far] = [&first, &second, &third].map(|r| r.client_of("root"));
     here.call(&create("proxy", Some(UID))).unwrap();
     assert!(logs_in(&first, "proxy") && logs_in(&world.replica(1), "proxy"));

@@ -1,5 +1,5 @@
-//! Sends random sequences of requests to two replicas of one store, and compares the results with a
-//! model of a few maps: who may do what, and what exists then.
+//! Sends random request sequences to two replicas of one store, and compares the results with a
+//! simple model of users, permissions and keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,12 +15,12 @@ use proptest::prelude::*;
 use crate::harness::{Client, Replica, World, generate, name, random_key, secret};
 
 /// Wrong passwords in a row that lock an account.
-const LOCKS: u8 = 6;
+const MAX_WRONG_PASSWORDS: u8 = 6;
 
 /// Connections: the even ones are to the first replica, the odd ones to the second.
-const SEATS: usize = 4;
+const CONNECTIONS: usize = 4;
 
-/// Longer than the engine makes a peer wait after wrong passwords, and shorter than any session.
+/// Longer than the throttling delay after wrong passwords, and shorter than any session.
 const STEP: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy)]
@@ -49,11 +49,11 @@ enum Step {
         label: u8,
     },
     DeleteKey {
-        of: u8,
+        owner: u8,
         label: u8,
     },
     Sign {
-        of: u8,
+        owner: u8,
         label: u8,
     },
     FindKey {
@@ -61,13 +61,14 @@ enum Step {
     },
     ListKeys,
     ListUsers,
-    /// The replica ends and starts again; its connections are gone.
+    /// The replica restarts, which closes its connections.
     Restart,
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let (user, label) = (0..4u8, 0..3u8);
-    // Mostly the right password, so that most seats are logged in.
+    let user = 0..4u8;
+    let label = 0..3u8;
+    // Mostly the right password, so that most connections are logged in.
     let password = prop_oneof![6 => Just(0), 1 => Just(1u8)];
     let role = prop_oneof![2 => Just(Role::CryptoUser), 1 => Just(Role::Admin)];
     prop_oneof![
@@ -78,8 +79,8 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (user.clone(), password.clone()).prop_map(|(user, new)| Step::SetPassword { user, new }),
         1 => (password.clone(), password).prop_map(|(current, new)| Step::ChangeOwnPassword { current, new }),
         5 => label.clone().prop_map(|label| Step::MakeKey { label }),
-        2 => (user.clone(), label.clone()).prop_map(|(of, label)| Step::DeleteKey { of, label }),
-        3 => (user, label.clone()).prop_map(|(of, label)| Step::Sign { of, label }),
+        2 => (user.clone(), label.clone()).prop_map(|(owner, label)| Step::DeleteKey { owner, label }),
+        3 => (user, label.clone()).prop_map(|(owner, label)| Step::Sign { owner, label }),
         2 => label.prop_map(|label| Step::FindKey { label }),
         2 => Just(Step::ListKeys),
         1 => Just(Step::ListUsers),
@@ -89,7 +90,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// The result of a request, as far as the model predicts it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Told {
+enum Response {
     Done,
     Key(KeyId),
     Keys(BTreeSet<KeyId>),
@@ -100,24 +101,24 @@ enum Told {
 struct Account {
     role: Role,
     password: u8,
-    /// Differs for each password, and for a new user of the same name. Sessions of an earlier one
-    /// have ended.
+    /// Changes with each new password or re-created user, which invalidates earlier sessions.
     credential: u32,
     wrong: u8,
     keys: BTreeMap<u8, KeyId>,
 }
 
-/// The users, their keys, and the login of each seat.
+/// The users, their keys, and the login of each connection.
 struct Model {
     users: BTreeMap<u8, Account>,
-    seats: [Option<(u8, u32)>; SEATS],
+    logins: [Option<(u8, u32)>; CONNECTIONS],
     credentials: u32,
 }
 
 impl Model {
     /// Makes a model with the admin 0 and the crypto user 1.
     fn new() -> Self {
-        let mut model = Self { users: BTreeMap::new(), seats: [None; SEATS], credentials: 0 };
+        let mut model =
+            Self { users: BTreeMap::new(), logins: [None; CONNECTIONS], credentials: 0 };
         model.add(0, Role::Admin);
         model.add(1, Role::CryptoUser);
         model
@@ -135,9 +136,9 @@ impl Model {
         self.users.insert(user, account);
     }
 
-    /// Returns the user of a seat, if the session is valid and the user has one of the roles.
-    fn actor(&self, seat: usize, roles: &[Role]) -> Result<u8, RefusalCode> {
-        let (user, credential) = self.seats[seat].ok_or(RefusalCode::NotLoggedIn)?;
+    /// Returns a connection's user, if the session is valid and the user has one of `roles`.
+    fn actor(&self, connection: usize, roles: &[Role]) -> Result<u8, RefusalCode> {
+        let (user, credential) = self.logins[connection].ok_or(RefusalCode::NotLoggedIn)?;
         let account = self.users.get(&user).filter(|account| account.credential == credential);
         let account = account.ok_or(RefusalCode::SessionEnded)?;
         if roles.contains(&account.role) { Ok(user) } else { Err(RefusalCode::PermissionDenied) }
@@ -145,7 +146,7 @@ impl Model {
 
     fn check_password(&mut self, user: u8, password: u8) -> Result<&mut Account, RefusalCode> {
         let account = self.users.get_mut(&user).ok_or(RefusalCode::BadCredentials)?;
-        if account.wrong >= LOCKS {
+        if account.wrong >= MAX_WRONG_PASSWORDS {
             return Err(RefusalCode::AccountLocked);
         }
         if account.password != password {
@@ -164,28 +165,33 @@ impl Model {
     }
 
     /// Returns the expected result of a step. `made` is the id of the key, if the engine made one.
-    fn take(&mut self, seat: usize, step: Step, made: Option<KeyId>) -> Result<Told, RefusalCode> {
+    fn apply(
+        &mut self,
+        connection: usize,
+        step: Step,
+        made: Option<KeyId>,
+    ) -> Result<Response, RefusalCode> {
         const ADMIN: &[Role] = &[Role::Admin];
         const CRYPTO_USER: &[Role] = &[Role::CryptoUser];
         const BOTH: &[Role] = &[Role::Admin, Role::CryptoUser];
         match step {
             Step::Login { user, password } => {
                 let credential = self.check_password(user, password)?.credential;
-                self.seats[seat] = Some((user, credential));
+                self.logins[connection] = Some((user, credential));
             }
             Step::Logout => {
-                self.actor(seat, BOTH)?;
-                self.seats[seat] = None;
+                self.actor(connection, BOTH)?;
+                self.logins[connection] = None;
             }
             Step::CreateUser { user, role } => {
-                self.actor(seat, ADMIN)?;
+                self.actor(connection, ADMIN)?;
                 if self.users.contains_key(&user) {
                     return Err(RefusalCode::AlreadyExists);
                 }
                 self.add(user, role);
             }
             Step::DeleteUser { user } => {
-                self.actor(seat, ADMIN)?;
+                self.actor(connection, ADMIN)?;
                 let account = self.users.get(&user).ok_or(RefusalCode::NotFound)?;
                 if !account.keys.is_empty() {
                     return Err(RefusalCode::OwnsKeys);
@@ -200,77 +206,79 @@ impl Model {
             Step::SetPassword { user, new } => {
                 // Users who set their own password need the current one, even if they give their
                 // name. It is not given here.
-                match self.actor(seat, BOTH)? {
+                match self.actor(connection, BOTH)? {
                     actor if actor == user => return Err(RefusalCode::BadCredentials),
-                    _ => self.actor(seat, ADMIN)?,
+                    _ => self.actor(connection, ADMIN)?,
                 };
                 self.set_password(user, new)?;
             }
             Step::ChangeOwnPassword { current, new } => {
-                let actor = self.actor(seat, BOTH)?;
+                let actor = self.actor(connection, BOTH)?;
                 self.check_password(actor, current)?;
                 let credential = self.set_password(actor, new)?;
-                self.seats[seat] = Some((actor, credential));
+                self.logins[connection] = Some((actor, credential));
             }
             Step::MakeKey { label } => {
-                let actor = self.actor(seat, CRYPTO_USER)?;
+                let actor = self.actor(connection, CRYPTO_USER)?;
                 let keys = &mut self.users.get_mut(&actor).unwrap().keys;
                 if keys.contains_key(&label) {
                     return Err(RefusalCode::AlreadyExists);
                 }
                 keys.insert(label, made.ok_or(RefusalCode::Internal)?);
             }
-            Step::DeleteKey { of, label } => {
-                let actor = self.actor(seat, CRYPTO_USER)?;
-                self.own_key(actor, of, label)?;
+            Step::DeleteKey { owner, label } => {
+                let actor = self.actor(connection, CRYPTO_USER)?;
+                self.own_key(actor, owner, label)?;
                 self.users.get_mut(&actor).unwrap().keys.remove(&label);
             }
-            Step::Sign { of, label } => {
-                let actor = self.actor(seat, CRYPTO_USER)?;
-                self.own_key(actor, of, label)?;
+            Step::Sign { owner, label } => {
+                let actor = self.actor(connection, CRYPTO_USER)?;
+                self.own_key(actor, owner, label)?;
             }
             Step::FindKey { label } => {
-                let actor = self.actor(seat, CRYPTO_USER)?;
-                return self.own_key(actor, actor, label).map(Told::Key);
+                let actor = self.actor(connection, CRYPTO_USER)?;
+                return self.own_key(actor, actor, label).map(Response::Key);
             }
             Step::ListKeys => {
-                let actor = self.actor(seat, CRYPTO_USER)?;
-                return Ok(Told::Keys(self.users[&actor].keys.values().copied().collect()));
+                let actor = self.actor(connection, CRYPTO_USER)?;
+                return Ok(Response::Keys(self.users[&actor].keys.values().copied().collect()));
             }
             Step::ListUsers => {
-                // Everybody may list users. But a client whose session ended is refused, so that it
-                // learns of that.
-                if self.actor(seat, BOTH) == Err(RefusalCode::SessionEnded) {
+                // Anybody may list users, but a client whose session has ended is refused so that
+                // it notices.
+                if self.actor(connection, BOTH) == Err(RefusalCode::SessionEnded) {
                     return Err(RefusalCode::SessionEnded);
                 }
-                return Ok(Told::Users(self.users.keys().map(|user| user_name(*user)).collect()));
+                return Ok(Response::Users(
+                    self.users.keys().map(|user| user_name(*user)).collect(),
+                ));
             }
             Step::Restart => {
-                (0..SEATS)
-                    .filter(|other| other % 2 == seat % 2)
-                    .for_each(|other| self.seats[other] = None);
+                (0..CONNECTIONS)
+                    .filter(|other| other % 2 == connection % 2)
+                    .for_each(|other| self.logins[other] = None);
             }
         }
-        Ok(Told::Done)
+        Ok(Response::Done)
     }
 
-    /// Returns a key of `of`, if that is `actor`. For `actor` the keys of others don't exist.
-    fn own_key(&self, actor: u8, of: u8, label: u8) -> Result<KeyId, RefusalCode> {
-        let key = self.users[&actor].keys.get(&label).filter(|_| actor == of);
+    /// Returns the key of `owner` if that is `actor`. Other users' keys are invisible.
+    fn own_key(&self, actor: u8, owner: u8, label: u8) -> Result<KeyId, RefusalCode> {
+        let key = self.users[&actor].keys.get(&label).filter(|_| actor == owner);
         key.copied().ok_or(RefusalCode::NotFound)
     }
 
-    fn key(&self, of: u8, label: u8) -> KeyId {
-        let account = self.users.get(&of);
+    fn key(&self, owner: u8, label: u8) -> KeyId {
+        let account = self.users.get(&owner);
         account.and_then(|account| account.keys.get(&label)).copied().unwrap_or(KeyId([9; 16]))
     }
 }
 
-/// Both replicas, and a client for each seat.
+/// Both replicas and their connections.
 struct Replicas {
     world: World,
     replicas: [Replica; 2],
-    clients: [Client; SEATS],
+    clients: [Client; CONNECTIONS],
 }
 
 impl Replicas {
@@ -285,11 +293,11 @@ impl Replicas {
             admin.call(&UserDelete { name: crate::harness::name(name) }).unwrap();
         }
         let replicas = [first, world.replica(1)];
-        let clients = core::array::from_fn(|seat| replicas[seat % 2].client());
+        let clients = core::array::from_fn(|connection| replicas[connection % 2].client());
         Self { world, replicas, clients }
     }
 
-    /// Lets every replica learn what its siblings did. In service this takes up to 25 ms.
+    /// Lets every replica catch up with its siblings. In production this takes up to 25 ms.
     fn follow(&self) {
         self.world.pass(STEP);
         self.replicas.iter().for_each(|replica| {
@@ -297,54 +305,55 @@ impl Replicas {
         });
     }
 
-    fn take(&mut self, model: &Model, seat: usize, step: Step) -> Told {
+    fn apply(&mut self, model: &Model, connection: usize, step: Step) -> Response {
         if let Step::Restart = step {
-            let number = u16::try_from(seat % 2).unwrap();
-            self.replicas[seat % 2] = self.world.replica(number);
-            for other in (0..SEATS).filter(|other| other % 2 == seat % 2) {
-                self.clients[other] = self.replicas[seat % 2].client();
+            let number = u16::try_from(connection % 2).unwrap();
+            self.replicas[connection % 2] = self.world.replica(number);
+            for other in (0..CONNECTIONS).filter(|other| other % 2 == connection % 2) {
+                self.clients[other] = self.replicas[connection % 2].client();
             }
-            return Told::Done;
+            return Response::Done;
         }
-        let client = &mut self.clients[seat];
+        let client = &mut self.clients[connection];
         match step {
             Step::Login { user, password } => {
-                told(client.login(&user_name(user), &self::password(password)))
+                done(client.login(&user_name(user), &self::password(password)))
             }
-            Step::Logout => told(client.call(&Logout)),
-            Step::CreateUser { user, role } => told(client.call(&create(user, role))),
+            Step::Logout => done(client.call(&Logout)),
+            Step::CreateUser { user, role } => done(client.call(&create(user, role))),
             Step::DeleteUser { user } => {
-                told(client.call(&UserDelete { name: name(&user_name(user)) }))
+                done(client.call(&UserDelete { name: name(&user_name(user)) }))
             }
             Step::SetPassword { user, new } => {
                 let name = Some(name(&user_name(user)));
-                told(client.call(&UserChangePassword {
+                done(client.call(&UserChangePassword {
                     name,
                     current: None,
                     new: secret(&password(new)),
                 }))
             }
             Step::ChangeOwnPassword { current, new } => {
-                let (current, new) = (Some(secret(&password(current))), secret(&password(new)));
-                told(client.call(&UserChangePassword { name: None, current, new }))
+                let current = Some(secret(&password(current)));
+                let new = secret(&password(new));
+                done(client.call(&UserChangePassword { name: None, current, new }))
             }
             Step::MakeKey { label } => {
                 let request = generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &label_name(label));
-                told_of(client.call(&request), |made| Told::Key(made.id))
+                map_response(client.call(&request), |made| Response::Key(made.id))
             }
-            Step::DeleteKey { of, label } => {
-                told(client.call(&DeleteKey { key: model.key(of, label) }))
+            Step::DeleteKey { owner, label } => {
+                done(client.call(&DeleteKey { key: model.key(owner, label) }))
             }
-            Step::Sign { of, label } => told(sign(client, model.key(of, label))),
+            Step::Sign { owner, label } => done(sign(client, model.key(owner, label))),
             Step::FindKey { label } => {
                 let key = KeySelector::Label(label_name(label).parse().unwrap());
-                told_of(client.call(&FindKey { key }), |found| Told::Key(found.id))
+                map_response(client.call(&FindKey { key }), |found| Response::Key(found.id))
             }
-            Step::ListKeys => told_of(keys(client), Told::Keys),
+            Step::ListKeys => map_response(keys(client), Response::Keys),
             Step::ListUsers => {
                 let page = client.call(&UserList { after: None, limit: MAX_PAGE });
-                told_of(page, |page| {
-                    Told::Users(page.users.iter().map(|user| user.name.to_string()).collect())
+                map_response(page, |page| {
+                    Response::Users(page.users.iter().map(|user| user.name.to_string()).collect())
                 })
             }
             Step::Restart => unreachable!("above"),
@@ -353,7 +362,9 @@ impl Replicas {
 
     /// Checks that every replica gives every user the right keys at the end.
     fn agree_with(&self, model: &Model) {
-        for (user, account) in model.users.iter().filter(|(_, account)| account.wrong < LOCKS) {
+        for (user, account) in
+            model.users.iter().filter(|(_, account)| account.wrong < MAX_WRONG_PASSWORDS)
+        {
             for replica in &self.replicas {
                 let mut client = replica.client();
                 client.login(&user_name(*user), &password(account.password)).unwrap();
@@ -370,12 +381,12 @@ impl Replicas {
     }
 }
 
-fn told<T>(result: Result<T, Refusal>) -> Told {
-    told_of(result, |_| Told::Done)
+fn done<T>(result: Result<T, Refusal>) -> Response {
+    map_response(result, |_| Response::Done)
 }
 
-fn told_of<T>(result: Result<T, Refusal>, what: impl FnOnce(T) -> Told) -> Told {
-    result.map_or_else(|refusal| Told::Refused(refusal.code), what)
+fn map_response<T>(result: Result<T, Refusal>, what: impl FnOnce(T) -> Response) -> Response {
+    result.map_or_else(|refusal| Response::Refused(refusal.code), what)
 }
 
 fn keys(client: &mut Client) -> Result<BTreeSet<KeyId>, Refusal> {
@@ -388,7 +399,8 @@ fn sign(client: &mut Client, key: KeyId) -> Result<<Sign<'static> as Operation>:
 }
 
 fn create(user: u8, role: Role) -> UserCreate {
-    let (name, password) = (name(&user_name(user)), Some(secret(&password(0))));
+    let name = name(&user_name(user));
+    let password = Some(secret(&password(0)));
     UserCreate { idempotency_key: random_key(), name, role, password, peer_uid: None }
 }
 
@@ -408,17 +420,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn two_replicas_do_what_the_model_says(steps in vec((0..SEATS, step()), 1..80)) {
-        let (mut model, mut replicas) = (Model::new(), Replicas::new());
-        for (at, (seat, step)) in steps.into_iter().enumerate() {
+    fn two_replicas_do_what_the_model_says(steps in vec((0..CONNECTIONS, step()), 1..80)) {
+        let mut model = Model::new();
+        let mut replicas = Replicas::new();
+        for (at, (connection, step)) in steps.into_iter().enumerate() {
             replicas.follow();
-            let told = replicas.take(&model, seat, step);
-            let (made, told) = match (step, told) {
-                (Step::MakeKey { .. }, Told::Key(id)) => (Some(id), Told::Done),
-                (_, told) => (None, told),
+            let response = replicas.apply(&model, connection, step);
+            let (made, response) = match (step, response) {
+                (Step::MakeKey { .. }, Response::Key(id)) => (Some(id), Response::Done),
+                (_, response) => (None, response),
             };
-            let expected = model.take(seat, step, made).unwrap_or_else(Told::Refused);
-            prop_assert_eq!(told, expected, "step {}: {:?} at seat {}", at, step, seat);
+            let expected = model.apply(connection, step, made).unwrap_or_else(Response::Refused);
+            prop_assert_eq!(response, expected, "step {}: {:?} on connection {}", at, step, connection);
         }
         replicas.follow();
         replicas.agree_with(&model);

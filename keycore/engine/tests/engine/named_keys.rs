@@ -1,4 +1,4 @@
-//! Keys as programs find them: by ids and labels that they gave, and in lists of what has changed.
+//! Finding keys by application-assigned ids and labels, and listing changed keys.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use keycore_wire::{
 
 use crate::harness::{Client, Replica, World, generate, name, random_key};
 
-/// The records of given names, and those by which keys are found.
+/// The record kinds of given names and of their lookup index.
 const NAMES: [Kind; 2] = [Kind(19), Kind(20)];
 
 pub(crate) fn names(id: Option<&[u8]>, label: Option<&str>) -> GivenNames {
@@ -35,7 +35,8 @@ fn page(client: &mut Client, which: KeysWanted, after: Option<KeyId>, limit: u16
 
 /// Returns all keys of a list, in pages of `limit`.
 fn listed(client: &mut Client, which: &KeysWanted, limit: u16) -> Vec<NamedKey> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let page = page(client, which.clone(), after, limit);
         found.extend(page.keys);
@@ -54,18 +55,20 @@ fn make(client: &mut Client, label: &str) -> KeyId {
     client.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, label).id
 }
 
-/// Web, who has keys, and app, whom some are shared with.
+/// Returns clients for `web`, who owns keys, and `app`, with whom some are shared.
 fn two_users() -> (World, Replica, Client, Client) {
     let (world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let (web, app) = (replica.client_of("web"), replica.client_of("app"));
+    let web = replica.client_of("web");
+    let app = replica.client_of("app");
     (world, replica, web, app)
 }
 
 #[test]
-fn a_key_is_found_by_the_names_that_it_has_now_by_whoever_may_use_it() {
+fn a_key_is_found_by_its_current_names_by_all_its_users() {
     let (world, replica, mut web, mut app) = two_users();
-    let (one, two) = (make(&mut web, "one"), make(&mut web, "two"));
+    let one = make(&mut web, "one");
+    let two = make(&mut web, "two");
     web.call(&ShareKey { key: one, with: name("app") }).unwrap();
     // Without given names, a key is found by its own id and label.
     for client in [&mut web, &mut app] {
@@ -107,7 +110,7 @@ fn a_key_is_found_by_the_names_that_it_has_now_by_whoever_may_use_it() {
     for which in [with_id(&[2]), with_label("one"), KeysWanted::One(one), KeysWanted::All] {
         assert!(ids(&mut app, &which).is_empty(), "{which:?}");
     }
-    // Whoever gets a share of a named key finds it by its names.
+    // A user with whom a named key is shared finds it by its names.
     web.call(&ShareKey { key: two, with: name("app") }).unwrap();
     assert_eq!(ids(&mut app, &with_id(&[1])), [two]);
     for key in [one, two] {
@@ -139,7 +142,7 @@ fn the_successor_of_a_rotated_key_has_its_names() {
 }
 
 #[test]
-fn a_list_has_own_and_shared_keys_and_later_only_what_has_changed_of_them() {
+fn lists_include_shared_keys_and_can_be_limited_to_changes() {
     let (_world, _replica, mut web, mut app) = two_users();
     let mut all: Vec<_> = (0..12).map(|n| make(&mut web, &format!("w{n}"))).collect();
     let own = make(&mut app, "a0");
@@ -153,20 +156,26 @@ fn a_list_has_own_and_shared_keys_and_later_only_what_has_changed_of_them() {
         let found = listed(&mut app, &KeysWanted::All, limit);
         assert!(found.iter().map(|key| &key.info.id).eq(&expected));
         assert!(found.iter().all(|key| !key.spki.is_empty()));
-        let is_told = |key: &NamedKey| key.info.attributes.has(Attribute::Token);
-        assert_eq!(found.iter().filter(|key| is_told(key)).count(), 1, "of shared keys less");
+        let shows_token_attribute = |key: &NamedKey| key.info.attributes.has(Attribute::Token);
+        assert_eq!(
+            found.iter().filter(|key| shows_token_attribute(key)).count(),
+            1,
+            "shared keys hide this attribute"
+        );
     }
     let first = page(&mut app, KeysWanted::All, None, 4);
     assert_eq!((first.more, first.total), (true, 10));
 
-    // What others do with their own keys is no change; what they do with shared ones is.
+    // Changes to another user's keys are listed only if those keys are shared.
     let label = |label: &str| AttributeChange::Label(label.parse().unwrap());
     web.call(&SetAttribute { key: all[0], change: label("private") }).unwrap();
     web.call(&SetAttribute { key: shared[5], change: label("renamed") }).unwrap();
     app.call(&SetGivenNames { key: own, names: names(Some(b"x"), None) }).unwrap();
     web.call(&SetGivenNames { key: shared[1], names: names(None, Some("x")) }).unwrap();
     web.call(&ShareKey { key: all[1], with: name("app") }).unwrap();
-    let (mut seen, mut since, mut after) = (Vec::new(), first.revision, None);
+    let mut seen = Vec::new();
+    let mut since = first.revision;
+    let mut after = None;
     loop {
         let page = page(&mut app, KeysWanted::ChangedSince(since), after, 1);
         assert_eq!(page.total, 11);
@@ -198,16 +207,17 @@ fn a_page_of_keys_ends_before_a_reply_grows_too_long() {
 }
 
 #[test]
-fn a_key_of_a_session_is_found_by_it_alone_until_it_is_made_permanent() {
+fn a_session_key_is_private_to_its_session_until_made_permanent() {
     let (world, replica) = World::active();
-    let (mut web, mut other) = (replica.client_of("web"), replica.client_of("web"));
-    let asked = |label: &str| {
-        let mut asked = generate(KeyAlgorithm::P256, Attributes::SIGN, label);
-        asked.template.attributes = asked.template.attributes.set(Attribute::Token, false);
-        asked
+    let mut web = replica.client_of("web");
+    let mut other = replica.client_of("web");
+    let request = |label: &str| {
+        let mut request = generate(KeyAlgorithm::P256, Attributes::SIGN, label);
+        request.template.attributes = request.template.attributes.set(Attribute::Token, false);
+        request
     };
-    let key = web.call(&asked("temporary")).unwrap().id;
-    let ends = web.call(&asked("ends")).unwrap().id;
+    let key = web.call(&request("temporary")).unwrap().id;
+    let ends = web.call(&request("ends")).unwrap().id;
     for key in [key, ends] {
         web.call(&SetGivenNames { key, names: names(Some(b"alias"), None) }).unwrap();
     }

@@ -25,9 +25,10 @@ fn page(client: &mut Client, which: ObjectsWanted, after: Option<ObjectId>) -> O
     client.call(&ListObjects { which, after, limit: 256 }).unwrap()
 }
 
-/// Returns all objects of the user that a list has, in pages of `limit`.
+/// Returns all matching objects of the user, fetched in pages of `limit`.
 pub(crate) fn listed(client: &mut Client, which: &ObjectsWanted, limit: u16) -> Vec<ObjectInfo> {
-    let (mut found, mut after) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut after = None;
     loop {
         let page = client.call(&ListObjects { which: which.clone(), after, limit }).unwrap();
         found.extend(page.objects);
@@ -50,7 +51,8 @@ fn with_label(label: &str) -> ObjectsWanted {
 fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_replaced() {
     let (world, here) = World::active();
     let there = world.replica(1);
-    let (mut web, mut elsewhere) = (here.client_of("web"), there.client_of("web"));
+    let mut web = here.client_of("web");
+    let mut elsewhere = there.client_of("web");
     let mut made: Vec<_> =
         (0..40).map(|n| web.call(&certificate(&[n % 2], "CA", &[n; 100])).unwrap()).collect();
     made.sort_by_key(|object| object.id);
@@ -71,7 +73,7 @@ fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_re
         assert_eq!(listed(&mut web, &by, 9), core::slice::from_ref(&replaced));
     }
     assert_eq!(listed(&mut web, &with_label("CA"), 256).len(), 39);
-    // The other program has seen the version before, and would undo the change.
+    // A client that still has the previous version would undo the change.
     assert_eq!(web.refused(&replace), RefusalCode::ChangedMeanwhile);
     let mut data = ReplaceObject { expected: replaced.version, ..replace };
     data.content.class = ObjectClass::Data;
@@ -132,7 +134,9 @@ fn a_list_of_changes_continues_while_objects_change() {
         let which = ObjectsWanted::ChangedSince(since);
         web.call(&ListObjects { which, after, limit: 2 }).unwrap()
     };
-    let (mut seen, mut after, mut since) = (Vec::new(), None, start);
+    let mut seen = Vec::new();
+    let mut after = None;
+    let mut since = start;
     loop {
         let page = ask(&mut web, since, after);
         seen.extend(page.objects.iter().map(|object| object.id));
@@ -141,7 +145,7 @@ fn a_list_of_changes_continues_while_objects_change() {
             break;
         }
         if seen.len() == 2 {
-            // The object after which the next page begins changes again, and another one does.
+            // Change the object at the page cursor again, and one more.
             expected.extend([3, 7].map(|n| change(&mut web, n)));
         }
     }
@@ -174,7 +178,8 @@ fn the_longest_object_fits_and_a_page_ends_before_a_reply_grows_too_long() {
 #[test]
 fn a_user_who_owns_objects_stays_until_they_are_deleted() {
     let (_world, replica) = World::active();
-    let (mut root, mut web) = (replica.client_of("root"), replica.client_of("web"));
+    let mut root = replica.client_of("root");
+    let mut web = replica.client_of("web");
     for n in 0..70 {
         web.call(&certificate(&[n], "", b"der")).unwrap();
     }
@@ -182,7 +187,7 @@ fn a_user_who_owns_objects_stays_until_they_are_deleted() {
     assert_eq!(root.refused(&delete), RefusalCode::OwnsKeys);
     assert_eq!(root.call(&ZeroizeKeys { user: name("web") }).unwrap().keys, 0);
     assert_eq!(page(&mut web, ObjectsWanted::All, None).total, 0);
-    let told = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
-    assert!(told.contains(&"0 keys and 70 objects".to_owned()), "{told:?}");
+    let recorded = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
+    assert!(recorded.contains(&"0 keys and 70 objects".to_owned()), "{recorded:?}");
     root.call(&delete).unwrap();
 }

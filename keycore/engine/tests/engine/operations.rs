@@ -1,5 +1,5 @@
-//! What keys do besides handshakes. Another implementation or the inverse operation checks every
-//! mechanism, with the attributes that it needs.
+//! Key operations other than TLS handshakes. Each mechanism is checked against another
+//! implementation or the inverse operation, along with its required attributes.
 
 use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1, UnparsedPublicKey};
 use keycore_wire::{
@@ -89,8 +89,8 @@ fn rsa_pss_signatures_verify_whatever_the_length_of_their_salt() {
         let mut signature =
             private.sign_with_rng(&mut rsa::rand_core::OsRng, padding, &hashed).unwrap();
         let verify = |data: &'static [u8], signature: &[u8], web: &mut Client| {
-            let (signer, mechanism) =
-                (Signer::PublicKey(public.as_bytes()), SignMechanism::RsaPss(Hash::Sha256));
+            let signer = Signer::PublicKey(public.as_bytes());
+            let mechanism = SignMechanism::RsaPss(Hash::Sha256);
             web.call(&VerifyData { signer, mechanism, prehashed: false, data, signature })
                 .map_err(|refusal| refusal.code)
         };
@@ -107,7 +107,7 @@ fn rsa_pss_signatures_verify_whatever_the_length_of_their_salt() {
 }
 
 #[test]
-fn what_is_from_before_a_rotation_names_the_old_key() {
+fn decrypting_with_a_successor_key_hints_at_the_old_key() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "data");
@@ -172,7 +172,7 @@ fn rsa_signatures_are_accepted_by_another_implementation() {
 }
 
 #[test]
-fn ecdsa_takes_every_hash_on_every_curve() {
+fn ecdsa_accepts_every_hash_on_every_curve() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let p256 = make(&mut web, KeyAlgorithm::P256, Attributes::SIGN, "p256");
@@ -226,7 +226,7 @@ fn ed25519_and_ml_dsa_sign_messages_only() {
 }
 
 #[test]
-fn codes_are_those_of_the_standards() {
+fn macs_match_the_rfc_test_vectors() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     // RFC 4231, test case 2; RFC 4493, example 2.
@@ -272,7 +272,7 @@ fn codes_are_those_of_the_standards() {
 }
 
 #[test]
-fn what_is_encrypted_decrypts_and_what_was_changed_does_not() {
+fn ciphertexts_round_trip_and_tampering_is_detected() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let rsa = make(&mut web, KeyAlgorithm::Rsa2048, Attributes::ENCRYPT, "rsa");
@@ -295,7 +295,8 @@ fn what_is_encrypted_decrypts_and_what_was_changed_does_not() {
     for (key, mechanism) in cases {
         let data = &[5; 48];
         let mut encrypt = || web.call(&Encrypt { key, mechanism, iv: &[], data }).unwrap();
-        let (first, second) = (encrypt(), encrypt());
+        let first = encrypt();
+        let second = encrypt();
         assert_eq!(first == second, mechanism == CipherMechanism::AesEcb, "{mechanism}");
         let decrypt = Decrypt { key, mechanism, iv: &first.iv, data: &first.bytes };
         assert_eq!(web.call(&decrypt).unwrap().bytes.expose(), data, "{mechanism}");
@@ -327,10 +328,11 @@ fn a_gcm_nonce_is_never_the_callers_and_never_the_same() {
 }
 
 #[test]
-fn pkcs1_decryption_takes_its_attribute_and_tells_nothing_of_the_padding() {
+fn pkcs1_decryption_needs_its_attribute_and_hides_padding_errors() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let (mechanism, iv) = (CipherMechanism::RsaPkcs1, &[][..]);
+    let mechanism = CipherMechanism::RsaPkcs1;
+    let iv = &[][..];
     let without = make(&mut web, KeyAlgorithm::Rsa2048, Attributes::ENCRYPT, "without");
     let refused = Decrypt { key: without, mechanism, iv, data: &[1; 256] };
     assert_eq!(web.refused(&refused), RefusalCode::KeyNotSuitable);
@@ -344,7 +346,8 @@ fn pkcs1_decryption_takes_its_attribute_and_tells_nothing_of_the_padding() {
     for changed in 0..20 {
         let mut wrong = encrypted.clone();
         wrong[255] ^= changed + 1;
-        let (first, again) = (decrypt(&wrong), decrypt(&wrong));
+        let first = decrypt(&wrong);
+        let again = decrypt(&wrong);
         assert_eq!(
             first.expose(),
             again.expose(),
@@ -365,7 +368,8 @@ fn both_sides_derive_the_same_key() {
     {
         let ours = make(&mut web, algorithm, Attributes::DERIVE, &format!("ours-{n}"));
         let theirs = make(&mut web, algorithm, Attributes::DERIVE, &format!("theirs-{n}"));
-        let (our_public, their_public) = (spki(&mut web, ours), spki(&mut web, theirs));
+        let our_public = spki(&mut web, ours);
+        let their_public = spki(&mut web, theirs);
         for (kdf, raw) in [("raw", true), ("x963", false)] {
             let mut codes = vec![];
             for (side, key, peer) in
@@ -383,7 +387,7 @@ fn both_sides_derive_the_same_key() {
                     template: template(&format!("{kdf}-{side}-{n}"), Attributes::SIGN),
                 };
                 let derived = web.call(&derive).unwrap();
-                assert!(!derived.attributes.has(Attribute::Local), "its maker may know it");
+                assert!(!derived.attributes.has(Attribute::Local), "its creator may know it");
                 let mechanism = SignMechanism::Hmac(Hash::Sha256);
                 let code = SignData { key: derived.id, mechanism, prehashed: false, data: MESSAGE };
                 codes.push(web.call(&code).unwrap().bytes);
@@ -401,7 +405,7 @@ fn both_sides_derive_the_same_key() {
 }
 
 #[test]
-fn wrapped_keys_come_back_and_do_what_they_did() {
+fn wrapped_keys_round_trip() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let aes = make(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "aes");
@@ -459,7 +463,7 @@ fn wrapped_keys_come_back_and_do_what_they_did() {
 }
 
 #[test]
-fn every_use_takes_its_attribute() {
+fn every_operation_needs_its_attribute() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let sign = make(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "sign");
@@ -467,7 +471,8 @@ fn every_use_takes_its_attribute() {
     let wrap = make(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "wrap");
     let derive = make(&mut web, KeyAlgorithm::Aes256, Attributes::DERIVE, "derive");
     let suits = |code| code != RefusalCode::KeyNotSuitable;
-    let (iv, data) = (&[0; 16][..], &[0; 16][..]);
+    let iv = &[0; 16][..];
+    let data = &[0; 16][..];
     for key in [sign, encrypt, wrap, derive] {
         let mechanism = SignMechanism::AesCmac;
         let made = web.call(&SignData { key, mechanism, prehashed: false, data });
@@ -520,16 +525,20 @@ fn every_use_takes_its_attribute() {
 }
 
 #[test]
-fn one_half_of_a_purpose_is_not_the_other() {
+fn an_attribute_does_not_allow_the_inverse_operation() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let (iv, data) = (&[0; 16][..], &[0; 16][..]);
+    let iv = &[0; 16][..];
+    let data = &[0; 16][..];
     let mut one = |usage: Attribute| {
         make(&mut web, KeyAlgorithm::Aes256, Attributes::of(&[usage]), usage.name())
     };
-    let (sign, verify) = (one(Attribute::Sign), one(Attribute::Verify));
-    let (encrypt, decrypt) = (one(Attribute::Encrypt), one(Attribute::Decrypt));
-    let (wrap, unwrap) = (one(Attribute::Wrap), one(Attribute::Unwrap));
+    let sign = one(Attribute::Sign);
+    let verify = one(Attribute::Verify);
+    let encrypt = one(Attribute::Encrypt);
+    let decrypt = one(Attribute::Decrypt);
+    let wrap = one(Attribute::Wrap);
+    let unwrap = one(Attribute::Unwrap);
     let target = make(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "target");
 
     let mechanism = SignMechanism::AesCmac;

@@ -1,5 +1,4 @@
-//! What an engine does, and leaves alone, because other machines share its store: their clocks
-//! differ, and a commit has to fit the shared store.
+//! Engine behaviour when other machines share the store: clock skew, and limits on commit size.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -19,19 +18,19 @@ use keycore_wire::{
 use crate::harness::{Replica, World, generate, name, random_key, secret};
 use crate::objects::certificate;
 
-/// What an engine is told of the machines, and the largest commit that it made.
+/// A fake link that reports configured machines, and records the largest commit.
 #[derive(Clone, Default)]
-struct Others(Arc<Mutex<State>>);
+struct FakeLink(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     machines: Vec<Seen>,
-    most_changes: usize,
-    most_bytes: usize,
+    max_changes: usize,
+    max_bytes: usize,
 }
 
-impl Others {
-    /// Sets what is known of a machine: how far its clock is ahead, and what it has applied.
+impl FakeLink {
+    /// Sets a machine's clock offset, applied revision and time since its last heartbeat.
     fn set(&self, number: u16, ahead_millis: i64, applied: Revision, silent_millis: u64) {
         let id = CommitId([0; 16]);
         let machine = Machine {
@@ -54,7 +53,7 @@ impl Others {
     }
 }
 
-impl Link for Others {
+impl Link for FakeLink {
     fn commit(&self, _commit: &Commit) -> CommitOutcome {
         CommitOutcome::Unreachable
     }
@@ -63,7 +62,7 @@ impl Link for Others {
         true
     }
 
-    /// Later than any time here, so the engine is always in touch.
+    /// Later than any time in these tests, so the engine is never cut off.
     fn contact(&self) -> Option<Duration> {
         Some(Duration::from_hours(1_000_000))
     }
@@ -82,8 +81,8 @@ impl Link for Others {
     }
 }
 
-/// The store of a test, with other machines beside it.
-struct Beside(Box<dyn Store>, Others);
+/// A store wrapper that reports other machines.
+struct Beside(Box<dyn Store>, FakeLink);
 
 impl Store for Beside {
     fn revision(&mut self) -> Result<Revision, StoreError> {
@@ -141,8 +140,8 @@ impl Store for Beside {
             Change::Delete { .. } => 0,
         };
         let mut state = self.1.0.lock().unwrap();
-        state.most_changes = state.most_changes.max(changes.len());
-        state.most_bytes = state.most_bytes.max(changes.iter().map(sealed).sum());
+        state.max_changes = state.max_changes.max(changes.len());
+        state.max_bytes = state.max_bytes.max(changes.iter().map(sealed).sum());
         drop(state);
         self.0.commit(base, changes)
     }
@@ -151,8 +150,8 @@ impl Store for Beside {
         self.0.erase()
     }
 
-    fn purge(&mut self, patience: Duration) -> Result<bool, StoreError> {
-        self.0.purge(patience)
+    fn purge(&mut self, timeout: Duration) -> Result<bool, StoreError> {
+        self.0.purge(timeout)
     }
 
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
@@ -164,12 +163,12 @@ impl Store for Beside {
     }
 }
 
-/// The first replica of machine 1, which knows of others, and one of machine 0.
-fn two() -> (World, Replica, Replica, Others) {
+/// Returns a replica of machine 0, and the first replica of machine 1, which has the fake link.
+fn two_machines() -> (World, Replica, Replica, FakeLink) {
     let (world, first) = World::active();
-    let others = Others::default();
-    let second = world.open(Box::new(Beside(world.store(), others.clone())), 64, 7).unwrap();
-    (world, first, second, others)
+    let link = FakeLink::default();
+    let second = world.open(Box::new(Beside(world.store(), link.clone())), 64, 7).unwrap();
+    (world, first, second, link)
 }
 
 fn ahead(now: Now, by: Duration) -> Now {
@@ -177,9 +176,9 @@ fn ahead(now: Now, by: Duration) -> Now {
 }
 
 #[test]
-fn a_machine_ahead_leaves_the_new_wrapping_key_until_all_have_it() {
-    let (world, first, second, others) = two();
-    others.set(0, -20_000, Revision(0), 0);
+fn a_machine_that_is_ahead_keeps_the_new_wrapping_key_until_all_have_it() {
+    let (world, first, second, link) = two_machines();
+    link.set(0, -20_000, Revision(0), 0);
     let mut root = second.client_of("root");
     let secret = Some(secret("correct horse battery staple"));
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
@@ -191,18 +190,18 @@ fn a_machine_ahead_leaves_the_new_wrapping_key_until_all_have_it() {
     is_there("its clock is 20 s ahead, and no second has passed");
     world.pass(Duration::from_secs(11));
     is_there("machine 0 has not applied it");
-    // Machine 0 was slow, and goes on without the new secret.
+    // Machine 0 catches up late, and keeps running without the new secret.
     first.follow();
     first.client_of("web").call(&Random { length: 1 }).unwrap();
-    others.set(0, -20_000, changed, 0);
+    link.set(0, -20_000, changed, 0);
     second.engine.tidy(second.now()).unwrap();
     root.call(&RotateClusterKey).unwrap();
 }
 
 #[test]
 fn a_machine_that_is_gone_does_not_keep_the_new_wrapping_key_in_the_store() {
-    let (world, _first, second, others) = two();
-    others.set(2, 0, Revision(0), 60_000);
+    let (world, _first, second, link) = two_machines();
+    link.set(2, 0, Revision(0), 60_000);
     let mut root = second.client_of("root");
     let secret = Some(secret("correct horse battery staple"));
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
@@ -214,7 +213,7 @@ fn a_machine_that_is_gone_does_not_keep_the_new_wrapping_key_in_the_store() {
 
 #[test]
 fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
-    let (world, _first, second, others) = two();
+    let (world, _first, second, link) = two_machines();
     let mut web = second.client_of("web");
     let old = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
     web.call(&RotateKey { idempotency_key: random_key(), key: old, grace_secs: 8 }).unwrap();
@@ -223,32 +222,32 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
         let keys = web.call(&ListKeys { after: None, limit: 9 }).unwrap().keys;
         keys.iter().any(|info| info.id == key)
     };
-    let troubles = || {
-        let troubles = second.client().call(&EngineHealth).unwrap().troubles;
-        troubles.into_iter().map(|trouble| trouble.code).collect::<Vec<_>>()
+    let problems = || {
+        let problems = second.client().call(&EngineHealth).unwrap().troubles;
+        problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>()
     };
     // Its own entry and a silent machine don't count.
-    others.set(1, 0, Revision(0), 0);
-    others.set(3, 0, Revision(0), 60_000);
-    others.set(0, -40_000, Revision(0), 0);
-    others.set(2, -41_000, Revision(0), 0);
-    let said = second.engine.tidy(second.now()).unwrap_err();
-    assert!(said.contains("clock is 40 s ahead of most others"), "{said}");
+    link.set(1, 0, Revision(0), 0);
+    link.set(3, 0, Revision(0), 60_000);
+    link.set(0, -40_000, Revision(0), 0);
+    link.set(2, -41_000, Revision(0), 0);
+    let error = second.engine.tidy(second.now()).unwrap_err();
+    assert!(error.contains("clock is 40 s ahead of most others"), "{error}");
     assert!(is_there(old));
-    assert_eq!(troubles(), [RefusalCode::ClockOff]);
+    assert_eq!(problems(), [RefusalCode::ClockOff]);
     // Only one of two others differs: that one is wrong.
-    others.set(2, 29_000, Revision(0), 0);
+    link.set(2, 29_000, Revision(0), 0);
     second.engine.tidy(second.now()).unwrap();
     assert!(!is_there(old));
-    assert_eq!(troubles(), []);
+    assert_eq!(problems(), []);
 }
 
 #[test]
 fn a_machine_whose_clock_is_off_sets_no_deletion_date() {
-    let (_world, _first, second, others) = two();
+    let (_world, _first, second, link) = two_machines();
     let mut web = second.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
-    others.set(0, 172_800_000, Revision(0), 0);
+    link.set(0, 172_800_000, Revision(0), 0);
     let rotation = RotateKey { idempotency_key: random_key(), key, grace_secs: 86_400 };
     assert_eq!(web.refused(&rotation), RefusalCode::ClockOff);
     let change = StateChange::ScheduleDeletion { after_secs: 86_400 };
@@ -264,10 +263,10 @@ fn a_date_from_a_machine_that_turns_out_to_be_behind_is_postponed() {
     web.call(&RotateKey { idempotency_key: random_key(), key, grace_secs: 86_400 }).unwrap();
     // Machine 1 starts later, and has the right time.
     world.set_ahead(Duration::from_hours(48));
-    let others = Others::default();
-    others.set(0, -172_800_000, Revision(0), 0);
-    others.set(2, 0, Revision(0), 0);
-    let second = world.open(Box::new(Beside(world.store(), others.clone())), 64, 7).unwrap();
+    let link = FakeLink::default();
+    link.set(0, -172_800_000, Revision(0), 0);
+    link.set(2, 0, Revision(0), 0);
+    let second = world.open(Box::new(Beside(world.store(), link.clone())), 64, 7).unwrap();
     let exists_after = |hours| {
         world.pass(Duration::from_hours(hours));
         second.engine.tidy(second.now()).unwrap();
@@ -275,14 +274,14 @@ fn a_date_from_a_machine_that_turns_out_to_be_behind_is_postponed() {
         keys.iter().any(|info| info.id == key)
     };
     assert!(exists_after(0));
-    others.set(0, 0, Revision(0), 0);
+    link.set(0, 0, Revision(0), 0);
     assert!(exists_after(23));
     assert!(!exists_after(1));
 }
 
 #[test]
 fn the_first_machine_is_forgotten_with_its_uids() {
-    let (_world, first, second, _others) = two();
+    let (_world, first, second, _others) = two_machines();
     let set = UserSetPeerUid { name: name("web"), peer_uid: Some(990) };
     first.client_of("root").call(&set).unwrap();
     second.follow();
@@ -294,11 +293,11 @@ fn the_first_machine_is_forgotten_with_its_uids() {
 
 #[test]
 fn a_machine_that_is_forgotten_leaves_no_uid() {
-    let (world, _first, second, others) = two();
+    let (world, _first, second, link) = two_machines();
     let third = world.replica(128);
     let set = UserSetPeerUid { name: name("web"), peer_uid: Some(990) };
     third.client_of("root").call(&set).unwrap();
-    others.set(2, 0, Revision(0), 60_000);
+    link.set(2, 0, Revision(0), 60_000);
     let mut root = second.client_of("root");
     root.call(&set).unwrap();
     root.call(&ForgetMachine { machine: 2 }).unwrap();
@@ -309,11 +308,11 @@ fn a_machine_that_is_forgotten_leaves_no_uid() {
     assert_eq!((uid(&third), uid(&second)), (None, Some(990)));
 }
 
-/// A shared store takes 9,000 changes and 8 MiB, with each record twice.
+/// A commit to a shared store is limited to 9,000 changes and 8 MiB, and each record counts twice.
 #[test]
-fn keys_of_many_users_are_deleted_in_commits_that_a_shared_store_takes() {
+fn widely_shared_keys_are_deleted_within_the_commit_limit() {
     const KEYS: usize = 70;
-    let (_world, _first, second, others) = two();
+    let (_world, _first, second, link) = two_machines();
     let mut root = second.client_of("root");
     let users: Vec<_> = (0..20).map(|n| format!("user-{n}")).collect();
     for user in &users {
@@ -330,20 +329,23 @@ fn keys_of_many_users_are_deleted_in_commits_that_a_shared_store_takes() {
     }
     assert_eq!(root.call(&ZeroizeKeys { user: name("web") }).unwrap().keys, KEYS as u64);
     assert!(web.call(&ListKeys { after: None, limit: 9 }).unwrap().keys.is_empty());
-    let most = others.0.lock().unwrap().most_changes;
-    assert!((900..1_400).contains(&most), "{most} changes in one commit");
+    let largest = link.0.lock().unwrap().max_changes;
+    assert!((900..1_400).contains(&largest), "{largest} changes in one commit");
 }
 
 #[test]
-fn large_records_are_sealed_again_in_commits_that_a_shared_store_takes() {
-    let (_world, _first, second, others) = two();
+fn large_records_are_resealed_within_the_commit_limit() {
+    let (_world, _first, second, link) = two_machines();
     let mut web = second.client_of("web");
     for n in 0..200 {
         web.call(&certificate(&[n], "CA", &[n; MAX_OBJECT - 100])).unwrap();
     }
     second.client_of("root").call(&RotateClusterKey).unwrap();
-    others.0.lock().unwrap().most_bytes = 0;
+    link.0.lock().unwrap().max_bytes = 0;
     while second.engine.reseal(second.now()).unwrap() != Resealed::Complete {}
-    let most = others.0.lock().unwrap().most_bytes;
-    assert!((1 << 19..(1 << 20) + 2 * MAX_OBJECT).contains(&most), "{most} bytes in one commit");
+    let largest = link.0.lock().unwrap().max_bytes;
+    assert!(
+        (1 << 19..(1 << 20) + 2 * MAX_OBJECT).contains(&largest),
+        "{largest} bytes in one commit"
+    );
 }

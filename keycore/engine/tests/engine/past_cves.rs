@@ -1,5 +1,4 @@
-//! Mistakes that others have made, and that no other test is about. The list is in
-//! `docs/past-cves.md`.
+//! Vulnerabilities of other products that no other test covers. See `docs/past-cves.md`.
 
 use data_encoding::HEXLOWER;
 use keycore_wire::{
@@ -9,8 +8,8 @@ use keycore_wire::{
 
 use crate::harness::{World, random_key};
 
-/// A P-256 key whose parameters are written out rather than named, by
-/// `openssl ecparam -param_enc explicit`: PKCS#8, and SubjectPublicKeyInfo.
+/// A P-256 key with explicit curve parameters (`openssl ecparam -param_enc explicit`), as PKCS#8
+/// and as SubjectPublicKeyInfo.
 const EXPLICIT_PKCS8: &str = concat!(
     "308201790201003082010306072a8648ce3d02013081f7020101302c06072a8648ce3d0101022100ffffffff00000001",
     "000000000000000000000000ffffffffffffffffffffffff305b0420ffffffff00000001000000000000000000000000",
@@ -38,7 +37,7 @@ fn template(label: &str) -> KeyTemplate {
 /// CVE-2022-21449, "psychic signatures": signatures with r = s = 0, or with other impossible
 /// values, were valid for any message.
 #[test]
-fn signatures_of_zeros_are_none() {
+fn zero_ecdsa_signatures_are_rejected() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     for (algorithm, half) in [
@@ -52,7 +51,8 @@ fn signatures_of_zeros_are_none() {
         let key = web.call(&generate).unwrap().id;
         let spki = web.call(&PublicKey { key: KeySelector::Id(key) }).unwrap().spki;
         let fixed = EcdsaEncoding::Fixed;
-        let (mut zero_and_one, mut one_and_zero) = (vec![0; 2 * half], vec![0; 2 * half]);
+        let mut zero_and_one = vec![0; 2 * half];
+        let mut one_and_zero = vec![0; 2 * half];
         zero_and_one[2 * half - 1] = 1;
         one_and_zero[half - 1] = 1;
         let der = |content: &[u8]| [&[0x30, content.len().to_le_bytes()[0]], content].concat();
@@ -68,7 +68,8 @@ fn signatures_of_zeros_are_none() {
         ] {
             let mechanism = SignMechanism::Ecdsa(Hash::Sha256, encoding);
             for signer in [Signer::Key(key), Signer::PublicKey(&spki)] {
-                let (data, signature) = (&b"any message"[..], &signature[..]);
+                let data = &b"any message"[..];
+                let signature = &signature[..];
                 let verify = VerifyData { signer, mechanism, prehashed: false, data, signature };
                 assert_eq!(
                     web.refused(&verify),
@@ -80,10 +81,9 @@ fn signatures_of_zeros_are_none() {
     }
 }
 
-/// CVE-2020-0601, "CurveBall": an attacker who may write out the curve's parameters can choose the
-/// generator.
+/// CVE-2020-0601, "CurveBall": explicit curve parameters let an attacker choose the generator.
 #[test]
-fn curves_are_named_and_never_written_out() {
+fn explicit_curve_parameters_are_rejected() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let pkcs8 = HEXLOWER.decode(EXPLICIT_PKCS8.as_bytes()).unwrap();

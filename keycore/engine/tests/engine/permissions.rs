@@ -80,13 +80,16 @@ fn requests() -> BTreeMap<String, Vec<u8>> {
     requests.insert("SetAttribute, trusted".to_owned(), body);
     let service = requests.remove("QuorumPropose").unwrap();
     requests.insert("QuorumPropose, a service's".to_owned(), service);
-    let (mut inner, mut body) = (Vec::new(), Vec::new());
+    let mut inner = Vec::new();
+    let mut body = Vec::new();
     encode_request(&DeleteKey { key: KeyId([1; 16]) }, &mut inner).unwrap();
     encode_request(&QuorumPropose { operation: Secret::new(inner) }, &mut body).unwrap();
     requests.insert("QuorumPropose, a key's".to_owned(), body);
     let approval = requests.remove("UserRegisterKey").unwrap();
     requests.insert("UserRegisterKey, for approvals".to_owned(), approval);
-    let (purpose, proof, current) = (KeyPurpose::SecondFactor, Vec::new(), Some(secret(PASSWORD)));
+    let purpose = KeyPurpose::SecondFactor;
+    let proof = Vec::new();
+    let current = Some(secret(PASSWORD));
     let mut body = Vec::new();
     encode_request(&UserRegisterKey { purpose, spki: vec![0x30, 0x00], proof, current }, &mut body)
         .unwrap();
@@ -106,7 +109,7 @@ fn answers(operation: &str, body: &[u8]) -> [bool; 5] {
     let mut nobody = match operation {
         "InitializeCluster" | "InitializeBy" | "BackupRestore" => initialized.client(),
         "UnsealCluster" => sealed.client(),
-        "Hello" => active.stranger(),
+        "Hello" => active.raw_client(),
         _ => active.client(),
     };
     let nobody_may = may(&mut nobody, body);
@@ -142,16 +145,19 @@ fn may(client: &mut Client, body: &[u8]) -> bool {
 
 #[test]
 fn every_cell_is_what_a_live_engine_answers() {
-    let (documented, requests) = (documented(), requests());
+    let documented = documented();
+    let requests = requests();
     let missing: Vec<_> = requests.keys().filter(|row| !documented.contains_key(*row)).collect();
     assert!(missing.is_empty(), "docs/permissions.md has no row for {missing:?}");
     let mut wrong = Vec::new();
     for (row, cells) in &documented {
         let body = requests.get(row).unwrap_or_else(|| panic!("{row} is no operation"));
         let answers = answers(row, body);
-        for ((column, said), answered) in COLUMNS.iter().zip(cells).zip(answers) {
-            if *said != answered {
-                wrong.push(format!("{row} by {column}: documented {said}, answered {answered}"));
+        for ((column, documented_answer), answered) in COLUMNS.iter().zip(cells).zip(answers) {
+            if *documented_answer != answered {
+                wrong.push(format!(
+                    "{row} by {column}: documented {documented_answer}, answered {answered}"
+                ));
             }
         }
     }
@@ -163,7 +169,7 @@ fn every_cell_is_what_a_live_engine_answers() {
 fn the_pre_officer_is_gone_once_there_is_an_admin() {
     let world = World::new();
     let replica = world.replica(0);
-    let mut client = replica.stranger();
+    let mut client = replica.raw_client();
     client.call(&Hello::new("test")).unwrap();
     client.call(&InitializeCluster).unwrap();
     let activate = |admin| ActivateCluster { admin: name(admin), password: secret(PASSWORD) };

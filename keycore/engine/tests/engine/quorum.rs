@@ -1,4 +1,5 @@
-//! M of N, and the second factor: what needs approvals, whose approvals count, and for how long.
+//! Quorums and the second factor: which operations need approvals, whose approvals count, and for
+//! how long.
 
 use std::time::Duration;
 
@@ -83,7 +84,8 @@ struct Committee {
 impl Committee {
     fn new() -> Self {
         let (world, replica) = World::active();
-        let (alice, bob) = (OwnKey::p256(), OwnKey::Ed25519(Ed25519KeyPair::generate().unwrap()));
+        let alice = OwnKey::p256();
+        let bob = OwnKey::Ed25519(Ed25519KeyPair::generate().unwrap());
         let mut root = replica.client_of("root");
         for (user, key) in [("alice", &alice), ("bob", &bob)] {
             root.create_user(user, Role::Admin).unwrap();
@@ -92,7 +94,7 @@ impl Committee {
         Self { world, replica, alice, bob }
     }
 
-    /// Returns such a cluster in which the service needs `value` approvals.
+    /// Returns such a cluster in which `service` needs `value` approvals.
     fn needing(service: QuorumService, value: u8) -> Self {
         let committee = Self::new();
         committee.replica.client_of("root").call(&QuorumSetValue { service, value }).unwrap();
@@ -139,7 +141,7 @@ const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
 
 /// Each operation of an admin, and the service whose value it needs.
 #[test]
-fn what_needs_approvals_is_what_the_table_says() {
+fn admin_operations_need_approvals_as_documented() {
     type Send = fn(&mut Client) -> Result<(), Refusal>;
     const USER: Option<QuorumService> = Some(QuorumService::User);
     const QUORUM: Option<QuorumService> = Some(QuorumService::Quorum);
@@ -147,11 +149,13 @@ fn what_needs_approvals_is_what_the_table_says() {
         ("UserCreate", USER, |c| c.call(&create("carol", random_key())).map(|_| ())),
         ("UserDelete", USER, |c| c.call(&delete("nobody")).map(|_| ())),
         ("UserChangePassword, another's", USER, |c| {
-            let (name, new) = (Some(name("nobody")), secret("another password"));
+            let name = Some(name("nobody"));
+            let new = secret("another password");
             c.call(&UserChangePassword { name, current: None, new }).map(|_| ())
         }),
         ("UserChangePassword, own", None, |c| {
-            let (current, new) = (Some(secret("wrong one")), secret("another password"));
+            let current = Some(secret("wrong one"));
+            let new = secret("another password");
             c.call(&UserChangePassword { name: None, current, new }).map(|_| ())
         }),
         ("UserSetPeerUid", USER, |c| {
@@ -207,7 +211,7 @@ fn what_needs_approvals_is_what_the_table_says() {
 }
 
 #[test]
-fn approvers_read_what_will_unseal_the_cluster_and_not_the_secret() {
+fn proposals_show_the_unseal_method_but_not_the_secret() {
     let committee = Committee::needing(QuorumService::Cluster, 2);
     let mut root = committee.replica.client_of("root");
     let change = |words: &str| ChangeUnseal {
@@ -266,7 +270,7 @@ fn an_approved_operation_is_done_once_with_its_own_arguments() {
     assert_eq!(root.refused(&create("carol", random_key())), REQUIRED);
     assert_eq!(committee.approve(&mut alice, "bob", &token).unwrap().approvers.len(), 2);
 
-    // Other arguments are another operation, another session is another proposer.
+    // The token is not valid for other arguments or for another session.
     assert_eq!(root.refused(&create("dave", random_key())), REQUIRED);
     assert_eq!(
         root.refused(&UserCreate { role: Role::Admin, ..create("carol", random_key()) }),
@@ -324,7 +328,7 @@ fn keys_and_clusters_are_destroyed_once_when_it_is_approved() {
 }
 
 #[test]
-fn a_user_that_was_made_is_answered_again_without_new_approvals() {
+fn a_retried_user_creation_needs_no_new_approvals() {
     let committee = Committee::needing(QuorumService::User, 2);
     let mut root = committee.replica.client_of("root");
     let key = random_key();
@@ -358,7 +362,7 @@ fn an_operation_that_fails_leaves_its_token() {
 }
 
 #[test]
-fn nobody_is_asked_to_approve_what_the_cluster_can_t_do() {
+fn cluster_operations_that_would_fail_cannot_be_proposed() {
     let committee = Committee::needing(QuorumService::User, 2);
     let mut root = committee.replica.client_of("root");
     for service in [QuorumService::Cluster, QuorumService::Quorum] {
@@ -395,7 +399,7 @@ fn nobody_is_asked_to_approve_what_the_cluster_can_t_do() {
 }
 
 #[test]
-fn a_token_of_another_login_is_named_and_not_taken() {
+fn a_token_of_another_session_is_reported_but_not_used() {
     let committee = Committee::needing(QuorumService::User, 2);
     let mut before = committee.replica.client_of("root");
     let token = propose(&mut before, &delete("web")).unwrap();
@@ -421,7 +425,7 @@ fn a_token_of_another_login_is_named_and_not_taken() {
 }
 
 #[test]
-fn a_clock_that_jumps_takes_no_approvals() {
+fn a_clock_jump_does_not_discard_approvals() {
     let committee = Committee::needing(QuorumService::User, 2);
     let mut root = committee.replica.client_of("root");
     let token = propose(&mut root, &delete("web")).unwrap();
@@ -478,11 +482,11 @@ fn a_token_ends_with_its_time_its_session_and_its_approvers_keys() {
 }
 
 #[test]
-fn whose_signatures_count() {
+fn only_valid_signatures_of_approvers_count() {
     let committee = Committee::needing(QuorumService::User, 2);
     let mut alice = committee.replica.client_of("alice");
     let token = propose(&mut alice, &delete("web")).unwrap();
-    // A proposer can't approve the own proposal, unless the policy allows it.
+    // Proposers can't approve their own proposals unless the policy allows it.
     let own = committee.approve(&mut alice, "alice", &token).unwrap_err();
     assert_eq!(own.code, RefusalCode::PermissionDenied);
     // A signature of something else, one by another key, one for a user without a key, and one for
@@ -509,7 +513,7 @@ fn whose_signatures_count() {
 }
 
 #[test]
-fn an_own_approval_does_not_outlast_the_policy_that_let_it_in() {
+fn a_self_approval_lapses_when_the_policy_forbids_it() {
     let committee = Committee::needing(QuorumService::User, 2);
     let mut alice = committee.replica.client_of("alice");
     let self_approval = |on| QuorumSetPolicy { timeout_secs: None, self_approval: Some(on) };
@@ -523,7 +527,7 @@ fn an_own_approval_does_not_outlast_the_policy_that_let_it_in() {
 }
 
 #[test]
-fn values_stay_within_reach() {
+fn quorum_values_stay_reachable() {
     let committee = Committee::new();
     let mut root = committee.replica.client_of("root");
     let set = |value| QuorumSetValue { service: QuorumService::User, value };
@@ -556,7 +560,7 @@ fn values_stay_within_reach() {
 }
 
 #[test]
-fn a_second_factor_is_asked_for_and_taken_once() {
+fn a_second_factor_is_required_and_single_use() {
     let (world, first) = World::active();
     let second = world.replica(1);
     for key in [
@@ -605,7 +609,7 @@ fn a_second_factor_is_asked_for_and_taken_once() {
 }
 
 #[test]
-fn a_key_is_registered_by_who_has_it() {
+fn registering_a_key_needs_proof_of_possession() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let key = OwnKey::p256();

@@ -7,8 +7,7 @@ use keycore_wire::{
 
 use crate::harness::{PASSWORD, World, generate, handshake, name, secret};
 
-/// A request for the cluster's state locks the store and the snapshot, and so does the follower.
-/// They must not wait for each other.
+/// `ClusterInfo` and the follower both lock the store and the snapshot. They must not deadlock.
 #[test]
 fn cluster_information_and_the_follower_do_not_wait_for_each_other() {
     let (world, first) = World::active();
@@ -39,16 +38,17 @@ fn cluster_information_and_the_follower_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn a_key_made_here_signs_there_and_a_deleted_one_no_more() {
+fn key_creation_and_deletion_reach_the_other_replica() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let (mut here, mut there) = (first.client_of("web"), second.client_of("web"));
+    let mut here = first.client_of("web");
+    let mut there = second.client_of("web");
     let info = here.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
     let message = handshake();
     let scheme = SignatureScheme::EcdsaP256Sha256;
     let sign = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message: &message };
     there.call(&sign).unwrap();
-    let (signed, inline) = there.call_where(&sign);
+    let (signed, inline) = there.call_with_inline(&sign);
     assert_eq!((signed.is_ok(), inline), (true, true));
 
     here.call(&DeleteKey { key: info.id }).unwrap();
@@ -81,7 +81,7 @@ fn a_password_changed_here_ends_sessions_there() {
 }
 
 #[test]
-fn changes_on_both_sides_at_once_all_happen() {
+fn concurrent_changes_on_two_replicas_all_succeed() {
     let (world, first) = World::active();
     let second = world.replica(1);
     std::thread::scope(|scope| {
@@ -104,7 +104,7 @@ fn changes_on_both_sides_at_once_all_happen() {
 }
 
 #[test]
-fn one_label_goes_to_one_of_two_rivals() {
+fn only_one_of_two_racing_replicas_gets_a_label() {
     let (world, first) = World::active();
     let second = world.replica(1);
     let made: usize = std::thread::scope(|scope| {

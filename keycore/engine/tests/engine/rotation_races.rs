@@ -1,5 +1,5 @@
-//! A sibling rotates the cluster key while an engine reads, at the worst moment: after the engine
-//! learned the keys.
+//! Races in which a sibling rotates the cluster key after an engine has loaded the keys, but before
+//! it reads a record.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +11,7 @@ use keycore_wire::{
 };
 
 use crate::harness::{PASSWORD, Replica, World, name, secret};
-use crate::hooked::{Hook, Hooked, Then};
+use crate::hooked::{Hook, Hooked, Next};
 
 const CLUSTER: Kind = Kind(1);
 const USER: Kind = Kind(2);
@@ -38,7 +38,7 @@ fn an_engine_starts_while_the_key_is_rotated() {
     let hook = Hook::default();
     hook.once(USER, move || rotate(&first));
     let second = open(&world, &hook);
-    assert!(hook.is_over());
+    assert!(hook.is_done());
     second.client_of("web");
 }
 
@@ -52,7 +52,7 @@ fn changes_are_followed_while_the_key_is_rotated() {
     first.client_of("root").call(&change).unwrap();
     hook.once(USER, move || rotate(&first));
     assert!(second.follow());
-    assert!(hook.is_over());
+    assert!(hook.is_done());
     second.client().login("web", new).unwrap();
 }
 
@@ -74,14 +74,14 @@ fn an_engine_is_unsealed_while_the_key_is_rotated() {
     custodian.call(&UnsealCluster { part: shares[0].duplicate() }).unwrap();
     hook.once(USER, move || rotate(&maker));
     custodian.call(&UnsealCluster { part: shares[1].duplicate() }).unwrap();
-    assert!(hook.is_over());
+    assert!(hook.is_done());
     sealed.client_of("web");
 }
 
 /// A session must not end, nor its keys be destroyed, because its user could not be read for a
 /// moment.
 #[test]
-fn nobody_is_missing_for_an_instant_while_the_key_is_rotated() {
+fn sessions_stay_valid_throughout_a_rotation() {
     let (world, first) = World::active();
     let hook = Hook::default();
     let second = open(&world, &hook);
@@ -93,8 +93,9 @@ fn nobody_is_missing_for_an_instant_while_the_key_is_rotated() {
     // This changes the user's record, but no credential.
     first.client().login("web", "a wrong password").unwrap_err();
 
-    let (mut rotated, looks) = (false, Arc::new(Mutex::new(Vec::new())));
-    let seen = Arc::clone(&looks);
+    let mut rotated = false;
+    let results = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&results);
     hook.set(move |kind| {
         if kind == USER && !rotated {
             rotate(&first);
@@ -103,9 +104,9 @@ fn nobody_is_missing_for_an_instant_while_the_key_is_rotated() {
             // This is between the attempts with the old keys and with the new ones.
             seen.lock().unwrap().push(still_logged_in());
         }
-        Ok(Then::Again)
+        Ok(Next::Keep)
     });
     assert!(second.follow());
-    let looks = looks.lock().unwrap();
-    assert!(looks.len() > 1 && looks.iter().all(|look| *look == Ok(())), "{looks:?}");
+    let results = results.lock().unwrap();
+    assert!(results.len() > 1 && results.iter().all(|result| *result == Ok(())), "{results:?}");
 }

@@ -14,7 +14,7 @@ const MINUTE: Duration = Duration::from_mins(1);
 const SESSION_KEYS: Kind = Kind(17);
 const SESSION_TIES: Kind = Kind(21);
 
-/// A process that has a session with a key, and the session tied to its connection.
+/// A client process that has a session key, and whose session is tied to its connection.
 struct Process {
     client: Client,
     token: SessionToken,
@@ -30,9 +30,9 @@ impl Process {
         let mut client = replica.client();
         let token = client.login("web", crate::harness::PASSWORD).unwrap().token;
         client.call(&process(1)).unwrap();
-        let mut asked = generate(KeyAlgorithm::P256, Attributes::SIGN, "of-session");
-        asked.template.attributes = asked.template.attributes.set(Attribute::Token, false);
-        let key = client.call(&asked).unwrap().id;
+        let mut request = generate(KeyAlgorithm::P256, Attributes::SIGN, "of-session");
+        request.template.attributes = request.template.attributes.set(Attribute::Token, false);
+        let key = client.call(&request).unwrap().id;
         Self { client, token, key }
     }
 
@@ -43,8 +43,8 @@ impl Process {
         client
     }
 
-    /// Whether the session goes on at a replica, with its key.
-    fn goes_on(&self, replica: &Replica) -> bool {
+    /// Whether the session and its key are still usable on `replica`.
+    fn is_valid(&self, replica: &Replica) -> bool {
         replica.follow();
         let mut client = replica.client();
         if let Err(refusal) = client.call(&resume(&self.token)) {
@@ -52,7 +52,7 @@ impl Process {
             return false;
         }
         sign(&mut client, self.key).unwrap();
-        end(client);
+        disconnect(client);
         true
     }
 }
@@ -68,7 +68,7 @@ fn sign(client: &mut Client, key: KeyId) -> Result<(), RefusalCode> {
 }
 
 /// The client closes the connection, or dies.
-fn end(client: Client) {
+fn disconnect(client: Client) {
     let Client { replica, connection, .. } = client;
     replica.engine.disconnect(connection, replica.now());
 }
@@ -77,7 +77,7 @@ fn tidy(replica: &Replica) {
     replica.engine.tidy(replica.now()).unwrap();
 }
 
-/// Lets time pass, with the engines tidying up every ten seconds.
+/// Advances the clock, and runs the engines' cleanup every ten seconds.
 fn pass(world: &World, replicas: &[&Replica], time: Duration) {
     let step = Duration::from_secs(10);
     for _ in 0..time.as_secs() / step.as_secs() {
@@ -93,16 +93,16 @@ fn a_session_ends_a_minute_after_its_process_died() {
     let process = Process::start(&here);
     let mut open = process.connect(&there);
     pass(&world, &[&here, &there], 5 * MINUTE);
-    assert!(process.goes_on(&there), "its connection is open");
+    assert!(process.is_valid(&there), "its connection is open");
 
     let Process { client, token, key } = process;
-    end(client);
+    disconnect(client);
     tidy(&here);
     let process = Process { client: here.client(), token, key };
     pass(&world, &[&here, &there], MINUTE - Duration::from_secs(10));
-    assert!(process.goes_on(&here) && process.goes_on(&there));
+    assert!(process.is_valid(&here) && process.is_valid(&there));
     pass(&world, &[&here, &there], Duration::from_secs(10));
-    assert!(!process.goes_on(&here) && !process.goes_on(&there));
+    assert!(!process.is_valid(&here) && !process.is_valid(&there));
     assert_eq!(sign(&mut open, key), Err(RefusalCode::SessionEnded));
     for kind in [SESSION_KEYS, SESSION_TIES, Kind(4), Kind(5)] {
         assert_eq!(world.store().count(kind, None).unwrap(), 0, "{kind:?}");
@@ -115,12 +115,12 @@ fn a_session_ends_a_minute_after_its_process_died() {
 }
 
 #[test]
-fn a_process_that_connects_anew_within_a_minute_keeps_its_session() {
+fn a_process_that_reconnects_within_a_minute_keeps_its_session() {
     let (world, here) = World::active();
     let there = world.replica(1);
     let Process { client, token, key } = Process::start(&here);
     let replicas = [&here, &there];
-    end(client);
+    disconnect(client);
     pass(&world, &replicas, Duration::from_secs(50));
     let mut second = there.client();
     second.call(&resume(&token)).unwrap();
@@ -130,11 +130,11 @@ fn a_process_that_connects_anew_within_a_minute_keeps_its_session() {
     // Its other connections don't count.
     let mut other = here.client();
     other.call(&resume(&token)).unwrap();
-    end(other);
+    disconnect(other);
     pass(&world, &replicas, 10 * MINUTE);
     sign(&mut second, key).unwrap();
     // The second connection counts now.
-    end(second);
+    disconnect(second);
     pass(&world, &replicas, 2 * MINUTE);
     assert_eq!(world.store().count(SESSION_TIES, None).unwrap(), 0);
 }
@@ -144,7 +144,7 @@ fn the_death_of_an_engine_ends_no_session() {
     let (world, there) = World::active();
     let killed = world.replica(1);
     let process = Process::start(&killed);
-    // The engine is gone, with what it had in memory. The process idles for hours.
+    // The engine dies and loses its in-memory state. The process idles for hours.
     let Process { client, token, key } = process;
     drop((client, killed));
     pass(&world, &[&there], 11 * 60 * MINUTE);
@@ -153,19 +153,19 @@ fn the_death_of_an_engine_ends_no_session() {
     sign(&mut client, key).unwrap();
     // From its next request on, the session ends with the process again.
     client.call(&self::process(1)).unwrap();
-    end(client);
+    disconnect(client);
     pass(&world, &[&there], 2 * MINUTE);
     assert_eq!(there.client().refused(&resume(&token)), RefusalCode::SessionEnded);
 }
 
 #[test]
-fn a_connection_that_the_engine_ends_takes_no_session_with_it() {
+fn a_session_survives_when_the_engine_closes_the_connection() {
     let (world, replica) = World::active();
     let Process { mut client, token, key } = Process::start(&replica);
     client.connection.keep_session_on_close();
-    end(client);
+    disconnect(client);
     pass(&world, &[&replica], 60 * MINUTE);
-    assert!(Process { client: replica.client(), token, key }.goes_on(&replica));
+    assert!(Process { client: replica.client(), token, key }.is_valid(&replica));
 }
 
 #[test]
@@ -176,13 +176,13 @@ fn a_session_of_several_processes_ends_after_the_last() {
     let mut child = parent.connect(&there);
     child.call(&process(2)).unwrap();
     let replicas = [&here, &there];
-    end(child);
+    disconnect(child);
     pass(&world, &replicas, 10 * MINUTE);
-    assert!(parent.goes_on(&there));
+    assert!(parent.is_valid(&there));
     let mut child = parent.connect(&there);
     child.call(&process(3)).unwrap();
     let Process { client, token, key } = parent;
-    end(client);
+    disconnect(client);
     pass(&world, &replicas, 10 * MINUTE);
     sign(&mut child, key).unwrap();
     for number in 4..67 {
@@ -190,7 +190,7 @@ fn a_session_of_several_processes_ends_after_the_last() {
     }
     assert_eq!(child.refused(&process(67)), RefusalCode::LimitReached);
     child.call(&process(66)).unwrap();
-    // The session of a connection that logs in anew has lost its last process as well.
+    // A new login on the connection also removes the last process from the old session.
     child.login("web", crate::harness::PASSWORD).unwrap();
     pass(&world, &replicas, 2 * MINUTE);
     here.follow();
@@ -212,7 +212,7 @@ fn a_session_that_has_deleted_its_keys_still_ends_with_its_process() {
     let (world, replica) = World::active();
     let Process { mut client, token, key } = Process::start(&replica);
     client.call(&DeleteKey { key }).unwrap();
-    end(client);
+    disconnect(client);
     pass(&world, &[&replica], 2 * MINUTE);
     assert_eq!(replica.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     for kind in [SESSION_KEYS, SESSION_TIES] {

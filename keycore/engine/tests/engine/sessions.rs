@@ -1,3 +1,5 @@
+//! Sessions and their tokens: resumption, expiry, listing and revocation.
+
 use std::time::Duration;
 
 use keycore_audit::Outcome;
@@ -32,7 +34,7 @@ fn a_token_is_good_on_every_replica() {
     let second = world.replica(1);
     let grant = first.client().login("web", PASSWORD).unwrap();
     let mut client = second.client();
-    let (resumed, inline) = client.call_where(&resume(&grant.token));
+    let (resumed, inline) = client.call_with_inline(&resume(&grant.token));
     let resumed = resumed.unwrap();
     assert!(inline, "resuming must not take a worker");
     assert_eq!(
@@ -43,9 +45,10 @@ fn a_token_is_good_on_every_replica() {
 }
 
 #[test]
-fn a_token_of_a_moment_ago_is_good_before_the_replica_follows() {
+fn a_new_token_is_valid_before_the_replica_follows() {
     let world = World::new();
-    let (first, second) = (world.replica(0), world.replica(1));
+    let first = world.replica(0);
+    let second = world.replica(1);
     let mut client = first.client();
     client.call(&InitializeCluster).unwrap();
     client.call(&ActivateCluster { admin: name("root"), password: secret(PASSWORD) }).unwrap();
@@ -75,7 +78,7 @@ fn resuming_never_makes_a_session_longer() {
 }
 
 #[test]
-fn a_changed_token_is_none() {
+fn a_modified_token_is_refused() {
     let (_world, replica) = World::active();
     let mut client = replica.client();
     let token = client.login("web", PASSWORD).unwrap().token;
@@ -149,12 +152,12 @@ fn needless_revocations_are_forgotten() {
 }
 
 #[test]
-fn a_stranger_queues_nothing_long() {
+fn long_requests_are_not_queued_before_login() {
     let (_world, replica) = World::active();
     let mut client = replica.client();
     let login = |length| Login { user: name("web"), password: Secret::new(vec![b'a'; length]) };
     assert_eq!(client.refused(&login(900)), RefusalCode::BadCredentials);
-    let (refused, inline) = client.call_where(&login(100_000));
+    let (refused, inline) = client.call_with_inline(&login(100_000));
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::Malformed, true));
     client.login("web", PASSWORD).unwrap();
 }
@@ -190,7 +193,11 @@ fn a_list_has_each_session_once_and_ends_with_its_connections() {
     let session = listed.iter().find(|session| session.connections == 2).unwrap();
     assert_eq!((&session.user, session.role), (&name("web"), Role::CryptoUser));
     assert_eq!((session.issued_at, session.expires_at), (begun, grant.expires_at));
-    assert_eq!((session.last_used_at, session.current), (used, false), "a ping is no use");
+    assert_eq!(
+        (session.last_used_at, session.current),
+        (used, false),
+        "a ping does not count as use"
+    );
     assert_eq!(session.peers, [SessionPeer::Process { uid: 1000, gid: 1000, pid: 4242 }]);
 
     // A new login on the same connection shows in the list at once.
@@ -210,13 +217,15 @@ fn a_list_has_each_session_once_and_ends_with_its_connections() {
 }
 
 #[test]
-fn a_list_is_paged_and_others_sessions_are_an_admins_to_see() {
+fn session_lists_are_paged_and_only_admins_see_other_users() {
     let (_world, replica) = World::active();
-    let (mut root, mut web) = (replica.client_of("root"), replica.client_of("web"));
+    let mut root = replica.client_of("root");
+    let mut web = replica.client_of("web");
     let _more: Vec<_> = (0..3).map(|_| replica.client_of("web")).collect();
     let all = list(&mut root, SessionsOf::All).unwrap();
     assert_eq!(all.len(), 5);
-    let (mut pages, mut after) = (Vec::new(), None);
+    let mut pages = Vec::new();
+    let mut after = None;
     for more in [true, true, false] {
         let page = root.call(&SessionList { of: SessionsOf::All, after, limit: 2 }).unwrap();
         assert_eq!(page.more, more);
@@ -237,12 +246,13 @@ fn a_list_is_paged_and_others_sessions_are_an_admins_to_see() {
 }
 
 #[test]
-fn what_ended_is_not_listed_though_its_connection_is_open() {
+fn ended_sessions_are_not_listed_even_if_connected() {
     let (world, replica) = World::active();
     let mut root = replica.client_of("root");
-    let of_web = |root: &mut Client| list(root, SessionsOf::User(name("web"))).unwrap().len();
-    let (mut web, other) = (replica.client_of("web"), replica.client_of("web"));
-    assert_eq!(of_web(&mut root), 2);
+    let web_sessions = |root: &mut Client| list(root, SessionsOf::User(name("web"))).unwrap().len();
+    let mut web = replica.client_of("web");
+    let other = replica.client_of("web");
+    assert_eq!(web_sessions(&mut root), 2);
     // Users who set their own password keep the session that they do it in, and lose the others.
     let new = UserChangePassword {
         name: None,
@@ -250,9 +260,9 @@ fn what_ended_is_not_listed_though_its_connection_is_open() {
         new: secret("another one"),
     };
     web.call(&new).unwrap();
-    assert_eq!((of_web(&mut root), own(&mut web).connections), (1, 1));
+    assert_eq!((web_sessions(&mut root), own(&mut web).connections), (1, 1));
     root.call(&UserLogout { name: name("web") }).unwrap();
-    assert_eq!(of_web(&mut root), 0);
+    assert_eq!(web_sessions(&mut root), 0);
     assert!(!works(&mut web));
     drop(other);
     world.pass(13 * HOUR);
@@ -260,7 +270,7 @@ fn what_ended_is_not_listed_though_its_connection_is_open() {
 }
 
 #[test]
-fn one_session_is_ended_everywhere_and_the_user_s_others_go_on() {
+fn ending_a_session_applies_everywhere_and_spares_other_sessions() {
     let (world, first) = World::active();
     let second = world.replica(1);
     let mut stolen = first.client();
@@ -288,11 +298,13 @@ fn one_session_is_ended_everywhere_and_the_user_s_others_go_on() {
 }
 
 #[test]
-fn one_ends_ones_own_sessions_and_no_others() {
+fn users_can_end_only_their_own_sessions() {
     let (_world, replica) = World::active();
-    let (mut root, mut web) = (replica.client_of("root"), replica.client_of("web"));
-    let (mut other, of_root) = (replica.client_of("web"), own(&mut root).handle);
-    assert_eq!(web.refused(&SessionEnd { session: of_root }), RefusalCode::NotFound);
+    let mut root = replica.client_of("root");
+    let mut web = replica.client_of("web");
+    let mut other = replica.client_of("web");
+    let root_session = own(&mut root).handle;
+    assert_eq!(web.refused(&SessionEnd { session: root_session }), RefusalCode::NotFound);
     assert_eq!(web.refused(&SessionEnd { session: SessionHandle([7; 16]) }), RefusalCode::NotFound);
     assert!(works(&mut root));
     web.call(&SessionEnd { session: own(&mut other).handle }).unwrap();
@@ -304,12 +316,13 @@ fn one_ends_ones_own_sessions_and_no_others() {
 }
 
 #[test]
-fn a_user_has_so_many_sessions_at_a_replica_and_none_makes_room_for_another() {
+fn the_session_limit_refuses_logins_instead_of_evicting_sessions() {
     let (world, first) = World::active();
     let set = UserSetPeerUid { name: name("web"), peer_uid: Some(1000) };
     first.client_of("root").call(&set).unwrap();
     let replica = world.limited(1, |options| options.max_user_sessions = 2);
-    let (mut proxy, mut other) = (replica.client(), replica.client_of("web"));
+    let mut proxy = replica.client();
+    let mut other = replica.client_of("web");
     let token = proxy.login("web", PASSWORD).unwrap().token;
 
     let mut thief = replica.client();
@@ -323,8 +336,8 @@ fn a_user_has_so_many_sessions_at_a_replica_and_none_makes_room_for_another() {
     again.call(&resume(&token)).unwrap();
     let elsewhere = first.client().login("web", PASSWORD).unwrap().token;
     assert_eq!(replica.client().refused(&resume(&elsewhere)), RefusalCode::TooManySessions);
-    // Other users are not affected. A new login on the same connection is no additional session,
-    // and sessions that ended make room.
+    // Other users are not affected. A new login on the same connection replaces its session, and
+    // ended sessions don't count.
     replica.client_of("root");
     other.login("web", PASSWORD).unwrap();
     other.call(&Logout).unwrap();
@@ -337,18 +350,19 @@ fn a_user_has_so_many_sessions_at_a_replica_and_none_makes_room_for_another() {
 const IDLE: Duration = Duration::from_mins(30);
 
 /// Returns a replica that ends sessions after half an hour without use.
-fn impatient(world: &World, number: u16) -> crate::harness::Replica {
+fn with_idle_timeout(world: &World, number: u16) -> crate::harness::Replica {
     world.limited(number, |options| options.session_idle = IDLE)
 }
 
 #[test]
-fn a_session_that_is_not_used_ends_and_one_that_is_goes_on() {
+fn idle_sessions_expire_and_active_ones_do_not() {
     let (world, _) = World::active();
-    let replica = impatient(&world, 1);
-    let (mut used, mut idle) = (replica.client_of("web"), replica.client_of("web"));
-    let a_moment_less = IDLE - Duration::from_millis(1);
+    let replica = with_idle_timeout(&world, 1);
+    let mut used = replica.client_of("web");
+    let mut idle = replica.client_of("web");
+    let just_under_idle = IDLE - Duration::from_millis(1);
     for _ in 0..5 {
-        world.pass(a_moment_less);
+        world.pass(just_under_idle);
         assert!(works(&mut used));
         // A ping does not count as use: it only shows that the connection is open.
         idle.call(&Ping).unwrap();
@@ -362,17 +376,18 @@ fn a_session_that_is_not_used_ends_and_one_that_is_goes_on() {
     assert!(!works(&mut idle));
     idle.login("web", PASSWORD).unwrap();
     assert!(works(&mut idle));
-    let told = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
+    let recorded = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
     assert!(
-        told.iter().any(|detail| detail.contains("not used for longer than session-idle")),
-        "{told:?}"
+        recorded.iter().any(|detail| detail.contains("not used for longer than session-idle")),
+        "{recorded:?}"
     );
 }
 
 #[test]
 fn a_token_lasts_as_long_as_it_is_renewed_on_whichever_replica() {
     let (world, _) = World::active();
-    let (first, second) = (impatient(&world, 1), impatient(&world, 2));
+    let first = with_idle_timeout(&world, 1);
+    let second = with_idle_timeout(&world, 2);
     let grant = first.client().login("web", PASSWORD).unwrap();
     let mut token = SessionToken(grant.token.0.duplicate());
     for replica in [&second, &first, &second, &first] {
@@ -385,21 +400,21 @@ fn a_token_lasts_as_long_as_it_is_renewed_on_whichever_replica() {
     // The earlier tokens count as last used when they were issued.
     for replica in [&first, &second] {
         let mut client = replica.client();
-        let (refused, _) = client.call_where(&resume(&grant.token));
+        let (refused, _) = client.call_with_inline(&resume(&grant.token));
         assert_eq!(refused.unwrap_err().code, RefusalCode::SessionEnded);
     }
     world.pass(IDLE);
     assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     // On a replica without this limit the token is still valid, and is not replaced.
-    let patient = world.replica(3);
-    let same = patient.client().call(&resume(&token)).unwrap().token;
+    let without_timeout = world.replica(3);
+    let same = without_timeout.client().call(&resume(&token)).unwrap().token;
     assert_eq!(same.0.expose(), token.0.expose());
 }
 
 #[test]
-fn no_idle_time_outlasts_the_lifetime() {
+fn activity_does_not_extend_the_session_lifetime() {
     let (world, _) = World::active();
-    let replica = impatient(&world, 1);
+    let replica = with_idle_timeout(&world, 1);
     let mut client = replica.client();
     let grant = client.login("web", PASSWORD).unwrap();
     let mut token = grant.token;
@@ -412,9 +427,10 @@ fn no_idle_time_outlasts_the_lifetime() {
 }
 
 #[test]
-fn a_session_that_only_idled_can_be_logged_out_and_its_renewed_copy_ends_with_it() {
+fn logging_out_an_idle_session_also_ends_its_renewed_token() {
     let (world, _) = World::active();
-    let (first, second) = (impatient(&world, 1), impatient(&world, 2));
+    let first = with_idle_timeout(&world, 1);
+    let second = with_idle_timeout(&world, 2);
     let owners = first.client().login("web", PASSWORD).unwrap().token;
     let mut thief = second.client();
     world.pass(IDLE / 2);
@@ -449,18 +465,14 @@ fn a_session_that_only_idled_can_be_logged_out_and_its_renewed_copy_ends_with_it
     for replica in [&first, &second] {
         let mut client = replica.client();
         assert_eq!(client.refused(&resume(&copy)), RefusalCode::SessionEnded);
-        assert_eq!(
-            client.refused(&Logout),
-            RefusalCode::NotLoggedIn,
-            "what was logged out is no session"
-        );
+        assert_eq!(client.refused(&Logout), RefusalCode::NotLoggedIn, "the session was logged out");
     }
 }
 
 #[test]
-fn a_connection_that_only_idled_can_be_logged_out() {
+fn an_idle_connection_can_log_out() {
     let (world, _) = World::active();
-    let replica = impatient(&world, 1);
+    let replica = with_idle_timeout(&world, 1);
     let mut client = replica.client();
     let token = client.login("web", PASSWORD).unwrap().token;
     world.pass(IDLE / 2);
@@ -472,7 +484,7 @@ fn a_connection_that_only_idled_can_be_logged_out() {
 }
 
 #[test]
-fn a_revocation_lasts_as_long_as_the_token_whatever_the_lifetime_where_it_was_revoked() {
+fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     let (world, _) = World::active();
     let long = world.limited(1, |options| options.session_lifetime = 30 * 24 * HOUR);
     let short = world.limited(2, |options| options.session_lifetime = HOUR);
@@ -506,13 +518,13 @@ fn a_revocation_lasts_as_long_as_the_token_whatever_the_lifetime_where_it_was_re
 
 #[test]
 fn a_token_is_of_version_1_until_it_is_renewed_for_a_later_use() {
-    let (world, patient) = World::active();
-    let second = impatient(&world, 1);
+    let (world, without_timeout) = World::active();
+    let second = with_idle_timeout(&world, 1);
     let shown = |token: &SessionToken| (token.0.expose()[0], token.0.expose().len());
-    for replica in [&patient, &second] {
+    for replica in [&without_timeout, &second] {
         let token = replica.client().login("web", PASSWORD).unwrap().token;
-        assert_eq!(shown(&token), (1, 89), "what replicas know that have no session-idle");
-        let same = patient.client().call(&resume(&token)).unwrap().token;
+        assert_eq!(shown(&token), (1, 89), "the format that replicas without session-idle know");
+        let same = without_timeout.client().call(&resume(&token)).unwrap().token;
         assert_eq!(same.0.expose(), token.0.expose());
         world.pass(IDLE / 2);
         let renewed = second.client().call(&resume(&token)).unwrap().token;

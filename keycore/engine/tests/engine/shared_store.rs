@@ -1,4 +1,4 @@
-//! Engines on several machines: in contact, cut off, and with a shared store that misbehaves.
+//! Engines on several machines: connected, cut off, and with a faulty shared store.
 
 mod cluster;
 mod histories;
@@ -23,7 +23,7 @@ use keycore_wire::{
 use self::cluster::{Cluster, STALE_FOR, UNSEAL};
 use crate::harness::{Client, PASSWORD, Replica, generate, name, secret};
 
-const MOMENT: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 fn sign(key: KeyId) -> Sign<'static> {
     Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"message" }
@@ -37,30 +37,30 @@ fn clients(cluster: &Cluster) -> [Client; 3] {
     [0, 1, 2].map(|machine| cluster.engines[machine].client_of("web"))
 }
 
-fn troubles(engine: &Replica) -> Vec<RefusalCode> {
+fn problems(engine: &Replica) -> Vec<RefusalCode> {
     let health = engine.client().call(&EngineHealth).unwrap();
-    health.troubles.iter().map(|trouble| trouble.code).collect()
+    health.troubles.iter().map(|problem| problem.code).collect()
 }
 
 #[test]
-fn what_is_made_on_one_machine_works_on_the_next_before_any_news() {
+fn changes_are_visible_on_other_machines_before_updates_arrive() {
     let cluster = Cluster::active(1);
     let [mut here, mut there, _] = clients(&cluster);
     let key = new_key(&mut here, "new");
     there.call(&sign(key)).unwrap();
-    assert!(there.call_where(&sign(key)).1, "a warm key needs no worker");
+    assert!(there.call_with_inline(&sign(key)).1, "a warm key needs no worker");
 
     cluster.engines[0].client_of("root").create_user("mail", Role::CryptoUser).unwrap();
     let token = cluster.engines[0].client().login("mail", PASSWORD).unwrap().token;
     cluster.engines[2].client().call(&Resume { token }).unwrap();
 
     here.call(&DeleteKey { key }).unwrap();
-    cluster.pass(MOMENT);
+    cluster.pass(POLL_INTERVAL);
     assert_eq!(there.refused(&sign(key)), RefusalCode::NotFound);
 }
 
 #[test]
-fn a_session_that_ended_elsewhere_changes_nothing_before_any_news() {
+fn a_session_ended_elsewhere_cannot_write_before_updates_arrive() {
     let cluster = Cluster::active(1);
     let [_, mut there, _] = clients(&cluster);
     let key = new_key(&mut there, "kept");
@@ -69,15 +69,16 @@ fn a_session_that_ended_elsewhere_changes_nothing_before_any_news() {
 }
 
 #[test]
-fn a_machine_that_is_cut_off_signs_for_stale_for_and_changes_nothing() {
+fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     let cluster = Cluster::active(1);
     let alone = &cluster.engines[1];
     let uid = UserSetPeerUid { name: name("web"), peer_uid: Some(1000) };
     alone.client_of("root").call(&uid).unwrap();
     let [mut here, mut there, _] = clients(&cluster);
-    let (deleted, kept) = (new_key(&mut here, "deleted"), new_key(&mut here, "kept"));
+    let deleted = new_key(&mut here, "deleted");
+    let kept = new_key(&mut here, "kept");
     let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
-    cluster.pass(MOMENT);
+    cluster.pass(POLL_INTERVAL);
     cluster.machines[1].cut(Cut::Everything);
     here.call(&DeleteKey { key: deleted }).unwrap();
 
@@ -87,11 +88,11 @@ fn a_machine_that_is_cut_off_signs_for_stale_for_and_changes_nothing() {
     assert_eq!(there.refused(&DeleteKey { key: kept }), RefusalCode::ReadOnly);
     assert_eq!(there.refused(&Logout), RefusalCode::ReadOnly);
     assert_eq!(alone.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ReadOnly);
-    assert_eq!(troubles(alone), [RefusalCode::ReadOnly]);
+    assert_eq!(problems(alone), [RefusalCode::ReadOnly]);
     let contact = there.call(&ListMachines).unwrap().contact;
     assert_eq!(contact, Contact::CutOff { since_secs: 29, signs_for_secs: 1 });
 
-    // An engine that starts now is unsealed as ever, and gets no more time.
+    // An engine that starts now can be unsealed as usual, but has the same deadline.
     let restarted = cluster.open(1, 1, &cluster.machines[1].sharing(), None).unwrap();
     let mut late = restarted.client();
     late.call(&UnsealCluster { part: Secret::new(UNSEAL.to_vec()) }).unwrap();
@@ -102,16 +103,16 @@ fn a_machine_that_is_cut_off_signs_for_stale_for_and_changes_nothing() {
     assert_eq!(there.refused(&sign(deleted)), RefusalCode::CutOff);
     assert_eq!(late.refused(&sign(kept)), RefusalCode::CutOff);
     assert_eq!(alone.client().refused(&resume), RefusalCode::CutOff);
-    assert_eq!(troubles(alone), [RefusalCode::CutOff]);
+    assert_eq!(problems(alone), [RefusalCode::CutOff]);
     alone.client().call(&ClusterInfo).unwrap();
     here.call(&sign(kept)).unwrap();
 
-    // The copy is complete again, and the engine still has the deleted key in its memory.
+    // The copy has caught up, but the engine still has the deleted key in its cache.
     cluster.machines[1].cut(Cut::Nothing);
     assert!(cluster.machines[1].follow());
     assert_eq!(there.refused(&sign(deleted)), RefusalCode::NotFound);
     there.call(&sign(kept)).unwrap();
-    assert_eq!(troubles(alone), []);
+    assert_eq!(problems(alone), []);
 }
 
 #[test]
@@ -120,7 +121,7 @@ fn a_machine_that_is_cut_off_does_not_deny_what_it_cannot_know() {
     let [mut here, mut there, mut gone] = clients(&cluster);
     let ended = Resume { token: gone.login("web", PASSWORD).unwrap().token };
     gone.call(&Logout).unwrap();
-    cluster.pass(MOMENT);
+    cluster.pass(POLL_INTERVAL);
     cluster.machines[1].cut(Cut::Everything);
     assert_eq!(there.refused(&sign(new_key(&mut here, "new"))), RefusalCode::ReadOnly);
     cluster.engines[0].client_of("root").call(&UserLogout { name: name("web") }).unwrap();
@@ -131,7 +132,7 @@ fn a_machine_that_is_cut_off_does_not_deny_what_it_cannot_know() {
 
 #[test]
 fn a_store_that_is_not_published_needs_no_contact() {
-    let cluster = Cluster::apart(1);
+    let cluster = Cluster::unshared(1);
     cluster.engines[0].client().call(&InitializeCluster).unwrap();
     cluster.activate(0);
     cluster.pass(2 * STALE_FOR);
@@ -139,10 +140,10 @@ fn a_store_that_is_not_published_needs_no_contact() {
     let key = new_key(&mut web, "own");
     assert_eq!(web.call(&ListMachines).unwrap().contact, Contact::Alone);
 
-    // Nor does one whose publication takes long.
+    // A store that is still being published needs no contact either.
     let mut copy = SharedCopy::open(&cluster.file(0), Arc::clone(&cluster.links[0])).unwrap();
     copy.begin_publish(0, CommitId([0; 16])).unwrap();
-    cluster.pass(MOMENT);
+    cluster.pass(POLL_INTERVAL);
     cluster.pass(2 * STALE_FOR);
     web.call(&sign(key)).unwrap();
     assert_eq!(web.refused(&DeleteKey { key }), RefusalCode::StoreUnavailable);
@@ -150,7 +151,7 @@ fn a_store_that_is_not_published_needs_no_contact() {
 
 #[test]
 fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
-    let mut most = 0;
+    let mut max_checks = 0;
     for seed in 0..12 {
         let cluster = Cluster::active(seed);
         let checks = || cluster.engines.iter().map(|of| of.engine.password_checks()).sum::<u64>();
@@ -169,10 +170,10 @@ fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
         cluster.network.settle();
         let refused = cluster.engines[2].client().login("web", PASSWORD).unwrap_err();
         assert_eq!(refused.code, RefusalCode::AccountLocked, "seed {seed}");
-        most = most.max(checks() - before);
+        max_checks = max_checks.max(checks() - before);
     }
     // An attempt whose commit got no answer counts, and is not checked.
-    assert_eq!(most, 6);
+    assert_eq!(max_checks, 6);
 }
 
 #[test]
@@ -193,7 +194,8 @@ fn right_passwords_at_many_engines_at_once_lock_nobody_out() {
 fn one_request_makes_one_key_on_whichever_machines_it_is_repeated() {
     let cluster = Cluster::active(1);
     let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
-    let (made, request) = (&Mutex::new(Vec::new()), &request);
+    let made = &Mutex::new(Vec::new());
+    let request = &request;
     let tasks = clients(&cluster).map(|mut client| {
         Box::new(move || {
             let key = client.call(request).unwrap().id;
@@ -206,9 +208,9 @@ fn one_request_makes_one_key_on_whichever_machines_it_is_repeated() {
 }
 
 #[test]
-fn of_machines_that_initialize_at_once_one_makes_the_cluster_for_all() {
+fn only_one_concurrent_initialization_succeeds() {
     for seed in 0..5 {
-        let cluster = Cluster::apart(seed);
+        let cluster = Cluster::unshared(seed);
         cluster.share();
         let made = &Mutex::new(0);
         let tasks = cluster.engines.iter().map(|engine| {
@@ -219,7 +221,7 @@ fn of_machines_that_initialize_at_once_one_makes_the_cluster_for_all() {
         });
         cluster.network.at_once(tasks.collect());
         assert_eq!(*made.lock().unwrap(), 1);
-        cluster.pass(MOMENT);
+        cluster.pass(POLL_INTERVAL);
         cluster.activate(1);
         let [mut here, _, mut there] = clients(&cluster);
         there.call(&sign(new_key(&mut here, "first"))).unwrap();
@@ -250,34 +252,34 @@ fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
     let mut root = cluster.engines[0].client_of("root");
     let id = root.call(&ClusterInfo).unwrap().cluster.unwrap();
     root.call(&ZeroizeCluster { cluster: id }).unwrap();
-    cluster.pass(MOMENT);
+    cluster.pass(POLL_INTERVAL);
     assert!(cluster.engines.iter().all(|replica| replica.engine.is_zeroized()));
     assert!(cluster.machines.iter().all(|machine| machine.records().is_empty()));
 }
 
 #[test]
-fn a_machine_that_has_parted_takes_over_the_other_history_of_any_length() {
+fn a_diverged_machine_adopts_a_history_of_any_length() {
     for theirs in 1..=3 {
         let cluster = Cluster::active(1);
         let [mut here, mut there, _] = clients(&cluster);
-        cluster.pass(MOMENT);
+        cluster.pass(POLL_INTERVAL);
         let lost = ["one", "two"].map(|label| new_key(&mut here, label))[0];
         here.call(&sign(lost)).unwrap();
         cluster.network.forget_commits(2);
         let keys: Vec<_> = (0..theirs).map(|n| new_key(&mut there, &format!("key-{n}"))).collect();
-        cluster.pass(MOMENT);
+        cluster.pass(POLL_INTERVAL);
         assert!(matches!(here.call(&ListMachines).unwrap().contact, Contact::Parted { .. }));
         assert_eq!(here.refused(&DeleteKey { key: lost }), RefusalCode::ReadOnly);
         here.call(&sign(lost)).unwrap();
 
         cluster.machines[0].join(&cluster.links[0]).unwrap();
-        cluster.pass(MOMENT);
+        cluster.pass(POLL_INTERVAL);
         assert_eq!(here.refused(&sign(lost)), RefusalCode::NotFound, "{theirs}");
         here.call(&DeleteKey { key: keys[0] }).unwrap();
     }
 }
 
-/// A commit that follows the shared store's last one, by somebody without the cluster's key.
+/// Returns a commit on top of the shared store's head, made without the cluster key.
 fn forged(cluster: &Cluster, content: Content) -> Commit {
     let last = cluster.network.head().unwrap();
     let head = Head { revision: last.revision.next(), id: CommitId([9; 16]) };
@@ -312,10 +314,10 @@ fn a_shared_store_that_claims_to_be_erased_empties_no_copy() {
     assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
 }
 
-/// A link with a function that may answer a commit in its place.
-struct Disturbed<F>(Arc<Sharing>, F);
+/// A link whose commits can be intercepted by a function.
+struct Intercepted<F>(Arc<Sharing>, F);
 
-impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for Disturbed<F> {
+impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for Intercepted<F> {
     fn commit(&self, commit: &Commit) -> CommitOutcome {
         self.1().unwrap_or_else(|| self.0.link().commit(commit))
     }
@@ -342,7 +344,7 @@ impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for Disturbed<F> {
 }
 
 #[test]
-fn an_outage_while_right_passwords_are_checked_locks_nobody_for_good() {
+fn an_outage_during_valid_logins_causes_no_permanent_lockout() {
     let cluster = Cluster::active(1);
     let interrupted = |index| {
         // The first commit counts the attempt, and the second would reset it.
@@ -350,7 +352,7 @@ fn an_outage_while_right_passwords_are_checked_locks_nobody_for_good() {
         let fail = move || {
             (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(CommitOutcome::Unreachable)
         };
-        let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), fail)));
+        let link = Sharing::new(Box::new(Intercepted(Arc::clone(&cluster.links[1]), fail)));
         let replica = cluster.open(1, index, &link, Some(UNSEAL)).unwrap();
         replica.client().login("web", PASSWORD).unwrap_err();
         replica
@@ -373,7 +375,7 @@ fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
         assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected), "others waited for it");
         Some(CommitOutcome::Unknown)
     };
-    let link = Sharing::new(Box::new(Disturbed(Arc::clone(&cluster.links[1]), hang)));
+    let link = Sharing::new(Box::new(Intercepted(Arc::clone(&cluster.links[1]), hang)));
     let replica = cluster.open(1, 1, &link, Some(UNSEAL)).unwrap();
     let mut here = cluster.engines[0].client();
     let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
@@ -389,7 +391,7 @@ fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
         let _release = hanging.recv_timeout(Duration::from_mins(1)).unwrap();
         signer.call(&sign(key)).unwrap();
         here.call(&DeleteKey { key }).unwrap();
-        cluster.pass(MOMENT);
+        cluster.pass(POLL_INTERVAL);
         replica.follow();
         assert_eq!(signer.refused(&sign(key)), RefusalCode::NotFound);
     });

@@ -25,7 +25,8 @@ fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
     let (world, here) = World::active();
     here.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let there = world.replica(1);
-    let (mut web, mut app) = (here.client_of("web"), there.client_of("app"));
+    let mut web = here.client_of("web");
+    let mut app = there.client_of("app");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     assert_eq!(app.refused(&sign(&key)), RefusalCode::NotFound);
 
@@ -61,7 +62,8 @@ fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
 fn a_shared_tls_key_makes_handshakes_and_is_gone_when_its_owner_deletes_it() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let (mut web, mut app) = (replica.client_of("web"), replica.client_of("app"));
+    let mut web = replica.client_of("web");
+    let mut app = replica.client_of("app");
     let key = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
     web.call(&ShareKey { key: key.id, with: name("app") }).unwrap();
     let message = handshake();
@@ -94,7 +96,8 @@ fn keys_are_shared_with_other_crypto_users_only() {
 fn a_changed_attribute_holds_on_every_replica() {
     let (world, here) = World::active();
     let there = world.replica(1);
-    let (mut web, mut other) = (here.client_of("web"), there.client_of("web"));
+    let mut web = here.client_of("web");
+    let mut other = there.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     other.call(&sign(&key)).unwrap();
     let changed = web.call(&set(&key, Attribute::Sign, false)).unwrap();
@@ -116,7 +119,7 @@ fn a_changed_attribute_holds_on_every_replica() {
 }
 
 #[test]
-fn what_is_not_modifiable_or_destroyable_stays() {
+fn modifiable_and_destroyable_are_enforced() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "kek");
@@ -135,9 +138,10 @@ fn what_is_not_modifiable_or_destroyable_stays() {
 }
 
 #[test]
-fn trusted_is_an_admins_to_give() {
+fn only_an_admin_marks_a_key_as_trusted() {
     let (_world, replica) = World::active();
-    let (mut root, mut web) = (replica.client_of("root"), replica.client_of("web"));
+    let mut root = replica.client_of("root");
+    let mut web = replica.client_of("web");
     let key = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "kek");
     assert_eq!(web.refused(&set(&key, Attribute::Trusted, true)), RefusalCode::PermissionDenied);
     assert_eq!(
@@ -157,8 +161,11 @@ fn trusted_is_an_admins_to_give() {
             .attributes
             .has(Attribute::Trusted)
     );
-    let told = replica
+    let recorded = replica
         .audit
         .map(&replica.engine, |entry| (entry.operation.to_owned(), entry.detail.to_owned()));
-    assert!(told.contains(&("SetAttribute".to_owned(), "trusted on".to_owned())), "{told:?}");
+    assert!(
+        recorded.contains(&("SetAttribute".to_owned(), "trusted on".to_owned())),
+        "{recorded:?}"
+    );
 }

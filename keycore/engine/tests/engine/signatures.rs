@@ -134,12 +134,12 @@ fn cheap_signatures_need_no_worker_once_the_key_is_cached() {
             web.generate(algorithm, Attributes::TLS_SERVER, algorithm.name()).spki_sha256.unwrap();
         let request =
             TlsSign { key, scheme: algorithm.schemes()[0], site: "www", message: &message };
-        let (first, inline) = web.call_where(&request);
+        let (first, inline) = web.call_with_inline(&request);
         assert_eq!((first.is_ok(), inline), (true, false));
-        let (second, inline) = web.call_where(&request);
+        let (second, inline) = web.call_with_inline(&request);
         assert_eq!((second.is_ok(), inline), (true, cheap));
         web.loop_load = LoopLoad::Idle;
-        let (third, inline) = web.call_where(&request);
+        let (third, inline) = web.call_with_inline(&request);
         assert_eq!((third.is_ok(), inline), (true, cheap_when_idle), "{algorithm}");
     }
 }
@@ -152,7 +152,7 @@ fn long_messages_are_hashed_by_a_worker() {
     let message = vec![1; 4097];
     let mut signs = |message| {
         let (signed, inline) =
-            web.call_where(&Sign { key, scheme: Scheme::EcdsaP256Sha256, message });
+            web.call_with_inline(&Sign { key, scheme: Scheme::EcdsaP256Sha256, message });
         signed.unwrap();
         inline
     };
@@ -193,10 +193,10 @@ fn messages_are_bounded() {
     assert_eq!(web.refused(&tls(&site, &handshake())), RefusalCode::Malformed);
 }
 
-/// In the audit log a timed signature looks like any other. So whoever looks for what a site's key
-/// signed finds it, too.
+/// In the audit log, a timed signature looks like any other, so searches for a site's signatures
+/// find it, too.
 #[test]
-fn a_timed_signature_is_a_handshakes_like_any_other() {
+fn a_timed_signature_behaves_like_tls_sign() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let tls = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
@@ -212,16 +212,16 @@ fn a_timed_signature_is_a_handshakes_like_any_other() {
     let timed = web.call(&TlsSignTimed(sign(&tls, &message))).unwrap();
     verify(Scheme::EcdsaP256Sha256, &spki, &message, &timed.bytes);
     assert_eq!((timed.queued_us, timed.computing_us), (0, 0), "the engine has no clock");
-    let (timed, inline) = web.call_where(&TlsSignTimed(sign(&tls, &message)));
+    let (timed, inline) = web.call_with_inline(&TlsSignTimed(sign(&tls, &message)));
     assert!(inline && timed.is_ok());
     web.call(&sign(&tls, &message)).unwrap();
     for refused in [sign(&tls, b"anything else"), sign(&plain, &message)] {
         assert_eq!(web.refused(&TlsSignTimed(refused)), web.refused(&refused));
     }
-    let told = replica.audit.map(&replica.engine, |entry| {
+    let recorded = replica.audit.map(&replica.engine, |entry| {
         format!("{} {:#x} {:?} {:?}", entry.operation, entry.opcode, entry.outcome, entry.subject)
     });
-    let signed: Vec<_> = told.iter().filter(|line| line.starts_with("TlsSign")).collect();
+    let signed: Vec<_> = recorded.iter().filter(|line| line.starts_with("TlsSign")).collect();
     assert_eq!(signed.len(), 7);
     assert!(signed[..3].iter().all(|line| *line == signed[0]), "{signed:?}");
     assert_eq!((signed[3], signed[5]), (signed[4], signed[6]));

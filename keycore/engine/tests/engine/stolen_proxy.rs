@@ -1,5 +1,4 @@
-//! A thief with the proxy's own credentials gets handshakes signed and nothing else, and leaves
-//! traces.
+//! A thief with the proxy's credentials can only get handshakes signed, and is audited.
 
 use keycore_audit::{Outcome, Subject};
 use keycore_wire::{
@@ -50,8 +49,9 @@ fn a_tls_key_signs_handshakes_and_its_own_request_only() {
     let mut thief = replica.client_of("web");
     let info = thief.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls/www");
     let other = thief.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls/other");
-    let mut spki = |id| thief.call(&PublicKey { key: KeySelector::Id(id) }).unwrap().spki;
-    let (spki, other_spki) = (spki(info.id), spki(other.id));
+    let mut spki_of = |id| thief.call(&PublicKey { key: KeySelector::Id(id) }).unwrap().spki;
+    let spki = spki_of(info.id);
+    let other_spki = spki_of(other.id);
     let scheme = SignatureScheme::EcdsaP256Sha256;
 
     let client_verify =
@@ -63,8 +63,8 @@ fn a_tls_key_signs_handshakes_and_its_own_request_only() {
         ("client CertificateVerify", client_verify),
         ("bare digest", vec![0xab; 32]),
         ("another key's request", request_for(&other_spki)),
-        ("request with something behind it", [&own_request[..], &[0]].concat()),
-        ("handshake with something behind it", [&handshake()[..], &[0]].concat()),
+        ("request with trailing data", [&own_request[..], &[0]].concat()),
+        ("handshake with trailing data", [&handshake()[..], &[0]].concat()),
         ("nothing", Vec::new()),
     ];
     for (what, message) in &forbidden {
@@ -149,7 +149,7 @@ fn a_tls12_handshake_and_a_request_have_any_hash() {
     assert_eq!(web.refused(&tls(&handshake)), RefusalCode::KeyNotSuitable);
 }
 
-/// A key of one end never signs for the other, and neither signs what a TLS 1.2 client does.
+/// A client key never signs a server's messages, or a TLS 1.2 client's CertificateVerify.
 #[test]
 fn a_clients_key_signs_its_own_handshakes_and_request_only() {
     let (_world, replica) = World::active();
@@ -170,7 +170,7 @@ fn a_clients_key_signs_its_own_handshakes_and_request_only() {
         ("TLS 1.2 ServerKeyExchange", tls12_server),
         ("TLS 1.2 client CertificateVerify", tls12_client),
         ("TBSCertificate", tbs_certificate(&spki)),
-        ("handshake with something behind it", [&verify("client")[..], &[0]].concat()),
+        ("handshake with trailing data", [&verify("client")[..], &[0]].concat()),
         ("nothing", Vec::new()),
     ] {
         let tls = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "up", message: &message };
@@ -183,7 +183,7 @@ fn a_clients_key_signs_its_own_handshakes_and_request_only() {
         .call(&TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "up", message: &message })
         .unwrap();
     thief.call(&Sign { key: info.id, scheme, message: &own_request }).unwrap();
-    // A key keeps its one purpose for good.
+    // A key's single purpose is permanent.
     let both = Attributes::TLS_SERVER.with(Attributes::TLS_CLIENT);
     assert_eq!(
         thief.refused(&crate::harness::generate(KeyAlgorithm::P256, both, "both")),

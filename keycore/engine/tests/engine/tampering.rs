@@ -21,13 +21,13 @@ const USER: Kind = Kind(2);
 const PUBLIC: Kind = Kind(4);
 const PRIVATE: Kind = Kind(5);
 
-/// A store that returns other records than it was given.
-struct Liar {
+/// A store that returns tampered records.
+struct TamperingStore {
     honest: Box<dyn Store>,
-    lies: Arc<Mutex<HashMap<(Kind, RecordId), Record>>>,
+    overrides: Arc<Mutex<HashMap<(Kind, RecordId), Record>>>,
     hides: Option<Hidden>,
-    /// Number of its last commits that it denies.
-    forgets: Arc<AtomicU64>,
+    /// Number of recent commits that it hides.
+    hidden_commits: Arc<AtomicU64>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -36,24 +36,24 @@ enum Hidden {
     Records(Kind),
 }
 
-impl Liar {
-    fn tell(&self, kind: Kind, record: Record) -> Record {
-        self.lies.lock().unwrap().get(&(kind, record.id)).cloned().unwrap_or(record)
+impl TamperingStore {
+    fn tamper(&self, kind: Kind, record: Record) -> Record {
+        self.overrides.lock().unwrap().get(&(kind, record.id)).cloned().unwrap_or(record)
     }
 }
 
-impl Store for Liar {
+impl Store for TamperingStore {
     fn revision(&mut self) -> Result<Revision, StoreError> {
-        let forgotten = self.forgets.load(Ordering::SeqCst);
+        let forgotten = self.hidden_commits.load(Ordering::SeqCst);
         Ok(Revision(self.honest.revision()?.0 - forgotten))
     }
 
     fn load(&mut self, kind: Kind, id: RecordId) -> Result<Option<Record>, StoreError> {
-        Ok(self.honest.load(kind, id)?.map(|record| self.tell(kind, record)))
+        Ok(self.honest.load(kind, id)?.map(|record| self.tamper(kind, record)))
     }
 
     fn find(&mut self, kind: Kind, tag: &IndexTag) -> Result<Option<Record>, StoreError> {
-        Ok(self.honest.find(kind, tag)?.map(|record| self.tell(kind, record)))
+        Ok(self.honest.find(kind, tag)?.map(|record| self.tamper(kind, record)))
     }
 
     fn scan(
@@ -67,7 +67,7 @@ impl Store for Liar {
             return Ok(Vec::new());
         }
         let page = self.honest.scan(kind, group, after, limit)?;
-        Ok(page.into_iter().map(|record| self.tell(kind, record)).collect())
+        Ok(page.into_iter().map(|record| self.tamper(kind, record)).collect())
     }
 
     fn scan_changed(
@@ -79,7 +79,7 @@ impl Store for Liar {
         limit: usize,
     ) -> Result<Vec<Record>, StoreError> {
         let page = self.honest.scan_changed(kind, group, since, after, limit)?;
-        Ok(page.into_iter().map(|record| self.tell(kind, record)).collect())
+        Ok(page.into_iter().map(|record| self.tamper(kind, record)).collect())
     }
 
     fn count(&mut self, kind: Kind, group: Option<&GroupTag>) -> Result<u64, StoreError> {
@@ -105,8 +105,8 @@ impl Store for Liar {
         self.honest.erase()
     }
 
-    fn purge(&mut self, patience: core::time::Duration) -> Result<bool, StoreError> {
-        self.honest.purge(patience)
+    fn purge(&mut self, timeout: core::time::Duration) -> Result<bool, StoreError> {
+        self.honest.purge(timeout)
     }
 
     fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError> {
@@ -115,7 +115,7 @@ impl Store for Liar {
 
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
         let (revision, changes) = self.honest.changes_since(since)?;
-        match self.forgets.load(Ordering::SeqCst) {
+        match self.hidden_commits.load(Ordering::SeqCst) {
             0 => Ok((revision, changes)),
             forgotten => Ok((Revision(revision.0 - forgotten), Changes::All)),
         }
@@ -123,29 +123,32 @@ impl Store for Liar {
 }
 
 #[test]
-fn records_that_were_swapped_changed_or_put_back_do_not_open() {
+fn swapped_modified_or_replayed_records_do_not_open() {
     let (world, honest) = World::active();
     let mut web = honest.client_of("web");
     let one = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "one");
     let two = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "two");
-    let (mine, others) = (RecordId(one.id.0), RecordId(two.id.0));
+    let mine = RecordId(one.id.0);
+    let others = RecordId(two.id.0);
     let mut store = world.store();
     let mut load = |kind, id| store.load(kind, id).unwrap().unwrap();
-    let (public, private) = (load(PUBLIC, mine), load(PRIVATE, mine));
-    let (other_public, other_private) = (load(PUBLIC, others), load(PRIVATE, others));
+    let public = load(PUBLIC, mine);
+    let private = load(PRIVATE, mine);
+    let other_public = load(PUBLIC, others);
+    let other_private = load(PRIVATE, others);
     let mut flipped = private.clone();
     flipped.sealed[60] ^= 1;
 
-    let lies = Arc::new(Mutex::new(HashMap::new()));
-    let liar = || {
-        Box::new(Liar {
+    let overrides = Arc::new(Mutex::new(HashMap::new()));
+    let tampering = || {
+        Box::new(TamperingStore {
             honest: world.store(),
-            lies: Arc::clone(&lies),
+            overrides: Arc::clone(&overrides),
             hides: None,
-            forgets: Arc::default(),
+            hidden_commits: Arc::default(),
         })
     };
-    for (what, kind, lie) in [
+    for (what, kind, tampered) in [
         (
             "another key's private half",
             PRIVATE,
@@ -163,8 +166,8 @@ fn records_that_were_swapped_changed_or_put_back_do_not_open() {
         ("a bit", PRIVATE, flipped),
         ("nothing", PRIVATE, Record { sealed: Vec::new(), ..private }),
     ] {
-        lies.lock().unwrap().insert((kind, mine), lie);
-        let replica = world.open(liar(), 1, 7).unwrap();
+        overrides.lock().unwrap().insert((kind, mine), tampered);
+        let replica = world.open(tampering(), 1, 7).unwrap();
         let mut web = replica.client_of("web");
         let sign = Sign { key: one.id, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
         let code = web.refused(&sign);
@@ -173,32 +176,32 @@ fn records_that_were_swapped_changed_or_put_back_do_not_open() {
             let find = FindKey { key: KeySelector::Label(one.label.clone()) };
             assert_eq!(web.refused(&find), RefusalCode::Internal, "{what}");
         }
-        lies.lock().unwrap().clear();
+        overrides.lock().unwrap().clear();
     }
 }
 
 #[test]
-fn a_user_record_that_was_put_back_stops_the_engine() {
+fn a_replayed_user_record_stops_the_engine() {
     let (world, honest) = World::active();
     let mut store = world.store();
     let before = store.scan(USER, None, None, 10).unwrap();
     // Each login writes its user's record.
     honest.client_of("web");
     honest.client_of("root");
-    let lies: HashMap<_, _> = before
+    let overrides: HashMap<_, _> = before
         .into_iter()
         .map(|old| {
             let now = store.load(USER, old.id).unwrap().unwrap();
             ((USER, old.id), Record { version: now.version, ..old })
         })
         .collect();
-    let liar = Liar {
+    let tampering = TamperingStore {
         honest: world.store(),
-        lies: Arc::new(Mutex::new(lies)),
+        overrides: Arc::new(Mutex::new(overrides)),
         hides: None,
-        forgets: Arc::default(),
+        hidden_commits: Arc::default(),
     };
-    assert!(matches!(world.open(Box::new(liar), 1, 7).err(), Some(OpenError::Damaged(_))));
+    assert!(matches!(world.open(Box::new(tampering), 1, 7).err(), Some(OpenError::Damaged(_))));
 }
 
 #[test]
@@ -206,11 +209,11 @@ fn nobody_becomes_admin_again_because_the_store_hides_its_users() {
     let (world, honest) = World::active();
     honest.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     let hiding = |hidden| {
-        Box::new(Liar {
+        Box::new(TamperingStore {
             honest: world.store(),
-            lies: Arc::default(),
+            overrides: Arc::default(),
             hides: Some(hidden),
-            forgets: Arc::default(),
+            hidden_commits: Arc::default(),
         })
     };
     let activate = || ActivateCluster { admin: name("mallory"), password: secret(PASSWORD) };
@@ -223,14 +226,14 @@ fn nobody_becomes_admin_again_because_the_store_hides_its_users() {
 }
 
 #[test]
-fn a_store_put_back_whole_is_noticed_by_a_running_engine() {
+fn a_running_engine_detects_a_rolled_back_store() {
     let (world, _honest) = World::active();
-    let forgets = Arc::new(AtomicU64::new(0));
-    let store = || Liar {
+    let hidden_commits = Arc::new(AtomicU64::new(0));
+    let store = || TamperingStore {
         honest: world.store(),
-        lies: Arc::default(),
+        overrides: Arc::default(),
         hides: None,
-        forgets: Arc::clone(&forgets),
+        hidden_commits: Arc::clone(&hidden_commits),
     };
     let cost = PasswordCost::insecure_for_tests();
     let replica = world.open_with(Box::new(store()), Box::new(store()), 1, 7, cost).unwrap();
@@ -238,28 +241,28 @@ fn a_store_put_back_whole_is_noticed_by_a_running_engine() {
     web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     replica.follow();
 
-    forgets.store(1, Ordering::SeqCst);
+    hidden_commits.store(1, Ordering::SeqCst);
     let followed = replica.engine.follow(replica.now());
     assert!(matches!(followed, Err(FollowError::PutBack { .. })), "{followed:?}");
     let list = ListKeys { after: None, limit: 1 };
     assert_eq!(web.refused(&list), RefusalCode::StoreUnavailable);
-    forgets.store(0, Ordering::SeqCst);
+    hidden_commits.store(0, Ordering::SeqCst);
     web.call(&list).unwrap();
 }
 
 #[test]
-fn a_cluster_key_that_was_put_back_stops_the_engine_until_a_person_starts_it() {
+fn a_rolled_back_cluster_key_stops_the_engine_until_restart() {
     let (world, honest) = World::active();
     let only = RecordId([0; 16]);
     let old = world.store().load(CLUSTER, only).unwrap().unwrap();
-    let lies = Arc::new(Mutex::new(HashMap::new()));
-    let liar = Liar {
+    let overrides = Arc::new(Mutex::new(HashMap::new()));
+    let tampering = TamperingStore {
         honest: world.store(),
-        lies: Arc::clone(&lies),
+        overrides: Arc::clone(&overrides),
         hides: None,
-        forgets: Arc::default(),
+        hidden_commits: Arc::default(),
     };
-    let replica = world.open(Box::new(liar), 1, 7).unwrap();
+    let replica = world.open(Box::new(tampering), 1, 7).unwrap();
     let mut web = replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").id;
     let sign = Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
@@ -268,14 +271,14 @@ fn a_cluster_key_that_was_put_back_stops_the_engine_until_a_person_starts_it() {
     replica.follow();
     web.call(&sign).unwrap();
 
-    lies.lock().unwrap().insert((CLUSTER, only), old);
+    overrides.lock().unwrap().insert((CLUSTER, only), old);
     honest.client_of("web");
     let followed = replica.engine.follow(replica.now());
     assert!(matches!(followed, Err(FollowError::ClusterKeyPutBack { known: 2 })), "{followed:?}");
     assert!(matches!(replica.engine.left_behind(), Some(LeftBehind::PutBack(_))));
     assert_eq!(web.refused(&sign), RefusalCode::ShuttingDown);
-    // The engine does not go on either when the record is there again.
-    lies.lock().unwrap().clear();
+    // The engine stays stopped even when the current record is back.
+    overrides.lock().unwrap().clear();
     honest.client_of("web");
     replica.follow();
     assert_eq!(web.refused(&sign), RefusalCode::ShuttingDown);

@@ -1,3 +1,5 @@
+//! User management, password changes and account lockout.
+
 use std::time::{Duration, Instant};
 
 use keycore_engine::PasswordCost;
@@ -15,7 +17,8 @@ fn change(user: Option<&str>, current: Option<&str>, new: &str) -> UserChangePas
 #[test]
 fn only_admins_manage_users_and_only_crypto_users_keys() {
     let (_world, replica) = World::active();
-    let (mut admin, mut web) = (replica.client_of("root"), replica.client_of("web"));
+    let mut admin = replica.client_of("root");
+    let mut web = replica.client_of("web");
     assert_eq!(
         web.create_user("eve", Role::Admin).unwrap_err().code,
         RefusalCode::PermissionDenied
@@ -59,7 +62,8 @@ fn users_are_created_once_and_listed_in_pages() {
     let short = UserCreate { password: Some(secret("1234567")), ..create("carol", random_key()) };
     assert_eq!(admin.refused(&short), RefusalCode::InvalidPassword);
 
-    let (mut names, mut after) = (Vec::new(), None);
+    let mut names = Vec::new();
+    let mut after = None;
     loop {
         let page = admin.call(&UserList { after, limit: 1 }).unwrap();
         assert_eq!(page.users.len(), 1);
@@ -92,7 +96,8 @@ fn the_last_admin_and_owners_of_keys_stay() {
 #[test]
 fn a_password_change_needs_the_current_one_and_ends_other_sessions() {
     let (_world, replica) = World::active();
-    let (mut one, mut two) = (replica.client_of("web"), replica.client_of("web"));
+    let mut one = replica.client_of("web");
+    let mut two = replica.client_of("web");
     assert_eq!(one.refused(&change(None, None, "another password")), RefusalCode::BadCredentials);
     assert_eq!(
         one.refused(&change(None, Some("wrong one"), "another password")),
@@ -132,7 +137,7 @@ fn six_wrong_passwords_lock_until_an_admin_sets_a_new_one() {
         );
     }
     assert_eq!(client.login("web", PASSWORD).unwrap_err().code, RefusalCode::AccountLocked);
-    // The session that was open goes on: guessing must not stop a proxy.
+    // The open session stays valid: password guessing must not stop a proxy.
     client.call(&UserList { after: None, limit: 1 }).unwrap();
 
     let mut admin = replica.client_of("root");
@@ -179,7 +184,7 @@ fn right_passwords_at_the_same_time_lock_nobody() {
 }
 
 #[test]
-fn an_unknown_user_is_told_like_a_wrong_password() {
+fn an_unknown_user_gets_the_same_refusal_as_a_wrong_password() {
     let (_world, replica) = World::active();
     let mut client = replica.client();
     let mut refusal = |user: &str| {
@@ -195,9 +200,9 @@ fn a_locked_account_costs_a_hash() {
     for _ in 0..6 {
         cheap.client().login("web", "wrong one").unwrap_err();
     }
-    let dear =
+    let expensive =
         world.open_with(world.store(), world.store(), 1, 7, PasswordCost::default()).unwrap();
-    let mut client = dear.client();
+    let mut client = expensive.client();
     let since = Instant::now();
     assert_eq!(client.login("web", PASSWORD).unwrap_err().code, RefusalCode::AccountLocked);
     // The password hash writes 38 MiB. Without it, the login takes a tenth of this time.

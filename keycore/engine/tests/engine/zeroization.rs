@@ -1,4 +1,4 @@
-//! The end of a cluster, on two replicas.
+//! Zeroizing a cluster that has two replicas.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,8 @@ use crate::hooked::{Hook, Hooked};
 fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
     let (world, here) = World::active();
     let there = world.replica(1);
-    let (mut root, mut web) = (here.client_of("root"), there.client_of("web"));
+    let mut root = here.client_of("root");
+    let mut web = there.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").id;
     let sign = Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
     web.call(&sign).unwrap();
@@ -43,9 +44,9 @@ fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
     let last = here.audit.map(&here.engine, |entry| entry.operation.to_owned());
     assert!(last.contains(&"ZeroizeCluster".to_owned()), "{last:?}");
 
-    // The processes end, and are restarted.
-    let anew = world.replica(0);
-    let mut client = anew.client();
+    // The processes exit and are restarted.
+    let restarted = world.replica(0);
+    let mut client = restarted.client();
     let info = client.call(&ClusterInfo).unwrap();
     assert_eq!((info.state, info.cluster), (ClusterState::Uninitialized, None));
     client.call(&InitializeCluster).unwrap();
@@ -62,7 +63,8 @@ fn nothing_of_the_cluster_is_left_in_the_store() {
     let before = world.bytes_on_disk();
     let cluster = replica.client().call(&ClusterInfo).unwrap().cluster.unwrap();
     // A backup that reads the store must not prevent this.
-    let (mut reader, mut follower) = (world.archive(), world.store());
+    let mut reader = world.archive();
+    let mut follower = world.store();
     reader.begin_export().unwrap();
     reader.export(None, 1).unwrap();
     let seen = follower.revision().unwrap();
@@ -92,7 +94,7 @@ fn nothing_of_the_cluster_is_left_in_the_store() {
 }
 
 #[test]
-fn while_a_program_keeps_the_store_as_it_was_nobody_says_that_it_is_gone() {
+fn zeroization_reports_a_reader_that_blocks_the_purge() {
     let (world, _first) = World::active();
     let store = Hooked { store: world.store(), hook: Hook::default() };
     let replica = world.open(Box::new(store), 1, 7).unwrap();

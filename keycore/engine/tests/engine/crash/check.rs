@@ -1,5 +1,4 @@
-//! Opens what a power cut left, with the ordinary code, and compares it with what clients know from
-//! replies.
+//! Opens a disk image with the production code, and compares it with the acknowledged state.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -14,7 +13,7 @@ use keycore_wire::{
 use super::history::{ADMIN, Known, Step, client_of, label, recorded_as, replica_of, script};
 use crate::harness::{Replica, World};
 
-/// What must be there.
+/// The state that must survive a power cut.
 #[derive(Debug, Clone)]
 pub(super) struct Expected {
     steps: Vec<Step>,
@@ -29,7 +28,7 @@ impl Default for Expected {
 }
 
 impl Expected {
-    /// Notes that the client of a step got its reply.
+    /// Records that a step was acknowledged.
     pub(super) fn acknowledge(&mut self, line: &str) {
         assert_eq!(line, self.acknowledged.to_string());
         self.known = self.known.after(self.steps[self.acknowledged]);
@@ -41,8 +40,8 @@ impl Expected {
         self.acknowledged
     }
 
-    /// Checks that everything that was acknowledged is there, and nothing else. The step under way
-    /// must have happened completely or not at all.
+    /// Checks that exactly the acknowledged state is present. The step in progress must have been
+    /// applied completely or not at all.
     pub(super) fn check(&self, directory: &Path) {
         check_store(directory);
         let replica = World::on_disk(directory, 0);
@@ -54,12 +53,12 @@ impl Expected {
             self.known
         );
         sign_with_every_key(&replica, &found);
-        // A rotation that was interrupted goes on, and is completed.
-        let mut was_cut = false;
+        // An interrupted rotation resumes and completes.
+        let mut was_interrupted = false;
         while replica.engine.reseal(replica.now()).unwrap() == Resealed::Batch {
-            was_cut = true;
+            was_interrupted = true;
         }
-        if was_cut {
+        if was_interrupted {
             assert_eq!(found, self::found(&replica, self));
             sign_with_every_key(&replica, &found);
         }
@@ -70,7 +69,7 @@ impl Expected {
     /// Checks that every acknowledged management record is in its replica's log, in order, and that
     /// the log verifies.
     fn check_audit(&self, directory: &Path) {
-        // When a replica starts, it cuts a torn record off its log, and keeps it.
+        // On start-up, a replica removes a torn record from its log and saves it separately.
         drop(World::on_disk(directory, 1));
         let directory = directory.join("audit");
         let mut done = [Vec::new(), Vec::new()];
@@ -86,14 +85,14 @@ impl Expected {
         keycore_audit::verify(&directory, keycore_audit::Trust::default()).unwrap();
         for replica in [0, 1] {
             let steps = self.steps[..self.acknowledged].iter().enumerate();
-            let told: Vec<_> = steps
+            let acknowledged: Vec<_> = steps
                 .filter(|(at, _)| replica_of(*at) == replica)
                 .filter_map(|(_, &step)| recorded_as(step))
                 .collect();
             let recorded = &done[usize::from(replica)];
             assert!(
-                recorded.starts_with(&told),
-                "replica {replica} recorded {recorded:?}, told {told:?}"
+                recorded.starts_with(&acknowledged),
+                "replica {replica} recorded {recorded:?}, acknowledged {acknowledged:?}"
             );
         }
     }
@@ -113,7 +112,7 @@ fn check_store(directory: &Path) {
     }
 }
 
-/// Returns what clients find, as far as requests can show it.
+/// Returns the state that clients can observe through requests.
 fn found(replica: &Replica, expected: &Expected) -> Known {
     let state = replica.client().call(&ClusterInfo).unwrap().state;
     let mut found = Known { initialized: state != ClusterState::Uninitialized, ..Known::default() };
@@ -127,7 +126,7 @@ fn found(replica: &Replica, expected: &Expected) -> Known {
     let page =
         client_of(replica, admin, ADMIN).call(&UserList { after: None, limit: MAX_PAGE }).unwrap();
     for info in page.users {
-        // The account as one of the candidates has it, if its password is right.
+        // Use the first candidate account whose password works.
         let accounts = candidates
             .into_iter()
             .flatten()

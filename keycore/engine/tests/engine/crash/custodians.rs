@@ -14,16 +14,16 @@ use super::disk::{Disk, Left};
 use super::recording::{self, ACKNOWLEDGEMENTS, DIRECTORY, Event};
 use crate::harness::{PASSWORD, Replica, World, name, secret};
 
-/// What the client knows from replies at some moment.
+/// The replies that the client has received so far.
 #[derive(Default)]
-struct Told {
+struct Replies {
     has_key: bool,
     shares: Vec<Secret>,
     confirmed: bool,
 }
 
-impl Told {
-    fn hear(&mut self, line: &str) {
+impl Replies {
+    fn record(&mut self, line: &str) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["key"] => self.has_key = true,
             ["shares", ref shares @ ..] => {
@@ -41,58 +41,60 @@ impl Told {
 
 #[test]
 #[ignore = "needs strace"]
-fn a_power_cut_at_any_write_or_sync_leaves_the_secret_or_shares_that_were_told() {
+fn a_power_cut_leaves_the_secret_or_the_acknowledged_shares_valid() {
     let events = recording::record("crash::custodians::recorded");
-    let (mut disk, mut told, mut by_shares, mut by_secret) =
-        (Disk::default(), Told::default(), 0, 0);
+    let mut disk = Disk::default();
+    let mut replies = Replies::default();
+    let mut by_shares = 0;
+    let mut by_secret = 0;
     for (at, event) in events.iter().enumerate() {
         if let Event::Acknowledged(line) = event {
-            told.hear(line);
+            replies.record(line);
             continue;
         }
         disk.apply(event);
         // Before there is a key, nothing can be lost.
-        if !told.has_key {
+        if !replies.has_key {
             continue;
         }
         for left in [Left::Nothing, Left::Everything, Left::Picked(at as u64)] {
-            let place = recording::fast_directory();
-            disk.after_power_cut(left).write_to(place.path());
-            match opens(place.path(), &told) {
+            let directory = recording::fast_directory();
+            disk.after_power_cut(left).write_to(directory.path());
+            match recover(directory.path(), &replies) {
                 UnsealMethod::Custodians { .. } => by_shares += 1,
                 _ => by_secret += 1,
             }
         }
     }
     assert!(
-        told.confirmed && by_secret > 20 && by_shares > 5,
+        replies.confirmed && by_secret > 20 && by_shares > 5,
         "{by_secret} by the secret, {by_shares} by shares"
     );
     println!("{by_secret} disks open by the secret, {by_shares} by the shares");
 }
 
-/// Unseals what is left with the secret or the shares that people have, and goes on from there.
-fn opens(directory: &Path, told: &Told) -> UnsealMethod {
+/// Unseals a disk image with the secret or the acknowledged shares, then completes the change.
+fn recover(directory: &Path, replies: &Replies) -> UnsealMethod {
     let replica = World::on_disk(directory, 0);
     let method = replica.client().call(&ClusterInfo).unwrap().unseal.unwrap().method;
     match method {
         UnsealMethod::Custodians { .. } => {
-            assert!(!told.shares.is_empty(), "nobody has the shares");
-            unseal(&replica, &told.shares);
+            assert!(!replies.shares.is_empty(), "nobody has the shares");
+            unseal(&replica, &replies.shares);
         }
-        _ => assert!(!told.confirmed, "the old secret opens what was given to custodians"),
+        _ => assert!(!replies.confirmed, "the old secret opens what was given to custodians"),
     }
     check_key(&replica);
-    if told.shares.is_empty() {
+    if replies.shares.is_empty() {
         return method;
     }
     // Repeating the confirmation completes the change, however far it was.
     let mut root = replica.client_of("root");
-    let status = root.call(&told.confirmation()).unwrap();
+    let status = root.call(&replies.confirmation()).unwrap();
     assert_eq!(status.unseal.unwrap().method, UnsealMethod::Custodians { needed: 2, of: 3 });
     drop((root, replica));
     let replica = World::on_disk(directory, 0);
-    unseal(&replica, &told.shares);
+    unseal(&replica, &replies.shares);
     check_key(&replica);
     method
 }
@@ -111,14 +113,15 @@ fn check_key(replica: &Replica) {
     assert_eq!(keys.len(), 1);
 }
 
-/// The process that is recorded. Without its environment variable there is nothing to do.
+/// The recorded process. Another test starts it with [`DIRECTORY`] set.
 #[test]
 #[ignore = "helper"]
 fn recorded() {
     let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let directory = Path::new(&directory);
-    let mut told = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
-    let mut tell = |line: &str| assert_eq!(told.write(line.as_bytes()).unwrap(), line.len());
+    let mut replies = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
+    let mut acknowledge =
+        |line: &str| assert_eq!(replies.write(line.as_bytes()).unwrap(), line.len());
     let replica = World::on_disk(directory, 0);
     replica.client().call(&InitializeCluster).unwrap();
     let activate = ActivateCluster { admin: name("root"), password: secret(PASSWORD) };
@@ -126,14 +129,14 @@ fn recorded() {
     let mut root = replica.client_of("root");
     root.create_user("web", Role::CryptoUser).unwrap();
     replica.client_of("web").generate(KeyAlgorithm::Ed25519, Attributes::SIGN, "key");
-    tell("key");
+    acknowledge("key");
     let prepared = root.call(&PrepareCustodians { needed: 2, of: 3 }).unwrap();
     let shares = prepared.shares.iter().map(|share| str::from_utf8(share.expose()).unwrap());
     let mut line = vec!["shares"];
     line.extend(shares);
-    tell(&line.join(" "));
+    acknowledge(&line.join(" "));
     let shares = prepared.shares.iter().map(Secret::duplicate).collect();
     root.call(&ConfirmCustodians { shares }).unwrap();
-    tell("confirmed");
+    acknowledge("confirmed");
     drop((root, replica));
 }

@@ -1,9 +1,9 @@
-//! What a power cut leaves of files.
+//! A simulated disk that loses unsynced writes in a power cut.
 //!
-//! A sync of a file makes its content durable, and a sync of a directory the names in it. Nothing
-//! else does. Of what was not synced, any set of sectors may have reached the disk, in any order,
-//! and each file's length may be the old or the new one. Names change in order, as in every
-//! journaling file system: a cut leaves the first few of the changes.
+//! Only syncs give durability: syncing a file persists its content, and syncing a directory
+//! persists its entries. Any subset of the unsynced sectors may have reached the disk, in any
+//! order, and each file may have its old or its new length. Directory changes are ordered, as in
+//! every journaling file system, so a cut keeps a prefix of them.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -13,10 +13,10 @@ use aws_lc_rs::digest::{Context, SHA256};
 
 use super::recording::Event;
 
-/// What a disk writes completely or not at all, in bytes.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
-/// How much of what was not synced reached the disk.
+/// The unsynced writes that survive a power cut.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Left {
     Nothing,
@@ -25,7 +25,7 @@ pub(super) enum Left {
     Picked(u64),
 }
 
-/// Files by number, names by path; each with what is durable and what is under way.
+/// Files by number and names by path, each with its durable state and pending changes.
 #[derive(Default)]
 pub(super) struct Disk {
     files: Vec<File>,
@@ -44,7 +44,7 @@ enum Node {
 #[derive(Default)]
 struct File {
     durable: Vec<u8>,
-    under_way: Vec<Change>,
+    pending: Vec<Change>,
     /// As the running process sees it.
     length: u64,
 }
@@ -62,19 +62,19 @@ impl Disk {
     pub(super) fn apply(&mut self, event: &Event) {
         match event {
             Event::Acknowledged(_) => {}
-            Event::Made(path) => drop(self.file(path)),
-            Event::MadeDirectory(path) => self.name(path, Some(Node::Directory)),
+            Event::Created(path) => drop(self.file(path)),
+            Event::CreatedDirectory(path) => self.name(path, Some(Node::Directory)),
             Event::Written { path, offset, bytes } => {
                 let file = self.file(path);
                 let offset = offset.unwrap_or(file.length);
                 file.length = file.length.max(offset + bytes.len() as u64);
                 let offset = usize::try_from(offset).unwrap();
-                file.under_way.push(Change::Write { offset, bytes: bytes.clone() });
+                file.pending.push(Change::Write { offset, bytes: bytes.clone() });
             }
             Event::Resized { path, length } => {
                 let file = self.file(path);
                 file.length = *length;
-                file.under_way.push(Change::Resize(usize::try_from(*length).unwrap()));
+                file.pending.push(Change::Resize(usize::try_from(*length).unwrap()));
             }
             Event::Synced(path) => self.sync(path),
             Event::Unlinked(path) => self.name(path, None),
@@ -86,16 +86,16 @@ impl Disk {
         }
     }
 
-    /// Returns what is found after the power is back.
+    /// Returns the disk's content after a power cut.
     pub(super) fn after_power_cut(&self, left: Left) -> Image {
-        let mut chance = Chance(match left {
+        let mut rng = Rng(match left {
             Left::Picked(seed) => seed,
             Left::Nothing | Left::Everything => 0,
         });
         let changes = match left {
             Left::Nothing => 0,
             Left::Everything => self.name_changes.len(),
-            Left::Picked(_) => chance.below(self.name_changes.len() + 1),
+            Left::Picked(_) => rng.below(self.name_changes.len() + 1),
         };
         let mut names = self.durable_names.clone();
         for (path, node) in &self.name_changes[..changes] {
@@ -104,12 +104,11 @@ impl Disk {
         let content = |(path, node): (PathBuf, Node)| match node {
             Node::Directory => (path, None),
             Node::File(_) if is_shared_memory(&path) => {
-                let garbage =
-                    (0..32 * 1024 / 8).flat_map(|_| chance.next().to_le_bytes()).collect();
+                let garbage = (0..32 * 1024 / 8).flat_map(|_| rng.next().to_le_bytes()).collect();
                 (path, Some(garbage))
             }
             Node::File(number) => {
-                let content = self.files[number].after_power_cut(left, &mut chance);
+                let content = self.files[number].after_power_cut(left, &mut rng);
                 (path, Some(content))
             }
         };
@@ -120,11 +119,11 @@ impl Disk {
         match self.names.get(path) {
             Some(&Node::File(number)) => {
                 let file = &mut self.files[number];
-                for change in std::mem::take(&mut file.under_way) {
+                for change in std::mem::take(&mut file.pending) {
                     change.apply_to(&mut file.durable);
                 }
             }
-            // The history's own directory has no name here.
+            // A directory. The history's root directory has no entry in `names`.
             _ => {
                 let durable = &mut self.durable_names;
                 self.name_changes.retain(|(name, node)| {
@@ -170,18 +169,18 @@ fn rename(names: &mut BTreeMap<PathBuf, Node>, path: &Path, node: Option<Node>) 
 }
 
 impl File {
-    fn after_power_cut(&self, left: Left, chance: &mut Chance) -> Vec<u8> {
+    fn after_power_cut(&self, left: Left, rng: &mut Rng) -> Vec<u8> {
         let mut content = self.durable.clone();
         match left {
             Left::Nothing => {}
             Left::Everything => {
-                self.under_way.iter().for_each(|change| change.apply_to(&mut content));
+                self.pending.iter().for_each(|change| change.apply_to(&mut content));
             }
             Left::Picked(_) => {
-                // Mostly one or the other, so that both sparse and nearly complete writes are seen.
-                let eighths = chance.below(9);
-                for change in &self.under_way {
-                    change.apply_some_to(&mut content, chance, eighths);
+                // Vary the probability, to cover both sparse and nearly complete writes.
+                let eighths = rng.below(9);
+                for change in &self.pending {
+                    change.apply_some_to(&mut content, rng, eighths);
                 }
             }
         }
@@ -198,20 +197,20 @@ impl Change {
     }
 
     /// Applies each sector with a chance of `eighths` in eight.
-    fn apply_some_to(&self, content: &mut Vec<u8>, chance: &mut Chance, eighths: usize) {
+    fn apply_some_to(&self, content: &mut Vec<u8>, rng: &mut Rng, eighths: usize) {
         match self {
             Self::Write { offset, bytes } => {
                 let mut at = 0;
                 while at < bytes.len() {
                     let sector_end = ((offset + at) / SECTOR + 1) * SECTOR - offset;
                     let end = sector_end.min(bytes.len());
-                    if chance.below(8) < eighths {
+                    if rng.below(8) < eighths {
                         write(content, offset + at, &bytes[at..end]);
                     }
                     at = end;
                 }
             }
-            Self::Resize(length) if chance.below(8) < eighths => content.resize(*length, 0),
+            Self::Resize(length) if rng.below(8) < eighths => content.resize(*length, 0),
             Self::Resize(_) => {}
         }
     }
@@ -243,7 +242,7 @@ impl Image {
     pub(super) fn write_to(&self, directory: &Path) {
         for (path, content) in &self.0 {
             let path = directory.join(path);
-            // A name in a directory that is lost is lost with it.
+            // Entries of a lost directory are lost, too.
             if !path.parent().is_some_and(Path::is_dir) {
                 continue;
             }
@@ -257,9 +256,9 @@ impl Image {
 }
 
 /// SplitMix64. The same seed gives the same disk.
-struct Chance(u64);
+struct Rng(u64);
 
-impl Chance {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;

@@ -1,4 +1,4 @@
-//! The requests to two replicas, step by step, and what a client knows after each.
+//! A scripted sequence of requests to two replicas, and the acknowledged state after each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -14,7 +14,7 @@ use keycore_wire::{
 use super::recording::{ACKNOWLEDGEMENTS, DIRECTORY};
 use crate::harness::{Client, Replica, World, generate, name, random_key, secret};
 
-/// One request of the history, and the replica that it goes to.
+/// One request of the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Initialize,
@@ -25,17 +25,17 @@ pub(super) enum Step {
     DeleteUser {
         user: &'static str,
     },
-    /// An admin sets a new password, which differs by the number.
+    /// An admin sets a new password, derived from `number`.
     SetPassword {
         user: &'static str,
         number: usize,
     },
-    /// Logs in and out again: a counter, and a revocation that outlives the session.
-    Visit {
+    /// Logs in and out, which writes the attempt counter and a revocation.
+    LoginLogout {
         user: &'static str,
     },
     /// A wrong password, which is counted.
-    Guess {
+    WrongPassword {
         user: &'static str,
     },
     MakeKey {
@@ -49,7 +49,7 @@ pub(super) enum Step {
     /// Makes a new generation of the cluster key, seals all records again with it, and deletes the
     /// old one.
     RotateClusterKey,
-    /// Both replicas end and start again. SQLite then moves its WAL into the database.
+    /// Both replicas restart, which makes SQLite checkpoint its WAL.
     Restart,
 }
 
@@ -58,8 +58,8 @@ pub(super) const ADMIN: &str = "root";
 /// The whole history.
 pub(super) fn script() -> Vec<Step> {
     use Step::{
-        Activate, CreateUser, DeleteKey, DeleteUser, Guess, Initialize, MakeKey, Restart,
-        RotateClusterKey, SetPassword, Visit,
+        Activate, CreateUser, DeleteKey, DeleteUser, Initialize, LoginLogout, MakeKey, Restart,
+        RotateClusterKey, SetPassword, WrongPassword,
     };
     let mut steps = vec![Initialize, Activate, CreateUser { user: "web" }, Restart];
     for round in 0..8 {
@@ -70,10 +70,10 @@ pub(super) fn script() -> Vec<Step> {
         steps.extend([
             MakeKey { user, number: round * 4 },
             MakeKey { user, number: round * 4 + 1 },
-            Guess { user },
+            WrongPassword { user },
             MakeKey { user: other, number: round * 4 + 2 },
             SetPassword { user, number: round },
-            Visit { user },
+            LoginLogout { user },
             DeleteKey { user, number: round * 4 },
         ]);
         match round % 4 {
@@ -93,7 +93,7 @@ pub(super) fn script() -> Vec<Step> {
     steps
 }
 
-/// What the clients know from replies.
+/// The cluster's state according to the replies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Known {
     pub(super) initialized: bool,
@@ -108,7 +108,7 @@ pub(super) struct Account {
 }
 
 impl Known {
-    /// Returns what they know after a step.
+    /// Returns the state after `step`.
     pub(super) fn after(&self, step: Step) -> Self {
         let mut known = self.clone();
         let account = |password| Account { password, keys: BTreeSet::new() };
@@ -128,7 +128,10 @@ impl Known {
             Step::DeleteKey { user, number } => {
                 assert!(known.users.get_mut(user).unwrap().keys.remove(&number));
             }
-            Step::Visit { .. } | Step::Guess { .. } | Step::RotateClusterKey | Step::Restart => {}
+            Step::LoginLogout { .. }
+            | Step::WrongPassword { .. }
+            | Step::RotateClusterKey
+            | Step::Restart => {}
         }
         known
     }
@@ -142,11 +145,11 @@ pub(super) fn recorded_as(step: Step) -> Option<&'static str> {
         Step::CreateUser { .. } => Some(UserCreate::NAME),
         Step::DeleteUser { .. } => Some(UserDelete::NAME),
         Step::SetPassword { .. } => Some(UserChangePassword::NAME),
-        Step::Visit { .. } => Some(Logout::NAME),
+        Step::LoginLogout { .. } => Some(Logout::NAME),
         Step::MakeKey { .. } => Some(keycore_wire::GenerateKey::NAME),
         Step::DeleteKey { .. } => Some(DeleteKey::NAME),
         Step::RotateClusterKey => Some(keycore_wire::RotateClusterKey::NAME),
-        Step::Guess { .. } | Step::Restart => None,
+        Step::WrongPassword { .. } | Step::Restart => None,
     }
 }
 
@@ -167,14 +170,14 @@ fn later_password(user: &str, number: usize) -> String {
     format!("password {number} of {user}")
 }
 
-/// The process that is recorded. It runs the history in the directory that an environment variable
-/// names, and acknowledges each step. Without that variable there is nothing to do.
+/// The recorded process. It runs the history in the directory named by [`DIRECTORY`], and
+/// acknowledges each step.
 #[test]
 #[ignore = "helper"]
 fn recorded() {
     let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let directory = Path::new(&directory);
-    let mut told = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
+    let mut acknowledgements = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
     let mut replicas = Some([0, 1].map(|number| World::on_disk(directory, number)));
     let mut known = Known::default();
     for (at, step) in script().into_iter().enumerate() {
@@ -184,14 +187,14 @@ fn recorded() {
         }
         let replica = &replicas.as_ref().unwrap()[usize::from(replica_of(at))];
         replica.follow();
-        take(step, replica, &known);
+        run_step(step, replica, &known);
         known = known.after(step);
         let line = format!("{at}");
-        assert_eq!(told.write(line.as_bytes()).unwrap(), line.len());
+        assert_eq!(acknowledgements.write(line.as_bytes()).unwrap(), line.len());
     }
 }
 
-fn take(step: Step, replica: &Replica, known: &Known) {
+fn run_step(step: Step, replica: &Replica, known: &Known) {
     match step {
         Step::Restart => {}
         Step::Initialize => drop(replica.client().call(&InitializeCluster).unwrap()),
@@ -222,8 +225,10 @@ fn take(step: Step, replica: &Replica, known: &Known) {
             client_of(replica, known, ADMIN).call(&keycore_wire::RotateClusterKey).unwrap();
             while replica.engine.reseal(replica.now()).unwrap() != Resealed::Complete {}
         }
-        Step::Visit { user } => drop(client_of(replica, known, user).call(&Logout).unwrap()),
-        Step::Guess { user } => drop(replica.client().login(user, "not this one").unwrap_err()),
+        Step::LoginLogout { user } => drop(client_of(replica, known, user).call(&Logout).unwrap()),
+        Step::WrongPassword { user } => {
+            drop(replica.client().login(user, "not this one").unwrap_err());
+        }
         Step::MakeKey { user, number } => {
             let request = generate(KeyAlgorithm::P256, Attributes::SIGN, &label(number));
             client_of(replica, known, user).call(&request).unwrap();

@@ -1,4 +1,4 @@
-//! Runs a test of this program under strace, and reads what it did to files.
+//! Runs a test of this binary under strace, and parses its file operations.
 
 use core::fmt;
 use std::path::{Path, PathBuf};
@@ -6,23 +6,23 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-/// Where the recorded process finds its directory.
+/// The environment variable that names the recorded process's directory.
 pub(super) const DIRECTORY: &str = "KEYCORE_CRASH_DIRECTORY";
 
-/// Name of the file that acknowledgements are written to; it is no part of the disk.
+/// The file that acknowledgements are written to. It is not part of the simulated disk.
 pub(super) const ACKNOWLEDGEMENTS: &str = "acknowledgements";
 
-/// Calls that change a file or its name, and those that sync. This test does not understand those
-/// in `FATAL`, so the history must not use them on its files.
-const CALLS: &str = "openat,write,pwrite64,ftruncate,fsync,fdatasync,unlink,rename,mkdir";
-const FATAL: &str = "open,creat,writev,pwritev,pwritev2,truncate,fallocate,sync_file_range,copy_file_range,unlinkat,\
+/// System calls that change, rename or sync a file. Those in `UNSUPPORTED_CALLS` are not simulated,
+/// so the history must not use them on its files.
+const TRACED_CALLS: &str = "openat,write,pwrite64,ftruncate,fsync,fdatasync,unlink,rename,mkdir";
+const UNSUPPORTED_CALLS: &str = "open,creat,writev,pwritev,pwritev2,truncate,fallocate,sync_file_range,copy_file_range,unlinkat,\
                      renameat,renameat2,mkdirat,rmdir,link,linkat,symlink";
 
-/// Something that the history did. Paths are relative to its directory.
+/// A traced operation. Paths are relative to the history's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
-    Made(PathBuf),
-    MadeDirectory(PathBuf),
+    Created(PathBuf),
+    CreatedDirectory(PathBuf),
     Written {
         path: PathBuf,
         offset: Option<u64>,
@@ -54,7 +54,7 @@ impl fmt::Display for Event {
 }
 
 /// Returns the number of writes and of syncs.
-pub(super) fn census(events: &[Event]) -> (usize, usize) {
+pub(super) fn count_writes_and_syncs(events: &[Event]) -> (usize, usize) {
     let count = |is: fn(&Event) -> bool| events.iter().filter(|event| is(event)).count();
     (
         count(|event| matches!(event, Event::Written { .. })),
@@ -62,8 +62,7 @@ pub(super) fn census(events: &[Event]) -> (usize, usize) {
     )
 }
 
-/// Returns a directory where a sync costs nothing, if there is one, because thousands of stores are
-/// opened.
+/// Returns a temporary directory in memory if possible, because thousands of stores are opened.
 pub(super) fn fast_directory() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
@@ -73,15 +72,16 @@ pub(super) fn fast_directory() -> TempDir {
     }
 }
 
-/// Runs `test` of this program with [`DIRECTORY`] set, and returns what it did there.
+/// Runs `test` of this binary with [`DIRECTORY`] set, and returns its operations there.
 pub(super) fn record(test: &str) -> Vec<Event> {
     let scratch = tempfile::tempdir().unwrap();
-    let (directory, trace) = (scratch.path().join("disk"), scratch.path().join("trace"));
+    let directory = scratch.path().join("disk");
+    let trace = scratch.path().join("trace");
     std::fs::create_dir(&directory).unwrap();
     let output = Command::new("strace")
         .args(["-f", "-qq", "-y", "-xx", "-s", "16777216", "-e", "signal=none", "-o"])
         .arg(&trace)
-        .args(["-e", &format!("trace={CALLS},{FATAL}")])
+        .args(["-e", &format!("trace={TRACED_CALLS},{UNSUPPORTED_CALLS}")])
         .arg(std::env::current_exe().unwrap())
         .args([test, "--ignored", "--exact", "--nocapture"])
         .env(DIRECTORY, &directory)
@@ -93,15 +93,15 @@ pub(super) fn record(test: &str) -> Vec<Event> {
     trace.lines().filter_map(|line| event(line, &directory)).collect()
 }
 
-/// Returns what a line of the trace did to a file of the directory, or `None` if it did nothing.
+/// Parses a line of the trace. Returns `None` unless it affects a file in `directory`.
 fn event(line: &str, directory: &Path) -> Option<Event> {
     let (_pid, call) = line.trim_start().split_once(' ')?;
     let (name, rest) = call.trim_start().split_once('(')?;
     let (arguments, result) = rest.rsplit_once(") = ").unwrap_or((rest, "?"));
     let path = |text: &str| unescape(text).strip_prefix(directory).ok().map(Path::to_owned);
     // `5<\x2f…>`: a descriptor with its path.
-    let of_descriptor = |text: &str| path(text.split_once('<')?.1.split_once('>')?.0);
-    let of_string = |text: &str| path(text.split('"').nth(1)?);
+    let descriptor_path = |text: &str| path(text.split_once('<')?.1.split_once('>')?.0);
+    let string_path = |text: &str| path(text.split('"').nth(1)?);
     if result.starts_with('-') || call.contains("resumed>") {
         return None;
     }
@@ -112,38 +112,38 @@ fn event(line: &str, directory: &Path) -> Option<Event> {
     };
     match name {
         "openat" => {
-            let path = of_string(fields.get(1)?)?;
+            let path = string_path(fields.get(1)?)?;
             let flags = fields.get(2)?;
             if flags.contains("O_TRUNC") {
                 return Some(Event::Resized { path, length: 0 });
             }
-            flags.contains("O_CREAT").then_some(Event::Made(path))
+            flags.contains("O_CREAT").then_some(Event::Created(path))
         }
         "write" => {
-            let path = of_descriptor(fields.first()?)?;
+            let path = descriptor_path(fields.first()?)?;
             if path == Path::new(ACKNOWLEDGEMENTS) {
                 return Some(Event::Acknowledged(String::from_utf8(bytes(1)).unwrap()));
             }
             Some(Event::Written { path, offset: None, bytes: bytes(1) })
         }
         "pwrite64" => {
-            let path = of_descriptor(fields.first()?)?;
+            let path = descriptor_path(fields.first()?)?;
             let bytes = bytes(1);
             assert_eq!(result, bytes.len().to_string(), "a short write");
             Some(Event::Written { path, offset: Some(number(3)?), bytes })
         }
         "ftruncate" => {
-            Some(Event::Resized { path: of_descriptor(fields.first()?)?, length: number(1)? })
+            Some(Event::Resized { path: descriptor_path(fields.first()?)?, length: number(1)? })
         }
-        "fsync" | "fdatasync" => Some(Event::Synced(of_descriptor(fields.first()?)?)),
-        "unlink" => Some(Event::Unlinked(of_string(fields.first()?)?)),
-        "mkdir" => Some(Event::MadeDirectory(of_string(fields.first()?)?)),
+        "fsync" | "fdatasync" => Some(Event::Synced(descriptor_path(fields.first()?)?)),
+        "unlink" => Some(Event::Unlinked(string_path(fields.first()?)?)),
+        "mkdir" => Some(Event::CreatedDirectory(string_path(fields.first()?)?)),
         "rename" => Some(Event::Renamed {
-            from: of_string(fields.first()?)?,
-            to: of_string(fields.get(1)?)?,
+            from: string_path(fields.first()?)?,
+            to: string_path(fields.get(1)?)?,
         }),
         unknown => {
-            let ours = of_descriptor(fields.first()?).or_else(|| of_string(arguments));
+            let ours = descriptor_path(fields.first()?).or_else(|| string_path(arguments));
             assert!(ours.is_none(), "{unknown} on {ours:?} is not understood");
             None
         }

@@ -27,11 +27,12 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Machines whose stores are empty, and their own.
-    pub(super) fn apart(seed: u64) -> Self {
+    /// Returns machines with empty, unshared stores.
+    pub(super) fn unshared(seed: u64) -> Self {
         // In memory, commits don't wait for a disk.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let (world, network) = (World::new(), Simulation::new(seed));
+        let world = World::new();
+        let network = Simulation::new(seed);
         network.advance(world.now().mono);
         let (machines, links, engines) = Default::default();
         let mut cluster = Self { network, machines, links, engines, world, directory };
@@ -47,7 +48,7 @@ impl Cluster {
 
     /// A cluster with the admin `root` and the crypto user `web`, which began on machine 0.
     pub(super) fn active(seed: u64) -> Self {
-        let cluster = Self::apart(seed);
+        let cluster = Self::unshared(seed);
         cluster.engines[0].client().call(&InitializeCluster).unwrap();
         cluster.activate(0);
         cluster.share();
@@ -89,12 +90,12 @@ impl Cluster {
         self.world.open_as(store(), store(), unseal, options)
     }
 
-    /// The file of a machine's copy.
+    /// Returns the path of a machine's copy.
     pub(super) fn file(&self, machine: usize) -> PathBuf {
         self.directory.path().join(format!("{machine}.db"))
     }
 
-    /// Lets time pass. Machines in contact take the news, and their engines follow.
+    /// Advances the clock. Connected machines receive updates, and their engines follow.
     pub(super) fn pass(&self, time: Duration) {
         self.world.pass(time);
         self.network.advance(time);

@@ -1,5 +1,6 @@
-//! Clients on three machines make, use and delete the key of one label at the same time, while
-//! commits are lost, late and repeated and machines are cut off. What they saw must fit one order.
+//! Clients on three machines concurrently create, use and delete the key with one label, while
+//! commits are lost, delayed and duplicated and machines are cut off. The results must be
+//! linearizable.
 //!
 //! `HSM_HISTORIES` sets how many histories are checked.
 
@@ -14,24 +15,24 @@ use keycore_wire::{
 };
 
 use super::cluster::{Cluster, STALE_FOR};
-use super::{MOMENT, clients, sign};
+use super::{POLL_INTERVAL, clients, sign};
 use crate::harness::{Client, generate};
 
-/// Histories of one cluster, whose start takes longer than several of them.
-const OF_A_CLUSTER: u64 = 100;
+/// Histories share a cluster, because starting one takes longer than running several of them.
+const HISTORIES_PER_CLUSTER: u64 = 100;
 
 /// In a round, each client makes one request.
 const ROUNDS: usize = 5;
 
-/// What a client saw.
+/// The result that a client observed.
 #[derive(Debug, Clone, Copy)]
-enum Saw {
-    /// It made the key; without an answer it does not know the id.
+enum Observation {
+    /// The key was created. Without a reply, its id is unknown.
     Made(Option<KeyId>),
     Deleted(KeyId),
-    /// There is this key, or some key.
-    There(Option<KeyId>),
-    /// There is not this key, or none at all.
+    /// This key exists; with `None`, some key exists.
+    Present(Option<KeyId>),
+    /// This key does not exist; with `None`, no key exists.
     Missing(Option<KeyId>),
 }
 
@@ -48,23 +49,25 @@ struct OneLabel;
 
 impl Model for OneLabel {
     type State = Key;
-    type Operation = Saw;
+    type Operation = Observation;
 
-    fn apply(&self, &key: &Key, saw: &Saw) -> Option<Key> {
+    fn apply(&self, &key: &Key, observation: &Observation) -> Option<Key> {
         let may_be = |id| key == Key::Unseen || key == Key::Is(id);
-        match *saw {
-            Saw::Made(id) => (key == Key::Absent).then_some(id.map_or(Key::Unseen, Key::Is)),
-            Saw::Deleted(id) => may_be(id).then_some(Key::Absent),
-            Saw::There(Some(id)) => may_be(id).then_some(Key::Is(id)),
-            Saw::There(None) => (key != Key::Absent).then_some(key),
-            Saw::Missing(Some(id)) => (key != Key::Is(id)).then_some(key),
-            Saw::Missing(None) => (key == Key::Absent).then_some(key),
+        match *observation {
+            Observation::Made(id) => {
+                (key == Key::Absent).then_some(id.map_or(Key::Unseen, Key::Is))
+            }
+            Observation::Deleted(id) => may_be(id).then_some(Key::Absent),
+            Observation::Present(Some(id)) => may_be(id).then_some(Key::Is(id)),
+            Observation::Present(None) => (key != Key::Absent).then_some(key),
+            Observation::Missing(Some(id)) => (key != Key::Is(id)).then_some(key),
+            Observation::Missing(None) => (key == Key::Absent).then_some(key),
         }
     }
 }
 
 #[derive(Clone, Copy)]
-enum Ask {
+enum Action {
     Make,
     Delete,
     Sign,
@@ -77,45 +80,54 @@ struct History<'a> {
     label: String,
     /// The key that a client has seen last.
     newest: Mutex<Option<KeyId>>,
-    /// Orders what happens while the simulated time stands still.
+    /// Orders events that have the same simulated time.
     ticks: AtomicU64,
-    events: Mutex<Vec<Event<Saw>>>,
+    events: Mutex<Vec<Event<Observation>>>,
 }
 
 impl History<'_> {
-    /// Makes a request, and notes what it shows.
-    fn ask(&self, client: &mut Client, ask: Ask, is_cut: bool) {
+    /// Sends a request, and records the result.
+    fn send(&self, client: &mut Client, action: Action, is_cut: bool) {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap();
         let now = self.cluster.network.now();
         let tick = || nanos(now) + self.ticks.fetch_add(1, Ordering::SeqCst);
-        let (asked, newest) = (tick(), *self.newest.lock().unwrap());
-        let (answer, change, about) = match (ask, newest) {
-            (Ask::Make, _) | (Ask::Delete, None) => {
+        let sent_at = tick();
+        let newest = *self.newest.lock().unwrap();
+        let (answer, change, about) = match (action, newest) {
+            (Action::Make, _) | (Action::Delete, None) => {
                 let made =
                     client.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, &self.label));
-                (made.map(|key| Saw::Made(Some(key.id))), Some(Saw::Made(None)), None)
+                (
+                    made.map(|key| Observation::Made(Some(key.id))),
+                    Some(Observation::Made(None)),
+                    None,
+                )
             }
-            (Ask::Delete, Some(key)) => {
-                let deleted = Saw::Deleted(key);
+            (Action::Delete, Some(key)) => {
+                let deleted = Observation::Deleted(key);
                 (client.call(&DeleteKey { key }).map(|_| deleted), Some(deleted), newest)
             }
-            (Ask::Sign, Some(key)) => {
-                (client.call(&sign(key)).map(|_| Saw::There(newest)), None, newest)
+            (Action::Sign, Some(key)) => {
+                (client.call(&sign(key)).map(|_| Observation::Present(newest)), None, newest)
             }
-            (Ask::Find | Ask::Sign, _) => {
+            (Action::Find | Action::Sign, _) => {
                 let key = KeySelector::Label(self.label.parse().unwrap());
-                (client.call(&FindKey { key }).map(|key| Saw::There(Some(key.id))), None, None)
+                (
+                    client.call(&FindKey { key }).map(|key| Observation::Present(Some(key.id))),
+                    None,
+                    None,
+                )
             }
         };
         let (operation, ended) = match answer {
-            Ok(saw) => (saw, Some(tick())),
+            Ok(observation) => (observation, Some(tick())),
             Err(Refusal { code, detail }) => match code {
-                RefusalCode::AlreadyExists => (Saw::There(None), Some(tick())),
-                RefusalCode::NotFound => (Saw::Missing(about), Some(tick())),
+                RefusalCode::AlreadyExists => (Observation::Present(None), Some(tick())),
+                RefusalCode::NotFound => (Observation::Missing(about), Some(tick())),
                 RefusalCode::StoreUnavailable if detail.contains("may have been made") => {
                     (change.unwrap(), None)
                 }
-                // These promise that nothing was done.
+                // These refusals guarantee that nothing was changed.
                 RefusalCode::StoreUnavailable | RefusalCode::ReadOnly | RefusalCode::CutOff => {
                     return;
                 }
@@ -123,14 +135,14 @@ impl History<'_> {
                 _ => panic!("{code:?}: {detail}"),
             },
         };
-        // How old an answer may be. The last news came at the beginning of the round.
+        // Allow for stale reads. The last updates arrived at the start of the round.
         let began = match operation {
-            _ if change.is_some() => asked,
+            _ if change.is_some() => sent_at,
             _ if is_cut => nanos(now - STALE_FOR),
-            Saw::There(_) => nanos(now),
-            _ => asked,
+            Observation::Present(_) => nanos(now),
+            _ => sent_at,
         };
-        if let Saw::Made(Some(key)) | Saw::There(Some(key)) = operation {
+        if let Observation::Made(Some(key)) | Observation::Present(Some(key)) = operation {
             *self.newest.lock().unwrap() = Some(key);
         }
         self.events.lock().unwrap().push(Event { began, ended, operation });
@@ -139,42 +151,46 @@ impl History<'_> {
     fn run(&self, clients: &mut [Client], random: &mut Random) {
         let cluster = self.cluster;
         cluster.network.set_faults(Faults::MANY);
-        let (victim, mut is_cut) = (random.below(3), false);
+        let victim = random.below(3);
+        let mut is_cut = false;
         for _ in 0..ROUNDS {
             if random.percent(30) {
                 is_cut = !is_cut;
                 cluster.machines[victim].cut(if is_cut { Cut::Everything } else { Cut::Nothing });
             }
-            cluster.pass([MOMENT, STALE_FOR * 2 / 3][random.below(2)]);
+            cluster.pass([POLL_INTERVAL, STALE_FOR * 2 / 3][random.below(2)]);
             let tasks = clients.iter_mut().enumerate().map(|(machine, client)| {
-                let ask = [Ask::Make, Ask::Delete, Ask::Sign, Ask::Find][random.below(4)];
-                Box::new(move || self.ask(client, ask, is_cut && machine == victim)) as _
+                let action =
+                    [Action::Make, Action::Delete, Action::Sign, Action::Find][random.below(4)];
+                Box::new(move || self.send(client, action, is_cut && machine == victim)) as _
             });
             cluster.network.at_once(tasks.collect());
         }
         cluster.network.settle();
-        cluster.pass(MOMENT);
-        clients.iter_mut().for_each(|client| self.ask(client, Ask::Find, false));
+        cluster.pass(POLL_INTERVAL);
+        clients.iter_mut().for_each(|client| self.send(client, Action::Find, false));
     }
 }
 
-/// Checks the histories of one cluster. Returns their events, or what is wrong.
-fn check(seed: u64, bug: Option<Bug>) -> Result<Vec<Event<Saw>>, String> {
+/// Checks the histories of one cluster. Returns their events, or a description of the violation.
+fn check(seed: u64, bug: Option<Bug>) -> Result<Vec<Event<Observation>>, String> {
     let cluster = &Cluster::active(seed);
-    let (mut clients, mut random, mut all) = (clients(cluster), Random::new(seed), Vec::new());
+    let mut clients = clients(cluster);
+    let mut random = Random::new(seed);
+    let mut all = Vec::new();
     if let Some(bug) = bug {
         cluster.network.plant(bug);
     }
-    for number in 0..OF_A_CLUSTER {
+    for number in 0..HISTORIES_PER_CLUSTER {
         let (newest, ticks, events) = Default::default();
         let history = History { cluster, label: format!("key-{number}"), newest, ticks, events };
         history.run(&mut clients, &mut random);
         let events = history.events.into_inner().unwrap();
         if hsm_history::check(&OneLabel, Key::Absent, &events, 1_000_000) != Verdict::Linearizable {
-            return Err(format!("history {number} fits no order: {events:#?}"));
+            return Err(format!("history {number} is not linearizable: {events:#?}"));
         }
-        if let Some(trouble) = cluster.links.iter().find_map(|link| link.link().trouble()) {
-            return Err(format!("after history {number}, {trouble}"));
+        if let Some(problem) = cluster.links.iter().find_map(|link| link.link().trouble()) {
+            return Err(format!("after history {number}, {problem}"));
         }
         all.extend(events);
     }
@@ -188,17 +204,19 @@ fn check(seed: u64, bug: Option<Bug>) -> Result<Vec<Event<Saw>>, String> {
 #[test]
 #[ignore = "slow"]
 #[expect(clippy::disallowed_methods, reason = "the test reads the environment, not the engine")]
-fn what_clients_see_fits_one_order() {
+fn client_histories_are_linearizable() {
     let histories = std::env::var("HSM_HISTORIES").map_or(500, |text| text.parse().unwrap());
-    let (mut answered, mut unanswered, mut deleted) = (0, 0, 0);
-    for seed in 0..u64::div_ceil(histories, OF_A_CLUSTER) {
+    let mut answered = 0;
+    let mut unanswered = 0;
+    let mut deleted = 0;
+    for seed in 0..u64::div_ceil(histories, HISTORIES_PER_CLUSTER) {
         for event in check(seed, None).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}")) {
             *if event.ended.is_some() { &mut answered } else { &mut unanswered } += 1;
-            deleted += u64::from(matches!(event.operation, Saw::Deleted(_)));
+            deleted += u64::from(matches!(event.operation, Observation::Deleted(_)));
         }
     }
     println!("{histories} histories: {answered} answers, {unanswered} changes without one");
-    // Histories in which nothing happens would fit any order.
+    // Histories in which nothing happens would be trivially linearizable.
     assert!(answered > 10 * histories && unanswered > histories / 20 && deleted > histories / 2);
 }
 

@@ -1,4 +1,4 @@
-//! Full disks: what an engine says of its state meanwhile, and what its audit log says later.
+//! Full disks: the engine's health report during the outage, and its audit log afterwards.
 
 use std::sync::atomic::Ordering;
 
@@ -10,12 +10,12 @@ use keycore_wire::{
 use crate::harness::{Client, Replica, World, generate, name};
 use crate::hooked::{Hook, Hooked};
 
-fn troubles(client: &mut Client) -> Vec<(RefusalCode, String)> {
-    let troubles = client.call(&EngineHealth).unwrap().troubles;
-    troubles.into_iter().map(|refusal| (refusal.code, refusal.detail)).collect()
+fn problems(client: &mut Client) -> Vec<(RefusalCode, String)> {
+    let problems = client.call(&EngineHealth).unwrap().troubles;
+    problems.into_iter().map(|refusal| (refusal.code, refusal.detail)).collect()
 }
 
-/// Returns how the changes in a log ended, in its order.
+/// Returns the recorded outcomes of `operation`, in order.
 fn outcomes(replica: &Replica, operation: &str) -> Vec<Outcome> {
     let all = replica
         .audit
@@ -24,46 +24,48 @@ fn outcomes(replica: &Replica, operation: &str) -> Vec<Outcome> {
 }
 
 #[test]
-fn a_full_disk_of_the_audit_log_is_told_and_over_when_there_is_room() {
+fn a_full_audit_disk_is_reported_until_space_is_freed() {
     let (_world, replica) = World::active();
-    let (mut client, mut root) = (replica.client(), replica.client_of("root"));
-    assert_eq!(troubles(&mut client), []);
+    let mut client = replica.client();
+    let mut root = replica.client_of("root");
+    assert_eq!(problems(&mut client), []);
     replica.audit.broken.store(true, Ordering::SeqCst);
     let refusal = root.call(&UserDelete { name: name("web") }).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::AuditUnavailable);
     assert!(refusal.detail.contains("the disk of the audit log is full"), "{refusal}");
     assert_eq!(client.call(&ClusterInfo).unwrap().state, ClusterState::Active);
-    assert_eq!(troubles(&mut client), [(refusal.code, refusal.detail.clone())]);
-    // Every later refusal says so, too, not only the first one.
+    assert_eq!(problems(&mut client), [(refusal.code, refusal.detail.clone())]);
+    // Later refusals give the same reason.
     assert_eq!(root.call(&UserDelete { name: name("web") }).unwrap_err(), refusal);
     replica.audit.broken.store(false, Ordering::SeqCst);
     replica.engine.flush_audit().unwrap();
-    assert_eq!(troubles(&mut client), []);
+    assert_eq!(problems(&mut client), []);
 }
 
 #[test]
-fn a_full_disk_of_the_store_is_told_and_over_when_there_is_room() {
+fn a_full_store_disk_is_reported_until_space_is_freed() {
     let (world, _first) = World::active();
     let hook = Hook::default();
     let replica =
         world.open(Box::new(Hooked { store: world.store(), hook: hook.clone() }), 1, 7).unwrap();
-    let (mut client, mut root) = (replica.client(), replica.client_of("root"));
+    let mut client = replica.client();
+    let mut root = replica.client_of("root");
     hook.set_full(true);
     let refusal = root.call(&UserDelete { name: name("web") }).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::StoreUnavailable);
     assert!(refusal.detail.contains("the disk of the engine's store is full"), "{refusal}");
     replica.engine.tidy(replica.now()).unwrap();
-    assert_eq!(troubles(&mut client), [(refusal.code, refusal.detail)]);
+    assert_eq!(problems(&mut client), [(refusal.code, refusal.detail)]);
     hook.set_full(false);
-    // The trouble ends without another change.
+    // The problem clears without another change.
     replica.engine.tidy(replica.now()).unwrap();
-    assert_eq!(troubles(&mut client), []);
+    assert_eq!(problems(&mut client), []);
 }
 
 #[test]
-fn a_change_has_its_outcome_on_record_once_there_is_room() {
+fn the_outcome_of_a_change_is_recorded_once_space_is_freed() {
     for (syncs, outcome) in [
-        // The record that the change begins does not reach the disk, so nothing is done.
+        // The `Begun` record does not reach the disk, so nothing is changed.
         (0, Outcome::Refused(RefusalCode::AuditUnavailable)),
         // The change is made, but its outcome can't be recorded yet.
         (1, Outcome::Done),

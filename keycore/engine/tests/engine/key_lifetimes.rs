@@ -42,7 +42,7 @@ fn keys_in_store(replica: &Replica) -> u64 {
 }
 
 #[test]
-fn a_session_key_is_its_sessions_on_every_replica() {
+fn a_session_key_belongs_to_its_session_on_every_replica() {
     let (world, here) = World::active();
     let there = world.replica(1);
     let mut web = here.client();
@@ -51,7 +51,7 @@ fn a_session_key_is_its_sessions_on_every_replica() {
     web.call(&mac(key.id)).unwrap();
     assert_eq!(web.call(&by_label("k")).unwrap(), key);
     assert_eq!(web.call(&ListSessionKeys).unwrap().keys, core::slice::from_ref(&key));
-    assert!(own(&mut web).is_empty(), "it is in no list of the user's");
+    assert!(own(&mut web).is_empty(), "session keys are not listed with the user's keys");
 
     // The same session elsewhere, and another one of the same user.
     let mut same = there.client();
@@ -93,7 +93,7 @@ fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
             web.call(&session_key(&format!("k{k}"))).unwrap();
         }
         replica.engine.tidy(replica.now()).unwrap();
-        assert_eq!(keys_in_store(&replica), 3, "{n}: the session goes on");
+        assert_eq!(keys_in_store(&replica), 3, "{n}: the session is still valid");
         end(&world, &replica, &mut web);
         there.follow();
         // Either replica deletes them, and the other one has nothing left to do.
@@ -101,11 +101,11 @@ fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
         replica.engine.tidy(replica.now()).unwrap();
         assert_eq!(keys_in_store(&replica), 0, "{n}");
     }
-    let told = there
+    let recorded = there
         .audit
         .map(&there.engine, |entry| (entry.operation.to_owned(), entry.detail.to_owned()));
     let ended = ("DeleteKey".to_owned(), "3 keys of a session that ended".to_owned());
-    assert_eq!(told.iter().filter(|entry| **entry == ended).count(), 3);
+    assert_eq!(recorded.iter().filter(|entry| **entry == ended).count(), 3);
 }
 
 /// If sessions are shorter on one replica, a session ends earlier only there.
@@ -135,7 +135,7 @@ fn a_session_key_lasts_as_long_as_its_sessions_token_wherever_it_was_made() {
 }
 
 #[test]
-fn a_session_has_so_many_keys_and_shares_none() {
+fn session_keys_are_limited_and_cannot_be_shared() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let mut web = replica.client_of("web");
@@ -155,8 +155,9 @@ fn a_rotated_key_verifies_until_its_grace_period_ends() {
     let (world, here) = World::active();
     here.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let there = world.replica(1);
-    let (mut web, mut other, mut app) =
-        (here.client_of("web"), there.client_of("web"), there.client_of("app"));
+    let mut web = here.client_of("web");
+    let mut other = there.client_of("web");
+    let mut app = there.client_of("app");
     let old = web.call(&generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k")).unwrap();
     web.call(&ShareKey { key: old.id, with: name("app") }).unwrap();
     let code = other.call(&mac(old.id)).unwrap().bytes;
@@ -225,7 +226,8 @@ fn an_admin_deletes_all_keys_of_a_user() {
     let there = world.replica(1);
     let mut root = here.client_of("root");
     root.create_user("app", Role::CryptoUser).unwrap();
-    let (mut web, mut app) = (here.client_of("web"), there.client_of("app"));
+    let mut web = here.client_of("web");
+    let mut app = there.client_of("app");
     for n in 0..150 {
         web.call(&generate(KeyAlgorithm::Aes128, Attributes::WRAP, &format!("k{n}"))).unwrap();
     }
@@ -237,7 +239,7 @@ fn an_admin_deletes_all_keys_of_a_user() {
         .set(Attribute::Modifiable, false);
     let stays = web.call(&stays).unwrap().id;
     web.call(&ShareKey { key: stays, with: name("app") }).unwrap();
-    let of_session = web.call(&session_key("s")).unwrap().id;
+    let session_key_id = web.call(&session_key("s")).unwrap().id;
     let others =
         app.call(&generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k0")).unwrap().id;
     there.follow();
@@ -250,15 +252,15 @@ fn an_admin_deletes_all_keys_of_a_user() {
     assert_eq!(root.call(&zeroize).unwrap().keys, 0);
     there.follow();
     assert!(own(&mut web).is_empty());
-    assert_eq!(web.refused(&mac(of_session)), RefusalCode::NotFound);
+    assert_eq!(web.refused(&mac(session_key_id)), RefusalCode::NotFound);
     assert_eq!(app.refused(&mac(stays)), RefusalCode::NotFound);
     app.call(&mac(others)).unwrap();
 }
 
-/// An engine that can't read a user's record lets this user do nothing. That is no reason to
-/// destroy keys that can't be made again.
+/// An engine that can't read a user's record refuses that user's requests. It must not destroy the
+/// session's keys, because they are irreplaceable.
 #[test]
-fn keys_of_a_session_are_not_destroyed_because_its_user_can_t_be_read() {
+fn session_keys_survive_an_unreadable_user_record() {
     const USER: Kind = Kind(2);
     let (world, here) = World::active();
     let there = world.replica(1);
@@ -279,8 +281,8 @@ fn keys_of_a_session_are_not_destroyed_because_its_user_can_t_be_read() {
     };
     change_all(1);
     there.engine.follow(there.now()).unwrap_err();
-    let told = there.engine.tidy(there.now()).unwrap_err();
-    assert!(told.contains("of kind 2 is damaged"), "{told}");
+    let recorded = there.engine.tidy(there.now()).unwrap_err();
+    assert!(recorded.contains("of kind 2 is damaged"), "{recorded}");
     assert_eq!(keys_in_store(&here), 1);
     here.engine.follow(here.now()).unwrap_err();
     assert_eq!(web.refused(&mac(key)), RefusalCode::SessionEnded);
@@ -294,6 +296,6 @@ fn the_revision_includes_a_deletion_that_came_just_after_the_commit_of_another_r
     let key = web.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "k")).unwrap().id;
     there.client_of("web").call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "l")).unwrap();
     web.call(&DeleteKey { key }).unwrap();
-    let told = web.call(&keycore_wire::ClusterInfo).unwrap().revision;
-    assert_eq!(told, world.store().revision().unwrap().0);
+    let recorded = web.call(&keycore_wire::ClusterInfo).unwrap().revision;
+    assert_eq!(recorded, world.store().revision().unwrap().0);
 }
