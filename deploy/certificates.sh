@@ -1,7 +1,7 @@
 #!/bin/sh
-# Makes the certificates that machines show each other, for ten years: FOLDER/tls for the engines
-# and their clients, FOLDER/etcd for etcd and the links. Each has a CA of its own, so that a
-# proxy's certificate is worth nothing at etcd. Needs OpenSSL 3.
+# Creates the mutual TLS certificates, valid for ten years: FOLDER/tls for the engines and their
+# clients, FOLDER/etcd for etcd and hsm-store-link. Each set has its own CA, so that etcd rejects a
+# proxy's certificate. Requires OpenSSL 3.
 set -eu
 if [ $# -ne 2 ]; then
     echo "usage: certificates.sh NEW-FOLDER NAMES-OF-ETCD, as in IP:10.0.0.1,DNS:etcd-2" >&2

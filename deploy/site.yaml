@@ -1,4 +1,4 @@
-# Values of the chart for one site. All others: chart/values.yaml.
+# Chart values for one site. See chart/values.yaml for all values.
 sites:
   www:
     hosts: [www.example.org]

@@ -1,5 +1,5 @@
-# The engines and the proxy in two containers that share nothing but a directory with sockets, and
-# an upstream. Make the images as docs/deploy.md says. Then, in the repository's root:
+# Runs the engines, the proxy and an upstream. The engines and the proxy share only a socket
+# directory. Build the images (see docs/deploy.md), then run in the repository root:
 #
 #   docker load --input target/images/hsm-engine.tar
 #   docker load --input target/images/hsm-proxy.tar
@@ -7,7 +7,7 @@
 #   alias dc='docker compose -f docker/compose.yaml'
 #   dc up --detach engine
 #
-# Make the cluster, the proxy's user, who needs no password, and the site's key, as docs/operations.md says:
+# Create the cluster, the proxy's passwordless user and the site's key (see docs/operations.md):
 #
 #   dc exec engine hsm cluster init
 #   dc exec engine hsm cluster activate --admin alice
@@ -16,7 +16,8 @@
 #   dc exec --user 990 engine hsm --user web --peer key generate-asymmetric-pair ec --curve p256 --label www --usage tls-server
 #   dc exec --user 990 engine hsm --user web --peer cert csr --key www --dns www.example.org > www.csr
 #
-# Put the chain that your CA makes of www.csr into docker/certs/www.example.org.pem, and start the rest:
+# Have your CA sign www.csr, save the chain as docker/certs/www.example.org.pem, and start the
+# remaining services:
 #
 #   dc up --detach
 services:
@@ -25,7 +26,7 @@ services:
     pull_policy: never
     command: [hsm-engine, run, --config, /etc/hsm/engine.toml]
     user: "991:990"             # its sockets belong to the proxy's group
-    network_mode: none          # the key server has no network
+    network_mode: none          # the engines need no network
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -39,7 +40,7 @@ services:
       - ./engine.toml:/etc/hsm/engine.toml:ro
       - state:/var/lib/hsm-engine
       - sockets:/run/hsm-engine
-    tmpfs: [/tmp]               # hsm login keeps its sessions there
+    tmpfs: [/tmp]               # for the sessions of `hsm login`
     environment: { XDG_RUNTIME_DIR: /tmp }
     secrets: [unseal]
 
@@ -61,7 +62,7 @@ services:
       - ./certs:/etc/hsm/certs:ro   # chains only: there are no key files
       - sockets:/run/hsm-engine
 
-  backend:                      # your own web server in its place
+  backend:                      # replace with your web server
     image: docker.io/library/nginx:stable
     logging: *logging
     restart: unless-stopped

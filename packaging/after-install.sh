@@ -1,5 +1,5 @@
-# Runs after the files of a .deb or .rpm are in place, also at an upgrade. It enables and starts
-# nothing. The lines above set $package and $units.
+# Runs after a .deb or .rpm is installed or upgraded. It does not enable or start services. The
+# generated header sets $package and $units.
 
 make_users() {
     if command -v systemd-sysusers >/dev/null; then
@@ -28,7 +28,7 @@ make_directories() {
     done <"/usr/lib/tmpfiles.d/$package.conf"
 }
 
-# Whether a process that does the work of service $1 runs a file that the package has replaced.
+# Succeeds if a serving process of service $1 runs a binary that the package has replaced.
 is_outdated() {
     processes=$(systemctl show --property=MainPID --value "$1.service")
     if [ "$1" = hsm-engine ]; then
@@ -42,11 +42,11 @@ is_outdated() {
     return 1
 }
 
-# Has service $1 change to the new program while it serves. If it can't, the old one goes on.
+# Upgrades service $1 to the new binary without downtime. On failure, the old one keeps running.
 hand_over() {
     systemctl kill --signal=USR2 --kill-who=main "$1.service" || return 1
     for _ in $(seq 200); do
-        # The second look is for a last engine that fails to start, and comes back as the old one.
+        # Check twice: the last engine may fail to start, and be restarted from the old binary.
         is_outdated "$1" || { sleep 1 && is_outdated "$1"; } || return 0
         sleep 0.2
     done

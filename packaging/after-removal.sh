@@ -1,5 +1,5 @@
-# Runs after a .deb or .rpm was removed. The store, the unseal secret, the configuration and their
-# users stay, even at a purge: keys that are deleted can't be made again.
+# Runs after a .deb or .rpm is removed. Even a purge keeps the store, the unseal secret, the
+# configuration and the system users, because deleted keys can't be recovered.
 
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload || true

@@ -1,4 +1,4 @@
-# Runs before a .deb or .rpm is removed, and not at an upgrade. The lines above set $units.
+# Runs before a .deb or .rpm is removed, but not on upgrade. The generated header sets $units.
 
 for unit in $units; do
     if [ -d /run/systemd/system ]; then

@@ -29,7 +29,7 @@ function Write-Report([string] $Text) {
     Add-Content -LiteralPath $Report -Value $Text -Encoding UTF8
 }
 
-# Runs a program, and returns what it prints. It must succeed.
+# Runs a program and returns its output. Throws if the program fails.
 function Invoke-Program([string] $Program, [string[]] $Arguments) {
     Write-Report "> $Program $Arguments"
     $path = (Get-Command $Program -CommandType Application | Select-Object -First 1).Source
@@ -50,8 +50,8 @@ function Invoke-Check([string] $Name, [scriptblock] $Check, [string] $SkipBecaus
     Write-Host "${Name}: $($Results[$Name])"
 }
 
-# Runs certreq to create a key, and a request (PKCS10) or a certificate in the machine's store (Cert).
-# Returns the file.
+# Runs certreq to create a key, and a request (PKCS10) or a certificate in the machine's store
+# (Cert). Returns the file.
 function New-Request([string] $Name, [string] $Type, [string] $Algorithm, [string] $Purpose) {
     $Keys.Add("$Prefix-$Name")
     $template, $made = (Join-Path $Work "$Name.inf"), (Join-Path $Work "$Name.pem")
@@ -108,7 +108,7 @@ function Test-Signtool([string] $Signtool) {
         Invoke-Program $Signtool (@('sign', '/fd', 'sha256') + $way + $file)
         $signature = Get-AuthenticodeSignature -LiteralPath $file
         Write-Report "$($signature.Status): $($signature.StatusMessage)"
-        # Nobody trusts the certificate, so the status can't be Valid.
+        # The certificate is untrusted, so the status can't be Valid.
         $isSigned = $signature.Status -notin 'NotSigned', 'HashMismatch' -and
             $signature.SignerCertificate.Thumbprint -eq $certificate.Thumbprint
         if (-not $isSigned) { throw 'the file has no signature by the key' }

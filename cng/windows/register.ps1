@@ -43,7 +43,7 @@ param(
 Set-StrictMode -Version Latest
 $ErrorActionPreference = 'Stop'
 
-# Windows would send a 32-bit PowerShell to other directories and keys.
+# Windows would redirect a 32-bit PowerShell to other directories and registry keys.
 if ($env:PROCESSOR_ARCHITECTURE -ne 'AMD64') { throw 'Run this in a 64-bit PowerShell on x64.' }
 
 $Dlls = [ordered]@{
@@ -89,8 +89,8 @@ function Install-Provider {
     Invoke-Regsvr32 ''
 }
 
-# Makes a directory that only SYSTEM and Administrators can enter. One that somebody else has made
-# is refused: its owner could read the key, and have passwords sent elsewhere.
+# Creates a directory that only SYSTEM and Administrators can access. Rejects one created by another
+# user, who could read the key and redirect passwords.
 function Confirm-PrivateDirectory([string] $Path) {
     $security = [Security.AccessControl.DirectorySecurity]::new()
     $onlyAdministrators = 'O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)'

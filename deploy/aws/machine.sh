@@ -1,8 +1,8 @@
 #!/bin/sh
-# Sets up one machine of three-zones.yaml, or brings it up to date. hsm-update runs it as root in
-# the unpacked bundle, with the variables of the resource Settings. It can be repeated.
+# Sets up or updates one machine of three-zones.yaml. hsm-update runs it as root in the unpacked
+# bundle, with the variables from the Settings resource. It is idempotent.
 set -eu
-# Secrets pass through the scratch folder, so it is in memory.
+# Keep the scratch directory in memory, because it holds secrets.
 export TMPDIR=/dev/shm
 . deploy/chart/scripts/steps.sh
 
@@ -31,7 +31,7 @@ install_packages() {
 install_units() {
     units=/etc/systemd/system
     cp deploy/aws/hsm-etcd.service $units
-    # The instance's role reads the unseal secret, so no service may ask for its credentials.
+    # The instance role can read the unseal secret, so services must not get its credentials.
     for service in hsm-proxy hsm-store-link hsm-etcd; do
         printf '[Service]\nIPAddressDeny=link-local\n' | write $units/$service.service.d/aws.conf
     done
@@ -44,7 +44,7 @@ END
     systemctl daemon-reload
 }
 
-# Replaces a file at once, since the proxy reads changed files by itself.
+# Replaces a file atomically, since the proxy reloads changed files automatically.
 write() {
     mkdir -p "$(dirname "$1")"
     cat >"$1.new"
@@ -68,7 +68,7 @@ fetch_certificates() {
             mv $made.new $made
         fi
         tar -C $made --exclude ca.key -cz tls etcd | base64 >"$scratch/packed"
-        # With a fixed token, Secrets Manager refuses to replace certificates that it has.
+        # The fixed token makes Secrets Manager refuse to replace existing certificates.
         aws secretsmanager put-secret-value --secret-id "$CERTIFICATES_ARN" \
             --client-request-token the-first-certificates-of-this-stack \
             --secret-string "file://$scratch/packed" >/dev/null
@@ -85,7 +85,7 @@ install_secrets() {
         secret "$ADMIN_ARN" "$SECRETS/admin"
         cp $made/tls/ca.* "$SECRETS"
     fi
-    # systemd reads it at a start only. The one before is kept, since it may have no other copy.
+    # systemd reads the secret only at startup. Back up the old one, which may be the only copy.
     cmp -s "$scratch/unseal" /etc/hsm-engine/unseal || engine_verb=restart
     install -CDm 600 --backup=numbered "$scratch/unseal" /etc/hsm-engine/unseal
     install -CDm 600 -o hsm-proxy "$SECRETS/web" /etc/hsm-proxy/password
@@ -149,7 +149,8 @@ link-uid = $(id -u hsm-store-link)
 END
     limit_audit_log /etc/hsm-engine/next.toml
     hsm-engine check --config /etc/hsm-engine/next.toml
-    # A reload does not say if it is refused. Meanwhile the proxy uses other machines' engines.
+    # Restart, because a reload does not report failure. Meanwhile, the proxy uses the engines of
+    # other machines.
     cmp -s /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml || engine_verb=restart
     mv /etc/hsm-engine/next.toml /etc/hsm-engine/engine.toml
     systemctl "$engine_verb" hsm-engine
@@ -158,7 +159,7 @@ END
 
 join_cluster() {
     [ "$number" = 1 ] && first=true || first=false
-    # A copy, so that root reads no folder that another user can change.
+    # Use a copy, so that root never reads a directory that another user can modify.
     cp -a "$SECRETS" "$scratch/founder"
     chown -R hsm-engine "$scratch/founder"
     chmod 711 "$scratch"
@@ -170,7 +171,7 @@ join_cluster() {
 
 start_proxy() {
     agreed=false
-    # Each certificate has a file of its own, so that a wrong one replaces none that is served.
+    # Use a separate file per certificate, so that a bad one never replaces the one in use.
     case $CERTIFICATE in
     acme) cert=acme agreed=true ;;
     chain)

@@ -1,11 +1,11 @@
 AWSTemplateFormatVersion: "2010-09-09"
 Description: >-
   hsm-proxy in three zones: a network, a load balancer, and three machines, each with a proxy, two
-  engines and a member of etcd. docs/deploy.md leads through it.
+  engines and an etcd member. See docs/deploy.md.
 
 Parameters:
   Bucket:
-    Description: The S3 bucket, in this region, that has the bundle.
+    Description: The S3 bucket, in this region, that contains the bundle.
     Type: String
     AllowedPattern: "[a-z0-9][a-z0-9.-]{2,62}"
   Bundle:
@@ -13,11 +13,11 @@ Parameters:
     Type: String
     AllowedPattern: "[0-9a-f]{64}"
   Host:
-    Description: The site's name.
+    Description: The site's host name.
     Type: String
     AllowedPattern: "[a-z0-9][a-z0-9.-]{0,252}"
   Upstream:
-    Description: The web server behind the proxies, like http://10.77.1.80:3000.
+    Description: The upstream URL, such as http://10.77.1.80:3000.
     Type: String
     AllowedPattern: "(http|https|h2c)://[a-zA-Z0-9.-]+(:[0-9]{1,5})?"
   Certificate:
@@ -28,7 +28,7 @@ Parameters:
     Default: private-1
     AllowedPattern: "private-[0-9]{1,4}|chain|acme"
   AcmeDirectory:
-    Description: The authority, if Certificate is acme.
+    Description: The ACME directory URL, if Certificate is acme.
     Type: String
     Default: https://acme-v02.api.letsencrypt.org/directory
     AllowedPattern: "https://[a-zA-Z0-9.:/_-]+"
@@ -46,7 +46,7 @@ Parameters:
     Description: The SSH key of the user admin. Can't be changed later.
     Type: AWS::EC2::KeyPair::KeyName
   Network:
-    Description: The first two numbers of the new network's addresses. Can't be changed later.
+    Description: The first two octets of the new VPC's addresses. Can't be changed later.
     Type: String
     Default: "10.77"
     AllowedPattern: "10[.][0-9]{1,3}|172[.](1[6-9]|2[0-9]|3[01])|192[.]168"
@@ -55,7 +55,7 @@ Parameters:
     Type: String
     Default: m6i.large
   Architecture:
-    Description: That of InstanceType and of the packages. Can't be changed later.
+    Description: Must match InstanceType and the packages. Can't be changed later.
     Type: String
     Default: amd64
     AllowedValues: [amd64, arm64]
@@ -66,8 +66,8 @@ Conditions:
   HasMachine3: !Not [!Equals [!Ref Without, "3"]]
 
 Resources:
-  # The machines. They have fixed addresses, so CloudFormation can't replace them by mistake: it
-  # would have to make the new one while the old one has the address.
+  # Machines. Their fixed addresses keep CloudFormation from replacing them by accident: it would
+  # have to create the new one while the old one still has the address.
 
   Settings:
     Type: AWS::SSM::Parameter
@@ -94,14 +94,14 @@ Resources:
     Type: AWS::EC2::LaunchTemplate
     Properties:
       LaunchTemplateData:
-        # EC2 looks it up at each launch, so a new image is no change of the stack.
+        # EC2 resolves this at each launch, so a new image does not change the stack.
         ImageId: !Sub resolve:ssm:/aws/service/debian/release/12/latest/${Architecture}
         InstanceType: !Ref InstanceType
         KeyName: !Ref KeyName
         IamInstanceProfile: {Arn: !GetAtt Profile.Arn}
         MetadataOptions: {HttpTokens: required, HttpPutResponseHopLimit: 1}
         BlockDeviceMappings:
-          # It has the store and the audit logs, and outlives the machine.
+          # Holds the store and the audit logs, and outlives the machine.
           - DeviceName: /dev/xvda
             Ebs: {VolumeType: gp3, VolumeSize: 40, Encrypted: true, DeleteOnTermination: false}
         UserData:
@@ -249,7 +249,7 @@ Resources:
     Type: AWS::IAM::InstanceProfile
     Properties: {Roles: [!Ref Role]}
 
-  # Who reaches whom.
+  # Security groups.
 
   BalancerGroup:
     Type: AWS::EC2::SecurityGroup
@@ -297,8 +297,8 @@ Resources:
     Type: AWS::EC2::InstanceConnectEndpoint
     Properties: {SubnetId: !Ref Private2, SecurityGroupIds: [!Ref SshGroup]}
 
-  # The load balancer passes TCP on, with the clients' addresses. Port 80 needs no ready proxy:
-  # ACME asks there before the first certificate exists.
+  # The load balancer forwards TCP and preserves client addresses. Port 80 does not require a ready
+  # proxy, because ACME challenges arrive there before the first certificate exists.
 
   Balancer:
     Type: AWS::ElasticLoadBalancingV2::LoadBalancer
@@ -362,8 +362,8 @@ Resources:
       Port: 80
       DefaultActions: [{Type: forward, TargetGroupArn: !Ref HttpTargets}]
 
-  # The network. One NAT gateway is enough: machines need it to install, and for ACME, but neither
-  # to serve nor to boot.
+  # Network. One NAT gateway is enough: the machines need it for installation and ACME, but not to
+  # boot or serve.
 
   Vpc:
     Type: AWS::EC2::VPC
@@ -477,7 +477,7 @@ Resources:
 
 Outputs:
   Address:
-    Description: Point the site's name to this one.
+    Description: Point the site's DNS record to this name.
     Value: !GetAtt Balancer.DNSName
   Unseal:
     Description: Keep a copy of this secret outside this account.
@@ -486,10 +486,10 @@ Outputs:
     Description: The secret with the first password of the user admin.
     Value: !Ref AdminPassword
   Vpc:
-    Description: The network, for your web servers.
+    Description: The VPC, for your web servers.
     Value: !Ref Vpc
   Subnets:
-    Description: Its private subnets.
+    Description: The VPC's private subnets.
     Value: !Sub ${Private1},${Private2},${Private3}
   MachineGroup:
     Description: Let this security group reach your web servers.

@@ -4,5 +4,5 @@ description: A reverse proxy that terminates TLS without holding a private key, 
 type: application
 version: 0.2.0
 appVersion: "0.2.0"
-# The proxy's image has no shell, so its preStop hook is the action `sleep`.
+# The proxy's image has no shell, so its preStop hook needs the built-in `sleep` action.
 kubeVersion: ">=1.30.0-0"

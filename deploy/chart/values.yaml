@@ -1,30 +1,30 @@
-# All values with their defaults. docs/deploy.md leads through them.
+# All values with their defaults. See docs/deploy.md.
 
 image:
-  # Where you have pushed the images of `cargo xtask images`, like registry.example.org/hsm.
-  # With "localhost" they must have been loaded on each node.
+  # The registry with the images from `cargo xtask images`, such as registry.example.org/hsm. With
+  # "localhost", the images must be preloaded on each node.
   registry: localhost
   # The chart's appVersion if empty.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The sites, by the label of their key. Without any there are no proxies.
+# Sites, indexed by the label of their key. Without sites, no proxies are deployed.
 sites: {}
 #  www:
 #    hosts: [www.example.org]
 #    to: http://web.default.svc:80
-#    chain: ""        # certificates in PEM. Without them, and without acme, the private CA signs
+#    chain: ""        # PEM chain. If empty and acme is false, the private CA issues one.
 #    acme: false
-#    settings: {}     # further keys of [[site]], like hsts
+#    settings: {}     # additional [[site]] keys, such as hsts
 
 privateCa:
   # Its certificates are valid for 820 days. Raise this number to renew them.
   serial: 1
 
 acme:
-  # A ReadWriteMany claim of yours, with working file locks. Without it each new pod would order
-  # certificates anew, and soon reach the authority's limit.
+  # An existing ReadWriteMany claim with working file locks. Without it, each new pod would order
+  # new certificates and soon hit the CA's rate limit.
   claim: ""
 
 proxy:
@@ -32,7 +32,7 @@ proxy:
   # Tables of docs/configuration.md, like {limits: {requests-per-ip: 50/s}}.
   settings:
     proxy: {workers: 2}
-  # Files that the settings name, as /etc/hsm/NAME. They are in a ConfigMap: no secrets.
+  # Files that the settings refer to, mounted as /etc/hsm/NAME. No secrets: this is a ConfigMap.
   files: {}
   service: {type: LoadBalancer, annotations: {}}
   resources: {requests: {cpu: 250m, memory: 128Mi}}
@@ -44,11 +44,11 @@ engine:
   store: etcd
   # Pods, if the store is etcd. Each runs two engines.
   replicas: 3
-  # The pause between two pods of an upgrade: longer than your DNS keeps an old address.
+  # Delay between pods in a rolling upgrade. Must exceed the time that DNS caches an old address.
   minReadySeconds: 45
-  # "secret", or "custodians": then people unseal each pod that starts.
+  # "secret", or "custodians" to unseal each pod manually when it starts.
   unseal: secret
-  # Waits for `hsm backup restore` instead of making a new cluster.
+  # Waits for `hsm backup restore` instead of creating a new cluster.
   restore: false
   # Keys and tables of engine.sample.toml, like {cluster: {stale-for: 4h}}. By default,
   # audit-retention.mib limits each of a pod's two audit logs to a quarter of storage.size.
@@ -60,7 +60,7 @@ engine:
   nodeSelector: {}
   tolerations: []
 
-# Three members, for these engines alone.
+# A dedicated etcd cluster with three members.
 etcd:
   image: gcr.io/etcd-development/etcd:v3.5.21
   storage: {size: 10Gi, className: ""}
@@ -68,11 +68,11 @@ etcd:
   nodeSelector: {}
   tolerations: []
 
-# hsm-kms, behind proxies of its own.
+# hsm-kms, behind its own proxies.
 kms:
   enabled: false
   replicas: 2
-  # Names in place of its Service's, and a chain in place of the private CA's certificate.
+  # Override the Service's host names and the certificate from the private CA.
   hosts: []
   chain: ""
   # The crypto user of its proxies: "kmsproxy", or "web", which the public proxies use too.
@@ -86,13 +86,13 @@ kms:
   tolerations: []
 
 secrets:
-  # Whether Helm makes the Secrets at the first installation. Turn it off for `helm template` and
-  # Argo CD: they can't look up those that exist.
+  # Whether Helm creates the Secrets on first install. Disable it for `helm template` and Argo CD,
+  # which can't look up existing Secrets.
   create: true
 
 networkPolicy:
   enabled: true
-  # Peers, as a NetworkPolicy names them, that may read metrics: port 9443, of hsm-kms 9599.
+  # NetworkPolicy peers that may scrape metrics (port 9443; 9599 for hsm-kms).
   monitoring: []
   # Peers that may connect to the engines, besides this chart's.
   engineClients: []

@@ -1,10 +1,10 @@
-# The programs for arm64 under qemu-user: engines sign, and the proxy makes handshakes with that.
+# Runs the arm64 binaries under qemu-user, and checks that the proxy completes handshakes.
 source ./steps.sh
-# The programs start each other, so the kernel has to call qemu. From Linux 6.7 on a user namespace
-# has its own table for that, and the machine's stays as it is.
+# The programs execute each other, so qemu must be registered with binfmt_misc. Since Linux 6.7, a
+# user namespace has its own binfmt_misc table, so the host's is not changed.
 [ $$ = 1 ] || exec unshare --map-root-user --net --pid --kill-child --mount-proc bash "$0"
 mount -t binfmt_misc binfmt_misc /proc/sys/fs/binfmt_misc
-# An ELF file names its processor at offset 18.
+# The ELF header has e_machine at offset 18.
 echo ":arm64:M:18:\\xb7\\x00::$(command -v qemu-aarch64):" >/proc/sys/fs/binfmt_misc/register
 ip link set lo up
 export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu QEMU_CPU=neoverse-n1

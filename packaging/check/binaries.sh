@@ -1,4 +1,4 @@
-# What the linker made of the programs. The tests can't see that: theirs come from another linker.
+# Checks the ELF properties of the release binaries. The tests can't: they use another linker.
 source ./steps.sh
 for tarball in "$PACKAGES"/hsm_*.tar.gz; do
     tar -xf "$tarball" --strip-components=1 -C "$SCRATCH"
@@ -12,7 +12,7 @@ for tarball in "$PACKAGES"/hsm_*.tar.gz; do
         not grep -E '\.symtab|\.debug_info|RUNPATH|TEXTREL' "$SCRATCH/elf"
         not grep -lF -e "${CARGO_HOME:-$HOME/.cargo}/" -e "${SCRATCH%/*}/" "$binary"
     done
-    # pkcs11/module/build.rs says why.
+    # See pkcs11/module/build.rs.
     readelf --wide --dynamic "$SCRATCH"/lib/*.so >"$SCRATCH/elf"
     grep -q NODELETE "$SCRATCH/elf"
     not grep -E 'FINI_ARRAY|STATIC_TLS' "$SCRATCH/elf"

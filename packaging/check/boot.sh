@@ -1,4 +1,4 @@
-# Runs a check in a copy of $DEBIAN without a network, with systemd as its first process.
+# Runs a check in a copy of $DEBIAN, without a network and with systemd as PID 1.
 # usage: boot.sh SCRIPT [ARGUMENT]
 source ./steps.sh
 root=$SCRATCH/root

@@ -1,4 +1,4 @@
-# What the distributions' own tools say of the packages, and CycloneDX's of the bill of materials.
+# Lints the packages with the distributions' tools, and validates the CycloneDX SBOM.
 source ./steps.sh
 lintian --allow-root --fail-on error "$PACKAGES"/*.deb
 echo "ok: $(lintian --version) finds no error"

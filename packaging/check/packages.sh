@@ -1,4 +1,4 @@
-# The life of the packages: installed, tried, set up, upgraded under load, removed, installed again.
+# Tests the package lifecycle: install, smoke test, set up, upgrade under load, remove, reinstall.
 # usage: packages.sh deb|rpm
 source /check/steps.sh
 format=$1
@@ -10,7 +10,7 @@ if [ "$format" = deb ]; then
     install_from() { dpkg --install "$1"/*_"$architecture.deb" >/dev/null; }
     remove() { dpkg --purge $names >/dev/null; }
 else
-    # Debian's rpm knows of no other package, such as the C library.
+    # On Debian, rpm's database has no other packages, not even the C library.
     install_from() { rpm --force-debian --nodeps -U --oldpackage "$1"/*_"$architecture.rpm"; }
     remove() { rpm --force-debian --erase $names; }
 fi
@@ -39,7 +39,7 @@ change_under_load() {
         not grep -qx "$process" <<<"$before"
         test -x "$(readlink "/proc/$process/exe")"
     done
-    # The load goes on until the old processes have drained.
+    # Keep the load running until the old processes have drained.
     for process in $before; do await test ! -e "/proc/$process"; done
     kill -TERM $load
     wait $load || { cat /root/load; false; }
@@ -58,7 +58,7 @@ setpriv --reuid nobody --regid nogroup --clear-groups env --chdir=/tmp hsm-proxy
 dev=$!
 await grep -qs '^ready on' /root/dev
 echo "ok: hsm-proxy dev is ready after $(elapsed)"
-# The root has no /etc/hosts.
+# This root file system has no /etc/hosts.
 curl --silent --show-error --fail --cacert /tmp/.hsm-dev/ca.pem https://127.0.0.1:8443/ >/dev/null
 kill $dev
 wait $dev

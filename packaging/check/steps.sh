@@ -1,8 +1,8 @@
-# What the checks share. A check ends at the first command that fails, and names it.
+# Shared functions of the checks. A check exits at the first failing command, and prints it.
 set -Eeuo pipefail
 trap 'echo "FAILED at ${BASH_SOURCE[0]}:$LINENO: $BASH_COMMAND" >&2' ERR
 
-# `! command` would not end a script.
+# `! command` would not trigger `set -e`.
 not() { if "$@"; then echo "this should have failed: $*" >&2; return 1; fi; }
 
 await() {

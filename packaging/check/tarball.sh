@@ -1,4 +1,4 @@
-# From the tarball to a site, as docs/install.md says.
+# Installs the tarball and sets up a site, following docs/install.md.
 source /check/steps.sh
 start_clock
 tar -xf /packages/hsm_*_"$(dpkg --print-architecture)".tar.gz --strip-components=1 -C /usr/local

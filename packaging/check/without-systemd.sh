@@ -1,4 +1,4 @@
-# From the packages to a site where systemd is not even installed, as in a container.
+# Installs the packages and sets up a site on a system without systemd, such as a container.
 source /check/steps.sh
 dpkg --purge --force-depends systemd >/dev/null 2>&1
 not command -v systemd-sysusers

@@ -1,19 +1,19 @@
 #!/bin/sh
-# Makes the engines of this machine part of the cluster, and founds it if there is none. Runs as
-# their user. It goes on where it was interrupted, and changes nothing once it has succeeded.
+# Joins this machine's engines to the cluster, or creates the cluster if there is none. Runs as the
+# engines' user. It resumes after an interruption, and changes nothing once it has succeeded.
 #
 #   CONFIG, STATE  engine.toml, and its state-dir
-#   SECRETS        a folder with ca.crt, ca.key, and the passwords admin, ca, web, and optionally
+#   SECRETS        a directory with ca.crt, ca.key, and the passwords admin, ca, web, and optionally
 #                  kmsuser and kmsproxy
 #   TLS_NAME       the name in the cluster's certificate
-#   FIRST          true on the one machine that may found the cluster
+#   FIRST          true on the one machine that may create the cluster
 #   SHARED         true if there is a shared store
-#   BEGIN          secret, custodians or restore; people make the cluster in the last two
+#   BEGIN          secret, custodians or restore; with the last two, operators create the cluster
 set -eu
 # shellcheck source-path=SCRIPTDIR
 . "$(dirname "$0")/steps.sh"
 
-# Only while this file exists does the script log in: afterwards people change the passwords.
+# The script logs in only while this file exists, since operators change the passwords later.
 unfinished=$STATE/founding
 
 an_engine_is() {
@@ -40,8 +40,8 @@ join_or_initialize() {
     fi
     an_engine_is uninitialized || return 0
     if [ "$SHARED" = true ]; then
-        # The first machine may have lost its disk. It founds a cluster only if the shared store
-        # says that there is none.
+        # The first machine may have lost its disk, so it creates a cluster only if the shared store
+        # reports that there is none.
         if answer=$(store join 2>&1); then
             echo "$answer"
             return
@@ -72,7 +72,7 @@ found() {
             hsm_as admin user create $name --role crypto-user --new-password-file "$SECRETS/$name"
         fi
     done
-    # The certificate is last: it lets clients in, and they expect their users.
+    # Install the certificate last: it lets clients connect, and their users must exist by then.
     if lacks ca key label trust-anchor; then
         hsm_as ca key import --label trust-anchor --file - <"$SECRETS/ca.key"
     fi

@@ -1,12 +1,13 @@
 #!/bin/sh
-# Keys of sites, and their certificates from a CA whose key is in the engines. A site's key and
-# certificate belong to the proxy's user, $SITE_USER (default: web), so they reach every proxy
-# without a shared disk. The CA's key and certificate, both labeled site-ca, belong to the user ca.
+# Creates site keys, and issues their certificates from a CA whose key is in the engines. A site's
+# key and certificate belong to the proxy's user, $SITE_USER (default: web), so they reach every
+# proxy without a shared disk. The CA's key and certificate, both labeled site-ca, belong to the
+# user ca.
 #
-# An intruder in a proxy can create keys and objects under any label. Whatever is found under the
-# proxy's user is therefore checked before it is used.
+# A compromised proxy can create keys and objects under any label, so everything that the proxy's
+# user owns is verified before use.
 #
-#   sites.sh issue KEY OBJECT HOST...   makes what is missing; run it in one place at a time
+#   sites.sh issue KEY OBJECT HOST...   creates what is missing; don't run it concurrently
 #   sites.sh fetch OBJECT FILE          waits for a certificate; site-ca needs the password of ca
 set -eu
 # shellcheck source-path=SCRIPTDIR
@@ -24,7 +25,7 @@ succeeds() {
     exit $code
 }
 
-# find_objects USER LABEL. Sets $ids, since a label may be on several objects.
+# find_objects USER LABEL. Sets $ids, since several objects may share a label.
 find_objects() {
     hsm_as "$1" --output json object list >"$scratch/list" || {
         code=$?
@@ -111,7 +112,7 @@ issue() {
     ensure_key "$owner" "$key" --curve p256 --usage tls-server
     hsm_as "$owner" cert check --key "$key" --confined
     hsm_as "$owner" cert csr --key "$key" "$@" >"$scratch/csr"
-    # Apple's systems refuse more than 825 days, also from a private CA.
+    # Apple platforms reject validity periods over 825 days, even from a private CA.
     hsm_as ca cert issue --csr "$scratch/csr" --days 820 \
         --issuer "$scratch/ca" --issuer-key site-ca >"$scratch/crt"
     # The label may have been moved to another key since the first check.

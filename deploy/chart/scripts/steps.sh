@@ -1,5 +1,5 @@
 # shellcheck shell=sh
-# What cluster.sh and sites.sh have in common. $SECRETS is a folder with a password for each user.
+# Shared functions of cluster.sh and sites.sh. $SECRETS is a directory with one password per user.
 
 # Runs a function until it succeeds, since engines, etcd and their clients start in any order.
 repeat() {
@@ -14,7 +14,7 @@ repeat() {
         said_before=$said
         case $code in
         0) return ;;
-        # Wrong arguments, data or passwords don't get better, and six wrong passwords lock a user.
+        # Don't retry on bad arguments, data or passwords: six wrong passwords lock a user.
         2 | 65 | 66 | 77) exit $code ;;
         esac
         sleep $pause
@@ -22,7 +22,7 @@ repeat() {
     done
 }
 
-# Ends this attempt of `repeat`.
+# Aborts the current attempt of `repeat`.
 wait_for() {
     echo "waiting for $*"
     exit 75

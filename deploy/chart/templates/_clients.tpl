@@ -1,6 +1,6 @@
-{{/* What clients of the engines have in common. */}}
+{{/* Shared templates for clients of the engines. */}}
 
-{{/* The engines of three pods at most: clients learn the others from these. */}}
+{{/* Engine addresses of up to three pods; clients discover the others. */}}
 {{- define "hsm.engines" -}}
 {{- $all := list }}
 {{- $pods := min 3 (include "hsm.enginePods" .) }}
@@ -12,7 +12,7 @@
 
 {{- define "hsm.tlsName" }}engines.hsm.internal{{ end }}
 
-{{/* The table [hsm]: root, user */}}
+{{/* The [hsm] table: root, user */}}
 {{- define "hsm.login" -}}
 engines: {{ include "hsm.engines" (first .) | splitList "," | toJson }}
 user: {{ last . }}

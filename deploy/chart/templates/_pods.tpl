@@ -1,4 +1,4 @@
-{{/* What all pods have in common. Templates with several arguments take a list, the root first. */}}
+{{/* Shared pod templates. Multiple arguments are passed as a list, with the root first. */}}
 
 {{/* root, component */}}
 {{- define "hsm.selector" -}}
@@ -14,14 +14,14 @@ namespace: {{ (first .).Release.Namespace | quote }}
 labels: {{- include "hsm.selector" . | nindent 2 }}
 {{- end }}
 
-{{/* The name of a Service in the DNS: root, component */}}
+{{/* A Service's DNS name: root, component */}}
 {{- define "hsm.domain" -}}
 {{- $root := first . -}}
 {{ $root.Release.Name }}-{{ last . }}.{{ $root.Release.Namespace }}.svc.
 {{- $root.Values.clusterDomain }}
 {{- end }}
 
-{{/* Those of a StatefulSet's pods, with blanks between them: root, component, number of pods */}}
+{{/* Space-separated DNS names of a StatefulSet's pods: root, component, number of pods */}}
 {{- define "hsm.podNames" -}}
 {{- $names := list }}
 {{- $set := printf "%s-%s" (first .).Release.Name (index . 1) }}
@@ -86,7 +86,7 @@ spec:
     matchLabels: {{- include "hsm.selector" . | nindent 6 }}
 {{- end }}
 
-{{/* the values of storage */}}
+{{/* storage values */}}
 {{- define "hsm.claim" -}}
 - metadata: {name: data}
   spec:
@@ -97,7 +97,7 @@ spec:
     resources: {requests: {storage: {{ .size }}}}
 {{- end }}
 
-{{/* Kubernetes opens Secrets to the pod's group, and the programs refuse such files. */}}
+{{/* Kubernetes makes Secret files group-readable, which the programs reject. */}}
 {{- define "hsm.copySecrets" -}}
 umask 077; for file in /secrets/*; do cat "$file" >"/tmp/${file##*/}"; done
 {{- end }}

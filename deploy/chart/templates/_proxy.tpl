@@ -67,11 +67,11 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     timeoutSeconds: 5
     failureThreshold: 6
   readinessProbe:
-    {{- /* /readyz needs a certificate, and the authority needs a ready pod for the first one. */}}
+    {{- /* /readyz needs a certificate, and ACME needs a ready pod to issue the first one. */}}
     httpGet: {path: {{ eq (int $acme) (len .sites) | ternary "/healthz" "/readyz" }}, port: admin}
     periodSeconds: 2
     timeoutSeconds: 2
-  # Clients keep coming until every node has learned that the pod ends.
+  # Connections keep arriving until every node has seen that the pod is terminating.
   lifecycle: {preStop: {sleep: {seconds: 5}}}
   resources: {{ toJson .values.resources }}
   volumeMounts:
@@ -99,7 +99,7 @@ metadata: {{- include "hsm.metadata" $it | nindent 2 }}
 spec:
   type: {{ .values.service.type }}
   {{- if eq .values.service.type "LoadBalancer" }}
-  # Keeps the clients' addresses, for limits and logs.
+  # Preserves client addresses, for limits and logs.
   externalTrafficPolicy: Local
   {{- end }}
   selector: {{- include "hsm.selector" $it | nindent 4 }}

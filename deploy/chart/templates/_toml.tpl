@@ -1,4 +1,4 @@
-{{/* A map as TOML. Helm's toToml writes the whole numbers of a values file as 2.0. */}}
+{{/* Renders a map as TOML. Helm's toToml would write integers from values as floats (2.0). */}}
 {{- define "hsm.toml" -}}
 {{- range $key, $value := . }}
 {{- if not (kindIs "map" $value) }}

@@ -1,5 +1,5 @@
 {{- define "hsm.engineSettings" -}}
-# Below the volumes' own folders, which are open to the pod's group.
+# Subdirectories, because the volume roots are accessible to the pod's group.
 state-dir: /var/lib/hsm-engine/state
 socket-dir: /run/hsm-engine/sockets
 listen-tcp: ["0.0.0.0:2223", "0.0.0.0:2224"]
@@ -53,7 +53,7 @@ kind: Service
 metadata: {{- include "hsm.metadata" $it | nindent 2 }}
 spec:
   clusterIP: None
-  # Clients choose among the engines themselves, and sooner than a probe could.
+  # Clients do their own failover, faster than a probe could.
   publishNotReadyAddresses: true
   selector: {{- include "hsm.selector" $it | nindent 4 }}
   ports:
@@ -90,7 +90,7 @@ spec:
             - -euc
             - |
               sed "s/@POD@/$POD/g" /etc/hsm/engine.toml >/run/hsm-engine/engine.toml
-              # Some storage drivers open all files to the pod's group at each mount.
+              # Some storage drivers give the pod's group access to all files at each mount.
               mkdir -p /var/lib/hsm-engine/state
               chmod -R go= /var/lib/hsm-engine/state
           env:
@@ -112,7 +112,7 @@ spec:
           ports:
             - {name: engine-0, containerPort: 2223}
             - {name: engine-1, containerPort: 2224}
-          # Any answer will do: a restart helps neither a sealed engine nor one that is cut off.
+          # Accept any response: a restart does not help a sealed or cut-off engine.
           livenessProbe:
             exec: {command: [hsm, cluster, info]}
             periodSeconds: 30
@@ -141,7 +141,7 @@ spec:
             - {name: link-secrets, mountPath: /secrets, readOnly: true}
             - {name: link-tmp, mountPath: /tmp}
         {{- end }}
-        # Founds or joins the cluster, and stays for `kubectl exec`.
+        # Creates or joins the cluster, then keeps running for `kubectl exec`.
         - name: admin
           {{- include "hsm.container" (list . "hsm-engine" 991) | nindent 10 }}
           command:

@@ -9,7 +9,7 @@ kind: Service
 metadata: {{- include "hsm.metadata" $it | nindent 2 }}
 spec:
   clusterIP: None
-  # No member is ready before it has found the others.
+  # Members must reach each other before they can become ready.
   publishNotReadyAddresses: true
   selector: {{- include "hsm.selector" $it | nindent 4 }}
   ports:

@@ -47,7 +47,7 @@ spec:
             httpGet: {path: /healthz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
-          # It outlasts the last requests of its proxy.
+          # Keep running until the proxy has finished its last requests.
           lifecycle: {preStop: {sleep: {seconds: 10}}}
           resources: {{ toJson .Values.kms.resources }}
           volumeMounts:

@@ -16,7 +16,7 @@ spec:
 {{- end }}
 
 {{- if .Values.networkPolicy.enabled }}
-{{- /* Clusters have their name servers in all sorts of places. */}}
+{{- /* The location of the DNS servers varies between clusters. */}}
 {{- $dns := "{ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]}" }}
 {{- $engine := include "hsm.peer" (list . "engine") }}
 {{- $etcd := include "hsm.peer" (list . "etcd") }}
@@ -35,7 +35,7 @@ spec:
   egress:
     - {{ $dns }}
     - {to: [{{ $etcd }}], ports: [{port: 2379}]}
-    # `hsm session list` asks all machines.
+    # `hsm session list` queries all machines.
     - {{ $toEngines }}
 {{ include "hsm.policy" (list . "etcd" "Ingress, Egress") }}
   ingress:

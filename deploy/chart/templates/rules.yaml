@@ -1,4 +1,4 @@
-{{- /* Rules between values, which the schema can't explain. This file makes no object. */}}
+{{- /* Validates constraints that the schema can't explain. This file renders no object. */}}
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,39}$" .Release.Name) }}
 {{- fail "name the release with a letter and up to 39 letters, digits or '-': pods bear its name" }}
 {{- end }}

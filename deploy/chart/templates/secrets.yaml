@@ -1,5 +1,5 @@
 {{/*
-A Secret that keeps the content that it has: root, name, content of a new one. It is immutable, so
+A Secret that keeps its existing content: root, name, initial content. It is immutable, so
 that applying the output of `helm template` again fails instead of replacing the unseal secret.
 */}}
 {{- define "hsm.secret" }}

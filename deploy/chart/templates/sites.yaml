@@ -43,12 +43,12 @@ spec:
 {{- end }}
 
 {{- $pod := include "hsm.sitesPod" . }}
-# Makes the sites' keys and certificates, so that no proxy has the CA's password. It is no hook:
-# `helm --wait` runs those after the proxies are ready, and the proxies wait for this.
+# Creates the sites' keys and certificates, so that no proxy needs the CA's password. It can't be a
+# hook: `helm --wait` runs hooks after the proxies are ready, and the proxies wait for this Job.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A Job can't be changed, so other sites make another Job.
+  # Jobs are immutable, so the name changes with the pod template.
   name: {{ .Release.Name }}-sites-{{ sha256sum $pod | trunc 8 }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "hsm.selector" (list . "sites") | nindent 4 }}
