@@ -1,5 +1,5 @@
-//! The CloudFormation template: its user data on three Debian machines, with the real packages and
-//! AWS CLI. `aws/mock.py` stands in for AWS, and the workstation for the load balancer.
+//! Runs the CloudFormation template's user data on three Debian machines, with the real packages
+//! and AWS CLI. `aws/mock.py` mocks AWS, and the workstation acts as the load balancer.
 
 mod instance;
 
@@ -49,21 +49,21 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
     }
 
     operator.sh(&format!("echo {second} www.example.org >>hosts"));
-    operator.under_visits("machine 1 lost and replaced, the engines of 2 stopped", || {
+    operator.assert_no_downtime("machine 1 lost and replaced, the engines of 2 stopped", || {
         machines[1].run("systemctl stop hsm-engine").success();
         machines[0].power_off();
         machines[0] = launch(1);
         machines[0].await_signal();
     });
     await_site(&machines[0]);
-    // A login is a commit, which now takes the vote of the new member of etcd.
+    // A login needs a commit, which now needs the vote of the new etcd member.
     machines[2].power_off();
     let login = "hsm --user web --password-file /etc/hsm-proxy/password key info www";
     hsm_e2e::wait::eventually("a commit", || machines[0].run(login).code == Some(0));
     machines[2].boot(&operator, &network);
     await_site(&machines[2]);
 
-    operator.under_visits("an update with a wrong certificate refused", || {
+    operator.assert_no_downtime("an update with a wrong certificate refused", || {
         operator.sh("cp other/tls/client.crt deploy/aws/chain.pem");
         deploy("Certificate=chain");
         let update = machines[1].run("hsm-update 2>&1");

@@ -9,7 +9,7 @@ const FIRST: &str = "kubectl exec hsm-engine-0 --";
 const WEB: &str = "hsm --user web --password-file /tmp/web";
 const CA: &str = "hsm --user ca --password-file /tmp/ca";
 
-/// The pause between pods is for a DNS with caches, and there is none here.
+/// The pause between pods allows for DNS caching, and the tests have no DNS cache.
 fn shorten_pause(operator: &Workstation) {
     operator.sh("echo 'engine: {minReadySeconds: 10}' >>deploy/site.yaml");
 }
@@ -43,8 +43,8 @@ fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
                 "kubectl get pods -l app.kubernetes.io/component={component} \
                  -o jsonpath='{{.items[0].status.podIP}}'"
             ));
-            let tried = operator.attempt(&format!("connects {address} {port}"));
-            assert_eq!(tried.code == Some(0), is_open, "{component}:{port}");
+            let output = operator.attempt(&format!("connects {address} {port}"));
+            assert_eq!(output.code == Some(0), is_open, "{component}:{port}");
         }
         // No pod may need the admin's first password after this.
         operator.sh(&format!(
@@ -53,18 +53,18 @@ fn with_etcd_a_site_outlives_an_upgrade_and_lost_volumes() {
         ));
         let serial = "visit -w '%{certs}' | grep -m1 Serial";
         let before = operator.sh(serial);
-        operator.under_visits("all engines and proxies replaced", || {
+        operator.assert_no_downtime("all engines and proxies replaced", || {
             operator
                 .sh(&format!("{UPGRADE} --set engine.settings.key-cache=99,privateCa.serial=2"));
             operator.sh("kubectl rollout status statefulset/hsm-engine");
         });
         assert_ne!(operator.sh(serial), before);
-        operator.under_visits("the first engine's volume lost", || {
+        operator.assert_no_downtime("the first engine's volume lost", || {
             operator.follow("### An engine's volume is lost");
             await_log(operator, 0, "this is machine 3; it has all");
             await_log(operator, 0, "part of the cluster");
         });
-        operator.under_visits("etcd's volumes lost", || {
+        operator.assert_no_downtime("etcd's volumes lost", || {
             operator.follow("### A volume of etcd is lost");
             operator.until(&format!("kubectl exec hsm-engine-2 -- {WEB} key info www"));
         });
@@ -145,8 +145,8 @@ fn acme_brings_the_first_certificate_and_wrong_values_are_refused() {
             ("--set sites.www.acme=true", "needs acme.claim"),
             ("--set-file sites.www.chain=other/tls/client.key", "has a private key"),
         ] {
-            let tried = operator.attempt(&format!("{INSTALL} {wrong}"));
-            assert!(tried.code == Some(1) && tried.stderr.contains(refusal), "{tried:?}");
+            let output = operator.attempt(&format!("{INSTALL} {wrong}"));
+            assert!(output.code == Some(1) && output.stderr.contains(refusal), "{output:?}");
         }
         operator.serve("acme", "serve_acme");
         operator.until("trust_acme");

@@ -1,5 +1,5 @@
-//! `docker/compose.yaml` as it is shipped: its commands make a site, and killing an engine makes no
-//! handshake fail.
+//! Tests the shipped `docker/compose.yaml`: its documented commands set up a site, and no handshake
+//! fails when an engine is killed.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ fn exec(project: &Project, command: &str) {
 
 #[test]
 #[ignore = "needs privileged, python3, iproute2"]
-fn its_commands_make_a_site_that_a_killed_engine_does_not_stop() {
+fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
     let [openssl, curl] = tool::require_all(["openssl", "curl"]);
     let python = tool::require("python3");
     let project = Project::prepare();
@@ -62,7 +62,7 @@ fn its_commands_make_a_site_that_a_killed_engine_does_not_stop() {
     assert!(executed >= 6, "the comment moved");
     let engine = engine.unwrap();
 
-    // "The chain that your CA makes".
+    // Stands in for the operator's CA.
     let sign = format!(
         "{openssl} req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout ca.key \
          -out ca.crt -days 30 \

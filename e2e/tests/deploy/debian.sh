@@ -14,6 +14,6 @@ unshare --mount mmdebstrap --quiet --variant=minbase \
 (cd "$root/srv/mirror" && apt-ftparchive packages . >Packages)
 echo 'deb [trusted=yes] file:/srv/mirror ./' >"$root/etc/apt/sources.list"
 : >"$root/etc/resolv.conf"
-# The kernel is shared: nothing may start that sets it up.
+# The kernel is shared with the host, so disable the units that would configure it.
 rm -r "$root"/lib/systemd/system/*.wants "$root"/etc/systemd/system/*.wants
 mv "$root" "$1"

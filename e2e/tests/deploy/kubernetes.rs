@@ -1,5 +1,5 @@
-//! A Kubernetes for one test. Its API server and controllers are the real programs; this module
-//! stands in for a node: kubelet, DNS, Services and network policies.
+//! A Kubernetes cluster for one test. The API server and controllers are real. This module
+//! simulates a node: kubelet, DNS, Services and network policies.
 
 mod pod;
 mod traffic;
@@ -34,7 +34,7 @@ pub(crate) fn with_cluster(test: impl FnOnce(&Workstation) + Send) {
         });
         let mut node = Node::new(&network, &operator);
         while !test.is_finished() {
-            node.follow_pods();
+            node.sync_pods();
             node.route();
             std::thread::sleep(Duration::from_millis(700));
         }
@@ -47,7 +47,7 @@ struct Node<'a> {
     network: &'a Network,
     operator: &'a Workstation,
     pods: BTreeMap<String, Pod>,
-    /// No address is used twice, so a pod that comes back has another one.
+    /// Addresses are never reused, so a recreated pod gets a new one.
     last_host: u8,
     /// The addresses of the pods, and whether they were ready, when traffic was last routed.
     routed: Vec<(String, bool)>,
@@ -58,7 +58,7 @@ impl<'a> Node<'a> {
         Self { network, operator, pods: BTreeMap::new(), last_host: 1, routed: Vec::new() }
     }
 
-    fn follow_pods(&mut self) {
+    fn sync_pods(&mut self) {
         let wanted = read(self.operator, &format!("{CORE}/pods"));
         let (deleted, wanted): (Vec<_>, Vec<_>) = items(&wanted["items"])
             .iter()
@@ -67,15 +67,17 @@ impl<'a> Node<'a> {
         for manifest in deleted.iter().filter(|pod| pod["status"]["phase"] != "Succeeded") {
             self.report("pods", manifest, &json!({ "phase": "Failed" }));
         }
-        // Pods are bound to no node here, so Kubernetes does not wait for their end.
-        let is_one_ending = self.pods.values().any(|pod| !wanted.iter().any(|it| pod.is(it)));
+        // Pods are not bound to a node here, so Kubernetes does not wait for them to terminate.
+        let is_any_terminating = self.pods.values().any(|pod| !wanted.iter().any(|it| pod.is(it)));
         for manifest in wanted {
             let name = text(&manifest["metadata"]["name"]);
             if let Some(pod) = self.pods.get_mut(name) {
                 if let Some(status) = pod.is(manifest).then(|| pod.advance()).flatten() {
                     self.report("pods", manifest, &status);
                 }
-            } else if !is_one_ending && let Some(volumes) = volume::all(self.operator, manifest) {
+            } else if !is_any_terminating
+                && let Some(volumes) = volume::all(self.operator, manifest)
+            {
                 self.last_host += 1;
                 let pod = Pod::new(manifest, volumes, self.operator, self.network, self.last_host);
                 self.pods.insert(name.to_owned(), pod);

@@ -17,7 +17,7 @@ fn follow(machine: &Machine, heading: &str, instead: &[(&str, &str)]) -> String 
     machine.follow(&PAGES, heading, instead)
 }
 
-/// The page of the site, as a client on the machine gets it.
+/// Fetches the site's page from the machine itself.
 fn page(machine: &Machine) -> Finished {
     machine.run(
         "curl --silent --show-error --max-time 30 --cacert ca.crt \
@@ -33,7 +33,7 @@ fn assert_served(machine: &Machine) {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
-fn the_commands_of_the_page_work_in_its_order() {
+fn the_documented_commands_work_in_order() {
     let machine = Machine::boot();
     follow(&machine, "## 1. Programs and users", &[("cargo xtask release", "")]);
     let uid = machine.run("id -u hsm-proxy").success();

@@ -17,7 +17,7 @@ const PROXY: &str = "/etc/hsm-proxy/hsm-proxy.toml";
 const OWN_CA: &str = "/etc/hsm-proxy/ca.pem";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A machine with the programs and a web server.
+/// Boots a machine with the binaries installed and a web server running.
 fn machine() -> Machine {
     tool::require_all(["curl", "openssl", "python3"]);
     let machine = Machine::boot();
@@ -27,7 +27,7 @@ fn machine() -> Machine {
     machine
 }
 
-/// The same as in a chroot or a container: programs find no sign of systemd, and can't reach it.
+/// Like [`machine`], but systemd is hidden and unreachable, as in a chroot or a container.
 fn machine_without_systemd() -> Machine {
     let machine = machine();
     machine.run("mount -t tmpfs tmpfs /run/systemd").success();
@@ -43,7 +43,7 @@ fn listens(machine: &Machine, port: u16) -> bool {
     !machine.run(&format!("ss -Hltn 'sport = :{port}'")).success().is_empty()
 }
 
-fn answers_of_the_page() -> String {
+fn documented_answers() -> String {
     let Step::File { text, .. } = page::steps(&[PAGE], BY_FILE).remove(0) else { panic!() };
     text
 }
@@ -66,7 +66,7 @@ fn set_up(machine: &Machine) -> Value {
 
 /// Returns the lines that the error asks to add, if there are any.
 #[track_caller]
-fn assert_stops(done: &Finished, code: i32, words: &str) -> String {
+fn assert_fails(done: &Finished, code: i32, words: &str) -> String {
     println!("{}", done.stderr);
     assert!(done.code == Some(code) && done.stderr.contains(words), "{done:?}");
     done.stderr.split_once("again:\n\n").unwrap_or_default().1.to_owned()
@@ -91,11 +91,11 @@ fn self_signed(machine: &Machine, file: &str, host: &str) {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
-fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
+fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     let machine = machine();
-    assert_stops(&machine.run("hsm setup"), 2, "give --answers FILE");
-    assert_stops(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
-    assert_stops(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
+    assert_fails(&machine.run("hsm setup"), 2, "give --answers FILE");
+    assert_fails(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
+    assert_fails(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
 
     assert!(machine.follow(&[PAGE], BY_FILE, &[]).ends_with("a page\n"));
     let enabled = machine.run("systemctl is-enabled hsm-engine hsm-proxy").success();
@@ -121,8 +121,8 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
     assert_eq!(set_up(&machine)["made"], json!(["/etc/hsm-proxy/www.example.org.pem"]));
 
     // A second site.
-    write(&machine, ANSWERS, &answers_of_the_page().replace("www.example.org", "*.example.net"));
-    let lines = assert_stops(&machine.run(SETUP), 73, "has no site *.example.net");
+    write(&machine, ANSWERS, &documented_answers().replace("www.example.org", "*.example.net"));
+    let lines = assert_fails(&machine.run(SETUP), 73, "has no site *.example.net");
     assert_eq!(read(&machine, PROXY), edited);
     write(&machine, PROXY, &(edited + &lines));
     set_up(&machine);
@@ -130,22 +130,22 @@ fn the_page_leads_to_a_site_and_later_runs_keep_what_the_operator_wrote() {
     assert_served(&machine, OWN_CA, "www.example.org:443");
 
     machine.run("systemctl stop hsm-engine; rm /etc/hsm-engine/unseal").success();
-    assert_stops(&machine.run(SETUP), 66, "a new secret would not unseal it");
+    assert_fails(&machine.run(SETUP), 66, "a new secret would not unseal it");
     machine.run("test ! -e /etc/hsm-engine/unseal").success();
     machine.run("! systemctl start hsm-engine").success();
-    let is_said = || machine.log().contains("/etc/hsm-engine/unseal, is missing or empty");
-    wait::eventually("the engine names the missing file", is_said);
+    let is_logged = || machine.log().contains("/etc/hsm-engine/unseal, is missing or empty");
+    wait::eventually("the engine names the missing file", is_logged);
 }
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
 fn under_systemd_the_unseal_secret_may_be_elsewhere() {
     let machine = machine();
-    write(&machine, ANSWERS, &answers_of_the_page());
+    write(&machine, ANSWERS, &documented_answers());
     let own = "unseal-file = '/etc/hsm-engine/elsewhere'\n";
     machine.run("mkdir /etc/hsm-engine").success();
     write(&machine, ENGINE, own);
-    let lines = assert_stops(&machine.run(SETUP), 73, "left alone");
+    let lines = assert_fails(&machine.run(SETUP), 73, "left alone");
     write(&machine, ENGINE, &(lines.clone() + own));
     set_up(&machine);
     assert_served(&machine, OWN_CA, "www.example.org:443");
@@ -161,9 +161,9 @@ fn under_systemd_the_unseal_secret_may_be_elsewhere() {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
-fn without_systemd_runs_that_are_killed_after_each_step_add_up_to_a_site() {
+fn without_systemd_setup_resumes_after_a_kill_at_each_step() {
     let machine = machine_without_systemd();
-    write(&machine, ANSWERS, &answers_of_the_page());
+    write(&machine, ANSWERS, &documented_answers());
     // The loop waits for a useradd or a check that the killed run has started.
     let killed = format!(
         "umask 077; rm -f said; mkfifo said; setsid {SETUP} 2>said & \
@@ -197,30 +197,30 @@ fn without_systemd_runs_that_are_killed_after_each_step_add_up_to_a_site() {
 #[ignore = "needs privileged, systemd, iproute2, python3"]
 fn files_and_keys_that_others_control_are_refused() {
     let machine = machine_without_systemd();
-    let answers = answers_of_the_page().replace("/root/hsm-admin.password", "/media/admin");
+    let answers = documented_answers().replace("/root/hsm-admin.password", "/media/admin");
     write(&machine, ANSWERS, &answers);
     machine.run("mkdir /etc/hsm-engine; echo kept >/etc/other").success();
-    let nobodys = "install -o nobody -m 600 /etc/other";
+    let owned_by_nobody = "install -o nobody -m 600 /etc/other";
     let link = "ln -s /etc/other";
     let owned = "belongs to uid";
     let linked = "is a symbolic or hard link";
     // In the order of the steps.
     for (create, path, expected) in [
         (link, "/run/hsm-setup.lock", linked),
-        (nobodys, ENGINE, owned),
+        (owned_by_nobody, ENGINE, owned),
         ("install -d -o nobody", "/run/hsm-engine", owned),
         ("install -d -m 777", "/var/lib/hsm-engine", "writable by other users"),
-        (nobodys, "/etc/hsm-engine/unseal", owned),
+        (owned_by_nobody, "/etc/hsm-engine/unseal", owned),
         ("mkfifo", "/var/log/hsm-engine.log", "not a regular file"),
-        (nobodys, "/media/admin", owned),
+        (owned_by_nobody, "/media/admin", owned),
         ("install -D -o nobody /etc/other", OWN_CA, owned),
         ("runuser -u nobody -- ln -s /etc", "/var/lib/hsm-proxy", owned),
         (link, "/var/log/hsm-proxy.log", linked),
     ] {
         machine.run(&format!("{create} {path}")).success();
         let done = machine.run(SETUP);
-        assert_stops(&done, 77, &format!("refusing to use {path}: it "));
-        assert_stops(&done, 77, expected);
+        assert_fails(&done, 77, &format!("refusing to use {path}: it "));
+        assert_fails(&done, 77, expected);
         machine.run(&format!("rm -r {path}")).success();
     }
     assert_eq!(read(&machine, "/etc/other"), "kept\n");
@@ -235,18 +235,19 @@ fn files_and_keys_that_others_control_are_refused() {
                   --label shop.example.org --file /media/shop.key";
     machine.run(import).success();
     write(&machine, ANSWERS, &answers.replace("www.", "shop."));
-    assert_stops(&machine.run(SETUP), 65, "a copy may exist");
+    assert_fails(&machine.run(SETUP), 65, "a copy may exist");
     assert_eq!(machine.read(Path::new("/etc/hsm-proxy/shop.example.org.pem")), None);
 }
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, python3"]
-fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port() {
+fn interactive_setup_imports_the_files_of_a_running_server() {
     let machine = machine();
     self_signed(&machine, "site", "www.example.org");
     machine.run("cat /etc/site.key /etc/site.pem > /etc/both.pem").success();
     serve(&machine, "openssl s_server -www -accept 443 -cert /etc/both.pem", 443);
-    let (password, wrong) = ("correct horse", "nothing/of use");
+    let password = "correct horse";
+    let wrong = "nothing/of use";
     let dialogue = [
         ("Names of the site", wrong),
         ("not a valid DNS name", "www.example.org"),
@@ -270,7 +271,7 @@ fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port(
     let again = machine.run("rm /etc/both.pem; hsm setup --output json").json();
     assert_eq!(again["data"]["made"], json!([]));
 
-    // The other two sources, for further sites.
+    // The other two certificate sources, for additional sites.
     let acme = [
         ("Certificate", "acme"),
         ("directory", "https://localhost:14000/dir"),
@@ -298,7 +299,7 @@ fn answers_at_a_terminal_bring_in_the_files_of_a_server_that_still_has_the_port(
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, pebble, python3"]
-fn after_each_mistake_it_goes_on_and_ends_with_a_certificate_by_acme() {
+fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     tool::require_all(["pebble", "pebble-challtestsrv"]);
     let machine = machine_without_systemd();
     self_signed(&machine, "site", "www.example.org");
@@ -311,20 +312,20 @@ fn after_each_mistake_it_goes_on_and_ends_with_a_certificate_by_acme() {
         write(&machine, ANSWERS, &parts.concat());
         machine.run(SETUP)
     };
-    assert_stops(&attempt(&[site, "listen = ['0.0.0.0:3000']\n", acme]), 1, "set `listen`");
+    assert_fails(&attempt(&[site, "listen = ['0.0.0.0:3000']\n", acme]), 1, "set `listen`");
 
     let own = "socket-dir = '/run/own/sockets'\n";
     machine.run("mkdir /etc/hsm-engine").success();
     write(&machine, ENGINE, own);
-    let lines = assert_stops(&attempt(&[site, acme]), 73, "left alone");
+    let lines = assert_fails(&attempt(&[site, acme]), 73, "left alone");
     assert_eq!(read(&machine, ENGINE), own);
     write(&machine, ENGINE, &(lines + own));
 
-    assert_stops(&attempt(&[site, acme]), 77, "add `admin-password-file`");
+    assert_fails(&attempt(&[site, acme]), 77, "add `admin-password-file`");
     let files = "certificate = 'files'\nkey-file = 'acme.key'\ncertificate-file = ";
-    assert_stops(&attempt(&[site, admin, files, "'acme.pem'"]), 65, "not for www.example.org");
-    assert_stops(&attempt(&[site, admin, files, "'site.pem'"]), 65, "not the key of");
-    assert_stops(&attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "fix /etc/first-site");
+    assert_fails(&attempt(&[site, admin, files, "'acme.pem'"]), 65, "not for www.example.org");
+    assert_fails(&attempt(&[site, admin, files, "'site.pem'"]), 65, "not the key of");
+    assert_fails(&attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "fix /etc/first-site");
     assert_eq!(machine.read(Path::new(PROXY)), None);
 
     let authority = json!({ "pebble": {
@@ -333,7 +334,7 @@ fn after_each_mistake_it_goes_on_and_ends_with_a_certificate_by_acme() {
     }});
     write(&machine, "/etc/pebble.json", &authority.to_string());
     serve(&machine, "pebble-challtestsrv -defaultIPv6 '' -dns01 127.0.0.1:8053", 8053);
-    // The authority is not there yet.
+    // The ACME server is not running yet.
     write(&machine, ANSWERS, &[site, acme].concat());
     wait::until("the reason in the proxy's log is shown", TIMEOUT, || {
         let done = machine.run(&SETUP.replace("100", "2"));

@@ -1,4 +1,4 @@
-//! `deploy/chart/scripts/sites.sh` does not trust what it finds under the proxy's user.
+//! `deploy/chart/scripts/sites.sh` does not trust keys and objects owned by the proxy's user.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +28,7 @@ fn script(site: &Site, arguments: &str) -> Finished {
 }
 
 #[track_caller]
-fn assert_stops(done: &Finished, expected: &str) {
+fn assert_fails(done: &Finished, expected: &str) {
     assert!(done.code == Some(65) && done.stdout.contains(expected), "{done:?}");
 }
 
@@ -90,7 +90,7 @@ fn a_forged_ca_certificate_is_not_migrated() {
     openssl(&site, &format!("{forge} -out forged.pem"));
     for file in ["other.pem", "forged.pem"] {
         plant(&site, "site-ca", file);
-        assert_stops(&script(&site, "issue www www-1 a.test"), "failed its check");
+        assert_fails(&script(&site, "issue www www-1 a.test"), "failed its check");
         assert!(!site.as_user("ca", "object list").success().contains("site-ca"));
         delete(&site, "site-ca");
     }
@@ -110,7 +110,7 @@ fn keys_that_may_have_a_copy_are_not_certified() {
     site.as_user("web", &format!("{generate} --label exported --with extractable")).success();
     site.as_user("web", "key set-attribute exported --off extractable").success();
     for key in ["imported", "exported"] {
-        assert_stops(&script(&site, &format!("issue {key} shop-1 a.test")), "a copy may exist");
+        assert_fails(&script(&site, &format!("issue {key} shop-1 a.test")), "a copy may exist");
     }
     assert!(!site.as_user("web", "object list").success().contains("shop-1"));
 }
@@ -137,16 +137,16 @@ fn certificates_found_by_their_label_are_checked() {
         ("imported.pem", "a copy may exist"),
     ] {
         plant(&site, "www-2", file);
-        assert_stops(&script(&site, "issue www www-2 b.test"), expected);
+        assert_fails(&script(&site, "issue www www-2 b.test"), expected);
         delete(&site, "www-2");
     }
 
     plant(&site, "www-2", "imported.pem");
-    assert_stops(&script(&site, "fetch www-2 served.pem"), "a copy may exist");
+    assert_fails(&script(&site, "fetch www-2 served.pem"), "a copy may exist");
     let both = ["other-host.pem", "imported.pem"].map(|file| fs::read(site.path(file)).unwrap());
     fs::write(site.path("both.pem"), both.concat()).unwrap();
     site.as_user("web", "object create --class data --label www-3 --file both.pem").success();
-    assert_stops(&script(&site, "fetch www-3 served.pem"), "more than one certificate");
+    assert_fails(&script(&site, "fetch www-3 served.pem"), "more than one certificate");
     assert!(!site.path("served.pem").exists());
 }
 

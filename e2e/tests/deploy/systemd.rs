@@ -4,14 +4,14 @@ use std::process::Command;
 
 use hsm_e2e::tool;
 
-/// The highest exposure level that is allowed for a unit, of 10.
-const LIMIT: f64 = 2.0;
+/// The exposure score (out of 10) that each unit must stay below.
+const MAX_EXPOSURE: f64 = 2.0;
 
 fn path_of(unit: &str) -> String {
     format!("{}/../docs/systemd/{unit}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The call is in the group @resources. If that group is denied, the call must be allowed again.
+/// `setpriority` is in the group @resources. If that group is denied, the call must be re-allowed.
 #[test]
 fn engines_may_lower_the_priority_of_their_threads() {
     let unit = std::fs::read_to_string(path_of("hsm-engine.service")).unwrap();
@@ -24,7 +24,7 @@ fn engines_may_lower_the_priority_of_their_threads() {
 
 #[test]
 #[ignore = "needs systemd"]
-fn each_unit_is_exposed_less_than_two() {
+fn each_units_exposure_score_is_below_two() {
     let systemd_analyze = tool::require("systemd-analyze");
     for unit in
         ["hsm-engine.service", "hsm-proxy.service", "hsm-store-link.service", "hsm-kms.service"]
@@ -43,6 +43,6 @@ fn each_unit_is_exposed_less_than_two() {
             .unwrap_or_else(|| {
                 panic!("no exposure in {text}{}", String::from_utf8_lossy(&analysis.stderr))
             });
-        assert!(exposure < LIMIT, "{unit} has an exposure of {exposure}:\n{text}");
+        assert!(exposure < MAX_EXPOSURE, "{unit} has an exposure of {exposure}:\n{text}");
     }
 }

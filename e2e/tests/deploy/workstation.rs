@@ -1,4 +1,4 @@
-//! The operator's host. It is also the web server behind the site, its visitor, and an authority.
+//! The operator's host. It also acts as the site's upstream, its client and its CA.
 
 use std::fs;
 use std::ops::Deref;
@@ -27,10 +27,10 @@ impl Workstation {
         this
     }
 
-    /// Runs lines of a shell that knows the functions of `workstation.sh`.
+    /// Runs a shell script with the functions of `workstation.sh` defined.
     pub(crate) fn attempt(&self, lines: &str) -> Finished {
         let mut shell = Command::new("timeout");
-        // Not among the host's processes: from there `kubectl exec` could enter no pod.
+        // Stay outside the host's PID namespace, from which `kubectl exec` could not enter pods.
         shell.args([
             "900",
             "nsenter",
@@ -41,7 +41,7 @@ impl Workstation {
         run(shell.arg("env").args(self.shell(lines)))
     }
 
-    /// The same, and they must succeed.
+    /// Like [`Self::attempt`], but asserts success and returns the output.
     #[track_caller]
     pub(crate) fn sh(&self, lines: &str) -> String {
         let done = self.attempt(lines);
@@ -49,7 +49,7 @@ impl Workstation {
         done.stdout.trim().to_owned()
     }
 
-    /// Repeats them until they succeed.
+    /// Retries a script until it succeeds.
     #[track_caller]
     pub(crate) fn until(&self, lines: &str) {
         wait::until(lines, 4 * wait::DEFAULT_TIMEOUT, || {
@@ -59,12 +59,12 @@ impl Workstation {
         });
     }
 
-    /// Ends the waiting of other threads, when what they wait for can't happen any more.
+    /// Makes [`Self::until`] fail in other threads, because their condition can no longer be met.
     pub(crate) fn give_up(&self) {
         self.has_given_up.store(true, Ordering::Relaxed);
     }
 
-    /// Runs lines in the background.
+    /// Runs a script in the background.
     pub(crate) fn serve(&self, name: &str, lines: &str) {
         self.start(name, Path::new("env"), &self.shell(lines));
     }
@@ -76,9 +76,9 @@ impl Workstation {
         self.sh(&commands(heading))
     }
 
-    /// Does something while new clients keep coming, all of which must get the page.
+    /// Runs `action` while new clients keep connecting, and asserts that all of them get the page.
     #[track_caller]
-    pub(crate) fn under_visits(&self, what: &str, action: impl FnOnce()) {
+    pub(crate) fn assert_no_downtime(&self, what: &str, action: impl FnOnce()) {
         self.sh("rm -f enough visits.log");
         self.serve("visits", "until [ -e enough ]; do visit || true; sleep 0.2; done");
         let await_more = || {
@@ -96,15 +96,16 @@ impl Workstation {
         assert!(failed.is_empty(), "{failed:?}");
     }
 
-    /// The arguments of `env`. No variable of the caller, such as one that names a real cluster or
-    /// account, gets through.
+    /// Returns the arguments for `env`. The environment is cleared, so that no variable naming a
+    /// real cluster or account gets through.
     fn shell(&self, lines: &str) -> Vec<String> {
-        let given = |name| std::env::var(name).expect("run this by `cargo xtask images --check`");
+        let variable =
+            |name| std::env::var(name).expect("run this by `cargo xtask images --check`");
         vec![
             "-i".to_owned(),
-            format!("PATH={}", given("HSM_E2E_PATH")),
-            format!("PACKAGES={}", given("HSM_E2E_PACKAGES")),
-            format!("DEBIAN={}/check/debian", given("HSM_E2E_IMAGES")),
+            format!("PATH={}", variable("HSM_E2E_PATH")),
+            format!("PACKAGES={}", variable("HSM_E2E_PACKAGES")),
+            format!("DEBIAN={}/check/debian", variable("HSM_E2E_IMAGES")),
             format!("HOME={}", self.path("").display()),
             format!("TESTS={TESTS}"),
             "unshare".to_owned(),

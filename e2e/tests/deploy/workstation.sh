@@ -1,5 +1,5 @@
-# Functions of the operator's shell in the tests. $HOME is the test's folder. Each such shell has
-# a namespace of mounts of its own.
+# Shell functions for the operator in these tests. $HOME is the test's directory. Each shell has its
+# own mount namespace.
 
 mount --bind hosts /etc/hosts
 mount --bind /dev/null /etc/resolv.conf
@@ -10,7 +10,7 @@ set_up_workstation() {
     echo 'a page' >pages/index.html
     ln -s "$PACKAGES" target/dist
     ip route add 10.0.0.0/8 dev eth0
-    # A CA of somebody else's. It also certifies this host's servers.
+    # An external CA, which also certifies this host's servers.
     sh deploy/certificates.sh other IP:10.77.0.1,IP:127.0.0.1
 }
 
@@ -24,7 +24,7 @@ connects() {
     timeout 3 bash -c ": </dev/tcp/$1/$2"
 }
 
-# Answers www.csr with www.pem. Visitors trust that CA alone from now on.
+# Signs www.csr into www.pem. From then on, clients trust only that CA.
 certify() {
     openssl x509 -req -in www.csr -CA other/tls/ca.crt -CAkey other/tls/ca.key -days 90 \
         -copy_extensions copy -out www.pem
@@ -91,7 +91,7 @@ kubectl() {
     sh "pods/$pod/exec" "$@"
 }
 
-# What the operator asks of AWS is noted for the test.
+# Records the operator's AWS calls for the test.
 aws() {
     case "$1 $2" in
     's3 cp') install -D "$3" "s3/${4#s3://}" ;;

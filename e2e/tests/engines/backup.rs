@@ -26,7 +26,7 @@ fn initialize(site: &Site) {
     site.activate();
 }
 
-/// Shares of an identity, and the table of the configuration with its recipient.
+/// Generates a backup identity. Returns its shares and a `[backup]` table with its recipient.
 fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
     let mut keygen = Command::new(binary("hsm"));
     keygen
@@ -46,13 +46,13 @@ fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
 
 #[test]
 fn a_restore_names_the_uids_that_log_in_without_a_password() {
-    let safe = tempfile::tempdir().unwrap();
-    let (shares, backup) = keygen(safe.path(), &safe.path().join("backups"));
+    let offsite = tempfile::tempdir().unwrap();
+    let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let old = start("the unseal secret of the old engines\n", &backup);
     initialize(&old);
     old.as_user("alice", "user set-peer-uid web --peer-uid 4242").success();
     let made = old.json("alice", "backup create");
-    let file = safe.path().join("backups").join(made["name"].as_str().unwrap());
+    let file = offsite.path().join("backups").join(made["name"].as_str().unwrap());
     drop(old);
 
     let restore = format!(
@@ -76,25 +76,25 @@ fn a_restore_names_the_uids_that_log_in_without_a_password() {
 }
 
 #[test]
-fn a_cluster_comes_back_in_another_directory_under_another_secret() {
+fn a_backup_is_restored_in_another_directory_with_another_secret() {
     let openssl = tool::require("openssl");
-    let safe = tempfile::tempdir().unwrap();
-    let (shares, backup) = keygen(safe.path(), &safe.path().join("backups"));
+    let offsite = tempfile::tempdir().unwrap();
+    let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let two = ["--share", &shares[2], "--share", &shares[0]];
     let mut old = start("the unseal secret of the old engines\n", &backup);
     initialize(&old);
     let generate = "key generate-asymmetric-pair ec --curve p256 --label www";
     old.as_user("web", generate).success();
     let public = old.as_user("web", "key public www").success();
-    fs::write(safe.path().join("public.pem"), &public).unwrap();
+    fs::write(offsite.path().join("public.pem"), &public).unwrap();
 
     let made = old.json("alice", "backup create");
     let file =
-        safe.path().join("backups").join(made["name"].as_str().unwrap()).display().to_string();
+        offsite.path().join("backups").join(made["name"].as_str().unwrap()).display().to_string();
     let listed = old.json("alice", "backup list");
     assert_eq!((&listed["backups"][0], listed["backups"].as_array().unwrap().len()), (&made, 1));
     old.as_user("alice", &[&["backup", "verify", &file][..], &two].concat()).success();
-    assert_eq!(old.as_user("web", "backup create").code, Some(77), "an admin's");
+    assert_eq!(old.as_user("web", "backup create").code, Some(77), "only admins make backups");
     old.stop_engines(Signal::TERM);
 
     let mut new = start("the unseal secret of the new engines\n", "");
@@ -123,23 +123,23 @@ fn a_cluster_comes_back_in_another_directory_under_another_secret() {
     let again = restore(&[&[file.as_str()][..], &two].concat());
     assert_ne!(again.code, Some(0), "once");
 
-    for life in ["restored", "started anew"] {
-        assert_eq!(new.as_user("web", "key public www").success(), public, "{life}");
-        fs::write(new.path("message"), life).unwrap();
-        let signature = new.path(&format!("{life}.sig")).display().to_string();
+    for phase in ["restored", "started anew"] {
+        assert_eq!(new.as_user("web", "key public www").success(), public, "{phase}");
+        fs::write(new.path("message"), phase).unwrap();
+        let signature = new.path(&format!("{phase}.sig")).display().to_string();
         let sign =
             ["crypto", "sign", "--key", "www", "--data-file", "message", "--out", &signature];
         new.as_user("web", &sign).success();
         let verified = run(Command::new(&openssl)
             .args(["dgst", "-sha256", "-verify"])
-            .arg(safe.path().join("public.pem"))
+            .arg(offsite.path().join("public.pem"))
             .args(["-signature", &signature])
             .arg(new.path("message")));
         assert!(verified.success().contains("Verified OK"));
         assert_eq!(
             new.as_user("web", "user delete alice").code,
             Some(77),
-            "{life}: the same policies"
+            "{phase}: the same policies"
         );
         let info = new.json("alice", "cluster info");
         assert_eq!(info["cluster"], made["cluster"]);
@@ -160,30 +160,30 @@ fn flip(content: &[u8]) -> Vec<u8> {
 #[test]
 fn no_secret_is_in_a_backup_or_left_behind_by_one() {
     let openssl = tool::require("openssl");
-    let safe = tempfile::tempdir().unwrap();
-    let key = ExternalKey::generate(&openssl, safe.path());
-    let identity = safe.path().join("identity").display().to_string();
+    let offsite = tempfile::tempdir().unwrap();
+    let key = ExternalKey::generate(&openssl, offsite.path());
+    let identity = offsite.path().join("identity").display().to_string();
     let mut keygen = Command::new(binary("hsm"));
     keygen.args(["--output", "json", "backup", "keygen", "--out", &identity]);
     let printed = run(&mut keygen).json();
     let recipient = printed["data"]["recipient"].as_str().unwrap();
-    let of = |directory: &Path| {
+    let backup_config = |directory: &Path| {
         format!(
             "[backup]\ndirectory = {directory:?}\nrecipients = [\"{recipient}\"]\n\
              every = \"never\"\n"
         )
     };
     let elsewhere = tempfile::tempdir().unwrap();
-    let [backups, of_the_new] = ["backups", "of-the-new"].map(|name| elsewhere.path().join(name));
+    let [backups, new_backups] = ["backups", "of-the-new"].map(|name| elsewhere.path().join(name));
 
-    let old = start("the unseal secret of the old engines\n", &of(&backups));
+    let old = start("the unseal secret of the old engines\n", &backup_config(&backups));
     initialize(&old);
     let pem = key.pem.display().to_string();
     old.as_user("web", &["key", "import", "--label", "self-made", "--file", &pem]).success();
     let made = old.json("alice", "backup create");
     let file = backups.join(made["name"].as_str().unwrap()).display().to_string();
     old.as_user("alice", &["backup", "verify", &file, "--identity", &identity]).success();
-    let new = start("the unseal secret of the new engines\n", &of(&of_the_new));
+    let new = start("the unseal secret of the new engines\n", &backup_config(&new_backups));
     new.hsm(&["backup", "restore", &file, "--identity", &identity]).success();
     new.as_user("web", &["crypto", "sign", "--key", "self-made", "--data-file", &pem]).success();
     new.json("alice", "backup create");
@@ -201,23 +201,24 @@ fn no_secret_is_in_a_backup_or_left_behind_by_one() {
     .flat_map(|(what, secret)| forms(what, secret))
     .collect();
     let none: [String; 0] = [];
-    let (old_state, new_state) = (old.path("state"), new.path("state"));
-    for directory in [&backups, &of_the_new, &old_state, &new_state] {
+    let old_state = old.path("state");
+    let new_state = new.path("state");
+    for directory in [&backups, &new_backups, &old_state, &new_state] {
         assert_eq!(files::hits(directory, None, &needles), none);
     }
     // Check that the search works: it finds the secrets where they belong.
-    let belonging = files::hits(safe.path(), None, &needles);
-    assert!(belonging.iter().any(|hit| hit.contains("the identity, as it is")), "{belonging:?}");
-    let belonging = files::hits(&new.path(""), Some(&new_state), &needles);
-    assert!(belonging.iter().any(|hit| hit.contains("the new unseal secret")), "{belonging:?}");
+    let hits = files::hits(offsite.path(), None, &needles);
+    assert!(hits.iter().any(|hit| hit.contains("the identity, as it is")), "{hits:?}");
+    let hits = files::hits(&new.path(""), Some(&new_state), &needles);
+    assert!(hits.iter().any(|hit| hit.contains("the new unseal secret")), "{hits:?}");
 }
 
 #[test]
 #[ignore = "slow"]
-fn an_engine_killed_while_it_makes_a_backup_leaves_no_half_of_one() {
-    let safe = tempfile::tempdir().unwrap();
-    let backups = safe.path().join("backups");
-    let (shares, backup) = keygen(safe.path(), &backups);
+fn killing_an_engine_leaves_no_partial_backup() {
+    let offsite = tempfile::tempdir().unwrap();
+    let backups = offsite.path().join("backups");
+    let (shares, backup) = keygen(offsite.path(), &backups);
     let site = start("the unseal secret of these engines\n", &backup);
     initialize(&site);
     site.make_keys(400);
@@ -262,15 +263,15 @@ fn an_engine_killed_while_it_makes_a_backup_leaves_no_half_of_one() {
 }
 
 #[test]
-fn a_backup_that_is_due_is_made_by_itself() {
-    let safe = tempfile::tempdir().unwrap();
-    let (_, backup) = keygen(safe.path(), &safe.path().join("backups"));
+fn scheduled_backups_are_made_automatically() {
+    let offsite = tempfile::tempdir().unwrap();
+    let (_, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let site = start("the unseal secret of these engines\n", &backup.replace("never", "24h"));
     initialize(&site);
     let made = wait::until("a backup is there", TIMEOUT, || {
         site.json("alice", "backup list")["backups"].as_array()?.first().cloned()
     });
-    let health = wait::until("the engines tell of it", TIMEOUT, || {
+    let health = wait::until("the engines report it", TIMEOUT, || {
         let info = site.json("alice", "cluster info");
         Some(info["engines"][0]["backups"].clone()).filter(|health| health["name"] == made["name"])
     });
@@ -285,8 +286,8 @@ fn what_a_backup_of_many_keys_costs() {
     // The keys are made in memory if possible, because their syncs are not measured.
     let memory = Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
-    let safe = tempfile::tempdir().unwrap();
-    let (shares, backup) = keygen(safe.path(), &safe.path().join("backups"));
+    let offsite = tempfile::tempdir().unwrap();
+    let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let two = ["--share", &shares[0], "--share", &shares[1]];
     let unseal = Some("the unseal secret of the old engines\n");
     let mut old = Site::start(SiteOptions {
@@ -301,14 +302,16 @@ fn what_a_backup_of_many_keys_costs() {
     old.start_engines();
     let peak =
         |site: &Site| [0, 1].into_iter().map(|replica| peak_kib(site.pid(replica))).max().unwrap();
-    let (before, begun) = (peak(&old), Instant::now());
+    let before = peak(&old);
+    let begun = Instant::now();
     let made = old.json("alice", "--timeout 3600 backup create");
     println!("{keys} keys: {} bytes, made and verified in {:.2?}", made["bytes"], begun.elapsed());
     println!("peak of an engine's memory: {before} KiB before, {} KiB after", peak(&old));
     let file =
-        safe.path().join("backups").join(made["name"].as_str().unwrap()).display().to_string();
+        offsite.path().join("backups").join(made["name"].as_str().unwrap()).display().to_string();
     let mut new = start("the unseal secret of the new engines\n", "");
-    let (before, begun) = (peak(&new), Instant::now());
+    let before = peak(&new);
+    let begun = Instant::now();
     new.hsm(&[&["--timeout", "3600", "backup", "restore", &file][..], &two].concat()).success();
     println!(
         "restored in {:.2?}, peak {before} KiB before, {} KiB after",
@@ -319,7 +322,7 @@ fn what_a_backup_of_many_keys_costs() {
     new.stop_engines(Signal::TERM);
 }
 
-/// The most memory that a process has had.
+/// Returns a process's peak resident memory.
 fn peak_kib(pid: i32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();

@@ -1,5 +1,4 @@
-//! `hsm` as an administrator uses it, from an empty store to a certificate chain that openssl
-//! accepts.
+//! `hsm` as an administrator uses it: users, sessions, quorums, keys and certificates.
 
 use std::os::unix::net::UnixListener;
 use std::process::Command;
@@ -22,14 +21,14 @@ fn active_cluster() -> Site {
 }
 
 #[test]
-fn an_engine_that_hangs_up_in_a_reload_is_not_the_last_word() {
+fn hsm_retries_when_an_engine_disconnects_during_a_reload() {
     let cluster = active_cluster();
     let directory = cluster.path("half-reloaded");
     std::fs::create_dir(&directory).unwrap();
-    let ending = UnixListener::bind(directory.join("engine-1.sock")).unwrap();
+    let closing = UnixListener::bind(directory.join("engine-1.sock")).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let connection = ending.accept().unwrap();
+            let connection = closing.accept().unwrap();
             std::fs::hard_link(cluster.socket(0), directory.join("engine-0.sock")).unwrap();
             drop(connection);
         });
@@ -88,7 +87,7 @@ fn from_an_empty_store_to_a_chain_that_openssl_accepts() {
 }
 
 #[test]
-fn what_one_replica_does_the_other_knows() {
+fn changes_are_visible_on_the_other_replica() {
     let cluster = active_cluster();
     let ask = |replica, arguments: &[&str]| {
         let web = ["--user", "web", "--password-file", "web"];
@@ -101,7 +100,7 @@ fn what_one_replica_does_the_other_knows() {
 }
 
 #[test]
-fn answers_for_programs_are_json_and_refusals_have_codes() {
+fn json_output_has_results_and_error_codes() {
     let cluster = active_cluster();
     let users = cluster.json("alice", "user list");
     let names: Vec<_> = users["users"]
@@ -178,7 +177,7 @@ fn a_session_is_listed_with_its_replicas_and_ended_on_all_of_them() {
     assert!(text.contains(handle) && text.contains(" (this one)"), "{text}");
     cluster.as_user("alice", &format!("session end {handle}")).success();
     for client in &mut clients[1..] {
-        wait::until("the thief is out", Duration::from_secs(20), || {
+        wait::until("the thief is logged out", Duration::from_secs(20), || {
             matches!(client.call(&Random { length: 1 }), Err(Error::Login(_) | Error::Refused(_)))
                 .then_some(())
         });
@@ -303,8 +302,8 @@ fn two_users_approve_what_a_shared_key_signs() {
             .success();
     }
     let generate = "key generate-asymmetric-pair ec --curve p256 --label release --usage sign";
-    let lonely = as_user("web", &format!("{generate} --quorum-usage 2"));
-    assert_ne!(lonely.code, Some(0));
+    let unshared = as_user("web", &format!("{generate} --quorum-usage 2"));
+    assert_ne!(unshared.code, Some(0));
     as_user("web", &format!("{generate} --quorum-usage 2 --share-with ann,ben")).success();
     as_user("web", "key public release --out release.pem").success();
     std::fs::write(cluster.path("build"), "what is to be signed").unwrap();
@@ -331,7 +330,7 @@ fn two_users_approve_what_a_shared_key_signs() {
 }
 
 #[test]
-fn what_keys_do_is_what_openssl_does() {
+fn key_operations_interoperate_with_openssl() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let web = |line: &str| {
@@ -371,10 +370,10 @@ fn what_keys_do_is_what_openssl_does() {
             }
             digest => format!("{digest} -verify {key}.pem -signature {key}.sig data"),
         };
-        let said = openssl(&how);
+        let output = openssl(&how);
         assert!(
-            said.contains("Verified OK") || said.contains("Verified Successfully"),
-            "{key}: {said}"
+            output.contains("Verified OK") || output.contains("Verified Successfully"),
+            "{key}: {output}"
         );
         web(&format!(
             "crypto verify --public-key {key}.pem --mechanism {mechanism} --data-file data \
@@ -410,8 +409,7 @@ fn what_keys_do_is_what_openssl_does() {
     web("crypto decrypt --key aes --data-file gcm --out gcm-plain");
     assert_eq!(std::fs::read(cluster.path("gcm-plain")).unwrap(), b"what is to be signed");
 
-    // With a secret that openssl has wrapped, and with one that both sides have agreed on, the
-    // engine makes the same codes as openssl.
+    // HMACs match openssl's, both with a secret that openssl wrapped and with one agreed by ECDH.
     let code =
         |hexkey: &str| openssl(&format!("dgst -sha256 -mac HMAC -macopt hexkey:{hexkey} -r data"));
     let mac = |key: &str| {

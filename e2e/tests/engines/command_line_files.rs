@@ -17,7 +17,7 @@ fn as_user(cluster: &Site, user: &str, line: &str) -> Finished {
 }
 
 #[test]
-fn what_one_command_prints_the_next_one_reads_and_nothing_is_replaced() {
+fn output_is_valid_input_and_files_are_not_overwritten() {
     let cluster = active_cluster();
     let web = |line: &str| as_user(&cluster, "web", line);
     let save = |name: &str, content: &str| std::fs::write(cluster.path(name), content).unwrap();
@@ -86,15 +86,16 @@ fn what_one_command_prints_the_next_one_reads_and_nothing_is_replaced() {
 }
 
 #[test]
-fn a_rotation_says_what_will_be_lost_and_when() {
+fn a_rotation_reports_when_the_old_key_is_deleted() {
     let cluster = active_cluster();
     let web = |line: &str| as_user(&cluster, "web", line);
     web("key generate-symmetric aes --label a --usage encrypt").success();
     assert!(!web("key list").success().contains("DELETED AT"));
     let old = cluster.json("web", "key info a")["id"].as_str().unwrap().to_owned();
     let rotated = web("key rotate a --grace 12h");
-    let told = cluster.json("web", &["key", "info", &format!("id:{old}")])["retired_until"].clone();
-    let date = told.as_str().unwrap();
+    let retired_until =
+        cluster.json("web", &["key", "info", &format!("id:{old}")])["retired_until"].clone();
+    let date = retired_until.as_str().unwrap();
     assert_eq!(rotated.code, Some(0));
     assert!(rotated.stderr.contains(date) && rotated.stderr.contains(&old), "{}", rotated.stderr);
     let list = web("key list").success();
@@ -109,7 +110,7 @@ fn a_rotation_says_what_will_be_lost_and_when() {
 }
 
 #[test]
-fn who_finds_a_key_by_its_id_only_is_told() {
+fn errors_hint_when_a_key_must_be_named_by_id() {
     let cluster = active_cluster();
     let web = |line: &str| as_user(&cluster, "web", line);
     web("key generate-symmetric generic-secret --label g --share-with ca").success();
@@ -128,7 +129,7 @@ fn who_finds_a_key_by_its_id_only_is_told() {
 }
 
 #[test]
-fn who_has_a_second_factor_changes_the_password_without_a_terminal() {
+fn a_user_with_a_second_factor_changes_the_password_without_a_terminal() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let make = ["genpkey", "-algorithm", "ED25519", "-out", "factor.pem"];
@@ -139,7 +140,7 @@ fn who_has_a_second_factor_changes_the_password_without_a_terminal() {
     let refused = as_user(&cluster, "alice", change);
     assert!(refused.stderr.contains("--mfa-key"), "{}", refused.stderr);
     as_user(&cluster, "alice", "login --mfa-key factor.pem").success();
-    // The user whose password it is follows from the login.
+    // The user is taken from the stored login.
     let line: Vec<_> = "--password-file alice user list".split(' ').collect();
     cluster.hsm(&line).success();
     as_user(&cluster, "alice", change).success();
@@ -148,17 +149,15 @@ fn who_has_a_second_factor_changes_the_password_without_a_terminal() {
 }
 
 #[test]
-fn a_proposal_that_another_login_made_is_told() {
+fn proposals_of_another_login_are_flagged() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     for user in ["ann", "ben"] {
         write_private(&cluster.path(user), &format!("password of {user}\n"));
         let create = format!("user create {user} --role crypto-user --new-password-file {user}");
         as_user(&cluster, "alice", &create).success();
-        let (key, register) = (
-            format!("{user}.pem"),
-            format!("user change-quorum token-sign register --key {user}.pem"),
-        );
+        let key = format!("{user}.pem");
+        let register = format!("user change-quorum token-sign register --key {user}.pem");
         let make = ["genpkey", "-algorithm", "ED25519", "-out", &key];
         run(&mut cluster.command(&openssl, &make)).success();
         as_user(&cluster, user, &register).success();
@@ -169,18 +168,18 @@ fn a_proposal_that_another_login_made_is_told() {
     std::fs::write(cluster.path("data"), "x").unwrap();
 
     let hsm = |line: &str| cluster.hsm(&line.split(' ').collect::<Vec<_>>());
-    let is_lost = || {
+    let is_of_another_login = || {
         let list = hsm("--output json quorum token-sign list").json();
         list["data"]["tokens"][0]["of_another_login"].as_bool().unwrap()
     };
     hsm("login --user web --password-file web").success();
     hsm("quorum token-sign generate -- crypto sign --key r --data-file data").success();
-    assert!(!is_lost());
+    assert!(!is_of_another_login());
     let read = hsm("quorum token-sign generate -- key shares r");
     assert!(read.stderr.contains("changes nothing: just run it"), "{}", read.stderr);
     let again = hsm("login --user web --password-file web");
     assert!(again.stderr.contains("propose them again"), "{}", again.stderr);
-    assert!(is_lost());
+    assert!(is_of_another_login());
 }
 
 #[test]

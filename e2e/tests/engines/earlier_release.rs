@@ -1,5 +1,5 @@
-//! From the programs of an early build of 0.1.0 to today's and back, under load, by the steps of
-//! docs/upgrade.md. To build the old programs and run it, as root:
+//! Upgrades from an early build of 0.1.0 to the current one and back, under load, following
+//! docs/upgrade.md. To build the old binaries and run the test, as root:
 //!
 //! ```text
 //! git worktree add ../old 1ea21bd
@@ -19,7 +19,7 @@ use rustix::process::Signal;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Handshakes after each step, at least.
+/// Minimum number of handshakes after each step.
 const HANDSHAKES: usize = 300;
 
 /// A directory with the release's data, and the programs that are installed now.
@@ -88,7 +88,8 @@ impl Installation {
     fn restart_engines(&self, engines: &mut Program, proxy: &Orphan) {
         run(&mut self.command("hsm-engine", "check --config engine.toml")).success();
         proxy.signal(Signal::STOP);
-        // On a busy machine its workers go on for a moment, and must not see the engines end.
+        // On a busy machine its workers keep running for a moment. They must not see the engines
+        // exit.
         wait::until("the proxy is stopped", TIMEOUT, || is_stopped(proxy).then_some(()));
         engines.signal(Signal::TERM);
         assert_eq!(engines.wait(TIMEOUT), Some(0));
@@ -103,7 +104,7 @@ impl Installation {
         std::mem::replace(proxy, successor).await_exit();
     }
 
-    /// What an administrator does, in the session that the old `hsm` began.
+    /// Runs routine admin commands in the session that the old `hsm` created.
     fn administer(&self) {
         self.hsm("cluster info").success();
         assert!(self.hsm("key list").success().contains("ec-p256"));
@@ -121,10 +122,12 @@ fn is_stopped(process: &Orphan) -> bool {
 
 #[test]
 #[ignore = "manual: set HSM_OLD_BIN_DIR to the programs of an earlier release; needs root"]
-fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
+fn upgrade_and_downgrade_lose_no_handshake() {
     let old = PathBuf::from(std::env::var_os("HSM_OLD_BIN_DIR").expect("$HSM_OLD_BIN_DIR"));
     assert!(rustix::process::geteuid().is_root(), "only root sees which program an engine runs");
-    let (new, [address], upstream) = (binaries(), address::free(), Upstream::start());
+    let new = binaries();
+    let [address] = address::free();
+    let upstream = Upstream::start();
     let here = Installation::new(address, &upstream);
     here.install(&old, &["hsm", "hsm-engine", "hsm-proxy"]);
     let mut engines = here.start_engines();
@@ -133,20 +136,20 @@ fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
     address::await_port("the proxy", address);
     here.hsm("login --user app --password-file pw-app").success();
     let load = Load::with_full_handshakes(address, "www.example.org", &here.path("root.pem"));
-    let all_works = |step: &str| {
+    let check_step = |step: &str| {
         here.administer();
         println!("{step:32}{:6} handshakes so far, none lost", load.await_requests(HANDSHAKES));
     };
-    all_works("all old");
+    check_step("all old");
 
     here.install(&new, &["hsm"]);
     assert!(here.hsm("key disable ed").code != Some(0), "these engines are not the old ones");
-    all_works("new hsm");
+    check_step("new hsm");
     here.install(&new, &["hsm-engine"]);
     here.restart_engines(&mut engines, &proxy);
-    all_works("new engines, by a restart");
+    check_step("new engines, by a restart");
     here.replace_proxy(&new, &mut proxy);
-    all_works("new proxy");
+    check_step("new proxy");
 
     // Records of kinds that the old engines don't know.
     for change in [
@@ -163,12 +166,12 @@ fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
         |key| here.hsm(&format!("crypto sign --key {key} --data-file plain")).code == Some(0);
 
     here.install(&old, &["hsm"]);
-    all_works("old hsm");
+    check_step("old hsm");
     here.install(&old, &["hsm-engine"]);
     here.restart_engines(&mut engines, &proxy);
-    all_works("old engines, by a restart");
+    check_step("old engines, by a restart");
     here.replace_proxy(&old, &mut proxy);
-    all_works("old proxy");
+    check_step("old proxy");
     assert_ne!(here.hsm("key set-attribute ed --on sign").code, Some(0));
     assert_eq!(["rsa", "ed", "ec-p521"].map(signs), [true, false, false]);
     assert_ne!(here.hsm("key delete kept --yes").code, Some(0));
@@ -176,7 +179,7 @@ fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
 
     here.install(&new, &["hsm", "hsm-engine"]);
     here.restart_engines(&mut engines, &proxy);
-    all_works("new engines again");
+    check_step("new engines again");
     assert!(here.hsm("object list").success().contains("note"));
     assert!(here.hsm("key info rsa").success().contains("Signer"));
     here.hsm("key enable ed").success();
@@ -186,7 +189,7 @@ fn the_programs_are_replaced_and_put_back_and_no_handshake_is_lost() {
         here.install(version, &["hsm-engine"]);
         engines.signal(Signal::USR2);
         here.await_engines();
-        all_works(step);
+        check_step(step);
     }
     load.end();
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use hsm_e2e::{Program, Site, SiteOptions, address, binary, self_signed, tool};
 use rustix::fs::{CWD, Mode, mkfifoat};
 
-/// A site of the proxy that is valid, to which a case adds settings.
+/// A valid proxy site, to which each case adds settings.
 const SITE: &str = "[[site]]\nhost = \"localhost\"\ncert = \"a.pem\"\nto = \"http://PEER\"\n";
 
 /// Command lines, with `FILE` for the file under test and `PEER` for a reserved address.
@@ -41,7 +41,8 @@ fn configurations(cluster: &Site) -> Vec<String> {
             cluster.socket(0)
         )
     };
-    let (valid, pool) = (hsm("web"), "[[upstream]]\nname = \"u\"\nservers = [\"https://PEER\"]\n");
+    let valid = hsm("web");
+    let pool = "[[upstream]]\nname = \"u\"\nservers = [\"https://PEER\"]\n";
     let auth = "client-auth = \"require\"\n";
     vec![
         hsm("FILE") + SITE,

@@ -54,7 +54,7 @@ fn the_command_line_changes_states_and_shows_them() {
 }
 
 #[test]
-fn a_handle_of_pkcs11_works_again_when_its_key_is_enabled() {
+fn a_pkcs11_handle_works_again_when_its_key_is_enabled() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
@@ -123,7 +123,8 @@ fn exports_show_principal_and_context() {
     ];
     assert_eq!(events.len(), expected.len());
     for (event, expected) in events.iter().zip(expected) {
-        let (user, more) = (&event["userIdentity"], &event["additionalEventData"]);
+        let user = &event["userIdentity"];
+        let more = &event["additionalEventData"];
         assert_eq!([&user["arn"], &user["userName"]], [context.principal, "web"]);
         let names = ["eventName", "requestID", "eventSource"].map(|name| &event[name]);
         assert_eq!(names, ["Decrypt", "17", "kms.hsm-client"]);

@@ -1,4 +1,4 @@
-//! A command on a key applies to all its versions, or names those that it leaves out.
+//! A key command applies to all versions of the key, or lists the versions that it skipped.
 
 use hsm_e2e::{Site, SiteOptions};
 use keycore_client::Error;

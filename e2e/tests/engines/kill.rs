@@ -26,7 +26,8 @@ fn killed_engines_lose_nothing_that_was_acknowledged() {
     provision(&site);
     let stop = AtomicBool::new(false);
     let histories = std::thread::scope(|scope| {
-        let (site_endpoints, stop) = (site.endpoints(), &stop);
+        let site_endpoints = site.endpoints();
+        let stop = &stop;
         let writers: Vec<_> = (0..WRITERS)
             .map(|number| {
                 let name = format!("writer-{number}");
@@ -61,11 +62,10 @@ fn provision(site: &Site) {
     client.call(&ActivateCluster { admin: "root".parse().unwrap(), password }).unwrap();
 }
 
-/// Kills the supervisor in two of ten cases, or else one of the replicas. Waits until a new process
-/// has replaced it.
-fn kill_one(site: &mut Site, lot: u64) {
+/// Kills the supervisor (two times in ten) or a replica, and waits for its replacement.
+fn kill_one(site: &mut Site, roll: u64) {
     let before = [0, 1].map(|number| site.pid(number));
-    match lot {
+    match roll {
         0 | 1 => {
             site.stop_engines(Signal::KILL);
             wait::until("the replicas follow their supervisor", TIMEOUT, || {
@@ -74,7 +74,7 @@ fn kill_one(site: &mut Site, lot: u64) {
             site.start_engines();
         }
         _ => {
-            let number = u16::from(lot % 2 == 1);
+            let number = u16::from(roll % 2 == 1);
             site.await_replacement(number, site.kill(number));
         }
     }

@@ -1,5 +1,4 @@
-//! The programs write the manual pages and completions that their packages bring, and
-//! print their version.
+//! The man pages, shell completions and version output of each binary.
 
 use std::process::Command;
 

@@ -19,17 +19,17 @@ macro_rules! tests_of {
     ($release:ident, $archive:literal) => {
         mod $release {
             #[test]
-            fn keys_and_what_they_made_are_as_they_were() {
+            fn keys_ciphertexts_and_signatures_still_work() {
                 super::check_keys($archive);
             }
 
             #[test]
-            fn a_proxy_serves_by_its_old_configuration() {
+            fn a_proxy_runs_with_the_old_configuration() {
                 super::check_proxy($archive);
             }
 
             #[test]
-            fn a_backup_comes_back_in_an_empty_cluster() {
+            fn a_backup_is_restored_into_an_empty_cluster() {
                 super::check_backup($archive);
             }
         }
@@ -83,7 +83,7 @@ impl Cluster {
         ids(&self.as_user(user, "--output json key list").json())
     }
 
-    /// The same, as the release has listed them.
+    /// Like [`Self::keys`], as the earlier release listed them.
     fn released_keys(&self, user: &str) -> BTreeSet<String> {
         let listed = fs::read_to_string(self.path(&format!("keys-{user}.json"))).unwrap();
         ids(&serde_json::from_str(&listed).unwrap())
@@ -112,10 +112,10 @@ fn engines(directory: &Path, configuration: &str) -> Program {
 
 fn check_keys(archive: &str) {
     let cluster = Cluster::open(archive);
-    for (user, least) in [("app", 10), ("web", 2)] {
+    for (user, min_keys) in [("app", 10), ("web", 2)] {
         let keys = cluster.keys(user);
         assert_eq!(keys, cluster.released_keys(user));
-        assert!(keys.len() >= least, "{keys:?}");
+        assert!(keys.len() >= min_keys, "{keys:?}");
     }
     cluster.as_user("app", "crypto decrypt --key aes --data-file cipher --out back").success();
     assert_eq!(fs::read(cluster.path("back")).unwrap(), fs::read(cluster.path("plain")).unwrap());

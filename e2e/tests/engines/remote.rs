@@ -1,5 +1,5 @@
-//! Engines with clients on other machines: certificates made by openssl as in the manual, other
-//! projects' clients at the port, and an engine that is killed.
+//! Remote access to engines: certificates made by openssl as documented, third-party clients on the
+//! TLS port, and failover when an engine is killed.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -23,8 +23,8 @@ impl Remote {
         let address = address.strip_prefix("tcp://").unwrap();
         let connect =
             ["s_client", "-connect", address, "-CAfile", "ca.crt", "-verify_return_error"];
-        let said = run(self.command(&self.openssl, &connect).args(arguments));
-        said.stdout + &said.stderr
+        let output = run(self.command(&self.openssl, &connect).args(arguments));
+        output.stdout + &output.stderr
     }
 
     fn client(&self) -> Client {
@@ -47,7 +47,7 @@ impl Deref for Remote {
 }
 
 #[test]
-fn certificates_by_openssl_let_clients_in_and_a_killed_engine_costs_no_signature() {
+fn openssl_certificates_authenticate_clients_and_signing_survives_a_kill() {
     let openssl = tool::require("openssl");
     let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
     let site = Remote { site, openssl };
@@ -55,15 +55,18 @@ fn certificates_by_openssl_let_clients_in_and_a_killed_engine_costs_no_signature
     site.certify(&site.openssl);
     site.activate();
 
-    let mine = ["-cert", "client.crt", "-key", "client.key"];
-    let said = site.s_client(&mine);
-    assert!(said.contains("Verification: OK") && said.contains("TLSv1.3, Cipher is"), "{said}");
+    let client_certificate = ["-cert", "client.crt", "-key", "client.key"];
+    let output = site.s_client(&client_certificate);
+    assert!(
+        output.contains("Verification: OK") && output.contains("TLSv1.3, Cipher is"),
+        "{output}"
+    );
     // The client finishes its handshake before the server has checked the certificate, so it has to
     // wait for the end of the connection.
-    let said = site.s_client(&["-ign_eof"]);
-    assert!(said.contains("alert certificate required"), "{said}");
-    let said = site.s_client(&[&mine[..], &["-tls1_2"]].concat());
-    assert!(said.contains("alert protocol version"), "{said}");
+    let output = site.s_client(&["-ign_eof"]);
+    assert!(output.contains("alert certificate required"), "{output}");
+    let output = site.s_client(&[&client_certificate[..], &["-tls1_2"]].concat());
+    assert!(output.contains("alert protocol version"), "{output}");
 
     let mut client = site.client();
     let template = KeyTemplate::new("key".parse().unwrap(), Attributes::SIGN);

@@ -1,5 +1,5 @@
-//! Without a CA of their own, operators get the cluster's whole identity from `hsm`. A proxy on
-//! another machine then serves with it while an engine dies.
+//! Operators without a CA can create all cluster certificates with `hsm`. A remote proxy then uses
+//! them, and keeps serving when an engine dies.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -49,7 +49,7 @@ fn remote(site: &Site, arguments: &[&str]) -> Finished {
 }
 
 #[test]
-fn a_cluster_gets_its_whole_identity_from_hsm_and_a_client_signs_by_it() {
+fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
     let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
     certify(&site);
     let mode = fs::metadata(site.path("client.key")).unwrap().permissions().mode();
@@ -75,13 +75,13 @@ fn a_cluster_gets_its_whole_identity_from_hsm_and_a_client_signs_by_it() {
         "client.csr",
         "--force",
     ];
-    for (arguments, said) in [
+    for (arguments, expected) in [
         (&again[..8], "client.csr exists already"),
         (&again[..], "a file that may contain a secret is never replaced"),
     ] {
         let refused = run(&mut site.command(&binary("hsm"), arguments));
         assert_eq!(refused.code, Some(73));
-        assert!(refused.stderr.contains(said), "{}", refused.stderr);
+        assert!(refused.stderr.contains(expected), "{}", refused.stderr);
     }
     assert_eq!(fs::read(site.path("client.key")).unwrap(), before);
 

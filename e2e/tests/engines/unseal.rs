@@ -1,4 +1,4 @@
-//! A cluster that custodians unseal: the engines start sealed, while others go on signing.
+//! Unsealing by custodians, key rotation and changes of the unseal method, under signing load.
 
 use std::fs;
 use std::io::Write;
@@ -25,9 +25,9 @@ fn start(unseal: Option<&str>) -> Site {
 }
 
 fn state(site: &Site, replica: u16) -> Option<String> {
-    let told = run(&mut site.hsm_at(&[replica], &["--output", "json", "cluster", "info"]));
-    let told: Value = serde_json::from_str(&told.stdout).ok()?;
-    told["data"]["engines"][0]["state"].as_str().map(str::to_owned)
+    let output = run(&mut site.hsm_at(&[replica], &["--output", "json", "cluster", "info"]));
+    let output: Value = serde_json::from_str(&output.stdout).ok()?;
+    output["data"]["engines"][0]["state"].as_str().map(str::to_owned)
 }
 
 fn await_state(site: &Site, replica: u16, expected: &str) {
@@ -36,7 +36,7 @@ fn await_state(site: &Site, replica: u16, expected: &str) {
     });
 }
 
-/// Kills a replica and waits until the new one is in a state.
+/// Kills a replica and waits until its replacement is in the `expected` state.
 fn kill(site: &Site, replica: u16, expected: &str) {
     site.await_replacement(replica, site.kill(replica));
     await_state(site, replica, expected);
@@ -50,9 +50,9 @@ fn unsealing(site: &Site) -> Vec<Value> {
 }
 
 /// Ends the signing thread if the test fails.
-struct Stops<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stops<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -72,11 +72,14 @@ fn sign_until(client: &mut Client, stop: &AtomicBool, made: &AtomicU64) {
 }
 
 #[test]
-fn custodians_unseal_each_replica_and_signatures_go_on_meanwhile() {
+fn custodians_unseal_each_replica_while_signing_continues() {
     let site = start(None);
     let init = ["cluster", "init", "--custodians", "2/3", "--share-out", "share"];
-    let said = run(&mut site.hsm_at(&[0], &init)).success();
-    assert!(said.contains("share-3.share") && !said.contains("hsm-unseal-share-1-"), "{said}");
+    let stdout = run(&mut site.hsm_at(&[0], &init)).success();
+    assert!(
+        stdout.contains("share-3.share") && !stdout.contains("hsm-unseal-share-1-"),
+        "{stdout}"
+    );
     site.activate();
     await_state(&site, 1, "sealed");
 
@@ -92,8 +95,11 @@ fn custodians_unseal_each_replica_and_signatures_go_on_meanwhile() {
 
     // One share from a file and one from standard input, to all replicas at once. One is already
     // unsealed.
-    let said = site.hsm("cluster unseal --share-file share-1.share").success();
-    assert!(said.contains("1 of 2 shares are in") && said.contains("was not sealed"), "{said}");
+    let stdout = site.hsm("cluster unseal --share-file share-1.share").success();
+    assert!(
+        stdout.contains("1 of 2 shares are in") && stdout.contains("was not sealed"),
+        "{stdout}"
+    );
     let info = site.hsm("cluster info").success();
     assert!(info.contains("sealed") && info.contains("1 of 2 shares are in"), "{info}");
     let mut piped = site.hsm_at(&[1], &["cluster", "unseal", "--share-file", "-"]);
@@ -104,11 +110,12 @@ fn custodians_unseal_each_replica_and_signatures_go_on_meanwhile() {
     assert_eq!(state(&site, 1).as_deref(), Some("active"));
 
     // Each replica in turn is killed, starts sealed, and is unsealed. No signature fails.
-    let (stop, made) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let made = AtomicU64::new(0);
     let mut client = site.client(&site.endpoints());
     std::thread::scope(|scope| {
         let signing = scope.spawn(|| sign_until(&mut client, &stop, &made));
-        let _stops = Stops(&stop);
+        let _stopper = StopOnDrop(&stop);
         for replica in [0, 1, 0] {
             let await_more = |what: &str| {
                 let before = made.load(Ordering::SeqCst);
@@ -135,34 +142,35 @@ fn custodians_unseal_each_replica_and_signatures_go_on_meanwhile() {
 /// killed meanwhile.
 #[test]
 #[ignore = "slow"]
-fn the_cluster_key_is_rotated_under_load_and_a_kill_on_the_way_costs_nothing() {
+fn a_cluster_key_rotation_under_load_survives_kills() {
     const KEYS: u32 = 1500;
     let site = start(Some(PASSPHRASE));
     site.hsm("cluster init").success();
     site.activate();
     site.make_keys(KEYS);
-    let (stop, made) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let made = AtomicU64::new(0);
     let mut client = site.client(&site.endpoints());
     std::thread::scope(|scope| {
         let signing = scope.spawn(|| sign_until(&mut client, &stop, &made));
-        let _stops = Stops(&stop);
-        let alive = || assert!(!signing.is_finished(), "a signature failed");
+        let _stopper = StopOnDrop(&stop);
+        let assert_signing = || assert!(!signing.is_finished(), "a signature failed");
         wait::until("signatures", TIMEOUT, || (made.load(Ordering::SeqCst) > 100).then_some(()));
         site.as_user("alice", "cluster rotate-key").success();
-        // Asked through a connection instead of `hsm`, because the rotation takes only seconds.
-        let mut asking = Client::connect(&[Endpoint::Unix(site.socket(0))], TIMEOUT).unwrap();
-        let progress = wait::until("the first records are sealed anew", TIMEOUT, || {
-            let resealing = asking.call(&ClusterInfo).unwrap().unseal.unwrap().resealing;
+        // Poll over a connection, because the rotation is too short to observe with `hsm`.
+        let mut observer = Client::connect(&[Endpoint::Unix(site.socket(0))], TIMEOUT).unwrap();
+        let progress = wait::until("the first records are resealed", TIMEOUT, || {
+            let resealing = observer.call(&ClusterInfo).unwrap().unseal.unwrap().resealing;
             resealing.filter(|resealing| resealing.done > 0)
         });
         assert!(progress.done < progress.total, "{progress:?}");
-        // Either replica may be the one that works, so both are killed, one after the other.
+        // Either replica may be resealing, so kill both in turn.
         for replica in [0, 1] {
             kill(&site, replica, "active");
-            alive();
+            assert_signing();
         }
         wait::until("the rotation is complete", 2 * TIMEOUT, || {
-            alive();
+            assert_signing();
             let engines = unsealing(&site);
             let complete =
                 |engine: &Value| engine["generation"] == 2 && engine["resealing"].is_null();
@@ -181,10 +189,10 @@ fn the_cluster_key_is_rotated_under_load_and_a_kill_on_the_way_costs_nothing() {
         "no record of it"
     );
 
-    // The method was changed as well, so a replica that starts accepts only the new secret.
+    // Change the unseal secret too. A restarted replica must accept the new one.
     write_private(&site.path("new"), "another passphrase of some length\n");
     let change = ["cluster", "change-unseal", "--unseal", "passphrase", "--new-secret-file", "new"];
-    // Not in the first seconds of a rotation.
+    // The change is refused for some seconds after a rotation.
     wait::until("the method may change", TIMEOUT, || {
         let changed = site.as_user("alice", &change);
         assert!(
@@ -200,11 +208,11 @@ fn the_cluster_key_is_rotated_under_load_and_a_kill_on_the_way_costs_nothing() {
     assert_eq!(state(&site, 1).as_deref(), Some("active"));
 }
 
-/// Shares can't be written to a pipe without a reader or to an existing file. If they have reached
-/// nobody, nothing is changed.
+/// Shares can't be written to a pipe without a reader or to an existing file. If they were not
+/// delivered, nothing is changed.
 #[test]
 #[ignore = "slow"]
-fn what_unseals_stays_until_the_new_shares_are_kept() {
+fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     let site = start(Some(PASSPHRASE));
     site.hsm("cluster init").success();
     site.activate();
@@ -228,9 +236,9 @@ fn what_unseals_stays_until_the_new_shares_are_kept() {
     let mut hsm = site.hsm_at(&[0], &change);
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let told = hsm.stdin(Stdio::null()).stdout(writer).stderr(Stdio::piped()).output().unwrap();
-    let stderr = String::from_utf8_lossy(&told.stderr);
-    assert_eq!(told.status.code(), Some(73), "{stderr}");
+    let output = hsm.stdin(Stdio::null()).stdout(writer).stderr(Stdio::piped()).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(73), "{stderr}");
     assert!(stderr.contains("nothing was changed"), "{stderr}");
     assert_eq!(method(), "passphrase");
 

@@ -11,7 +11,7 @@ use terminal::{SECRET, Terminal};
 
 #[test]
 #[ignore = "needs kms-clients, aws-cli"]
-fn the_aws_cli_encrypts_and_knows_a_refusal() {
+fn the_aws_cli_encrypts_and_reports_errors() {
     tool::require("/usr/bin/aws");
     let terminal = Terminal::open();
     assert_eq!(terminal.follow("AWS CLI"), SECRET);

@@ -43,9 +43,9 @@ impl Cluster {
         let mut program = Program::start(command.arg(file).stderr(File::create(&log).unwrap()));
         let url = wait::until("the gateway listens", wait::DEFAULT_TIMEOUT, || {
             let ended = program.child().try_wait().unwrap();
-            let said = fs::read_to_string(&log).unwrap();
-            assert_eq!(ended, None, "{said}");
-            Some(said.split_once("listening on ")?.1.split_once('\n')?.0.to_owned())
+            let output = fs::read_to_string(&log).unwrap();
+            assert_eq!(ended, None, "{output}");
+            Some(output.split_once("listening on ")?.1.split_once('\n')?.0.to_owned())
         });
         Gateway { _program: program, url }
     }
@@ -88,7 +88,8 @@ impl Cluster {
 
     /// A client in the cluster's directory. It inherits no credentials, endpoints or HTTP proxies.
     pub(crate) fn command(&self, program: &Path) -> Command {
-        let (mut command, directory) = (self.site.command(program, &[]), self.site.path(""));
+        let mut command = self.site.command(program, &[]);
+        let directory = self.site.path("");
         let is_kept = |name: &str| name == "PATH" || name.starts_with("HSM_TEST_");
         command.env_clear().envs(std::env::vars().filter(|(name, _)| is_kept(name)));
         command.env("HOME", &directory).env("XDG_RUNTIME_DIR", &directory);

@@ -7,10 +7,11 @@ use crate::fixture::Cluster;
 const KMS: &str = "cks.kms.eu-west-1.amazonaws.com";
 
 #[test]
-fn curl_signs_through_the_proxy_and_only_the_name_of_kms_gets_in() {
+fn xks_behind_the_proxy_accepts_only_the_kms_client_name() {
     let [curl, openssl] = tool::require_all(["curl", "openssl"]);
     let cluster = Cluster::start();
-    let (gateway, key) = (cluster.gateway("kms"), cluster.access_key("aws", "xks"));
+    let gateway = cluster.gateway("kms");
+    let key = cluster.access_key("aws", "xks");
     let directory = cluster.site.path("");
     let authority = OpensslAuthority::create(&openssl, &directory);
     let ca = cluster.site.path("ca.crt");
@@ -28,7 +29,7 @@ fn curl_signs_through_the_proxy_and_only_the_name_of_kms_gets_in() {
         );
         run(cluster.command(&curl).args(line.split(' ')).arg("--cacert").arg(&proxy.ca))
     };
-    for (common_name, dns_name, gets_in) in [
+    for (common_name, dns_name, is_accepted) in [
         (KMS, "other.example", true),
         ("by-dns", &KMS.to_uppercase(), true),
         ("stranger", &format!("{KMS}.example"), false),
@@ -38,12 +39,18 @@ fn curl_signs_through_the_proxy_and_only_the_name_of_kms_gets_in() {
         let new = health(common_name, "--http2 --tlsv1.3 --tls13-ciphers TLS_AES_256_GCM_SHA384");
         let old = "--http1.1 --tls-max 1.2 --ciphers ECDHE-ECDSA-AES256-GCM-SHA384";
         let old = health(common_name, old);
-        if gets_in {
-            for (said, start) in [(new.success(), "HTTP/2 200"), (old.success(), "HTTP/1.1 200")] {
-                assert!(said.starts_with(start) && said.contains("ekmFleetDetails"), "{said}");
+        if is_accepted {
+            for (response, start) in
+                [(new.success(), "HTTP/2 200"), (old.success(), "HTTP/1.1 200")]
+            {
+                assert!(
+                    response.starts_with(start) && response.contains("ekmFleetDetails"),
+                    "{response}"
+                );
             }
         } else {
-            // 35 is a failed handshake. In TLS 1.3, the client learns of that only afterwards.
+            // curl exits with 35 if the handshake fails. In TLS 1.3, the client only finds out
+            // afterwards.
             assert_eq!((old.code, &*new.stdout), (Some(35), ""), "{old:?} {new:?}");
         }
     }

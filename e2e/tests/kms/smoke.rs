@@ -33,7 +33,7 @@ impl Client {
         (status.parse().unwrap(), serde_json::from_str(body).unwrap_or_default())
     }
 
-    /// The same with a Signature Version 4 for `service`.
+    /// Like [`Self::post`], signed with Signature Version 4 for `service`.
     fn post_signed(
         &self,
         service: &str,

@@ -13,78 +13,78 @@ fn python() -> PathBuf {
     tool::from_environment("pypi-kms", "python")
 }
 
-fn passes_in(cluster: &Cluster, python: &Path, table: &str) {
+fn run_table_in(cluster: &Cluster, python: &Path, table: &str) {
     let mut command = cluster.command(python);
     let done = run(command.env("PYTHONPATH", script("tables")).args(["-m", "unittest", table]));
     println!("{}{}", done.stdout, done.stderr);
     assert!(done.code == Some(0) && !done.stderr.contains("Ran 0 tests"), "{table} has failed");
 }
 
-fn passes(table: &str) {
+fn run_table(table: &str) {
     let python = python();
-    passes_in(&Cluster::start(), &python, table);
+    run_table_in(&Cluster::start(), &python, table);
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn xks_follows_its_specification() {
-    passes("xks");
+    run_table("xks");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn wrong_requests_get_the_exceptions_of_aws() {
-    passes("refusals");
+    run_table("refusals");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn each_operation_heeds_state_and_action() {
-    passes("operations");
+fn each_operation_checks_key_state_and_permission() {
+    run_table("operations");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn another_library_agrees_with_each_algorithm() {
-    passes("algorithms");
+    run_table("algorithms");
 }
 
 #[test]
 #[ignore = "needs kms-clients, faketime"]
 fn keys_are_managed_by_two_gateways_at_once() {
     tool::require("faketime");
-    passes("management");
+    run_table("management");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn rights_and_policies_are_enforced() {
-    passes("rights");
+    run_table("rights");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn transit_is_as_documented() {
-    passes("transit");
+    run_table("transit");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn the_audit_log_has_each_request() {
-    passes("audit");
+    run_table("audit");
 }
 
 #[test]
 #[ignore = "needs root, kms-clients"]
 fn no_secret_stays_in_memory_or_files() {
     tool::require_root();
-    passes("forgetting");
+    run_table("forgetting");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn the_process_is_checked_watched_and_stopped() {
-    passes("process");
+fn configuration_metrics_and_shutdown_work() {
+    run_table("process");
 }
 
 #[test]
@@ -92,12 +92,12 @@ fn the_process_is_checked_watched_and_stopped() {
 fn a_full_store_refuses_cleanly() {
     let python = python();
     let options = SiteOptions { configuration: "max-user-objects = 10\n", ..Default::default() };
-    passes_in(&Cluster::start_with(options), &python, "full_store");
+    run_table_in(&Cluster::start_with(options), &python, "full_store");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn engines_may_die_and_freeze() {
+fn requests_survive_killed_and_frozen_engines() {
     let python = python();
     let mut cluster = Cluster::start();
     let file = cluster.site.path("engine.toml");
@@ -106,15 +106,15 @@ fn engines_may_die_and_freeze() {
     cluster.site.stop_engines(Signal::TERM);
     cluster.site.start_engines();
     cluster.site.pid(2);
-    passes_in(&cluster, &python, "outages");
+    run_table_in(&cluster, &python, "outages");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn old_ciphertexts_open_after_rotations_and_a_restore() {
     let python = python();
-    let safe = tempfile::tempdir().unwrap();
-    let [identity, backups] = ["identity", "backups"].map(|name| safe.path().join(name));
+    let offsite = tempfile::tempdir().unwrap();
+    let [identity, backups] = ["identity", "backups"].map(|name| offsite.path().join(name));
     let keygen = ["--output", "json", "backup", "keygen", "--out"];
     let made = run(Command::new(binary("hsm")).args(keygen).arg(&identity)).json();
     let configuration = &format!(
@@ -122,7 +122,7 @@ fn old_ciphertexts_open_after_rotations_and_a_restore() {
         made["data"]["recipient"]
     );
     let old = Cluster::start_with(SiteOptions { configuration, ..Default::default() });
-    passes_in(&old, &python, "old_ciphertexts.Rotated");
+    run_table_in(&old, &python, "old_ciphertexts.Rotated");
     let backup = backups.join(old.site.json("alice", "backup create")["name"].as_str().unwrap());
 
     let new = Cluster::empty(SiteOptions::default());
@@ -130,5 +130,5 @@ fn old_ciphertexts_open_after_rotations_and_a_restore() {
     drop(old);
     let mut restore = new.site.hsm_at(&[0, 1], "backup restore --identity");
     run(restore.arg(identity).arg(backup)).success();
-    passes_in(&new, &python, "old_ciphertexts.Restored");
+    run_table_in(&new, &python, "old_ciphertexts.Restored");
 }

@@ -1,4 +1,4 @@
-//! The hosts themselves: what the other tests here rest on.
+//! Tests of the simulated hosts, which the other tests here depend on.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! What docs/machines.md leads through: machines come and go, are cut off, and the shared store is
-//! lost or goes back in time.
+//! The procedures of docs/machines.md: machines join, leave and are cut off, and the shared store
+//! is lost or rolled back.
 
 use hsm_e2e::wait;
 use hsm_hosts::{Cluster, Cut, Finished, Machine};
@@ -7,21 +7,21 @@ use serde_json::Value;
 
 use crate::fixture::{self, with_one_etcd};
 
-/// Repeats a command until it succeeds: on a busy machine etcd may be silent for a moment.
+/// Retries a command until it succeeds, because etcd may time out on a busy machine.
 #[track_caller]
 fn eventually(mut command: impl FnMut() -> Finished) -> String {
     let mut printed = String::new();
     wait::eventually("the command succeeds", || {
-        let ended = command();
-        eprint!("{}", ended.stderr);
-        printed = ended.stdout;
-        ended.code == Some(0)
+        let output = command();
+        eprint!("{}", output.stderr);
+        printed = output.stdout;
+        output.code == Some(0)
     });
     printed
 }
 
 #[track_caller]
-fn make(machine: &Machine, label: &str) {
+fn create_key(machine: &Machine, label: &str) {
     let line = format!("key generate-asymmetric-pair ec --curve p256 --label {label} --usage sign");
     eventually(|| {
         machine.hsm_as("web", &line);
@@ -31,16 +31,16 @@ fn make(machine: &Machine, label: &str) {
 
 /// Whether a machine lists a key. Waits until it lets a user log in.
 #[track_caller]
-fn has(machine: &Machine, label: &str) -> bool {
+fn has_key(machine: &Machine, label: &str) -> bool {
     eventually(|| machine.hsm_as("web", "key list")).contains(label)
 }
 
 #[track_caller]
-fn await_trouble(machine: &Machine, words: &str) {
+fn await_problem(machine: &Machine, words: &str) {
     wait::eventually(words, || machine.status()["trouble"].to_string().contains(words));
 }
 
-/// Stops etcd, runs a line of the shell on its data, and starts it.
+/// Stops etcd, runs a shell command on its data, and restarts it.
 fn with_etcd_stopped(cluster: &Cluster, line: &str) {
     cluster.stop_etcd();
     cluster.machine(1).run(line);
@@ -56,12 +56,12 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     cluster.bootstrap();
     first.publish();
     second.join();
-    make(second, "made-on-second");
+    create_key(second, "made-on-second");
     wait::eventually("only the last machine takes the cluster with it", || {
         second.store("leave --last").stderr.contains("other machines remain")
     });
 
-    // The number of a machine that has left is not given away while the store has its anchors.
+    // The number of a machine that has left is not reused while the store has its anchors.
     second.stop_engines();
     second.start_engines();
     eventually(|| second.store("leave"));
@@ -82,11 +82,11 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     assert_eq!(left, "");
     cluster.stop_etcd();
     third.stop_link();
-    make(third, "made-alone");
+    create_key(third, "made-alone");
     third.stop_engines();
     third.configure_engines("");
     third.start_engines();
-    assert!(["www", "made-on-second", "made-alone"].iter().all(|label| has(third, label)));
+    assert!(["www", "made-on-second", "made-alone"].iter().all(|label| has_key(third, label)));
     third.hsm_as("alice", "audit verify --live --dir state/audit").success();
 }
 
@@ -96,7 +96,7 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     first.start_proxy();
-    make(second, "made-before");
+    create_key(second, "made-before");
     let page = |path| first.curl(first, path).stdout;
     let seconds_left = || {
         let metrics = page("/metrics");
@@ -122,46 +122,46 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
     assert_eq!(first.store("status").code, Some(69));
 
     with_etcd_stopped(&cluster, "rm -r etcd");
-    await_trouble(first, "has lost this cluster");
-    await_trouble(second, "has lost this cluster");
+    await_problem(first, "has lost this cluster");
+    await_problem(second, "has lost this cluster");
     second.curl(first, "/").success();
     assert!(second.store("leave").stderr.contains("may have records that no other has"));
 
     second.publish();
-    assert!(has(first, "made-before"));
-    make(first, "made-after");
-    assert!(has(second, "made-after"));
+    assert!(has_key(first, "made-before"));
+    create_key(first, "made-after");
+    assert!(has_key(second, "made-after"));
 }
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
+fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let lose = |label| {
         first.stop_link();
         with_etcd_stopped(&cluster, "cp -a etcd snapshot");
-        make(second, label);
+        create_key(second, label);
         cluster.stop_etcd();
         first.run("rm -r etcd && mv snapshot etcd");
     };
 
-    // The machine that has the lost change is the first to come back.
+    // The machine that has the lost change reconnects first.
     lose("given-back");
     cluster.start_etcd();
     second.await_contact();
     first.start_link();
-    assert!(has(first, "given-back"));
+    assert!(has_key(first, "given-back"));
 
-    // The other one is, and changes something.
+    // The other machine reconnects first, and makes a change.
     lose("given-up");
     second.stop_link();
     cluster.start_etcd();
     first.start_link();
-    make(first, "in-its-place");
+    create_key(first, "in-its-place");
     second.start_link();
-    await_trouble(second, "have diverged");
-    wait::eventually("clients are told what to do", || {
+    await_problem(second, "have diverged");
+    wait::eventually("clients get advice", || {
         second.hsm_as("web", "key list").stderr.contains("hsm-engine store follow")
     });
     wait::eventually("it lists what would be given up", || {
@@ -175,8 +175,8 @@ fn a_shared_store_that_went_back_in_time_is_mended_or_a_person_chooses() {
 
     eventually(|| second.store("follow --yes"));
     second.await_contact();
-    assert!(has(second, "in-its-place") && !has(second, "given-up"));
-    wait::eventually("the trouble is over", || second.status()["trouble"] == Value::Null);
+    assert!(has_key(second, "in-its-place") && !has_key(second, "given-up"));
+    wait::eventually("the problem has cleared", || second.status()["trouble"] == Value::Null);
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
         assert!(refused.stderr.contains("changes nothing and checks no password"), "{refused:?}");
     }
 
-    // The time counts from the last contact, whenever the engines were started.
+    // `stale-for` counts from the last contact, regardless of when the engines were started.
     alone.stop_engines();
     alone.configure_engines("[cluster]\nstale-for = \"30s\"\n");
     alone.start_engines();
@@ -209,5 +209,5 @@ fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
     assert_ne!(alone.curl(alone, "/").code, Some(0));
 
     cluster.network().heal();
-    assert!(!has(alone, "www"));
+    assert!(!has_key(alone, "www"));
 }

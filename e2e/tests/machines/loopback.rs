@@ -30,7 +30,8 @@ pub(crate) struct Etcd {
 
 impl Etcd {
     pub(crate) fn start(flags: &[&'static str]) -> Self {
-        let (directory, addresses) = (tempfile::tempdir().unwrap(), address::free());
+        let directory = tempfile::tempdir().unwrap();
+        let addresses = address::free();
         let mut etcd = Self { program: None, directory, addresses, flags: flags.to_vec() };
         etcd.restart();
         etcd
@@ -102,7 +103,7 @@ pub(crate) struct Node {
     engines: Option<Program>,
     link: Option<Program>,
     directory: TempDir,
-    /// The offset of its clock in faketime's notation, from the next start on.
+    /// The clock offset in faketime's notation. Takes effect at the next start.
     pub(crate) clock: Option<&'static str>,
 }
 
@@ -136,7 +137,7 @@ impl Node {
             let mut node = if index == 0 { Self::found(etcd) } else { Self::new(etcd) };
             node.start();
             node.await_engines();
-            node.insist(if index == 0 { "publish" } else { "join" });
+            node.retry_store(if index == 0 { "publish" } else { "join" });
             if index > 0 {
                 node.allow_this_uid();
             }
@@ -225,7 +226,7 @@ impl Node {
         self.link = None;
     }
 
-    /// Does not wait for them.
+    /// Starts the engines without waiting for them.
     pub(crate) fn start_engines(&mut self) {
         if !self.engines_run() {
             self.engines = Some(self.spawn("hsm-engine", "engine"));
@@ -279,7 +280,7 @@ impl Node {
         .success();
     }
 
-    /// Leaves the copy as 4,096 later changes would: without any earlier commit.
+    /// Deletes all but the newest commit from the copy, as 4,096 later changes would.
     pub(crate) fn forget_old_commits(&self) {
         self.sql("DELETE FROM commits WHERE revision < (SELECT max(revision) FROM commits)");
     }
@@ -308,11 +309,11 @@ impl Node {
 
     /// Repeats `hsm-engine store` until it succeeds: on a busy machine etcd may miss a timeout.
     #[track_caller]
-    pub(crate) fn insist(&self, line: &str) -> String {
+    pub(crate) fn retry_store(&self, line: &str) -> String {
         until_success(|| self.store(line))
     }
 
-    /// Waits until `store status` has these words, and returns how it has ended.
+    /// Waits until the output of `store status` contains `words`, and returns that run.
     #[track_caller]
     pub(crate) fn await_status(&self, words: &str) -> Finished {
         wait::until(words, wait::DEFAULT_TIMEOUT, || {
@@ -377,8 +378,8 @@ pub(crate) fn unseal_secret(seed: u64) -> String {
 #[track_caller]
 fn until_success(command: impl Fn() -> Finished) -> String {
     wait::until("the command succeeds", wait::DEFAULT_TIMEOUT, || {
-        let ended = command();
-        eprint!("{}", ended.stderr);
-        (ended.code == Some(0)).then_some(ended.stdout)
+        let output = command();
+        eprint!("{}", output.stderr);
+        (output.code == Some(0)).then_some(output.stdout)
     })
 }

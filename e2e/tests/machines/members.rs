@@ -1,4 +1,4 @@
-//! Clients learn the machines of a cluster, and `hsm` shows them and waits for them.
+//! Clients discover a cluster's machines, and `hsm` lists them and waits for them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -38,8 +38,8 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
     let refused = first.hsm_as("alice", "cluster forget 1 --yes");
     assert!(refused.stderr.contains("store leave"), "{}", refused.stderr);
     second.kill();
-    let unasked = first.hsm_as("alice", "cluster forget 1");
-    assert!(unasked.stderr.contains("--yes"), "{}", unasked.stderr);
+    let unconfirmed = first.hsm_as("alice", "cluster forget 1");
+    assert!(unconfirmed.stderr.contains("--yes"), "{}", unconfirmed.stderr);
     wait::eventually("it is forgotten", || {
         first.hsm_as("alice", "cluster forget 1 --yes").code == Some(0)
     });
@@ -78,9 +78,10 @@ fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn the_library_signs_on_without_its_configured_machine() {
+fn the_pkcs11_library_keeps_signing_without_its_configured_machine() {
     let cluster = fixture::start(with_one_etcd(2));
-    let (second, visitor) = (cluster.machine(2), cluster.client_host());
+    let second = cluster.machine(2);
+    let visitor = cluster.client_host();
     second.hsm_as("web", &format!("{NEW_KEY} ec")).success();
     let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| cluster.path(it));
     let settings = format!(
@@ -134,7 +135,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     cluster.network().cut(2, Cut::BothWays);
     wait::eventually("it knows that it is cut off", || {
         let info = second.hsm("--output json cluster info").json();
-        // After stale-for it lets nobody in.
+        // After `stale-for`, it refuses all requests.
         info["data"]["contact"]["state"] == "cut-off" || refusal(second, "key list") == "CutOff"
     });
     let refused = second.hsm("key delete late --yes");
@@ -155,7 +156,7 @@ fn hsm_warns_of_a_clock_that_differs() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     let info = |machine: &Machine| machine.hsm_as("alice", "cluster info").stdout;
-    // The link tells the machine's time.
+    // The link reports the machine's time.
     second.stop_link();
     second.set_clock("+15m");
     second.start_link();
@@ -180,13 +181,14 @@ fn on_one_machine_hsm_waits_for_all_replicas() {
     let waited = &site.json("web", "key delete rsa --yes --wait")["waited"];
     assert!(waited["revision"].is_u64(), "{waited}");
 
-    let (pid, _frozen) = (site.pid(1), token.freeze(1));
+    let pid = site.pid(1);
+    let _frozen = token.freeze(1);
     let line = "--user web --password-file web --timeout 10 key delete ec --yes --wait";
-    let ended = hsm_e2e::run(&mut site.hsm_at(&[0], line));
+    let output = hsm_e2e::run(&mut site.hsm_at(&[0], line));
     // The supervisor replaces a frozen replica sooner or later.
     if wait::is_running(pid) {
-        assert!(ended.stderr.contains("engine-1.sock: it does not answer"), "{}", ended.stderr);
-        assert_eq!(ended.code, Some(75));
+        assert!(output.stderr.contains("engine-1.sock: it does not answer"), "{}", output.stderr);
+        assert_eq!(output.code, Some(75));
     }
 }
 
@@ -218,16 +220,16 @@ fn await_engines(proxy: &Machine, engines: &[[String; 2]]) {
     wait::eventually(&format!("the proxy uses {engines:?}"), || by_engine(proxy, "up") == up);
 }
 
-/// Waits for a row of handshakes that only engines with `near` in their names have signed.
+/// Waits for consecutive handshakes that are signed only by engines whose name contains `near`.
 #[track_caller]
 fn await_preference(proxy: &Machine, near: &str) {
-    let of_others = || {
+    let remote_counts = || {
         let mut answers = by_engine(proxy, "timed_answers_total");
         answers.retain(|engine, _| !engine.contains(near));
         answers
     };
     wait::eventually("the near engines sign", || {
-        let before = of_others();
-        !before.is_empty() && (0..6).all(|_| of_others() == before)
+        let before = remote_counts();
+        !before.is_empty() && (0..6).all(|_| remote_counts() == before)
     });
 }

@@ -113,9 +113,11 @@ impl World {
         self.etcd.save(&self.snapshot("store"));
     }
 
-    /// Deletes a key that the snapshots have, and makes one that they lack.
+    /// Deletes a key that is in the snapshots, and creates one that is not.
     fn work(&mut self) {
-        let (deleter, maker, victim) = (self.below(3), self.below(3), self.below(self.live.len()));
+        let deleter = self.below(3);
+        let maker = self.below(3);
+        let victim = self.below(self.live.len());
         let victim = self.live.swap_remove(victim);
         self.nodes[deleter].delete(victim);
         let made = self.nodes[maker].generate();
@@ -125,7 +127,8 @@ impl World {
     }
 
     fn apply(&mut self, action: Action, machine: usize) {
-        let (store, state) = (self.snapshot("store"), self.snapshot("machine"));
+        let store = self.snapshot("store");
+        let state = self.snapshot("machine");
         match action {
             RestoreStore => self.etcd.restore(Some(&store)),
             RestoreOldStore => {
@@ -239,7 +242,7 @@ impl World {
         self.relink(machine, &[self.etcd.url()]);
     }
 
-    /// Does what a machine's status and log tell the operator to do. Returns the status's advice.
+    /// Follows the advice in a machine's status and log. Returns the advice from the status.
     fn follow_advice(&mut self, machine: usize) -> String {
         let node = &mut self.nodes[machine];
         let log = node.log("engine");
@@ -256,8 +259,8 @@ impl World {
         let advice = status["trouble"].as_str().unwrap_or_default().to_owned();
         let commands = advice.split('`').filter_map(|it| it.strip_prefix("hsm-engine store "));
         for command in commands.filter(|command| *command != "status") {
-            let ended = node.store(if command == "follow" { "follow --yes" } else { command });
-            eprintln!("machine {machine}: {advice}: {}{}", ended.stdout, ended.stderr);
+            let output = node.store(if command == "follow" { "follow --yes" } else { command });
+            eprintln!("machine {machine}: {advice}: {}{}", output.stdout, output.stderr);
         }
         advice
     }

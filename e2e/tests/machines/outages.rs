@@ -1,7 +1,7 @@
-//! One of three hosts after the other is killed, frozen or cut off, under handshakes and changes.
-//! No handshake may fail, and no acknowledged change may be lost.
+//! Three hosts are killed, frozen or cut off in turn, during handshakes and changes. No handshake
+//! may fail, and no acknowledged change may be lost.
 //!
-//! `HSM_OUTAGE_SECONDS=3600` sets how long that goes on.
+//! `HSM_OUTAGE_SECONDS=3600` sets the duration.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,9 +24,9 @@ mod label;
 const SECONDS: u64 = 90;
 /// An outage lasts longer than engines, links and proxies wait for any answer.
 const OUTAGE: Duration = Duration::from_secs(11);
-/// Pause of a writer after each change. Each fifth one hashes a password.
+/// A writer's pause after each change. Every fifth change hashes a password.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The hosts with engines that have a proxy, too.
+/// The hosts that run a proxy as well as engines.
 const PROXIES: [u8; 2] = [1, 2];
 
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +49,8 @@ const OUTAGES: [Outage; 5] = [
 fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
     let seconds = std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |it| it.parse().unwrap());
     let cluster = &start();
-    let (contest, stop) = (&Contest::new(cluster), &AtomicBool::new(false));
+    let contest = &Contest::new(cluster);
+    let stop = &AtomicBool::new(false);
     let (loads, histories) = thread::scope(|scope| {
         let stopper = StopOnDrop(stop);
         let writers = start_writers(scope, cluster, stop);
@@ -61,7 +62,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
         let loads = [beside, vec![cluster.client_host()]]
             .map(|proxies| scope.spawn(move || handshakes::make(cluster, &proxies, stop)));
 
-        // Five outages and three hosts: fifteen rounds have each pair.
+        // With five outage kinds and three hosts, fifteen rounds cover every combination.
         let first = usize::try_from(Rng::new().below(3)).unwrap();
         let rounds = OUTAGES.iter().cycle().zip(cluster.machines().iter().cycle().skip(first));
         let began = Instant::now();
@@ -72,7 +73,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
                 break;
             }
             println!("{second:>5} s: host {} is {outage:?}", victim.number());
-            suffer(cluster, contest, victim, outage);
+            run_outage(cluster, contest, victim, outage);
             assert!(!writers.iter().any(ScopedJoinHandle::is_finished), "a writer has failed");
             assert!(!contenders.iter().any(ScopedJoinHandle::is_finished), "a client has failed");
         }
@@ -85,7 +86,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
     check_changes(cluster, &histories);
     contest.check(cluster.machine(1));
     check_audit(cluster, &histories);
-    assert!(loads.iter().all(handshakes::Tally::is_flawless), "handshakes have failed");
+    assert!(loads.iter().all(handshakes::Tally::all_succeeded), "handshakes have failed");
 }
 
 fn start() -> Cluster {
@@ -99,7 +100,8 @@ fn start() -> Cluster {
         machine.enable_members_file();
         machine.start_proxy();
     }
-    // This proxy survives every outage, so its clients need no other. It is told of one engine.
+    // This proxy survives every outage, so its clients need no other. Only one engine is
+    // configured.
     let visitor = cluster.client_host();
     visitor.configure_proxy(&cluster.machine(1).addresses()[..1], "");
     visitor.start_proxy();
@@ -145,8 +147,8 @@ fn remote_endpoints(cluster: &Cluster) -> Vec<Endpoint> {
     TlsFiles { ca, certificate, key }.endpoints_certified_for(Some(&name), addresses).unwrap()
 }
 
-/// One outage, from its beginning until all is as before.
-fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage) {
+/// Causes one outage, and waits for full recovery.
+fn run_outage(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage) {
     let has_proxy = PROXIES.contains(&victim.number());
     let others: Vec<_> =
         cluster.machines().iter().filter(|it| it.number() != victim.number()).collect();
@@ -157,8 +159,8 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
     }
     let began = Instant::now();
     contest.await_changes(&others);
-    let went_on = began.elapsed();
-    thread::sleep(OUTAGE.saturating_sub(went_on));
+    let resumed = began.elapsed();
+    thread::sleep(OUTAGE.saturating_sub(resumed));
     wait::eventually("etcd is compacted", || cluster.etcd().compact(others[0]));
     if has_proxy && matches!(outage, Outage::CutOff(_)) {
         // Clients in its own zone are still served.
@@ -172,7 +174,7 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
         Outage::CutOff(_) => cluster.network().heal(),
     }
     if has_proxy {
-        // As after a boot: its own engines are not in contact yet.
+        // As after a reboot, its local engines are not connected to the shared store yet.
         victim.start_proxy();
     }
     contest.await_changes(&[victim]);
@@ -180,11 +182,12 @@ fn suffer(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage
     cluster.etcd().await_member(victim);
     await_all_engines(cluster.client_host());
     println!(
-        "         changes went on after {went_on:.1?}; on this host {back:.1?} after its return"
+        "         changes resumed after {resumed:.1?}; on this host {back:.1?} after its return"
     );
 }
 
-/// Anchors of the audit logs are still committed, so the copies are equal only between two of them.
+/// Waits until all copies are equal. Audit anchors are still being committed, so this only holds
+/// between two commits.
 fn await_equal_copies(cluster: &Cluster) {
     const DIGEST: &str = "SELECT 'revision ' || revision || ', SHA-3 ' || hex(sha3_query('
         SELECT * FROM records ORDER BY kind, id;
@@ -223,7 +226,8 @@ fn check_audit(cluster: &Cluster, histories: &[History]) {
         let changes =
             ["GenerateKey", "DeleteKey", "UserCreate", "UserDelete", "UserChangePassword"];
         let changes = changes.join(" --operation ");
-        // User by user, because the last 100,000 records of all don't go back for hours.
+        // Query each user separately, because the last 100,000 records of all users don't cover
+        // hours.
         let writers = [machine, cluster.client_host()].map(|it| format!("writer-{}", it.number()));
         for user in ["alice", &writers[0], &writers[1]] {
             let tail = "audit tail --dir state/audit --count 100000 --output json";

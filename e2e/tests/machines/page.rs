@@ -4,7 +4,7 @@ use hsm_e2e::{Machine, tool, wait};
 
 const PAGE: &str = include_str!("../../../docs/machines.md");
 
-/// Makes a CA and a certificate for both sides, and starts one member of etcd.
+/// Creates a CA and one certificate for both client and server, and starts a single-member etcd.
 const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link && umask 077 && \
     new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes' && \
     $new -subj /CN=CA -keyout ca.key -out ca.pem && \
@@ -38,7 +38,7 @@ fn the_first_machine_is_set_up_as_the_page_says() {
     let screen = machine.follow(&[PAGE], "### The first machine publishes its store", &[]);
     assert!(screen.contains("this is machine 0"), "{screen}");
 
-    // Root has run the commands, and the engines' own user can still open all files.
+    // Although root ran the commands, the engine's user can still open all files.
     machine.run(&format!("systemctl stop hsm-engine && {status}")).success();
     machine.run("systemctl start hsm-engine").success();
     wait::eventually("the machine is in touch", || {

@@ -1,5 +1,5 @@
-//! Two machines share a store in PostgreSQL. Its servers are outside of the hosts, which reach them
-//! by their Unix sockets.
+//! Two machines share a store in PostgreSQL. The servers run outside the hosts, which reach them
+//! over Unix sockets.
 
 use hsm_e2e::{PostgresServer, wait};
 use hsm_hosts::{ClusterOptions, Machine};
@@ -22,7 +22,7 @@ fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
     generate(one, "before");
     sign(other, "before");
 
-    // Neither the standby nor the other machine hears of this key.
+    // Neither the standby nor the other machine receives this key.
     standby.catch_up(&primary);
     standby.stop();
     other.stop_link();
@@ -42,7 +42,7 @@ fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
     sign(one, "after");
 }
 
-/// Makes a key. On a busy machine the store may be silent for a moment, and the outcome unknown.
+/// Generates a key. On a busy machine the store may time out, leaving the outcome unknown.
 fn generate(machine: &Machine, label: &str) {
     let line =
         format!("key generate-asymmetric-pair ec --curve p256 --label {label} --usage tls-server");

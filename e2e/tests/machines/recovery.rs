@@ -1,4 +1,4 @@
-//! Damaged, foreign and failing shared stores, and what the commands say about them.
+//! Damaged, foreign and failing shared stores, and how the commands report them.
 
 use hsm_e2e::wait;
 
@@ -9,7 +9,8 @@ use crate::loopback::{Etcd, Node, unseal_secret};
 fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
     let mut etcd = Etcd::start(&[]);
     let [first, mut second] = Node::cluster(&etcd);
-    let (deleted, snapshot) = (first.generate(), first.path("snapshot"));
+    let deleted = first.generate();
+    let snapshot = first.path("snapshot");
     etcd.save(&snapshot);
     first.delete(deleted);
     let seen = first.generate();
@@ -33,7 +34,7 @@ fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
         offer.strip_prefix("At least ").unwrap().split(' ').next().unwrap().parse().unwrap();
     assert!(count >= 4 && offer.contains("would work again"), "{offer}");
 
-    first.insist("publish --replace");
+    first.retry_store("publish --replace");
     wait::eventually("the other machine catches up", || {
         newest.iter().all(|key| second.signs(*key))
     });
@@ -54,8 +55,8 @@ fn a_lost_store_is_filled_without_a_dead_machine_once_the_operator_accepts_that(
     etcd.restore(None);
     first.await_status("has lost this cluster; machine 1");
     assert!(first.store("publish").stderr.contains("store accept --help"));
-    assert!(first.insist("accept").contains("no longer waits for machine 1"));
-    first.insist("publish");
+    assert!(first.retry_store("accept").contains("no longer waits for machine 1"));
+    first.retry_store("publish");
     first.generate();
     second.start();
     wait::eventually("the machine returns", || second.signs(key));
@@ -86,7 +87,7 @@ fn a_store_with_missing_records_is_not_joined_and_is_filled_again() {
     assert!(checked.code == Some(70) && checked.stderr.contains("lost records"), "{checked:?}");
 
     wait::eventually("the store is filled", || first.store("publish").stdout.contains("has all"));
-    second.insist("join");
+    second.retry_store("join");
     second.admin("user list");
     let info = second.hsm(&format!("--user web --password-file password key info id:{key}"));
     assert_eq!(info.code, Some(0), "{info:?}");
@@ -102,7 +103,7 @@ fn a_machine_stays_out_of_another_cluster_and_keeps_its_records() {
     foreign.configure_link("other", &[etcd.url()]);
     foreign.start_link();
     (0..60).for_each(|_| drop(foreign.try_generate()));
-    foreign.insist("publish");
+    foreign.retry_store("publish");
     // Machine 0 exists in both clusters, machine 1 in one only.
     for node in [&mut first, &mut second] {
         node.stop();
@@ -144,7 +145,7 @@ fn a_machine_that_missed_a_new_unseal_secret_catches_up_first() {
     let checked = second.run("hsm-engine", "check --config engine.toml");
     assert!(checked.stderr.contains("the copy is older than the change"), "{checked:?}");
     // Without the commits in between, the machine has to copy all records.
-    first.insist("publish --replace");
+    first.retry_store("publish --replace");
 
     // Sealed, it can't verify them.
     second.configure_engines("unseal = 'custodians'");
@@ -191,7 +192,7 @@ fn a_full_etcd_and_an_unwritable_copy_are_named() {
     second.await_status("It is in contact");
     refusal(&second, "etcd is full");
     assert!(second.signs(key));
-    wait::eventually("nobody is called gone", || {
+    wait::eventually("no machine is reported as gone", || {
         let info = first.hsm("--user web --peer cluster info").stdout;
         info.contains("but not write to it") && !info.contains("cluster forget")
     });

@@ -1,4 +1,4 @@
-//! Sites that the cluster holds, with a proxy on each of two hosts.
+//! Sites stored in the cluster, with a proxy on each of two hosts.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use crate::fixture::{start, with_one_etcd};
 
-/// Far below the ten minutes after which a proxy would look again by itself.
-const SOON: Duration = Duration::from_secs(20);
+/// Far shorter than the proxy's fallback polling interval of ten minutes.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Configures a proxy for all sites of the cluster; `acme` is its table `[acme]`.
 fn configure(machine: &Machine, acme: &str) {
@@ -25,8 +25,8 @@ fn served(proxy: &Machine, name: &str, root: &Path) -> Option<String> {
     let mut curl = std::process::Command::new("curl");
     curl.args(["-sS", "-m", "20", "--noproxy", "*", "-o", "/dev/null", "-w", "%{certs}"]);
     curl.arg("--cacert").arg(root).arg("--resolve").arg(format!("{name}:443:{}", proxy.address()));
-    let ended = run(curl.arg(format!("https://{name}/")));
-    (ended.code == Some(0)).then_some(ended.stdout)
+    let output = run(curl.arg(format!("https://{name}/")));
+    (output.code == Some(0)).then_some(output.stdout)
 }
 
 fn site(machine: &Machine, name: &str) -> Value {
@@ -35,10 +35,12 @@ fn site(machine: &Machine, name: &str) -> Value {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_site_that_is_added_replaced_or_removed_on_one_machine_is_so_on_the_other() {
+fn site_changes_reach_the_proxy_of_the_other_machine() {
     const NAME: &str = "new.hsm.test";
     let cluster = start(with_one_etcd(2));
-    let (one, other, root) = (cluster.machine(1), cluster.machine(2), cluster.path("ca.crt"));
+    let one = cluster.machine(1);
+    let other = cluster.machine(2);
+    let root = cluster.path("ca.crt");
     one.enter_network();
     configure(other, "");
     other.start_proxy();
@@ -48,7 +50,7 @@ fn a_site_that_is_added_replaced_or_removed_on_one_machine_is_so_on_the_other() 
         assert_eq!(served(other, NAME, &root), before, "the proxy remembers this answer");
         one.hsm_as("web", line).success();
         let changed = Instant::now();
-        let now = wait::until("the other proxy follows", SOON, || {
+        let now = wait::until("the other proxy follows", PROPAGATION_TIMEOUT, || {
             Some(served(other, NAME, &root)).filter(|now| *now != before)
         });
         println!("{line}: in force on the other machine after {:?}", changed.elapsed());
@@ -88,10 +90,11 @@ fn dns_settings(machine: &Machine, authority: &Authority) -> String {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2, pebble"]
-fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_dies() {
+fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
     let tools = AuthorityTools::find();
     let cluster = start(with_one_etcd(2));
-    let (survivor, dying) = (cluster.machine(1), cluster.machine(2));
+    let survivor = cluster.machine(1);
+    let dying = cluster.machine(2);
     survivor.enter_network();
     let options = AuthorityOptions {
         http_port: 80,
@@ -105,7 +108,7 @@ fn any_proxy_answers_the_authority_and_finishes_the_renewal_of_a_machine_that_di
     authority.start();
     let root = authority.root();
 
-    // All names lead to the first proxy, which orders nothing yet.
+    // All names resolve to the first proxy, which orders no certificates yet.
     configure(survivor, "");
     configure(dying, &dns_settings(dying, &authority));
     cluster.machines().iter().for_each(Machine::start_proxy);

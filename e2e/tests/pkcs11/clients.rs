@@ -1,4 +1,4 @@
-//! Programs that use the PKCS#11 library, as the recipes of docs/pkcs11.md tell their readers.
+//! Runs third-party programs with the PKCS#11 library, following the recipes of docs/pkcs11.md.
 
 mod command_lines;
 mod directory;
@@ -25,7 +25,7 @@ fn make_ca(machine: &hsm_e2e::Machine) {
     machine.run(make).success();
 }
 
-/// Has the CA answer a request.
+/// Signs a certificate request with the machine's CA.
 fn certify(machine: &hsm_e2e::Machine, request: &str, certificate: &str) {
     let issue = format!(
         "openssl x509 -req -in {request} -CA ca.pem -CAkey ca.key -days 30 -copy_extensions copy \
@@ -34,8 +34,8 @@ fn certify(machine: &hsm_e2e::Machine, request: &str, certificate: &str) {
     machine.run(&issue).success();
 }
 
-/// Gives the machine a service as Debian's package installs it. `directories` are commands for what
-/// it needs below `/run`, `/var` and `/root`.
+/// Installs a service's Debian unit on the machine. `directories` are commands that create what it
+/// needs below `/run`, `/var` and `/root`.
 fn install(machine: &hsm_e2e::Machine, service: &str, directories: &str) {
     // The machine has no system log.
     let unit = format!("/system/{service}.service");

@@ -1,5 +1,5 @@
-//! `libhsm_pkcs11.so` in the processes of strangers: what it is linked with, and what it does when
-//! its host forks, unloads it, ends early, or passes nonsense; and attacks on the keys through it.
+//! `libhsm_pkcs11.so` in third-party host processes: its linkage, and its behaviour when the host
+//! forks, unloads it, exits early or passes invalid arguments. Also attacks on keys through it.
 
 mod attacks;
 mod check;
@@ -15,8 +15,8 @@ use cryptoki::mechanism::aead::GcmParams;
 use cryptoki::object::Attribute;
 use hsm_e2e::{Program, Token, run, tool};
 
-/// Time limit for a host: the longest one logs in several times.
-const LIMIT: Duration = Duration::from_secs(120);
+/// Time limit for a host. The slowest scenario logs in several times.
+const HOST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Output of a program that reads ELF files.
 fn inspect(program: &str, option: &str) -> String {
@@ -36,10 +36,10 @@ fn only_functions_of_pkcs11_are_exported() {
     assert!(exported.iter().all(|name| name.starts_with("C_")), "{exported:?}");
 }
 
-/// `dlopen` has little room for static thread-local values; a destructor could run while threads
-/// are inside.
+/// `dlopen` has little static TLS space, and a destructor could run while threads are in the
+/// library.
 #[test]
-fn any_process_can_load_it_and_need_not_unload_it() {
+fn the_library_can_be_loaded_anywhere_and_is_never_unloaded() {
     let entries = inspect("readelf", "-dW");
     for needed in entries.lines().filter(|line| line.contains("(NEEDED)")) {
         // Debian's libc6 depends on libgcc_s, too.
@@ -87,18 +87,18 @@ impl Host {
     #[track_caller]
     fn succeeds(&self, what: &str) {
         let mut host = Program::start(&mut self.command(what));
-        assert_eq!(host.wait(LIMIT), Some(0), "{what}");
+        assert_eq!(host.wait(HOST_TIMEOUT), Some(0), "{what}");
     }
 }
 
 #[test]
-fn functions_fail_before_and_after_their_time() {
+fn functions_fail_before_initialize_and_after_finalize() {
     let host = Host::build();
     host.succeeds("out-of-order");
 }
 
 #[test]
-fn no_combination_of_null_and_addresses_ends_the_host() {
+fn no_combination_of_null_and_bad_pointers_crashes_the_host() {
     let host = Host::build();
     host.succeeds("combinations");
 }
@@ -113,7 +113,7 @@ fn valgrind_finds_no_access_to_arguments_after_a_call() {
         let plain = host.command(scenario);
         let mut command = host.token.command(&valgrind, &["--quiet", "--error-exitcode=99"]);
         let mut program = Program::start(command.arg(plain.get_program()).args(plain.get_args()));
-        assert_eq!(program.wait(LIMIT), Some(0), "{scenario}");
+        assert_eq!(program.wait(HOST_TIMEOUT), Some(0), "{scenario}");
     }
 }
 
@@ -124,7 +124,7 @@ fn threads_outlive_a_hundred_rounds_of_loading() {
 }
 
 #[test]
-fn the_host_ends_while_threads_sign() {
+fn the_host_exits_while_threads_sign() {
     let host = Host::build();
     for _ in 0..5 {
         host.succeeds("leave");
@@ -137,7 +137,7 @@ fn children_sign_while_threads_of_the_parent_sign() {
     host.succeeds("children");
 }
 
-/// Starts a host that signs, does something, and lets the host go on to its end.
+/// Starts a host, runs `meanwhile` after its first signature, and then lets it finish.
 #[track_caller]
 fn interrupt(host: &Host, what: &str, meanwhile: impl FnOnce(&Token)) {
     let mut command = host.command(what);
@@ -148,11 +148,11 @@ fn interrupt(host: &Host, what: &str, meanwhile: impl FnOnce(&Token)) {
     assert_eq!(line, "signed\n");
     meanwhile(&host.token);
     program.child().stdin.take().unwrap().write_all(b"\n").unwrap();
-    assert_eq!(program.wait(LIMIT), Some(0));
+    assert_eq!(program.wait(HOST_TIMEOUT), Some(0));
 }
 
 #[test]
-fn a_lost_connection_does_not_end_the_host() {
+fn a_lost_connection_does_not_kill_the_host() {
     let host = Host::build();
     interrupt(&host, "survive", |token| {
         for replica in [0, 1] {
@@ -161,7 +161,7 @@ fn a_lost_connection_does_not_end_the_host() {
     });
 }
 
-/// The host counts the threads that are started, also those that end at once.
+/// The host counts thread creations, so short-lived threads are detected too.
 #[test]
 fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
     for build in [Host::build, || Host::with(Token::start_remote())] {
@@ -188,7 +188,7 @@ fn workers_need_no_file_that_their_parent_has_read() {
     });
 }
 
-/// Programs written for CloudHSM pass 12 zero bytes, and find the initialization vector there.
+/// Programs written for CloudHSM pass 12 zero bytes, and read the generated IV from that buffer.
 #[test]
 fn the_engines_initialization_vector_is_written_to_the_caller() {
     let token = Token::start();

@@ -1,4 +1,4 @@
-//! Sessions and logins of the PKCS#11 library: they outlive engines, and forks.
+//! Sessions and logins of the PKCS#11 library across engine restarts and forks.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -23,10 +23,10 @@ use rustix::process::Signal;
 const NOBODY: u32 = 65534;
 
 /// Longest wait for anything.
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Asks an engine for something.
-fn ask(session: &Session) -> Result<(), Error> {
+/// Makes a call that needs an engine.
+fn call_engine(session: &Session) -> Result<(), Error> {
     let mut random = [0; 16];
     session.generate_random_slice(&mut random)?;
     assert_ne!(random, [0; 16]);
@@ -40,15 +40,16 @@ fn code(error: &Error) -> RvError {
     }
 }
 
-/// Runs in a forked process.
+/// Runs `run` in a forked child.
 fn in_child(run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
     run_in(Command::new("true"), run);
 }
 
-/// Runs in the process of a command, before its program.
+/// Runs `run` in the child process of `command`, between fork and exec.
 fn run_in(mut command: Command, run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
     #[expect(unsafe_code, reason = "this is the only way to run code after a fork")]
-    // SAFETY: the library is made for that, and the test's own locks are not used.
+    // SAFETY: the library is designed to be called after a fork, and the closure takes no lock that
+    // another thread of the test holds.
     unsafe {
         command.pre_exec(move || run().map_err(|error| io::Error::other(error.to_string())));
     }
@@ -63,18 +64,18 @@ fn a_session_outlives_its_engines() {
     let session = library.session();
     for replica in [0, 1, 0] {
         token.restart(replica);
-        ask(&session).unwrap();
+        call_engine(&session).unwrap();
     }
     token.site_mut().stop_engines(Signal::TERM);
-    let error = ask(&session).unwrap_err();
+    let error = call_engine(&session).unwrap_err();
     assert_eq!(code(&error), RvError::DeviceError);
     assert_eq!(session.get_session_info().unwrap().session_state(), SessionState::RwUser);
     token.site_mut().start_engines();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
 }
 
 #[test]
-fn a_frozen_engine_does_not_cost_each_call_its_time() {
+fn a_frozen_engine_delays_only_a_few_calls() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
@@ -83,7 +84,7 @@ fn a_frozen_engine_does_not_cost_each_call_its_time() {
     let mut waited = 0;
     for call in 1..=200 {
         let start = Instant::now();
-        ask(&session).unwrap();
+        call_engine(&session).unwrap();
         waited += u32::from(start.elapsed() >= Duration::from_millis(900));
         assert!(waited <= 3 + call / 10, "{waited} of {call} calls waited");
     }
@@ -102,23 +103,23 @@ fn a_wrong_pin_in_a_loop_does_not_lock_the_user() {
     }
     assert!(library.get_token_info(library.slot()).unwrap().user_pin_count_low());
     session.login(UserType::User, Some(&AuthPin::new(Token::PIN.into()))).unwrap();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
     assert!(!library.get_token_info(library.slot()).unwrap().user_pin_count_low());
 }
 
 #[test]
-fn a_new_pin_is_that_of_later_logins() {
+fn later_logins_need_the_new_pin() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
     let [old, new] = [Token::PIN, "another password"].map(|pin| AuthPin::new(pin.into()));
     session.set_pin(&old, &new).unwrap();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
     session.logout().unwrap();
     let error = session.login(UserType::User, Some(&old)).unwrap_err();
     assert_eq!(code(&error), RvError::PinIncorrect);
     session.login(UserType::User, Some(&new)).unwrap();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
 }
 
 #[test]
@@ -130,64 +131,68 @@ fn a_slot_that_logs_in_by_itself_needs_no_pin() {
     let info = library.get_token_info(library.slot()).unwrap();
     assert!(info.protected_authentication_path() && info.login_required());
     let session = library.open_ro_session(library.slot()).unwrap();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
     session.login(UserType::User, None).unwrap();
     session.login(UserType::User, Some(&AuthPin::new("any".into()))).unwrap();
     // Workers of a web server may not read the file.
     fs::remove_file(token.site().path("web")).unwrap();
     let session = Mutex::new(session);
-    in_child(move || ask(&session.lock().unwrap()));
+    in_child(move || call_engine(&session.lock().unwrap()));
 }
 
 #[test]
-fn a_child_goes_on_where_its_parent_was() {
+fn a_child_continues_its_parents_session() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    ask(&session).unwrap();
-    let (child, session) = (library.clone(), Arc::new(Mutex::new(session)));
-    let of_parent = Arc::clone(&session);
+    call_engine(&session).unwrap();
+    let child = library.clone();
+    let session = Arc::new(Mutex::new(session));
+    let parent_session = Arc::clone(&session);
     in_child(move || {
         let session = session.lock().unwrap();
-        ask(&session)?;
+        call_engine(&session)?;
         // Most programs initialize the library again.
         let arguments = || CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK);
         child.initialize(arguments())?;
-        ask(&session)?;
+        call_engine(&session)?;
         let twice = child.initialize(arguments()).unwrap_err();
         assert_eq!(code(&twice), RvError::CryptokiAlreadyInitialized);
         child.clone().finalize()
     });
-    ask(&of_parent.lock().unwrap()).unwrap();
+    call_engine(&parent_session.lock().unwrap()).unwrap();
 }
 
-/// The other threads hold all locks that there are, at one fork or another.
+/// Over many forks, the other threads hold each of the library's locks at some point.
 #[test]
 fn forks_while_other_threads_work() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    let (ends, asked) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let calls = AtomicUsize::new(0);
     let connected = Barrier::new(5);
     /// Ends the threads, also if the test fails.
-    struct Ending<'a>(&'a AtomicBool);
-    impl Drop for Ending<'_> {
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
     }
     std::thread::scope(|scope| {
-        let _ending = Ending(&ends);
+        let _stopper = StopOnDrop(&stop);
         for _ in 0..4 {
             let session = library.open_ro_session(library.slot()).unwrap();
             scope.spawn({
-                let (ends, asked, connected) = (&ends, &asked, &connected);
+                let stop = &stop;
+                let calls = &calls;
+                let connected = &connected;
                 move || {
-                    ask(&session).unwrap();
+                    call_engine(&session).unwrap();
                     connected.wait();
-                    while !ends.load(Ordering::Relaxed) {
-                        ask(&session).unwrap();
-                        asked.fetch_add(1, Ordering::Relaxed);
+                    while !stop.load(Ordering::Relaxed) {
+                        call_engine(&session).unwrap();
+                        calls.fetch_add(1, Ordering::Relaxed);
                     }
                 }
             });
@@ -197,7 +202,7 @@ fn forks_while_other_threads_work() {
         let mut with_connections = 0;
         for _ in 0..50 {
             let (mut from_child, to_parent) = io::pipe().unwrap();
-            let before = asked.load(Ordering::Relaxed);
+            let before = calls.load(Ordering::Relaxed);
             let session = Arc::clone(&session);
             in_child(move || {
                 let files = fs::read_dir("/proc/self/fd")
@@ -206,13 +211,13 @@ fn forks_while_other_threads_work() {
                 let sockets = files.filter(|file| file.to_string_lossy().starts_with("socket:"));
                 // `Command` has one of its own. The parent has five connections.
                 (&to_parent).write_all(&[u8::from(sockets.count() > 1)]).unwrap();
-                ask(&session.lock().unwrap())
+                call_engine(&session.lock().unwrap())
             });
             let mut has_connections = [0];
             from_child.read_exact(&mut has_connections).unwrap();
             with_connections += has_connections[0];
-            wait::until("the threads go on", LIMIT, || {
-                (asked.load(Ordering::Relaxed) > before).then_some(())
+            wait::until("the threads make progress", TIMEOUT, || {
+                (calls.load(Ordering::Relaxed) > before).then_some(())
             });
         }
         // A child keeps a socket that a thread is opening or closing at the moment of the fork.
@@ -220,7 +225,7 @@ fn forks_while_other_threads_work() {
     });
 }
 
-/// Makes a key that ends with the session on the engines.
+/// Generates a session key.
 fn session_key(session: &Session) -> Result<ObjectHandle, Error> {
     let template = [
         Attribute::Token(false),
@@ -237,7 +242,7 @@ fn use_key(session: &Session, key: ObjectHandle) -> Result<(), Error> {
     Ok(())
 }
 
-/// The engines' records of an operation that succeeded.
+/// Returns the audit records of successful calls of `operation`.
 fn records(token: &Token, operation: &str) -> Vec<String> {
     let audit = token.site().path("state/audit").display().to_string();
     let tail = ["audit", "tail", "--dir", &audit, "--count", "1000", "--operation", operation];
@@ -245,10 +250,10 @@ fn records(token: &Token, operation: &str) -> Vec<String> {
     all.lines().filter(|line| line.contains(" done")).map(str::to_owned).collect()
 }
 
-/// Waits until there are so many of them.
+/// Waits until there are exactly `count` such records.
 #[track_caller]
 fn await_records(token: &Token, operation: &str, count: usize) {
-    wait::until(&format!("{count} records of {operation}"), LIMIT, || {
+    wait::until(&format!("{count} records of {operation}"), TIMEOUT, || {
         let records = records(token, operation);
         let found = records.len();
         assert!(found <= count, "more than {count}: {records:#?}");
@@ -256,14 +261,14 @@ fn await_records(token: &Token, operation: &str, count: usize) {
     });
 }
 
-/// The tests of the engine show what it makes of this: the session ends a minute after the last
-/// process that has sent `EndWithConnection`, and never because an engine has ended.
+/// Checks that each process sends `EndWithConnection`. The engine's tests cover the effect: the
+/// session ends a minute after the last such process, and never because an engine exited.
 #[test]
 fn a_session_with_keys_ends_with_all_its_processes() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
     let key = session_key(&session).unwrap();
     session_key(&session).unwrap();
     use_key(&session, key).unwrap();
@@ -279,10 +284,10 @@ fn a_session_with_keys_ends_with_all_its_processes() {
     await_records(&token, "EndWithConnection", 2);
 
     let session = Arc::new(Mutex::new(session));
-    let of_child = Arc::clone(&session);
+    let child_session = Arc::clone(&session);
     in_child(move || {
-        let session = of_child.lock().unwrap();
-        ask(&session)?;
+        let session = child_session.lock().unwrap();
+        call_engine(&session)?;
         use_key(&session, key)?;
         session_key(&session).map(drop)
     });
@@ -295,14 +300,14 @@ fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    ask(&session).unwrap();
-    // Two of alice, one for each of the token's keys, and this one.
+    call_engine(&session).unwrap();
+    // Two logins of alice, one for each of the token's keys, and this session's.
     await_records(&token, "Login", 6);
     let session = Arc::new(Mutex::new(session));
-    let of_child = Arc::clone(&session);
+    let child_session = Arc::clone(&session);
     in_child(move || {
-        let session = of_child.lock().unwrap();
-        ask(&session)?;
+        let session = child_session.lock().unwrap();
+        call_engine(&session)?;
         let key = session_key(&session)?;
         use_key(&session, key)
     });
@@ -313,13 +318,13 @@ fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
 #[test]
 fn a_session_that_is_used_by_several_logins_ends_with_the_library() {
     let token = Token::start();
-    // Two of alice, and one for each of the token's keys.
+    // Two logins of alice, and one for each of the token's keys.
     let mut logins = 5;
     // C_Finalize gives the engines 200 ms, which a busy machine can miss.
-    wait::until("the library logs out", LIMIT, || {
+    wait::until("the library logs out", TIMEOUT, || {
         let library = token.open();
         for _ in 0..2 {
-            ask(&library.session()).unwrap();
+            call_engine(&library.session()).unwrap();
         }
         drop(library);
         logins += 1;
@@ -328,8 +333,8 @@ fn a_session_that_is_used_by_several_logins_ends_with_the_library() {
     });
 }
 
-/// A process with the uid of nobody, as the workers of a web server have another one than root.
-/// Its `run` gets a function that has an admin end all sessions of the user.
+/// Runs `run` in a process with the uid of `nobody`, like a web server's worker. `run` receives a
+/// function that makes an admin end all sessions of the user.
 fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send + Sync + 'static) {
     let (from_worker, to_admin) = io::pipe().unwrap();
     let (from_admin, to_worker) = io::pipe().unwrap();
@@ -344,10 +349,10 @@ fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send 
                 })
             });
         });
-        // The end of the pipe comes if the worker fails before.
+        // The read returns 0 if the worker fails first.
         if (&from_worker).read(&mut [0]).unwrap() == 1 {
             token.site().as_user("alice", "user logout web").success();
-            wait::until("both replicas know of it", LIMIT, || {
+            wait::until("both replicas know of it", TIMEOUT, || {
                 let sessions = token.site().json("alice", "session list --of web");
                 sessions["sessions"].as_array().unwrap().is_empty().then_some(())
             });
@@ -356,7 +361,7 @@ fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send 
     });
 }
 
-/// A token that nobody's processes may use, too.
+/// Returns a token that processes of the user `nobody` may use, and the path of its log.
 fn token_for_workers(slot: &str) -> (Token, PathBuf) {
     tool::require_root();
     let configuration = format!("allow-uids = [{NOBODY}]\nsocket-access = \"group\"\n");
@@ -379,14 +384,15 @@ fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
     let (token, log) = token_for_workers(slot);
     let library = token.open();
     let session = library.open_ro_session(library.slot()).unwrap();
-    ask(&session).unwrap();
-    let (session, file) = (Mutex::new(session), token.site().path("web"));
+    call_engine(&session).unwrap();
+    let session = Mutex::new(session);
+    let file = token.site().path("web");
     in_worker(&token, move |end_sessions| {
         let session = session.lock().unwrap();
         assert!(fs::read(&file).is_err());
-        ask(&session)?;
+        call_engine(&session)?;
         end_sessions();
-        ask(&session)
+        call_engine(&session)
     });
     assert_eq!(fs::read_to_string(log).unwrap(), "");
 }
@@ -398,16 +404,17 @@ fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
     token.site().as_user("alice", "user set-peer-uid web --peer-uid 0").success();
     let library = token.open();
     let session = library.open_ro_session(library.slot()).unwrap();
-    ask(&session).unwrap();
+    call_engine(&session).unwrap();
     assert_eq!(fs::read_to_string(&log).unwrap(), "");
-    let (session, said) = (Mutex::new(session), log.clone());
+    let session = Mutex::new(session);
+    let log_path = log.clone();
     in_worker(&token, move |end_sessions| {
         let session = session.lock().unwrap();
-        ask(&session)?;
-        let warning = fs::read_to_string(&said).unwrap();
+        call_engine(&session)?;
+        let warning = fs::read_to_string(&log_path).unwrap();
         assert!(warning.contains("the parent's session remains in use until"), "{warning}");
         end_sessions();
-        ask(&session).unwrap_err();
+        call_engine(&session).unwrap_err();
         Ok(())
     });
     let log = fs::read_to_string(log).unwrap();
@@ -435,13 +442,14 @@ fn engines_on_other_machines_are_killed_and_processes_fork() {
         engines.collect::<Vec<_>>()
     };
     let session = Arc::new(Mutex::new(session));
-    // An engine lists a closed connection until it has noticed. Then the lists differ for once.
-    wait::until("a child leaves its parent's connections open", LIMIT, || {
+    // An engine lists a closed connection until it notices, so the lists may differ once.
+    wait::until("a child leaves its parent's connections open", TIMEOUT, || {
         let before = connections();
         assert!(before.concat().contains("127.0.0.1"), "{before:?}");
-        let (of_child, child) = (Arc::clone(&session), library.clone());
+        let child_session = Arc::clone(&session);
+        let child = library.clone();
         in_child(move || {
-            use_key(&of_child.lock().unwrap(), key)?;
+            use_key(&child_session.lock().unwrap(), key)?;
             child.clone().finalize()
         });
         let after = connections();

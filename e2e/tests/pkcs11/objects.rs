@@ -1,5 +1,4 @@
-//! Objects of PKCS#11: found, read, made, changed and deleted through the built library, as
-//! programs do it.
+//! Finding, reading, creating, changing and deleting PKCS#11 objects through the built library.
 
 use core::time::Duration;
 use std::collections::HashSet;
@@ -31,7 +30,7 @@ fn label(label: &str) -> Attribute {
 
 /// Finds exactly one object.
 #[track_caller]
-fn one(session: &Session, template: &[Attribute]) -> ObjectHandle {
+fn find_one(session: &Session, template: &[Attribute]) -> ObjectHandle {
     let found = session.find_objects(template).unwrap();
     assert_eq!(found.len(), 1, "{template:?}");
     found[0]
@@ -65,13 +64,13 @@ fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    let private = one(&session, &[PRIVATE, label("ec")]);
-    let public = one(&session, &[PUBLIC, label("ec")]);
+    let private = find_one(&session, &[PRIVATE, label("ec")]);
+    let public = find_one(&session, &[PUBLIC, label("ec")]);
     let id = read(&session, private, AttributeType::Id);
     assert_eq!(read(&session, public, AttributeType::Id), id);
-    assert_eq!(one(&session, &[PRIVATE, id]), private, "a handle stays the same");
+    assert_eq!(find_one(&session, &[PRIVATE, id]), private, "a handle stays the same");
     signs(&session, private, public);
-    // An attribute that the object has not does not keep back the others.
+    // A missing attribute does not prevent the others from being returned.
     let kinds = [
         AttributeType::EcParams,
         AttributeType::Modulus,
@@ -82,11 +81,11 @@ fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
     let expected =
         [Attribute::EcParams(P256.into()), Attribute::Sign(true), Attribute::Decrypt(false)];
     assert_eq!(session.get_attributes(private, &kinds).unwrap(), expected);
-    let rsa = one(&session, &[PRIVATE, Attribute::KeyType(KeyType::RSA)]);
+    let rsa = find_one(&session, &[PRIVATE, Attribute::KeyType(KeyType::RSA)]);
     assert!(
         matches!(read(&session, rsa, AttributeType::Modulus), Attribute::Modulus(n) if n.len() == 256)
     );
-    let aes = one(&session, &[SECRET]);
+    let aes = find_one(&session, &[SECRET]);
     assert_eq!(read(&session, aes, AttributeType::ValueLen), Attribute::ValueLen(32.into()));
     let all = session.find_objects(&[]).unwrap();
     assert_eq!(all.len(), 5, "two key pairs and a secret key");
@@ -95,9 +94,9 @@ fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
     assert_eq!(session.find_objects(&[Attribute::Class(ObjectClass::PROFILE)]).unwrap().len(), 2);
 }
 
-/// Any user can share a key with another, and call it as one of theirs.
+/// Any user can share a key with another, under a label that the recipient already uses.
 #[test]
-fn another_users_key_is_not_taken_for_an_own_one() {
+fn a_shared_key_does_not_shadow_the_users_own() {
     let token = Token::start();
     let make = |label: &str| {
         let make =
@@ -108,10 +107,10 @@ fn another_users_key_is_not_taken_for_an_own_one() {
     make("theirs");
     let library = token.open();
     let session = library.session();
-    let own = one(&session, &[SECRET, label("aes")]);
+    let own = find_one(&session, &[SECRET, label("aes")]);
     assert_eq!(read(&session, own, AttributeType::Destroyable), Attribute::Destroyable(true));
     assert_eq!(session.find_objects(&[SECRET]).unwrap()[0], own);
-    let theirs = one(&session, &[SECRET, label("theirs")]);
+    let theirs = find_one(&session, &[SECRET, label("theirs")]);
     let ciphertext = session.encrypt(&Mechanism::AesEcb, theirs, &[0; 16]).unwrap();
     assert_eq!(session.decrypt(&Mechanism::AesEcb, theirs, &ciphertext).unwrap(), [0; 16]);
     assert_eq!(session.find_objects(&[SECRET]).unwrap(), [own, theirs]);
@@ -121,7 +120,7 @@ fn another_users_key_is_not_taken_for_an_own_one() {
     let library = token.open();
     let session = library.session();
     assert!(session.find_objects(&[label("theirs")]).unwrap().is_empty());
-    one(&session, &[SECRET]);
+    find_one(&session, &[SECRET]);
 }
 
 #[test]
@@ -132,12 +131,12 @@ fn only_a_user_who_is_logged_in_sees_private_objects() {
     assert!(session.find_objects(&[]).unwrap().is_empty());
     drop(session);
     let session = library.session();
-    let private = one(&session, &[PRIVATE, label("ec")]);
+    let private = find_one(&session, &[PRIVATE, label("ec")]);
     session.logout().unwrap();
     assert!(session.find_objects(&[PRIVATE]).unwrap().is_empty());
     refused_with(session.get_attributes(private, &[AttributeType::Id]), RvError::UserNotLoggedIn);
     let again = library.session();
-    assert_eq!(one(&again, &[PRIVATE, label("ec")]), private, "a handle outlives the login");
+    assert_eq!(find_one(&again, &[PRIVATE, label("ec")]), private, "a handle outlives the login");
 }
 
 #[test]
@@ -145,11 +144,11 @@ fn changes_by_others_are_seen_and_handles_outlive_engines() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    let private = one(&session, &[PRIVATE, label("ec")]);
+    let private = find_one(&session, &[PRIVATE, label("ec")]);
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
     token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN);
-    // What is looked for by name and not known is asked for, however fresh the list is.
-    let other = one(&session, &[PRIVATE, label("other")]);
+    // A search for an unknown name always asks an engine, however fresh the cache is.
+    let other = find_one(&session, &[PRIVATE, label("other")]);
     wait::until("the list is read again", Duration::from_secs(5), || {
         (session.find_objects(&[PRIVATE]).unwrap().len() == 3).then_some(())
     });
@@ -157,19 +156,19 @@ fn changes_by_others_are_seen_and_handles_outlive_engines() {
     let selector = KeySelector::Label("other".parse().unwrap());
     let key = client.call(&FindKey { key: selector }).unwrap().id;
     client.call(&DeleteKey { key }).unwrap();
-    wait::until("the deleted key is missed", Duration::from_secs(5), || {
+    wait::until("the deleted key disappears", Duration::from_secs(5), || {
         (session.find_objects(&[PRIVATE]).unwrap().len() == 2).then_some(())
     });
     refused_with(session.get_attributes(other, &[AttributeType::Id]), RvError::ObjectHandleInvalid);
     token.restart(0);
     token.restart(1);
-    assert_eq!(one(&session, &[PRIVATE, label("ec")]), private);
-    signs(&session, private, one(&session, &[PUBLIC, label("ec")]));
+    assert_eq!(find_one(&session, &[PRIVATE, label("ec")]), private);
+    signs(&session, private, find_one(&session, &[PUBLIC, label("ec")]));
 }
 
-/// The template of libp11, GnuTLS and pkcs11-tool: a key for everything.
+/// libp11, GnuTLS and pkcs11-tool request all usages in their templates.
 #[test]
-fn a_key_for_everything_gets_one_purpose_and_says_so() {
+fn a_template_with_all_usages_is_narrowed_to_one_purpose() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
@@ -201,15 +200,15 @@ fn a_key_for_everything_gets_one_purpose_and_says_so() {
     assert_eq!(read(&session, private, AttributeType::Id), Attribute::Id(vec![1, 2]));
     let signature = session.sign(&Mechanism::Sha256RsaPkcs, private, b"message").unwrap();
     session.verify(&Mechanism::Sha256RsaPkcs, public, b"message", &signature).unwrap();
-    // The names are the cluster's: another process finds the key by them.
+    // Names are stored in the cluster, so another process finds the key by them.
     drop(session);
     drop(library);
     let library = token.open();
     let session = library.session();
-    let found = one(&session, &[PRIVATE, Attribute::Id(vec![1, 2])]);
+    let found = find_one(&session, &[PRIVATE, Attribute::Id(vec![1, 2])]);
     assert_eq!(read(&session, found, AttributeType::Label), label("two words"));
     // Some programs delete the private key first, some the public one.
-    let public = one(&session, &[PUBLIC, label("two words")]);
+    let public = find_one(&session, &[PUBLIC, label("two words")]);
     session.destroy_object(found).unwrap();
     session.destroy_object(public).unwrap();
     assert!(session.find_objects(&[label("two words")]).unwrap().is_empty());
@@ -232,8 +231,8 @@ fn strict_templates_are_refused_if_no_key_fits() {
     aes(&[Attribute::Encrypt(true), Attribute::Decrypt(true)]).unwrap();
 }
 
-/// keytool generates a key of the session, copies it to the token, stores the certificate with the
-/// same id, and destroys the original when the garbage collector finds it.
+/// keytool generates a session key, copies it to the token, stores the certificate with the same
+/// id, and destroys the original during garbage collection.
 #[test]
 fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
     let token = Token::start();
@@ -253,8 +252,8 @@ fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
     refused_with(session.destroy_object(original), RvError::ObjectHandleInvalid);
     drop(session);
     let session = library.session();
-    let kept = one(&session, &[PRIVATE, Attribute::Id(b"tomcat".into())]);
-    signs(&session, kept, one(&session, &[PUBLIC, Attribute::Id(b"tomcat".into())]));
+    let kept = find_one(&session, &[PRIVATE, Attribute::Id(b"tomcat".into())]);
+    signs(&session, kept, find_one(&session, &[PUBLIC, Attribute::Id(b"tomcat".into())]));
     refused_with(session.copy_object(kept, &copy), RvError::ActionProhibited);
 }
 
@@ -292,10 +291,10 @@ fn an_imported_key_and_its_certificate_are_found_together() {
     assert_eq!(read(&session, stored, AttributeType::Id), Attribute::Id(vec![7]));
     let issuer = read(&session, stored, AttributeType::Issuer);
     let serial = read(&session, stored, AttributeType::SerialNumber);
-    assert_eq!(one(&session, &[CERTIFICATE, issuer, serial]), stored);
-    let of_certificate = read(&session, stored, AttributeType::PublicKeyInfo);
-    let public = one(&session, &[PUBLIC, Attribute::Id(vec![7])]);
-    assert_eq!(read(&session, public, AttributeType::PublicKeyInfo), of_certificate);
+    assert_eq!(find_one(&session, &[CERTIFICATE, issuer, serial]), stored);
+    let certificate_key = read(&session, stored, AttributeType::PublicKeyInfo);
+    let public = find_one(&session, &[PUBLIC, Attribute::Id(vec![7])]);
+    assert_eq!(read(&session, public, AttributeType::PublicKeyInfo), certificate_key);
     signs(&session, key, public);
     session.update_attributes(stored, &[label("renamed"), Attribute::Id(vec![8])]).unwrap();
     session.update_attributes(key, &[Attribute::Id(vec![8])]).unwrap();
@@ -304,18 +303,19 @@ fn an_imported_key_and_its_certificate_are_found_together() {
         RvError::AttributeReadOnly,
     );
     assert_eq!(session.find_objects(&[Attribute::Id(vec![8])]).unwrap().len(), 3);
-    assert_eq!(one(&session, &[CERTIFICATE, label("renamed")]), stored);
-    // With a certificate, it is a token for authentication.
+    assert_eq!(find_one(&session, &[CERTIFICATE, label("renamed")]), stored);
+    // With a certificate, the token also has the authentication token profile.
     assert_eq!(session.find_objects(&[Attribute::Class(ObjectClass::PROFILE)]).unwrap().len(), 3);
     session.destroy_object(stored).unwrap();
     assert!(session.find_objects(&[CERTIFICATE]).unwrap().is_empty());
-    // One of the session is there for all sessions of the process, and ends with its own.
+    // A session object is visible to all sessions of the process, and is destroyed with its own.
     let other = library.open_ro_session(library.slot()).unwrap();
-    let of_session = template.iter().filter(|attribute| **attribute != Attribute::Token(true));
-    let of_session: Vec<_> = of_session.cloned().collect();
+    let session_template =
+        template.iter().filter(|attribute| **attribute != Attribute::Token(true));
+    let session_template: Vec<_> = session_template.cloned().collect();
     refused_with(other.create_object(&template), RvError::SessionReadOnly);
-    other.create_object(&of_session).unwrap();
-    one(&session, &[CERTIFICATE]);
+    other.create_object(&session_template).unwrap();
+    find_one(&session, &[CERTIFICATE]);
     drop(other);
     assert!(session.find_objects(&[CERTIFICATE]).unwrap().is_empty());
 }
@@ -355,7 +355,8 @@ fn keys_are_wrapped_unwrapped_and_derived() {
         let public = [Attribute::EcParams(P256.into())];
         session.generate_key_pair(&Mechanism::EccKeyPairGen, &public, &[Attribute::Derive(true)])
     };
-    let ((our_public, ours), (their_public, theirs)) = (pair().unwrap(), pair().unwrap());
+    let (our_public, ours) = pair().unwrap();
+    let (their_public, theirs) = pair().unwrap();
     let derive = |private, public, more: &[Attribute]| {
         let Attribute::EcPoint(point) = read(&session, public, AttributeType::EcPoint) else {
             panic!("no point");
@@ -385,17 +386,18 @@ fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
     drop((session, library));
 
     token.site_mut().stop_engines(Signal::TERM);
-    let (state, audit) = (token.site().path("state"), token.site().path("state/audit"));
+    let state = token.site().path("state");
+    let audit = token.site().path("state/audit");
     // The audit log may name an object.
     for (text, except) in [(value, None), (name, Some(&*audit)), (new_name, Some(&*audit))] {
         let hits = files::hits(&state, except, &needle::forms(text, text.as_bytes()));
         assert!(hits.is_empty(), "{hits:?}");
     }
-    // Yet it is in these files.
+    // The object is in these files nonetheless: it survives a restart.
     token.site_mut().start_engines();
     let library = token.open();
     let session = library.session();
-    let object = one(&session, &[label(new_name)]);
+    let object = find_one(&session, &[label(new_name)]);
     assert_eq!(read(&session, object, AttributeType::Value), Attribute::Value(value.into()));
     session.destroy_object(object).unwrap();
 
@@ -411,19 +413,19 @@ fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
     }
 }
 
-/// The library learns only that some key is gone, and then asks for each name.
+/// The library only learns that some key was deleted, and then looks up each name again.
 #[test]
-fn names_lead_to_the_keys_that_are_left_after_another_program_has_deleted_one() {
+fn remaining_keys_are_found_after_another_program_deletes_one() {
     let token = Token::start();
     let key = token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN).id;
     let library = token.open();
     let session = library.session();
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 3);
-    let private = one(&session, &[PRIVATE, label("ec")]);
+    let private = find_one(&session, &[PRIVATE, label("ec")]);
     token.site().client(&token.site().endpoints()).call(&DeleteKey { key }).unwrap();
-    wait::until("the deleted key is missed", Duration::from_secs(60), || {
+    wait::until("the deleted key disappears", Duration::from_secs(60), || {
         session.find_objects(&[PRIVATE, label("other")]).unwrap().is_empty().then_some(())
     });
-    assert_eq!(one(&session, &[PRIVATE, label("ec")]), private);
+    assert_eq!(find_one(&session, &[PRIVATE, label("ec")]), private);
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
 }

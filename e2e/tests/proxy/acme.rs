@@ -37,7 +37,8 @@ impl Front {
     }
 
     fn options(&self) -> AuthorityOptions {
-        let (http_port, tls_port) = (self.plain.port(), self.tls.port());
+        let http_port = self.plain.port();
+        let tls_port = self.tls.port();
         AuthorityOptions {
             http_port,
             tls_port,
@@ -52,7 +53,7 @@ impl Front {
         self.configure_with(stack, to, acme, &format!("www.{HOST}"));
     }
 
-    /// The same with another second host.
+    /// Like [`Self::configure`], with a custom second host name.
     fn configure_with(&self, stack: &Stack, to: &str, acme: &str, second: &str) {
         let state = stack.state_dir().display();
         let text = format!(
@@ -128,7 +129,7 @@ impl Front {
     }
 }
 
-/// A test that fails prints what the proxy and the authority wrote.
+/// Prints the logs of the proxy and the CA if the test failed.
 impl Drop for Front {
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -150,10 +151,11 @@ fn public_key(certificate: &str, directory: &Path) -> String {
 
 #[test]
 #[ignore = "needs pebble"]
-fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests_go_on() {
+fn tls_alpn_issues_and_renews_a_certificate_with_a_new_key_while_serving() {
     let tools = AuthorityTools::find();
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let mut front = Front::new(directory.path());
     let options = AuthorityOptions { lifetime: 60, ..front.options() };
     let mut authority = Authority::prepare(tools, directory.path(), options);
@@ -166,8 +168,8 @@ fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests
     assert_eq!(first.matches("BEGIN CERTIFICATE").count(), 2, "the chain without the root");
     assert!(!first.contains("PRIVATE"));
 
-    // At half of its lifetime of a minute, as for all short-lived certificates.
-    wait::until("it is renewed, and the site goes on", TIMEOUT, || {
+    // Renewal happens at half of the one-minute lifetime, as for all short-lived certificates.
+    wait::until("it is renewed while the site is served", TIMEOUT, || {
         run(&mut front.curl(HOST, &root)).success();
         front.certificate().filter(|now| *now != first)
     });
@@ -195,10 +197,11 @@ fn a_certificate_comes_by_tls_alpn_and_is_renewed_for_another_key_while_requests
 
 #[test]
 #[ignore = "needs pebble"]
-fn failures_leave_the_others_and_what_is_there_and_http_challenges_come_at_last() {
+fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     let tools = AuthorityTools::find();
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let mut front = Front::new(directory.path());
     let mut authority = Authority::prepare(tools, directory.path(), front.options());
     let settings = format!("{}challenge = \"http-01\"\n", authority.settings());
@@ -243,8 +246,9 @@ fn failures_leave_the_others_and_what_is_there_and_http_challenges_come_at_last(
 #[ignore = "needs pebble"]
 fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     let tools = AuthorityTools::find();
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let mut front = Front::new(directory.path());
     let mut authority = Authority::prepare(
         tools,

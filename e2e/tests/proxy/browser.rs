@@ -24,12 +24,12 @@ const PAGE: &str = "<!doctype html><title>a page</title><pre id=out>nothing yet<
 
 #[test]
 #[ignore = "needs chromium"]
-fn a_browser_has_a_page_with_many_parts_over_http_2() {
+fn a_browser_loads_many_resources_over_http_2() {
     let browser = Browser::find();
     let openssl = tool::require("openssl");
     let upstream = Upstream::with_page(PAGE);
     let stack = Stack::in_front_of(&upstream.url());
-    // The form in which Chromium takes a pinned key.
+    // The SPKI hash that Chromium expects for a pinned key.
     let pipeline = "\"$0\" x509 -in \"$1\" -pubkey -noout | \"$0\" pkey -pubin -outform der \
                     | \"$0\" dgst -sha256 -binary | \"$0\" base64";
     let mut hash = Command::new("sh");

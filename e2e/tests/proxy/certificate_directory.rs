@@ -9,7 +9,7 @@ use hsm_e2e::{Front, OpensslAuthority, Stack, Upstream, binary, run, tool};
 const NAMES: usize = 12;
 
 /// A certificate authority, whose certificates have their keys in the engines.
-struct Maker<'a> {
+struct Issuer<'a> {
     openssl: &'a Path,
     /// The directory for openssl's files.
     directory: &'a Path,
@@ -17,7 +17,7 @@ struct Maker<'a> {
     stack: &'a Stack,
 }
 
-impl Maker<'_> {
+impl Issuer<'_> {
     /// Makes the key and the certificate for the name with this number, and writes the certificate
     /// to `certificates`.
     fn make(&self, number: usize, certificates: &Path) {
@@ -40,15 +40,17 @@ impl Maker<'_> {
 
 #[test]
 #[ignore = "slow"]
-fn names_of_a_directory_are_served_while_an_engine_dies_and_a_new_one_at_once() {
+fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
     let openssl = tool::require("openssl");
-    let (stack, upstream) = (Stack::start(), Upstream::start());
-    let (scratch, front_directory) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let upstream = Upstream::start();
+    let scratch = tempfile::tempdir().unwrap();
+    let front_directory = tempfile::tempdir().unwrap();
     let certificates = scratch.path().join("certificates");
     std::fs::create_dir(&certificates).unwrap();
     let authority = OpensslAuthority::create(&openssl, scratch.path());
-    let maker = Maker { openssl: &openssl, directory: scratch.path(), authority, stack: &stack };
-    (0..NAMES).for_each(|number| maker.make(number, &certificates));
+    let issuer = Issuer { openssl: &openssl, directory: scratch.path(), authority, stack: &stack };
+    (0..NAMES).for_each(|number| issuer.make(number, &certificates));
 
     let front = Front::start(&stack, front_directory.path(), &upstream.url());
     let settings = std::fs::read_to_string(&front.file).unwrap();
@@ -68,14 +70,15 @@ fn names_of_a_directory_are_served_while_an_engine_dies_and_a_new_one_at_once() 
         println!("{}{}", report.stdout, report.stderr);
         report
     };
-    let (all, state) = (format!("0..{NAMES}"), stack.state_dir().display().to_string());
+    let all = format!("0..{NAMES}");
+    let state = stack.state_dir().display().to_string();
     let drill =
         ["drill", "--state-dir", &state, "--at", "50%", "--count", "1500", "--max-latency", "5s"];
     for victim in ["0", "1"] {
         load(&[&drill[..], &["--kill", victim]].concat(), &all).success();
     }
 
-    maker.make(NAMES, &certificates);
+    issuer.make(NAMES, &certificates);
     let one = format!("{NAMES}..{}", NAMES + 1);
     load(&["handshakes", "--count", "1"], &one).success();
     // There is no certificate for this name.

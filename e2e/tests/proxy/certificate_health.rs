@@ -16,7 +16,7 @@ use serde_json::Value;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `hsm-proxy run` with an admin listener and a log that the test can read.
-struct Watched {
+struct MonitoredProxy {
     _program: Program,
     /// The site's certificate.
     served: PathBuf,
@@ -26,7 +26,7 @@ struct Watched {
     admin: SocketAddr,
 }
 
-impl Watched {
+impl MonitoredProxy {
     /// Starts it with a copy of this certificate.
     fn start(stack: &Stack, directory: &Path, to: &str, certificate: &Path) -> Self {
         let [address, admin] = address::free();
@@ -39,8 +39,8 @@ impl Watched {
             text.replace("[proxy]\n", &format!("[proxy]\nadmin-listen = \"{admin}\"\n")),
         )
         .unwrap();
-        let (out, err) =
-            (File::create(&log).unwrap(), File::options().append(true).open(&log).unwrap());
+        let out = File::create(&log).unwrap();
+        let err = File::options().append(true).open(&log).unwrap();
         let mut command = Command::new(binary("hsm-proxy"));
         command
             .arg("run")
@@ -78,7 +78,7 @@ impl Watched {
 
     /// Waits for this problem and checks that all five places report it with `why`.
     #[track_caller]
-    fn is_red(&self, problem: &str, why: &str) {
+    fn assert_problem(&self, problem: &str, why: &str) {
         self.await_metric(&format!(
             "hsm_proxy_site_problem{{site=\"localhost\",problem=\"{problem}\"}} 1\n"
         ));
@@ -99,7 +99,7 @@ impl Watched {
     }
 
     /// Waits until no problem is reported.
-    fn is_green(&self) {
+    fn await_healthy(&self) {
         self.await_metric("hsm_proxy_stale_certificates 0\n");
         self.await_metric("hsm_proxy_failing_sites 0\n");
         wait::until("it is ready", TIMEOUT, || {
@@ -115,29 +115,30 @@ impl Watched {
         client.args(["s_client", "-connect", &address, "-servername", "localhost"]);
         let shown = run(&mut client).stdout;
         let text = std::fs::read_to_string(certificate).unwrap();
-        // Damages a line in its middle.
+        // Look for one line from the middle of the PEM.
         shown.contains(text.lines().nth(4).unwrap())
     }
 }
 
 #[test]
-fn a_bad_renewal_replaces_nothing_and_is_seen_everywhere() {
+fn a_bad_renewal_is_rejected_and_reported_everywhere() {
     let openssl = tool::require("openssl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let good = stack.state_dir().join("localhost.pem");
-    let proxy = Watched::start(&stack, directory.path(), &upstream.url(), &good);
-    proxy.is_green();
+    let proxy = MonitoredProxy::start(&stack, directory.path(), &upstream.url(), &good);
+    proxy.await_healthy();
 
     // certbot's default is a new key at each renewal. The certificate is used as soon as an engine
     // has the key.
     let (key, renewed) = self_signed(&openssl, directory.path(), "renewed");
     replace(&proxy.served, std::fs::read(&renewed).unwrap());
-    proxy.is_red("stale", "hsm key import");
+    proxy.assert_problem("stale", "hsm key import");
     assert!(proxy.serves(&openssl, &good) && proxy.admin("/readyz").starts_with("HTTP/1.1 200"));
     let import = ["key", "import", "--label", "renewed", "--usage", "tls-server", "--file"];
     run(stack.hsm_as("web").args(import).arg(&key)).success();
-    proxy.is_green();
+    proxy.await_healthy();
     assert!(proxy.serves(&openssl, &renewed));
 
     // An expired certificate.
@@ -155,22 +156,23 @@ fn a_bad_renewal_replaces_nothing_and_is_seen_everywhere() {
     command.args(["x509", "-req", "-days", "-1", "-signkey"]).arg(&key).arg("-in").arg(&request);
     run(command.arg("-extfile").arg(&extensions).arg("-out").arg(&expired)).success();
     replace(&proxy.served, std::fs::read(&expired).unwrap());
-    proxy.is_red("stale", "expired on");
+    proxy.assert_problem("stale", "expired on");
     assert!(proxy.serves(&openssl, &renewed));
     replace(&proxy.served, std::fs::read(&renewed).unwrap());
-    proxy.is_green();
+    proxy.await_healthy();
 }
 
 #[test]
-fn a_site_whose_key_is_rotated_away_is_seen_everywhere() {
+fn a_rotated_site_key_is_reported_everywhere() {
     let openssl = tool::require("openssl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let old =
         run(stack.hsm_as("web").args(["key", "info", "localhost", "--output", "json"])).json();
     let certificate = stack.state_dir().join("localhost.pem");
-    let proxy = Watched::start(&stack, directory.path(), &upstream.url(), &certificate);
-    proxy.is_green();
+    let proxy = MonitoredProxy::start(&stack, directory.path(), &upstream.url(), &certificate);
+    proxy.await_healthy();
 
     // The certificate must not outlive its key.
     run(stack.hsm_as("web").args(["key", "rotate", "localhost", "--grace", "12h"])).success();
@@ -186,11 +188,8 @@ fn a_site_whose_key_is_rotated_away_is_seen_everywhere() {
     // The engine does this when the grace period ends.
     let old = format!("id:{}", old["data"]["id"].as_str().unwrap());
     run(stack.hsm_as("web").args(["key", "delete", &old, "--yes"])).success();
-    assert!(
-        !proxy.serves(&openssl, &certificate),
-        "and a client that is refused makes it look at once"
-    );
-    proxy.is_red("no-key", "the engines have no key");
+    assert!(!proxy.serves(&openssl, &certificate), "a refused client triggers an immediate check");
+    proxy.assert_problem("no-key", "the engines have no key");
     assert!(proxy.admin("/readyz").starts_with("HTTP/1.1 503"), "nobody can be served");
 
     // A certificate for an existing key solves the problem.
@@ -198,34 +197,36 @@ fn a_site_whose_key_is_rotated_away_is_seen_everywhere() {
     let import = ["key", "import", "--label", "other", "--usage", "tls-server", "--file"];
     run(stack.hsm_as("web").args(import).arg(&key)).success();
     replace(&proxy.served, std::fs::read(&other).unwrap());
-    proxy.is_green();
+    proxy.await_healthy();
 }
 
 #[test]
-fn a_site_whose_key_is_disabled_is_seen_everywhere_and_comes_back() {
+fn a_disabled_site_key_is_reported_everywhere_until_enabled() {
     let openssl = tool::require("openssl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let certificate = stack.state_dir().join("localhost.pem");
-    let proxy = Watched::start(&stack, directory.path(), &upstream.url(), &certificate);
-    proxy.is_green();
+    let proxy = MonitoredProxy::start(&stack, directory.path(), &upstream.url(), &certificate);
+    proxy.await_healthy();
     run(stack.hsm_as("web").args(["key", "disable", "localhost", "--wait"])).success();
     wait::until("a refused client", TIMEOUT, || {
         (!proxy.serves(&openssl, &certificate)).then_some(())
     });
-    proxy.is_red("no-key", "the key is disabled");
+    proxy.assert_problem("no-key", "the key is disabled");
     run(stack.hsm_as("web").args(["key", "enable", "localhost"])).success();
-    proxy.is_green();
+    proxy.await_healthy();
     assert!(proxy.serves(&openssl, &certificate));
 }
 
 #[test]
 fn the_hook_for_certbot_in_the_manual_works() {
     let openssl = tool::require("openssl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let good = stack.state_dir().join("localhost.pem");
-    let proxy = Watched::start(&stack, directory.path(), &upstream.url(), &good);
+    let proxy = MonitoredProxy::start(&stack, directory.path(), &upstream.url(), &good);
 
     let manual =
         std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/tls.md")).unwrap();
@@ -252,5 +253,5 @@ fn the_hook_for_certbot_in_the_manual_works() {
             proxy.serves(&openssl, &certificate).then_some(())
         });
     }
-    proxy.is_green();
+    proxy.await_healthy();
 }

@@ -32,8 +32,8 @@ fn killing_an_engine_loses_no_handshake() {
 #[test]
 fn freezing_an_engine_loses_no_handshake() {
     let stack = Stack::start();
-    // High, because this may be a debug build on a busy machine. Without failover, a frozen engine
-    // would delay a handshake for ever.
+    // The latency limit is high because this may be a debug build on a busy machine. Without
+    // failover, a frozen engine would delay a handshake indefinitely.
     drill(
         &stack,
         &["--stop", "0", "--at", "50%", "--for", "2s", "--count", "2000", "--max-latency", "5s"],
@@ -41,17 +41,17 @@ fn freezing_an_engine_loses_no_handshake() {
 }
 
 #[test]
-fn with_both_engines_down_open_connections_go_on_and_the_proxy_recovers() {
+fn with_both_engines_down_open_connections_survive_and_the_proxy_recovers() {
     let curl = tool::require("curl");
     let upstream = Upstream::start();
     let stack = Stack::in_front_of(&upstream.url());
-    let mut open = keep_alive(&stack);
-    request(&mut open);
+    let mut stream = keep_alive(&stack);
+    request(&mut stream);
 
-    // The supervisor is frozen, so that it does not restart them.
+    // Freeze the engines: the supervisor would restart killed ones at once.
     let engines = [stack.signal_engine(0, Signal::STOP), stack.signal_engine(1, Signal::STOP)];
     let thaw = Thaw(engines);
-    request(&mut open);
+    request(&mut stream);
     let started = Instant::now();
     let refused = run(stack.curl(&curl).arg(stack.url("/")));
     assert_ne!(refused.code, Some(0), "no engine, no handshake");
@@ -60,17 +60,17 @@ fn with_both_engines_down_open_connections_go_on_and_the_proxy_recovers() {
         "within the deadline, not {:?}",
         started.elapsed()
     );
-    request(&mut open);
+    request(&mut stream);
 
     drop(thaw);
     wait::until("new handshakes succeed again", Duration::from_secs(10), || {
         (run(stack.curl(&curl).arg(stack.url("/"))).code == Some(0)).then_some(())
     });
-    request(&mut open);
+    request(&mut stream);
 }
 
 #[test]
-fn both_engines_killed_are_both_back() {
+fn handshakes_recover_after_both_engines_are_killed() {
     let curl = tool::require("curl");
     let stack = Stack::start();
     for replica in [0, 1] {
@@ -93,9 +93,9 @@ impl Drop for Thaw {
     }
 }
 
-type Open = rustls::StreamOwned<rustls::ClientConnection, TcpStream>;
+type TlsStream = rustls::StreamOwned<rustls::ClientConnection, TcpStream>;
 
-fn keep_alive(stack: &Stack) -> Open {
+fn keep_alive(stack: &Stack) -> TlsStream {
     let client = rustls::ClientConfig::builder()
         .with_root_certificates(roots(&stack.ca()))
         .with_no_client_auth();
@@ -113,13 +113,13 @@ fn roots(ca: &Path) -> rustls::RootCertStore {
     roots
 }
 
-fn request(open: &mut Open) {
+fn request(stream: &mut TlsStream) {
     use std::io::{Read, Write};
-    open.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
+    stream.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
     let mut answer = Vec::new();
     let mut byte = [0];
     while !answer.ends_with(b"\r\n\r\n") {
-        open.read_exact(&mut byte).unwrap();
+        stream.read_exact(&mut byte).unwrap();
         answer.push(byte[0]);
     }
     let head = String::from_utf8(answer).unwrap();
@@ -131,7 +131,7 @@ fn request(open: &mut Open) {
         })
         .expect("a length");
     let mut body = vec![0; length];
-    open.read_exact(&mut body).unwrap();
+    stream.read_exact(&mut body).unwrap();
 }
 
 #[test]

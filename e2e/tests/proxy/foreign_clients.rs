@@ -48,7 +48,8 @@ fn openssl_accepts_both_versions_and_every_group_that_it_knows() {
 #[test]
 fn an_unknown_name_is_refused_by_its_alert() {
     let openssl = tool::require("openssl");
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     // The proxy of `dev` has a default site for unknown names.
     let front = Front::start(&stack, directory.path(), "http://127.0.0.1:9");
     let session = run(Command::new(&openssl).args([
@@ -89,22 +90,24 @@ fn openssl_resumes_a_session() {
 
 #[test]
 #[ignore = "needs gnutls"]
-fn gnutls_trusts_the_chain_and_has_a_page_by_either_version() {
+fn gnutls_trusts_the_chain_and_fetches_a_page_over_both_versions() {
     let gnutls = tool::require("gnutls-cli");
     let stack = Stack::start();
-    for (version, told) in [("+VERS-TLS1.3", "(TLS1.3"), ("+VERS-TLS1.2", "(TLS1.2")] {
+    for (version, description) in [("+VERS-TLS1.3", "(TLS1.3"), ("+VERS-TLS1.2", "(TLS1.2")] {
         let mut client = Command::new("timeout");
         client.arg("60").arg(&gnutls).arg("--x509cafile").arg(stack.ca());
         client.args(["--priority", &format!("NORMAL:-VERS-ALL:{version}")]);
         client.args(["--port", &stack.address().port().to_string(), "localhost"]);
         let mut client = Program::start(client.stdin(Stdio::piped()).stdout(Stdio::piped()));
-        // The input stays open, because its end would end the connection.
+        // Keep stdin open, because EOF would close the connection.
         let mut input = client.child().stdin.take().unwrap();
         input.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").unwrap();
-        let mut said = String::new();
-        client.child().stdout.take().unwrap().read_to_string(&mut said).unwrap();
-        for expected in ["The certificate is trusted", told, "HTTP/1.1 200 OK", "no private key"] {
-            assert!(said.contains(expected), "{version}: no {expected}: {said}");
+        let mut output = String::new();
+        client.child().stdout.take().unwrap().read_to_string(&mut output).unwrap();
+        for expected in
+            ["The certificate is trusted", description, "HTTP/1.1 200 OK", "no private key"]
+        {
+            assert!(output.contains(expected), "{version}: no {expected}: {output}");
         }
     }
 }

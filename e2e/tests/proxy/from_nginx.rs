@@ -7,7 +7,7 @@ use std::process::Command;
 use hsm_e2e::front::configuration;
 use hsm_e2e::{Stack, binary, run, self_signed, tool};
 
-/// Everything runs in a network of its own. A client makes requests all the time, each over a new
+/// Runs in a private network namespace. A client sends requests continuously, each on a new
 /// connection.
 const MOVE: &str = r#"
 set -eu
@@ -53,18 +53,19 @@ wait $asking
 #[ignore = "needs namespaces, nginx, nftables, iproute2"]
 fn a_site_moves_over_and_no_client_notices() {
     let [.., openssl] = tool::require_all(["nginx", "nft", "ip", "ss", "curl", "openssl"]);
-    let mut network = network_of_its_own().expect("permission to create a network namespace");
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
-    let place = directory.path();
-    write_page(place);
-    let (key, certificate) = self_signed(&openssl, place, "localhost");
+    let mut network = in_new_namespaces().expect("permission to create a network namespace");
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path();
+    write_page(dir);
+    let (key, certificate) = self_signed(&openssl, dir, "localhost");
     let nginx = |site: &str| {
         format!(
-            "user root; worker_processes 1; pid {place}/nginx.pid; error_log {place}/nginx.log; \
+            "user root; worker_processes 1; pid {dir}/nginx.pid; error_log {dir}/nginx.log; \
              events {{}}\n\
              http {{ access_log off; {site}\n\
              server {{ listen 127.0.0.1:3000; location / {{ return 200 \"proxy\\n\"; }} }} }}\n",
-            place = place.display()
+            dir = dir.display()
         )
     };
     let site = format!(
@@ -73,46 +74,44 @@ fn a_site_moves_over_and_no_client_notices() {
         certificate.display(),
         key.display()
     );
-    std::fs::write(place.join("nginx.conf"), nginx(&site)).unwrap();
-    std::fs::write(place.join("nginx-later.conf"), nginx("")).unwrap();
+    std::fs::write(dir.join("nginx.conf"), nginx(&site)).unwrap();
+    std::fs::write(dir.join("nginx-later.conf"), nginx("")).unwrap();
     let own = stack.state_dir().join("localhost.pem");
     let proxy =
         configuration(&stack, &own, "0.0.0.0:8443".parse().unwrap(), "http://127.0.0.1:3000");
-    std::fs::write(place.join("proxy.toml"), &proxy).unwrap();
+    std::fs::write(dir.join("proxy.toml"), &proxy).unwrap();
     let both = proxy.replace("\"0.0.0.0:8443\"", "\"0.0.0.0:443\", \"0.0.0.0:8443\"");
-    std::fs::write(place.join("proxy-later.toml"), both).unwrap();
+    std::fs::write(dir.join("proxy-later.toml"), both).unwrap();
 
-    network
-        .args(["timeout", "100", "bash", "-c", MOVE, "move"])
-        .arg(place)
-        .arg(binary("hsm-proxy"));
+    network.args(["timeout", "100", "bash", "-c", MOVE, "move"]).arg(dir).arg(binary("hsm-proxy"));
     let finished = run(&mut network);
-    let answers = std::fs::read_to_string(place.join("answers")).unwrap_or_default();
+    let answers = std::fs::read_to_string(dir.join("answers")).unwrap_or_default();
     assert_eq!(finished.code, Some(0), "{}{}\n{answers}", finished.stdout, finished.stderr);
     let mut servers: Vec<&str> = answers.lines().collect();
     servers.dedup();
     assert_eq!(servers, ["nginx", "proxy"]);
 }
 
-/// The commands of the page.
-fn write_page(place: &Path) {
+/// Writes the commands of docs/from-nginx.md to script files.
+fn write_page(dir: &Path) {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/from-nginx.md");
     let page = std::fs::read_to_string(page).unwrap();
     let shown: Vec<&str> =
         page.lines().filter_map(|line| line.trim().strip_prefix("# nft ")).collect();
     assert_eq!(shown.len(), 4, "{shown:?}");
-    std::fs::write(place.join("redirect.sh"), format!("nft {}\n", shown.join("\nnft "))).unwrap();
+    std::fs::write(dir.join("redirect.sh"), format!("nft {}\n", shown.join("\nnft "))).unwrap();
     for (file, command) in [
         ("accept.sh", "nft insert rule inet move in accept"),
         ("delete.sh", "nft delete table inet move"),
     ] {
         assert!(page.contains(&format!("`{command}`")), "{command}");
-        std::fs::write(place.join(file), command).unwrap();
+        std::fs::write(dir.join(file), command).unwrap();
     }
 }
 
-/// A program that runs another in a network of its own, and ends all processes in it when it ends.
-fn network_of_its_own() -> Option<Command> {
+/// Returns a wrapper command that runs a program in new network and PID namespaces, so that all its
+/// processes exit with it.
+fn in_new_namespaces() -> Option<Command> {
     const NETWORK: [&str; 5] = ["--net", "--pid", "--fork", "--mount-proc", "--kill-child"];
     let ways: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
     ways.into_iter().find_map(|more| {

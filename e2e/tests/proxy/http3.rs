@@ -1,4 +1,4 @@
-//! HTTP/3 through real processes: foreign clients, large bodies, a bad network, engines that fail,
+//! HTTP/3 with real processes: third-party clients, large bodies, a lossy network, engine failures,
 //! reloads and upgrades.
 
 mod foreign;
@@ -26,7 +26,8 @@ struct Site {
 impl Site {
     /// `more` is added to the configuration.
     fn start(more: &str) -> Self {
-        let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+        let stack = Stack::start();
+        let directory = tempfile::tempdir().unwrap();
         let upstream = Upstream::with_page(PAGE);
         let front =
             Front::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
@@ -49,9 +50,9 @@ impl Site {
     }
 }
 
-/// Waits until what `count` counts has grown by `more`, while nothing fails.
+/// Waits until the counter selected by `count` has grown by `more`, and asserts that nothing fails.
 #[track_caller]
-fn go_on(load: &Load, more: u64, count: fn(&Tally) -> u64) {
+fn await_progress(load: &Load, more: u64, count: fn(&Tally) -> u64) {
     let enough = count(&load.tally()) + more;
     wait::until("clients are served", Duration::from_secs(60), || {
         let tally = load.tally();
@@ -72,7 +73,7 @@ fn end(load: Load) -> Tally {
 fn an_engine_that_is_frozen_or_killed_costs_no_handshake() {
     let site = Site::start("");
     let load = site.load(Plan { path: "/", connections: 16, streams: 1, rounds: 1 });
-    let handshakes = || go_on(&load, 200, |tally| tally.connections);
+    let handshakes = || await_progress(&load, 200, |tally| tally.connections);
     handshakes();
     let frozen = Orphan(site.stack.signal_engine(0, Signal::STOP));
     handshakes();
@@ -85,13 +86,13 @@ fn an_engine_that_is_frozen_or_killed_costs_no_handshake() {
 
 #[test]
 #[ignore = "slow"]
-fn reloads_and_upgrades_end_connections_only_in_order() {
+fn reloads_and_upgrades_drain_connections_gracefully() {
     let mut site = Site::start("");
-    let staying = site.load(Plan { path: "/", connections: 8, streams: 4, rounds: u64::MAX });
-    let passing = site.load(Plan { path: "/", connections: 4, streams: 1, rounds: 1 });
+    let long_lived = site.load(Plan { path: "/", connections: 8, streams: 4, rounds: u64::MAX });
+    let short_lived = site.load(Plan { path: "/", connections: 4, streams: 1, rounds: 1 });
     let served = || {
-        go_on(&staying, 200, |tally| tally.requests);
-        go_on(&passing, 20, |tally| tally.connections);
+        await_progress(&long_lived, 200, |tally| tally.requests);
+        await_progress(&short_lived, 20, |tally| tally.connections);
     };
     served();
     site.front.program().signal(Signal::USR2);
@@ -109,8 +110,8 @@ fn reloads_and_upgrades_end_connections_only_in_order() {
         std::mem::replace(&mut serving, Orphan(site.front.successor())).await_exit();
     }
     served();
-    end(passing);
-    let tally = end(staying);
+    end(short_lived);
+    let tally = end(long_lived);
     assert!(tally.drained >= 5 * 8, "{tally:?}");
     assert!(tally.connections <= tally.drained + 8, "{tally:?}");
 }

@@ -1,5 +1,5 @@
-//! The main purpose of the product: one command, and other projects' clients make TLS connections
-//! with keys that only the engines have.
+//! The main use case: after one command, third-party clients make TLS connections with keys that
+//! only the engines have.
 
 use std::process::Command;
 use std::time::Duration;
@@ -48,7 +48,7 @@ fn later_runs_reuse_the_cluster_and_the_certificates() {
     let second = Stack::start_with(options());
     let again = ["ca.pem", "localhost.pem"]
         .map(|name| std::fs::read(second.state_dir().join(name)).unwrap());
-    assert!(files == again, "certificates were made anew");
+    assert!(files == again, "certificates were regenerated");
     let load = run(Command::new(binary("hsm-loadtest"))
         .args([
             "handshakes",
@@ -74,7 +74,7 @@ fn sigterm_leaves_no_process() {
         .parse()
         .unwrap();
     stack.proxy().signal(Signal::TERM);
-    assert_eq!(stack.proxy().wait(Duration::from_secs(20)), Some(0), "a clean end");
+    assert_eq!(stack.proxy().wait(Duration::from_secs(20)), Some(0), "a clean exit");
     for pid in engines.into_iter().chain([supervisor]) {
         assert!(!wait::is_running(pid), "process {pid} was left behind");
     }

@@ -10,7 +10,8 @@ use hsm_e2e::{Front, Stack, Upstream, run, self_signed, tool, wait};
 /// The response of a test responder for the stack's certificate. `status` is V or R, as in an
 /// authority's index.
 fn respond(openssl: &Path, stack: &Stack, directory: &Path, status: &str) -> Vec<u8> {
-    let (ca, certificate) = (stack.ca(), stack.state_dir().join("localhost.pem"));
+    let ca = stack.ca();
+    let certificate = stack.state_dir().join("localhost.pem");
     let serial =
         run(Command::new(openssl).args(["x509", "-noout", "-serial", "-in"]).arg(&certificate))
             .success();
@@ -42,10 +43,11 @@ fn respond(openssl: &Path, stack: &Stack, directory: &Path, status: &str) -> Vec
 }
 
 #[test]
-fn a_good_response_is_stapled_and_one_that_says_otherwise_is_not() {
+fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
     let openssl = tool::require("openssl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let front = Front::start(&stack, directory.path(), &upstream.url());
     let status = || {
         let mut client = Command::new(&openssl);
@@ -68,9 +70,10 @@ fn a_good_response_is_stapled_and_one_that_says_otherwise_is_not() {
     replace(&front.file, format!("{configuration}ocsp = \"{}\"\n", file.display()));
     assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
     wait::until("the response is stapled", Duration::from_secs(20), || {
-        let said = status();
-        (said.contains("OCSP Response Status: successful") && said.contains("Cert Status: good"))
-            .then_some(())
+        let output = status();
+        (output.contains("OCSP Response Status: successful")
+            && output.contains("Cert Status: good"))
+        .then_some(())
     });
 
     replace(&file, respond(&openssl, &stack, directory.path(), "R"));

@@ -27,8 +27,8 @@ fn configuration(stack: &Stack, directory: &Path) -> PathBuf {
 
 fn drill(file: &Path, arguments: &[&str]) -> Command {
     let mut command = Command::new(binary("hsm-proxy"));
-    // High, because this may be a debug build on a busy machine. Without failover, a dead engine
-    // would delay a handshake for ever.
+    // The latency limit is high because this may be a debug build on a busy machine. Without
+    // failover, a dead engine would delay a handshake indefinitely.
     command.arg("drill").arg("--config").arg(file).args([
         "--around",
         "1s",
@@ -65,10 +65,12 @@ fn state_of(pid: i32) -> char {
 }
 
 #[test]
-fn an_engine_that_is_killed_or_frozen_is_noticed_by_nobody_but_the_operator() {
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+fn drills_that_kill_or_freeze_an_engine_pass() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     let file = configuration(&stack, directory.path());
-    let (killed, frozen) = (stack.engine_pid(0), stack.engine_pid(1));
+    let killed = stack.engine_pid(0);
+    let frozen = stack.engine_pid(1);
     let result = report(&file, &["--kill", "0", "--for", "2s"]);
     let engine = &result["engine"];
     assert_eq!((&engine["action"], &engine["pid"]), (&"kill".into(), &killed.into()), "{result:#}");
@@ -100,14 +102,15 @@ fn an_engine_that_is_killed_or_frozen_is_noticed_by_nobody_but_the_operator() {
 }
 
 #[test]
-fn an_engine_that_is_frozen_goes_on_when_the_drill_is_broken_off() {
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+fn an_interrupted_drill_resumes_the_frozen_engine() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     let file = configuration(&stack, directory.path());
     let engine = stack.engine_pid(0);
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let mut program =
             Program::start(&mut drill(&file, &["--yes", "--freeze", "0", "--for", "10min"]));
-        wait::until("the engine stands still", Duration::from_secs(20), || {
+        wait::until("the engine is stopped", Duration::from_secs(20), || {
             (state_of(engine) == 'T').then_some(())
         });
         program.signal(signal);
@@ -117,8 +120,9 @@ fn an_engine_that_is_frozen_goes_on_when_the_drill_is_broken_off() {
 }
 
 #[test]
-fn nothing_is_done_without_a_yes_or_to_an_engine_that_is_none() {
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+fn a_drill_needs_confirmation_and_valid_arguments() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     let file = configuration(&stack, directory.path());
     let engines = [stack.engine_pid(0), stack.engine_pid(1)];
     for (arguments, code, expected) in [

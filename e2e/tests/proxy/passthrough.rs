@@ -1,5 +1,4 @@
-//! Passed-through connections: other projects' clients make TLS connections to the servers behind
-//! the proxy, openssl's and nginx.
+//! TLS passthrough: third-party clients connect to openssl and nginx upstreams through the proxy.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -9,7 +8,7 @@ use hsm_e2e::{Finished, Front, Program, Stack, address, nginx, run, self_signed,
 
 /// The output of `openssl s_client`, which trusts only that certificate and whose input ends at
 /// once.
-fn see(openssl: &Path, front: &Front, name: &str, alpn: &str, trusted: &Path) -> Finished {
+fn s_client(openssl: &Path, front: &Front, name: &str, alpn: &str, trusted: &Path) -> Finished {
     let mut client = Command::new(openssl);
     client.args([
         "s_client",
@@ -25,13 +24,14 @@ fn see(openssl: &Path, front: &Front, name: &str, alpn: &str, trusted: &Path) ->
 
 #[test]
 #[ignore = "needs nginx"]
-fn clients_see_the_certificate_and_the_protocol_of_the_server_behind() {
+fn clients_see_the_upstreams_certificate_and_protocol() {
     let [openssl, web, curl] = tool::require_all(["openssl", "nginx", "curl"]);
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
-    let place = directory.path();
-    let [by_openssl, by_nginx] =
-        ["openssl", "nginx"].map(|name| self_signed(&openssl, place, name));
-    let ([server, probe], socket) = (address::free(), place.join("nginx.sock"));
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let dir = directory.path();
+    let [by_openssl, by_nginx] = ["openssl", "nginx"].map(|name| self_signed(&openssl, dir, name));
+    let [server, probe] = address::free();
+    let socket = dir.join("nginx.sock");
     let mut command = Command::new(&openssl);
     command
         .args(["s_server", "-quiet", "-www", "-alpn", "test/1", "-accept"])
@@ -46,10 +46,10 @@ fn clients_see_the_certificate_and_the_protocol_of_the_server_behind() {
         by_nginx.1.display(),
         by_nginx.0.display(),
     );
-    let _nginx = nginx(&web, place, &block, probe);
+    let _nginx = nginx(&web, dir, &block, probe);
     address::await_socket("nginx", &socket);
 
-    let front = Front::start(&stack, place, "http://127.0.0.1:9");
+    let front = Front::start(&stack, dir, "http://127.0.0.1:9");
     let tables = format!(
         "[[passthrough]]\nhost = \"openssl.example\"\nto = \"tcp://{server}\"\n\
          [[passthrough]]\nhost = \"nginx.example\"\nto = \"unix:{}\"\n[proxy]\n",
@@ -59,16 +59,17 @@ fn clients_see_the_certificate_and_the_protocol_of_the_server_behind() {
     replace(&front.file, text.replace("[proxy]\n", &tables));
     assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
 
-    let (own, alpn) = (stack.ca(), "test/1");
+    let own = stack.ca();
+    let alpn = "test/1";
     for (name, alpn, trusted, distrusted) in [
         ("openssl.example", alpn, &by_openssl.1, &own),
         ("nginx.example", "http/1.1", &by_nginx.1, &by_openssl.1),
         ("localhost", "h2", &own, &by_nginx.1),
     ] {
-        let seen = see(&openssl, &front, name, alpn, trusted).success();
+        let seen = s_client(&openssl, &front, name, alpn, trusted).success();
         assert!(seen.contains(&format!("ALPN protocol: {alpn}")), "{name}: {seen}");
         assert_ne!(
-            see(&openssl, &front, name, alpn, distrusted).code,
+            s_client(&openssl, &front, name, alpn, distrusted).code,
             Some(0),
             "{name} shows its own"
         );

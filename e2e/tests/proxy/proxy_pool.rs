@@ -1,4 +1,4 @@
-//! What proxies with the same engines share: sites that the cluster holds, and limits for clients.
+//! State shared by proxies with the same engines: sites stored in the cluster, and client limits.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,12 +25,16 @@ fn status(stack: &Stack, curl: &Path, front: &Front, from: &str) -> String {
 #[test]
 fn requests_at_one_proxy_count_at_the_other() {
     let curl = tool::require("curl");
-    let (stack, upstream, shared) = (Stack::start(), Upstream::start(), address::free::<2>());
-    let (homes, admins) = ([(); 2].map(|()| tempfile::tempdir().unwrap()), address::free::<2>());
+    let stack = Stack::start();
+    let upstream = Upstream::start();
+    let shared = address::free::<2>();
+    let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let admins = address::free::<2>();
     let [one, other] = [0, 1].map(|at| {
         Front::start_with(&stack, homes[at].path(), &upstream.url(), |text, _| {
             let admin = format!("[proxy]\nadmin-listen = \"{}\"", admins[at]);
-            let (own, all) = (shared[at], shared.map(|address| address.to_string()));
+            let own = shared[at];
+            let all = shared.map(|address| address.to_string());
             text.replace("[proxy]", &admin)
                 + &format!(
                     "[limits]\nrequests-per-ip = \"6/h\"\nshare-listen = \"{own}\"\n\
@@ -52,14 +56,16 @@ fn requests_at_one_proxy_count_at_the_other() {
 }
 
 #[track_caller]
-fn refused(ended: &Finished, reason: &str) {
-    assert!(ended.code != Some(0) && ended.stderr.contains(reason), "{}", ended.stderr);
+fn refused(output: &Finished, reason: &str) {
+    assert!(output.code != Some(0) && output.stderr.contains(reason), "{}", output.stderr);
 }
 
 #[test]
-fn hsm_site_says_what_is_wrong_and_a_proxy_serves_what_is_right() {
+fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
     let [curl, openssl] = tool::require_all(["curl", "openssl"]);
-    let (stack, upstream, home) = (Stack::start(), Upstream::start(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let upstream = Upstream::start();
+    let home = tempfile::tempdir().unwrap();
     let front = Front::start_with(&stack, home.path(), &upstream.url(), |text, _| {
         text.replace(&home.path().join("localhost.pem").display().to_string(), "cluster")
     });

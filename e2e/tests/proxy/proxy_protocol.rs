@@ -8,14 +8,14 @@ use hsm_e2e::{Front, Program, Stack, address, nginx, run, tool};
 
 #[test]
 #[ignore = "needs haproxy, nginx"]
-fn the_client_is_known_from_one_end_to_the_other() {
+fn the_client_address_is_passed_end_to_end() {
     let [haproxy, web, curl] = tool::require_all(["haproxy", "nginx", "curl"]);
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let [server, balancer] = address::free();
-    let says =
+    let location =
         "location / { return 200 \"$proxy_protocol_addr $http_x_forwarded_for $http_forwarded\"; }";
-    let block = format!("server {{ listen {server} proxy_protocol; {says} }}");
+    let block = format!("server {{ listen {server} proxy_protocol; {location} }}");
     let _nginx = nginx(&web, directory.path(), &block, server);
 
     let front = Front::start(&stack, directory.path(), "http://127.0.0.1:9");

@@ -18,9 +18,9 @@ fn requests_and_httpx_get_send_stream_and_share_connections() {
     let python = tool::python(&["requests", "httpx", "h2"]);
     let upstream = Upstream::start();
     let stack = Stack::in_front_of(&upstream.url());
-    let said = script(&python, "http_clients.py", &stack);
-    assert!(said.contains("requests: 7 of 7") && said.contains("httpx: 6 of 6"), "{said}");
-    assert_eq!(upstream.requests(), 3 + 1 + 2 + 1 + 1 + 100 + 1 + 1 + 1, "{said}");
+    let output = script(&python, "http_clients.py", &stack);
+    assert!(output.contains("requests: 7 of 7") && output.contains("httpx: 6 of 6"), "{output}");
+    assert_eq!(upstream.requests(), 3 + 1 + 2 + 1 + 1 + 100 + 1 + 1 + 1, "{output}");
 }
 
 #[test]
@@ -33,6 +33,6 @@ fn grpc_calls_streams_deadlines_and_errors_pass() {
     let mut port = String::new();
     BufReader::new(server.child().stdout.take().unwrap()).read_line(&mut port).unwrap();
     let stack = Stack::in_front_of(&format!("h2c://127.0.0.1:{}", port.trim()));
-    let said = script(&python, "grpc_client.py", &stack);
-    assert!(said.contains("grpc: 8 of 8"), "{said}");
+    let output = script(&python, "grpc_client.py", &stack);
+    assert!(output.contains("grpc: 8 of 8"), "{output}");
 }

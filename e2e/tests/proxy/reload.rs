@@ -8,10 +8,12 @@ use hsm_e2e::{Front, Stack, Upstream, tool, wait};
 use rustix::process::Signal;
 
 #[test]
-fn a_change_is_served_by_signal_and_by_itself_and_a_mistake_changes_nothing() {
+fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() {
     let curl = tool::require("curl");
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
-    let (one, other) = (Upstream::start(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let one = Upstream::start();
+    let other = Upstream::start();
     let mut proxy = Front::start(&stack, directory.path(), &one.url());
     assert!(!proxy.get(&stack, &curl).is_empty());
     let seen = one.requests();
@@ -31,12 +33,18 @@ fn a_change_is_served_by_signal_and_by_itself_and_a_mistake_changes_nothing() {
 
     // The configuration has an error, and a new site's certificate is missing.
     replace(&proxy.file, "[proxy]\nlisten = 5\n");
-    let said = proxy.reloaded();
-    assert!(said.contains("the last reload failed") && said.contains("proxy.toml:2:"), "{said}");
+    let status = proxy.reloaded();
+    assert!(
+        status.contains("the last reload failed") && status.contains("proxy.toml:2:"),
+        "{status}"
+    );
     let missing = directory.path().join("missing.pem");
     replace(&proxy.file, configuration(&stack, &missing, proxy.address, &one.url()));
-    let said = proxy.reloaded();
-    assert!(said.contains("the last reload failed") && said.contains("missing.pem"), "{said}");
+    let status = proxy.reloaded();
+    assert!(
+        status.contains("the last reload failed") && status.contains("missing.pem"),
+        "{status}"
+    );
     proxy.get(&stack, &curl);
     assert_eq!(other.requests(), 2);
 
@@ -50,8 +58,9 @@ fn a_change_is_served_by_signal_and_by_itself_and_a_mistake_changes_nothing() {
 }
 
 #[test]
-fn a_port_that_another_program_lets_go_of_is_taken_by_itself() {
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+fn a_busy_port_is_bound_once_it_is_free() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
     let proxy = Front::start(&stack, directory.path(), &upstream.url());
     let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -60,8 +69,11 @@ fn a_port_that_another_program_lets_go_of_is_taken_by_itself() {
     let both = configuration(&stack, &proxy.certificate, proxy.address, &upstream.url())
         .replace(&format!("\"{}\"", proxy.address), &format!("\"{}\", \"{port}\"", proxy.address));
     replace(&proxy.file, both);
-    let said = proxy.reloaded();
-    assert!(said.contains("the last reload failed") && said.contains(&port.to_string()), "{said}");
+    let status = proxy.reloaded();
+    assert!(
+        status.contains("the last reload failed") && status.contains(&port.to_string()),
+        "{status}"
+    );
     drop(other_program);
     assert_eq!(proxy.next_message(), "READY=1\nSTATUS=reloaded");
     TcpStream::connect(port).unwrap();

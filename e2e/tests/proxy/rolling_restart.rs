@@ -17,7 +17,7 @@ fn metrics(stack: &Stack, curl: &std::path::Path) -> String {
 }
 
 /// The value of a metric.
-fn counted(metrics: &str, what: &str) -> f64 {
+fn metric_value(metrics: &str, what: &str) -> f64 {
     let line = metrics.lines().find_map(|line| line.strip_prefix(what)).unwrap();
     line.trim().parse().unwrap()
 }
@@ -30,9 +30,9 @@ fn is_up(stack: &Stack, curl: &std::path::Path, replica: u16) -> bool {
 }
 
 fn output(program: &mut Program) -> String {
-    let mut said = String::new();
-    program.child().stdout.take().unwrap().read_to_string(&mut said).unwrap();
-    said
+    let mut text = String::new();
+    program.child().stdout.take().unwrap().read_to_string(&mut text).unwrap();
+    text
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn engines_are_restarted_in_turn_under_load_and_no_request_fails() {
             .args(["-n", "2500", "-c", "500", "-r", "20", "--rate-period=1s", &url])
             .stdout(Stdio::piped()),
     );
-    // One for each request.
+    // A new connection for each request.
     let mut http1 = Program::start(
         Command::new(wrk)
             .args([
@@ -82,34 +82,38 @@ fn engines_are_restarted_in_turn_under_load_and_no_request_fails() {
         "the restarts were over before the load was"
     );
 
-    let said = output(&mut http2);
+    let text = output(&mut http2);
     assert!(
-        said.contains(
+        text.contains(
             "requests: 2500 total, 2500 started, 2500 done, 2500 succeeded, 0 failed, 0 errored, 0 \
              timeout"
         ),
-        "{said}"
+        "{text}"
     );
-    let said = output(&mut http1);
-    assert!(!said.contains("Socket errors") && !said.contains("Non-2xx"), "{said}");
-    let requests = said
+    let text = output(&mut http1);
+    assert!(!text.contains("Socket errors") && !text.contains("Non-2xx"), "{text}");
+    let requests = text
         .lines()
         .find_map(|line| line.trim().split_once(" requests in ")?.0.parse::<u64>().ok());
-    assert!(requests > Some(100), "{said}");
+    assert!(requests > Some(100), "{text}");
 
-    // The parts of the time that all these signatures took.
+    // The per-stage signature timings add up to the total.
     let metrics = metrics(&stack, &curl);
-    let of = |what: &str, stage: &str| {
-        counted(&metrics, &format!("hsm_proxy_signature_seconds_{what}{{stage=\"{stage}\"}}"))
+    let timing = |what: &str, stage: &str| {
+        metric_value(&metrics, &format!("hsm_proxy_signature_seconds_{what}{{stage=\"{stage}\"}}"))
     };
     let parts = ["socket", "engine-queue", "engine"];
-    let answers = of("count", "answer");
+    let answers = timing("count", "answer");
     for stage in parts {
         assert!(
-            answers > 500.0 && of("count", stage) >= 0.9 * answers,
+            answers > 500.0 && timing("count", stage) >= 0.9 * answers,
             "{stage} of {answers}: {metrics}"
         );
     }
-    let (all, sum) = (of("sum", "answer"), parts.iter().map(|stage| of("sum", stage)).sum::<f64>());
-    assert!(of("sum", "engine") > 0.0 && (0.5..=1.001).contains(&(sum / all)), "{sum} of {all}");
+    let all = timing("sum", "answer");
+    let sum = parts.iter().map(|stage| timing("sum", stage)).sum::<f64>();
+    assert!(
+        timing("sum", "engine") > 0.0 && (0.5..=1.001).contains(&(sum / all)),
+        "{sum} of {all}"
+    );
 }

@@ -29,7 +29,7 @@ fn in_memory(processes: &[Searched], needles: &[Needle]) -> Vec<String> {
 
 #[test]
 #[ignore = "needs root"]
-fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_file() {
+fn keys_are_only_in_engines_passwords_in_none_and_neither_on_disk() {
     tool::require_root();
     let openssl = tool::require("openssl");
     let outside = tempfile::tempdir().unwrap();
@@ -42,8 +42,8 @@ fn keys_are_in_the_engines_alone_and_passwords_in_no_engine_and_neither_in_any_f
         let sign = ["crypto", "sign", "--key", "self-made", "--data-file", "/dev/null"];
         run(stack.hsm_as("web").args(sign)).success();
     }
-    // Handshakes go on until the end, so that the proxy and the load generator are searched while
-    // they work.
+    // Handshakes continue until the end, so that the proxy and the load generator are searched
+    // while they work.
     let load = hsm_e2e::Program::start(
         Command::new(binary("hsm-loadtest"))
             .args(["handshakes", "--count", "10000000", "--concurrency", "4", "--connect"])

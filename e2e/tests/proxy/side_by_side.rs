@@ -29,7 +29,7 @@ fn outcomes(client: &Client, recorder: &Recorder, cases: &[Case]) -> Vec<String>
 }
 
 #[test]
-fn the_table_of_behaviours_is_what_is_seen() {
+fn the_documented_table_matches_the_observed_behaviour() {
     let cases = cases();
     assert!(cases.len() >= 60, "{}", cases.len());
     let recorder = Recorder::start();

@@ -11,7 +11,7 @@ use hsm_e2e::{Browser, Stack, run, tool, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Window sizes: wide enough for two columns, and a telephone.
+/// Window sizes: wide enough for two columns, and a phone.
 const DESKTOP: &str = "1180,1300";
 const PHONE: &str = "360,1300";
 
@@ -21,7 +21,7 @@ fn status_url(stack: &Stack) -> String {
     words.and_then(|words| words.split_whitespace().next()).expect("the page's address").to_owned()
 }
 
-/// The body of a response.
+/// Returns the head and the body of a response.
 fn get(url: &str, path: &str) -> (String, String) {
     let address = url.strip_prefix("http://").unwrap().trim_end_matches('/');
     let mut stream = TcpStream::connect(address).unwrap();
@@ -45,7 +45,7 @@ fn text_of<'a>(document: &'a str, id: &str) -> &'a str {
     rest.split_once('>').unwrap().1.split('<').next().unwrap()
 }
 
-fn is_a_picture(png: &[u8], what: &str) {
+fn assert_not_blank(png: &[u8], what: &str) {
     // A picture of only one colour takes a few kilobytes.
     assert!(
         png.starts_with(b"\x89PNG\r\n\x1a\n") && png.len() > 25_000,
@@ -81,7 +81,7 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
     );
     assert!(
         report(&url)["servers"].as_array().unwrap().is_empty(),
-        "the built-in page has no server behind it"
+        "the built-in page has no upstream"
     );
     // A client with a key exchange group that the proxy doesn't support.
     let odd = run(stack.curl(&curl).args(["--tlsv1.3", "--curves", "P-521"]).arg(stack.url("/")));
@@ -97,13 +97,13 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
     assert!(!document.contains("mark-sign k"), "no failover yet");
 
     stack.signal_engine(0, Signal::KILL);
-    wait::until("the loss is told", Duration::from_secs(20), || {
+    wait::until("the loss is reported", Duration::from_secs(20), || {
         let report = report(&url);
-        let told = report["events"].as_array().unwrap().iter().any(|event| {
+        let is_reported = report["events"].as_array().unwrap().iter().any(|event| {
             (event["kind"] == "engine-lost" || event["kind"] == "engine-down")
                 && event["subject"].as_str().unwrap().contains("engine-0")
         });
-        told.then_some(())
+        is_reported.then_some(())
     });
     let document = browser.document(PHONE, &url);
     assert!(
@@ -117,7 +117,7 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
         browser.screenshot("dark.png", DESKTOP, &url, &["--blink-settings=preferredColorScheme=0"]);
     let phone = browser.screenshot("phone.png", PHONE, &url, &[]);
     for (png, what) in [(&light, "light"), (&dark, "dark"), (&phone, "phone")] {
-        is_a_picture(png, what);
+        assert_not_blank(png, what);
     }
     assert_ne!(light, dark);
 }
@@ -162,14 +162,13 @@ fn a_browser_shows_engines_that_do_not_answer() {
     assert!(headline.starts_with("No engine can sign"), "{headline}");
 }
 
-/// A listener that returns the page of a real proxy and one report, and then no more.
-fn pretend(page: (String, String), report: String) -> String {
-    pretend_with(vec![("GET /", page)], report)
+/// Starts a fake admin listener that serves a real proxy's page, and the report only once.
+fn serve_fake(page: (String, String), report: String) -> String {
+    serve_fake_pages(vec![("GET /", page)], report)
 }
 
-/// The same with several pages, chosen by the beginning of the request. The last one that fits is
-/// used.
-fn pretend_with(pages: Vec<(&'static str, (String, String))>, report: String) -> String {
+/// Like [`serve_fake`], with several pages selected by request prefix. The last match wins.
+fn serve_fake_pages(pages: Vec<(&'static str, (String, String))>, report: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let asked = AtomicUsize::new(0);
@@ -202,7 +201,7 @@ fn pretend_with(pages: Vec<(&'static str, (String, String))>, report: String) ->
 
 #[test]
 #[ignore = "needs chromium"]
-fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
+fn the_page_reports_a_lost_proxy_and_escapes_names() {
     let browser = Browser::find();
     let stack = Stack::in_front_of("http://127.0.0.1:9");
     let real = status_url(&stack);
@@ -222,7 +221,7 @@ fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
         { "at": now, "kind": "engine-down", "subject": hostile, "text": hostile, "count": 1 },
         { "at": now, "kind": "something-new", "subject": "", "text": "", "count": 1 },
     ]);
-    let document = browser.document(PHONE, &pretend(page.clone(), report.to_string()));
+    let document = browser.document(PHONE, &serve_fake(page.clone(), report.to_string()));
     assert_eq!(text_of(&document, "headline"), "The proxy does not answer");
     assert!(document.contains("Showing the last known state"), "{document}");
     assert!(document.contains("&lt;img src=x onerror="), "{document}");
@@ -230,13 +229,13 @@ fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
     assert!(!document.contains("<title>taken"), "{document}");
 
     // The page was loaded, but there was never a report.
-    let document = browser.document(DESKTOP, &pretend(page.clone(), "no JSON".to_owned()));
+    let document = browser.document(DESKTOP, &serve_fake(page.clone(), "no JSON".to_owned()));
     assert_eq!(text_of(&document, "headline"), "The proxy does not answer");
     // There are no keys, sites or upstreams.
     for list in ["engines", "sites", "servers", "events", "samples"] {
         report[list] = Value::Array(Vec::new());
     }
-    let document = browser.document(DESKTOP, &pretend(page, report.to_string()));
+    let document = browser.document(DESKTOP, &serve_fake(page, report.to_string()));
     for expected in [
         "No engines: the keys are in this process.",
         "No site is configured",
@@ -249,7 +248,7 @@ fn a_page_that_loses_its_proxy_says_so_and_names_are_only_ever_text() {
 
 #[test]
 #[ignore = "needs chromium"]
-fn nothing_of_the_page_is_wider_than_a_telephone() {
+fn the_page_fits_a_phone_screen() {
     let browser = Browser::find();
     let stack = Stack::in_front_of("http://127.0.0.1:9");
     let real = status_url(&stack);
@@ -278,6 +277,6 @@ fn nothing_of_the_page_is_wider_than_a_telephone() {
         (format!("{head}\r\nContent-Length: {length}"), body.to_owned())
     };
     let pages = vec![("GET / ", html(frame)), ("GET /framed", html(&page))];
-    let document = browser.document(DESKTOP, &pretend_with(pages, report.to_string()));
+    let document = browser.document(DESKTOP, &serve_fake_pages(pages, report.to_string()));
     assert!(document.contains("data-width=\"360\""), "{document}");
 }

@@ -1,4 +1,4 @@
-//! What a thief can do with a stolen proxy: with its credentials, its socket and its memory.
+//! The limits of an attacker who has a proxy's credentials, socket and memory.
 
 mod recovery;
 
@@ -67,9 +67,9 @@ fn a_tls_bound_key_signs_no_certificate_no_token_no_client_authentication_no_dig
     };
     thief
         .call(&good)
-        .expect("the real thing is signed: the refusals above are not for another reason");
+        .expect("a real handshake is signed, so the refusals above were due to the content");
 
-    // All of it is in the audit log, once the log's limited delay is over.
+    // All refusals reach the audit log after its bounded delay.
     hsm_e2e::wait::until("every refusal is in the audit log", Duration::from_secs(5), || {
         let audit = run(Command::new(binary("hsm"))
             .args(["--output", "json", "audit", "tail", "--count", "200", "--dir"])

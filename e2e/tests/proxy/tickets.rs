@@ -53,9 +53,10 @@ fn resumes(openssl: &Path, proxy: &Proxy, session: &Path) -> bool {
         command.arg("-sess_in").arg(session);
     }
     command.arg("-sess_out").arg(session).stdin(Stdio::null());
-    let said = run(&mut command).stdout;
-    let (new, reused) = (said.contains("New, TLSv1.2"), said.contains("Reused, TLSv1.2"));
-    assert!(new != reused, "{said}\n{}", fs::read_to_string(&proxy.log).unwrap());
+    let output = run(&mut command).stdout;
+    let new = output.contains("New, TLSv1.2");
+    let reused = output.contains("Reused, TLSv1.2");
+    assert!(new != reused, "{output}\n{}", fs::read_to_string(&proxy.log).unwrap());
     reused
 }
 
@@ -68,7 +69,8 @@ fn ticket_keys(stack: &Stack) -> usize {
 #[test]
 fn a_session_resumes_on_another_proxy_and_after_a_restart() {
     let openssl = tool::require("openssl");
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     // Both start at the same time and find each other's keys.
     let first = start(&stack, directory.path(), "first", "");
     let second = start(&stack, directory.path(), "second", "");
@@ -91,9 +93,10 @@ fn a_session_resumes_on_another_proxy_and_after_a_restart() {
 }
 
 #[test]
-fn sessions_of_a_process_with_keys_of_its_own_resume_nowhere_else() {
+fn sessions_with_per_process_ticket_keys_resume_nowhere_else() {
     let openssl = tool::require("openssl");
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     let own = "ticket-keys = \"process\"";
     let first = start(&stack, directory.path(), "first", own);
     let second = start(&stack, directory.path(), "second", own);
@@ -106,7 +109,8 @@ fn sessions_of_a_process_with_keys_of_its_own_resume_nowhere_else() {
 #[test]
 fn sessions_resume_while_no_engine_answers() {
     let openssl = tool::require("openssl");
-    let (stack, directory) = (Stack::start(), tempfile::tempdir().unwrap());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
     let proxy = start(&stack, directory.path(), "proxy", "");
     let kept = directory.path().join("session");
     assert!(!resumes(&openssl, &proxy, &kept));

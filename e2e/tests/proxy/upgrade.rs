@@ -11,8 +11,9 @@ use rustix::process::Signal;
 
 #[test]
 fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let mut front = Front::start(&stack, directory.path(), &upstream.url());
     let load = Load::start(front.address, &stack.ca());
     load.await_progress();
@@ -45,10 +46,11 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
 }
 
 #[test]
-fn a_certificate_that_is_better_than_its_file_is_handed_on() {
+fn the_last_good_certificate_is_handed_to_the_new_process() {
     let openssl = tool::require("openssl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let mut front = Front::start(&stack, directory.path(), &upstream.url());
     // No engine has its key.
     let (_key, renewed) = self_signed(&openssl, directory.path(), "renewed");
@@ -81,9 +83,10 @@ fn child_of(parent: i32) -> Option<i32> {
 }
 
 #[test]
-fn whoever_ends_the_proxy_ends_the_one_that_is_about_to_take_over() {
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+fn sigterm_during_an_upgrade_also_stops_the_new_process() {
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let mut front = Front::start(&stack, directory.path(), &upstream.url());
     // The new process takes over once an engine can sign.
     for replica in [0, 1] {
@@ -106,8 +109,9 @@ fn whoever_ends_the_proxy_ends_the_one_that_is_about_to_take_over() {
 #[test]
 fn a_service_manager_may_hold_the_socket() {
     let curl = tool::require("curl");
-    let (stack, directory, upstream) =
-        (Stack::start(), tempfile::tempdir().unwrap(), Upstream::start());
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let upstream = Upstream::start();
     let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = listener.local_addr().unwrap();
     // As sd_listen_fds(3) requires: descriptor 3, and the process's own id.

@@ -21,7 +21,8 @@ fn children(pid: i32) -> Vec<i32> {
 fn a_container_outlives_the_process_that_it_began_with() {
     let curl = tool::require("curl");
     tool::require_privileged();
-    let (upstream, directory) = (Upstream::start(), tempfile::tempdir().unwrap());
+    let upstream = Upstream::start();
+    let directory = tempfile::tempdir().unwrap();
     let stack = Stack::start();
     let mut container = Command::new("unshare");
     container.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(binary("hsm-proxy"));

@@ -21,13 +21,14 @@ fn certify(stack: &Stack, openssl: &Path, directory: &Path) {
 
 #[test]
 #[ignore = "needs nginx"]
-fn nginx_verifies_who_connects_while_each_engine_is_killed() {
+fn nginx_verifies_the_client_certificate_while_each_engine_is_killed() {
     let [openssl, web, curl] = tool::require_all(["openssl", "nginx", "curl"]);
-    let (stack, directory, [server]) =
-        (Stack::start(), tempfile::tempdir().unwrap(), address::free());
-    let place = directory.path();
-    certify(&stack, &openssl, place);
-    let (key, certificate) = self_signed(&openssl, place, "server");
+    let stack = Stack::start();
+    let directory = tempfile::tempdir().unwrap();
+    let [server] = address::free();
+    let dir = directory.path();
+    certify(&stack, &openssl, dir);
+    let (key, certificate) = self_signed(&openssl, dir, "server");
     // No connection or session is reused, so each request needs a signature of the engines.
     let block = format!(
         "server {{ listen {server} ssl; ssl_certificate {}; ssl_certificate_key {}; ssl_protocols \
@@ -37,11 +38,11 @@ fn nginx_verifies_who_connects_while_each_engine_is_killed() {
          location / {{ return 200 \"$ssl_client_verify $ssl_client_s_dn\"; }} }}",
         certificate.display(),
         key.display(),
-        place.join("ca.crt").display(),
+        dir.join("ca.crt").display(),
     );
-    let _nginx = nginx(&web, place, &block, server);
+    let _nginx = nginx(&web, dir, &block, server);
 
-    let front = Front::start(&stack, place, "http://127.0.0.1:9");
+    let front = Front::start(&stack, dir, "http://127.0.0.1:9");
     let upstream = |more: &str| {
         let tables = format!(
             "[[upstream]]\nname = \"inner\"\nservers = [\"https://localhost:{}\"]\n\
@@ -56,7 +57,7 @@ fn nginx_verifies_who_connects_while_each_engine_is_killed() {
     let output = front.get(&stack, &curl);
     assert!(output.contains("No required SSL certificate was sent"), "{output}");
 
-    upstream(&format!("client-cert = {:?}\n", place.join("client.crt")));
+    upstream(&format!("client-cert = {:?}\n", dir.join("client.crt")));
     let served = |count| {
         for _ in 0..count {
             assert_eq!(front.get(&stack, &curl), "SUCCESS CN=proxy.example.org");

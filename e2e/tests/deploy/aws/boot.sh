@@ -6,7 +6,7 @@ cd "$2"
 id=${2##*/}
 mkdir -p disk work root cgroup
 mount -t overlay -o "lowerdir=$1,upperdir=disk,workdir=work" overlay root
-# Each systemd needs a control group of its own, or it takes the others' services for its own.
+# Each systemd needs its own cgroup, or it would adopt the other instances' services.
 mount -t cgroup2 cgroup2 cgroup
 mkdir "cgroup/$id"
 echo 0 >"cgroup/$id/cgroup.procs"
@@ -20,7 +20,7 @@ ln -s pts/ptmx dev/ptmx
 mkdir -p old var/lib/cloud/data etc/systemd/system/service.d
 echo "$id" | tee etc/hostname >var/lib/cloud/data/instance-id
 printf '[Service]\nStandardOutput=append:/var/log/services\n' >etc/systemd/system/service.d/log.conf
-# The real AWS CLI, turned to the mock. It must never ask for an instance's metadata.
+# The real AWS CLI, pointed at the mock. It must never query the instance metadata service.
 cat >usr/local/bin/aws <<'END'
 #!/bin/sh
 export AWS_EC2_METADATA_DISABLED=true AWS_ACCESS_KEY_ID=mock AWS_SECRET_ACCESS_KEY=mock

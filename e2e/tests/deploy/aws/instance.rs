@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::json::text;
 use crate::workstation::{TESTS, Workstation};
 
-/// Numbers of instances and of cables: none is used twice.
+/// The next unused number for an instance or a network link.
 static NEXT: AtomicU8 = AtomicU8::new(2);
 
 pub(super) struct Instance {
@@ -47,7 +47,8 @@ impl Instance {
     }
 
     pub(super) fn boot(&mut self, operator: &Workstation, network: &Network) {
-        let (script, debian) = (format!("{TESTS}/aws/boot.sh"), operator.sh("echo \"$DEBIAN\""));
+        let script = format!("{TESTS}/aws/boot.sh");
+        let debian = operator.sh("echo \"$DEBIAN\"");
         let boot = ["sh", &script, &debian, self.folder.to_str().unwrap()];
         let namespaces = Namespaces::start(&["--net", "--uts", "--ipc", "--cgroup"], &boot);
         network.connect(&namespaces, NEXT.fetch_add(1, Ordering::Relaxed));
@@ -68,7 +69,7 @@ impl Instance {
         });
     }
 
-    /// Waits as CloudFormation does.
+    /// Waits for the instance's success signal, as CloudFormation does.
     pub(super) fn await_signal(&self) {
         let signal = wait::until("the machine's signal", 10 * wait::DEFAULT_TIMEOUT, || {
             std::thread::sleep(std::time::Duration::from_millis(200));
@@ -79,7 +80,7 @@ impl Instance {
         assert_eq!(signal, format!("Machine{} SUCCESS", self.number));
     }
 
-    /// Runs lines of a shell as root.
+    /// Runs a shell script as root.
     pub(super) fn run(&self, lines: &str) -> Finished {
         let first = self.namespaces.as_ref().unwrap().init_pid().to_string();
         let mut shell = Command::new("timeout");

@@ -1,4 +1,4 @@
-"""Stands in for AWS: evaluates three-zones.yaml, and answers the calls of its machines.
+"""A mock of AWS: evaluates three-zones.yaml, and answers the calls of its machines.
 
 Runs in the test's folder. `plan` prints what the test needs to boot the machines; `serve` answers
 the AWS CLI as far as the template's role allows.
@@ -98,7 +98,7 @@ def plan():
 
 
 class Refusal(Exception):
-    """Has the name of AWS's error."""
+    """An AWS error. Its argument is the error's name."""
 
 
 def permit(action, resource):

@@ -1,4 +1,4 @@
-//! A pod's life: init containers, containers, probes, termination.
+//! The pod lifecycle: init containers, containers, probes and termination.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,7 +19,7 @@ pub(super) struct Pod {
     pub(super) manifest: Value,
     pub(super) address: String,
     pub(super) is_ready: bool,
-    /// Each with its part of the manifest.
+    /// The running containers, each with its part of the manifest.
     running: Vec<(Value, Container)>,
     pub(super) namespaces: Namespaces,
     /// How many init containers have succeeded, and one more once all containers have.
@@ -50,7 +50,8 @@ impl Pod {
         let annotations = &manifest["metadata"]["annotations"];
         let default = annotations.get("kubectl.kubernetes.io/default-container");
         let default = text(default.unwrap_or(&manifest["spec"]["containers"][0]["name"]));
-        let (first, enter) = (namespaces.init_pid(), folder.join(default).join("enter"));
+        let first = namespaces.init_pid();
+        let enter = folder.join(default).join("enter");
         let exec = format!("exec nsenter -a -t {first} sh '{}' \"$@\"\n", enter.display());
         fs::write(folder.join("exec"), exec).unwrap();
         Self {
@@ -77,16 +78,17 @@ impl Pod {
         labels.is_object() && entries(labels).all(|(name, value)| own[name] == *value)
     }
 
-    /// The number of a port that may be given by its name.
+    /// Resolves a port that may be given by name.
     pub(super) fn port<'a>(&'a self, port: &'a Value) -> &'a Value {
         let containers = items(&self.manifest["spec"]["containers"]).iter();
         let mut ports = containers.flat_map(|container| items(&container["ports"]));
         ports.find(|it| it["name"] == *port).map_or(port, |it| &it["containerPort"])
     }
 
-    /// Takes the next step. Returns the pod's status if that has changed.
+    /// Advances the lifecycle by one step. Returns the pod's status if it has changed.
     pub(super) fn advance(&mut self) -> Option<Value> {
-        let (spec, name) = (&self.manifest["spec"], &self.manifest["metadata"]["name"]);
+        let spec = &self.manifest["spec"];
+        let name = &self.manifest["metadata"]["name"];
         let inits = items(&spec["initContainers"]);
         if let Some(end) =
             self.running.iter_mut().find_map(|(_, container)| container.exit_status())
@@ -115,7 +117,8 @@ impl Pod {
         (is_ready != was_ready).then(|| self.status("Running"))
     }
 
-    /// Goes on ending it. Returns whether it has ended, which must not take SIGKILL.
+    /// Advances the termination, and returns whether it is complete. Panics if a container would
+    /// need SIGKILL.
     pub(super) fn terminate(&mut self) -> bool {
         self.is_ready = false;
         if self.stage < items(&self.manifest["spec"]["initContainers"]).len() {
@@ -136,7 +139,8 @@ impl Pod {
     }
 
     fn start(&self, container: &Value) -> Container {
-        let (spec, name) = (&self.manifest["spec"], text(&self.manifest["metadata"]["name"]));
+        let spec = &self.manifest["spec"];
+        let name = text(&self.manifest["metadata"]["name"]);
         let security = &container["securityContext"];
         assert_eq!(security["readOnlyRootFilesystem"], true);
         let mut environment = BTreeMap::new();
@@ -175,7 +179,8 @@ impl Pod {
             let Some(probe) = manifest.get(kind) else { return true };
             let answer = match probe.get("httpGet") {
                 Some(get) => {
-                    let (port, path) = (self.port(&get["port"]), text(&get["path"]));
+                    let port = self.port(&get["port"]);
+                    let path = text(&get["path"]);
                     let url = format!("http://{}:{port}{path}", self.address);
                     run(&mut self.namespaces.command(&self.root, &["curl", "-fm5", &url]))
                 }

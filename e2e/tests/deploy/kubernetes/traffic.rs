@@ -1,4 +1,4 @@
-//! Who finds and reaches which pod: names, Services, network policies.
+//! Pod networking: DNS names, Services and network policies.
 
 use std::fmt::Write as _;
 use std::fs::File;
@@ -13,7 +13,8 @@ use crate::workstation::Workstation;
 pub(super) fn publish_names(operator: &Workstation, services: &[Value], pods: &[&Pod]) {
     let mut hosts = format!("127.0.0.1 localhost\n{} web.default.svc\n", operator.address());
     for service in services {
-        let (name, spec) = (text(&service["metadata"]["name"]), &service["spec"]);
+        let name = text(&service["metadata"]["name"]);
+        let spec = &service["spec"];
         if spec["clusterIP"] != "None" {
             let public = if spec["type"] == "LoadBalancer" { "www.example.org" } else { "" };
             _ = writeln!(hosts, "{} {name}.default.svc {public}", text(&spec["clusterIP"]));
@@ -23,7 +24,7 @@ pub(super) fn publish_names(operator: &Workstation, services: &[Value], pods: &[
             _ = writeln!(hosts, "{} {host}.{name}.default.svc.cluster.local", pod.address);
         }
     }
-    // In place and at one length: the file is mounted, and must never be seen empty.
+    // Overwrite in place with a fixed length: the file is bind-mounted, and must never be empty.
     let mut file = File::options().write(true).open(operator.path("hosts")).unwrap();
     file.write_all(format!("{hosts:\n<2048}").as_bytes()).unwrap();
 }
@@ -69,7 +70,8 @@ pub(super) fn apply_policies(policies: &[Value], pods: &[&Pod]) {
             for rule in own.iter().flat_map(|spec| items(&spec[direction.to_lowercase()])) {
                 for peer in addresses(items(&rule[peers]), pods) {
                     for port in items(&rule["ports"]) {
-                        let (kind, port) = (text(&port["protocol"]).to_lowercase(), &port["port"]);
+                        let kind = text(&port["protocol"]).to_lowercase();
+                        let port = &port["port"];
                         _ = writeln!(table, "ip {address} {peer} {kind} dport {port} accept");
                     }
                 }
@@ -90,7 +92,7 @@ fn addresses<'a>(peers: &[Value], pods: &[&'a Pod]) -> Vec<&'a str> {
 }
 
 fn endpoints<'a>(service: &'a Value, pods: &'a [&'a Pod]) -> impl Iterator<Item = &'a Pod> {
-    let takes_all = service["publishNotReadyAddresses"] == true;
+    let includes_unready = service["publishNotReadyAddresses"] == true;
     let selected = pods.iter().copied().filter(|pod| pod.has_labels(&service["selector"]));
-    selected.filter(move |pod| pod.is_ready || takes_all)
+    selected.filter(move |pod| pod.is_ready || includes_unready)
 }

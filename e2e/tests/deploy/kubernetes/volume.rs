@@ -10,7 +10,7 @@ use super::CORE;
 use crate::json::{entries, items, text};
 use crate::workstation::Workstation;
 
-/// Their folders by name. `None` while an object that they need is missing.
+/// Returns each volume's directory by name, or `None` while a required object is missing.
 pub(super) fn all(operator: &Workstation, pod: &Value) -> Option<BTreeMap<String, PathBuf>> {
     let folder_of = |object: &Value| operator.path(text(&object["metadata"]["uid"]));
     let group = &pod["spec"]["securityContext"]["fsGroup"];

@@ -11,10 +11,10 @@ use hsm_e2e::{Program, binaries, binary, run, tool};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-/// The running command, with its proxy in front of the gateway.
+/// The running command, whose proxy is in front of the gateway.
 pub(super) struct Dev {
     xtask: Program,
-    /// The variables of its line to export.
+    /// The variables from the `export` line that it prints.
     pub(super) exported: BTreeMap<String, String>,
     pub(super) proxy: SocketAddr,
 }
@@ -64,16 +64,16 @@ fn command(home: &Path, listen: &str) -> Command {
 
 /// The running processes whose arguments name a file in this directory, each with its name.
 fn processes(home: &Path) -> Vec<(String, Pid)> {
-    let of_home = |entry: fs::DirEntry| {
+    let matching_process = |entry: fs::DirEntry| {
         let read = |name| fs::read_to_string(entry.path().join(name)).ok();
         let pid = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         read("cmdline")?.contains(home.to_str()?).then_some((read("comm")?.trim().to_owned(), pid))
     };
-    fs::read_dir("/proc").unwrap().flatten().filter_map(of_home).collect()
+    fs::read_dir("/proc").unwrap().flatten().filter_map(matching_process).collect()
 }
 
 #[test]
-fn a_second_start_keeps_keys_and_credentials_and_each_end_ends_all() {
+fn a_restart_keeps_keys_and_credentials_and_exit_stops_all_children() {
     let curl = tool::require("curl");
     let directory = tempfile::tempdir().unwrap();
     let home = directory.path();
@@ -95,7 +95,7 @@ fn a_second_start_keeps_keys_and_credentials_and_each_end_ends_all() {
 }
 
 #[test]
-fn a_gateway_that_does_not_start_or_dies_ends_the_rest() {
+fn a_gateway_failure_stops_all_processes() {
     let directory = tempfile::tempdir().unwrap();
     let home = directory.path();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();

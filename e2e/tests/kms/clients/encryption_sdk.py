@@ -1,4 +1,4 @@
-# Goes on after the recipe: a message under two keys opens while one of them is enabled.
+# Appended to the recipe. A message encrypted under two keys decrypts while either is enabled.
 
 import os
 from unittest import TestCase

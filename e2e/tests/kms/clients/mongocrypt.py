@@ -1,5 +1,5 @@
-# Goes on after the recipe. libmongocrypt writes, signs and parses HTTP itself. Its driver only
-# carries the bytes, and stores the encrypted data key.
+# Appended to the recipe. libmongocrypt builds, signs and parses the HTTP messages itself. The
+# driver only transports the bytes and stores the encrypted data key.
 
 import socket
 import ssl
@@ -40,7 +40,7 @@ class Driver:
 
 
 def client():
-    """A new one has no data key in its cache."""
+    """Returns a new encrypter, whose data key cache is empty."""
     return ExplicitEncrypter(Driver(), MongoCryptOptions(kms_providers))
 
 

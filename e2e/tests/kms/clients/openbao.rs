@@ -1,4 +1,4 @@
-//! OpenBao's server under a seal of the gateway, and its command line as a client of Transit.
+//! OpenBao's server with the gateway as its auto-unseal backend, and its CLI as a Transit client.
 
 use hsm_e2e::{address, wait};
 use serde_json::Value;

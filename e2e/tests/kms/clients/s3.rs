@@ -4,7 +4,7 @@ use hsm_e2e::{address, tool};
 
 use super::terminal::Terminal;
 
-/// The S3 server takes any credentials.
+/// The S3 server accepts any credentials.
 const PROFILE: &str = "[storage]\naws_access_key_id = storage\naws_secret_access_key = storage\n";
 
 #[test]

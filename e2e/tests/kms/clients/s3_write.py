@@ -1,4 +1,4 @@
-# Goes on after the recipe: writes 200 objects, and their plaintexts into the folder `plain`.
+# Appended to the recipe. Writes 200 objects, and saves their plaintexts in `plain`.
 
 import json
 import os
@@ -13,7 +13,7 @@ MARK = b"confidential order"
 
 
 def busiest_engine():
-    """The process whose audit log has most data keys: the loss of an idle one shows nothing."""
+    """The pid of the engine that made most data keys. Killing an idle one proves nothing."""
 
     def data_keys(engine):
         files = Path(f".hsm-dev/engine/audit/engine-{engine}").glob("*.log")

@@ -1,4 +1,4 @@
-//! The terminal of a reader of `docs/kms.md`, who has pasted the line of `cargo xtask dev --kms`.
+//! A shell for the recipes of `docs/kms.md`, with the variables from `cargo xtask dev --kms`.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use super::dev::Dev;
 
 const PAGE: &str = include_str!("../../../../docs/kms.md");
 
-/// What the file `secret.txt` has.
+/// The content of `secret.txt`.
 pub(super) const SECRET: &str = "nobody else may read this";
 
 pub(super) struct Terminal {
@@ -30,7 +30,7 @@ impl Terminal {
         terminal
     }
 
-    /// Types the commands below a heading. Returns what the last one has printed.
+    /// Runs the commands below a heading, and returns the output of the last one.
     pub(super) fn follow(&self, heading: &str) -> String {
         let mut printed = String::new();
         for step in page::steps(&[PAGE], &format!("### {heading}")) {
@@ -40,7 +40,8 @@ impl Terminal {
         printed
     }
 
-    /// The first block below a heading whose fence goes on with `start`, with this test's ports.
+    /// Returns the first code block below a heading that begins with `start` (after the fence),
+    /// with this test's ports substituted.
     pub(super) fn recipe(&self, heading: &str, start: &str) -> String {
         let (_, below) = PAGE.split_once(&format!("\n### {heading}\n")).unwrap();
         let mut blocks = below.split("\n##").next().unwrap().split("```");
@@ -82,7 +83,8 @@ impl Terminal {
         fs::read_to_string(self.home.path().join(name)).unwrap()
     }
 
-    /// Has none of the user's own credentials or proxies, and no reason to call another machine.
+    /// Returns a shell without the user's credentials or proxies, whose clients stay on this
+    /// machine.
     fn shell(&self, line: &str) -> Command {
         let mut shell = Command::new("/bin/bash");
         shell.args(["-o", "pipefail", "-c", line]).current_dir(&self.home);
@@ -90,7 +92,7 @@ impl Terminal {
         shell.env("PATH", format!("{}:/usr/bin:/bin", self.clients.display()));
         shell.env("AWS_ENDPOINT_URL", &self.dev.exported["AWS_ENDPOINT_URL_KMS"]);
         shell.env("AWS_EC2_METADATA_DISABLED", "true").env("SOPS_DISABLE_VERSION_CHECK", "1");
-        // A failure must not hide behind a second try.
+        // Disable retries, which would hide failures.
         shell.env("AWS_RETRY_MODE", "standard").env("AWS_MAX_ATTEMPTS", "1");
         shell
     }

@@ -28,7 +28,7 @@ SIGNERS = PAIRS | {f"ML_DSA_{level}": f"MLDSA{level}PublicKey" for level in (44,
 MACS = {f"HMAC_{bits}": bits for bits in (224, 256, 384, 512)}
 
 
-def sort(public):
+def key_kind(public):
     if hasattr(public, "curve"):
         return public.curve.name
     return getattr(public, "key_size", type(public).__name__)
@@ -39,7 +39,7 @@ def hash_of(algorithm):
 
 
 def scheme(algorithm):
-    """The further arguments of `verify`."""
+    """The extra arguments of `verify`."""
     function = hash_of(algorithm)
     return {
         "RSASSA_PKCS1_V1_5": [padding.PKCS1v15(), function],
@@ -57,7 +57,7 @@ class Algorithms(Table):
         for spec, expected in SIGNERS.items():
             reply = kms.GetPublicKey(KeyId=kms.create(KeySpec=spec, KeyUsage="SIGN_VERIFY"))
             public = load_der_public_key(reply["PublicKey"])
-            self.assertEqual((reply["KeySpec"], sort(public)), (spec, expected))
+            self.assertEqual((reply["KeySpec"], key_kind(public)), (spec, expected))
             self.assertEqual(len(reply["SigningAlgorithms"]), 6 if spec in RSA else 1)
             self.row("InvalidKeyUsage", kms.seal, reply["KeyId"])
             self.row("UnsupportedOperation", kms.RotateKeyOnDemand, KeyId=reply["KeyId"])
@@ -134,7 +134,7 @@ class Algorithms(Table):
             private, public = made["PrivateKeyPlaintext"], load_der_public_key(made["PublicKey"])
             self.assertEqual(kms.open(made["PrivateKeyCiphertextBlob"], a="b"), private)
             self.assertEqual(load_der_private_key(private, None).public_key(), public)
-            self.assertEqual(sort(public), expected)
+            self.assertEqual(key_kind(public), expected)
 
     def test_ciphertexts_have_the_documented_formats(self):
         secret = os.urandom(32)

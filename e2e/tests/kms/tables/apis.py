@@ -1,4 +1,4 @@
-"""Clients of the three APIs. botocore signs and parses, and nothing is tried twice."""
+"""Clients of the three APIs. botocore signs and parses, and retries are off."""
 
 import base64
 import contextlib
@@ -18,7 +18,7 @@ from botocore.config import Config
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from programs import PATIENCE, access_key, unique
+from programs import TIMEOUT, access_key, unique
 
 SESSION = botocore.session.get_session()
 MODEL = SESSION.get_service_model("kms")
@@ -46,7 +46,7 @@ def flipped(data, bit=0):
 
 
 def connect(url):
-    return http.client.HTTPConnection(urlsplit(url).netloc, timeout=PATIENCE)
+    return http.client.HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT)
 
 
 def send(url, method="GET", body=None, headers=()):
@@ -58,7 +58,7 @@ def send(url, method="GET", body=None, headers=()):
 
 
 def signed(key, url, body, service, headers=(), skew=0, region="us-east-1"):
-    """The header fields of a POST, by a client whose clock is off by `skew` seconds."""
+    """Signed headers for a POST from a client whose clock is off by `skew` seconds."""
     request = AWSRequest("POST", url, dict(headers), body)
     signer = SigV4Auth(Credentials(key["id"], key["secret"]), service, region)
     request.context["timestamp"] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time.time() + skew))
@@ -69,7 +69,7 @@ def signed(key, url, body, service, headers=(), skew=0, region="us-east-1"):
 
 
 class Refused(Exception):
-    """Its arguments are the name of the error, and the message."""
+    """An error response. Its arguments are the error's name and message."""
 
 
 def outcome(operation, *arguments, **parameters):
@@ -87,7 +87,7 @@ class Table(unittest.TestCase):
     maxDiff = None
 
     def row(self, expected, operation, /, *arguments, **parameters):
-        """Checks an outcome, and goes on if it is wrong."""
+        """Checks one row of a table as a subtest, so that a failure does not stop the rest."""
         with self.subTest(repr((arguments, parameters))[:400]):
             if expected == "ok":
                 operation(*arguments, **parameters)
@@ -124,7 +124,7 @@ def check_reply(http_response, model, **_):
 
 
 class Kms:
-    """Has each operation as a method, and checks each reply against AWS's model."""
+    """Exposes each operation as a method, and checks each reply against AWS's model."""
 
     def __init__(self, gateway, key=None, **rights):
         self.key = key or access_key(**rights)
@@ -143,8 +143,8 @@ class Kms:
         try:
             return getattr(self.client, xform_name(operation))(**parameters)
         except ClientError as error:
-            said = error.response["Error"]
-            raise Refused(said["Code"], said["Message"]) from None
+            details = error.response["Error"]
+            raise Refused(details["Code"], details["Message"]) from None
 
     def __getattr__(self, operation):
         return lambda **parameters: self(operation, **parameters)
@@ -170,7 +170,7 @@ class Kms:
 
 
 class Xks:
-    """Calls as AWS KMS does. The names of its errors begin with the status."""
+    """Sends requests as AWS KMS does. Error names are prefixed with the HTTP status."""
 
     def __init__(self, gateway, key=None, prefix="", **rights):
         self.key = key or access_key("xks", **rights)
@@ -200,11 +200,11 @@ class Xks:
 
 
 class Transit:
-    """Has hvac's methods, which here return only the `data` of a reply."""
+    """Exposes hvac's methods, which here return only the `data` of a reply."""
 
     def __init__(self, gateway, key=None, **rights):
         self.key = key or access_key("transit", **rights)
-        self.client = hvac.Client(gateway.url, self.key["secret"], timeout=PATIENCE)
+        self.client = hvac.Client(gateway.url, self.key["secret"], timeout=TIMEOUT)
 
     def __call__(self, path, **fields):
         return self.data(self.client.adapter.post(f"/v1/transit/{path}", json=fields))

@@ -1,4 +1,4 @@
-"""What `hsm audit export --format cloudtrail` has of the requests."""
+"""How requests appear in `hsm audit export --format cloudtrail`."""
 
 import hashlib
 import json
@@ -17,13 +17,13 @@ def exported():
 
 
 def events(client, count):
-    """Waits for so many events of a client. A request that two engines have served counts once."""
+    """Waits for `count` events of a client. A request that two engines have served counts once."""
 
     def found():
         arn = f"{IAM}user/{client.key['principal']}"
         own = [it for it in exported() if it["userIdentity"].get("arn") == arn]
         own = {(it["requestID"], it.get("errorCode")): it for it in own}
-        # The names of the engines' own refusals have no such ending.
+        # Skip the engines' own refusals, whose names don't end in "Exception".
         own = [it for it in own.values() if it.get("errorCode", "Exception").endswith("Exception")]
         return len(own) >= count and own
 

@@ -1,6 +1,6 @@
 """No secret stays in the gateway's memory, and none gets into a file.
 
-With HSM_TEST_KMS_WAIT=3600, the gateway has its default `forget-after`, and is searched once, so
+With HSM_TEST_KMS_WAIT=3600, the gateway has its default `forget-after`, and is searched once, that
 many seconds after the last use.
 """
 
@@ -18,7 +18,7 @@ from programs import Gateway, external_key, until
 
 
 def forms(secret):
-    """Without its first bytes, which the allocator overwrites in a block that is freed."""
+    """Encodings of the last 16 bytes. The allocator overwrites the start of a freed block."""
     secret = secret[-16:]
     in_base64 = [b64(secret[skip : skip + 12]).encode() for skip in range(3)]
     padded_for_hmac = [bytes(byte ^ pad for byte in secret) for pad in (0x36, 0x5C)]
@@ -30,7 +30,7 @@ def found(secrets, content):
 
 
 def memory(gateway):
-    """All pages that the process can write, but for those that are empty."""
+    """All writable pages of the process, except those that are all zero."""
     process, pages = Path(f"/proc/{gateway.process.pid}"), []
     with (process / "mem").open("rb", buffering=0) as file:
         for line in (process / "maps").read_text().splitlines():
@@ -70,7 +70,7 @@ class Forgetting(Table):
             return secrets.setdefault(what, os.urandom(length))
 
         def fresh(client):
-            """On a loaded machine, a connection may reach its end just as it is used again."""
+            """Closes pooled connections, which on a busy machine may expire during reuse."""
             kms.client.close()
             transit.client.adapter.close()
             return client
@@ -116,7 +116,7 @@ class Forgetting(Table):
         except ConnectionError:
             self.busy.close()
 
-    def test_a_search_finds_what_is_there(self):
+    def test_the_search_finds_secrets_that_are_present(self):
         gateway = Gateway(forget_after="15m")
         secrets = self.use(gateway)
         until(lambda: "in half a request" in found(secrets, memory(gateway)))

@@ -1,4 +1,4 @@
-"""A cluster that takes only a few objects of a user."""
+"""A cluster that allows only a few objects per user."""
 
 from apis import Kms, Table, Transit, outcome
 from programs import Gateway, hsm, until
@@ -7,7 +7,7 @@ from programs import Gateway, hsm, until
 class FullStore(Table):
     def test_a_refused_creation_leaves_no_key(self):
         gateway = Gateway()
-        gateway.says("upkeep is done")
+        gateway.await_log("upkeep is done")
         kms, transit = Kms(gateway), Transit(gateway)
         key = kms.create()
         name, before = kms.name(key), hsm("key list")

@@ -15,7 +15,7 @@ def tags(names, value=""):
     return [{"TagKey": name, "TagValue": value} for name in names]
 
 
-def at_once(count, action, clients=both):
+def in_parallel(count, action, clients=both):
     """Calls `action` with a client of either gateway and a number."""
     with ThreadPoolExecutor(8) as threads:
         return list(threads.map(lambda number: action(clients[number % 2], number), range(count)))
@@ -36,7 +36,7 @@ class Management(Table):
         )
 
         def read():
-            """By the other gateway, as behind a load balancer."""
+            """Reads through the other gateway, as behind a load balancer."""
             rotation = second.GetKeyRotationStatus(KeyId=key)
             return [
                 second.describe(key)["Description"],
@@ -116,7 +116,7 @@ class Management(Table):
         self.assertNotIn(key, str(kms.ListKeys()))
         self.assertIn(name, run("hsm object list").stdout)
         later = Gateway(clock="+2h")
-        later.says("upkeep is done")
+        later.await_log("upkeep is done")
         later.kill()
         self.assertNotRegex(str([hsm("object list"), hsm("key list")]), f"{key}|{name}")
         hsm(f"key set-attribute mislaid --label kms/{kept}")
@@ -126,28 +126,28 @@ class Management(Table):
 class TwoGateways(Table):
     def test_no_tag_is_lost(self):
         key = kms.create()
-        at_once(50, lambda it, number: it.TagResource(KeyId=key, Tags=tags([str(number)])))
+        in_parallel(50, lambda it, number: it.TagResource(KeyId=key, Tags=tags([str(number)])))
         self.assertCountEqual(kms.ListResourceTags(KeyId=key)["Tags"], tags(map(str, range(50))))
         self.row("LimitExceeded", kms.TagResource, KeyId=key, Tags=tags("a"))
 
-    def test_one_gets_an_alias_and_all_agree_where_it_moves(self):
+    def test_alias_races_have_one_winner(self):
         keys, name = [kms.create() for _ in range(8)], f"alias/{unique()}"
         for operation, lost in [("CreateAlias", "AlreadyExists"), ("UpdateAlias", "Throttling")]:
-            asked = [{"AliasName": name, "TargetKeyId": key} for key in keys]
-            said = at_once(8, lambda it, number: outcome(it, operation, **asked[number]))
-            self.assertLessEqual(set(said), {"ok", lost})
-            self.assertTrue(operation == "UpdateAlias" or said.count("ok") == 1, said)
+            requests = [{"AliasName": name, "TargetKeyId": key} for key in keys]
+            outcomes = in_parallel(8, lambda it, number: outcome(it, operation, **requests[number]))
+            self.assertLessEqual(set(outcomes), {"ok", lost})
+            self.assertTrue(operation == "UpdateAlias" or outcomes.count("ok") == 1, outcomes)
             (winner,) = {it.describe(name)["KeyId"] for it in both}
-            self.assertEqual(said[keys.index(winner)], "ok")
+            self.assertEqual(outcomes[keys.index(winner)], "ok")
 
     def test_first_encryptions_of_transit_make_one_key(self):
         transits, name = [Transit(gateway) for gateway in gateways], unique()
         before = len(kms.ListKeys()["Keys"])
-        for ciphertext in at_once(8, lambda it, _: it.seal(name), transits):
+        for ciphertext in in_parallel(8, lambda it, _: it.seal(name), transits):
             self.assertEqual(transits[0].open(name, ciphertext), b"text")
         self.assertEqual(len(kms.ListKeys()["Keys"]), before + 1)
 
-    def test_rotations_disturb_no_use(self):
+    def test_concurrent_rotations_break_no_request(self):
         key = kms.create()
 
         def use(it, number):
@@ -155,7 +155,7 @@ class TwoGateways(Table):
                 it.RotateKeyOnDemand(KeyId=key)
             return both[1 - number % 2].open(it.seal(key))
 
-        self.assertEqual(set(at_once(60, use)), {b"text"})
+        self.assertEqual(set(in_parallel(60, use)), {b"text"})
 
     def test_a_scheduled_rotation_is_made_once(self):
         due, disabled, early = keys = [kms.create() for _ in range(3)]
@@ -164,8 +164,8 @@ class TwoGateways(Table):
         blob = kms.seal(due)
         kms.DisableKey(KeyId=disabled)
         for clock, count in [("+91d", 1), ("+92d", 1), ("+182d", 2)]:
-            for later in at_once(2, lambda *_: Gateway(clock=clock)):
-                later.says("upkeep is done")
+            for later in in_parallel(2, lambda *_: Gateway(clock=clock)):
+                later.await_log("upkeep is done")
                 later.kill()
                 self.assertNotIn("failed to rotate", later.log())
             made = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]

@@ -24,7 +24,7 @@ class Rotated(Reader):
         first, second = Gateway(), Gateway()
         kms, xks, transit = clients = Kms(first), Xks(first), Transit(first)
         key, label, name, rows = kms.create(), external_key(), transit.create(), []
-        # The second gateway gets to know the first versions, and is told of no others.
+        # The second gateway caches the first versions, and is not notified of later ones.
         Kms(second).seal(key)
         Xks(second).seal(label)
         Transit(second).seal(name)

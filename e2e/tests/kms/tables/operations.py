@@ -6,7 +6,7 @@ from programs import Gateway, hsm, unique
 gateway = Gateway()
 kms = Kms(gateway)
 
-# What an enabled key answers, a disabled one, and one that is pending deletion.
+# Expected outcomes for a key that is enabled, disabled and pending deletion.
 USE = ["ok", "Disabled", "KMSInvalidState"]
 CHANGE = ["ok", "ok", "KMSInvalidState"]
 ALWAYS = ["ok", "ok", "ok"]
@@ -90,7 +90,7 @@ class Operations(Table):
                     (state, state == "Enabled", state == "PendingDeletion"),
                 )
 
-    def test_a_state_that_the_gateway_was_not_told_of(self):
+    def test_a_state_changed_outside_the_gateway(self):
         for dry in [False, True]:
             key = kms.create()
             blob = kms.seal(key)
@@ -103,9 +103,9 @@ class Operations(Table):
         (key, *_), rows = requests()
         rows = {action: parameters for _, action, parameters in rows}
         rows |= {action: {"KeyId": key} for action in [*STATES.values(), "CancelKeyDeletion"]}
-        stranger = Kms(gateway, keys="own,alias/other*")
+        outsider = Kms(gateway, keys="own,alias/other*")
         for action, parameters in rows.items():
-            self.row("AccessDenied", stranger, operation(action), **parameters)
+            self.row("AccessDenied", outsider, operation(action), **parameters)
         rows |= {"CreateKey": {}, "ListKeys": {}, "ListAliases": {}}
         rows |= {"GenerateRandom": {"NumberOfBytes": 1}}
         for action, parameters in rows.items():

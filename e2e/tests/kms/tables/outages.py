@@ -21,7 +21,7 @@ class Outages(Table):
         gateway = Gateway()
         kms, xks, transit = Kms(gateway), Xks(gateway), Transit(gateway)
         key, name = kms.create(), transit.create()
-        trips = [
+        round_trips = [
             lambda text: kms.open(kms.seal(key, text)),
             lambda text: xks.open(label, xks.seal(label, text)),
             lambda text: transit.open(name, transit.seal(name, text)),
@@ -31,10 +31,10 @@ class Outages(Table):
         def ask(number):
             while not done.is_set():
                 text = os.urandom(32)
-                self.assertEqual(trips[number](text), text)
+                self.assertEqual(round_trips[number](text), text)
                 counts[number] += 1
 
-        def all_go_on():
+        def await_progress():
             goals = [count + 20 for count in counts]
             for number, client in enumerate(clients):
                 until(lambda: client.result() if client.done() else counts[number] > goals[number])
@@ -44,10 +44,10 @@ class Outages(Table):
             try:
                 for replica in range(3):
                     until(lambda: statuses(xks) == ["ACTIVE"] * 3)
-                    all_go_on()
+                    await_progress()
                     with frozen(replica):
                         os.kill(engine((replica + 1) % 3), signal.SIGKILL)
-                        all_go_on()
+                        await_progress()
             finally:
                 done.set()
         self.assertEqual([client.result() for client in clients], [None] * 3)
@@ -81,7 +81,7 @@ class Outages(Table):
         self.row("500 Internal", xks.seal, label)
         self.row("KMSInternal", kms.ListKeys)
         self.row("VaultDown", Transit(gateway).list_keys)
-        gateway.says("can't be used.*later")
+        gateway.await_log("can't be used.*later")
         Path("later").symlink_to("run")
         until(lambda: send(health)[0] == 200)
         self.row("ok", xks.seal, label)

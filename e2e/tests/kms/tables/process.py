@@ -7,11 +7,11 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from apis import Kms, Table, Transit, Xks, connect, outcome, send
-from programs import ENGINES, PATIENCE, Gateway, run, until
+from programs import ENGINES, TIMEOUT, Gateway, run, until
 
 
 class Process(Table):
-    def ends(self, command, content, code, words):
+    def exits(self, command, content, code, words):
         with self.subTest(content=content):
             Path("own.toml").write_bytes(content.encode() if isinstance(content, str) else content)
             done = run(f"hsm-kms {command} --config own.toml")
@@ -21,7 +21,7 @@ class Process(Table):
     def test_check_reads_files_as_editors_save_them(self):
         for encoding in ["utf-8", "utf-16-le", "utf-16-be"]:
             content = f"\ufeff# Schlüssel\n{ENGINES}".replace("\n", "\r\n").encode(encoding)
-            self.ends("check", content, 0, "ok: the engines encrypt and decrypt for kmsuser")
+            self.exits("check", content, 0, "ok: the engines encrypt and decrypt for kmsuser")
 
     def test_check_names_what_is_wrong(self):
         for content, code, words in [
@@ -31,14 +31,14 @@ class Process(Table):
             (ENGINES + "user = 'nobody'", 69, "--peer-uid"),
             ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 0, "absent does not exist"),
         ]:
-            self.ends("check", content, code, words)
+            self.exits("check", content, code, words)
         self.assertEqual(run("hsm-kms check --config absent").returncode, 64)
 
     def test_a_socket_is_taken_over_only_from_a_dead_gateway(self):
         first = Gateway(listen=["unix:kms.sock"])
         self.assertEqual(Path("kms.sock").stat().st_mode & 0o777, 0o660)
         for taken in ["kms.sock", "alice"]:
-            self.ends("run", f"listen = ['unix:{taken}']\n{ENGINES}", 71, taken)
+            self.exits("run", f"listen = ['unix:{taken}']\n{ENGINES}", 71, taken)
         first.kill()
         Gateway(listen=["unix:kms.sock"])
         with socket.socket(socket.AF_UNIX) as client:
@@ -50,12 +50,12 @@ class Process(Table):
         gateway = Gateway(region="eu-lab-1", account="012345678901", log_format="json")
         made = Kms(gateway).CreateKey()
         self.assertIn("arn:aws:kms:eu-lab-1:012345678901:key/", made["KeyMetadata"]["Arn"])
-        line = json.loads(gateway.says(".*TrentService.CreateKey.*")[0])
+        line = json.loads(gateway.await_log(".*TrentService.CreateKey.*")[0])
         self.assertEqual(line["id"], made["ResponseMetadata"]["RequestId"])
 
     def test_metrics(self):
         gateway = Gateway(metrics_listen="127.0.0.1:0")
-        url, kms = gateway.says(r"metrics on (\S+)")[1], Kms(gateway, keys="own")
+        url, kms = gateway.await_log(r"metrics on (\S+)")[1], Kms(gateway, keys="own")
         kms.seal(kms.create())
         outcome(kms.DeleteAlias, AliasName="alias/other")
         outcome(Xks(gateway, kms.key), "health")
@@ -91,5 +91,5 @@ class Process(Table):
             until(is_closed)
             client.send(body)
             self.assertEqual(client.getresponse().status, 200)
-        self.assertEqual(gateway.process.wait(PATIENCE), 0)
+        self.assertEqual(gateway.process.wait(TIMEOUT), 0)
         self.assertIn("is_drained=true", gateway.log())

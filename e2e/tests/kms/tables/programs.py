@@ -13,17 +13,17 @@ from pathlib import Path
 
 BINARIES = Path(os.environ["HSM_E2E_BIN_DIR"])
 
-# Time limit for something that takes a moment on an idle machine.
-PATIENCE = 90
+# Generous time limit for anything that is quick on an idle machine.
+TIMEOUT = 90
 
 ENGINES = "[hsm]\nengines = ['run']\npassword-file = 'kmsuser'\n"
 
 
 def until(probe):
-    """Calls `probe` until it returns something."""
-    end = time.monotonic() + PATIENCE
+    """Calls `probe` until it returns a true value."""
+    end = time.monotonic() + TIMEOUT
     while not (found := probe()):
-        assert time.monotonic() < end, "waited in vain"
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.05)
     return found
 
@@ -106,7 +106,7 @@ class Gateway:
         self.file.write_text("".join(lines) + engines)
         environment = {}
         if clock:
-            # faketime itself would pass no signals on.
+            # Preload the library directly, because the faketime wrapper does not forward signals.
             ask = ["faketime", "-m", "-f", clock, "printenv", "LD_PRELOAD"]
             environment["LD_PRELOAD"] = subprocess.check_output(ask, text=True).strip()
             environment |= {"FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
@@ -114,12 +114,12 @@ class Gateway:
             command = [BINARIES / "hsm-kms", "run", "--config", self.file]
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
         atexit.register(self.kill)
-        self.url = self.says(r'listening on ([^\s"]+)[\s"]')[1]
+        self.url = self.await_log(r'listening on ([^\s"]+)[\s"]')[1]
 
     def log(self):
         return self.file.with_suffix(".log").read_text()
 
-    def says(self, pattern):
+    def await_log(self, pattern):
         """Waits for a line of its log."""
         until(lambda: re.search(pattern, self.log()) or self.process.poll() is not None)
         found = re.search(pattern, self.log())

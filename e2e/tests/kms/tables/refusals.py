@@ -74,10 +74,10 @@ class Refusals(Table):
         blob = blob["CiphertextBlob"]
         self.row("InvalidCiphertext", kms.open, blob[:1] + uuid.UUID(other).bytes + blob[17:])
 
-    def test_each_flipped_bit_and_each_cut(self):
+    def test_each_flipped_bit_and_truncation(self):
         blob = kms.seal(key, b"x")
         for bit in range(8 * len(blob)):
-            # AWS answers so for a key that does not exist.
+            # Bytes 1 to 16 are the key id. AWS reports AccessDenied for an unknown key.
             expected = "AccessDenied" if 1 <= bit // 8 <= 16 else "InvalidCiphertext"
             self.row(expected, kms.open, flipped(blob, bit))
         for length in range(1, len(blob)):

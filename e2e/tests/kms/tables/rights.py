@@ -50,10 +50,10 @@ class Rights(Table):
 
 
 class Policies(Table):
-    def test_they_allow_more_or_less(self):
+    def test_a_policy_grants_and_restricts_access(self):
         strong, weak = Kms(gateway), Kms(gateway, actions="ListKeys", keys="own")
         key, root = admin.create(), allow(f"{IAM}root")
-        for statements, of_strong, of_weak in [
+        for statements, for_strong, for_weak in [
             ([], DENIED, DENIED),
             ([root], "ok", DENIED),
             ([allow(weak.arn, "kms:Encrypt", Resource=f"{ARN}key/{key}")], DENIED, "ok"),
@@ -61,8 +61,8 @@ class Policies(Table):
             ([allow("*"), allow(strong.arn, "kms:En*", Effect="Deny")], DENIED, "ok"),
         ]:
             admin.PutKeyPolicy(KeyId=key, Policy=policy(*statements))
-            self.row(of_strong, strong.seal, key)
-            self.row(of_weak, weak.seal, key)
+            self.row(for_strong, strong.seal, key)
+            self.row(for_weak, weak.seal, key)
 
     def test_a_condition_holds_in_all_apis(self):
         app, transit = Kms(gateway, name="tenant-a"), Transit(gateway, name="tenant-a")
@@ -83,7 +83,7 @@ class Policies(Table):
             self.row("InvalidRequest", transit.open, name, text, associated_data=b64(aad))
         self.row("InvalidCiphertext", admin.open, blob[:33] + raw(transit.seal(name)[9:]))
 
-    def test_what_would_not_be_enforced_is_refused(self):
+    def test_unenforceable_policies_are_refused(self):
         key = admin.create()
         for expected, text in [
             (MALFORMED, "{"),
@@ -124,7 +124,7 @@ class Policies(Table):
 
         self.assertIn("OverlyPermissiveCondition", defect())
         self.assertIn(f"The policy of kms/{key} is invalid", run("hsm kms key list").stderr)
-        Gateway().says(f"invalid key policy.*{key}.*OverlyPermissiveCondition")
+        Gateway().await_log(f"invalid key policy.*{key}.*OverlyPermissiveCondition")
         admin.PutKeyPolicy(KeyId=key, Policy=policy())
         until(lambda: defect() is None)
 
@@ -158,7 +158,7 @@ class Commands(Table):
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(words, done.stderr)
 
-    def test_the_life_of_a_principal(self):
+    def test_principal_lifecycle(self):
         hsm("kms principal set life --actions Encrypt --keys *")
         made, key = hsm("kms access-key create --name life"), admin.create()
         app = Kms(gateway, made)
@@ -182,13 +182,13 @@ class Commands(Table):
         hsm("kms principal delete life")
         self.refused("kms principal delete life", "no such principal")
 
-    def test_what_clients_are_given(self):
+    def test_credential_output_formats(self):
         create = "kms access-key create --name given --actions * --keys *"
         line = "^export AWS_ACCESS_KEY_ID=[A-Z2-7]{20} AWS_SECRET_ACCESS_KEY=[0-9a-f]{64}\n+$"
         self.assertRegex(run(f"hsm {create}").stdout, line)
         self.assertRegex(run(f"hsm {create} --for transit").stdout, r"^export VAULT_TOKEN=\S+\n+$")
-        said = hsm(f"{create} --for xks --prefix /p --out store.json")
-        self.assertNotIn("secret", said)
+        output = hsm(f"{create} --for xks --prefix /p --out store.json")
+        self.assertNotIn("secret", output)
         self.refused(f"{create} --out store.json", "store.json")
         self.assertEqual(Path("store.json").stat().st_mode & 0o777, 0o600)
         file = json.loads(Path("store.json").read_text())

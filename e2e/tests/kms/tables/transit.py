@@ -109,7 +109,7 @@ class Encryption(Table):
         with self.assertRaisesRegex(Exception, "too many JSON values"):
             transit(f"encrypt/{name}", batch_input=[{"a": 0}] * 200_000)
 
-    def test_a_version_that_decrypts_no_more_spoils_no_batch(self):
+    def test_a_version_without_decrypt_fails_only_its_batch_item(self):
         name = transit.create()
         old, first = transit.seal(name), hsm(f"key info kms/{key_id(name)}")["id"]
         transit.rotate_key(name)
@@ -164,7 +164,7 @@ class Signatures(Table):
         public.verify(utils.encode_dss_signature(r, s), b"text", ec.ECDSA(hashes.SHA256()))
         self.assertTrue(is_valid(name, signature=made, marshaling_algorithm="jws"))
 
-    def test_proofs_of_both_apis_outlast_a_rotation(self):
+    def test_signatures_of_both_apis_verify_after_a_rotation(self):
         name = transit.create("ecdsa-p256")
         how = {"KeyId": f"alias/{name}", "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
         of_kms, made = kms.Sign(**how)["Signature"], transit.sign_data(name, TEXT)["signature"]
@@ -238,7 +238,7 @@ class Keys(Table):
             self.row("ok", transit.read_key, name)
             self.row(of_rules, configure, pair, deletion_allowed=True)
 
-    def test_what_is_not_offered(self):
+    def test_unsupported_features(self):
         name = transit.create()
         for flag in ["derived", "exportable", "allow_plaintext_backup", "convergent_encryption"]:
             self.assertRaisesRegex(Exception, f"{flag} is not", transit, "keys/k", **{flag: True})
@@ -288,11 +288,11 @@ class Access(Table):
             "PutKeyPolicy": lambda it: it(config, deletion_allowed=True),
             "ScheduleKeyDeletion,DeleteAlias": lambda it: it.delete_key(name),
         }
-        every, stranger = set(",".join(rows).split(",")), Transit(gateway, keys="own,alias/other")
+        every, outsider = set(",".join(rows).split(",")), Transit(gateway, keys="own,alias/other")
         without = {it: Transit(gateway, actions=",".join(every - {it})) for it in every}
         for actions, call in rows.items():
             with self.subTest(actions=actions):
-                self.row("ok" if actions == "ListAliases" else "Forbidden", call, stranger)
+                self.row("ok" if actions == "ListAliases" else "Forbidden", call, outsider)
                 for action in actions.split(","):
                     self.row("Forbidden", call, without[action])
                 self.row("ok", call, Transit(gateway, actions=actions))

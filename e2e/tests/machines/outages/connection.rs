@@ -1,5 +1,5 @@
-//! A connection that sends each request once. The real client repeats requests, and a history must
-//! know of each that an engine may have carried out.
+//! A connection without retries. The real client retries requests, but a history has to record
+//! every attempt that an engine may have executed.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -23,9 +23,10 @@ impl Connection {
         Some(connection)
     }
 
-    /// The engine's answer; `None` if the connection is lost.
+    /// Sends a request and returns the reply, or `None` if the connection is lost.
     pub(super) fn ask<T: Operation>(&mut self, request: &T) -> Option<Result<T::Reply, Refusal>> {
-        let (mut bytes, mut buffer) = (Vec::new(), [0; 4096]);
+        let mut bytes = Vec::new();
+        let mut buffer = [0; 4096];
         frame::append(&mut bytes, 1, |body| encode_request(request, body)).unwrap();
         self.0.write_all(&bytes).ok()?;
         bytes.clear();

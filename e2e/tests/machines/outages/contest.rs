@@ -1,4 +1,4 @@
-//! A client of each engine makes, deletes and looks up keys with the same label as all the others.
+//! One client per engine concurrently creates, deletes and looks up keys with a shared label.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,10 +20,10 @@ use super::connection::Connection;
 use super::label::{self, Step};
 use crate::fixture;
 
-/// All clients ask at multiples of this time, so that their requests meet. In microseconds.
-const BEAT: u64 = 400_000;
-/// Each label is used for so long, which bounds the checker's work however long the test runs.
-const EPOCH: u64 = 6 * BEAT;
+/// All clients send at multiples of this interval, so that their requests race. In microseconds.
+const TICK_MICROS: u64 = 400_000;
+/// How long each label is used. This bounds the checker's work however long the test runs.
+const EPOCH_MICROS: u64 = 6 * TICK_MICROS;
 
 pub(super) struct Contest {
     began: Instant,
@@ -34,11 +34,11 @@ pub(super) struct Contest {
     changes: BTreeMap<u8, AtomicUsize>,
 }
 
-/// What a request has shown.
+/// The result of a request.
 enum Outcome {
     Answered(Step),
-    /// The step may be made at any later time, or never. `None` if surely nothing changes.
-    Open(Option<Step>),
+    /// The step may take effect at any later time, or never. `None` if it certainly has no effect.
+    Indeterminate(Option<Step>),
 }
 
 impl Contest {
@@ -52,20 +52,23 @@ impl Contest {
         Self { began: Instant::now(), identity, histories: Mutex::default(), changes }
     }
 
-    /// Is the client of one engine until it is told to stop.
+    /// Runs the client of one engine until `stop` is set.
     pub(super) fn contend(&self, machine: &Machine, index: usize, stop: &AtomicBool) {
-        let (mut chance, mut connection, mut last_change) = (Rng::new(), None, 0);
+        let mut chance = Rng::new();
+        let mut connection = None;
+        let mut last_change = 0;
         while !stop.load(Ordering::Relaxed) {
-            // The spread lets the slower machines win sometimes.
-            let pause = BEAT - self.now() % BEAT + chance.below(20_000);
+            // The jitter lets the slower machines win sometimes.
+            let pause = TICK_MICROS - self.now() % TICK_MICROS + chance.below(20_000);
             std::thread::sleep(Duration::from_micros(pause));
             let Some(engine) = &mut connection else {
                 let token = self.identity.token().unwrap();
                 connection = Connection::open(&machine.sockets()[index], token);
                 continue;
             };
-            let epoch = self.now() / EPOCH;
-            let (known, began) = (self.newest_key(epoch), self.now());
+            let epoch = self.now() / EPOCH_MICROS;
+            let known = self.newest_key(epoch);
+            let began = self.now();
             let outcome = match (chance.below(5), known) {
                 (0, _) => find(engine, epoch),
                 (1 | 2, Some(key)) => delete(engine, key),
@@ -84,7 +87,7 @@ impl Contest {
                     }
                     Event { began, ended, operation }
                 }
-                Outcome::Open(step) => {
+                Outcome::Indeterminate(step) => {
                     connection = None;
                     let Some(operation) = step else { continue };
                     Event { began, ended: None, operation }
@@ -116,7 +119,7 @@ impl Contest {
             let operation =
                 wait::until("an answer", DEFAULT_TIMEOUT, || match find(&mut engine, epoch) {
                     Outcome::Answered(step) => Some(step),
-                    Outcome::Open(_) => None,
+                    Outcome::Indeterminate(_) => None,
                 });
             history.push(Event { began, ended: Some(self.now()), operation });
             let verdict = label::check(history);
@@ -138,7 +141,7 @@ impl Contest {
         assert_eq!(wrong, 0);
     }
 
-    /// The last key with the epoch's label that any client has heard of.
+    /// Returns the newest key with the epoch's label that any client has seen.
     fn newest_key(&self, epoch: u64) -> Option<KeyId> {
         let histories = self.histories.lock().unwrap();
         histories.get(&epoch)?.iter().rev().find_map(|event| match event.operation {
@@ -154,14 +157,16 @@ impl Contest {
 
 fn make(engine: &mut Connection, epoch: u64, chance: &mut Rng) -> Outcome {
     let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
-    let (idempotency_key, algorithm) = (random_idempotency_key(chance), KeyAlgorithm::Ed25519);
+    let idempotency_key = random_idempotency_key(chance);
+    let algorithm = KeyAlgorithm::Ed25519;
     let answer = engine.ask(&GenerateKey { idempotency_key, algorithm, template });
     let no = (RefusalCode::AlreadyExists, Step::Taken);
     outcome(answer, |key| Step::Made(Some(key.id)), no, Some(Step::Made(None)))
 }
 
 fn delete(engine: &mut Connection, key: KeyId) -> Outcome {
-    let (yes, no) = (Step::Deleted(key), (RefusalCode::NotFound, Step::Gone(key)));
+    let yes = Step::Deleted(key);
+    let no = (RefusalCode::NotFound, Step::Gone(key));
     outcome(engine.ask(&DeleteKey { key }), |_| yes, no, Some(yes))
 }
 
@@ -175,24 +180,25 @@ fn find(engine: &mut Connection, epoch: u64) -> Outcome {
     )
 }
 
-/// What an answer means. A refusal that no outage explains fails the test.
+/// Classifies a reply. A refusal that no outage explains fails the test.
 #[track_caller]
 fn outcome<T>(
     answer: Option<Result<T, Refusal>>,
     yes: impl FnOnce(T) -> Step,
     no: (RefusalCode, Step),
-    perhaps: Option<Step>,
+    possible_step: Option<Step>,
 ) -> Outcome {
     match answer {
         Some(Ok(reply)) => Outcome::Answered(yes(reply)),
         Some(Err(refusal)) => match refusal.code {
             code if code == no.0 => Outcome::Answered(no.1),
-            RefusalCode::StoreUnavailable => Outcome::Open(perhaps),
-            // The others promise that nothing was done, and the history holds the engine to that.
-            code if is_outage(code) => Outcome::Open(None),
+            RefusalCode::StoreUnavailable => Outcome::Indeterminate(possible_step),
+            // The other refusals guarantee that nothing changed, and the history check verifies
+            // that.
+            code if is_outage(code) => Outcome::Indeterminate(None),
             _ => panic!("{refusal}"),
         },
-        None => Outcome::Open(perhaps),
+        None => Outcome::Indeterminate(possible_step),
     }
 }
 

@@ -10,11 +10,11 @@ use serde_json::Value;
 /// Short runs, so that failures are shown beside the outage that caused them.
 const RUN: &str = "--rate 10 --duration 10s --timeout 30s --ca ../ca.crt --json -";
 
-/// How often a client tries each of several proxies. It leaves one after a second of silence, which
-/// a healthy proxy on a busy machine may exceed. A proxy's alert is a failure at once.
-const TRIES: usize = 8;
+/// Attempts per proxy when there are several. A client moves on after a second without a response,
+/// which a healthy proxy on a busy machine may exceed. A TLS alert fails immediately.
+const MAX_ATTEMPTS: usize = 8;
 
-/// What became of the handshakes.
+/// Handshake statistics.
 #[derive(Default)]
 pub(super) struct Tally {
     made: u64,
@@ -24,7 +24,7 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    pub(super) fn is_flawless(&self) -> bool {
+    pub(super) fn all_succeeded(&self) -> bool {
         self.made > 0 && self.failed == 0
     }
 }
@@ -40,20 +40,20 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Makes handshakes from the visitor's host with these proxies in turn, until it is told to stop.
+/// Makes handshakes from the client host with these proxies in turn, until `stop` is set.
 pub(super) fn make(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBool) -> Tally {
-    let tries = if proxies.len() > 1 { TRIES } else { 1 };
+    let tries = if proxies.len() > 1 { MAX_ATTEMPTS } else { 1 };
     let addresses: Vec<_> =
         proxies.repeat(tries).iter().map(|proxy| format!("{}:443", proxy.address())).collect();
     let addresses = addresses.join(" --fallback ");
     let line = format!("handshakes {RUN} --server-name {SITE} --connect {addresses}");
     let mut tally = Tally::default();
     while !stop.load(Ordering::Relaxed) {
-        let ended = run(&mut cluster.client_host().command("hsm-loadtest", &line));
-        let report: Value = serde_json::from_str(&ended.stdout).expect(&ended.stderr);
+        let output = run(&mut cluster.client_host().command("hsm-loadtest", &line));
+        let report: Value = serde_json::from_str(&output.stdout).expect(&output.stderr);
         let count = |name: &str| report[name].as_u64().unwrap();
         if count("failed") > 0 {
-            println!("FAILED handshakes: {}", ended.stderr);
+            println!("FAILED handshakes: {}", output.stderr);
         }
         tally.made += count("handshakes");
         tally.failed += count("failed");

@@ -1,4 +1,4 @@
-//! What a single engine would answer about a label, which one key at most can have.
+//! A sequential model of one label, which at most one key can have.
 
 use hsm_history::{Event, Model, Verdict};
 use keycore_wire::KeyId;
@@ -18,7 +18,7 @@ pub(super) enum Step {
     Found(Option<KeyId>),
 }
 
-/// Whether the history of one label has an order.
+/// Checks whether the history of one label is linearizable.
 pub(super) fn check(history: &[Event<Step>]) -> Verdict {
     hsm_history::check(&Label { history }, Holder::Nobody, history, 5_000_000)
 }
@@ -41,8 +41,10 @@ impl Model for Label<'_> {
 
     fn apply(&self, &holder: &Holder, &step: &Step) -> Option<Holder> {
         let is_free = holder == Holder::Nobody;
-        let was_told = |key| self.history.iter().any(|it| it.operation == Step::Made(Some(key)));
-        let holds = |key| holder == Holder::Key(key) || holder == Holder::Unknown && !was_told(key);
+        let was_acknowledged =
+            |key| self.history.iter().any(|it| it.operation == Step::Made(Some(key)));
+        let holds =
+            |key| holder == Holder::Key(key) || holder == Holder::Unknown && !was_acknowledged(key);
         match step {
             Step::Made(key) => is_free.then_some(key.map_or(Holder::Unknown, Holder::Key)),
             Step::Taken => (!is_free).then_some(holder),
@@ -55,10 +57,11 @@ impl Model for Label<'_> {
 }
 
 #[test]
-fn what_no_single_engine_answers_is_found() {
+fn non_linearizable_histories_are_detected() {
     use Step::{Deleted, Found, Gone, Made, Taken};
 
-    let (one, other) = (KeyId([1; 16]), KeyId([2; 16]));
+    let one = KeyId([1; 16]);
+    let other = KeyId([2; 16]);
     let after_making_one = |steps: &[Step]| {
         let event = |(&operation, began)| Event {
             began,

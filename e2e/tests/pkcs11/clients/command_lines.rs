@@ -8,24 +8,24 @@ use super::PAGES;
 
 const TOOL: &str = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label apps";
 
-/// How openssl reaches the key `signer`.
-struct Way {
+/// How openssl accesses the key `signer`.
+struct KeyAccess {
     openssl: &'static str,
-    /// What follows an option such as `-key`.
+    /// The value of options such as `-key`.
     key: &'static str,
     form: &'static str,
-    /// In the machine's own network.
+    /// A port in the machine's network namespace.
     port: u16,
 }
 
-const PROVIDER: Way = Way {
+const PROVIDER: KeyAccess = KeyAccess {
     openssl: "env OPENSSL_CONF=/etc/ssl/hsm.cnf openssl",
     key: "signer.key",
     form: "PEM",
     port: 4433,
 };
 
-const ENGINE: Way = Way {
+const ENGINE: KeyAccess = KeyAccess {
     openssl: "env OPENSSL_CONF=/etc/ssl/hsm-engine.cnf openssl",
     key: "'pkcs11:token=apps;object=signer' -engine pkcs11",
     form: "engine",
@@ -39,7 +39,7 @@ fn command_lines_sign_and_certify() {
         ["pkcs11-tool", "openssl", "p11tool", "engines-3/pkcs11.so", "ossl-modules/pkcs11.so"];
     tool::require_all(programs);
     let machine = Machine::with_library();
-    // Two threads initialize the library and ask for its tokens meanwhile.
+    // Two threads concurrently initialize the library and list its tokens.
     let threads = "--use-locking --test-threads IN:GI:SL:T0 --test-threads IL:GI:SL:T0:T0";
     let tests = machine.run(&format!("{TOOL} --test {threads}")).success();
     assert!(tests.contains("No errors"), "{tests}");
@@ -54,9 +54,9 @@ fn command_lines_sign_and_certify() {
     machine.run(verify).success();
     machine.follow(&PAGES, "### OpenSSL's engine", &[]);
     machine.run(verify).success();
-    for way in [PROVIDER, ENGINE] {
-        sign_with_openssl(&machine, &way);
-        serve_with_openssl(&machine, &way);
+    for access in [PROVIDER, ENGINE] {
+        sign_with_openssl(&machine, &access);
+        serve_with_openssl(&machine, &access);
     }
 
     machine.follow(&PAGES, "## GnuTLS", &[]);
@@ -68,8 +68,8 @@ fn command_lines_sign_and_certify() {
     }
 }
 
-/// req, x509 and cms. An openssl without the library verifies each result.
-fn sign_with_openssl(machine: &Machine, Way { openssl, key, form, .. }: &Way) {
+/// Signs with `req`, `x509` and `cms`. An openssl without the library verifies each result.
+fn sign_with_openssl(machine: &Machine, KeyAccess { openssl, key, form, .. }: &KeyAccess) {
     for (sign, verify) in [
         (
             format!("req -new -subj /CN=own -key {key} -keyform {form} -out own.csr"),
@@ -88,8 +88,8 @@ fn sign_with_openssl(machine: &Machine, Way { openssl, key, form, .. }: &Way) {
     }
 }
 
-/// s_server, which ends after one connection.
-fn serve_with_openssl(machine: &Machine, Way { openssl, key, form, port }: &Way) {
+/// Serves one connection with `s_server`.
+fn serve_with_openssl(machine: &Machine, KeyAccess { openssl, key, form, port }: &KeyAccess) {
     let serve = format!(
         "trap '' HUP; setsid --fork {openssl} s_server -accept {port} -naccept 1 -www -cert \
          signer.pem -key {key} -keyform {form} </dev/null >server.log 2>&1"

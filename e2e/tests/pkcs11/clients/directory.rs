@@ -1,10 +1,10 @@
-//! 389 Directory Server, whose encrypted attributes open with a key of the engines.
+//! 389 Directory Server, with attribute encryption under a key in the engines.
 
 use hsm_e2e::{Machine, tool};
 
 use super::{PAGES, certify, make_ca};
 
-/// An instance as its package makes one.
+/// Creates an instance in the way that Debian's package does.
 const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service /lib/systemd/system/dirsrv.target \
                         /etc/systemd/system/ && install -d -o dirsrv /var/lib/dirsrv \
                         /var/log/dirsrv /run/dirsrv && systemctl daemon-reload && printf \
@@ -34,7 +34,7 @@ fn attributes_are_encrypted_and_read_again_after_a_restart() {
                 dc=example,dc=org cn=Ann telephoneNumber";
     let entry = machine.run(read).success();
     assert!(entry.contains("telephoneNumber: 555 0123456"), "{entry}\n{}", machine.log());
-    // The answer is no HTTP, but the connection is TLS with the engine's key.
+    // The server does not speak HTTP, but the TLS handshake uses the engine's key.
     let tls = machine.run(
         "curl --silent --verbose --max-time 30 --cacert ca.pem --resolve \
          ldap.example.org:636:127.0.0.1 https://ldap.example.org:636/",

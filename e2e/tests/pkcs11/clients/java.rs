@@ -26,7 +26,7 @@ fn keytool_makes_keys_in_the_engine_and_jarsigner_signs_with_them() {
     let listed = machine.run(&format!("{KEYTOOL} -list -v -alias release")).success();
     assert!(listed.contains("Issuer: CN=CA"), "{listed}");
 
-    // Without attributes in java.cfg, keytool makes a key of the session, and copies it.
+    // Without attributes in java.cfg, keytool generates a session key and copies it to the token.
     machine.run("sed -i /attributes/d /etc/hsm/java.cfg").success();
     let generate = "-genkeypair -providername SunPKCS11-hsm -keyalg RSA -keysize 2048";
     machine.run(&format!("{KEYTOOL} {generate} -alias copied -dname CN=copied")).success();

@@ -1,5 +1,5 @@
-//! The calls by which Oracle Database encrypts the keys of its tables. This is not Oracle itself,
-//! which can't be installed here.
+//! Replays the PKCS#11 calls of Oracle Database's table encryption. Oracle itself can't be
+//! installed here.
 
 use cryptoki::mechanism::Mechanism;
 use cryptoki::object::{Attribute, ObjectClass, ObjectHandle};
@@ -7,7 +7,7 @@ use cryptoki::session::{Session, UserType};
 use cryptoki::types::AuthPin;
 use hsm_e2e::Token;
 
-/// As Oracle names its master keys.
+/// A label in the format of Oracle's master keys.
 const LABEL: &[u8] = b"ORACLE.TDE.HSM.MK.0699468E1DC88E4F27BF426176B94D4907";
 
 const IV: [u8; 16] = [0; 16];
@@ -23,13 +23,14 @@ fn master_key(session: &Session) -> ObjectHandle {
 fn a_table_key_is_encrypted_and_read_again_after_the_engines_were_restarted() {
     let token = Token::start();
     let library = token.open();
-    let (encrypts, decrypts) = (library.session(), {
+    let encrypts = library.session();
+    let decrypts = {
         let session = library.open_ro_session(library.slot()).unwrap();
-        // The login is that of the token, so the second one changes nothing.
+        // Login state belongs to the token, so a second login is refused.
         let again = session.login(UserType::User, Some(&AuthPin::new(Token::PIN.into())));
         assert!(again.is_err());
         session
-    });
+    };
     encrypts
         .generate_key(
             &Mechanism::AesKeyGen,
@@ -53,7 +54,7 @@ fn a_table_key_is_encrypted_and_read_again_after_the_engines_were_restarted() {
             decrypts.decrypt(&mechanism, master_key(&decrypts), &encrypted).unwrap(),
             table_key
         );
-        // Neither session is opened anew.
+        // The sessions stay open across the restarts.
         token.restart(0);
         token.restart(1);
         assert_eq!(

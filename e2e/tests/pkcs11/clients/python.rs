@@ -6,7 +6,7 @@ use super::PAGES;
 
 #[test]
 #[ignore = "needs pypi"]
-fn the_script_of_the_page_signs_and_encrypts() {
+fn the_documented_script_signs_and_encrypts() {
     let python = tool::from_environment("pypi", "python3");
     let (_, section) = PAGES[0].split_once("## Python").unwrap();
     let script = section.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
@@ -18,6 +18,6 @@ fn the_script_of_the_page_signs_and_encrypts() {
     let password = token.site().path("web");
     token.write_settings("", &format!("login = \"file\"\npassword-file = {password:?}"));
     run(&mut token.command(&python, &["-c", &script])).success();
-    // It finds what is there already.
+    // The second run finds the existing keys.
     run(&mut token.command(&python, &["-c", &script])).success();
 }

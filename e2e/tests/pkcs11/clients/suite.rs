@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use hsm_e2e::{SiteOptions, Token, TokenOptions, run, tool};
 
-/// Tests that fail, each with the reason why that is right.
+/// Expected failures, each with its justification.
 const BASELINE: &str = include_str!("baseline.txt");
 
 /// Files with tests that the suite marks as `smoke`. Reading all files takes longer than the tests.
@@ -23,7 +23,7 @@ const SMOKE: [&str; 9] = [
 
 /// Parts of the names of files that the baseline does not cover: load tests, random input, and test
 /// vectors that the suite would download.
-const LEFT_OUT: [&str; 15] = [
+const EXCLUDED: [&str; 15] = [
     "fuzz",
     "stress",
     "benchmark",
@@ -50,18 +50,19 @@ fn check(python: &Path, files: &[&str], options: &[&str]) -> (usize, BTreeSet<St
     let token = Token::with(TokenOptions { site, ..TokenOptions::default() });
     let mut command = token.command(&python.with_file_name("pkcs11-check"), &["test", "--module"]);
     command.arg(Token::library()).args(["--isolation", "none"]).args(options).args(files);
-    let said = run(command.env("P11TEST_PIN", Token::PIN)).stdout;
-    println!("{said}");
-    let failed = said.lines().filter_map(|line| {
+    let output = run(command.env("P11TEST_PIN", Token::PIN)).stdout;
+    println!("{output}");
+    let failed = output.lines().filter_map(|line| {
         let name = line.strip_prefix("FAILED ").or(line.strip_prefix("ERROR "))?;
         let name = name.split_once("testcases/").map_or(name, |(_, name)| name);
         Some(name.split(" - ").next().unwrap_or(name).to_owned())
     });
-    let passed = said.split(" passed").next().and_then(|before| before.rsplit([' ', '\n']).next());
+    let passed =
+        output.split(" passed").next().and_then(|before| before.rsplit([' ', '\n']).next());
     (passed.and_then(|number| number.parse().ok()).unwrap_or_default(), failed.collect())
 }
 
-/// Where the suite's tests are.
+/// Returns the directory of the suite's tests.
 fn directory(python: &Path) -> PathBuf {
     let script = "import pkcs11_check.testcases as t; print(t.__path__[0])";
     let printed = run(std::process::Command::new(python).args(["-c", script])).success();
@@ -86,7 +87,7 @@ fn the_whole_suite_fails_only_where_that_is_right() {
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let files: Vec<_> = names
         .filter(|name| {
-            name.starts_with("test_") && !LEFT_OUT.iter().any(|part| name.contains(part))
+            name.starts_with("test_") && !EXCLUDED.iter().any(|part| name.contains(part))
         })
         .collect();
     let files: Vec<_> = files.iter().map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! The page's table of programs promises nothing that the tests beside this one don't try.
+//! Checks that every program in the table of docs/pkcs11.md has a tested recipe.
 
 use std::fs;
 

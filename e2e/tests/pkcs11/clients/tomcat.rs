@@ -14,7 +14,7 @@ const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/s
                        && ln -s /var/cache/tomcat10 /var/lib/tomcat10/work \
                        && systemctl daemon-reload";
 
-/// A second port, whose key signs everything.
+/// A second port, whose key is not restricted to TLS handshakes.
 const ORDINARY: &str = "</Connector>
     <Connector port=\"8443\" SSLEnabled=\"true\">
       <SSLHostConfig>
@@ -59,7 +59,7 @@ fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one
         let got = page(port, version);
         assert_eq!(got.stdout, "404", "{port} {version}: {}\n{}", got.stderr, machine.log());
     }
-    // Anything else is refused.
+    // The TLS key signs nothing else.
     let sign = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label tomcat --login \
                 --sign --mechanism ECDSA-SHA256 --input-file docs/README.md --output-file /dev/null \
                 --label";

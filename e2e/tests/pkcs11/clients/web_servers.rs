@@ -11,7 +11,7 @@ const LOAD: &str = "--connect 127.0.0.1:443 --server-name www.example.org --ca c
 
 const HSM: &str = "hsm --user www --password-file /etc/hsm/www.password";
 
-/// Makes a key that signs everything, as OpenSSL's engine needs it, and its certificate.
+/// Generates an unrestricted signing key, which OpenSSL's engine needs, and its certificate.
 fn make_signing_key(machine: &Machine) {
     let make = format!(
         "{HSM} key generate-asymmetric-pair rsa --label site && {HSM} cert csr --key site --dns \
@@ -31,9 +31,9 @@ fn kill_engines(machine: &Machine) {
     }
 }
 
-/// The same, and after the death of a worker. The server's main process stays the same.
+/// Like [`kill_engines`], then also kills a worker. The server's main process must survive.
 ///
-/// The worker dies between two loads: its own connections would end with it, with any token.
+/// The worker is killed between two load runs, because its connections would fail with any token.
 #[track_caller]
 fn disturb(machine: &Machine, service: &str) {
     let main = || machine.run(&format!("systemctl show -P MainPID {service}")).success();
@@ -51,8 +51,8 @@ fn load(machine: &Machine, what: &str) {
     assert_eq!(done.code, Some(0), "{what}: {}\n{}", done.stdout, machine.run(log).stdout);
 }
 
-/// No handshake may fail while the settings are read again and again. Without a pause, new
-/// workers would take the processors from those that serve.
+/// No handshake may fail during repeated reloads. The pause keeps starting workers from starving
+/// the serving ones.
 #[track_caller]
 fn reload(machine: &Machine, service: &str) {
     let line = format!(
@@ -62,8 +62,8 @@ fn reload(machine: &Machine, service: &str) {
     machine.run(&line).success();
 }
 
-/// The workers of nginx don't lock the user with the password that they knew, and a reload brings
-/// the site back.
+/// After a password change, nginx's workers must not lock the account with the old password, and a
+/// reload restores the site.
 #[track_caller]
 fn change_password(machine: &Machine) {
     let workers = "sed -i 's/^worker_processes .*/worker_processes 8;/' /etc/nginx/nginx.conf";
@@ -82,7 +82,7 @@ fn change_password(machine: &Machine) {
     });
 }
 
-/// The key signs handshakes, as the engine has seen, and nothing else.
+/// Asserts that the key signs handshakes, according to the audit log, and nothing else.
 #[track_caller]
 fn assert_bound_to_tls(machine: &Machine) {
     let log = "hsm audit tail --dir /var/lib/hsm-engine/audit --count 100";

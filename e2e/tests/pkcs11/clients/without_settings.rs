@@ -1,4 +1,4 @@
-//! Without any file of settings, the library finds the engines as `hsm` does, and the PIN is
+//! Without a configuration file, the library finds the engines as `hsm` does, and the PIN is
 //! `user:password`.
 
 use hsm_e2e::{Machine, tool};

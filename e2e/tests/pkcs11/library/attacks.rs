@@ -1,9 +1,9 @@
-//! Attacks on the functions for keys by their own user, as `keycore-engine`'s tests have them:
-//! Clulow, "On the security of PKCS #11" (2003); Bortolozzo, Centenaro, Focardi and Steel, "Attacking
-//! and fixing PKCS#11 security tokens" (Tookan, 2010).
+//! Attacks on the key management functions by the keys' own user, as in `keycore-engine`'s tests:
+//! Clulow, "On the security of PKCS #11" (2003); Bortolozzo, Centenaro, Focardi and Steel,
+//! "Attacking and fixing PKCS#11 security tokens" (Tookan, 2010).
 //!
-//! The library's templates can say things that the engine's can't, and the library narrows them. So
-//! each attack is tried again through it. Each ends at a refusal.
+//! PKCS#11 templates can request combinations that the engine's can't, and the library narrows
+//! them. So each attack is repeated through the library, and must be refused.
 
 mod sign_and_decrypt;
 
@@ -22,7 +22,7 @@ const KNOWN: [u8; 32] = [0x42; 32];
 
 const WRAPS: [Attribute; 2] = [Attribute::Wrap(true), Attribute::Unwrap(true)];
 const ENCRYPTS: [Attribute; 2] = [Attribute::Encrypt(true), Attribute::Decrypt(true)];
-const LEAVES: [Attribute; 3] =
+const EXTRACTABLE: [Attribute; 3] =
     [Attribute::Sign(true), Attribute::Verify(true), Attribute::Extractable(true)];
 
 const ATTACKS: [fn(&Attacker<'_>); 9] = [
@@ -40,37 +40,37 @@ const ATTACKS: [fn(&Attacker<'_>); 9] = [
 struct Attacker<'a> {
     token: &'a Token,
     session: Session,
-    /// Number of keys, each of which needs a label.
+    /// Number of keys so far, used for unique labels.
     keys: Cell<u32>,
 }
 
 impl Attacker<'_> {
-    fn template(&self, further: &[Attribute]) -> Vec<Attribute> {
+    fn template(&self, extra: &[Attribute]) -> Vec<Attribute> {
         self.keys.set(self.keys.get() + 1);
         let label = format!("attack-{}", self.keys.get()).into_bytes();
-        [&[Attribute::Token(true), Attribute::Label(label)], further].concat()
+        [&[Attribute::Token(true), Attribute::Label(label)], extra].concat()
     }
 
-    fn try_to_make(&self, further: &[Attribute]) -> Result<ObjectHandle, Error> {
+    fn try_generate(&self, extra: &[Attribute]) -> Result<ObjectHandle, Error> {
         let length = Attribute::ValueLen(32.into());
         self.session
-            .generate_key(&Mechanism::AesKeyGen, &self.template(&[&[length], further].concat()))
+            .generate_key(&Mechanism::AesKeyGen, &self.template(&[&[length], extra].concat()))
     }
 
     #[track_caller]
-    fn make(&self, further: &[Attribute]) -> ObjectHandle {
-        self.try_to_make(further).expect("a key")
+    fn generate(&self, extra: &[Attribute]) -> ObjectHandle {
+        self.try_generate(extra).expect("a key")
     }
 
-    /// Brings in the key that the attacker knows.
+    /// Imports the key that the attacker knows.
     #[track_caller]
-    fn import(&self, further: &[Attribute]) -> ObjectHandle {
+    fn import(&self, extra: &[Attribute]) -> ObjectHandle {
         let value = [
             Attribute::Class(ObjectClass::SECRET_KEY),
             Attribute::KeyType(KeyType::AES),
             Attribute::Value(KNOWN.to_vec()),
         ];
-        let template = self.template(&[&value, further].concat());
+        let template = self.template(&[&value, extra].concat());
         self.session.create_object(&template).expect("a key")
     }
 
@@ -82,9 +82,9 @@ impl Attacker<'_> {
         &self,
         by: ObjectHandle,
         wrapped: &[u8],
-        further: &[Attribute],
+        extra: &[Attribute],
     ) -> Result<ObjectHandle, Error> {
-        self.unwrap_by(&Mechanism::AesKeyWrapPad, by, wrapped, further)
+        self.unwrap_by(&Mechanism::AesKeyWrapPad, by, wrapped, extra)
     }
 
     fn unwrap_by(
@@ -92,18 +92,18 @@ impl Attacker<'_> {
         mechanism: &Mechanism<'_>,
         by: ObjectHandle,
         wrapped: &[u8],
-        further: &[Attribute],
+        extra: &[Attribute],
     ) -> Result<ObjectHandle, Error> {
         let aes = [Attribute::Class(ObjectClass::SECRET_KEY), Attribute::KeyType(KeyType::AES)];
-        let template = self.template(&[&aes, further].concat());
+        let template = self.template(&[&aes, extra].concat());
         self.session.unwrap_key(mechanism, by, wrapped, &template)
     }
 
-    fn turn(&self, key: ObjectHandle, attribute: Attribute) -> Result<(), Error> {
+    fn set_attribute(&self, key: ObjectHandle, attribute: Attribute) -> Result<(), Error> {
         self.session.update_attributes(key, &[attribute])
     }
 
-    /// Whether a key has an attribute that is true or false.
+    /// Returns the value of a boolean attribute.
     fn has(&self, key: ObjectHandle, attribute: AttributeType) -> bool {
         let found = self.session.get_attributes(key, &[attribute]).expect("attributes");
         match found[..] {
@@ -124,7 +124,7 @@ impl Attacker<'_> {
         }
     }
 
-    /// An admin says that a key may wrap those that only trusted keys wrap.
+    /// Marks a key as trusted, as an admin.
     fn trust(&self, key: ObjectHandle) {
         let found = self.session.get_attributes(key, &[AttributeType::Id]).expect("attributes");
         let [Attribute::Id(id)] = &found[..] else { panic!("{found:?}") };
@@ -135,7 +135,8 @@ impl Attacker<'_> {
 }
 
 fn oaep() -> Mechanism<'static> {
-    let (hash, mask) = (MechanismType::SHA256, PkcsMgfType::MGF1_SHA256);
+    let hash = MechanismType::SHA256;
+    let mask = PkcsMgfType::MGF1_SHA256;
     let oaep = PkcsOaepParams::new(hash, mask, PkcsOaepSource::empty());
     Mechanism::RsaPkcsOaep(oaep)
 }
@@ -149,7 +150,7 @@ fn refused(result: Result<impl Sized, Error>, expected: RvError) {
 }
 
 #[test]
-fn attacks_on_keys_end_at_a_refusal() {
+fn attacks_on_keys_are_refused() {
     let token = Token::start();
     let library = token.open();
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
@@ -158,7 +159,7 @@ fn attacks_on_keys_end_at_a_refusal() {
     }
 }
 
-/// Templates that ask for conflicting roles are not narrowed, if the settings say so.
+/// With `templates = "strict"`, conflicting roles are refused instead of narrowed.
 #[test]
 fn strict_templates_refuse_conflicting_roles() {
     let token =
@@ -171,20 +172,20 @@ fn strict_templates_refuse_conflicting_roles() {
         [Attribute::Wrap(true), Attribute::Extractable(true)],
         [Attribute::Wrap(true), Attribute::Sensitive(false)],
     ] {
-        refused(attacker.try_to_make(&both), RvError::TemplateInconsistent);
+        refused(attacker.try_generate(&both), RvError::TemplateInconsistent);
     }
 }
 
 /// Clulow 3.1: wrap the target with a key, decrypt the blob with the same key.
 fn wrap_and_decrypt_with_one_key(attacker: &Attacker<'_>) {
     let both = [Attribute::Wrap(true), Attribute::Decrypt(true)];
-    for key in [attacker.make(&both), attacker.import(&both)] {
-        let (wraps, decrypts) =
-            (attacker.has(key, AttributeType::Wrap), attacker.has(key, AttributeType::Decrypt));
+    for key in [attacker.generate(&both), attacker.import(&both)] {
+        let wraps = attacker.has(key, AttributeType::Wrap);
+        let decrypts = attacker.has(key, AttributeType::Decrypt);
         assert!(wraps != decrypts, "{wraps} {decrypts}");
     }
-    let kek = attacker.make(&WRAPS);
-    let target = attacker.make(&LEAVES);
+    let kek = attacker.generate(&WRAPS);
+    let target = attacker.generate(&EXTRACTABLE);
     let blob = attacker.wrap(kek, target).expect("a wrapped key");
     refused(
         attacker.session.decrypt(&Mechanism::AesEcb, kek, &blob),
@@ -194,23 +195,23 @@ fn wrap_and_decrypt_with_one_key(attacker: &Attacker<'_>) {
 
 /// Tookan's first variant: the key gets the two roles one after the other instead of at once.
 fn wrap_then_change_the_key_to_one_that_decrypts(attacker: &Attacker<'_>) {
-    let kek = attacker.make(&WRAPS);
-    attacker.wrap(kek, attacker.make(&LEAVES)).expect("a wrapped key");
+    let kek = attacker.generate(&WRAPS);
+    attacker.wrap(kek, attacker.generate(&EXTRACTABLE)).expect("a wrapped key");
     for usage in [Attribute::Wrap(false), Attribute::Unwrap(false)] {
-        attacker.turn(kek, usage).expect("a change");
+        attacker.set_attribute(kek, usage).expect("a change");
     }
     for usage in [Attribute::Decrypt(true), Attribute::Wrap(true)] {
-        refused(attacker.turn(kek, usage), RvError::AttributeReadOnly);
+        refused(attacker.set_attribute(kek, usage), RvError::AttributeReadOnly);
     }
 }
 
 /// Clulow 3.3: encrypt a chosen key, and unwrap it as if it had been wrapped.
 fn encrypt_and_unwrap_with_one_key(attacker: &Attacker<'_>) {
-    let key = attacker.make(&[Attribute::Encrypt(true), Attribute::Unwrap(true)]);
-    let (encrypts, unwraps) =
-        (attacker.has(key, AttributeType::Encrypt), attacker.has(key, AttributeType::Unwrap));
+    let key = attacker.generate(&[Attribute::Encrypt(true), Attribute::Unwrap(true)]);
+    let encrypts = attacker.has(key, AttributeType::Encrypt);
+    let unwraps = attacker.has(key, AttributeType::Unwrap);
     assert!(encrypts != unwraps, "{encrypts} {unwraps}");
-    let kek = attacker.make(&WRAPS);
+    let kek = attacker.generate(&WRAPS);
     refused(
         attacker.session.encrypt(&Mechanism::AesEcb, kek, &KNOWN),
         RvError::KeyFunctionNotPermitted,
@@ -221,13 +222,13 @@ fn encrypt_and_unwrap_with_one_key(attacker: &Attacker<'_>) {
 /// unwrapping it.
 fn wrap_and_unwrap_into_conflicting_roles(attacker: &Attacker<'_>) {
     // A key that wraps is not extractable, so it can't get a second handle.
-    let kek = attacker.make(&[&WRAPS[..], &[Attribute::Extractable(true)]].concat());
+    let kek = attacker.generate(&[&WRAPS[..], &[Attribute::Extractable(true)]].concat());
     assert!(!attacker.has(kek, AttributeType::Extractable));
-    let other = attacker.make(&WRAPS);
+    let other = attacker.generate(&WRAPS);
     refused(attacker.wrap(other, kek), RvError::KeyUnextractable);
-    refused(attacker.turn(kek, Attribute::Extractable(true)), RvError::AttributeReadOnly);
+    refused(attacker.set_attribute(kek, Attribute::Extractable(true)), RvError::AttributeReadOnly);
     // An extractable key can come back as one that decrypts, but not as one that wraps.
-    let data = attacker.make(&[&ENCRYPTS[..], &[Attribute::Extractable(true)]].concat());
+    let data = attacker.generate(&[&ENCRYPTS[..], &[Attribute::Extractable(true)]].concat());
     let blob = attacker.wrap(kek, data).expect("a wrapped key");
     attacker.unwrap(kek, &blob, &ENCRYPTS).expect("a key");
     for usage in [Attribute::Wrap(true), Attribute::Unwrap(true), Attribute::Derive(true)] {
@@ -237,11 +238,11 @@ fn wrap_and_unwrap_into_conflicting_roles(attacker: &Attacker<'_>) {
 
 /// Clulow 3.2: import a known key, and wrap the target with it.
 fn wrap_with_a_key_that_is_known_outside(attacker: &Attacker<'_>) {
-    let target = attacker.make(&LEAVES);
+    let target = attacker.generate(&EXTRACTABLE);
     let known = attacker.import(&WRAPS);
     refused(attacker.wrap(known, target), RvError::KeyNotWrappable);
     // Only an admin can mark the key as trusted, not its user.
-    let trusted = attacker.turn(known, Attribute::Trusted(true));
+    let trusted = attacker.set_attribute(known, Attribute::Trusted(true));
     assert!(trusted.is_err());
     refused(attacker.wrap(known, target), RvError::KeyNotWrappable);
     attacker.trust(known);
@@ -250,12 +251,15 @@ fn wrap_with_a_key_that_is_known_outside(attacker: &Attacker<'_>) {
 
 /// Clulow 3.4 and Tookan A3: take a key out and in again, with weaker attributes.
 fn unwrap_again_with_weaker_attributes(attacker: &Attacker<'_>) {
-    let kek = attacker.make(&WRAPS);
+    let kek = attacker.generate(&WRAPS);
     let known = attacker.import(&WRAPS);
-    let target = attacker.make(&LEAVES);
+    let target = attacker.generate(&EXTRACTABLE);
     let blob = attacker.wrap(kek, target).expect("a wrapped key");
-    let again = attacker.unwrap(kek, &blob, &LEAVES).expect("a key");
-    assert!(attacker.has(again, AttributeType::Sensitive), "it was not asked for, and is so");
+    let again = attacker.unwrap(kek, &blob, &EXTRACTABLE).expect("a key");
+    assert!(
+        attacker.has(again, AttributeType::Sensitive),
+        "it is sensitive although that was not requested"
+    );
     for lost in [AttributeType::Local, AttributeType::AlwaysSensitive] {
         assert!(!attacker.has(again, lost), "{lost}");
     }
@@ -267,36 +271,36 @@ fn unwrap_again_with_weaker_attributes(attacker: &Attacker<'_>) {
     // A key that only trusted keys may wrap keeps this restriction after it was wrapped and
     // unwrapped.
     attacker.trust(kek);
-    attacker.turn(target, Attribute::WrapWithTrusted(true)).expect("a change");
-    let plain = attacker.make(&WRAPS);
+    attacker.set_attribute(target, Attribute::WrapWithTrusted(true)).expect("a change");
+    let plain = attacker.generate(&WRAPS);
     refused(attacker.wrap(plain, target), RvError::KeyNotWrappable);
     let blob = attacker.wrap(kek, target).expect("a wrapped key");
-    let again = attacker.unwrap(kek, &blob, &LEAVES).expect("a key");
+    let again = attacker.unwrap(kek, &blob, &EXTRACTABLE).expect("a key");
     assert!(attacker.has(again, AttributeType::WrapWithTrusted));
     refused(attacker.wrap(plain, again), RvError::KeyNotWrappable);
 }
 
 /// A protection can't be turned off again.
 fn change_attributes_back(attacker: &Attacker<'_>) {
-    let target = attacker.make(&[&LEAVES[..], &[Attribute::Sensitive(false)]].concat());
+    let target = attacker.generate(&[&EXTRACTABLE[..], &[Attribute::Sensitive(false)]].concat());
     for (on, off) in [
         (Attribute::Sensitive(true), Attribute::Sensitive(false)),
         (Attribute::WrapWithTrusted(true), Attribute::WrapWithTrusted(false)),
         (Attribute::Extractable(false), Attribute::Extractable(true)),
     ] {
-        attacker.turn(target, on).expect("a change");
-        refused(attacker.turn(target, off), RvError::AttributeReadOnly);
+        attacker.set_attribute(target, on).expect("a change");
+        refused(attacker.set_attribute(target, off), RvError::AttributeReadOnly);
     }
-    refused(attacker.wrap(attacker.make(&WRAPS), target), RvError::KeyUnextractable);
+    refused(attacker.wrap(attacker.generate(&WRAPS), target), RvError::KeyUnextractable);
     for history in [Attribute::AlwaysSensitive(true), Attribute::NeverExtractable(true)] {
-        refused(attacker.turn(target, history), RvError::AttributeReadOnly);
+        refused(attacker.set_attribute(target, history), RvError::AttributeReadOnly);
     }
 }
 
 /// Clulow 2.3: unwrap random data as keys, until one is weak. Every mechanism authenticates, so this
 /// fails.
 fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
-    let aes = attacker.make(&WRAPS);
+    let aes = attacker.generate(&WRAPS);
     let (_public, rsa) = attacker
         .session
         .generate_key_pair(
@@ -327,10 +331,10 @@ fn derive_keys_that_can_be_guessed_or_that_wrap(attacker: &Attacker<'_>) {
     let base = attacker.template(&[Attribute::Derive(true), length(32)]);
     let base =
         attacker.session.generate_key(&Mechanism::GenericSecretKeyGen, &base).expect("a key");
-    let derive = |further: &[Attribute]| {
+    let derive = |extra: &[Attribute]| {
         let hkdf = HkdfParams::new(MechanismType::SHA256, Some(HkdfSalt::Null), Some(b""));
         let class = Attribute::Class(ObjectClass::SECRET_KEY);
-        let template = attacker.template(&[&[class], further].concat());
+        let template = attacker.template(&[&[class], extra].concat());
         attacker.session.derive_key(&Mechanism::HkdfDerive(hkdf), base, &template)
     };
     for short in 1..14 {

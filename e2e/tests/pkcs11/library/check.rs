@@ -1,4 +1,4 @@
-//! `hsm pkcs11 check` leads from a set-up in which everything is wrong to one that works.
+//! `hsm pkcs11 check` diagnoses a broken setup one error at a time, until it works.
 
 use std::fs;
 
@@ -11,7 +11,7 @@ fn check(token: &Token, options: &str) -> Finished {
 }
 
 #[track_caller]
-fn names(token: &Token, options: &str, expected: &[&str]) {
+fn assert_reports(token: &Token, options: &str, expected: &[&str]) {
     let done = check(token, options);
     assert_eq!(done.code, Some(1), "{done:?}");
     for words in expected {
@@ -35,36 +35,48 @@ fn a_fifo_or_device_in_place_of_a_file_is_an_error() {
         let texts = ["ca.crt", "client.crt", "client.key"].map(with_tls_file);
         for text in texts.into_iter().chain([with_password]) {
             fs::write(token.settings(), text).unwrap();
-            names(&token, "--token web --key ec", &[path, "regular file"]);
+            assert_reports(&token, "--token web --key ec", &[path, "regular file"]);
         }
     }
     // The log falls back to standard error.
     fs::write(token.settings(), format!("log = {fifo:?}\n{settings}")).unwrap();
     fs::write(token.site().path("pin"), "a wrong password").unwrap();
-    names(&token, "--token web --key ec", &["can't log in"]);
+    assert_reports(&token, "--token web --key ec", &["can't log in"]);
 
     fs::rename(fifo, token.settings()).unwrap();
-    names(&token, "--token web --key ec", &["pkcs11.toml: it is a FIFO"]);
+    assert_reports(&token, "--token web --key ec", &["pkcs11.toml: it is a FIFO"]);
 }
 
 #[test]
-fn the_first_thing_that_is_wrong_is_named() {
+fn the_first_problem_is_reported() {
     let mut token = Token::start();
     let pin = token.site().path("pin");
     write_private(&pin, "a wrong password");
     token.write_settings("colour = \"red\"", "");
     token.site_mut().stop_engines(Signal::TERM);
 
-    names(&token, "--library ./none.so --token wbe --key aes", &["can't load ./none.so"]);
-    names(&token, "--token wbe --key aes", &["can't initialize", "pkcs11.toml", "colour"]);
+    assert_reports(&token, "--library ./none.so --token wbe --key aes", &["can't load ./none.so"]);
+    assert_reports(&token, "--token wbe --key aes", &["can't initialize", "pkcs11.toml", "colour"]);
     token.write_settings("", "");
-    names(&token, "--token wbe --key aes", &["no token has the label \"wbe\"; there are: web"]);
+    assert_reports(
+        &token,
+        "--token wbe --key aes",
+        &["no token has the label \"wbe\"; there are: web"],
+    );
     let sockets = token.site().path("run").display().to_string();
-    names(&token, "--token web --key aes", &["DeviceError", &sockets]);
+    assert_reports(&token, "--token web --key aes", &["DeviceError", &sockets]);
     token.site_mut().start_engines();
-    names(&token, "--token web --key aes", &["can't log in", "the PIN is the user's password"]);
+    assert_reports(
+        &token,
+        "--token web --key aes",
+        &["can't log in", "the PIN is the user's password"],
+    );
     fs::write(&pin, Token::PIN).unwrap();
-    names(&token, "--token web --key aes", &["no RSA or EC key with label \"aes\" that signs"]);
+    assert_reports(
+        &token,
+        "--token web --key aes",
+        &["no RSA or EC key with label \"aes\" that signs"],
+    );
     let report = check(&token, "--token web --key rsa").success();
     assert!(report.contains("with the key \"rsa\", 256 bytes, verified"), "{report}");
 }

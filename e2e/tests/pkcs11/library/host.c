@@ -1,4 +1,4 @@
-/* A program that loads the library, and behaves as the worst of its hosts.
+/* A program that loads the library, and misuses it as the worst real hosts do.
 
    host LIBRARY PIN WHAT: exits with 0 if the library does what it should. */
 
@@ -27,11 +27,11 @@ static void *library;
 #define C(name, ...) (((function)dlsym(library, "C_" #name))(__VA_ARGS__))
 #define CHECK(found, expected) check(__LINE__, #found, found, expected)
 
-/* Whether the library was finalized under the hands of its threads, which then may fail. */
-static volatile int is_over;
+/* Whether the library was finalized while threads were using it. Their calls may then fail. */
+static volatile int is_finalized;
 
 static void check(int line, const char *what, word found, word expected) {
-    if (found != expected && !is_over) {
+    if (found != expected && !is_finalized) {
         fprintf(stderr, "host.c:%d: %s: %#lx, not %#lx\n", line, what, found, expected);
         _exit(1);
     }
@@ -87,7 +87,7 @@ static void sign(word in) {
 
 static pthread_barrier_t begun;
 
-static void *sign_for_ever(void *nothing) {
+static void *sign_forever(void *nothing) {
     word own = open_session();
     sign(own);
     pthread_barrier_wait(&begun);
@@ -98,11 +98,11 @@ static void *sign_for_ever(void *nothing) {
 static void begin_threads(void) {
     pthread_t thread;
     pthread_barrier_init(&begun, NULL, THREADS + 1);
-    for (int n = 0; n < THREADS; n++) pthread_create(&thread, NULL, sign_for_ever, NULL);
+    for (int n = 0; n < THREADS; n++) pthread_create(&thread, NULL, sign_forever, NULL);
     pthread_barrier_wait(&begun);
 }
 
-/* Threads that have used the library end after it was closed, and after it was opened again. */
+/* Threads that used the library exit after dlclose, possibly after the next dlopen. */
 
 static pthread_barrier_t used, closed;
 
@@ -134,10 +134,10 @@ static void reload(void) {
     pthread_join(before, NULL);
 }
 
-/* The process ends while threads sign, and something finalizes the library still later. */
+/* The process exits while threads sign, and an atexit handler finalizes the library. */
 
 static void finalize(void) {
-    is_over = 1;
+    is_finalized = 1;
     if (C(Finalize, NULL) != OK) _exit(1);
 }
 
@@ -160,7 +160,7 @@ static void children(void) {
     for (int n = 0; n < 40; n++) {
         pid_t child = fork();
         if (child == 0) {
-            /* One that waits for a lock of the parent's threads would wait for ever. */
+            /* A child that waits for a lock held by a parent's thread would hang. */
             alarm(60);
             if (n % 2) {
                 CHECK(C(Initialize, NULL), OK);
@@ -180,8 +180,8 @@ static void children(void) {
     _exit(0);
 }
 
-/* The engines are replaced between two signatures: writing to the lost connection must not end the
-   host. */
+/* The engines are replaced between two signatures: writing to the lost connection must not kill
+   the host. */
 
 static void survive(void) {
     signal(SIGPIPE, SIG_DFL);
@@ -195,15 +195,15 @@ static void survive(void) {
     sign(session);
 }
 
-/* The same, and the host stays the only thread. The library would call this pthread_create, which
-   comes before that of libc. */
+/* Like survive(), and checks that no thread is started. This pthread_create interposes libc's,
+   so the library would call it. */
 
 static _Atomic word started;
 
 int pthread_create(pthread_t *thread, const pthread_attr_t *how, void *(*run)(void *), void *with) {
-    __typeof__(pthread_create) *of_libc = dlsym(RTLD_NEXT, "pthread_create");
+    __typeof__(pthread_create) *real_create = dlsym(RTLD_NEXT, "pthread_create");
     started++;
-    return of_libc(thread, how, run, with);
+    return real_create(thread, how, run, with);
 }
 
 static void alone(void) {
@@ -225,11 +225,11 @@ static void work(void) {
     fflush(stdout);
     if (getchar() == EOF) _exit(1);
     clearenv();
-    for (int anew = 0; anew < 2; anew++) {
+    for (int reinitialize = 0; reinitialize < 2; reinitialize++) {
         pid_t child = fork();
         if (child == 0) {
             alarm(60);
-            if (anew) {
+            if (reinitialize) {
                 CHECK(C(Finalize, NULL), OK);
                 CHECK(C(Initialize, NULL), OK);
                 log_in();
@@ -283,9 +283,9 @@ static void out_of_order(void) {
     CHECK(C(Finalize, NULL), OK);
 }
 
-/* Each argument is NULL or an address that is not aligned, in all combinations. As a number, the
-   address is an absurd length; or, in a program at a low address, one that the memory has. A session
-   is a real one, or none. */
+/* Passes NULL or an unaligned address for each argument, in all combinations. Read as a length,
+   the address is absurdly large, or fits the buffer if the program is loaded at a low address.
+   The session handle is either valid or 0. */
 
 static void combinations(void) {
     enum { USED = 8192 };
@@ -296,7 +296,7 @@ static void combinations(void) {
     word opened = open_session();
     for (int n = 0; n < FUNCTIONS; n++) {
         function tried = list->all[n];
-        /* The first two end the session; the third one asks an engine each time. */
+        /* The first two close the session; the third sends a request each time. */
         if (is(tried, "C_Finalize") || is(tried, "C_CloseAllSessions") || is(tried, "C_SetPIN"))
             continue;
         int has_session =

@@ -1,5 +1,5 @@
-//! DNS-01 through Knot: a primary that takes signed updates, and a secondary that the authority
-//! asks. They have port 53 in a network of the test's own, so the proxy finds them by the zone.
+//! DNS-01 with Knot: a primary that accepts signed updates, and a secondary that the CA queries.
+//! They listen on port 53 in a private network namespace, so the proxy can find them from the zone.
 
 use std::fs::File;
 use std::net::{SocketAddr, UdpSocket};
@@ -22,7 +22,9 @@ const SECRET: (&[u8], &str) = (&[0xff; 24], "////////////////////////////////");
 
 fn start_knot(knotd: &Path, home: &Path, at: SocketAddr, more: &str) -> Program {
     std::fs::create_dir_all(home).unwrap();
-    let (ip, port, path) = (at.ip(), at.port(), home.display());
+    let ip = at.ip();
+    let port = at.port();
+    let path = home.display();
     let text = format!(
         "server:\n  rundir: {path}\n  listen: {ip}@{port}\ndatabase:\n  storage: {path}\n\
          log:\n- target: stderr\n  any: info\n\
@@ -38,7 +40,7 @@ fn start_knot(knotd: &Path, home: &Path, at: SocketAddr, more: &str) -> Program 
     program
 }
 
-/// Two name servers' addresses, and what it takes to start them.
+/// The addresses of two name servers, and the tools and directory to run them.
 struct NameServers {
     knotd: PathBuf,
     kdig: PathBuf,
@@ -80,9 +82,10 @@ impl NameServers {
         start_knot(&self.knotd, &self.directory.join("secondary"), self.secondary, &more)
     }
 
-    /// The number of challenges' records at the primary.
+    /// Returns the number of challenge records on the primary.
     fn records(&self) -> usize {
-        let (port, name) = (self.primary.port().to_string(), format!("site.{OWN_ZONE}"));
+        let port = self.primary.port().to_string();
+        let name = format!("site.{OWN_ZONE}");
         let mut kdig = Command::new(&self.kdig);
         run(kdig.args(["+short", "@127.0.0.1", "-p", &port, "TXT", &name]))
             .success()
@@ -91,9 +94,9 @@ impl NameServers {
     }
 }
 
-/// The authority's resolver, since neither pebble nor Knot follows an alias into another zone. It
-/// passes each question on to `server`, for the name that the alias leads to.
-fn following_the_alias(server: SocketAddr) -> SocketAddr {
+/// Starts a resolver for the CA, because neither pebble nor Knot follows a CNAME into another zone.
+/// It rewrites each query to the CNAME's target and forwards it to `server`.
+fn start_cname_resolver(server: SocketAddr) -> SocketAddr {
     let [own, outgoing] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
     let address = own.local_addr().unwrap();
     outgoing.set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
@@ -124,15 +127,17 @@ fn import(stack: &Stack, directory: &Path, label: &str, secret: &[u8]) {
 
 #[test]
 #[ignore = "needs privileged, pebble, knot, iproute2, nftables"]
-fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_under_load() {
+fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     let tools = AuthorityTools::find();
     let [knotd, kdig] = tool::require_all(["knotd", "kdig"]);
     tool::require_all(["ip", "nft"]);
     tool::require_privileged();
-    let (network, home) = (Network::create(), tempfile::tempdir().unwrap());
+    let network = Network::create();
+    let home = tempfile::tempdir().unwrap();
     let host = Host::boot(&network, 1, &home.path().join("host"));
     host.enter_network();
-    let (stack, upstream) = (Stack::start(), Upstream::start());
+    let stack = Stack::start();
+    let upstream = Upstream::start();
     let mut front = Front::new(home.path());
     let [primary, secondary] = [1, 2].map(|last| SocketAddr::from(([127, 0, 0, last], 53)));
     let directory = home.path().to_owned();
@@ -140,7 +145,7 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
     let _primary = servers.start_primary();
     let options = AuthorityOptions { lifetime: 30, bad_nonces: 5, ..front.options() };
     let mut authority = Authority::prepare(tools, home.path(), options);
-    authority.set_resolver(following_the_alias(secondary));
+    authority.set_resolver(start_cname_resolver(secondary));
     authority.start();
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
@@ -153,19 +158,19 @@ fn a_wildcard_is_proven_when_all_name_servers_have_its_record_and_is_renewed_und
         );
         front.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));
     };
-    for (key, name, said) in [
+    for (key, name, expected) in [
         ("none", "acme", "names no key"),
         ("wrong", "acme", "BADSIG"),
         ("right", "other", "BADKEY"),
     ] {
         configure(&front, key, name, "dns-server = \"127.0.0.1\"\n");
         front.start();
-        wait::until(said, TIMEOUT, || front.log().contains(said).then_some(()));
+        wait::until(expected, TIMEOUT, || front.log().contains(expected).then_some(()));
         front.program = None;
         std::fs::remove_dir_all(home.path().join("acme")).unwrap();
     }
 
-    // The authority would refuse the names for good if it were told now.
+    // The secondary is down, so starting the validation now would fail the order permanently.
     configure(&front, "right", "acme.", "");
     front.start();
     wait::until("both names have a record", TIMEOUT, || (servers.records() == 2).then_some(()));

@@ -11,24 +11,26 @@ use super::Site;
 fn ngtcp2_downloads_over_both_versions_of_ip_with_loss_new_keys_and_a_new_address() {
     let client = tool::require("gtlsclient");
     let site = Site::start("");
-    let troubles: [&[&str]; 3] = [
+    let impairments: [&[&str]; 3] = [
         &[],
         &["--rx-loss=0.02", "--tx-loss=0.02"],
         &["--key-update=5ms", "--change-local-addr=10ms", "--delay-stream=20ms"],
     ];
-    for (address, trouble) in site.addresses().iter().flat_map(|at| troubles.map(|one| (at, one))) {
+    for (address, impairment) in
+        site.addresses().iter().flat_map(|at| impairments.map(|one| (at, one)))
+    {
         let into = tempfile::tempdir().unwrap();
         run(Command::new("timeout")
             .arg("100")
             .arg(&client)
             .args(["--quiet", "--exit-on-all-streams-close", "--download"])
             .arg(into.path())
-            .args(trouble)
+            .args(impairment)
             .args([address.ip().to_string(), address.port().to_string()])
             .arg(format!("https://localhost:{}/bytes/1000000", address.port())))
         .success();
         let body = std::fs::read(into.path().join("1000000")).unwrap();
-        assert!(body == vec![b'x'; 1_000_000], "{address} {trouble:?}: {} bytes", body.len());
+        assert!(body == vec![b'x'; 1_000_000], "{address} {impairment:?}: {} bytes", body.len());
     }
 }
 

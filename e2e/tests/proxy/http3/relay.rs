@@ -1,4 +1,4 @@
-//! A network for one client that loses, repeats and reorders datagrams.
+//! A UDP relay for one client that drops, duplicates and reorders datagrams.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -18,13 +18,16 @@ impl Relay {
         let relay = Self { address: socket.local_addr().unwrap(), lost: Arc::default() };
         let lost = Arc::clone(&relay.lost);
         tokio::spawn(async move {
-            let (mut buffer, mut client, mut late) = (vec![0; 1 << 16], server, None);
+            let mut buffer = vec![0; 1 << 16];
+            let mut client = server;
+            let mut late = None;
             // The first datagram of each side is among those that are lost.
             let mut counts = [0_u64; 2];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
                 let to = if from == server { client } else { server };
                 client = if from == server { client } else { from };
-                let (datagram, count) = (&buffer[..length], &mut counts[usize::from(to == server)]);
+                let datagram = &buffer[..length];
+                let count = &mut counts[usize::from(to == server)];
                 *count += 1;
                 match *count % 23 {
                     1 => drop(lost.fetch_add(1, Relaxed)),

@@ -1,4 +1,4 @@
-//! Much on one connection, in flat memory.
+//! Large transfers and many aborted requests on one connection, in constant memory.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use super::relay::Relay;
 
 const PART: usize = 256 << 10;
 
-fn in_time(test: impl Future<Output = ()>) {
+fn run_with_timeout(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let timely = async { tokio::time::timeout(Duration::from_secs(240), test).await };
     runtime.block_on(timely).expect("the test ends in time");
@@ -24,15 +24,16 @@ fn resident_kib(site: &mut Site) -> u64 {
     memory::resident_kib(site.front.program().pid().as_raw_nonzero().get())
 }
 
-/// Sends so many bytes to the upstream, which sends them back meanwhile, and compares checksums.
+/// Streams `length` bytes to the upstream, which echoes them, and compares checksums.
 async fn echo(site: &Site, address: SocketAddr, length: usize) {
     let connection = Client::new(address, site.tls()).unwrap().connect("localhost").await.unwrap();
     let head = connection.request("POST", "/echo").header("content-length", length);
     let (mut to, mut from) = connection.begin(head).await.unwrap().split();
     let mut random = vec![0; 2 * PART];
     aws_lc_rs::rand::fill(&mut random).unwrap();
-    let (random, mut sent, mut received) =
-        (Bytes::from(random), Context::new(&SHA256), Context::new(&SHA256));
+    let random = Bytes::from(random);
+    let mut sent = Context::new(&SHA256);
+    let mut received = Context::new(&SHA256);
     let send = async {
         // No two parts are the same.
         for part in (0..length / PART).map(|at| random.slice(at..at + PART)) {
@@ -55,7 +56,7 @@ async fn echo(site: &Site, address: SocketAddr, length: usize) {
 #[ignore = "slow"]
 fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
     let mut site = Site::start("");
-    in_time(async {
+    run_with_timeout(async {
         let [v4, v6] = site.addresses();
         echo(&site, v6, 16 << 20).await;
         let before = resident_kib(&mut site);
@@ -70,14 +71,14 @@ fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
 #[ignore = "slow"]
 fn lost_repeated_and_reordered_datagrams_change_nothing() {
     let site = Site::start("");
-    in_time(async {
+    run_with_timeout(async {
         let relay = Relay::to(site.front.address).await;
         echo(&site, relay.address, 2 << 20).await;
         assert!(relay.lost() > 100, "{}", relay.lost());
     });
 }
 
-/// Aborts requests before, inside and after their heads.
+/// Aborts requests before, during and after their headers.
 ///
 /// The proxy's resident memory follows the largest number of requests that were open at once. With
 /// small batches, that peak is low and is reached during the warm-up, however the two processes are
@@ -104,10 +105,10 @@ async fn abort(connection: &quinn::Connection, count: usize) {
 #[test]
 #[ignore = "slow"]
 fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
-    // The proxy inherits this. One more huge page would be as much as its memory may grow.
+    // The proxy inherits this. A single huge page would use up the allowed memory growth.
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 50\n");
-    in_time(async {
+    run_with_timeout(async {
         let client = Client::new(site.front.address, site.tls()).unwrap();
         let connection = client.connect("localhost").await.unwrap();
         abort(&connection.quic, 10_000).await;

@@ -43,7 +43,7 @@ with grpc.secure_channel(address, credentials, options) as channel:
     sent = (b"x" * 10_000 for _ in range(300))
     assert channel.stream_unary("/test.Service/Total")(sent, timeout=60) == b"3000000"
     passed += 1
-    # Each message is answered before the next one is sent: nothing on the way may wait for more.
+    # Each message is answered before the next is sent, so the proxy must not buffer.
     outbox = queue.Queue()
     calls = channel.stream_stream("/test.Service/Talk")(iter(outbox.get, None), timeout=60)
     for number in range(50):

@@ -1,4 +1,4 @@
-"""A gRPC server without TLS on a free port of the loopback, which it prints. It ends with its standard output's reader."""
+"""A plaintext gRPC server. Prints its loopback port, and exits after ten minutes."""
 
 import concurrent.futures
 import time

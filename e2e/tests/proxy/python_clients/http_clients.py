@@ -64,11 +64,11 @@ async def with_httpx():
                 length += len(piece)
             assert length == SIZE
         passed += 1
-        # Refused by the proxy, and the connection lives on.
+        # The proxy refuses this request without closing the connection.
         answer = await client.get(f"{URL}/", headers={"Host": "other.example"})
         assert answer.status_code == 421, answer.status_code
         passed += 1
-    # Another CA's certificate is no good.
+    # Without the test's CA, verification fails.
     async with httpx.AsyncClient(http2=True, trust_env=False, timeout=60) as client:
         try:
             await client.get(f"{URL}/")

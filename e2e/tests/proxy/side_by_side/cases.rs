@@ -1,10 +1,10 @@
 //! The requests that are compared.
 
-/// Sent after each case on the same connection. If a server receives it as a request, that shows
-/// where the request of the case has ended for that server.
+/// Sent after each case on the same connection. If the upstream receives it as a request, that
+/// shows where the proxy saw the end of the case's request.
 const AFTER: &str = "GET /after HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 
-/// One request. If this proxy treats it unlike nginx or HAProxy, also the reason.
+/// One request, with an explanation if this proxy treats it differently from nginx or HAProxy.
 pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,

@@ -82,7 +82,8 @@ fn serve(stream: &TcpStream, noted: &Mutex<Vec<String>>) -> std::io::Result<()> 
 /// Method, target, length of the body, and the headers that some cases test. Long targets are cut.
 fn note(head: &str, line: &str, body: u64) -> String {
     let mut words = line.split(' ');
-    let (method, target) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let method = words.next().unwrap_or_default();
+    let target = words.next().unwrap_or_default();
     let target: String =
         target.chars().take(24).map(|c| if c.is_ascii() { c } else { '?' }).collect();
     let mut note = format!("{method} {target}");

@@ -1,4 +1,4 @@
-//! The table in the document.
+//! Reads and writes the table in docs/http-behaviour.md.
 
 use std::fmt::Write;
 use std::path::PathBuf;

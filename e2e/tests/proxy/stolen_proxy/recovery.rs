@@ -28,26 +28,26 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The first bytes of a ticket, which identify its key.
 type TicketKeyName = Vec<u8>;
 
-struct Scene {
+struct Fixture {
     stack: Stack,
     upstream: Upstream,
     directory: tempfile::TempDir,
     period: u64,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts the engines, and waits until the proxy of `dev` has generated its ticket keys.
     fn start() -> Self {
         let stack = Stack::start();
         let upstream = Upstream::start();
         let period = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / 21_600;
-        let scene = Self { stack, upstream, directory: tempfile::tempdir().unwrap(), period };
-        let next = scene.ticket_label(1);
+        let fixture = Self { stack, upstream, directory: tempfile::tempdir().unwrap(), period };
+        let next = fixture.ticket_label(1);
         wait::until("the ticket keys exist", TIMEOUT, || {
-            scene.keys().iter().any(|key| key.label.as_str() == next).then_some(())
+            fixture.keys().iter().any(|key| key.label.as_str() == next).then_some(())
         });
-        fs::write(scene.file("secret"), [0xa5; 32]).unwrap();
-        scene
+        fs::write(fixture.file("secret"), [0xa5; 32]).unwrap();
+        fixture
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -126,7 +126,7 @@ impl Scene {
         fs::rename(staged, self.stack.password_file("web")).unwrap();
     }
 
-    /// Runs a command of the report in a shell, and answers its questions by options.
+    /// Runs a command from the report in a shell, with options that answer its prompts.
     #[track_caller]
     fn paste(&self, line: &str) {
         let confirms = [" delete ", " site remove "].iter().any(|word| line.contains(word));
@@ -197,19 +197,19 @@ fn entries(list: &Value) -> Vec<String> {
 }
 
 /// Makes every kind of lasting change that a crypto user can make.
-fn break_in(scene: &Scene) {
+fn break_in(fixture: &Fixture) {
     let openssl = tool::require("openssl");
     for name in ["site", "account", "acme", "approval"] {
-        self_signed(&openssl, scene.directory.path(), name);
+        self_signed(&openssl, fixture.directory.path(), name);
     }
-    scene.generate_ticket_key(2, "");
-    scene.generate_ticket_key(3, "--without destroyable");
-    scene.generate_ticket_key(4, "");
-    scene.generate_ticket_key(5, "");
-    scene.import_ticket_key(1460, "");
+    fixture.generate_ticket_key(2, "");
+    fixture.generate_ticket_key(3, "--without destroyable");
+    fixture.generate_ticket_key(4, "");
+    fixture.generate_ticket_key(5, "");
+    fixture.import_ticket_key(1460, "");
     for command in [
-        &format!("key rotate {} --keep", scene.ticket_label(4)),
-        &format!("key rotate {} --grace 30d", scene.ticket_label(5)),
+        &format!("key rotate {} --keep", fixture.ticket_label(4)),
+        &format!("key rotate {} --grace 30d", fixture.ticket_label(5)),
         "key import --usage tls-server --label $(id);' --file site.key --share-with ca",
         "key import --usage sign --label hsm-proxy-acme-account --file account.key",
         "key import --usage tls-server --label hsm-proxy-acme-c.test-p256 --file acme.key \
@@ -222,51 +222,51 @@ fn break_in(scene: &Scene) {
         "key rotate localhost --grace 1d",
         "user change-quorum token-sign register --key approval.key",
     ] {
-        scene.web(command);
+        fixture.web(command);
     }
 }
 
 #[test]
 fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
-    let scene = Scene::start();
-    let own_certificate = scene.stack.state_dir().join("localhost.pem");
-    fs::copy(&own_certificate, scene.file("own.pem")).unwrap();
-    scene.web("site add localhost --cert own.pem");
-    let directory = scene.directory.path();
-    let to = scene.upstream.url();
-    let front = Front::start_with(&scene.stack, directory, &to, |text, _| {
-        text.replace(&scene.file("localhost.pem").display().to_string(), "cluster")
+    let fixture = Fixture::start();
+    let own_certificate = fixture.stack.state_dir().join("localhost.pem");
+    fs::copy(&own_certificate, fixture.file("own.pem")).unwrap();
+    fixture.web("site add localhost --cert own.pem");
+    let directory = fixture.directory.path();
+    let to = fixture.upstream.url();
+    let front = Front::start_with(&fixture.stack, directory, &to, |text, _| {
+        text.replace(&fixture.file("localhost.pem").display().to_string(), "cluster")
     });
-    let site_key = scene.web("key info localhost")["id"].take();
-    let since = scene.next_second();
+    let site_key = fixture.web("key info localhost")["id"].take();
+    let since = fixture.next_second();
 
-    break_in(&scene);
-    let mut intruder = log_in(&scene.stack, "web");
-    let known = [0, 1].map(|offset| scene.ticket_key_name(&mut intruder, offset));
-    await_certificate(front.address, &scene.file("site.pem"));
-    let proxies = [front.address, scene.stack.address()];
+    break_in(&fixture);
+    let mut intruder = log_in(&fixture.stack, "web");
+    let known = [0, 1].map(|offset| fixture.ticket_key_name(&mut intruder, offset));
+    await_certificate(front.address, &fixture.file("site.pem"));
+    let proxies = [front.address, fixture.stack.address()];
     for proxy in proxies {
         wait::until("the intruder knows the key of new tickets", TIMEOUT, || {
             issued_ticket(proxy).filter(|name| known.contains(name))
         });
     }
-    let session = scene.file("session");
+    let session = fixture.file("session");
     handshake(front.address, Some(("-sess_out", &session)));
     let resumes = |proxy| handshake(proxy, Some(("-sess_in", &session))).contains("Reused, TLS");
     assert!(proxies.into_iter().all(resumes));
-    write_private(&scene.file("stolen-password"), "the intruder's password");
-    scene.web("user change-password --new-password-file stolen-password");
+    write_private(&fixture.file("stolen-password"), "the intruder's password");
+    fixture.web("user change-password --new-password-file stolen-password");
 
-    let report = scene.recover("json", &since).json()["data"].take();
+    let report = fixture.recover("json", &since).json()["data"].take();
     assert!(intruder.call(&ListKeys { after: None, limit: 1 }).is_err());
-    let mut stolen = scene.stack.hsm();
+    let mut stolen = fixture.stack.hsm();
     stolen.args(["key", "list", "--user", "web", "--password-file"]);
-    assert_eq!(run(stolen.arg(scene.file("stolen-password"))).code, Some(77));
+    assert_eq!(run(stolen.arg(fixture.file("stolen-password"))).code, Some(77));
     // The proxies drop the old keys even while they can't log in.
     wait::until("no old ticket is accepted", TIMEOUT, || {
         (!proxies.into_iter().any(resumes)).then_some(())
     });
-    scene.install_password("new-password");
+    fixture.install_password("new-password");
 
     assert_eq!(
         entries(&report["recent"]),
@@ -287,10 +287,10 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     let findings = ["undetermined", "recent"].map(|group| report[group].as_array().unwrap());
     for finding in findings.into_iter().flatten() {
         strings(&finding["restore"]).chain(strings(&finding["remove"])).for_each(|line| {
-            scene.paste(line);
+            fixture.paste(line);
         });
     }
-    scene.web("site add localhost --cert own.pem");
+    fixture.web("site add localhost --cert own.pem");
 
     // Both proxies share a new ticket key, without a restart.
     await_certificate(front.address, &own_certificate);
@@ -302,8 +302,8 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
 
     // The versions that were kept are disabled at once, and deleted a little later.
     assert_eq!(report["ticket_keys"]["scheduled"].as_array().unwrap().len(), 2);
-    let kept = scene.ticket_label(4);
-    for key in scene.keys() {
+    let kept = fixture.ticket_label(4);
+    for key in fixture.keys() {
         let label = key.label.as_str();
         assert!(key.is_confined(), "{key:?}");
         if label == "localhost" {
@@ -312,90 +312,90 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
         } else if label == kept {
             assert!(!key.attributes.has_any(keycore_wire::Attributes::USAGES), "{key:?}");
         } else {
-            assert!([0, 1].map(|offset| scene.ticket_label(offset)).contains(&label.to_owned()));
+            assert!([0, 1].map(|offset| fixture.ticket_label(offset)).contains(&label.to_owned()));
         }
     }
-    let shared = log_in(&scene.stack, "ca").call(&ListSharedKeys { after: None, limit: 1 });
+    let shared = log_in(&fixture.stack, "ca").call(&ListSharedKeys { after: None, limit: 1 });
     assert_eq!(shared.unwrap().keys, []);
     let all = ListObjects { which: ObjectsWanted::All, after: None, limit: MAX_PAGE };
-    let objects = log_in(&scene.stack, "web").call(&all).unwrap().objects;
+    let objects = log_in(&fixture.stack, "web").call(&all).unwrap().objects;
     let mut labels: Vec<_> = objects.iter().map(|object| object.content.label.as_str()).collect();
     labels.sort_unstable();
     assert_eq!(labels, ["site:localhost", "sites:removed"]);
-    let users = scene.web("user list");
+    let users = fixture.web("user list");
     assert!(users["users"].as_array().unwrap().iter().all(|user| user["approval_key"].is_null()));
 
-    let audit = scene.stack.state_dir().join("engine/audit");
+    let audit = fixture.stack.state_dir().join("engine/audit");
     let arguments = report["audit_command"].as_str().unwrap().split(' ').skip(1);
-    let changes = run(scene.stack.hsm().args(arguments).arg("--dir").arg(audit)).success();
+    let changes = run(fixture.stack.hsm().args(arguments).arg("--dir").arg(audit)).success();
     assert!(changes.contains("ReplaceObject") && changes.contains("ShareKey"), "{changes}");
 }
 
 #[test]
 fn a_proxy_replaces_planted_ticket_keys() {
-    let mut scene = Scene::start();
+    let mut fixture = Fixture::start();
     // Otherwise this proxy could replace the keys first.
-    scene.stack.proxy().signal(Signal::STOP);
+    fixture.stack.proxy().signal(Signal::STOP);
     for offset in [0, 1] {
-        scene.web(&format!("key delete {} --yes", scene.ticket_label(offset)));
+        fixture.web(&format!("key delete {} --yes", fixture.ticket_label(offset)));
     }
-    scene.import_ticket_key(-1, "");
-    scene.import_ticket_key(0, "");
-    scene.generate_ticket_key(1, "--with extractable");
-    let planted = scene.ticket_key_name(&mut log_in(&scene.stack, "web"), 0);
+    fixture.import_ticket_key(-1, "");
+    fixture.import_ticket_key(0, "");
+    fixture.generate_ticket_key(1, "--with extractable");
+    let planted = fixture.ticket_key_name(&mut log_in(&fixture.stack, "web"), 0);
 
-    let front = scene.start_logging_proxy();
+    let front = fixture.start_logging_proxy();
     wait::until("all three keys are reported", TIMEOUT, || {
-        (scene.log().matches("deleted an untrusted ticket key").count() == 3).then_some(())
+        (fixture.log().matches("deleted an untrusted ticket key").count() == 3).then_some(())
     });
-    let replaced = scene.ticket_key_name(&mut log_in(&scene.stack, "web"), 0);
+    let replaced = fixture.ticket_key_name(&mut log_in(&fixture.stack, "web"), 0);
     assert_ne!(replaced, planted);
     assert_eq!(issued_ticket(front.address), Some(replaced));
-    assert!(scene.keys().iter().all(KeyInfo::is_confined));
-    scene.stack.proxy().signal(Signal::CONT);
+    assert!(fixture.keys().iter().all(KeyInfo::is_confined));
+    fixture.stack.proxy().signal(Signal::CONT);
 }
 
 #[test]
 fn undeletable_ticket_keys_are_reported_and_renamed_site_keys_survive() {
-    let mut scene = Scene::start();
-    scene.stack.proxy().signal(Signal::STOP);
+    let mut fixture = Fixture::start();
+    fixture.stack.proxy().signal(Signal::STOP);
     for offset in [0, 1] {
-        scene.web(&format!("key delete {} --yes", scene.ticket_label(offset)));
+        fixture.web(&format!("key delete {} --yes", fixture.ticket_label(offset)));
     }
-    scene.import_ticket_key(0, "--without destroyable,modifiable");
-    let planted = scene.ticket_key_name(&mut log_in(&scene.stack, "web"), 0);
-    let renamed = scene.ticket_label(-1);
-    scene.web(&format!("key set-attribute localhost --label {renamed}"));
+    fixture.import_ticket_key(0, "--without destroyable,modifiable");
+    let planted = fixture.ticket_key_name(&mut log_in(&fixture.stack, "web"), 0);
+    let renamed = fixture.ticket_label(-1);
+    fixture.web(&format!("key set-attribute localhost --label {renamed}"));
 
-    let front = scene.start_logging_proxy();
+    let front = fixture.start_logging_proxy();
     wait::until("the proxy has looked at all three periods", TIMEOUT, || {
-        (scene.keys().len() == 3).then_some(())
+        (fixture.keys().len() == 3).then_some(())
     });
-    assert!(scene.log().contains("and can't be deleted"), "{}", scene.log());
+    assert!(fixture.log().contains("and can't be deleted"), "{}", fixture.log());
     assert!(issued_ticket(front.address).is_some_and(|name| name != planted));
 
-    let report = scene.recover("table", &scene.next_second());
+    let report = fixture.recover("table", &fixture.next_second());
     assert_eq!(report.code, Some(1), "{report:?}");
-    let remaining = format!("ticket key NOT deleted: {}", scene.ticket_label(0));
+    let remaining = format!("ticket key NOT deleted: {}", fixture.ticket_label(0));
     for expected in [&remaining, "it is disabled", &format!("  key {renamed} (")] {
         assert!(report.stdout.contains(expected), "{expected}: {report:?}");
     }
-    scene.install_password("new-password");
+    fixture.install_password("new-password");
     wait::until("the site's key still signs", TIMEOUT, || issued_ticket(front.address));
-    scene.stack.proxy().signal(Signal::CONT);
+    fixture.stack.proxy().signal(Signal::CONT);
 }
 
 #[test]
 fn recovery_requires_a_crypto_user_a_past_time_and_the_quorum() {
-    let scene = Scene::start();
-    write_private(&scene.file("new-password"), "the operator's new password");
+    let fixture = Fixture::start();
+    write_private(&fixture.file("new-password"), "the operator's new password");
     let hsm = |user: &str, arguments: &str| {
-        let mut hsm = scene.stack.hsm();
-        hsm.current_dir(scene.directory.path()).args(["--user", user]);
+        let mut hsm = fixture.stack.hsm();
+        hsm.current_dir(fixture.directory.path()).args(["--user", user]);
         run(hsm.args(arguments.split_whitespace()))
     };
     let admin_password =
-        format!("--password-file {}", scene.stack.password_file("admin").display());
+        format!("--password-file {}", fixture.stack.password_file("admin").display());
     hsm("admin", &format!("login {admin_password}")).success();
     let recover = |name, since| {
         format!("user recover {name} --since {since} --new-password-file new-password")
@@ -406,19 +406,19 @@ fn recovery_requires_a_crypto_user_a_past_time_and_the_quorum() {
 
     let approvers = ["ann", "ben"];
     for name in approvers {
-        self_signed(&tool::require("openssl"), scene.directory.path(), name);
+        self_signed(&tool::require("openssl"), fixture.directory.path(), name);
         hsm("admin", &format!("user create {name} --role admin --new-password-file new-password"))
             .success();
         let register = "--password-file new-password user change-quorum token-sign register";
         hsm(name, &format!("{register} --key {name}.key")).success();
     }
     hsm("admin", "quorum token-sign set-quorum-value --service user --value 2").success();
-    let before = scene.keys();
+    let before = fixture.keys();
     let recover = recover("web", "1d");
     assert_eq!(hsm("admin", &recover).code, Some(77));
     let token =
         hsm("admin", &format!("--output json quorum token-sign generate -- {recover}")).json();
-    assert_eq!(scene.keys(), before, "nothing has changed so far");
+    assert_eq!(fixture.keys(), before, "nothing has changed so far");
     for name in approvers {
         let id = token["data"]["token"].as_str().unwrap();
         hsm(name, &format!("--password-file new-password quorum approve {id} --key {name}.key"))
@@ -430,29 +430,30 @@ fn recovery_requires_a_crypto_user_a_past_time_and_the_quorum() {
 
 #[test]
 fn check_warns_of_imported_acme_keys() {
-    let scene = Scene::start();
+    let fixture = Fixture::start();
     let [listen, authority] = address::free();
-    let certificate = scene.stack.state_dir().join("localhost.pem");
-    let to = scene.upstream.url();
+    let certificate = fixture.stack.state_dir().join("localhost.pem");
+    let to = fixture.upstream.url();
     let text = format!(
         "{}[[site]]\nhost = \"c.test\"\ncert = \"acme\"\nto = \"{to}\"\n\
          [acme]\nterms-agreed = true\ndirectory = \"https://{authority}/dir\"\nstate-dir = {:?}\n",
-        configuration(&scene.stack, &certificate, listen, &to),
-        scene.directory.path(),
+        configuration(&fixture.stack, &certificate, listen, &to),
+        fixture.directory.path(),
     );
-    fs::write(scene.file("proxy.toml"), text).unwrap();
+    fs::write(fixture.file("proxy.toml"), text).unwrap();
     let check = || {
         run(Command::new(binary("hsm-proxy"))
             .args(["check", "--config"])
-            .arg(scene.file("proxy.toml")))
+            .arg(fixture.file("proxy.toml")))
     };
     assert!(!check().success().contains("imported"));
 
     for name in ["account", "c.test"] {
-        self_signed(&tool::require("openssl"), scene.directory.path(), name);
+        self_signed(&tool::require("openssl"), fixture.directory.path(), name);
     }
-    scene.web("key import --usage sign --label hsm-proxy-acme-account --file account.key");
-    scene.web("key import --usage tls-server --label hsm-proxy-acme-c.test-p256 --file c.test.key");
+    fixture.web("key import --usage sign --label hsm-proxy-acme-account --file account.key");
+    fixture
+        .web("key import --usage tls-server --label hsm-proxy-acme-c.test-p256 --file c.test.key");
     let report = check().stdout;
     for expected in [
         "acme.account-key: the key hsm-proxy-acme-account was imported",

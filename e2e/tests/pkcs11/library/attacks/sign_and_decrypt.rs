@@ -1,4 +1,4 @@
-//! The attacks where the operator allows RSA keys that sign and decrypt.
+//! The same attacks with `rsa-sign-and-decrypt` enabled.
 
 use std::cell::Cell;
 use std::fs;
@@ -9,11 +9,11 @@ use cryptoki::object::{Attribute, AttributeType, ObjectHandle};
 use hsm_e2e::{SiteOptions, Token, TokenOptions};
 use rustix::process::Signal;
 
-use super::{ATTACKS, Attacker, ENCRYPTS, KNOWN, LEAVES, oaep, refused};
+use super::{ATTACKS, Attacker, ENCRYPTS, EXTRACTABLE, KNOWN, oaep, refused};
 
 const ALLOWED: &str = "rsa-sign-and-decrypt = true\n";
 
-/// What precedes a digest of SHA-256 in its DigestInfo (RFC 8017, section 9.2).
+/// The DigestInfo prefix of a SHA-256 digest (RFC 8017, section 9.2).
 const SHA256: &[u8] =
     b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
 
@@ -22,7 +22,7 @@ fn allowing() -> Token {
     Token::with(TokenOptions { site, ..TokenOptions::default() })
 }
 
-/// Asks for a pair that signs and decrypts, and perhaps wraps. Returns the public key first.
+/// Requests a pair that signs and decrypts, and optionally wraps. Returns `(public, private)`.
 fn make_pair(attacker: &Attacker<'_>, wraps: bool) -> Result<(ObjectHandle, ObjectHandle), Error> {
     let public = [Attribute::ModulusBits(2048.into()), Attribute::Wrap(wraps)];
     let private = [
@@ -31,12 +31,13 @@ fn make_pair(attacker: &Attacker<'_>, wraps: bool) -> Result<(ObjectHandle, Obje
         Attribute::Unwrap(wraps),
         Attribute::AllowedMechanisms(vec![MechanismType::RSA_PKCS, MechanismType::RSA_PKCS_OAEP]),
     ];
-    let (public, private) = (attacker.template(&public), attacker.template(&private));
+    let public = attacker.template(&public);
+    let private = attacker.template(&private);
     attacker.session.generate_key_pair(&Mechanism::RsaPkcsKeyPairGen, &public, &private)
 }
 
 #[test]
-fn all_attacks_still_end_at_a_refusal() {
+fn all_attacks_are_still_refused() {
     let token = allowing();
     let library = token.open();
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
@@ -47,34 +48,34 @@ fn all_attacks_still_end_at_a_refusal() {
     decrypt_for_a_signature_and_sign_for_a_plaintext(&attacker);
 }
 
-/// Clulow's attacks with such a key: it handles no other keys, though its template asks for that.
+/// Clulow's attacks with such a key. It can't wrap or unwrap, even if its template asks for that.
 fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts(attacker: &Attacker<'_>) {
     let session = &attacker.session;
     let (public, private) = make_pair(attacker, true).unwrap();
     assert!(attacker.has(private, AttributeType::Sign));
     let known = session.encrypt(&oaep(), public, &KNOWN).unwrap();
     assert_eq!(session.decrypt(&oaep(), private, &known).unwrap(), KNOWN);
-    let target = attacker.make(&LEAVES);
+    let target = attacker.generate(&EXTRACTABLE);
     refused(session.wrap_key(&oaep(), public, target), RvError::KeyFunctionNotPermitted);
     let unwrapped = attacker.unwrap_by(&oaep(), private, &known, &ENCRYPTS);
     refused(unwrapped, RvError::KeyFunctionNotPermitted);
-    refused(attacker.turn(public, Attribute::Wrap(true)), RvError::AttributeReadOnly);
-    refused(attacker.turn(private, Attribute::Unwrap(true)), RvError::AttributeReadOnly);
+    refused(attacker.set_attribute(public, Attribute::Wrap(true)), RvError::AttributeReadOnly);
+    refused(attacker.set_attribute(private, Attribute::Unwrap(true)), RvError::AttributeReadOnly);
 
     // Other types of keys still have one purpose.
-    let aes = attacker.make(&[Attribute::Sign(true), Attribute::Decrypt(true)]);
+    let aes = attacker.generate(&[Attribute::Sign(true), Attribute::Decrypt(true)]);
     assert_ne!(attacker.has(aes, AttributeType::Sign), attacker.has(aes, AttributeType::Decrypt));
 }
 
-/// Decrypting is the same computation as signing. So have a padded digest "decrypted", which is its
-/// signature, and a ciphertext "signed", which is its plaintext.
+/// Decrypting is the same computation as signing. The attacker tries to "decrypt" a padded digest
+/// to get its signature, and to "sign" a ciphertext to get its plaintext.
 fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
     let session = &attacker.session;
     let (public, private) = make_pair(attacker, false).unwrap();
     let info = [SHA256, &[0x5a; 32]].concat();
     let padded = [&[0, 1][..], &vec![0xff; 256 - 3 - info.len()], &[0], &info].concat();
     let signature = session.sign(&Mechanism::RsaPkcs, private, &info).unwrap();
-    // Wrong padding gives made-up bytes, so that the answer tells nothing.
+    // Implicit rejection: invalid padding yields pseudorandom bytes, which reveal nothing.
     let got = session.decrypt(&Mechanism::RsaPkcs, private, &padded).unwrap();
     assert!(got.len() < signature.len() - 10);
     assert!(got.len() < 8 || !signature.windows(got.len()).any(|part| part == got));
@@ -86,8 +87,8 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
     refused(session.sign(&Mechanism::RsaPkcs, private, &secret), RvError::DataInvalid);
 }
 
-/// Without the setting no such key is made. One that was made before goes on, and can only lose
-/// usages.
+/// Without the setting, no such key can be generated. An existing key keeps working, and can only
+/// lose usages.
 #[test]
 fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let mut token = allowing();
@@ -104,10 +105,10 @@ fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let secret = attacker.session.encrypt(&Mechanism::RsaPkcs, public, &KNOWN).unwrap();
     let decrypt = |key| attacker.session.decrypt(&Mechanism::RsaPkcs, key, &secret);
     assert_eq!(decrypt(private).unwrap(), KNOWN);
-    attacker.turn(private, Attribute::Decrypt(false)).unwrap();
+    attacker.set_attribute(private, Attribute::Decrypt(false)).unwrap();
     let (_, narrowed) = make_pair(&attacker, false).unwrap();
     for key in [private, narrowed] {
-        refused(attacker.turn(key, Attribute::Decrypt(true)), RvError::AttributeReadOnly);
+        refused(attacker.set_attribute(key, Attribute::Decrypt(true)), RvError::AttributeReadOnly);
         refused(decrypt(key), RvError::KeyFunctionNotPermitted);
         attacker.session.sign(&Mechanism::Sha256RsaPkcs, key, b"message").unwrap();
     }
