@@ -30,7 +30,7 @@ impl Case {
     }
 }
 
-const STRICT: &str = "refused: two servers could read it in two ways";
+const STRICT: &str = "rejected: servers could parse it differently";
 const REBUILT: &str = "the request is re-encoded in one form";
 const H: &str = "Host: localhost\r\n";
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
@@ -64,8 +64,8 @@ fn target(target: &str) -> String {
 }
 
 fn ordinary() -> Rows {
-    let early = "nginx 1.22 takes the hints for the answer; the HTTP library here has no way to \
-                 send any, so the answer alone arrives";
+    let early = "nginx 1.22 treats the hints as the response; hyper cannot send them, \
+             so only the response arrives";
     vec![
         ("GET", get(""), ""),
         ("GET in HTTP/1.0", format!("GET / HTTP/1.0\r\n{H}\r\n"), ""),
@@ -79,7 +79,7 @@ fn ordinary() -> Rows {
         (
             "POST with chunks",
             post(CHUNKED, "5\r\nhello\r\n0\r\n\r\n"),
-            "nginx collects the body first and gives it a length",
+            "nginx buffers the body and sends its length",
         ),
         ("POST without a body", post("", ""), ""),
         ("GET with a body", get("Content-Length: 5\r\n") + "hello", ""),
@@ -97,7 +97,7 @@ fn ordinary() -> Rows {
         (
             "trailers of a response",
             format!("GET /trailers HTTP/1.1\r\n{H}TE: trailers\r\nConnection: te\r\n\r\n"),
-            "nginx drops `TE: trailers`, by which an upstream like a gRPC server decides whether \
+            "nginx drops `TE: trailers`, which upstreams such as gRPC servers need \
              to send trailers",
         ),
         ("two pipelined requests", get("") + &get(""), ""),
@@ -105,7 +105,7 @@ fn ordinary() -> Rows {
         (
             "an absolute target",
             format!("GET http://localhost/x HTTP/1.1\r\n{H}\r\n"),
-            "the upstream gets the path alone, as RFC 9112 has it for origin servers",
+            "the upstream gets only the path, as RFC 9112 specifies for origin servers",
         ),
     ]
 }
@@ -142,24 +142,24 @@ fn framing() -> Rows {
         (
             "gzip, chunked",
             post("Transfer-Encoding: gzip, chunked\r\n", "0\r\n\r\n"),
-            "no server here undoes gzip: passing it on would hide the body from every rule",
+            "gzip is not decoded, so forwarding it would hide the body from inspection",
         ),
         (
             "chunked, identity",
             post("Transfer-Encoding: chunked, identity\r\n", "0\r\n\r\n"),
-            "400 and 501 both refuse it",
+            "400 and 501 both reject it",
         ),
         ("identity", post("Transfer-Encoding: identity\r\nContent-Length: 2\r\n", "hi"), STRICT),
         ("chunked twice", post(&format!("{CHUNKED}{CHUNKED}"), "0\r\n\r\n"), STRICT),
         (
             "xchunked",
             post("Transfer-Encoding: xchunked\r\n", "0\r\n\r\n"),
-            "400 and 501 both refuse it",
+            "400 and 501 both reject it",
         ),
         (
-            "a coding behind a vertical tab",
+            "a coding after a vertical tab",
             post("Transfer-Encoding: \x0bchunked\r\n", "0\r\n\r\n"),
-            "400 and 501 both refuse it",
+            "400 and 501 both reject it",
         ),
         (
             "an upgrade with a body",
@@ -173,21 +173,20 @@ fn framing() -> Rows {
             "an upgrade to h2c",
             get("Connection: upgrade, http2-settings\r\nUpgrade: h2c\r\n\
                  HTTP2-Settings: AAMAAABk\r\n"),
-            "`h2c` would carry requests past every rule: it is never offered to an upstream",
+            "`h2c` would bypass all rules, so it is never forwarded",
         ),
     ]
 }
 
 fn chunks() -> Rows {
     let post = |chunks: &str| post(CHUNKED, chunks);
-    let sent =
-        "RFC 9112 wants CR LF; servers that take LF alone and those that do not see other ends";
+    let sent = "RFC 9112 requires CR LF; servers disagree about a bare LF";
     vec![
         ("an extension", post("5;a=b\r\nhello\r\n0\r\n\r\n"), REBUILT),
         ("a trailer", post("2\r\nhi\r\n0\r\nX-T: y\r\n\r\n"), REBUILT),
-        ("LF behind a size", post("5\nhello\r\n0\r\n\r\n"), sent),
+        ("LF after a chunk size", post("5\nhello\r\n0\r\n\r\n"), sent),
         ("LF in an extension", post("5;a\nhello\r\n0\r\n\r\n"), sent),
-        ("a space behind a size", post("5 \r\nhello\r\n0\r\n\r\n"), STRICT),
+        ("a space after a chunk size", post("5 \r\nhello\r\n0\r\n\r\n"), STRICT),
         ("0x5", post("0x5\r\nhello\r\n0\r\n\r\n"), sent),
         ("a negative size", post("-1\r\nhello\r\n0\r\n\r\n"), sent),
         ("a size beyond 64 bits", post("10000000000000005\r\nhello\r\n0\r\n\r\n"), sent),
@@ -200,27 +199,27 @@ fn chunks() -> Rows {
 fn lines() -> Rows {
     vec![
         ("LF alone", "GET / HTTP/1.1\nHost: localhost\n\n".to_owned(), STRICT),
-        ("LF behind a field", format!("GET / HTTP/1.1\r\n{H}X: y\n\r\n"), STRICT),
+        ("LF after a header", format!("GET / HTTP/1.1\r\n{H}X: y\n\r\n"), STRICT),
         ("CR in a value", get("X: a\rb\r\n"), ""),
         ("CR alone", "GET / HTTP/1.1\rHost: localhost\r\r".to_owned(), ""),
-        ("a folded field", get("X: a\r\n b\r\n"), STRICT),
-        ("a folded first field", format!("GET / HTTP/1.1\r\n {H}\r\n"), ""),
+        ("a folded header", get("X: a\r\n b\r\n"), STRICT),
+        ("a folded first header", format!("GET / HTTP/1.1\r\n {H}\r\n"), ""),
         (
             "a null byte in a value",
             get("X: a\0b\r\n"),
-            "no field may have one; some servers end the value there",
+            "invalid in a header; some servers truncate the value there",
         ),
         ("space before a colon", get("X : y\r\n"), STRICT),
-        ("a field without a colon", get("X\r\n"), STRICT),
-        ("a field without a name", get(": y\r\n"), STRICT),
+        ("a header without a colon", get("X\r\n"), STRICT),
+        ("a header without a name", get(": y\r\n"), STRICT),
         ("an empty line before", "\r\n".to_owned() + &get(""), ""),
         ("two spaces in the request line", format!("GET  / HTTP/1.1\r\n{H}\r\n"), STRICT),
         ("a tab in the request line", format!("GET\t/ HTTP/1.1\r\n{H}\r\n"), STRICT),
-        ("HTTP/1.2", format!("GET / HTTP/1.2\r\n{H}\r\n"), "nobody knows what HTTP/1.2 would be"),
+        ("HTTP/1.2", format!("GET / HTTP/1.2\r\n{H}\r\n"), "HTTP/1.2 is undefined"),
         (
             "HTTP/2.0 in HTTP/1",
             format!("GET / HTTP/2.0\r\n{H}\r\n"),
-            "the version is not spoken in this form",
+            "this version has no text form",
         ),
         ("HTTP/0.9", "GET /\r\n".to_owned(), "HTTP/0.9 has no host, so it belongs to no site"),
         ("http/1.1 in lower case", format!("GET / http/1.1\r\n{H}\r\n"), ""),
@@ -230,24 +229,24 @@ fn lines() -> Rows {
 fn targets() -> Rows {
     let long = format!("/{}", "a".repeat(40_000));
     vec![
-        ("no Host", "GET / HTTP/1.1\r\n\r\n".to_owned(), "RFC 9112 wants 400"),
+        ("no Host", "GET / HTTP/1.1\r\n\r\n".to_owned(), "RFC 9112 requires 400"),
         ("an empty Host", "GET / HTTP/1.1\r\nHost:\r\n\r\n".to_owned(), "it belongs to no site"),
         ("two Hosts", format!("GET / HTTP/1.1\r\n{H}{H}\r\n"), STRICT),
         (
             "a Host with a path",
             "GET / HTTP/1.1\r\nHost: localhost/x\r\n\r\n".to_owned(),
-            "it is no host name",
+            "not a host name",
         ),
         (
-            "a Host of nobody",
+            "an unknown Host",
             "GET / HTTP/1.1\r\nHost: other.example\r\n\r\n".to_owned(),
-            "the certificate is not that host's: 421; the others have one site here, which takes \
-             all hosts",
+            "421, because the certificate does not cover that host; the others \
+             accept any host here",
         ),
         (
             "a Host with a user",
             "GET / HTTP/1.1\r\nHost: a@localhost\r\n\r\n".to_owned(),
-            "it is no host name",
+            "not a host name",
         ),
         (
             "an absolute target of another host",
@@ -257,12 +256,12 @@ fn targets() -> Rows {
         (
             "CONNECT",
             "CONNECT localhost:443 HTTP/1.1\r\nHost: localhost\r\n\r\n".to_owned(),
-            "405 says what is wrong; a reverse proxy has no tunnels",
+            "405, because a reverse proxy opens no tunnels",
         ),
         (
             "TRACE",
             format!("TRACE / HTTP/1.1\r\n{H}\r\n"),
-            "it would show fields that this proxy adds",
+            "it would reveal headers that the proxy adds",
         ),
         ("a target without a slash", target("x"), ""),
         (
@@ -270,14 +269,10 @@ fn targets() -> Rows {
             target("/a#b"),
             "no client sends one; servers disagree whether it belongs to the path",
         ),
-        ("a target with ..", target("/a/../b"), "passed on as it came: the upstream resolves it"),
+        ("a target with ..", target("/a/../b"), "forwarded unchanged: the upstream resolves it"),
         ("a target with %2e%2e", target("/a/%2e%2e/b"), ""),
         ("a null byte in the target", target("/a\0b"), ""),
-        (
-            "bytes beyond ASCII in the target",
-            target("/ä"),
-            "passed on as they came, like nginx does",
-        ),
+        ("bytes beyond ASCII in the target", target("/ä"), "forwarded unchanged, as by nginx"),
         ("a target of 40 kB", target(&long), "the limit is `limits.header-bytes`, 64 KiB"),
     ]
 }
@@ -289,21 +284,17 @@ fn fields() -> Rows {
         (
             "a forged X-Forwarded-For",
             get("X-Forwarded-For: 6.6.6.6\r\n"),
-            "what a client claims about its address is dropped; the others append to it",
+            "the client's value is dropped; the others append to it",
         ),
         ("an underscore in X_Forwarded_For", get("X_Forwarded_For: 6.6.6.6\r\n"), ""),
         (
             "an underscore in a name",
             get("X_Under: y\r\n"),
-            "passed on, but for names that CGI takes for those of this proxy",
+            "forwarded, unless CGI would confuse the name with one of the proxy's headers",
         ),
-        ("a field twice", get("X-Dup: a\r\nX-Dup: b\r\n"), ""),
+        ("a repeated header", get("X-Dup: a\r\nX-Dup: b\r\n"), ""),
         ("an empty value", get("X-Empty:\r\n"), ""),
-        (
-            "Proxy",
-            get("Proxy: http://6.6.6.6/\r\n"),
-            "CVE-2016-5385: CGI takes it for the setting HTTP_PROXY",
-        ),
+        ("Proxy", get("Proxy: http://6.6.6.6/\r\n"), "CVE-2016-5385: CGI exposes it as HTTP_PROXY"),
         (
             "Connection names Content-Length",
             post("Content-Length: 2\r\nConnection: content-length\r\n", "hi"),
@@ -312,9 +303,9 @@ fn fields() -> Rows {
         (
             "Upgrade without Connection",
             get("Upgrade: websocket\r\n"),
-            "a field of one connection, which is not passed on",
+            "a hop-by-hop header, which is not forwarded",
         ),
-        ("120 fields", get(&many), "the limit is `limits.headers`"),
-        ("a field of 70 kB", get(&long), "the limit is `limits.header-bytes`"),
+        ("120 headers", get(&many), "the limit is `limits.headers`"),
+        ("a header of 70 kB", get(&long), "the limit is `limits.header-bytes`"),
     ]
 }
