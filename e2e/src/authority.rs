@@ -1,4 +1,4 @@
-//! A certificate authority with ACME: Debian's `pebble`, with the small DNS server that it uses.
+//! An ACME certificate authority: Debian's `pebble`, with its test DNS server.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::certificate::self_signed_for;
 use crate::{Program, address, run, tool};
 
-/// The programs that it needs.
+/// The programs that an [`Authority`] needs.
 #[derive(Debug)]
 pub struct AuthorityTools {
     pebble: PathBuf,
@@ -28,19 +28,19 @@ impl AuthorityTools {
 /// The behaviour of the authority.
 #[derive(Debug, Clone, Copy)]
 pub struct AuthorityOptions {
-    /// The port at which it validates HTTP-01.
+    /// The port on which it validates HTTP-01.
     pub http_port: u16,
-    /// The port at which it validates TLS-ALPN-01.
+    /// The port on which it validates TLS-ALPN-01.
     pub tls_port: u16,
     /// Lifetime of its certificates, in seconds.
     pub lifetime: u32,
-    /// Percentage of valid nonces that it refuses.
+    /// Percentage of valid nonces that it rejects.
     pub bad_nonces: u8,
-    /// Longest delay of a validation, in seconds; 0 for none.
+    /// Maximum delay of a validation, in seconds; 0 for none.
     pub max_validation_delay: u8,
 }
 
-/// A running authority. All names have the address 127.0.0.1 until [`Authority::set_address`]
+/// A running authority. All names resolve to 127.0.0.1 until [`Authority::set_address`]
 /// changes that.
 #[derive(Debug)]
 pub struct Authority {
@@ -65,7 +65,8 @@ impl Authority {
         Self::prepare_at(Ipv4Addr::LOCALHOST, tools, directory, options)
     }
 
-    /// The same at an address of the calling thread's network, which all names then have.
+    /// Like [`Self::prepare`], on an address in the calling thread's network namespace. All names
+    /// then resolve to that address.
     ///
     /// # Panics
     ///
@@ -94,7 +95,7 @@ impl Authority {
             "certificateValidityPeriod": options.lifetime,
         }});
         std::fs::write(directory.join("pebble.json"), configuration.to_string())
-            .expect("a directory");
+            .expect("a writable directory");
         let mut command = Command::new(&tools.dns);
         command.args([
             "-http01",
@@ -109,7 +110,7 @@ impl Authority {
         ]);
         command.arg(dns.to_string()).arg("-management").arg(dns_management.to_string());
         command.args(["-defaultIPv4", &host.to_string()]);
-        let log = File::create(directory.join("dns.log")).expect("a directory");
+        let log = File::create(directory.join("dns.log")).expect("a writable directory");
         command.stderr(log.try_clone().expect("a file")).stdout(log);
         let dns_server = Program::start(&mut command);
         let directory = directory.to_owned();
@@ -128,7 +129,7 @@ impl Authority {
         authority
     }
 
-    /// Starts it and waits until it listens.
+    /// Starts pebble and waits until it listens.
     ///
     /// # Panics
     ///
@@ -144,28 +145,28 @@ impl Authority {
             0 => command.env("PEBBLE_VA_NOSLEEP", "1"),
             seconds => command.env("PEBBLE_VA_SLEEPTIME", seconds.to_string()),
         };
-        let log = File::create(self.directory.join("pebble.log")).expect("a directory");
+        let log = File::create(self.directory.join("pebble.log")).expect("a writable directory");
         command.stderr(log.try_clone().expect("a file")).stdout(log);
         self.pebble = Some(Program::start(&mut command));
         address::await_port("the authority", self.address);
     }
 
-    /// Has it ask another name server from its next start on.
+    /// Sets the name server that pebble uses from its next start.
     pub fn set_resolver(&mut self, server: SocketAddr) {
         self.dns = server;
     }
 
-    /// Its own name server, and the address of that one's HTTP API.
+    /// Returns the addresses of the built-in name server and of its HTTP API.
     pub fn name_server(&self) -> (SocketAddr, SocketAddr) {
         (self.dns, self.dns_management)
     }
 
-    /// Kills it.
+    /// Kills pebble.
     pub fn stop(&mut self) {
         self.pebble = None;
     }
 
-    /// The settings for it in the table `[acme]`.
+    /// Returns the proxy's `[acme]` table for this authority.
     pub fn settings(&self) -> String {
         let key = self.directory.join("eab-key");
         if !key.exists() {
@@ -185,25 +186,23 @@ impl Authority {
         )
     }
 
-    /// The file with its root certificate, which changes each time that it is started.
+    /// Fetches the root certificate, which changes at each start, and returns its file.
     ///
     /// # Panics
     ///
     /// If it does not provide one.
     #[track_caller]
     pub fn root(&self) -> PathBuf {
-        let (root, url) = (
-            self.directory.join("acme-root.pem"),
-            format!("https://localhost:{}/roots/0", self.management.port()),
-        );
+        let root = self.directory.join("acme-root.pem");
+        let url = format!("https://localhost:{}/roots/0", self.management.port());
         let mut curl = Command::new(&self.tools.curl);
         curl.args(["--silent", "--show-error", "--max-time", "60", "--noproxy", "*", "--cacert"]);
         std::fs::write(&root, run(curl.arg(self.directory.join("acme.pem")).arg(url)).success())
-            .expect("a directory");
+            .expect("a writable directory");
         root
     }
 
-    /// Gives a name this address, or with `None` its own again.
+    /// Sets the A record of a name. `None` restores the default.
     ///
     /// # Panics
     ///
@@ -231,5 +230,5 @@ impl Authority {
     }
 }
 
-/// The key of the account at the authority, in base64url.
+/// The MAC key for external account binding, in base64url.
 const MAC_KEY: &str = "zWNDZM6eQGHWpSRTPal5eIUYFTu7EajVIoguysqZ9wG44nMEtx3MUAsUDkMTQ12W";

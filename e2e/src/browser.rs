@@ -1,4 +1,4 @@
-//! Debian's Chromium without a window.
+//! Runs Debian's Chromium in headless mode.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +6,7 @@ use std::process::Command;
 use crate::tool;
 use crate::{Finished, run};
 
-/// A browser with its own directory.
+/// A browser with a temporary profile.
 #[derive(Debug)]
 pub struct Browser {
     program: PathBuf,
@@ -18,14 +18,14 @@ impl Browser {
     ///
     /// # Panics
     ///
-    /// If it is missing, or there is no directory for it.
+    /// If Chromium is missing, or the directory can't be created.
     pub fn find() -> Self {
         let program = tool::require("chromium");
         Self { program, directory: tempfile::tempdir().expect("a temporary directory") }
     }
 
-    /// Loads a page in a window of `size` (`WIDTH,HEIGHT` in pixels) and lets some seconds of
-    /// virtual time pass, which take only as long as the page is busy.
+    /// Loads a page in a window of `size` (`WIDTH,HEIGHT` in pixels) and runs it for four seconds
+    /// of virtual time. Virtual time skips ahead while the page is idle.
     pub fn load(&self, size: &str, url: &str, arguments: &[&str]) -> Finished {
         let mut command = Command::new("timeout");
         command.arg("120").arg(&self.program).args([
@@ -42,7 +42,7 @@ impl Browser {
         run(command.env("HOME", self.directory.path()))
     }
 
-    /// The document after the page's scripts have run.
+    /// Returns the DOM after the page's scripts have run.
     ///
     /// # Panics
     ///
@@ -51,8 +51,8 @@ impl Browser {
         self.load(size, url, &["--dump-dom"]).success()
     }
 
-    /// A screenshot in PNG. If `HSM_E2E_SCREENSHOTS` names a directory, a copy stays there as
-    /// `name`.
+    /// Returns a PNG screenshot. If `HSM_E2E_SCREENSHOTS` names a directory, a copy is saved there
+    /// as `name`.
     ///
     /// # Panics
     ///

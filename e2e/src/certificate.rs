@@ -1,4 +1,4 @@
-//! Keys that were made outside of an engine, with their certificates.
+//! Keys that are generated outside an engine, with their certificates.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,8 +30,7 @@ impl ExternalKey {
     }
 }
 
-/// Makes a P-256 key and a self-signed certificate for `localhost`, in the files `NAME.key` and
-/// `NAME.pem`.
+/// Creates a P-256 key `NAME.key` and a self-signed certificate `NAME.pem` for `localhost`.
 ///
 /// # Panics
 ///
@@ -40,7 +39,7 @@ pub fn self_signed(openssl: &Path, directory: &Path, name: &str) -> (PathBuf, Pa
     self_signed_for("DNS:localhost", openssl, directory, name)
 }
 
-/// The same with these names, as openssl writes them.
+/// Like [`self_signed`], for subject alternative names in openssl's syntax.
 pub(crate) fn self_signed_for(
     names: &str,
     openssl: &Path,
@@ -48,7 +47,7 @@ pub(crate) fn self_signed_for(
     name: &str,
 ) -> (PathBuf, PathBuf) {
     let [key, certificate] =
-        ["key", "pem"].map(|ending| directory.join(format!("{name}.{ending}")));
+        ["key", "pem"].map(|extension| directory.join(format!("{name}.{extension}")));
     let mut command = Command::new(openssl);
     command.args(["req", "-x509"]).args(NEW_KEY);
     command.args([

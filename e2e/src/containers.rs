@@ -1,5 +1,5 @@
-//! Containers without a container engine: a process in namespaces that sees nothing but an image,
-//! read-only, and its mounts. It has no capabilities, and can gain none.
+//! Runs containers without a container engine. A container is a process in namespaces that sees
+//! only a read-only image and its mounts. It has no capabilities, and can't gain any.
 
 mod compose;
 mod image;
@@ -17,7 +17,7 @@ use crate::{Finished, Program, run, wait};
 pub use compose::Project;
 pub use image::unpack;
 
-/// Makes `root/` of the image in `$1`. Mount points go to a layer above it.
+/// Mounts the image in `$1` at `root/`. Mount points are created in an overlay.
 const ROOT: &str = r#"
 umask 022
 mkdir -p layer root
@@ -33,33 +33,34 @@ mkdir root/proc
 mount -t proc proc root/proc
 "#;
 
-/// Notes the shell's process ids: the test's first, then that in each namespace below.
-const NOTE_PIDS: &str = r#"
+/// Writes the shell's process id in each PID namespace to `pids`, the test's namespace first.
+const WRITE_PIDS: &str = r#"
 while read -r field pids; do [ "$field" != NSpid: ] || echo $pids >pids; done </proc/self/status
 "#;
 
-/// A container. It ends when it is dropped, or with the namespaces that it was started in.
+/// A running container. It is killed on drop, or with the namespaces that it was started in.
 #[derive(Debug)]
 pub struct Container {
     program: Program,
     pid: i32,
-    /// The first process of the namespaces that it was started in.
+    /// PID 1 of the namespaces that it was started in.
     outer: i32,
     folder: PathBuf,
 }
 
 impl Container {
-    /// Starts it in the network of `outer`. `folder` gets its `log`, and the script `enter`, which
-    /// runs a command in it when called in `outer`: as the user in `$AS`, or else as its own.
+    /// Starts a container in the network of `outer`, and creates the files `log` and `enter` in
+    /// `folder`. When called in `outer`, the script `enter` runs a command in the container, as the
+    /// user in `$AS` or else as the container's user.
     ///
     /// # Panics
     ///
     /// If a mount fails.
     pub fn start(outer: &Namespaces, specification: &Specification, folder: &Path) -> Self {
-        fs::create_dir_all(folder).expect("an own directory");
-        let _was_not_there = fs::remove_file(folder.join("pids"));
+        fs::create_dir_all(folder).expect("a writable directory");
+        let _ = fs::remove_file(folder.join("pids"));
         let log = File::options().create(true).append(true).open(folder.join("log"));
-        let log = log.expect("an own directory");
+        let log = log.expect("a writable directory");
         let mut command = Command::new("nsenter");
         command.args(["--net", "--uts", "--pid", "--target", &outer.init_pid().to_string()]);
         command.args(["unshare", "--mount", "--ipc"]);
@@ -75,25 +76,25 @@ impl Container {
         let mut program = Program::start(&mut command);
         let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
         let pids = wait::until("the container starts", wait::DEFAULT_TIMEOUT, || {
-            let ended = program.child().try_wait().expect("own child");
+            let ended = program.child().try_wait().expect("a child of this process");
             let pids = Some(read("pids")).filter(|pids| pids.ends_with('\n'));
             assert!(pids.is_some() || ended.is_none(), "{}", read("log"));
             pids
         });
         let pids: Vec<i32> = pids.split_whitespace().flat_map(str::parse).collect();
         let enter = format!("exec nsenter -a -t {} {}\n", pids[1], specification.confine(folder));
-        fs::write(folder.join("enter"), enter).expect("an own directory");
+        fs::write(folder.join("enter"), enter).expect("a writable directory");
         Self { program, pid: pids[0], outer: outer.init_pid(), folder: folder.to_owned() }
     }
 
-    /// Runs a command in it, to its end.
+    /// Runs a command in the container to completion.
     pub fn exec(&self, command: &[String]) -> Finished {
         let mut enter = Command::new("nsenter");
         enter.args(["--all", "--target", &self.outer.to_string(), "env", "AS=", "sh"]);
         run(enter.arg(self.folder.join("enter")).args(command))
     }
 
-    /// Kills one of its processes, by the id that it has inside.
+    /// Kills a process, given its id inside the container.
     ///
     /// # Panics
     ///
@@ -104,23 +105,23 @@ impl Container {
         run(&mut enter).success();
     }
 
-    /// Sends its first process a signal, if that runs.
+    /// Sends a signal to the main process, if it is running.
     pub fn signal(&mut self, signal: Signal) {
         if let (None, Some(pid)) = (self.exit_status(), Pid::from_raw(self.pid)) {
-            let _has_just_ended = kill_process(pid, signal);
+            let _ = kill_process(pid, signal);
         }
     }
 
-    /// How its first process has ended, if it has.
+    /// Returns the exit status of the main process, if it has exited.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.program.child().try_wait().expect("own child")
+        self.program.child().try_wait().expect("a child of this process")
     }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
-        let _reaped = self.program.child().wait();
+        let _ = self.program.child().wait();
         if std::thread::panicking() {
             let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
             let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(12)).collect();
@@ -129,7 +130,7 @@ impl Drop for Container {
     }
 }
 
-/// What a container is made of.
+/// The image, command and settings of a container.
 #[derive(Debug)]
 pub struct Specification {
     /// The root of an [unpacked](unpack) image.
@@ -140,13 +141,13 @@ pub struct Specification {
     pub environment: BTreeMap<String, String>,
     /// `uid:gid`.
     pub user: String,
-    /// Files and folders from outside.
+    /// Bind mounts.
     pub mounts: Vec<Mount>,
-    /// Limits by their names in `prlimit`; -1 is none.
+    /// Resource limits by their names in `prlimit`; -1 means unlimited.
     pub limits: BTreeMap<String, i64>,
-    /// Whether its program is process 1, and sees no other container's.
+    /// Whether it has its own PID namespace.
     pub has_own_processes: bool,
-    /// Whether it has any network.
+    /// Whether it has network access.
     pub has_network: bool,
 }
 
@@ -163,11 +164,11 @@ impl Specification {
             _ = writeln!(script, "prlimit --pid $$ --{limit}={value} || true");
         }
         let confine = self.confine(folder);
-        format!("{script}mount -o remount,bind,ro root{NOTE_PIDS}shift; exec {confine}")
+        format!("{script}mount -o remount,bind,ro root{WRITE_PIDS}shift; exec {confine}")
     }
 
-    /// The shell's words that run `"$@"` in the root, as the user. The three capabilities are for
-    /// chroot, and end with its change of the user.
+    /// Returns the shell command that runs `"$@"` in the root as the user. chroot needs the three
+    /// capabilities, and loses them when it switches to the user.
     fn confine(&self, folder: &Path) -> String {
         let variables = self.environment.iter().map(|(name, value)| format!("'{name}={value}'"));
         format!(
@@ -181,19 +182,19 @@ impl Specification {
     }
 }
 
-/// A file or folder that a container sees.
+/// A bind mount of a file or directory.
 #[derive(Debug)]
 pub struct Mount {
-    /// Where it is outside.
+    /// The path on the host.
     pub from: PathBuf,
-    /// Where it is inside.
+    /// The path in the container.
     pub to: PathBuf,
-    /// Whether the container can't change it.
+    /// Whether the mount is read-only.
     pub is_read_only: bool,
 }
 
 impl Mount {
-    /// One that the container can't change.
+    /// Creates a read-only mount.
     pub fn read_only(from: PathBuf, to: &str) -> Self {
         Self { from, to: to.into(), is_read_only: true }
     }

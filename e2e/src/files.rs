@@ -1,4 +1,4 @@
-//! Searches files.
+//! Searches files for leaked secrets.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use crate::needle::Needle;
 /// If a directory can't be read, or if there is no file, because then nothing was searched.
 pub fn hits(directory: &Path, except: Option<&Path>, needles: &[Needle]) -> Vec<String> {
     let mut paths = Vec::new();
-    add_below(directory, except, &mut paths);
+    collect_files(directory, except, &mut paths);
     assert!(!paths.is_empty(), "no files in {}", directory.display());
     let mut hits = Vec::new();
     for path in paths {
@@ -24,11 +24,11 @@ pub fn hits(directory: &Path, except: Option<&Path>, needles: &[Needle]) -> Vec<
     hits
 }
 
-fn add_below(directory: &Path, except: Option<&Path>, found: &mut Vec<PathBuf>) {
+fn collect_files(directory: &Path, except: Option<&Path>, found: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).expect("a readable directory").flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() && except != Some(&entry.path()) {
-            add_below(&entry.path(), except, found);
+            collect_files(&entry.path(), except, found);
         } else if kind.is_file() {
             found.push(entry.path());
         }

@@ -1,4 +1,4 @@
-//! `hsm-proxy run`, started as by a service manager.
+//! Runs `hsm-proxy run` as a service manager would.
 
 use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
@@ -12,31 +12,32 @@ use crate::{Program, binary, run};
 
 const CERTIFICATE: &str = "localhost.pem";
 
-/// `hsm-proxy run` with the cluster of a `dev`, and its messages to the service manager.
+/// An `hsm-proxy run` that uses the engines of a [`Stack`], and its sd-notify socket.
 #[derive(Debug)]
 pub struct Front {
     program: Program,
-    /// Its configuration file.
+    /// The configuration file.
     pub file: PathBuf,
     /// The certificate of its site, `localhost`.
     pub certificate: PathBuf,
-    /// The address at which it listens.
+    /// The listen address.
     pub address: SocketAddr,
-    notified: UnixDatagram,
+    notify_socket: UnixDatagram,
 }
 
 impl Front {
-    /// Starts it with its files in `directory` for the upstream `to`, and waits until it is ready.
+    /// Starts a proxy for the upstream `to` with its files in `directory`, and waits until it is
+    /// ready.
     ///
     /// # Panics
     ///
-    /// If it isn't.
+    /// If it isn't ready in time.
     pub fn start(stack: &Stack, directory: &Path, to: &str) -> Self {
         let [address] = address::free();
         Self::start_with_command(Command::new(binary("hsm-proxy")), address, stack, directory, to)
     }
 
-    /// The same with another command, to which the arguments are added.
+    /// Like [`Self::start`], with a custom command to which the arguments are appended.
     ///
     /// # Panics
     ///
@@ -52,7 +53,8 @@ impl Front {
         Self::run(command, address, stack, directory, &text)
     }
 
-    /// Starts it with what `change` makes of the usual configuration, which has this address.
+    /// Like [`Self::start`], with a modified configuration. `change` gets the default configuration
+    /// and the listen address.
     ///
     /// # Panics
     ///
@@ -78,16 +80,21 @@ impl Front {
         let certificate = directory.join(CERTIFICATE);
         std::fs::copy(stack.state_dir().join(CERTIFICATE), &certificate).expect("a certificate");
         let file = directory.join("proxy.toml");
-        std::fs::write(&file, configuration).expect("a directory");
-        let notified = UnixDatagram::bind(directory.join("notify")).expect("a socket");
-        notified.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
+        std::fs::write(&file, configuration).expect("a writable directory");
+        let notify_socket = UnixDatagram::bind(directory.join("notify")).expect("a socket");
+        notify_socket.set_read_timeout(Some(Duration::from_secs(60))).expect("a socket");
         command
             .arg("run")
             .arg("--config")
             .arg(&file)
             .env("NOTIFY_SOCKET", directory.join("notify"));
-        let front =
-            Self { program: Program::start(&mut command), file, certificate, address, notified };
+        let front = Self {
+            program: Program::start(&mut command),
+            file,
+            certificate,
+            address,
+            notify_socket,
+        };
         assert_eq!(front.next_message(), "READY=1");
         front
     }
@@ -97,7 +104,7 @@ impl Front {
         &mut self.program
     }
 
-    /// The next message to the service manager.
+    /// Receives the next sd-notify message.
     ///
     /// # Panics
     ///
@@ -105,11 +112,11 @@ impl Front {
     #[track_caller]
     pub fn next_message(&self) -> String {
         let mut buffer = [0; 4096];
-        let length = self.notified.recv(&mut buffer).expect("a notification");
+        let length = self.notify_socket.recv(&mut buffer).expect("a notification");
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     }
 
-    /// Waits for a reload and returns the message at its end.
+    /// Waits for a reload, and returns the message that completes it.
     ///
     /// # Panics
     ///
@@ -134,11 +141,11 @@ impl Front {
         pid.and_then(|pid| pid.parse().ok()).unwrap_or_else(|| panic!("{message}"))
     }
 
-    /// The response to a request by curl.
+    /// Requests `/hello` with curl, and returns the body.
     ///
     /// # Panics
     ///
-    /// If there is none.
+    /// If curl fails.
     #[track_caller]
     pub fn get(&self, stack: &Stack, curl: &Path) -> String {
         let url = format!("https://localhost:{}/hello", self.address.port());
@@ -146,7 +153,7 @@ impl Front {
     }
 }
 
-/// The configuration of a proxy for `localhost` that uses the engines of `stack`.
+/// Returns the configuration of a proxy for `localhost` that uses the engines of `stack`.
 pub fn configuration(stack: &Stack, certificate: &Path, address: SocketAddr, to: &str) -> String {
     format!(
         "[proxy]\nlisten = [\"{address}\"]\n[hsm]\n\
@@ -166,5 +173,7 @@ pub fn configuration(stack: &Stack, certificate: &Path, address: SocketAddr, to:
 /// If it can't be written.
 pub fn replace(path: &Path, content: impl AsRef<[u8]>) {
     let new = path.with_extension("new");
-    std::fs::write(&new, content).and_then(|()| std::fs::rename(&new, path)).expect("a directory");
+    std::fs::write(&new, content)
+        .and_then(|()| std::fs::rename(&new, path))
+        .expect("a writable directory");
 }

@@ -1,25 +1,19 @@
-//! Starts the real programs as a user would, and ends them even if the test fails.
+//! Fixtures for the end-to-end tests. They start the real programs as a user would, and kill them
+//! even if the test fails. The lower-level test kit is [`hsm_hosts`], which is partly re-exported.
 //!
 //! * [`Stack`]: `hsm-proxy dev` with its own directory and port
-//! * [`Front`]: `hsm-proxy run` beside it, with its messages to the service manager
-//! * [`Site`]: engines that an administrator has set up, with the files of their users
-//! * [`Token`]: such engines as programs see them by PKCS#11
-//! * [`Authority`]: a certificate authority that speaks ACME
-//! * [`OpensslAuthority`]: a certificate authority that signs requests from files
+//! * [`Front`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
+//! * [`Site`]: engines set up by an administrator, with their users' password files
+//! * [`Token`]: such engines behind the PKCS#11 library
+//! * [`Authority`]: an ACME certificate authority
 //! * [`containers`]: images and `docker/compose.yaml`, run without a container engine
 //! * [`Browser`][]: Debian's Chromium
-//! * [`Machine`]: a machine with systemd that runs the services
-//! * [`hsm_hosts`]: several hosts, each with engines, in a network of their own
-//! * [`nginx`]: a web server
-//! * [`PostgresServer`]: a database server and its standbys
-//! * [`Program`]: any other process that a test starts; [`Orphan`]: one that such a process starts
-//! * [`Load`]: clients that make handshakes all the time
-//! * [`address`]: reserved ports, and waiting until a program listens
-//! * [`writers`]: clients that change a cluster and remember what was acknowledged
-//! * [`memory`], [`files`]: search the memory of processes, and files, for secrets
-//! * [`page`]: the commands and files of a page in docs, so that a test follows it
-//! * [`needle`]: the forms in which a secret may appear
-//! * [`tool`]: system programs and privileges that a test has declared
+//! * [`Machine`]: a simulated machine with systemd that runs the services
+//! * [`nginx`], [`Upstream`]: web servers
+//! * [`Load`]: clients that connect continuously
+//! * [`writers`]: clients that change a cluster and record what was acknowledged
+//! * [`memory`], [`files`], [`needle`]: search process memory and files for secrets
+//! * [`page`]: the commands and files of a page in docs, so that a test can follow it
 
 mod arguments;
 mod authority;

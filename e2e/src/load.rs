@@ -1,4 +1,4 @@
-//! Clients that connect all the time, and none of which may fail.
+//! Background clients that connect continuously. Any failed request fails the test.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -31,7 +31,7 @@ impl Load {
         Self::with(address, "localhost", ca, Resumption::default())
     }
 
-    /// Starts clients for which each connection takes a signature.
+    /// Starts clients that never resume, so each connection needs a signature.
     pub fn with_full_handshakes(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
         Self::with(address, host, ca, Resumption::disabled())
     }
@@ -43,10 +43,12 @@ impl Load {
             ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         config.resumption = resumption;
         let config = Arc::new(config);
-        let (done, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let done = Arc::new(AtomicBool::new(false));
+        let served = Arc::new(AtomicUsize::new(0));
         let clients = (0..4).map(|_| {
-            let (config, done, served) =
-                (Arc::clone(&config), Arc::clone(&done), Arc::clone(&served));
+            let config = Arc::clone(&config);
+            let done = Arc::clone(&done);
+            let served = Arc::clone(&served);
             std::thread::spawn(move || {
                 while !done.load(Relaxed) {
                     get(address, host, &config).expect("a response");
@@ -58,16 +60,16 @@ impl Load {
         Self { done, served, clients }
     }
 
-    /// Waits until some more requests are answered.
+    /// Waits until 40 more requests have been served.
     pub fn await_progress(&self) {
         self.await_requests(40);
     }
 
-    /// Waits until so many more are answered. Returns their number since the start.
+    /// Waits until `requests` more requests have been served. Returns the total so far.
     ///
     /// # Panics
     ///
-    /// If one has failed.
+    /// If a request has failed.
     pub fn await_requests(&self, requests: usize) -> usize {
         let enough = self.served.load(Relaxed) + requests;
         wait::until("clients are served", TIMEOUT, || {
@@ -76,7 +78,7 @@ impl Load {
         })
     }
 
-    /// Ends the clients.
+    /// Stops the clients.
     ///
     /// # Panics
     ///

@@ -1,4 +1,4 @@
-//! A separate machine for a test, with systemd as its first process.
+//! A simulated machine with systemd as PID 1.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::page::{self, Step};
 use crate::{Finished, binary, run};
 use crate::{tool, wait};
 
-/// Targets that the units of services name. They are empty here.
+/// Targets that the service units refer to. They are empty here.
 const TARGETS: [&str; 9] = [
     "machine",
     "multi-user",
@@ -23,17 +23,17 @@ const TARGETS: [&str; 9] = [
     "shutdown",
 ];
 
-/// What its people answer when a program asks for a password.
+/// The answer to every password prompt.
 const PASSWORD: &str = "correct horse battery staple";
 
-/// The page that leads from nothing to engines with users.
+/// The guide from a fresh machine to running engines with users.
 const OPERATIONS: &str = include_str!("../../docs/operations.md");
 
-/// The page of the PKCS#11 library.
+/// The guide to the PKCS#11 library.
 const PKCS11: &str = include_str!("../../docs/pkcs11.md");
 
-/// The machine. It has its own users, its own network, and its own directories below `/etc`,
-/// `/run`, `/var`, `/root`, `/media` and `/usr/local`.
+/// A simulated machine. It has its own users, its own network, and its own directories below
+/// `/etc`, `/run`, `/var`, `/root`, `/media` and `/usr/local`.
 #[derive(Debug)]
 pub struct Machine {
     namespaces: Namespaces,
@@ -58,20 +58,22 @@ impl Machine {
         let log = "[Service]\nStandardOutput=append:/run/services.log\n\
                    StandardError=append:/run/services.log\n";
         std::fs::write(own_units.join("service.d/log.conf"), log).expect("a copy");
-        std::fs::create_dir(path.join("units")).expect("a directory");
+        std::fs::create_dir(path.join("units")).expect("a writable directory");
         for target in TARGETS {
             let unit = "[Unit]\nDefaultDependencies=no\n";
-            std::fs::write(path.join(format!("units/{target}.target")), unit).expect("a directory");
+            std::fs::write(path.join(format!("units/{target}.target")), unit)
+                .expect("a writable directory");
         }
-        std::fs::create_dir(path.join("programs")).expect("a directory");
-        std::fs::create_dir(path.join("libraries")).expect("a directory");
-        // The state of a clone of the repository after `cargo xtask release`.
-        let (clone, programs) = (path.join("clone"), binary("hsm"));
-        std::fs::create_dir_all(clone.join("target")).expect("a directory");
+        std::fs::create_dir(path.join("programs")).expect("a writable directory");
+        std::fs::create_dir(path.join("libraries")).expect("a writable directory");
+        // Mimics a clone of the repository after `cargo xtask release`.
+        let clone = path.join("clone");
+        let programs = binary("hsm");
+        std::fs::create_dir_all(clone.join("target")).expect("a writable directory");
         symlink(programs.parent().expect("a file"), clone.join("target/shipped"))
-            .expect("a directory");
+            .expect("a writable directory");
         symlink(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs"), clone.join("docs"))
-            .expect("a directory");
+            .expect("a writable directory");
         let boot = concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/boot.sh");
         let flags = ["--uts", "--ipc", "--net", "--cgroup"];
         let namespaces = Namespaces::start(&flags, &["sh", boot, &path.display().to_string()]);
@@ -83,8 +85,8 @@ impl Machine {
         machine
     }
 
-    /// Boots a machine on which the pages have been followed until programs can use keys: with
-    /// engines, the admin alice, who is logged in, and the PKCS#11 library.
+    /// Boots a machine and follows the guides until programs can use keys. It then has engines, the
+    /// logged-in admin alice, and the PKCS#11 library.
     ///
     /// # Panics
     ///
@@ -108,7 +110,7 @@ impl Machine {
     ///
     /// # Panics
     ///
-    /// If they don't in time.
+    /// On timeout.
     pub fn await_engines(&self) {
         wait::until("the engines listen", Duration::from_secs(60), || {
             let sockets =
@@ -117,40 +119,41 @@ impl Machine {
         });
     }
 
-    /// Waits until other processes are in place of these engines. They are started anew one after
-    /// the other, faster than a reader types the next line.
-    fn await_other_engines(&self, before: &[String]) {
-        wait::until("the engines are started anew", Duration::from_secs(60), || {
+    /// Waits until both engines have been replaced. They restart one after the other, faster than a
+    /// reader types the next line.
+    fn await_engine_restart(&self, before: &[String]) {
+        wait::until("the engines have restarted", Duration::from_secs(60), || {
             let now = self.engines();
             (now.len() == 2 && now.iter().all(|pid| !before.contains(pid))).then_some(())
         });
     }
 
-    /// Process ids of the engines that listen.
+    /// Returns the process ids of the listening engines.
     fn engines(&self) -> Vec<String> {
         let pids = self.run("cat /run/hsm-engine/engine-*.pid").stdout;
         pids.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// Does what one of the pages says below a heading: writes the files and runs the commands.
-    /// Returns what the commands printed. `instead` replaces placeholders that the reader has to
-    /// fill in.
+    /// Follows the section under `heading` in one of the pages: writes its files and runs its
+    /// commands. Returns the commands' output. `replacements` replaces placeholders that the reader has
+    /// to fill in.
     ///
     /// # Panics
     ///
     /// If no page has the heading, or if a command fails.
     #[track_caller]
-    pub fn follow(&self, pages: &[&str], heading: &str, instead: &[(&str, &str)]) -> String {
+    pub fn follow(&self, pages: &[&str], heading: &str, replacements: &[(&str, &str)]) -> String {
         let fill_in = |text: &str| {
-            instead.iter().fold(text.to_owned(), |text, (word, own)| text.replace(word, own))
+            replacements.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
         };
         let mut screen = String::new();
-        // A reader's shell remembers them; here each line has a shell of its own.
-        let mut remembered = String::new();
+        // Exports and functions. A reader's shell keeps them, but here each line runs in a new
+        // shell.
+        let mut shell_state = String::new();
         for step in page::steps(pages, heading) {
             match step {
                 Step::File { path, below, text } => {
-                    // The output of a former command.
+                    // The age recipient comes from the output of an earlier command.
                     let recipient = screen.split('"').find(|word| word.starts_with("age1"));
                     let text = fill_in(&text).replace("age1…", recipient.unwrap_or_default());
                     self.add(Path::new(&path), below.as_deref(), &text);
@@ -165,12 +168,12 @@ impl Machine {
                         continue;
                     }
                     if line.starts_with("export ") || line.contains("() { ") {
-                        remembered += &format!("{line}\n");
+                        shell_state += &format!("{line}\n");
                         continue;
                     }
                     let is_reload = line.contains("reload hsm-engine");
                     let before = if is_reload { self.engines() } else { Vec::new() };
-                    let done = self.type_line(&format!("{remembered}{line}"), PASSWORD);
+                    let done = self.type_line(&format!("{shell_state}{line}"), PASSWORD);
                     println!("# {line}\n{}", done.stdout);
                     assert_eq!(
                         done.code,
@@ -181,7 +184,7 @@ impl Machine {
                     );
                     screen.push_str(&done.stdout);
                     if is_reload {
-                        self.await_other_engines(&before);
+                        self.await_engine_restart(&before);
                     }
                 }
             }
@@ -200,29 +203,30 @@ impl Machine {
         self.write(path, &format!("{}{text}{}", &before[..after], &before[after..]));
     }
 
-    /// Runs a line of shell commands as root, in the directory of a clone of the repository.
+    /// Runs a shell command line as root, in a clone of the repository.
     pub fn run(&self, line: &str) -> Finished {
-        run(&mut self.namespaces.command(&self.clone_of_the_repository(), &["sh", "-c", line]))
+        run(&mut self.namespaces.command(&self.repository(), &["sh", "-c", line]))
     }
 
-    /// The same at a terminal. Types `password` when it is asked for.
+    /// Like [`Self::run`], in a terminal. Types `password` at each prompt.
     pub fn type_line(&self, line: &str, password: &str) -> Finished {
-        self.namespaces.type_line(&self.clone_of_the_repository(), line, password)
+        self.namespaces.type_line(&self.repository(), line, password)
     }
 
-    /// The same with several questions in this order: some words of each, and its answer.
+    /// Like [`Self::type_line`], with several prompts in this order. Each pair is a part of the
+    /// prompt and its answer.
     pub fn converse(&self, line: &str, dialogue: &[(&str, &str)]) -> Finished {
         let mut dialogue = dialogue.iter().peekable();
-        self.namespaces.converse(&[], &self.clone_of_the_repository(), line, |screen| {
+        self.namespaces.converse(&[], &self.repository(), line, |screen| {
             dialogue.next_if(|(words, _)| screen.contains(words)).map(|(_, answer)| *answer)
         })
     }
 
-    fn clone_of_the_repository(&self) -> PathBuf {
+    fn repository(&self) -> PathBuf {
         self.folder.path().join("clone")
     }
 
-    /// The log of its services.
+    /// Returns the output of all services.
     pub fn log(&self) -> String {
         self.run("cat /run/services.log").stdout
     }
@@ -242,7 +246,7 @@ impl Machine {
         std::fs::write(path, text).expect("a file of the machine's");
     }
 
-    /// The content of a file below `/etc` on the machine; `None` if it does not exist.
+    /// Reads a file below `/etc` on the machine. Returns `None` if it does not exist.
     pub fn read(&self, path: &Path) -> Option<String> {
         std::fs::read_to_string(self.folder.path().join(path.strip_prefix("/").ok()?)).ok()
     }

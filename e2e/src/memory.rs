@@ -24,12 +24,13 @@ pub fn resident_kib(pid: i32) -> u64 {
 ///
 /// # Errors
 ///
-/// If the memory may not be read. That takes root, or the same user if the process allows it.
+/// If the memory can't be read. That requires root, or the same user and a dumpable process.
 pub fn occurrences(pid: i32, needle: &[u8]) -> io::Result<usize> {
     Ok(occurrences_of_each(pid, &[needle])?[0])
 }
 
-/// The same for several needles. Reading the memory takes most of the time, and is done once.
+/// Like [`occurrences`], for several needles. Reading the memory takes most of the time, and is
+/// done once.
 ///
 /// # Errors
 ///
@@ -70,7 +71,7 @@ fn count_in_range(memory: &File, start: u64, end: u64, needles: &[&[u8]], counts
     }
 }
 
-/// Counts where `needle` occurs in `bytes`.
+/// Counts the occurrences of `needle` in `bytes`.
 pub fn in_bytes(bytes: &[u8], needle: &[u8]) -> usize {
     memchr::memmem::find_iter(bytes, needle).count()
 }

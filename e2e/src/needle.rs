@@ -1,4 +1,4 @@
-//! The forms in which a secret may appear where it should not be.
+//! The encodings in which a leaked secret may appear.
 
 /// One form of a secret.
 #[derive(Debug)]
@@ -33,7 +33,8 @@ pub fn forms(what: &str, secret: &[u8]) -> Vec<Needle> {
         .collect()
 }
 
-/// The digits of whole groups of three bytes. Those that depend on neighbouring bytes are left out.
+/// Encodes whole groups of three bytes only. The remaining digits would depend on the following
+/// bytes.
 fn base64(bytes: &[u8]) -> Vec<u8> {
     let digits = bytes.chunks_exact(3).flat_map(|group| {
         let group = group.iter().fold(0u32, |group, &byte| group << 8 | u32::from(byte));

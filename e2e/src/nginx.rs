@@ -1,4 +1,4 @@
-//! Debian's nginx.
+//! Runs Debian's nginx.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -24,7 +24,7 @@ pub fn nginx(program: &Path, directory: &Path, http: &str, address: SocketAddr) 
          {http} }}\n",
         dir = directory.display()
     );
-    std::fs::write(&file, text).expect("a directory");
+    std::fs::write(&file, text).expect("a writable directory");
     let nginx = Program::start(Command::new(program).arg("-c").arg(&file).arg("-p").arg(directory));
     address::await_port("nginx", address);
     nginx

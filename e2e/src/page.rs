@@ -1,24 +1,24 @@
-//! The commands and files of a page in docs, so that a test does what the page tells its readers.
+//! Extracts the commands and files from a page in docs, so that a test can follow its instructions.
 
-/// What a reader does by one fenced block, or by one line of it.
+/// One instruction: a fenced block with a file, or one command of a console block.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Types a line of shell commands.
+    /// Runs a shell command line.
     Command(String),
-    /// Adds text to a file. The first line of its block names the file in a comment: `# /etc/FILE`,
-    /// or `<!-- /etc/FILE, below LINE -->` for text that does not come last.
+    /// Adds text to a file. The block's first line names the file in a comment: `# /etc/FILE` to
+    /// append, or `<!-- /etc/FILE, below LINE -->` to insert.
     File {
         /// The absolute path.
         path: String,
-        /// A part of the line that the text comes below. `None`: it comes last.
+        /// Part of the line after which the text is inserted; `None` to append.
         below: Option<String>,
-        /// What to add.
+        /// The text to add.
         text: String,
     },
 }
 
-/// The steps below a heading, up to the next heading. The first of the pages that has the heading
-/// counts. What programs print is left out, and so are files without a name.
+/// Returns the steps between `heading` and the next heading, from the first page that has it.
+/// Program output and unnamed files are skipped.
 ///
 /// # Panics
 ///
@@ -47,7 +47,7 @@ pub fn steps(pages: &[&str], heading: &str) -> Vec<Step> {
     steps
 }
 
-/// The lines that a reader types: those behind a prompt, without the comments at their ends.
+/// Returns the lines that follow a prompt, without trailing comments.
 fn commands(text: &str) -> Vec<String> {
     let text = text.replace("\\\n", " ");
     let typed = text.lines().filter_map(|line| line.strip_prefix("# ").or(line.strip_prefix("$ ")));
@@ -65,7 +65,7 @@ mod tests {
                         other\n```\n";
 
     #[test]
-    fn the_steps_are_what_a_reader_types() {
+    fn steps_are_the_commands_and_named_files_of_a_section() {
         let [first, second] = ["first --long    line", "second"].map(str::to_owned);
         let [ini, xml] = ["/etc/one.ini", "/etc/two.xml"].map(str::to_owned);
         assert_eq!(

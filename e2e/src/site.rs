@@ -1,5 +1,4 @@
-//! The machine of an administrator: two engine replicas, and the directory in which all commands
-//! run.
+//! Two engine replicas, and the directory in which an administrator runs commands against them.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -20,19 +19,19 @@ use crate::{
     write_private,
 };
 
-/// Time limit for something that takes milliseconds on an idle machine.
+/// Timeout for something that takes milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings of the engines.
 #[derive(Debug, Clone, Copy)]
 pub struct SiteOptions<'a> {
-    /// Where to create their directory; `None` for the directory of temporary files.
+    /// Parent of their directory; `None` for the system's temporary directory.
     pub parent: Option<&'a Path>,
     /// Content of their unseal file; `None` if custodians unseal them.
     pub unseal: Option<&'a str>,
     /// Whether each engine also has a TCP port.
     pub ports: bool,
-    /// Further lines for their configuration.
+    /// Additional lines for their configuration.
     pub configuration: &'a str,
 }
 
@@ -48,7 +47,7 @@ impl Default for SiteOptions<'_> {
 /// The passwords of the users are in files with the users' names: `alice`, `web`, `ca`.
 #[derive(Debug)]
 pub struct Site {
-    // Before the directory, because fields are dropped in order: the processes must end first.
+    // Before the directory, because fields are dropped in order: the processes must exit first.
     engines: Program,
     directory: tempfile::TempDir,
     ports: Option<[SocketAddr; 2]>,
@@ -59,12 +58,12 @@ impl Site {
     ///
     /// # Panics
     ///
-    /// If they don't.
+    /// On timeout.
     pub fn start(options: SiteOptions<'_>) -> Self {
         let directory = options
             .parent
             .map_or_else(tempfile::tempdir, tempfile::tempdir_in)
-            .expect("a directory");
+            .expect("a writable directory");
         let root = directory.path();
         for user in ["alice", "web", "ca"] {
             write_private(&root.join(user), &format!("the password of {user}\n"));
@@ -85,26 +84,26 @@ impl Site {
         Self { engines: run_engines(root), directory, ports }
     }
 
-    /// Starts the engines again and waits until they listen.
+    /// Restarts the engines and waits until they listen.
     ///
     /// # Panics
     ///
-    /// If they don't.
+    /// On timeout.
     pub fn start_engines(&mut self) {
         self.engines = run_engines(self.directory.path());
     }
 
-    /// Ends all engines by a signal to their supervisor, and waits until it has ended.
+    /// Sends a signal to the supervisor, and waits until it has exited.
     ///
     /// # Panics
     ///
-    /// If it doesn't end in time.
+    /// On timeout.
     pub fn stop_engines(&mut self, signal: Signal) {
         self.engines.signal(signal);
         self.engines.wait(TIMEOUT);
     }
 
-    /// A file in its directory.
+    /// Returns the path of a file in the site's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
@@ -129,7 +128,7 @@ impl Site {
         self.ports.expect("ports").map(|address| format!("tcp://localhost:{}", address.port()))
     }
 
-    /// A command in its directory.
+    /// Returns a command that runs in the site's directory.
     pub fn command(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.directory.path()).env("XDG_RUNTIME_DIR", self.directory.path());
@@ -137,7 +136,7 @@ impl Site {
         command
     }
 
-    /// The command `hsm` for some of the replicas.
+    /// Returns an `hsm` command for these replicas.
     pub fn hsm_at(&self, replicas: &[u16], arguments: &(impl Arguments + ?Sized)) -> Command {
         let mut hsm = self.command(&binary("hsm"), &[]);
         for &replica in replicas {
@@ -152,12 +151,12 @@ impl Site {
         run(&mut self.hsm_at(&[0, 1], arguments))
     }
 
-    /// The same, logged in as a user.
+    /// Like [`Self::hsm`], logged in as a user.
     pub fn as_user(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> Finished {
         self.hsm(&User::new(user, user).run(&arguments.list()))
     }
 
-    /// The result of `hsm` as JSON, logged in as a user.
+    /// Runs `hsm` as a user, and returns the `data` of its JSON output.
     ///
     /// # Panics
     ///
@@ -195,7 +194,7 @@ impl Site {
         self.activate();
     }
 
-    /// Makes a CA, the certificate of an initialized cluster and a client's, with the commands of
+    /// Creates a CA, and certificates for an initialized cluster and a client, with the commands of
     /// docs/cluster.md. Clients need `ca.crt`, `client.crt` and `client.key`.
     ///
     /// # Panics
@@ -219,7 +218,7 @@ impl Site {
         authority.sign("client", "clientAuth", &[]);
     }
 
-    /// A client that is logged in as web.
+    /// Returns a client that is logged in as web.
     ///
     /// # Panics
     ///
@@ -245,19 +244,19 @@ impl Site {
             let mut key = [0; 16];
             key[..4].copy_from_slice(&n.to_be_bytes());
             let label = format!("many-{n}").parse().expect("a label");
-            let (algorithm, template) =
-                (KeyAlgorithm::Ed25519, KeyTemplate::new(label, Attributes::SIGN));
+            let algorithm = KeyAlgorithm::Ed25519;
+            let template = KeyTemplate::new(label, Attributes::SIGN);
             let generate =
                 GenerateKey { idempotency_key: IdempotencyKey(key), algorithm, template };
             client.call(&generate).expect("a key");
         }
     }
 
-    /// Process id of a replica. Waits until it listens.
+    /// Waits until a replica listens, and returns its process id.
     ///
     /// # Panics
     ///
-    /// If it doesn't in time.
+    /// On timeout.
     #[track_caller]
     pub fn pid(&self, replica: u16) -> i32 {
         self.replica(replica).await_running().as_raw_pid()
@@ -273,14 +272,14 @@ impl Site {
         self.replica(replica).signal(Signal::KILL).as_raw_pid()
     }
 
-    /// Waits until another process listens in place of a killed replica.
+    /// Waits until the supervisor has replaced a killed replica.
     ///
     /// # Panics
     ///
-    /// If none does in time.
+    /// On timeout.
     #[track_caller]
     pub fn await_replacement(&self, replica: u16, killed: i32) {
-        wait::until("another replica is in its place", TIMEOUT, || {
+        wait::until("the replica is replaced", TIMEOUT, || {
             (self.pid(replica) != killed).then_some(())
         });
     }

@@ -1,4 +1,4 @@
-//! `hsm-proxy dev`, started as by a user.
+//! Runs `hsm-proxy dev` as a user would.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -21,14 +21,14 @@ pub struct StackOptions {
     pub state_dir: Option<PathBuf>,
 }
 
-/// A running `hsm-proxy dev` with its engines. Dropping this kills the proxy, and the engines end
+/// A running `hsm-proxy dev` with its engines. Dropping this kills the proxy, and the engines exit
 /// with it.
 #[derive(Debug)]
 pub struct Stack {
     proxy: Program,
     state_dir: PathBuf,
     address: SocketAddr,
-    /// Its output up to `ready`.
+    /// The proxy's output up to the line `ready`.
     pub greeting: String,
     _temporary: Option<tempfile::TempDir>,
 }
@@ -44,7 +44,7 @@ impl Stack {
         Self::start_with(StackOptions { to: Some(to.to_owned()), ..StackOptions::default() })
     }
 
-    /// Starts.
+    /// Starts with these options, and waits until the proxy is ready.
     ///
     /// # Panics
     ///
@@ -116,7 +116,7 @@ impl Stack {
         self.replica(replica).signal(signal).as_raw_pid()
     }
 
-    /// The command `curl` that trusts the CA, for requests to the proxy.
+    /// Returns a `curl` command that trusts the CA.
     pub fn curl(&self, curl: &Path) -> Command {
         let mut command = Command::new(curl);
         command
@@ -130,7 +130,7 @@ impl Stack {
         format!("https://localhost:{}{path}", self.address.port())
     }
 
-    /// The command `hsm` for these engines.
+    /// Returns an `hsm` command for these engines.
     pub fn hsm(&self) -> Command {
         let mut command = Command::new(binary("hsm"));
         command.env("HSM_ENGINES", format!("{}", self.engine_socket(0).display()));
@@ -138,7 +138,7 @@ impl Stack {
         command
     }
 
-    /// The same, logged in as a user with the password from the state directory.
+    /// Like [`Self::hsm`], logged in as a user with the password from the state directory.
     pub fn hsm_as(&self, user: &str) -> Command {
         let mut command = self.hsm();
         command.args(["--user", user, "--password-file"]).arg(self.password_file(user));
@@ -158,10 +158,10 @@ impl Stack {
 fn read_greeting(proxy: &mut Program) -> String {
     let stdout = proxy.child().stdout.take().expect("a pipe");
     let (lines, greeting) = mpsc::channel();
-    // Reads on after `ready`, so that the pipe is never full or closed.
+    // Keeps reading after `ready`, so that the pipe is never full or closed.
     std::thread::spawn(move || {
         for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-            let _nobody_listens = lines.send(line);
+            let _ = lines.send(line);
         }
     });
     let mut text = String::new();
@@ -174,7 +174,7 @@ fn read_greeting(proxy: &mut Program) -> String {
                     return text;
                 }
             }
-            Err(_) => panic!("hsm-proxy dev is not ready; it said:\n{text}"),
+            Err(_) => panic!("hsm-proxy dev is not ready; its output:\n{text}"),
         }
     }
 }

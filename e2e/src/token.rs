@@ -1,4 +1,4 @@
-//! A token of PKCS#11: engines with the keys of a user, and the library that leads to them.
+//! A PKCS#11 token: engines with a user's keys, and the library configured to reach them.
 
 use std::ffi::CString;
 use std::fmt::Debug;
@@ -23,13 +23,13 @@ use crate::{Site, SiteOptions, binary, tool, wait};
 pub struct TokenOptions<'a> {
     /// The engines.
     pub site: SiteOptions<'a>,
-    /// Further lines of the library's settings, such as `templates = "strict"`.
+    /// Additional top-level settings of the library, such as `templates = "strict"`.
     pub settings: &'a str,
-    /// Further lines of the slot, such as `login = "peer"`.
+    /// Additional settings of the slot, such as `login = "peer"`.
     pub slot: &'a str,
 }
 
-/// Two engines with the crypto user web, and settings of the library with one slot for it.
+/// Two engines with the crypto user web, and a library configuration with one slot for that user.
 ///
 /// The user has the keys `ec` (P-256) and `rsa` (2048 bits), which sign, and `aes` (256 bits),
 /// which encrypts.
@@ -41,10 +41,10 @@ pub struct Token {
 impl Token {
     /// The label of the token.
     pub const LABEL: &str = "web";
-    /// Its PIN.
+    /// The token's PIN.
     pub const PIN: &str = "the password of web";
 
-    /// The same with engines that programs reach by TCP, with TLS on both sides.
+    /// Like [`Self::start`], with engines that programs reach over TCP with mutual TLS.
     ///
     /// # Panics
     ///
@@ -65,7 +65,7 @@ impl Token {
         token
     }
 
-    /// Starts engines, and makes the keys.
+    /// Starts the engines and generates the keys.
     ///
     /// # Panics
     ///
@@ -75,7 +75,7 @@ impl Token {
         Self::with(TokenOptions::default())
     }
 
-    /// The same with other settings.
+    /// Like [`Self::start`], with other settings.
     ///
     /// # Panics
     ///
@@ -90,7 +90,7 @@ impl Token {
         token
     }
 
-    /// Writes the library's settings anew. Programs read them when they start.
+    /// Overwrites the library's configuration. Programs read it when they start.
     ///
     /// # Panics
     ///
@@ -104,7 +104,7 @@ impl Token {
             "engines = {engines:?}\n{settings}\n[[slot]]\nlabel = \"{}\"\nuser = \"web\"\n{slot}\n",
             Self::LABEL,
         );
-        fs::write(self.settings(), text).expect("a directory");
+        fs::write(self.settings(), text).expect("a writable directory");
     }
 
     fn make_keys(&self) {
@@ -113,7 +113,7 @@ impl Token {
         self.make_key("aes", KeyAlgorithm::Aes256, Attributes::ENCRYPT);
     }
 
-    /// Makes a key of the user.
+    /// Generates a key for the user.
     ///
     /// # Panics
     ///
@@ -143,12 +143,12 @@ impl Token {
         self.site.path("pkcs11.toml")
     }
 
-    /// What a program needs in its environment to find the token by the library.
+    /// The environment variables with which the library finds the token.
     pub fn environment(&self) -> [(&'static str, PathBuf); 1] {
         [("HSM_PKCS11_CONFIG", self.settings())]
     }
 
-    /// A command that finds the token, in the site's directory.
+    /// Returns a command with that environment, in the site's directory.
     pub fn command(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = self.site.command(program, arguments);
         command.envs(self.environment());
@@ -160,23 +160,23 @@ impl Token {
         &self.site
     }
 
-    /// The same, to stop and start all of them.
+    /// Like [`Self::site`], for stopping and starting all engines.
     pub fn site_mut(&mut self) -> &mut Site {
         &mut self.site
     }
 
-    /// Kills a replica, and waits until another process is in its place.
+    /// Kills a replica, and waits until it has been replaced.
     ///
     /// # Panics
     ///
-    /// If there is none in time.
+    /// On timeout.
     #[track_caller]
     pub fn restart(&self, replica: u16) {
         let killed = self.site.kill(replica);
         self.site.await_replacement(replica, killed);
     }
 
-    /// Freezes a replica, until the result is dropped.
+    /// Freezes a replica until the returned guard is dropped.
     ///
     /// # Panics
     ///
@@ -200,7 +200,7 @@ impl Token {
 /// The library in the test's own process; finalized when dropped.
 pub struct Library {
     pkcs11: Pkcs11,
-    _turn: MutexGuard<'static, ()>,
+    _guard: MutexGuard<'static, ()>,
 }
 
 impl Library {
@@ -211,20 +211,20 @@ impl Library {
     /// If that fails.
     #[track_caller]
     pub fn open(settings: &Path) -> Self {
-        // The library has one state in a process. Tests that share a process take turns.
-        static TURN: Mutex<()> = Mutex::new(());
-        let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+        // The library has process-wide state, so tests that share a process must take turns.
+        static LOCK: Mutex<()> = Mutex::new(());
+        let guard = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let pkcs11 = Pkcs11::new(Token::library()).expect("a library");
         let settings = format!("config={}", settings.display());
         let settings = CString::new(settings).expect("a path without zero bytes");
         let reserved = NonNull::new(settings.as_ptr().cast_mut().cast()).expect("an address");
         #[expect(unsafe_code, reason = "the process can't change its own environment either")]
-        // SAFETY: the library wants text here, and reads it during the call only.
+        // SAFETY: the library expects a C string here, and reads it only during the call.
         let arguments = unsafe {
             CInitializeArgs::new_with_reserved(CInitializeFlags::OS_LOCKING_OK, reserved)
         };
         pkcs11.initialize(arguments).expect("C_Initialize");
-        Self { pkcs11, _turn: turn }
+        Self { pkcs11, _guard: guard }
     }
 
     /// The slot of the token.
@@ -237,7 +237,7 @@ impl Library {
         self.pkcs11.get_slots_with_token().expect("C_GetSlotList")[0]
     }
 
-    /// A session that may write, logged in as the user.
+    /// Opens a read-write session, logged in as the user.
     ///
     /// # Panics
     ///
@@ -266,7 +266,7 @@ impl Drop for Library {
     }
 }
 
-/// A frozen engine, which goes on when this is dropped.
+/// A frozen engine, which is resumed on drop.
 #[derive(Debug)]
 pub struct Frozen(i32);
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Answers `GET /` with its page, if it has one, `GET /bytes/N` with N bytes, `/echo` with the
-/// request's body, any other `POST` with the number of bytes in its body, and anything else with
-/// the headers of the request as they arrived.
+/// request's body, any other `POST` with the length of its body, and anything else with the
+/// request's headers as received.
 #[derive(Debug)]
 pub struct Upstream {
     address: SocketAddr,
@@ -25,7 +25,7 @@ impl Upstream {
         Self::with_page("")
     }
 
-    /// The same with a page in HTML, or without one if it is empty.
+    /// Like [`Self::start`], with an HTML page. An empty string means no page.
     ///
     /// # Panics
     ///
@@ -35,7 +35,8 @@ impl Upstream {
         let address = listener.local_addr().expect("bound");
         let stopped = Arc::new(AtomicBool::new(false));
         let requests = Arc::new(AtomicUsize::new(0));
-        let (flag, counter) = (Arc::clone(&stopped), Arc::clone(&requests));
+        let flag = Arc::clone(&stopped);
+        let counter = Arc::clone(&requests);
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
                 if flag.load(Ordering::Relaxed) {
@@ -43,19 +44,19 @@ impl Upstream {
                 }
                 let counter = Arc::clone(&counter);
                 std::thread::spawn(move || {
-                    let _client_gone = serve(&stream, &counter, page);
+                    let _ = serve(&stream, &counter, page);
                 });
             }
         });
         Self { address, stopped, requests }
     }
 
-    /// Its URL without a trailing slash.
+    /// Returns the server's URL, without a trailing slash.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Number of requests that it has received.
+    /// Returns the number of requests received.
     pub fn requests(&self) -> usize {
         self.requests.load(Ordering::Relaxed)
     }
@@ -64,7 +65,7 @@ impl Upstream {
 impl Drop for Upstream {
     fn drop(&mut self) {
         self.stopped.store(true, Ordering::Relaxed);
-        let _woken = TcpStream::connect(self.address);
+        let _ = TcpStream::connect(self.address);
     }
 }
 
@@ -81,12 +82,12 @@ fn serve(stream: &TcpStream, requests: &AtomicUsize, page: &str) -> std::io::Res
         }
         requests.fetch_add(1, Ordering::Relaxed);
         let target = head.split(' ').nth(1).unwrap_or_default();
-        if let Some(length) = length(&head).filter(|_| target == "/echo") {
+        if let Some(length) = content_length(&head).filter(|_| target == "/echo") {
             write!(writer, "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n")?;
             std::io::copy(&mut reader.by_ref().take(length), &mut writer)?;
             continue;
         }
-        let taken = take_body(&head, &mut reader)?;
+        let taken = discard_body(&head, &mut reader)?;
         if let Some(length) =
             target.strip_prefix("/bytes/").and_then(|digits| digits.parse::<u64>().ok())
         {
@@ -118,12 +119,12 @@ fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
     })
 }
 
-fn length(head: &str) -> Option<u64> {
+fn content_length(head: &str) -> Option<u64> {
     header(head, "content-length")?.parse().ok()
 }
 
-fn take_body(head: &str, reader: &mut impl BufRead) -> std::io::Result<u64> {
-    if let Some(length) = length(head) {
+fn discard_body(head: &str, reader: &mut impl BufRead) -> std::io::Result<u64> {
+    if let Some(length) = content_length(head) {
         return std::io::copy(&mut reader.take(length), &mut std::io::sink());
     }
     if header(head, "transfer-encoding").is_none() {

@@ -1,4 +1,4 @@
-//! Clients that change a cluster while a test disturbs it, and remember what was
+//! Clients that change a cluster while a test injects faults, and record which changes were
 //! acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,97 +17,97 @@ use serde_json::Value;
 
 use crate::wait;
 
-/// Time limit for something that takes milliseconds on an idle machine.
+/// Timeout for something that takes milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many passwords of each writer are checked: the engines hash them slowly on purpose.
-const LOGINS: usize = 3;
+/// Number of passwords that are checked for each writer. Password hashing is deliberately slow.
+const MAX_CHECKED_LOGINS: usize = 3;
 
-/// A client sends a request again to another engine after the first was silent for so long.
-const SILENCE: Duration = Duration::from_secs(1);
+/// The client resends a request to another engine if the first has not replied within this time.
+const RESEND_AFTER: Duration = Duration::from_secs(1);
 
-/// Changes keys as a crypto user of its own, and users as an admin.
+/// Changes keys as its own crypto user, and users as an admin.
 pub struct Writer {
     name: String,
     admin: Client,
     crypto_user: Client,
-    chance: Rng,
-    made: usize,
+    rng: Rng,
+    counter: usize,
     history: History,
-    /// The pause after each change, if the store is shared.
+    /// The pause after each change. `Some` if the store is shared.
     pause: Option<Duration>,
-    /// Users whose creation may still wait in an engine that was given up. Deleting one would let
-    /// that engine create it again.
-    sent_twice: BTreeSet<String>,
+    /// Users whose creation request may still be queued in an engine that timed out. If such a user
+    /// were deleted, that engine could create it again.
+    resent_users: BTreeSet<String>,
 }
 
 /// The replies that a writer has received.
 pub struct History {
     /// The writer's user.
     name: String,
-    keys: Fates<KeyId, bool>,
-    users: Fates<String, bool>,
-    passwords: Fates<String, String>,
+    keys: ExpectedStates<KeyId, bool>,
+    users: ExpectedStates<String, bool>,
+    passwords: ExpectedStates<String, String>,
     /// Operation and object of every acknowledged change.
     changes: Vec<(&'static str, String)>,
 }
 
-/// What each object should be, according to the replies; `None` if a reply was lost.
-struct Fates<T, F>(BTreeMap<T, Option<F>>);
+/// The expected state of each object according to the replies; `None` if a reply was lost.
+struct ExpectedStates<T, F>(BTreeMap<T, Option<F>>);
 
-/// What the audit logs say was done: operations with their objects.
+/// The successful operations in the audit logs, with their objects.
 #[derive(Debug, Default)]
 pub struct AuditRecords(BTreeSet<(String, String)>);
 
 impl Writer {
-    /// Logs in as `admin`, creates a crypto user and logs in as that, too. `password` is the
-    /// admin's.
+    /// Logs in as `admin` with `password`, then creates a crypto user and logs in as that user too.
     ///
     /// # Panics
     ///
-    /// If no engine allows it.
+    /// On timeout, or if an engine refuses.
     pub fn new(name: &str, admin: &str, password: &str, endpoints: &[Endpoint]) -> Self {
         let mut admin = log_in(admin, password, endpoints);
-        let request = creation(name, &password_of(name, 0));
+        let request = user_create_request(name, &password_of(name, 0));
         wait::eventually("the writer has a user", || {
-            answered(true, admin.call(&request)).is_some()
+            acknowledged_reply(true, admin.call(&request)).is_some()
         });
         let crypto_user = log_in(name, &password_of(name, 0), endpoints);
         let history = History {
             name: name.to_owned(),
-            keys: Fates(BTreeMap::new()),
-            users: Fates(BTreeMap::new()),
-            passwords: Fates(BTreeMap::new()),
+            keys: ExpectedStates(BTreeMap::new()),
+            users: ExpectedStates(BTreeMap::new()),
+            passwords: ExpectedStates(BTreeMap::new()),
             changes: Vec::new(),
         };
-        let (name, chance) = (name.to_owned(), Rng::new());
+        let name = name.to_owned();
+        let rng = Rng::new();
         Self {
             name,
             admin,
             crypto_user,
-            chance,
-            made: 0,
+            rng,
+            counter: 0,
             history,
             pause: None,
-            sent_twice: BTreeSet::new(),
+            resent_users: BTreeSet::new(),
         }
     }
 
-    /// For a shared store: engines may say that it is out of reach. Pauses after each change.
+    /// Tolerates refusals caused by an unavailable shared store, and pauses after each change.
     #[must_use]
     pub const fn with_shared_store(mut self, pause: Duration) -> Self {
         self.pause = Some(pause);
         self
     }
 
-    /// Makes changes until it is told to stop.
+    /// Makes random changes until `stop` is set.
     ///
     /// # Panics
     ///
-    /// If an engine refuses one for a reason that no disturbance explains.
+    /// If an engine refuses a change for a reason that no injected fault explains.
     pub fn write_until(mut self, stop: &AtomicBool) -> History {
         while !stop.load(Ordering::Relaxed) {
-            match self.chance.below(16) {
+            match self.rng.below(16) {
                 0 | 1 => self.delete_key(),
                 2 | 3 => self.create_user(),
                 4 => self.delete_user(),
@@ -120,51 +120,55 @@ impl Writer {
     }
 
     fn make_key(&mut self) {
-        self.made += 1;
-        let label = format!("key-{}", self.made).parse().expect("a label");
-        let (algorithm, template) =
-            (KeyAlgorithm::Ed25519, KeyTemplate::new(label, Attributes::SIGN));
+        self.counter += 1;
+        let label = format!("key-{}", self.counter).parse().expect("a label");
+        let algorithm = KeyAlgorithm::Ed25519;
+        let template = KeyTemplate::new(label, Attributes::SIGN);
         let request = GenerateKey {
-            idempotency_key: random_idempotency_key(&mut self.chance),
+            idempotency_key: random_idempotency_key(&mut self.rng),
             algorithm,
             template,
         };
         // If the reply is lost, the key may exist, but its id is unknown.
-        if let Some(key) = answered(self.pause.is_some(), self.crypto_user.call(&request)) {
+        if let Some(key) = acknowledged_reply(self.pause.is_some(), self.crypto_user.call(&request))
+        {
             self.history.keys.0.insert(key.id, Some(true));
             self.history.changes.push(("GenerateKey", key.id.to_string()));
         }
     }
 
     fn delete_key(&mut self) {
-        let Some(key) = pick(&self.history.keys, &mut self.chance) else { return };
-        let gone = answered(self.pause.is_some(), self.crypto_user.call(&DeleteKey { key }))
-            .map(|_done| false);
+        let Some(key) = pick(&self.history.keys, &mut self.rng) else { return };
+        let gone =
+            acknowledged_reply(self.pause.is_some(), self.crypto_user.call(&DeleteKey { key }))
+                .map(|_done| false);
         self.history.keys.0.insert(key, gone);
         self.history.changes.extend(gone.map(|_| ("DeleteKey", key.to_string())));
     }
 
     fn create_user(&mut self) {
-        self.made += 1;
-        let user = format!("{}-{}", self.name, self.made);
+        self.counter += 1;
+        let user = format!("{}-{}", self.name, self.counter);
         let password = password_of(&user, 0);
         let began = Instant::now();
-        let there =
-            answered(self.pause.is_some(), self.admin.call(&creation(&user, &password)).map(drop));
-        if began.elapsed() >= SILENCE {
-            self.sent_twice.insert(user.clone());
+        let existing = acknowledged_reply(
+            self.pause.is_some(),
+            self.admin.call(&user_create_request(&user, &password)).map(drop),
+        );
+        if began.elapsed() >= RESEND_AFTER {
+            self.resent_users.insert(user.clone());
         }
-        self.history.users.0.insert(user.clone(), there.map(|()| true));
-        self.history.passwords.0.insert(user.clone(), there.map(|()| password));
-        self.history.changes.extend(there.map(|()| ("UserCreate", user)));
+        self.history.users.0.insert(user.clone(), existing.map(|()| true));
+        self.history.passwords.0.insert(user.clone(), existing.map(|()| password));
+        self.history.changes.extend(existing.map(|()| ("UserCreate", user)));
     }
 
     fn delete_user(&mut self) {
-        let Some(user) = pick(&self.history.users, &mut self.chance) else { return };
-        if self.sent_twice.contains(&user) {
+        let Some(user) = pick(&self.history.users, &mut self.rng) else { return };
+        if self.resent_users.contains(&user) {
             return;
         }
-        let gone = answered(
+        let gone = acknowledged_reply(
             self.pause.is_some(),
             self.admin.call(&UserDelete { name: user.parse().expect("a name") }),
         )
@@ -175,16 +179,16 @@ impl Writer {
     }
 
     fn change_password(&mut self) {
-        let Some(user) = pick(&self.history.users, &mut self.chance) else { return };
-        self.made += 1;
-        let password = password_of(&user, self.made);
+        let Some(user) = pick(&self.history.users, &mut self.rng) else { return };
+        self.counter += 1;
+        let password = password_of(&user, self.counter);
         let request = UserChangePassword {
             name: Some(user.parse().expect("a name")),
             current: None,
             new: Secret::new(password.clone().into_bytes()),
         };
-        let changed =
-            answered(self.pause.is_some(), self.admin.call(&request)).map(|_done| password);
+        let changed = acknowledged_reply(self.pause.is_some(), self.admin.call(&request))
+            .map(|_done| password);
         self.history.changes.extend(changed.iter().map(|_| ("UserChangePassword", user.clone())));
         self.history.passwords.0.insert(user, changed);
     }
@@ -196,12 +200,12 @@ impl History {
         self.changes.len()
     }
 
-    /// Checks that what was created exists, signs and logs in at these engines, and that what was
-    /// deleted does not exist. `admin` has a login there.
+    /// Checks at these engines that created keys sign, created users log in, and deleted objects
+    /// are gone. `admin` must be logged in there.
     ///
     /// # Panics
     ///
-    /// If an acknowledged change is not there.
+    /// If an acknowledged change is missing.
     #[track_caller]
     pub fn check(&self, admin: &mut Client, endpoints: &[Endpoint]) {
         let mut users = Vec::new();
@@ -215,7 +219,7 @@ impl History {
                 break;
             }
         }
-        self.users.check("user", |name| users.iter().any(|(_, there)| there == name));
+        self.users.check("user", |name| users.iter().any(|(_, existing)| existing == name));
 
         let mut client = log_in(&self.name, &password_of(&self.name, 0), endpoints);
         let mut keys: Vec<KeyId> = Vec::new();
@@ -232,17 +236,18 @@ impl History {
             let sign = Sign { key, scheme: SignatureScheme::Ed25519, message: b"both halves" };
             client.call(&sign).expect("a signature");
         }
-        let known = self.passwords.0.iter().filter_map(|(user, fate)| Some((user, fate.as_ref()?)));
-        for (user, password) in known.rev().take(LOGINS) {
+        let known =
+            self.passwords.0.iter().filter_map(|(user, state)| Some((user, state.as_ref()?)));
+        for (user, password) in known.rev().take(MAX_CHECKED_LOGINS) {
             log_in(user, password, endpoints);
         }
     }
 
-    /// Checks that every acknowledged change is on record.
+    /// Checks that every acknowledged change is in the audit log.
     ///
     /// # Panics
     ///
-    /// If one is not.
+    /// If one is missing.
     #[track_caller]
     pub fn check_audit(&self, recorded: &AuditRecords) {
         for (operation, subject) in &self.changes {
@@ -253,11 +258,11 @@ impl History {
 }
 
 impl AuditRecords {
-    /// Adds what `hsm audit tail --output json` shows.
+    /// Adds the records from the output of `hsm audit tail --output json`.
     ///
     /// # Panics
     ///
-    /// If it shows something else than records.
+    /// If the output has another format.
     pub fn add(&mut self, log: &Value) {
         for record in log["data"]["records"].as_array().expect("records") {
             let subject = &record["subject"];
@@ -271,32 +276,32 @@ impl AuditRecords {
     }
 }
 
-impl<T: Ord + core::fmt::Debug> Fates<T, bool> {
+impl<T: Ord + core::fmt::Debug> ExpectedStates<T, bool> {
     #[track_caller]
-    fn check(&self, what: &str, is_there: impl Fn(&T) -> bool) {
-        for (thing, fate) in &self.0 {
-            if let Some(expected) = fate {
+    fn check(&self, what: &str, exists: impl Fn(&T) -> bool) {
+        for (object, state) in &self.0 {
+            if let Some(expected) = state {
                 assert_eq!(
-                    is_there(thing),
+                    exists(object),
                     *expected,
-                    "{what} {thing:?}: acknowledged as {expected}"
+                    "{what} {object:?}: acknowledged as {expected}"
                 );
             }
         }
     }
 }
 
-/// One object that exists.
-fn pick<T: Ord + Clone>(fates: &Fates<T, bool>, chance: &mut Rng) -> Option<T> {
-    let there: Vec<_> = fates.0.iter().filter(|(_, fate)| **fate == Some(true)).collect();
-    let at = usize::try_from(chance.below(there.len().max(1) as u64)).expect("a small number");
-    there.get(at).map(|(thing, _)| (*thing).clone())
+/// Picks a random object that is known to exist.
+fn pick<T: Ord + Clone>(states: &ExpectedStates<T, bool>, rng: &mut Rng) -> Option<T> {
+    let existing: Vec<_> = states.0.iter().filter(|(_, state)| **state == Some(true)).collect();
+    let at = usize::try_from(rng.below(existing.len().max(1) as u64)).expect("a small number");
+    existing.get(at).map(|(object, _)| (*object).clone())
 }
 
-/// The reply; `None` if the engines died before it came. A refusal fails the test, unless it says
-/// that a shared store is out of reach.
+/// Returns the reply, or `None` if it was lost. Panics on a refusal, unless the store is shared and
+/// the refusal reports an outage.
 #[track_caller]
-fn answered<T>(is_shared: bool, result: Result<T, Error>) -> Option<T> {
+fn acknowledged_reply<T>(is_shared: bool, result: Result<T, Error>) -> Option<T> {
     match result {
         Ok(answer) => Some(answer),
         Err(Error::OutcomeUnknown { .. } | Error::NoEngine { .. } | Error::DeadlineExceeded) => {
@@ -307,7 +312,7 @@ fn answered<T>(is_shared: bool, result: Result<T, Error>) -> Option<T> {
     }
 }
 
-/// Whether an engine may refuse so because other machines are dead or out of reach.
+/// Returns whether dead or unreachable machines can cause this refusal.
 pub const fn is_outage(code: RefusalCode) -> bool {
     matches!(
         code,
@@ -318,23 +323,24 @@ pub const fn is_outage(code: RefusalCode) -> bool {
     )
 }
 
-fn creation(user: &str, password: &str) -> UserCreate {
+fn user_create_request(user: &str, password: &str) -> UserCreate {
     let idempotency_key = random_idempotency_key(&mut Rng::new());
     let password = Some(Secret::new(password.as_bytes().to_vec()));
-    let (name, role) = (user.parse().expect("a name"), Role::CryptoUser);
+    let name = user.parse().expect("a name");
+    let role = Role::CryptoUser;
     UserCreate { idempotency_key, name, role, password, peer_uid: None }
 }
 
-/// A client that has logged in by a password. Waits for engines that are just starting.
+/// Returns a client that is logged in with a password. Retries while the engines are starting.
 ///
 /// # Panics
 ///
-/// If none lets the user in.
+/// On timeout.
 #[track_caller]
 pub fn log_in(user: &str, password: &str, endpoints: &[Endpoint]) -> Client {
     let secret = Secret::new(password.as_bytes().to_vec());
     let identity: Arc<Identity> = Identity::with_password(user.parse().expect("a name"), secret);
-    wait::until(&format!("somebody logs {user} in"), TIMEOUT, || {
+    wait::until(&format!("{user} can log in"), TIMEOUT, || {
         let mut client = Client::connect(endpoints, TIMEOUT).ok()?;
         client.login(&identity).ok()?;
         Some(client)
@@ -345,15 +351,15 @@ fn password_of(user: &str, number: usize) -> String {
     format!("password {number} of {user}")
 }
 
-/// An idempotency key that no other request has.
-pub fn random_idempotency_key(chance: &mut Rng) -> IdempotencyKey {
+/// Returns a random idempotency key.
+pub fn random_idempotency_key(rng: &mut Rng) -> IdempotencyKey {
     let mut key = [0; 16];
-    key[..8].copy_from_slice(&chance.next().to_le_bytes());
-    key[8..].copy_from_slice(&chance.next().to_le_bytes());
+    key[..8].copy_from_slice(&rng.next().to_le_bytes());
+    key[8..].copy_from_slice(&rng.next().to_le_bytes());
     IdempotencyKey(key)
 }
 
-/// Random numbers.
+/// A SplitMix64 random number generator.
 #[derive(Debug)]
 pub struct Rng(u64);
 
@@ -364,7 +370,7 @@ impl Default for Rng {
 }
 
 impl Rng {
-    /// A series that is seeded by the clock, so that every run differs.
+    /// Seeds a generator from the clock, so that every run differs.
     pub fn new() -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a clock");
         let here = Instant::now();
@@ -372,7 +378,7 @@ impl Rng {
         Self(nanos ^ (&raw const here as u64) << 32)
     }
 
-    /// The series that belongs to `seed`.
+    /// Creates a generator with a fixed seed.
     pub const fn seeded(seed: u64) -> Self {
         Self(seed)
     }
@@ -384,7 +390,7 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number below `bound`.
+    /// Returns a number below `bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }

@@ -1,53 +1,53 @@
-//! Decides whether a history is linearizable: whether all operations can be put into one order,
-//! each between its beginning and its end, so that a single copy of the data would have given the
-//! same answers.
+//! Decides whether a history is linearizable: whether its operations can be put into a total order,
+//! each between its invocation and its response, in which a single copy of the data gives the same
+//! results.
 //!
-//! The algorithm is that of Wing and Gong with Lowe's memory of what was tried. An operation
-//! without an answer may have happened at any time after its beginning, or never. Check each key's
-//! history by itself: it is linearizable as a whole exactly if each part is, and much faster to
+//! The algorithm is Wing and Gong's, with Lowe's memoization. An operation without a response may
+//! have taken effect at any time after its invocation, or never. Check each key's history
+//! separately: the whole is linearizable if and only if each part is, and parts are much faster to
 //! check.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// One copy of the data.
+/// The sequential specification of the data.
 pub trait Model {
-    /// Its content.
+    /// The state of the data.
     type State: Clone + Eq + Hash;
-    /// An operation, with its answer. Without an answer, the operation must carry that, too.
+    /// An operation with its result. It must also be able to represent an unknown result.
     type Operation;
 
-    /// The content after the operation; `None` if the data would have given another answer.
+    /// Returns the state after the operation, or `None` if its result is impossible in `state`.
     fn apply(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 }
 
-/// An operation, and when it was made.
+/// An operation with its invocation and response times.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event<T> {
-    /// When the client asked, by one clock for all clients. For an answer that may be old by some
-    /// time, so much earlier.
+    /// Invocation time, on a clock that all clients share. If a read may be stale by some duration,
+    /// subtract that.
     pub began: u64,
-    /// When the client had the answer; `None` if it got none.
+    /// Response time; `None` if there was no response.
     pub ended: Option<u64>,
-    /// What was done.
+    /// The operation.
     pub operation: T,
 }
 
-/// What the check found.
+/// The result of [`check`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is such an order.
+    /// A valid order exists.
     Linearizable,
-    /// There is none.
+    /// No valid order exists.
     Not,
-    /// The steps were used up before it was decided.
+    /// The step limit was reached first.
     Undecided,
 }
 
-/// Looks for an order of `history` that `model` allows, beginning with `start`, in at most `steps`
-/// steps. Each operation without an answer may double what has to be tried before there is
-/// certainly no order.
+/// Searches for an order of `history` that `model` allows from the state `start`, in at most
+/// `steps` steps. Each operation without a response may double the work needed to prove that no
+/// order exists.
 pub fn check<M: Model>(
     model: &M,
     start: M::State,
@@ -57,18 +57,19 @@ pub fn check<M: Model>(
     let mut events: Vec<_> = history.iter().collect();
     events.sort_by_key(|event| event.began);
     let answered = events.iter().filter(|event| event.ended.is_some()).count();
-    let mut tried = HashSet::new();
-    let mut open = vec![Progress { done: Done::new(events.len()), answered: 0, state: start }];
+    let mut visited = HashSet::new();
+    let mut stack =
+        vec![Progress { done: OperationSet::new(events.len()), answered: 0, state: start }];
     let mut left = steps;
-    while let Some(at) = open.pop() {
+    while let Some(at) = stack.pop() {
         if at.answered == answered {
             return Verdict::Linearizable;
         }
-        // The next operation must have begun before any other of those that are left has ended.
-        let rest = || events.iter().enumerate().filter(|&(index, _)| !at.done.has(index));
+        // The next operation must have been invoked before the first response of those that remain.
+        let rest = || events.iter().enumerate().filter(|&(index, _)| !at.done.contains(index));
         let first_end = rest().filter_map(|(_, event)| event.ended).min().unwrap_or(u64::MAX);
-        // What is pushed last is tried first: the earliest, and before all others those with an
-        // answer, because the others need not have happened.
+        // The last push is tried first. Prefer operations with a response, because the others may
+        // never have happened, and among those the earliest.
         let mut next: Vec<_> = rest().take_while(|(_, event)| event.began <= first_end).collect();
         next.sort_by_key(|(index, event)| (event.ended.is_some(), Reverse(*index)));
         for (index, event) in next {
@@ -76,9 +77,9 @@ pub fn check<M: Model>(
             left = remaining;
             let Some(state) = model.apply(&at.state, &event.operation) else { continue };
             let done = at.done.with(index);
-            if tried.insert((done.clone(), state.clone())) {
+            if visited.insert((done.clone(), state.clone())) {
                 let answered = at.answered + usize::from(event.ended.is_some());
-                open.push(Progress { done, answered, state });
+                stack.push(Progress { done, answered, state });
             }
         }
     }
@@ -86,22 +87,22 @@ pub fn check<M: Model>(
 }
 
 struct Progress<S> {
-    done: Done,
-    /// How many of them have an answer.
+    done: OperationSet,
+    /// Number of linearized operations that have a response.
     answered: usize,
     state: S,
 }
 
-/// The operations that are in the order already.
+/// A bit set of the operations that have been linearized.
 #[derive(Clone, PartialEq, Eq, Hash)]
-struct Done(Vec<u64>);
+struct OperationSet(Vec<u64>);
 
-impl Done {
+impl OperationSet {
     fn new(length: usize) -> Self {
         Self(vec![0; length.div_ceil(64)])
     }
 
-    fn has(&self, index: usize) -> bool {
+    fn contains(&self, index: usize) -> bool {
         self.0[index / 64] & (1 << (index % 64)) != 0
     }
 

@@ -1,3 +1,5 @@
+//! Tests the checker with a register.
+
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
@@ -5,71 +7,75 @@ use super::*;
 
 const STEPS: usize = 20_000;
 
-/// A value that is written, read, and changed if it is as expected.
+/// A register with read, write and compare-and-swap.
 struct Register;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Use {
+enum Operation {
     Write(u8),
     Read(u8),
-    Change { from: u8, to: u8, worked: bool },
+    CompareAndSwap { from: u8, to: u8, swapped: bool },
 }
 
 impl Model for Register {
     type State = u8;
-    type Operation = Use;
+    type Operation = Operation;
 
-    fn apply(&self, &now: &u8, operation: &Use) -> Option<u8> {
+    fn apply(&self, &now: &u8, operation: &Operation) -> Option<u8> {
         match *operation {
-            Use::Write(new) => Some(new),
-            Use::Read(seen) => (seen == now).then_some(now),
-            Use::Change { from, to, worked: true } => (from == now).then_some(to),
-            Use::Change { from, worked: false, .. } => (from != now).then_some(now),
+            Operation::Write(new) => Some(new),
+            Operation::Read(seen) => (seen == now).then_some(now),
+            Operation::CompareAndSwap { from, to, swapped: true } => (from == now).then_some(to),
+            Operation::CompareAndSwap { from, swapped: false, .. } => (from != now).then_some(now),
         }
     }
 }
 
-fn event(began: u64, ended: impl Into<Option<u64>>, operation: Use) -> Event<Use> {
+fn event(began: u64, ended: impl Into<Option<u64>>, operation: Operation) -> Event<Operation> {
     Event { began, ended: ended.into(), operation }
 }
 
-fn verdict(history: &[Event<Use>]) -> Verdict {
+fn verdict(history: &[Event<Operation>]) -> Verdict {
     check(&Register, 0, history, STEPS)
 }
 
 #[test]
-fn operations_at_the_same_time_have_any_order_and_others_their_own() {
-    let write = event(0, 10, Use::Write(1));
-    assert_eq!(verdict(&[write.clone(), event(5, 6, Use::Read(0))]), Verdict::Linearizable);
-    assert_eq!(verdict(&[write.clone(), event(5, 6, Use::Read(1))]), Verdict::Linearizable);
-    assert_eq!(verdict(&[write.clone(), event(11, 12, Use::Read(0))]), Verdict::Not);
-    // Once one has seen the new value, nobody sees the old one any more.
-    let back = [write, event(2, 3, Use::Read(1)), event(4, 5, Use::Read(0))];
+fn only_concurrent_operations_may_be_reordered() {
+    let write = event(0, 10, Operation::Write(1));
+    assert_eq!(verdict(&[write.clone(), event(5, 6, Operation::Read(0))]), Verdict::Linearizable);
+    assert_eq!(verdict(&[write.clone(), event(5, 6, Operation::Read(1))]), Verdict::Linearizable);
+    assert_eq!(verdict(&[write.clone(), event(11, 12, Operation::Read(0))]), Verdict::Not);
+    // Once a read has returned the new value, no later read returns the old one.
+    let back = [write, event(2, 3, Operation::Read(1)), event(4, 5, Operation::Read(0))];
     assert_eq!(verdict(&back), Verdict::Not);
 }
 
 #[test]
-fn an_operation_without_an_answer_happened_late_or_never() {
-    let lost = event(0, None, Use::Write(1));
-    assert_eq!(verdict(&[lost.clone(), event(5, 6, Use::Read(0))]), Verdict::Linearizable);
-    let late = [lost.clone(), event(5, 6, Use::Read(0)), event(50, 51, Use::Read(1))];
+fn an_operation_without_a_response_takes_effect_late_or_never() {
+    let lost = event(0, None, Operation::Write(1));
+    assert_eq!(verdict(&[lost.clone(), event(5, 6, Operation::Read(0))]), Verdict::Linearizable);
+    let late = [lost.clone(), event(5, 6, Operation::Read(0)), event(50, 51, Operation::Read(1))];
     assert_eq!(verdict(&late), Verdict::Linearizable);
-    let twice = [late.as_slice(), &[event(60, 61, Use::Read(0))]].concat();
+    let twice = [late.as_slice(), &[event(60, 61, Operation::Read(0))]].concat();
     assert_eq!(verdict(&twice), Verdict::Not);
-    assert_eq!(verdict(&[event(5, 6, Use::Read(1)), event(7, None, Use::Write(1))]), Verdict::Not);
+    assert_eq!(
+        verdict(&[event(5, 6, Operation::Read(1)), event(7, None, Operation::Write(1))]),
+        Verdict::Not
+    );
 }
 
 #[test]
-fn two_changes_of_one_value_do_not_both_work() {
-    let change = |to| Use::Change { from: 0, to, worked: true };
+fn two_swaps_of_the_same_value_cannot_both_succeed() {
+    let change = |to| Operation::CompareAndSwap { from: 0, to, swapped: true };
     let history = [event(0, 10, change(1)), event(0, 10, change(2))];
     assert_eq!(verdict(&history), Verdict::Not);
     assert_eq!(check(&Register, 0, &history, 1), Verdict::Undecided);
 }
 
-/// Histories are made by carrying operations out at a moment between their beginning and their end.
+/// Generates histories by applying each operation at some point between its invocation and its
+/// response.
 #[test]
-fn what_one_copy_answered_is_linearizable() {
+fn histories_of_a_single_register_are_linearizable() {
     let random = TestRng::from_seed(RngAlgorithm::ChaCha, &[21; 32]);
     let mut runner = TestRunner::new_with_rng(
         Config { cases: 64, failure_persistence: None, ..Config::default() },
@@ -84,18 +90,18 @@ fn what_one_copy_answered_is_linearizable() {
             for (at, (kind, from, to, before, after, answered)) in (100..).step_by(10).zip(history)
             {
                 let operation = match kind {
-                    0 => Use::Write(to),
-                    1 => Use::Read(now),
-                    _ => Use::Change { from, to, worked: from == now },
+                    0 => Operation::Write(to),
+                    1 => Operation::Read(now),
+                    _ => Operation::CompareAndSwap { from, to, swapped: from == now },
                 };
                 now = Register.apply(&now, &operation).unwrap();
                 let ended = (answered || kind == 1).then_some(at + after);
                 events.push(event(at - before, ended, operation));
             }
             prop_assert_eq!(verdict(&events), Verdict::Linearizable);
-            // A value that nobody wrote has no place in any order.
+            // A read of a value that was never written fits no order.
             events.truncate(12);
-            events.push(event(0, 10_000, Use::Read(9)));
+            events.push(event(0, 10_000, Operation::Read(9)));
             prop_assert_eq!(verdict(&events), Verdict::Not);
             Ok(())
         })

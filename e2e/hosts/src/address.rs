@@ -1,4 +1,4 @@
-//! Free addresses of this machine, and waiting until a program listens.
+//! Reserves loopback ports, and waits until a program listens.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::wait;
 
-/// Time limit for something that takes milliseconds on an idle machine.
+/// Timeout for something that takes milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reserves a loopback address, for a program that can't report a port that it chose itself.
@@ -41,24 +41,24 @@ pub fn free<const COUNT: usize>() -> [SocketAddr; COUNT] {
     [(); COUNT].map(|()| reserve().expect("a free port"))
 }
 
-/// Waits until `who` accepts connections at a port.
+/// Waits until the program called `name` accepts connections on a port.
 ///
 /// # Panics
 ///
 /// If that takes more than a minute.
 #[track_caller]
-pub fn await_port(who: &str, address: SocketAddr) {
-    wait::until(&format!("{who} listens"), TIMEOUT, || TcpStream::connect(address).ok());
+pub fn await_port(name: &str, address: SocketAddr) {
+    wait::until(&format!("{name} listens"), TIMEOUT, || TcpStream::connect(address).ok());
 }
 
-/// Waits until `who` accepts connections at a Unix socket.
+/// Waits until the program called `name` accepts connections on a Unix socket.
 ///
 /// # Panics
 ///
 /// If that takes more than a minute.
 #[track_caller]
-pub fn await_socket(who: &str, path: &Path) {
-    wait::until(&format!("{who} listens"), TIMEOUT, || UnixStream::connect(path).ok());
+pub fn await_socket(name: &str, path: &Path) {
+    wait::until(&format!("{name} listens"), TIMEOUT, || UnixStream::connect(path).ok());
 }
 
 #[cfg(test)]
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserved_port_is_for_its_server_only_and_outlives_it() {
+    fn a_port_stays_reserved_across_server_restarts() {
         let [address] = free();
         for _restart in 0..2 {
             assert!(TcpStream::connect(address).is_err());
@@ -76,8 +76,8 @@ mod tests {
             TcpStream::connect(address).unwrap();
             drop(server);
         }
-        // The ports are chosen at random among some 14,000. Without the reservation, this many
-        // attempts would hit one of 100 almost surely.
+        // The kernel picks ports at random among some 14,000. Without the reservation, this many
+        // attempts would almost surely hit one of the 100.
         let reserved = free::<100>();
         for _ in 0..2000 {
             let other = TcpListener::bind("127.0.0.1:0").unwrap();

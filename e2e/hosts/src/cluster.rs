@@ -10,40 +10,41 @@ use crate::engines::User;
 use crate::etcd::Etcd;
 use crate::file::write_private;
 use crate::host::Host;
-use crate::machine::{Machine, PASSWORD, SITE, Setting, TLS_NAME};
+use crate::machine::{Machine, PASSWORD, SITE, SharedSettings, TLS_NAME};
 use crate::network::Network;
 use crate::openssl_authority::OpensslAuthority;
 
-/// Number of the host without engines.
-const VISITOR: u8 = 100;
+/// Number of the client host, which runs no engines.
+const CLIENT_HOST: u8 = 100;
 
-/// Lines of each log that a failed test shows.
-const LAST_LINES: usize = 25;
+/// Number of lines from the end of each log that a failed test prints.
+const LOG_TAIL_LINES: usize = 25;
 
-/// The hosts of a cluster. Dropping this ends them and removes their files.
+/// The hosts of a cluster. Dropping this kills them and removes their files.
 ///
-/// [`Cluster::boot`] starts no program. [`Cluster::start`] does all the rest; whoever wants another
-/// order or other files calls its steps.
+/// [`Cluster::boot`] starts no program, and [`Cluster::start`] does the rest. A test that needs
+/// another order or other files calls the individual steps instead.
 #[derive(Debug)]
 pub struct Cluster {
     machines: Vec<Machine>,
-    visitor: Machine,
+    client_host: Machine,
     network: Network,
-    setting: Arc<Setting>,
-    // Last, because fields are dropped in order: the processes must end first.
+    settings: Arc<SharedSettings>,
+    // Last, because fields are dropped in order: the processes must exit first.
     directory: TempDir,
 }
 
-/// The shape of a cluster.
+/// The size and settings of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct ClusterOptions {
     /// Number of hosts for engines. They are numbered from 1.
     pub machines: u8,
-    /// So many of them, the first ones, have a member of etcd. With 0, write each `link.toml`.
+    /// Number of hosts, from host 1, that run an etcd member. With 0, the test must write each
+    /// `link.toml`.
     pub etcd_members: u8,
     /// `stale-for` of the engines.
     pub stale_for: &'static str,
-    /// What is added to each round trip to another host's member of etcd.
+    /// Latency added to each round trip to another host's etcd member.
     pub round_trip: Duration,
 }
 
@@ -58,14 +59,14 @@ impl Cluster {
     ///
     /// # Panics
     ///
-    /// If that fails, as all methods do.
+    /// On any failure. So do the other methods.
     pub fn boot(programs: &Path, options: ClusterOptions) -> Self {
         let directory = tempfile::Builder::new().prefix("hsm-hosts-").tempdir();
         let directory = directory.expect("a temporary directory");
         let root = directory.path();
         write_private(&root.join("password"), PASSWORD);
         write_private(&root.join("unseal"), "the unseal secret of a cluster for trials");
-        let setting = Arc::new(Setting {
+        let settings = Arc::new(SharedSettings {
             programs: programs.canonicalize().expect("the directory of the programs"),
             directory: root.to_owned(),
             etcd: Etcd::prepare(&root.join("etcd"), options.etcd_members),
@@ -74,13 +75,14 @@ impl Cluster {
         let network = Network::create();
         let install = |number| {
             let host = Host::boot(&network, number, &root.join(format!("host-{number}")));
-            Machine::install(host, Arc::clone(&setting), options.stale_for)
+            Machine::install(host, Arc::clone(&settings), options.stale_for)
         };
-        let (machines, visitor) = ((1..=options.machines).map(install).collect(), install(VISITOR));
-        Self { machines, visitor, network, setting, directory }
+        let machines = (1..=options.machines).map(install).collect();
+        let client_host = install(CLIENT_HOST);
+        Self { machines, client_host, network, settings, directory }
     }
 
-    /// Makes the cluster on host 1, publishes it, and has all others join. Starts no proxy.
+    /// Bootstraps the cluster on host 1, publishes it, and joins the other hosts. Starts no proxy.
     pub fn start(&self) {
         self.start_etcd();
         self.bootstrap();
@@ -95,13 +97,13 @@ impl Cluster {
         members().for_each(|machine| self.etcd().await_member(machine));
     }
 
-    /// Kills all members of etcd. Their data stay, in the directory `etcd` of each host.
+    /// Kills all etcd members. Their data remains in the directory `etcd` of each host.
     pub fn stop_etcd(&self) {
         self.machines.iter().for_each(Machine::stop_etcd);
     }
 
-    /// Starts the engines of host 1 and makes a cluster in their own store: its certificate for
-    /// [`TLS_NAME`], the admin `alice`, the crypto user `web`, and the key `www` of [`SITE`].
+    /// Starts the engines of host 1 and creates a cluster in their local store, with a certificate
+    /// for [`TLS_NAME`], the admin `alice`, the crypto user `web`, and the key `www` for [`SITE`].
     pub fn bootstrap(&self) {
         let first = self.machine(1);
         first.start_engines();
@@ -123,7 +125,8 @@ impl Cluster {
         certify("www");
     }
 
-    /// The machine on a host, from 1. Engines count machines from 0, in the order of joining.
+    /// Returns the machine on a host. Hosts are numbered from 1, whereas engines number machines
+    /// from 0, in the order of joining.
     pub fn machine(&self, host: u8) -> &Machine {
         &self.machines[usize::from(host) - 1]
     }
@@ -133,9 +136,9 @@ impl Cluster {
         &self.machines
     }
 
-    /// One more host, for clients, or for a proxy without engines beside it.
+    /// Returns an additional host for clients, or for a proxy without local engines.
     pub const fn client_host(&self) -> &Machine {
-        &self.visitor
+        &self.client_host
     }
 
     /// The network between the hosts.
@@ -145,26 +148,26 @@ impl Cluster {
 
     /// The shared store.
     pub fn etcd(&self) -> &Etcd {
-        &self.setting.etcd
+        &self.settings.etcd
     }
 
-    /// A file that all hosts have, as `../NAME`: `password`, `unseal`, and once the cluster is
-    /// [founded](Self::bootstrap), `ca.crt`, `client.crt`, `client.key` and `www.crt`.
+    /// Returns the path of a file that all hosts see as `../NAME`: `password`, `unseal` and, after
+    /// [`Self::bootstrap`], `ca.crt`, `client.crt`, `client.key` and `www.crt`.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 }
 
 impl Drop for Cluster {
-    /// After a panic, shows the end of the logs. With `HSM_KEEP_HOSTS` set, the files stay then.
+    /// After a panic, prints the end of the logs, and keeps the files if `HSM_KEEP_HOSTS` is set.
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
         }
-        for machine in self.machines.iter().chain([&self.visitor]) {
+        for machine in self.machines.iter().chain([&self.client_host]) {
             for name in ["engines", "link", "proxy"] {
                 let log = machine.log(name);
-                for line in log.lines().skip(log.lines().count().saturating_sub(LAST_LINES)) {
+                for line in log.lines().skip(log.lines().count().saturating_sub(LOG_TAIL_LINES)) {
                     eprintln!("host {} {name}: {line}", machine.number());
                 }
             }

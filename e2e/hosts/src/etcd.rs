@@ -1,4 +1,4 @@
-//! etcd on each host, as docs/machines.md has it.
+//! An etcd member on each host, configured as in docs/machines.md.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use crate::openssl_authority::OpensslAuthority;
 use crate::program::{Finished, run};
 use crate::wait;
 
-/// What `hsm-store-link` needs of etcd, beyond its defaults.
+/// The non-default etcd settings that `hsm-store-link` requires.
 const LIMITS: [&str; 5] = [
     "--max-txn-ops=10000",
     "--max-request-bytes=8388608",
@@ -19,8 +19,7 @@ const LIMITS: [&str; 5] = [
     "--auto-compaction-retention=10000",
 ];
 
-/// The files of an etcd cluster that are made for the run: a CA, the members' certificates, and one
-/// for clients.
+/// A temporary etcd cluster with its own CA, member certificates and one client certificate.
 #[derive(Debug, Clone)]
 pub struct Etcd {
     directory: PathBuf,
@@ -28,7 +27,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Makes the certificates for members on the hosts 1 to `members`.
+    /// Creates the certificates for members on the hosts 1 to `members`.
     ///
     /// # Panics
     ///
@@ -45,22 +44,22 @@ impl Etcd {
         Self { directory: directory.to_owned(), members }
     }
 
-    /// A file of the certificates: `ca.crt`, `client.crt`, `client.key`.
+    /// Returns the path of a TLS file: `ca.crt`, `client.crt` or `client.key`.
     pub fn file(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
 
-    /// The addresses for clients.
+    /// Returns the client URLs.
     pub fn endpoints(&self) -> Vec<String> {
         (1..=self.members).map(|number| url(number, 2379)).collect()
     }
 
-    /// Starts the host's member, for the first time or again.
+    /// Starts or restarts the host's member.
     pub fn start(&self, host: &Host) {
         self.start_at(host, host.address());
     }
 
-    /// The same, but the member listens at another address than the one that it is known by.
+    /// Like [`Self::start`], but listens on `listen` instead of the advertised address.
     pub(crate) fn start_at(&self, host: &Host, listen: Ipv4Addr) {
         let number = host.number();
         let peers: Vec<_> = (1..=self.members)
@@ -74,7 +73,7 @@ impl Etcd {
             format!("--listen-peer-urls=https://{listen}:2380"),
             format!("--initial-advertise-peer-urls={}", url(number, 2380)),
             format!("--initial-cluster={}", peers.join(",")),
-            // Or a member that was cut off deposes the leader. The default since etcd 3.5.
+            // Otherwise a rejoining member deposes the leader. The default since etcd 3.5.
             "--pre-vote".to_owned(),
             "--logger=zap".to_owned(),
         ];
@@ -91,7 +90,7 @@ impl Etcd {
         host.start("etcd", Path::new("etcd"), &arguments);
     }
 
-    /// Runs `etcdctl` on a host for some of the members.
+    /// Runs `etcdctl` on a host against these members.
     pub fn control(&self, host: &Host, members: &[u8], arguments: &[&str]) -> Finished {
         let urls: Vec<_> = members.iter().map(|&number| url(number, 2379)).collect();
         let mut command = Command::new("nsenter");
@@ -105,7 +104,8 @@ impl Etcd {
         run(command.args(arguments))
     }
 
-    /// Has etcd forget all its history, by a host's member. Returns whether it did.
+    /// Compacts etcd up to the current revision, through the host's member. Returns whether that
+    /// succeeded.
     pub fn compact(&self, host: &Host) -> bool {
         let control = |arguments: &[&str]| self.control(host, &[host.number()], arguments);
         let read = control(&["get", "/", "--write-out=json"]);
@@ -114,16 +114,16 @@ impl Etcd {
         revision.is_some_and(|at| control(&["compact", &at.to_string()]).code == Some(0))
     }
 
-    /// Waits until a host's member answers with the cluster's consent.
+    /// Waits until the host's member serves a linearizable read, which needs a quorum.
     ///
     /// # Panics
     ///
-    /// If it doesn't in time.
+    /// On timeout.
     #[track_caller]
     pub fn await_member(&self, host: &Host) {
         wait::eventually("etcd answers", || {
-            let asked = self.control(host, &[host.number()], &["--command-timeout=2s", "get", "/"]);
-            asked.code == Some(0)
+            let read = self.control(host, &[host.number()], &["--command-timeout=2s", "get", "/"]);
+            read.code == Some(0)
         });
     }
 }

@@ -1,4 +1,4 @@
-//! A host: processes and a network of its own, in the files of this machine.
+//! A simulated host: its own processes and network, on this machine's file system.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -14,22 +14,22 @@ use crate::network::Network;
 use crate::program::run;
 use crate::wait::{self, DEFAULT_TIMEOUT};
 
-/// A host. Dropping this ends all its processes.
+/// A simulated host. Dropping this kills all its processes.
 #[derive(Debug)]
 pub struct Host {
     number: u8,
     directory: PathBuf,
     namespaces: Namespaces,
-    /// What is put before the command of a program, so that it sees another time.
+    /// Command prefix that runs a program under faketime; empty for the real time.
     clock: Mutex<String>,
 }
 
 impl Host {
-    /// Boots a host in the network. Its programs write their files to `directory`, which is made.
+    /// Boots a host in the network, and creates `directory` for the files of its programs.
     ///
     /// # Panics
     ///
-    /// If it can't be made.
+    /// If it can't be created.
     pub fn boot(network: &Network, number: u8, directory: &Path) -> Self {
         std::fs::create_dir_all(directory).expect("a new directory");
         let namespaces = Namespaces::with_shell(&["--net", "--uts", "--ipc"]);
@@ -38,17 +38,17 @@ impl Host {
         Self { number, directory: directory.to_owned(), namespaces, clock: Mutex::default() }
     }
 
-    /// Its number.
+    /// The host's number.
     pub const fn number(&self) -> u8 {
         self.number
     }
 
-    /// Its address.
+    /// The host's IP address.
     pub const fn address(&self) -> Ipv4Addr {
         Network::address(self.number)
     }
 
-    /// A file of its directory.
+    /// Returns the path of a file in the host's directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.join(name)
     }
@@ -58,11 +58,11 @@ impl Host {
         &self.namespaces
     }
 
-    /// Moves the calling thread into the host's network, for good.
+    /// Moves the calling thread into the host's network namespace permanently.
     ///
     /// # Panics
     ///
-    /// If the host has ended.
+    /// If the host is no longer running.
     pub fn enter_network(&self) {
         let network = File::open(format!("/proc/{}/ns/net", self.namespaces.init_pid()));
         let network = network.expect("a host that runs");
@@ -70,31 +70,31 @@ impl Host {
             .expect("a network that this process made");
     }
 
-    /// Starts a program in the background. Its output is added to `NAME.log`.
+    /// Starts a program in the background. Its output is appended to `NAME.log`.
     ///
     /// # Panics
     ///
-    /// If the host has ended.
+    /// If the host is no longer running.
     pub fn start(&self, name: &str, program: &Path, arguments: &[String]) {
-        let words = arguments.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
-        let _was_not_there = std::fs::remove_file(self.path(&format!("{name}.pid")));
-        // `$!` would be the process id of faketime, which passes no signals on.
+        let words = arguments.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ");
+        let _ = std::fs::remove_file(self.path(&format!("{name}.pid")));
+        // `$!` would be the process id of faketime, which does not forward signals.
         self.namespaces.send_line(&format!(
             "cd {}; {} sh -c 'echo $$ >{name}.pid; exec \"$@\"' sh {} {words} \
              >>{name}.log 2>&1 </dev/null &",
-            quoted(&self.directory.display().to_string()),
+            shell_quote(&self.directory.display().to_string()),
             self.clock(),
-            quoted(&program.display().to_string()),
+            shell_quote(&program.display().to_string()),
         ));
         wait::until("the program starts", DEFAULT_TIMEOUT, || self.pid(name));
     }
 
-    /// Whether the process in the file `NAME.pid` runs.
+    /// Returns whether the process in the file `NAME.pid` is running.
     pub fn is_running(&self, name: &str) -> bool {
-        let first = self.namespaces.init_pid();
-        let process = |pid| PathBuf::from(format!("/proc/{first}/root/proc/{pid}"));
+        let init_pid = self.namespaces.init_pid();
+        let process = |pid| PathBuf::from(format!("/proc/{init_pid}/root/proc/{pid}"));
         self.pid(name).is_some_and(|pid| {
-            // The first thread may be a zombie while others still hold its files and ports.
+            // The main thread may be a zombie while others still hold its files and ports.
             let threads = std::fs::read_dir(process(pid).join("task")).into_iter().flatten();
             threads.flatten().any(|thread| wait::is_alive(&thread.path()))
         })
@@ -107,23 +107,25 @@ impl Host {
         }
     }
 
-    /// The same, and waits until it has ended.
+    /// Like [`Self::signal`], and waits until the process has exited.
     ///
     /// # Panics
     ///
-    /// If it doesn't end in time.
+    /// On timeout.
     #[track_caller]
     pub fn stop(&self, name: &str, signal: &str) {
         self.signal(name, signal);
-        wait::until(&format!("{name} ends"), DEFAULT_TIMEOUT, || {
+        wait::until(&format!("{name} exits"), DEFAULT_TIMEOUT, || {
             (!self.is_running(name)).then_some(())
         });
     }
 
-    /// The id that a program from [`Self::start`] has outside the host.
+    /// Returns the process id of a program from [`Self::start`], as seen from outside the host.
     pub fn process(&self, name: &str) -> Option<i32> {
-        let (first, inside) = (self.namespaces.init_pid(), format!("\t{}", self.pid(name)?));
-        let children = std::fs::read_to_string(format!("/proc/{first}/task/{first}/children"));
+        let init_pid = self.namespaces.init_pid();
+        let inside = format!("\t{}", self.pid(name)?);
+        let children =
+            std::fs::read_to_string(format!("/proc/{init_pid}/task/{init_pid}/children"));
         children.ok()?.split_whitespace().filter_map(|pid| pid.parse().ok()).find(|pid| {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
             status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with(&inside))
@@ -135,13 +137,14 @@ impl Host {
         std::fs::read_to_string(self.path(&format!("{name}.pid"))).ok()?.trim().parse().ok()
     }
 
-    /// Lets programs that are started from now on see another time: `+15m`, `-1d`. Their monotonic
-    /// clocks stay right.
+    /// Offsets the wall clock of programs started from now on, for example by `+15m` or `-1d`.
+    /// Monotonic clocks are not affected.
     pub fn set_clock(&self, offset: &str) {
-        *self.clock() = format!("FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f {}", quoted(offset));
+        *self.clock() =
+            format!("FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f {}", shell_quote(offset));
     }
 
-    /// Gives programs that are started from now on the right time again.
+    /// Removes the clock offset for programs started from now on.
     pub fn correct_clock(&self) {
         self.clock().clear();
     }
@@ -150,40 +153,40 @@ impl Host {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Kills all its processes at the same moment, by `kill -9`, and waits until they are gone.
+    /// Sends `SIGKILL` to all processes of the host at once, and waits until they are gone.
     ///
     /// # Panics
     ///
-    /// If they are not in time.
+    /// On timeout.
     pub fn kill(&self) {
         self.signal_all("KILL");
-        let first = self.namespaces.init_pid();
-        let children = format!("/proc/{first}/task/{first}/children");
-        wait::until("all processes of the host have ended", DEFAULT_TIMEOUT, || {
-            // While the shell waits for a child, it takes the exit codes of orphans, too. Without
-            // that they would stay as zombies.
+        let init_pid = self.namespaces.init_pid();
+        let children = format!("/proc/{init_pid}/task/{init_pid}/children");
+        wait::until("all processes of the host have exited", DEFAULT_TIMEOUT, || {
+            // The shell only reaps orphans while it waits for a child. Without this they would
+            // remain zombies.
             self.namespaces.send_line("(:)");
             std::thread::sleep(Duration::from_millis(20));
             std::fs::read_to_string(&children).is_ok_and(|pids| pids.is_empty()).then_some(())
         });
     }
 
-    /// Stops all its processes at the same moment. Its kernel still accepts connections for them.
+    /// Sends `SIGSTOP` to all processes of the host. Its kernel still accepts connections for them.
     pub fn freeze(&self) {
         self.signal_all("STOP");
     }
 
-    /// Lets them go on.
+    /// Sends `SIGCONT` to all processes of the host.
     pub fn thaw(&self) {
         self.signal_all("CONT");
     }
 
     fn signal_all(&self, signal: &str) {
-        // All but the first process of the namespace, and the shell that runs this.
+        // -1 means all processes except PID 1 and the shell that runs this.
         self.run(&format!("kill -{signal} -1 || true"));
     }
 
-    /// Runs a line of shell commands on the host, to its end. Returns what it prints.
+    /// Runs a shell command line on the host, and returns its standard output.
     ///
     /// # Panics
     ///
@@ -193,13 +196,13 @@ impl Host {
         run(&mut self.namespaces.command(&self.directory, &["sh", "-c", line])).success()
     }
 
-    /// What a program has printed.
+    /// Returns the output of a program so far.
     pub fn log(&self, name: &str) -> String {
         std::fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
     }
 }
 
-/// A word for the shell.
-fn quoted(word: &str) -> String {
+/// Quotes a word for the shell.
+fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -16,11 +16,12 @@ use crate::host::Host;
 use crate::program::{Finished, run};
 use crate::{delay, wait};
 
-/// Password of all users. No secret: nothing outside this machine reaches the cluster.
+/// Password of all users. Not a secret: the cluster is unreachable from outside this machine.
 pub const PASSWORD: &str = "correct horse battery";
 /// The name in the cluster's certificate.
 pub const TLS_NAME: &str = "engines.hsm.test";
-/// The site that proxies serve at port 443. Behind it are the proxy's own pages, like `/metrics`.
+/// The site that proxies serve on port 443. Its upstream is the proxy's own admin listener, with
+/// pages like `/metrics`.
 pub const SITE: &str = "www.hsm.test";
 
 /// Ports of the engines.
@@ -29,17 +30,17 @@ const PORTS: [u16; 2] = [2223, 2224];
 /// A [`Host`] with `engine.toml`, `link.toml` and `proxy.toml`, in the zone `zone-NUMBER`.
 ///
 /// Its programs are named `etcd`, `link`, `engines` and `proxy`, for [`Host::log`] and
-/// [`Host::signal`]. Starting one that runs does nothing. Methods panic if they fail, except those
-/// that return how a command has ended. Spaces separate the arguments in a `line`.
+/// [`Host::signal`]. Starting a running program does nothing. Methods panic on failure, except
+/// those that return a [`Finished`]. A `line` is split into arguments at spaces.
 #[derive(Debug)]
 pub struct Machine {
     host: Host,
-    setting: Arc<Setting>,
+    settings: Arc<SharedSettings>,
 }
 
-/// What the machines of a cluster have in common.
+/// Settings shared by all machines of a cluster.
 #[derive(Debug)]
-pub(crate) struct Setting {
+pub(crate) struct SharedSettings {
     pub(crate) programs: PathBuf,
     pub(crate) directory: PathBuf,
     pub(crate) etcd: Etcd,
@@ -47,38 +48,38 @@ pub(crate) struct Setting {
 }
 
 impl Machine {
-    pub(crate) fn install(host: Host, setting: Arc<Setting>, stale_for: &str) -> Self {
-        let machine = Self { host, setting };
+    pub(crate) fn install(host: Host, settings: Arc<SharedSettings>, stale_for: &str) -> Self {
+        let machine = Self { host, settings };
         machine.configure_engines(&format!("[cluster]\nstale-for = {stale_for:?}\n"));
         machine.configure_link(&machine.etcd_table());
         machine.configure_proxy(&machine.sockets().map(|path| path.display().to_string()), "");
-        if machine.has_etcd() && !machine.setting.round_trip.is_zero() {
+        if machine.has_etcd() && !machine.settings.round_trip.is_zero() {
             for port in [2379, 2380] {
-                delay::relay(&machine, port, machine.setting.round_trip);
+                delay::relay(&machine, port, machine.settings.round_trip);
             }
         }
         machine
     }
 
-    /// Writes `engine.toml`. It ends with `more`, which has the table `[cluster]` if there is one.
+    /// Writes `engine.toml`. It ends with `more`, which may contain the `[cluster]` table.
     pub fn configure_engines(&self, more: &str) {
-        let settings = format!(
+        let text = format!(
             "listen-tcp = {:?}\nzone = \"zone-{}\"\n{more}",
             PORTS.map(|port| format!("{}:{port}", self.address())),
             self.number(),
         );
-        let unseal = self.setting.directory.join("unseal");
-        self.engines().configure(Unseal::File(&unseal), &settings).expect("the file is written");
+        let unseal = self.settings.directory.join("unseal");
+        self.engines().configure(Unseal::File(&unseal), &text).expect("the file is written");
     }
 
-    /// Writes `link.toml`. It ends with `more`, which has the table of the shared store.
+    /// Writes `link.toml`. It ends with `more`, which must contain the shared store's table.
     pub fn configure_link(&self, more: &str) {
         self.write("link.toml", &format!("socket-dir = {:?}\n{more}", self.path("run")));
     }
 
-    /// The table `[etcd]`. The host's own member is first, because the link begins with the first.
+    /// Returns the `[etcd]` table. The local member comes first, because the link tries it first.
     pub fn etcd_table(&self) -> String {
-        let etcd = &self.setting.etcd;
+        let etcd = &self.settings.etcd;
         let mut endpoints = etcd.endpoints();
         if self.has_etcd() {
             endpoints.rotate_left(usize::from(self.number()) - 1);
@@ -94,7 +95,7 @@ impl Machine {
     pub fn configure_proxy(&self, engines: &[String], more: &str) {
         let [www, password, ca, certificate, key] =
             ["www.crt", "password", "ca.crt", "client.crt", "client.key"]
-                .map(|name| self.setting.directory.join(name));
+                .map(|name| self.settings.directory.join(name));
         let address = self.address();
         let text = format!(
             "[proxy]\nlisten = [\"{address}:443\"]\nworkers = 1\n\
@@ -108,19 +109,19 @@ impl Machine {
         self.write("proxy.toml", &text);
     }
 
-    /// Writes `proxy.toml` for the host's own engines, with a file for the other machines. Such a
-    /// proxy can log in after a boot, before its own engines are in contact.
+    /// Writes `proxy.toml` with the local engines and a `members-file`. After a reboot, such a
+    /// proxy can log in at other machines before its local engines reach the shared store.
     pub fn enable_members_file(&self) {
         let more = format!("members-file = {:?}\n", self.path("members.json"));
         self.configure_proxy(&self.sockets().map(|path| path.display().to_string()), &more);
     }
 
-    /// Writes a file of the host, for its owner only.
+    /// Writes a file in the host's directory that only its owner can read.
     pub fn write(&self, name: &str, text: &str) {
         write_private(&self.path(name), text);
     }
 
-    /// The sockets of its engines. This process can open them, also while the host is cut off.
+    /// The engines' Unix sockets. This process can connect to them even during a partition.
     pub fn sockets(&self) -> [PathBuf; 2] {
         [0, 1].map(|index| self.engines().replica(index).socket())
     }
@@ -130,17 +131,17 @@ impl Machine {
         PORTS.map(|port| format!("tcp://{}:{port}", self.address()))
     }
 
-    /// Whether a member of etcd belongs on this host.
+    /// Returns whether this host has an etcd member.
     pub fn has_etcd(&self) -> bool {
-        usize::from(self.number()) <= self.setting.etcd.endpoints().len()
+        usize::from(self.number()) <= self.settings.etcd.endpoints().len()
     }
 
     /// Starts its member of etcd, if it has one. Does not wait for it.
     pub fn start_etcd(&self) {
         if self.has_etcd() && !self.is_running("etcd") {
-            let is_relayed = !self.setting.round_trip.is_zero();
+            let is_relayed = !self.settings.round_trip.is_zero();
             let listen = if is_relayed { Ipv4Addr::LOCALHOST } else { self.address() };
-            self.setting.etcd.start_at(self, listen);
+            self.settings.etcd.start_at(self, listen);
         }
     }
 
@@ -154,7 +155,7 @@ impl Machine {
         self.serve("link", "hsm-store-link", "link.toml");
     }
 
-    /// Ends the link.
+    /// Stops the link.
     pub fn stop_link(&self) {
         self.stop("link", "TERM");
     }
@@ -170,12 +171,12 @@ impl Machine {
         });
     }
 
-    /// Ends the engines.
+    /// Stops the engines.
     pub fn stop_engines(&self) {
         self.stop("engines", "TERM");
     }
 
-    /// Starts the proxy, and waits until it makes a handshake.
+    /// Starts the proxy, and waits until it serves a request.
     #[track_caller]
     pub fn start_proxy(&self) {
         self.spawn_proxy();
@@ -190,12 +191,13 @@ impl Machine {
         self.serve("proxy", "hsm-proxy", "proxy.toml");
     }
 
-    /// Ends the proxy.
+    /// Stops the proxy.
     pub fn stop_proxy(&self) {
         self.stop("proxy", "TERM");
     }
 
-    /// Starts etcd, engines and link again, as after [`Host::kill`]. Does not wait for contact.
+    /// Restarts etcd, engines and link, as after [`Host::kill`]. Does not wait until the engines
+    /// reach the shared store.
     #[track_caller]
     pub fn revive(&self) {
         self.start_etcd();
@@ -211,38 +213,38 @@ impl Machine {
         if !self.is_running(name) {
             let arguments =
                 ["run".into(), "--config".into(), self.path(file).display().to_string()];
-            self.start(name, &self.setting.programs.join(program), &arguments);
+            self.start(name, &self.settings.programs.join(program), &arguments);
         }
     }
 
     /// Starts engines and link, publishes the store, and waits for contact.
     #[track_caller]
     pub fn publish(&self) {
-        self.share("publish");
+        self.attach_store("publish");
     }
 
     /// Starts engines and link, joins the cluster, and waits for contact.
     #[track_caller]
     pub fn join(&self) {
-        self.share("join");
+        self.attach_store("join");
     }
 
     #[track_caller]
-    fn share(&self, command: &str) {
+    fn attach_store(&self, command: &str) {
         self.start_engines();
         self.start_link();
-        // On a busy machine etcd may be silent for a moment. Both commands can be repeated.
+        // On a busy machine etcd may time out. Both commands are safe to retry.
         wait::eventually(&format!("hsm-engine store {command} succeeds"), || {
-            let ended = self.store(command);
-            if ended.code != Some(0) {
-                eprintln!("host {}: {}", self.number(), ended.stderr.trim());
+            let result = self.store(command);
+            if result.code != Some(0) {
+                eprintln!("host {}: {}", self.number(), result.stderr.trim());
             }
-            ended.code == Some(0)
+            result.code == Some(0)
         });
         self.await_contact();
     }
 
-    /// Waits until each engine lets `web` log in, which takes a commit in the shared store.
+    /// Waits until `web` can log in at each engine, which requires a commit in the shared store.
     #[track_caller]
     pub fn await_contact(&self) {
         for index in [0, 1] {
@@ -260,33 +262,33 @@ impl Machine {
             .arg(self.path("engine.toml")))
     }
 
-    /// What `hsm-engine store status --json` says.
+    /// Returns the output of `hsm-engine store status --json`.
     #[track_caller]
     pub fn status(&self) -> Value {
         self.store("status --json").json()
     }
 
-    /// Runs `hsm`: for this host's engines, unless the line has `--engine`.
+    /// Runs `hsm` against this host's engines, unless the line has `--engine`.
     pub fn hsm(&self, line: &str) -> Finished {
         run(&mut self.command("hsm", line))
     }
 
-    /// The same as a user whose password is [`PASSWORD`].
+    /// Like [`Self::hsm`], as a user whose password is [`PASSWORD`].
     pub fn hsm_as(&self, user: &str, line: &str) -> Finished {
         self.hsm(&format!("--user {user} --password-file ../password {line}"))
     }
 
-    /// Requests a path of [`SITE`] from this host, at the proxy of another or the same one.
+    /// Requests a path of [`SITE`] from the proxy on the host `proxy`, with curl on this host.
     pub fn curl(&self, proxy: &Host, path: &str) -> Finished {
         let mut curl = self.namespaces().command(&self.path(""), &["curl", "-sS", "-m", "20"]);
         curl.args(["--cacert", "../ca.crt", "--resolve"]);
         run(curl.args([format!("{SITE}:443:{}", proxy.address()), format!("https://{SITE}{path}")]))
     }
 
-    /// One of the workspace's programs, on the host and in its directory, with the variables that
-    /// `hsm` needs for all engines. It is killed after two minutes.
+    /// Returns a command that runs one of the workspace's programs on the host, in its directory.
+    /// The environment lets `hsm` reach all engines. The program is killed after two minutes.
     pub fn command(&self, program: &str, line: &str) -> Command {
-        let common = &self.setting.directory;
+        let common = &self.settings.directory;
         let mut command = self.namespaces().command(&self.path(""), &[]);
         for (variable, value) in [
             ("XDG_RUNTIME_DIR", self.path("")),
@@ -298,7 +300,7 @@ impl Machine {
         ] {
             command.arg(format!("{variable}={}", value.display()));
         }
-        command.arg(self.setting.programs.join(program)).args(line.split_whitespace());
+        command.arg(self.settings.programs.join(program)).args(line.split_whitespace());
         command
     }
 }

@@ -1,11 +1,11 @@
-//! A network that nothing leaves: a bridge in a namespace of its own, with a cable to each host.
+//! An isolated network: a bridge in its own namespace, with a veth pair to each host.
 
 use std::net::Ipv4Addr;
 
 use crate::namespaces::Namespaces;
 
-/// The bridge, and rules that lose the packets of hosts that are cut off.
-const SWITCH: &str = "
+/// Creates the bridge, and the rules that drop the packets of partitioned hosts.
+const SETUP_SCRIPT: &str = "
 ip link add hosts type bridge && ip link set hosts up && nft '
 table bridge cables {
     set send_nothing { type ifname; }
@@ -17,33 +17,33 @@ table bridge cables {
     }
 }'";
 
-/// The network. Dropping this ends it.
+/// An isolated network. Dropping this destroys it.
 #[derive(Debug)]
 pub struct Network {
-    switch: Namespaces,
+    bridge: Namespaces,
 }
 
-/// Which packets of a host are lost.
+/// The direction in which a host's packets are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// All.
+    /// Both directions.
     BothWays,
-    /// Those that it sends. It still hears the others.
+    /// Outgoing packets. The host still receives packets.
     Sent,
-    /// Those that others send to it.
+    /// Incoming packets.
     Received,
 }
 
 impl Network {
-    /// Makes a network without hosts.
+    /// Creates a network without hosts.
     ///
     /// # Panics
     ///
-    /// If it can't be made.
+    /// If it can't be created.
     pub fn create() -> Self {
-        let switch = Namespaces::with_shell(&["--net"]);
-        switch.in_network(&["sh", "-ec", SWITCH]);
-        Self { switch }
+        let bridge = Namespaces::with_shell(&["--net"]);
+        bridge.in_network(&["sh", "-ec", SETUP_SCRIPT]);
+        Self { bridge }
     }
 
     /// Address of a host.
@@ -51,20 +51,21 @@ impl Network {
         Ipv4Addr::new(10, 77, 0, number)
     }
 
-    /// Connects the network of a host by a cable. The host has the [address](Self::address) of its
-    /// number.
+    /// Connects a host's network namespace, and assigns it the [address](Self::address) for
+    /// `number`.
     ///
     /// # Panics
     ///
     /// If the number is taken.
     pub fn connect(&self, host: &Namespaces, number: u8) {
-        let (cable, first) = (cable(number), host.init_pid());
-        self.switch.in_network(&[
+        let veth = veth(number);
+        let init_pid = host.init_pid();
+        self.bridge.in_network(&[
             "sh",
             "-ec",
             &format!(
-                "ip link add {cable} type veth peer name eth0 netns {first}
-                 ip link set {cable} master hosts up"
+                "ip link add {veth} type veth peer name eth0 netns {init_pid}
+                 ip link set {veth} master hosts up"
             ),
         ]);
         let address = Self::address(number);
@@ -75,7 +76,7 @@ impl Network {
         ]);
     }
 
-    /// Cuts a host off.
+    /// Partitions a host from all others.
     pub fn cut(&self, number: u8, cut: Cut) {
         let sets = match cut {
             Cut::BothWays => &["send_nothing", "receive_nothing"][..],
@@ -83,20 +84,20 @@ impl Network {
             Cut::Received => &["receive_nothing"],
         };
         for set in sets {
-            self.rule(&format!("add element bridge cables {set} {{ {} }}", cable(number)));
+            self.rule(&format!("add element bridge cables {set} {{ {} }}", veth(number)));
         }
     }
 
-    /// Mends the cable of one host.
+    /// Ends the partition of one host.
     pub fn reconnect(&self, number: u8) {
         for set in ["send_nothing", "receive_nothing"] {
-            // One transaction. Deleting what is not there would be an error.
-            let element = format!("element bridge cables {set} {{ {} }}", cable(number));
+            // Add and delete in one transaction, because deleting a missing element is an error.
+            let element = format!("element bridge cables {set} {{ {} }}", veth(number));
             self.rule(&format!("add {element}; delete {element}"));
         }
     }
 
-    /// Mends all cables.
+    /// Ends all partitions.
     pub fn heal(&self) {
         for set in ["send_nothing", "receive_nothing"] {
             self.rule(&format!("flush set bridge cables {set}"));
@@ -104,11 +105,11 @@ impl Network {
     }
 
     fn rule(&self, rule: &str) {
-        self.switch.in_network(&["nft", rule]);
+        self.bridge.in_network(&["nft", rule]);
     }
 }
 
-/// The switch's end of a host's cable.
-fn cable(number: u8) -> String {
+/// Returns the name of the bridge's end of a host's veth pair.
+fn veth(number: u8) -> String {
     format!("host{number}")
 }

@@ -1,4 +1,4 @@
-//! A certificate authority by openssl.
+//! A certificate authority that runs the `openssl` command.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -6,10 +6,10 @@ use std::process::Command;
 
 use crate::program::run;
 
-/// Arguments for openssl that make a new P-256 key in a file without a password.
+/// Arguments for openssl that generate an unencrypted P-256 key.
 pub const NEW_KEY: [&str; 5] = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"];
 
-/// A certificate authority by openssl. Its key is in `ca.key` and its certificate in `ca.crt`.
+/// A certificate authority in a directory, with the files `ca.key` and `ca.crt`.
 #[derive(Debug)]
 pub struct OpensslAuthority<'a> {
     openssl: &'a Path,
@@ -30,13 +30,13 @@ impl<'a> OpensslAuthority<'a> {
         Self { openssl, directory }
     }
 
-    /// The authority that was created in this directory.
+    /// Opens the authority that was created in this directory.
     pub fn at(openssl: &'a Path, directory: &'a Path) -> Self {
         Self { openssl, directory }
     }
 
-    /// Makes a key and its certificate for these names, as in `DNS:localhost,IP:127.0.0.1`, in the
-    /// files `NAME.key` and `NAME.crt`. `usage` is as for [`Self::sign`].
+    /// Creates `NAME.key` and a certificate `NAME.crt` for `names`, such as
+    /// `DNS:localhost,IP:127.0.0.1`. `usage` is as for [`Self::sign`].
     ///
     /// # Panics
     ///
@@ -64,7 +64,8 @@ impl<'a> OpensslAuthority<'a> {
     #[track_caller]
     pub fn sign(&self, name: &str, usage: &str, more: &[&str]) {
         let extensions = self.directory.join(format!("{name}.ext"));
-        std::fs::write(&extensions, format!("extendedKeyUsage={usage}\n")).expect("a directory");
+        std::fs::write(&extensions, format!("extendedKeyUsage={usage}\n"))
+            .expect("a writable directory");
         let mut command = Command::new(self.openssl);
         command
             .current_dir(self.directory)

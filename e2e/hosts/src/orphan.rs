@@ -1,4 +1,4 @@
-//! A process that a program of the test has started.
+//! A process that was started by a program under test.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::wait;
 
-/// A process that is not this one's child. Dropping this ends it.
+/// A process that is not a child of this one. Dropping this kills it.
 #[derive(Debug)]
 pub struct Orphan(pub i32);
 
 impl Orphan {
-    /// Sends it a signal.
+    /// Sends the process a signal.
     ///
     /// # Panics
     ///
@@ -20,9 +20,9 @@ impl Orphan {
         kill_process(self.pid(), signal).expect("a process that runs");
     }
 
-    /// Waits until it has ended.
+    /// Waits until the process has exited.
     pub fn await_exit(&self) {
-        wait::until("the process ends", Duration::from_secs(30), || {
+        wait::until("the process exits", Duration::from_secs(30), || {
             (!wait::is_running(self.0)).then_some(())
         });
     }
@@ -34,6 +34,6 @@ impl Orphan {
 
 impl Drop for Orphan {
     fn drop(&mut self) {
-        let _gone = kill_process(self.pid(), Signal::KILL);
+        let _ = kill_process(self.pid(), Signal::KILL);
     }
 }

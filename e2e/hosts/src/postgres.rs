@@ -1,4 +1,4 @@
-//! Servers of PostgreSQL, as Debian has it, in directories of the test.
+//! Runs Debian's PostgreSQL in temporary directories.
 
 use std::fs::{File, Permissions};
 use std::io::Write;
@@ -15,13 +15,13 @@ use tempfile::TempDir;
 use crate::program::{Finished, Program, run};
 use crate::{address, tool, wait};
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// PostgreSQL refuses to run as root, so root's tests run it as this user.
 const NOBODY: u32 = 65534;
 
-/// A server with the database `hsm`, which belongs to the ordinary user `hsm`. It listens at a Unix
-/// socket and on the loopback interface, and ends when this is dropped.
+/// A server with the database `hsm`, owned by the unprivileged role `hsm`. It listens on a Unix
+/// socket and on the loopback interface, and is stopped on drop.
 pub struct PostgresServer {
     programs: PathBuf,
     directory: TempDir,
@@ -34,7 +34,7 @@ impl PostgresServer {
     ///
     /// # Panics
     ///
-    /// If it fails, as all methods do.
+    /// On any failure. So do the other methods.
     pub fn primary() -> Self {
         tool::require("pg_createcluster");
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("the package postgresql");
@@ -76,28 +76,29 @@ impl PostgresServer {
     }
 
     fn empty(programs: PathBuf) -> Self {
-        // Not in TMPDIR, which may be closed to the server's user, or too long for a socket.
+        // Not in TMPDIR, which the server's user may be unable to enter, and whose path may be too
+        // long for a socket.
         let private = Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().permissions(private).tempdir_in("/tmp");
         let directory = directory.expect("a new directory");
-        hand_over(directory.path());
+        chown_to_server(directory.path());
         let [address] = address::free();
         Self { programs, directory, address, running: None }
     }
 
-    /// Its address for TCP. Each start takes another port.
+    /// The server's TCP address. The port changes at each start.
     pub const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The path of its Unix socket, which stays the same.
+    /// The path of the server's Unix socket, which never changes.
     pub fn socket(&self) -> String {
         self.path(".s.PGSQL.5432").display().to_string()
     }
 
-    /// Starts it after [`Self::stop`], and waits until it answers.
+    /// Starts the server after [`Self::stop`], and waits until it answers.
     pub fn start(&mut self) {
-        // Another test may take the port before the server does.
+        // Retry, in case another process binds the port first.
         for _ in 0..5 {
             [self.address] = address::free();
             let log = File::create(self.path("log")).expect("a new file");
@@ -105,11 +106,12 @@ impl PostgresServer {
             command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(self.directory.path());
             command.args(["-p", &self.address.port().to_string()]).stderr(log);
             self.running = Some(Program::start(&mut command));
-            let _first_start = std::fs::remove_file(self.socket());
+            let _ = std::fs::remove_file(self.socket());
             std::os::unix::fs::symlink(format!(".s.PGSQL.{}", self.address.port()), self.socket())
                 .expect("a new link");
-            let answers = wait::until("PostgreSQL answers", LIMIT, || {
-                let ended = self.running.as_mut()?.child().try_wait().expect("own child");
+            let answers = wait::until("PostgreSQL answers", TIMEOUT, || {
+                let ended =
+                    self.running.as_mut()?.child().try_wait().expect("a child of this process");
                 ended
                     .map(|_| false)
                     .or_else(|| (self.psql("postgres", "").code == Some(0)).then_some(true))
@@ -122,15 +124,15 @@ impl PostgresServer {
         panic!("PostgreSQL does not start: {:?}", std::fs::read_to_string(self.path("log")));
     }
 
-    /// Ends all its processes at once, as in a crash.
+    /// Shuts the server down immediately, as in a crash.
     pub fn stop(&mut self) {
         if let Some(mut server) = self.running.take() {
             server.signal(Signal::QUIT);
-            server.wait(LIMIT);
+            server.wait(TIMEOUT);
         }
     }
 
-    /// Starts it anew with more lines in `postgresql.conf`.
+    /// Restarts the server with more lines in `postgresql.conf`.
     pub fn restart_with(&mut self, settings: &str) {
         self.stop();
         self.configure(settings);
@@ -142,18 +144,18 @@ impl PostgresServer {
         assert_eq!(self.sql("SELECT pg_promote(true, 120)"), "t");
     }
 
-    /// Waits until this standby has all that its primary has now.
+    /// Waits until this standby has replayed the primary's current WAL.
     pub fn catch_up(&self, primary: &Self) {
         let end = primary.sql("SELECT pg_current_wal_flush_lsn()");
         self.await_true(&format!("SELECT pg_last_wal_replay_lsn() >= '{end}'"));
     }
 
-    /// Writes a file of its data directory that only the server can read.
+    /// Writes a file in the data directory that only the server can read.
     pub fn write(&self, name: &str, content: &str) {
         let path = self.path("data").join(name);
         std::fs::write(&path, content).expect("the data directory");
         std::fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("own file");
-        hand_over(&path);
+        chown_to_server(&path);
     }
 
     /// Runs statements in the database `hsm` as the superuser. Returns the rows as lines.
@@ -162,10 +164,10 @@ impl PostgresServer {
         self.psql("hsm", statements).success().trim().to_owned()
     }
 
-    /// Repeats a query until it gives one row that is true.
+    /// Repeats a query until it returns a single `true`.
     #[track_caller]
     pub fn await_true(&self, query: &str) {
-        wait::until(query, LIMIT, || (self.sql(query) == "t").then_some(()));
+        wait::until(query, TIMEOUT, || (self.sql(query) == "t").then_some(()));
     }
 
     fn psql(&self, database: &str, statements: &str) -> Finished {
@@ -177,7 +179,8 @@ impl PostgresServer {
         file.and_then(|mut file| writeln!(file, "{settings}")).expect("postgresql.conf");
     }
 
-    /// A program of PostgreSQL that speaks to this server, whatever the test's environment names.
+    /// Returns a PostgreSQL command that connects to this server, whatever the test's environment
+    /// says.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.current_dir(self.directory.path()).env_clear();
@@ -201,8 +204,8 @@ impl Drop for PostgresServer {
     }
 }
 
-/// Gives a file to the server's user.
-fn hand_over(path: &Path) {
+/// Makes the server's user the owner of a file.
+fn chown_to_server(path: &Path) {
     if geteuid().is_root() {
         chown(path, Some(NOBODY), Some(NOBODY)).expect("root may give files away");
     }

@@ -1,4 +1,4 @@
-//! Child processes, which end with the test.
+//! Locates the workspace's programs, and runs child processes that are killed on drop.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::wait;
 
-/// Path of one of the workspace's programs, or of its library `libhsm_pkcs11.so`.
+/// Returns the path of one of the workspace's programs, or of `libhsm_pkcs11.so`.
 ///
-/// `cargo xtask test` gives the directory in `HSM_E2E_BIN_DIR`. Otherwise this is the directory of
-/// the test's own executable, where cargo puts them.
+/// `cargo xtask test` passes the directory in `HSM_E2E_BIN_DIR`. Without that, it is derived from
+/// the path of the test's executable.
 ///
 /// # Panics
 ///
@@ -35,10 +35,10 @@ pub fn binaries() -> PathBuf {
     )
 }
 
-/// The result of a program that has ended.
+/// The exit code and output of a program.
 #[derive(Debug)]
 pub struct Finished {
-    /// Exit code; `None` if a signal has ended it.
+    /// Exit code; `None` if the program was killed by a signal.
     pub code: Option<i32>,
     /// Standard output.
     pub stdout: String,
@@ -47,7 +47,7 @@ pub struct Finished {
 }
 
 impl Finished {
-    /// Its standard output. Checks that it has succeeded.
+    /// Asserts that the program succeeded, and returns its standard output.
     ///
     /// # Panics
     ///
@@ -58,7 +58,7 @@ impl Finished {
         self.stdout
     }
 
-    /// The same as JSON.
+    /// Like [`Self::success`], and parses the output as JSON.
     ///
     /// # Panics
     ///
@@ -70,7 +70,7 @@ impl Finished {
     }
 }
 
-/// Runs a program to its end.
+/// Runs a program to completion, and captures its output.
 ///
 /// # Panics
 ///
@@ -87,14 +87,14 @@ pub fn run(command: &mut Command) -> Finished {
     }
 }
 
-/// A process that the test started; killed when dropped.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Program {
     child: Child,
 }
 
 impl Program {
-    /// Starts it.
+    /// Spawns the command.
     ///
     /// # Panics
     ///
@@ -108,28 +108,31 @@ impl Program {
         Ok(Self { child: command.spawn()? })
     }
 
-    /// The process itself.
+    /// The underlying child process.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
 
-    /// Its process id.
+    /// The process id.
     pub fn pid(&self) -> Pid {
         Pid::from_child(&self.child)
     }
 
-    /// Sends it a signal.
+    /// Sends the process a signal.
     pub fn signal(&self, signal: Signal) {
         kill_process(self.pid(), signal).expect("the process that this test started");
     }
 
-    /// Waits until it ends. Returns its exit code, or `None` if a signal has ended it.
+    /// Waits until the process exits. Returns its exit code, or `None` if a signal killed it.
     ///
     /// # Panics
     ///
-    /// If it doesn't end in time.
-    pub fn wait(&mut self, limit: Duration) -> Option<i32> {
-        wait::until("the process ends", limit, || self.child.try_wait().expect("own child")).code()
+    /// On timeout.
+    pub fn wait(&mut self, timeout: Duration) -> Option<i32> {
+        wait::until("the process exits", timeout, || {
+            self.child.try_wait().expect("a child of this process")
+        })
+        .code()
     }
 
     /// Sends `SIGTERM` and waits. Returns the exit status, or `None` on timeout.

@@ -15,8 +15,7 @@ use crate::program::binaries;
 /// The compiler and binutils are present wherever the tests were built.
 const BUILD_TOOLS: [&str; 3] = ["cc", "nm", "readelf"];
 
-/// Returns the path of a program on `PATH` or in `/usr/sbin`, or of a library among Debian's, such
-/// as `engines-3/pkcs11.so`.
+/// Returns the path of a declared program or library, such as `engines-3/pkcs11.so`. See [`find`].
 #[track_caller]
 pub fn require(name: &str) -> PathBuf {
     let [path] = require_all([name]);
@@ -45,8 +44,8 @@ pub fn require_privileged() {
     assert!(namespaces::can_create(), "this test needs mount, PID and network namespaces");
 }
 
-/// Returns a Python that has these modules: the first on `PATH`, or else the system's own, which
-/// has the modules from packages.
+/// Returns a Python that can import these modules: the first on `PATH`, or else the system's, which
+/// has the modules from Debian packages.
 #[track_caller]
 pub fn python(modules: &[&str]) -> PathBuf {
     assert_declared(modules);
@@ -121,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_is_missing_is_named() {
+    fn search_reports_every_missing_program() {
         let [sh] = search(["sh"]).unwrap();
         assert!(sh.is_file());
         assert_eq!(

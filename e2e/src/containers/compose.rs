@@ -1,5 +1,4 @@
-//! The services of `docker/compose.yaml`. If the file has a key that is not known here, the test
-//! fails.
+//! Runs the services of `docker/compose.yaml`. An unknown key in the file fails the test.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -58,7 +57,7 @@ struct Service {
     secrets: Vec<String>,
 }
 
-/// The project of the file: its images, its volumes and a network, in a temporary directory.
+/// The Compose project: its images, volumes and network, in a temporary directory.
 #[derive(Debug)]
 pub struct Project {
     file: File,
@@ -71,7 +70,7 @@ impl Project {
     ///
     /// # Panics
     ///
-    /// If the file has a key that is not known here.
+    /// If the file has an unknown key.
     pub fn prepare() -> Self {
         tool::require_privileged();
         let folder = tempfile::tempdir().expect("a temporary directory");
@@ -81,7 +80,7 @@ impl Project {
         // Services find each other by name. Here they share one network, so all names are local.
         let names: Vec<_> = file.services.keys().map(String::as_str).collect();
         fs::write(folder.path().join("hosts"), format!("127.0.0.1 {}\n", names.join(" ")))
-            .expect("an own directory");
+            .expect("a writable directory");
         let network = Namespaces::with_shell(&["--net", "--uts"]);
         network.in_network(&["ip", "link", "set", "lo", "up"]);
         Self { file, network, folder }
@@ -96,7 +95,7 @@ impl Project {
     ///
     /// # Panics
     ///
-    /// If the file has a setting that is not known here.
+    /// If the service has an unsupported setting.
     pub fn start(&self, name: &str) -> Container {
         let service = &self.file.services[name];
         assert!(service.read_only, "every container is read-only here");
@@ -121,7 +120,8 @@ impl Project {
     }
 
     fn mounts(&self, name: &str, image: &Path) -> Vec<Mount> {
-        let (service, docker) = (&self.file.services[name], self.root().join("docker"));
+        let service = &self.file.services[name];
+        let docker = self.root().join("docker");
         // A new volume is a copy of what the image has at its path.
         let volume = |name: &str, to: &Path| {
             let volume = self.root().join(name);
@@ -134,7 +134,8 @@ impl Project {
         let mut mounts = vec![Mount::read_only(self.root().join("hosts"), "/etc/hosts")];
         for mount in &service.volumes {
             let mut parts = mount.split(':');
-            let (from, to) = (parts.next().expect("a name"), parts.next().expect("a place"));
+            let from = parts.next().expect("a name");
+            let to = parts.next().expect("a place");
             let from = match self.file.volumes.contains_key(from) {
                 true => volume(from, Path::new(to)),
                 false => docker.join(from),
@@ -162,13 +163,13 @@ impl Project {
         published.rsplit_once(':').map_or(published, |(_, own)| own)
     }
 
-    /// Runs a line of shell commands in the shared network, in the project's root.
+    /// Runs a shell command line in the shared network, in the project's root.
     pub fn run(&self, line: &str) -> Finished {
         run(&mut self.network.command(self.root(), &["sh", "-c", line]))
     }
 
-    /// Runs a command as `docker exec` does, at a terminal and perhaps as another user of the
-    /// image. Types `password` at each question.
+    /// Runs a command in a terminal like `docker exec`, optionally as another user of the image.
+    /// Types `password` at each prompt.
     pub fn exec(&self, service: &str, user: Option<&str>, line: &str, password: &str) -> Finished {
         let line = format!("AS={} sh {service}/enter {line}", user.unwrap_or_default());
         self.network.type_line(self.root(), &line, password)

@@ -1,4 +1,4 @@
-//! The file systems of images.
+//! Unpacks the root file systems of images.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,8 +6,8 @@ use std::process::Command;
 
 use crate::{binary, run};
 
-/// Fills a folder with programs of this machine, their libraries, and what `docker/image` says.
-const STAND_IN: &str = r#"
+/// Builds a substitute image from local programs, their libraries, and the files in `docker/image`.
+const BUILD_SUBSTITUTE: &str = r#"
 cd "$1"; shipped=$2; shift 2
 umask 022
 mkdir -p etc usr/bin
@@ -20,11 +20,11 @@ for program; do
     for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" ".$library"; done
 done"#;
 
-/// The root of an image, which is unpacked below `folder` when it is first asked for.
+/// Returns the root of an image, which is unpacked below `folder` on first use.
 ///
-/// `cargo xtask images --check` names its images in `HSM_E2E_IMAGES`. Without that, the workspace's
-/// programs stand in, because making packages takes too long for every run of the tests. This
-/// machine's etcd always stands in for the image of etcd.
+/// `cargo xtask images --check` passes its images in `HSM_E2E_IMAGES`. Otherwise a substitute is
+/// built from the workspace's programs, because building packages is too slow for every test run.
+/// The etcd image is always a substitute with the local etcd.
 ///
 /// # Panics
 ///
@@ -38,7 +38,7 @@ pub fn unpack(reference: &str, folder: &Path) -> PathBuf {
         return root;
     }
     if name == "etcd" {
-        stand_in(&root, &[crate::tool::require("etcd")]);
+        build_substitute(&root, &[crate::tool::require("etcd")]);
         return root;
     }
     assert_eq!(tag, env!("CARGO_PKG_VERSION"), "{reference} is not of this version");
@@ -48,15 +48,19 @@ pub fn unpack(reference: &str, folder: &Path) -> PathBuf {
             umoci.current_dir(layouts).args(["-c", r#"umoci unpack --image "$0" "$1""#]);
             run(umoci.arg(format!("{name}:{tag}")).arg(&bundle)).success();
         }
-        None if name == "hsm-engine" => stand_in(&root, &[binary(name), binary("hsm")]),
-        None => stand_in(&root, &[binary(name)]),
+        None if name == "hsm-engine" => build_substitute(&root, &[binary(name), binary("hsm")]),
+        None => build_substitute(&root, &[binary(name)]),
     }
     root
 }
 
-fn stand_in(root: &Path, programs: &[PathBuf]) {
-    fs::create_dir_all(root).expect("an own directory");
+fn build_substitute(root: &Path, programs: &[PathBuf]) {
+    fs::create_dir_all(root).expect("a writable directory");
     let shipped = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/image");
-    run(Command::new("sh").args(["-euc", STAND_IN, "sh"]).arg(root).arg(shipped).args(programs))
-        .success();
+    run(Command::new("sh")
+        .args(["-euc", BUILD_SUBSTITUTE, "sh"])
+        .arg(root)
+        .arg(shipped)
+        .args(programs))
+    .success();
 }
