@@ -135,8 +135,7 @@ impl Machine {
     }
 
     /// Follows the section under `heading` in one of the pages: writes its files and runs its
-    /// commands. Returns the commands' output. `replacements` replaces placeholders that the reader has
-    /// to fill in.
+    /// commands. Returns the commands' output. `replacements` fills in the placeholders.
     ///
     /// # Panics
     ///

@@ -1,11 +1,11 @@
 //! `cargo xtask bench`: compares the work per CPU-second of this proxy and of other servers.
 //!
-//! Every server runs on one core; the client and the web server behind the proxies run on another.
-//! All servers run all the time and are measured in turns, so that changes of the machine affect
-//! all of them. The CPU time is that of the scheduler, user and system together, of all processes
-//! of a server.
+//! Every server runs on one core; the client and the upstream run on another. All servers keep
+//! running and are measured in turns, so that noise on the machine affects them equally. CPU time
+//! is user plus system time of all processes of a server, as reported by the scheduler.
 
 mod abuse;
+mod bench_clients;
 mod certificates;
 mod client;
 mod cores;
@@ -26,7 +26,6 @@ mod scale;
 mod scenario;
 mod sites;
 mod tail;
-mod visitors;
 
 use std::path::{Path, PathBuf};
 
@@ -38,41 +37,40 @@ use crate::tools;
 use client::Client;
 use cores::Cores;
 use figures::{Comparison, Results};
-use peers::{Peer, Setting, Stage};
+use peers::{Peer, Settings, Testbed};
 
 use scenario::{HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
 use tail::Tail;
 
-/// The default. hsm-loadtest uses the same number, which is high enough that no server waits for a
-/// client.
-const HANDSHAKES_AT_A_TIME: u16 = 64;
+/// The same default as hsm-loadtest's. It is high enough that no server waits for a client.
+const DEFAULT_CONCURRENCY: u16 = 64;
 
 /// Measures this proxy and its peers.
 #[derive(Args)]
 pub(crate) struct Bench {
-    /// What to measure.
+    /// The benchmark to run.
     #[arg(value_enum, default_value_t = Work::Handshakes)]
     work: Work,
-    /// How often each server is measured.
+    /// Number of measurements of each server.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=100))]
     rounds: u16,
-    /// Seconds of each measurement.
+    /// Duration of each measurement, in seconds.
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=600))]
     seconds: u16,
-    /// Handshakes, signatures or requests of `kms` under way at a time; 64 by default.
+    /// Concurrent handshakes, signatures or `kms` requests; 64 by default.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: Option<u16>,
-    /// Keys of the largest store that `scale` fills and sites of `sites` (1,000,000 by default),
-    /// and keys of those of `rotation`, `pkcs11` and `machines` (100,000)
+    /// Maximum number of keys for `scale` and of sites for `sites` (1,000,000 by default); number
+    /// of keys for `rotation`, `pkcs11` and `machines` (100,000)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(10..))]
     keys: Option<u64>,
-    /// Have the cluster hold the certificates of `sites`, and not a directory.
+    /// Store the certificates of `sites` in the cluster instead of a directory.
     #[arg(long)]
     cluster: bool,
-    /// Connections that `idle` keeps.
+    /// Number of connections for `idle`.
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     connections: usize,
-    /// XKS requests a second of `kms`. Debug builds manage a few hundred.
+    /// XKS requests per second for `kms`. Debug builds manage a few hundred.
     #[arg(long, value_name = "N", default_value_t = 1800,
           value_parser = clap::value_parser!(u16).range(4..=3600))]
     rate: u16,
@@ -99,41 +97,42 @@ enum Work {
     Resumed,
     /// Small responses on kept-alive connections, HTTP/1.1 and HTTP/2.
     Requests,
-    /// New connections and small responses of HTTP/3, beside those of `--haproxy`, which must have
-    /// QUIC; and the same by TCP.
+    /// HTTP/3 connections and small responses, compared with TCP and with `--haproxy`, which must
+    /// support QUIC.
     Http3,
     /// Bodies of 100 MB.
     Transfer,
-    /// The slowest handshakes: beside nginx at one rate, and while engines are frozen, killed or
-    /// flooded.
+    /// Tail latency of handshakes: compared with nginx at the same rate, and while engines are
+    /// frozen, killed or flooded.
     Tail,
-    /// Signatures through an engine's socket, beside raw ones of aws-lc-rs.
+    /// Signatures through an engine's socket, compared with aws-lc-rs in process.
     Engine,
-    /// Signatures by the PKCS#11 library, from programs and from nginx, beside SoftHSM; and
-    /// searches among 100,000 keys.
+    /// Signatures through the PKCS#11 library, from programs and from nginx, compared with SoftHSM;
+    /// and searches among 100,000 keys.
     Pkcs11,
-    /// Start and memory of an engine with 10³ to 10⁶ keys. The largest store takes a quarter of an
-    /// hour to fill.
+    /// Start-up time and memory of an engine with 10³ to 10⁶ keys. The largest store takes a
+    /// quarter of an hour to fill.
     Scale,
-    /// Ten sites to a million, each with a certificate in a directory and a key in the engine:
-    /// start, memory, cold and warm handshakes. A million take some twenty minutes to make.
+    /// Ten to a million sites, each with a certificate in a directory and a key in the engine:
+    /// start-up time, memory, cold and warm handshakes. Creating a million takes some twenty
+    /// minutes.
     Sites,
-    /// Rotation of the cluster key of 100,000 keys, while signatures go on.
+    /// Rotation of the cluster key with 100,000 keys, under signing load.
     Rotation,
-    /// One attacker by HTTP/2, in eight ways, and what a bystander and the proxy's memory notice.
+    /// Eight HTTP/2 attacks, and their effect on another client and on the proxy's memory.
     Abuse,
-    /// Memory of ten thousand kept connections on which nothing happens, here and in nginx.
+    /// Memory for ten thousand idle connections, compared with nginx.
     Idle,
-    /// Instructions for each operation of the proxy and the engine, by callgrind, compared with
-    /// those on record. Needs valgrind.
+    /// Instructions per operation in the proxy and the engine, counted by callgrind and compared
+    /// with the baseline. Needs valgrind.
     Instructions,
-    /// Three hosts with etcd in network namespaces: commits, revocation, handshakes, and a machine
-    /// that joins 100,000 keys. Needs root.
+    /// Three hosts with etcd in network namespaces: commits, revocation, handshakes, and joining a
+    /// cluster with 100,000 keys. Needs root.
     Machines,
-    /// Encryptions and decryptions by hsm-kms, beside OpenBao's Transit; and XKS at 1,800 requests
-    /// a second while one engine is frozen and another killed.
+    /// Encryptions and decryptions by hsm-kms, compared with OpenBao's Transit; and XKS at 1,800
+    /// requests per second while one engine is frozen and another killed.
     Kms,
-    /// Everything, one after the other, but http3, instructions, machines and kms.
+    /// Everything except http3, instructions, machines and kms.
     All,
 }
 
@@ -203,30 +202,30 @@ fn all_scenarios() -> impl Iterator<Item = &'static Scenario> {
     HANDSHAKES.iter().chain(&RESUMED).chain(&REQUESTS).chain(&TRANSFER)
 }
 
-/// Whether this machine has the programs that [`exercise`] needs.
-pub(crate) fn can_exercise() -> Result<(), Error> {
+/// Checks that this machine has the cores and programs that [`run_training_load`] needs.
+pub(crate) fn check_training_tools() -> Result<(), Error> {
     Cores::choose()?;
     tools::for_load()
 }
 
-/// Runs the hsm-proxy in this directory under every load that is measured, for some seconds each.
-/// Then ends it, which must succeed.
-pub(crate) fn exercise(programs: &Path) -> Result<(), Error> {
+/// Runs the hsm-proxy in this directory under each benchmark load for a few seconds, to collect a
+/// profile. The proxy must then shut down cleanly.
+pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
     const SECONDS: u16 = 2;
 
     let cores = Cores::choose()?;
-    let stage = Stage::set(programs, &cores)?;
-    let setting = Setting { http3: true, ..stage.setting() };
-    let mut peer = Peer::ours(&setting)?;
-    let client = Client::new(programs, setting.scratch, HANDSHAKES_AT_A_TIME, &cores)?;
+    let testbed = Testbed::new(programs, &cores)?;
+    let settings = Settings { http3: true, ..testbed.settings() };
+    let mut peer = Peer::ours(&settings)?;
+    let client = Client::new(programs, settings.scratch, DEFAULT_CONCURRENCY, &cores)?;
     for scenario in all_scenarios().chain(&HTTP3) {
         client.measure(scenario, &mut peer, SECONDS)?;
     }
-    peer.end()
+    peer.stop()
 }
 
 impl Bench {
-    /// `build_shipped` builds packages as they are shipped. That build runs [`exercise`].
+    /// `build_shipped` builds packages as they are shipped. That build runs [`run_training_load`].
     pub(crate) fn run(
         &self,
         build_shipped: impl FnOnce(&Workspace, &[&'static str], &Path) -> Result<(), Error>,
@@ -241,8 +240,8 @@ impl Bench {
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(directory) => directory.clone(),
-            // The build of `cargo xtask dev`. A profile differs in each run, and the number of
-            // instructions with it.
+            // Use the build of `cargo xtask dev`. A PGO profile differs between runs, and so would
+            // the instruction counts.
             None if self.work == Work::Instructions => {
                 workspace.build_quickly(self.work.packages())?
             }
@@ -286,16 +285,16 @@ impl Bench {
 
     /// Compares the servers.
     fn compare(&self, root: &Path, programs: &Path, cores: &Cores) -> Result<(), Error> {
-        let stage = Stage::set(programs, cores)?;
-        let setting = Setting { http3: self.work == Work::Http3, ..stage.setting() };
-        let mut peers = Peer::start_all(&setting, self.haproxy.as_deref())?;
-        let client = Client::new(programs, setting.scratch, self.handshakes_at_a_time(), cores)?;
+        let testbed = Testbed::new(programs, cores)?;
+        let settings = Settings { http3: self.work == Work::Http3, ..testbed.settings() };
+        let mut peers = Peer::start_all(&settings, self.haproxy.as_deref())?;
+        let client = Client::new(programs, settings.scratch, self.concurrency_or_default(), cores)?;
         let mut results = Results {
             when: figures::now(),
             machine: machine::describe(root),
             rounds: self.rounds,
             seconds: self.seconds,
-            concurrency: self.handshakes_at_a_time(),
+            concurrency: self.concurrency_or_default(),
             comparisons: Vec::new(),
             tail: None,
         };
@@ -305,22 +304,22 @@ impl Bench {
             println!("\n{}", comparison.table());
             results.comparisons.push(comparison);
         }
-        // Results that exist already are reported even if a later measurement fails.
-        let mut without_tail = None;
+        // Write the results so far even if the tail measurement fails.
+        let mut tail_error = None;
         if matches!(self.work, Work::Tail | Work::All) {
-            match Tail::measure(&setting, &client, &mut peers, self.rounds, self.seconds) {
+            match Tail::measure(&settings, &client, &mut peers, self.rounds, self.seconds) {
                 Ok(tail) => {
                     println!("\n{}", tail.table());
                     results.tail = Some(tail);
                 }
-                Err(error) => without_tail = Some(error),
+                Err(error) => tail_error = Some(error),
             }
         }
         drop(peers);
         for path in results.write(&self.work.name(), &self.reports(root))? {
             println!("written: {}", path.display());
         }
-        without_tail.map_or(Ok(()), Err)
+        tail_error.map_or(Ok(()), Err)
     }
 
     fn comparison(
@@ -329,14 +328,14 @@ impl Bench {
         client: &Client<'_>,
         peers: &mut [Peer],
     ) -> Result<Comparison, Error> {
-        let mut taking_part: Vec<&mut Peer> =
+        let mut participants: Vec<&mut Peer> =
             peers.iter_mut().filter(|peer| scenario.includes(peer.kind())).collect();
-        for peer in &mut taking_part {
+        for peer in &mut participants {
             client.warm_up(scenario, peer)?;
         }
-        let mut comparison = Comparison::new(scenario, taking_part.iter().map(|peer| &**peer));
+        let mut comparison = Comparison::new(scenario, participants.iter().map(|peer| &**peer));
         for round in 1..=self.rounds {
-            for peer in &mut taking_part {
+            for peer in &mut participants {
                 let figure = client.measure(scenario, peer, self.seconds)?;
                 println!(
                     "round {round}  {:<28} {:>8.0} per CPU-second",
@@ -353,7 +352,7 @@ impl Bench {
         self.out.clone().unwrap_or_else(|| root.join("loadtest/results"))
     }
 
-    fn handshakes_at_a_time(&self) -> u16 {
-        self.concurrency.unwrap_or(HANDSHAKES_AT_A_TIME)
+    fn concurrency_or_default(&self) -> u16 {
+        self.concurrency.unwrap_or(DEFAULT_CONCURRENCY)
     }
 }

@@ -1,4 +1,4 @@
-//! Runs cargo, and knows its directories.
+//! Runs cargo, and locates the workspace's directories.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl Workspace {
         self.members.iter().filter(|member| member.join("src").is_dir())
     }
 
-    /// The directory of all that is built.
+    /// The target directory.
     pub(crate) fn target(&self) -> &Path {
         &self.target
     }
@@ -70,13 +70,12 @@ impl Workspace {
         self.target.join("shipped")
     }
 
-    /// The directory for builds with a profile, and for the profile.
+    /// The directory for profile-guided builds and their profiles.
     pub(crate) fn profiled(&self) -> PathBuf {
         self.target.join("profiled")
     }
 
-    /// The command `cargo …` in the root of the workspace. Its output goes to this process's
-    /// output.
+    /// Returns a `cargo` command that runs in the workspace root, with inherited output.
     pub(crate) fn cargo(&self, arguments: &[&str]) -> Command {
         let mut command = cargo();
         command.current_dir(&self.root).args(arguments);
@@ -90,8 +89,8 @@ impl Workspace {
 
     /// Builds these packages for release.
     ///
-    /// The PKCS#11 library is built by itself: cargo would give it every feature that the others
-    /// want of the crates that they share, and it runs in the processes of strangers.
+    /// The PKCS#11 library is built separately. Otherwise feature unification would give it the
+    /// programs' features, and it runs inside third-party processes.
     pub(crate) fn build_release(&self, packages: &[&str]) -> Result<(), Error> {
         let (library, programs): (Vec<_>, Vec<_>) =
             packages.iter().partition(|package| **package == LIBRARY);
@@ -112,8 +111,9 @@ impl Workspace {
         Ok(self.target.join("quick"))
     }
 
-    /// Builds these packages for release with one more compiler flag, in a directory of their own.
-    /// Returns the directory of the programs. Build scripts and macros don't get the flag.
+    /// Builds these packages for release with an additional compiler flag, in a separate target
+    /// directory. Returns the directory of the programs. Build scripts and macros don't get the
+    /// flag.
     pub(crate) fn build_release_with(
         &self,
         packages: &[&str],
@@ -121,7 +121,7 @@ impl Workspace {
         directory: &Path,
     ) -> Result<PathBuf, Error> {
         let host = host()?;
-        let mut flags = given_flags();
+        let mut flags = rustflags_from_env();
         if !flags.is_empty() {
             flags.push("\x1f");
         }
@@ -148,9 +148,9 @@ fn metadata(options: &[&str]) -> Result<serde_json::Value, Error> {
     serde_json::from_str(&output_of(command)?).map_err(|_| Error::Metadata("JSON"))
 }
 
-/// The compiler flags from the environment, in the format in which cargo reads them: separated by
-/// 0x1f.
-fn given_flags() -> OsString {
+/// Returns the compiler flags from the environment, separated by 0x1f as in
+/// `CARGO_ENCODED_RUSTFLAGS`.
+fn rustflags_from_env() -> OsString {
     if let Some(encoded) = std::env::var_os("CARGO_ENCODED_RUSTFLAGS") {
         return encoded;
     }
@@ -158,7 +158,7 @@ fn given_flags() -> OsString {
     plain.split_ascii_whitespace().collect::<Vec<_>>().join("\x1f").into()
 }
 
-/// Adds the packages to a command of cargo and runs it.
+/// Adds the packages to a cargo command and runs it.
 fn build(mut command: Command, packages: &[&str]) -> Result<(), Error> {
     for package in packages {
         command.args(["--package", package]);
@@ -166,7 +166,7 @@ fn build(mut command: Command, packages: &[&str]) -> Result<(), Error> {
     run(command, "the build")
 }
 
-/// A tool of LLVM that comes with the compiler, in rustup's component llvm-tools.
+/// Returns an LLVM tool from rustup's llvm-tools component, which is installed if necessary.
 pub(crate) fn llvm_tool(name: &'static str) -> Result<PathBuf, Error> {
     let tool = sysroot()?.join("lib/rustlib").join(host()?).join("bin").join(name);
     if !tool.is_file() && find("rustup").is_some() {
@@ -184,12 +184,12 @@ pub(crate) fn sysroot() -> Result<PathBuf, Error> {
     Ok(output_of(command)?.trim().into())
 }
 
-/// The directory of the standard library for the compiler's own target.
+/// The directory of the standard library for the host target.
 pub(crate) fn standard_library() -> Result<PathBuf, Error> {
     Ok(sysroot()?.join("lib/rustlib").join(host()?).join("lib"))
 }
 
-/// The compiler's own target.
+/// Returns the host target triple.
 fn host() -> Result<String, Error> {
     let mut command = Command::new("rustc");
     command.arg("-vV");
@@ -198,7 +198,7 @@ fn host() -> Result<String, Error> {
     host.map(str::to_owned).ok_or(Error::Metadata("host"))
 }
 
-/// The cargo that has started this program, to use the same toolchain.
+/// Returns a command for the cargo that started this program, so that the toolchain is the same.
 pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| OsString::from("cargo")))
 }

@@ -28,17 +28,17 @@ pub(crate) struct Dev {
     /// Where the cluster, its keys and certificates are kept.
     #[arg(long, value_name = "DIR")]
     state_dir: Option<PathBuf>,
-    /// How many engines.
+    /// Number of engines.
     #[arg(long, value_name = "N")]
     replicas: Option<u16>,
-    /// Start hsm-kms too, with the key alias/dev, and print what its clients need.
+    /// Also start hsm-kms with the key alias/dev, and print the settings for its clients.
     #[arg(long)]
     kms: bool,
     /// The loopback address and port of hsm-kms.
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:4599", requires = "kms")]
     kms_listen: SocketAddr,
-    /// Start so many machines in network namespaces instead, each with etcd, hsm-store-link, two
-    /// engines and a proxy. Needs root.
+    /// Start N machines in network namespaces instead, each with etcd, hsm-store-link, two engines
+    /// and a proxy. Needs root.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=7),
           conflicts_with_all = ["to", "listen", "state_dir", "replicas", "kms"])]
     machines: Option<u8>,
@@ -50,22 +50,22 @@ pub(crate) struct Dev {
     build_only: bool,
 }
 
-/// The programs that run, and the tools that are useful meanwhile.
+/// The servers, and the tools that are useful while they run.
 const PACKAGES: [&str; 4] = ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"];
 
-/// The same for several machines.
-const OF_MACHINES: [&str; 5] =
+/// The packages for `--machines`.
+const MACHINE_PACKAGES: [&str; 5] =
     ["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest", "hsm-store-link"];
 
 impl Dev {
-    /// Without `--machines` or `--kms` this process becomes the proxy, so that signals reach it.
+    /// Without `--machines` or `--kms`, this execs the proxy, so that signals reach it.
     pub(crate) fn run(&self) -> Result<(), Error> {
         if self.build_only {
             return self.programs(&PACKAGES).map(drop);
         }
         if let Some(machines) = self.machines {
             tools::for_hosts()?;
-            return machines::run(&self.programs(&OF_MACHINES)?, machines);
+            return machines::run(&self.programs(&MACHINE_PACKAGES)?, machines);
         }
         if self.kms {
             let programs = self.programs(&[&PACKAGES[..], &["hsm-kms"]].concat())?;
@@ -87,12 +87,13 @@ impl Dev {
         let to = self.to.as_ref().map(|url| format!("--to={url}"));
         let listen = self.listen.as_ref().map(|address| format!("--listen={address}"));
         let replicas = self.replicas.map(|count| format!("--replicas={count}"));
-        // The server may be the gateway, and some of its clients need `Content-Length` spelled so.
+        // The upstream may be hsm-kms, some of whose clients need `Content-Length` in this exact
+        // case.
         let case = (self.kms && to.is_some()).then(|| "--keep-header-case".to_owned());
         [to, listen, replicas, case].into_iter().flatten().collect()
     }
 
-    /// The directory of the programs. Builds them, unless one is given.
+    /// Returns the directory of the programs. Builds them, unless `--programs` is given.
     fn programs(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
         if let Some(directory) = &self.programs {
             let engine = directory.join("hsm-engine");

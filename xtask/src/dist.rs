@@ -1,15 +1,15 @@
-//! `cargo xtask dist`: makes what people install: .deb and .rpm packages and a tarball, with a bill
-//! of materials and checksums. docs/install.md describes them.
+//! `cargo xtask dist`: builds .deb and .rpm packages and a tarball, with a bill of materials and
+//! checksums. docs/install.md describes them.
 
 mod architecture;
 mod build;
 mod check;
 mod crates;
 mod deb;
-mod edition;
 mod elf;
 mod files;
 mod package;
+mod revision;
 mod rpm;
 mod sbom;
 mod sums;
@@ -24,28 +24,28 @@ use rustix::fs::Mode;
 
 use architecture::Architecture;
 use build::Builder;
-use edition::Edition;
+use revision::Revision;
 use tree::Contents;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
 
-/// Makes the packages, or does one thing with those that were made.
+/// Builds the packages, or checks, reproduces or signs existing ones.
 #[derive(Args)]
 pub(crate) struct Dist {
-    /// Where the packages are [default: target/dist]
+    /// Directory of the packages [default: target/dist]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Package the programs in this directory, and build none.
+    /// Package the programs in this directory instead of building them.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["profile", "arm64", "afterwards"])]
     programs: Option<PathBuf>,
     /// Optimize hsm-proxy with the profile of an earlier build, to get the same bytes again.
     #[arg(long, value_name = "FILE", conflicts_with = "afterwards")]
     profile: Option<PathBuf>,
-    /// Build for arm64 as well as for this machine's processor.
+    /// Build for arm64 as well as for this machine's architecture.
     #[arg(long, conflicts_with = "afterwards")]
     arm64: bool,
-    /// What to make.
+    /// The package formats to build.
     #[arg(long, value_delimiter = ',', default_value = "deb,rpm,tar")]
     #[arg(conflicts_with = "afterwards")]
     formats: Vec<Format>,
@@ -75,40 +75,42 @@ enum Format {
 
 impl Dist {
     pub(crate) fn run(&self) -> Result<(), Error> {
-        // The modes of files go into the packages.
+        // File modes end up in the packages.
         rustix::process::umask(Mode::from_raw_mode(0o022));
         let workspace = Workspace::find()?;
-        let edition = Edition::of(workspace.root(), workspace.target().join("packaging"))?;
+        let revision =
+            Revision::from_checkout(workspace.root(), workspace.target().join("packaging"))?;
         let out = absolute(self.out.clone().unwrap_or_else(|| workspace.target().join("dist")))?;
         if self.check {
-            check::run_all(&edition, &out, &self.suite)
+            check::run_all(&revision, &out, &self.suite)
         } else if self.reproduce {
-            reproduce(&edition, &out)
+            reproduce(&revision, &out)
         } else if let Some(key) = &self.sign {
-            sums::sign(&edition, &out, key, &self.login)
+            sums::sign(&revision, &out, key, &self.login)
         } else {
-            self.make(&edition, &out)
+            self.make(&revision, &out)
         }
     }
 
-    fn make(&self, edition: &Edition, out: &Path) -> Result<(), Error> {
-        if edition.has_changes()? {
+    fn make(&self, revision: &Revision, out: &Path) -> Result<(), Error> {
+        if revision.has_changes()? {
             println!(
                 "xtask: the packages will name {}, but have uncommitted changes",
-                edition.commit
+                revision.commit
             );
         }
-        // A failure leaves the packages of the last run as they are.
-        let made = edition.scratch()?;
+        // Build in a scratch directory, so that a failure keeps the previous packages.
+        let made = revision.scratch()?;
         if let Some(programs) = &self.programs {
             provide_tools(&self.formats)?;
-            let stripped = edition.scratch()?;
+            let stripped = revision.scratch()?;
             elf::strip(programs, stripped.path())?;
-            let (host, programs) = (Architecture::HOST, stripped.path());
-            pack(&Contents::new(edition, host, programs, programs)?, &self.formats, made.path())?;
+            let host = Architecture::HOST;
+            let programs = stripped.path();
+            pack(&Contents::new(revision, host, programs, programs)?, &self.formats, made.path())?;
         } else {
             let profile = self.profile.as_deref();
-            build_and_pack(edition, profile, self.arm64, &self.formats, made.path())?;
+            build_and_pack(revision, profile, self.arm64, &self.formats, made.path())?;
         }
         print!("{}", sums::publish(made.path(), out)?);
         println!("made: {}", out.display());
@@ -117,29 +119,29 @@ impl Dist {
 }
 
 fn build_and_pack(
-    edition: &Edition,
+    revision: &Revision,
     profile: Option<&Path>,
     arm64: bool,
     formats: &[Format],
     out: &Path,
 ) -> Result<(), Error> {
-    // What is missing is reported before the builds, which take minutes.
+    // Report missing tools before the builds, which take minutes.
     provide_tools(formats)?;
     let host = Architecture::HOST;
     let other = Some(Architecture::Arm64).filter(|other| arm64 && *other != host);
     other.map(build::provide_standard_library).transpose()?;
-    let builder = Builder::new(edition)?;
-    let published = out.join(edition.profile());
+    let builder = Builder::new(revision)?;
+    let published = out.join(revision.profile());
     match profile {
         Some(given) => files::copy(given, &published, 0o644)?,
         None => builder.record_profile(&published)?,
     }
     let native = builder.build(host, Some(&published))?;
-    pack(&Contents::new(edition, host, &native, &native)?, formats, out)?;
+    pack(&Contents::new(revision, host, &native, &native)?, formats, out)?;
     if let Some(other) = other {
-        // A profile names functions by symbols, and those differ between processors.
+        // A profile refers to functions by symbol, and symbols differ between architectures.
         let programs = builder.build(other, None)?;
-        pack(&Contents::new(edition, other, &programs, &native)?, formats, out)?;
+        pack(&Contents::new(revision, other, &programs, &native)?, formats, out)?;
     }
     Ok(())
 }
@@ -165,15 +167,16 @@ fn pack(contents: &Contents, formats: &[Format], out: &Path) -> Result<(), Error
     sbom::write(contents, out)
 }
 
-/// Builds the commit again, with nothing of the first build but its profile.
-fn reproduce(edition: &Edition, out: &Path) -> Result<(), Error> {
+/// Rebuilds the commit, reusing only the PGO profile of the first build, and compares the results.
+fn reproduce(revision: &Revision, out: &Path) -> Result<(), Error> {
     let first = sums::verify(out)?;
     let scratch = tempfile::tempdir()?;
-    let again = edition.clone_to(scratch.path())?;
+    let again = revision.clone_to(scratch.path())?;
     let made = again.scratch()?;
-    let (profile, arm64) = (out.join(edition.profile()), first.contains("_arm64."));
+    let profile = out.join(revision.profile());
+    let arm64 = first.contains("_arm64.");
     build_and_pack(&again, Some(&profile), arm64, Format::value_variants(), made.path())?;
-    let kept = edition.work.join("second");
+    let kept = revision.work.join("second");
     let second = sums::publish(made.path(), &kept)?;
     let names = sums::differences(&first, &second).join(", ");
     if !names.is_empty() {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-/// Why a task failed. The message is for the contributor who has started it.
+/// The reason why a task failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{program} can't be started: {source}")]
@@ -23,26 +23,28 @@ pub(crate) enum Error {
     MissingLlvmTool(PathBuf),
     #[error("the toolchain has no standard library for {0}: rustup target add {0}")]
     MissingTarget(&'static str),
-    #[error("hsm-proxy left no profile in {}; programs without one: cargo build \
+    #[error("hsm-proxy left no profile in {}; to build without one: cargo build \
              --release", .0.display())]
     NoProfile(PathBuf),
-    #[error("{name} did not serve on {address} within {limit:?}; its messages: {log}")]
+    #[error("{name} did not serve on {address} within {limit:?}; its output: {log}")]
     NotReady { name: String, address: String, limit: Duration, log: String },
-    #[error("{name} ended too early ({status}); its messages: {log}")]
-    Ended { name: String, status: ExitStatus, log: String },
-    #[error("{name} did not end well when it was asked to ({status}); its messages: {log}")]
-    BadEnd { name: String, status: ExitStatus, log: String },
-    #[error("{name} did not end within {limit:?}; its messages: {log}")]
-    NoEnd { name: String, limit: Duration, log: String },
+    #[error("{name} exited unexpectedly ({status}); its output: {log}")]
+    Exited { name: String, status: ExitStatus, log: String },
+    #[error("{name} did not shut down cleanly ({status}); its output: {log}")]
+    UncleanExit { name: String, status: ExitStatus, log: String },
+    #[error("{name} did not exit within {limit:?}; its output: {log}")]
+    StopTimeout { name: String, limit: Duration, log: String },
     #[error(
         "the benchmark needs two cores of its own, one for the server and one for the client: {0}"
     )]
     Cores(String),
-    #[error("in a round against {name} {failed} failed, so its figures mean nothing: {reasons}")]
+    #[error(
+        "{failed} operations failed against {name}, so the round is invalid: {reasons}"
+    )]
     FailedRound { name: String, failed: f64, reasons: String },
-    #[error("the client gave a report that can't be read: {0}")]
+    #[error("invalid report from the client: {0}")]
     LoadReport(String),
-    #[error("more instructions than in {}: {regressions}. If that is meant: cargo xtask bench \
+    #[error("more instructions than in {}: {regressions}. If that is intended: cargo xtask bench \
              instructions --accept", baseline.display())]
     Regression { baseline: PathBuf, regressions: String },
     #[error(
@@ -50,17 +52,17 @@ pub(crate) enum Error {
              in a privileged one"
     )]
     NoNamespaces,
-    #[error("{} has no SHA256SUMS; make the packages first: cargo xtask dist", .0.display())]
+    #[error("{} has no SHA256SUMS; build the packages first: cargo xtask dist", .0.display())]
     NotPackaged(PathBuf),
-    #[error("{} has a blank in it, which CFLAGS can't carry; name another directory in \
+    #[error("{} contains a space, which CFLAGS can't quote; set another directory in \
              CARGO_TARGET_DIR or CARGO_HOME", .0.display())]
-    BlankInPath(PathBuf),
-    #[error("--check makes a root of Debian and boots it: run this as root")]
+    SpaceInPath(PathBuf),
+    #[error("--check boots a Debian root file system: run this as root")]
     CheckNeedsRoot,
-    #[error("the second build, in {}, differs in {names}. Was the first one of this commit, \
-             without changes, and by the same tools?", kept.display())]
+    #[error("the second build, in {}, differs in {names}. Was the first one built from this \
+             commit, without changes, and with the same tools?", kept.display())]
     NotReproduced { names: String, kept: PathBuf },
-    #[error("a scanner gave a report that can't be read: {0}")]
+    #[error("invalid report from a scanner: {0}")]
     ScanReport(String),
     #[error("{0} findings of medium severity or worse, see above")]
     Findings(usize),
@@ -68,7 +70,7 @@ pub(crate) enum Error {
     ImportCycles(String),
     #[error("{0}")]
     Images(String),
-    #[error("{}: this is no Rust that can be read", file.display())]
+    #[error("{}: not valid Rust", file.display())]
     NotRust { file: PathBuf },
     #[error("{0}")]
     System(#[from] io::Error),

@@ -21,7 +21,7 @@ use package::Packages;
 /// The tag of the images.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The date of all that is in an image, so that the same packages give the same bytes.
+/// The timestamp of everything in an image, so that builds are reproducible.
 const EPOCH: &str = "1970-01-01T00:00:00Z";
 
 const IMAGES: [Image; 4] = [
@@ -61,18 +61,18 @@ const IMAGES: [Image; 4] = [
 
 #[derive(Args)]
 pub(crate) struct Images {
-    /// Where the packages of `cargo xtask dist` are [default: target/dist].
+    /// Directory of the packages from `cargo xtask dist` [default: target/dist].
     #[arg(long, value_name = "DIR")]
     packages: Option<PathBuf>,
-    /// Takes the C library, BusyBox and trust anchors from the packages in this folder. Without it
-    /// apt downloads the current ones to target/images/base.
+    /// Take the C library, BusyBox and trust anchors from the packages in this directory. By
+    /// default, apt downloads the current ones to target/images/base.
     #[arg(long, value_name = "DIR")]
     base: Option<PathBuf>,
-    /// The processor. Another one than this machine's needs --base, or dpkg --add-architecture.
-    #[arg(long, value_parser = ["amd64", "arm64"], default_value = own_architecture())]
+    /// The architecture. A foreign one needs --base, or dpkg --add-architecture.
+    #[arg(long, value_parser = ["amd64", "arm64"], default_value = host_architecture())]
     architecture: String,
-    /// Also builds them again and compares, lints the Helm chart and the CloudFormation template,
-    /// and runs these and docker/compose.yaml in namespaces. Needs root.
+    /// Also rebuild and compare the images, lint the Helm chart and the CloudFormation template,
+    /// and run those and docker/compose.yaml in namespaces. Needs root.
     #[arg(long, conflicts_with = "architecture")]
     check: bool,
 }
@@ -92,14 +92,15 @@ impl Images {
         let base = Packages::new(&base, &self.architecture, "get it by `apt-get download`")?;
         let built = self.build(&ours, &base, &out)?;
         for (image, built) in IMAGES.iter().zip(&built) {
-            let (name, megabytes) = (format!("{}:{VERSION}", image.name), built.bytes as f64 / 1e6);
+            let name = format!("{}:{VERSION}", image.name);
+            let megabytes = built.bytes as f64 / 1e6;
             println!("{name:17} {megabytes:5.1} MB  {}", built.digest);
             image.archive(&out)?;
         }
         println!("OCI layouts, and NAME.tar for `docker load`, are in {}", out.display());
         if self.check {
             if self.build(&ours, &base, tempfile::tempdir()?.path())? != built {
-                return Err(Error::Images("a second build gave other images".to_owned()));
+                return Err(Error::Images("a second build produced different images".to_owned()));
             }
             println!("a second build gave the same digests");
             check::all(&workspace, &out, &dist)?;
@@ -108,11 +109,12 @@ impl Images {
     }
 
     fn build(&self, ours: &Packages, base: &Packages, out: &Path) -> Result<Vec<Built>, Error> {
-        let (system, shell) = (base::system(base, &self.architecture)?, base::shell(base)?);
+        let system = base::system(base, &self.architecture)?;
+        let shell = base::shell(base)?;
         let build = |image: &Image| {
             let layer = Layer::new()?;
             for (package, program) in image.programs {
-                layer.take(&ours.unpack(package)?, &[format!("usr/bin/{program}")])?;
+                layer.copy_from(&ours.unpack(package)?, &[format!("usr/bin/{program}")])?;
             }
             let programs = layer.pack("")?;
             let layers = [Some(&*system), image.has_shell.then_some(&*shell), Some(&*programs)];
@@ -124,16 +126,16 @@ impl Images {
 
 struct Image {
     name: &'static str,
-    /// Each with the package that has it, which comes first.
+    /// Pairs of a package and a program in it.
     programs: &'static [(&'static str, &'static str)],
-    /// For the chart's scripts and probes. Images that serve strangers have none.
+    /// For the chart's scripts and probes. Images that face untrusted clients have no shell.
     has_shell: bool,
     user: &'static str,
     command: &'static str,
 }
 
 impl Image {
-    /// Writes its OCI layout below `out`.
+    /// Writes the image's OCI layout below `out`.
     fn assemble<'a>(
         &self,
         layers: impl Iterator<Item = &'a Path>,
@@ -145,7 +147,7 @@ impl Image {
         if layout.exists() {
             fs::remove_dir_all(&layout).map_err(Error::file(&layout))?;
         }
-        // Names are relative, because both tools would split a path at its first colon.
+        // Paths are relative, because umoci and skopeo split a path at its first colon.
         let image = format!("{}:{VERSION}", self.name);
         let umoci = |arguments: &[&str]| {
             let mut command = Command::new("umoci");
@@ -175,10 +177,11 @@ impl Image {
         Ok(Built { digest: output_of(inspect)?.trim().to_owned(), bytes })
     }
 
-    /// Writes `NAME.tar` beside the layout: many versions of Docker load no OCI layout.
+    /// Writes `NAME.tar` beside the layout, because many versions of Docker can't load an OCI
+    /// layout.
     fn archive(&self, out: &Path) -> Result<(), Error> {
         let name = self.name;
-        let _was_not_there = fs::remove_file(out.join(format!("{name}.tar")));
+        let _ = fs::remove_file(out.join(format!("{name}.tar")));
         let mut copy = Command::new("skopeo");
         copy.current_dir(out).args(["copy", "--quiet", &format!("oci:{name}:{VERSION}")]);
         copy.arg(format!("docker-archive:{name}.tar:localhost/{name}:{VERSION}"));
@@ -189,11 +192,11 @@ impl Image {
 #[derive(PartialEq)]
 struct Built {
     digest: String,
-    /// Compressed, as a registry has it.
+    /// Compressed size, as in a registry.
     bytes: u64,
 }
 
-const fn own_architecture() -> &'static str {
+const fn host_architecture() -> &'static str {
     if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" }
 }
 

@@ -25,37 +25,38 @@ const KEY: &str = "kms/00000000-0000-4000-8000-000000000001";
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The running programs. Dropping this ends the gateway first, while it still has engines.
+/// The running programs. Dropping this stops the gateway first, while it still has engines.
 pub(crate) struct KmsStack {
     pub(crate) gateway: Server,
     /// The engines are its descendants.
     pub(crate) proxy: Server,
     pub(crate) cluster: Cluster,
-    /// Where the gateway serves plain HTTP.
+    /// The gateway's plain HTTP address.
     pub(crate) address: SocketAddr,
-    /// What the proxy has printed before `ready_line`.
+    /// The proxy's output before `ready_line`.
     pub(crate) greeting: String,
     pub(crate) ready_line: String,
 }
 
 impl KmsStack {
-    /// Starts all, and makes `kmsuser` and `alias/dev` the first time. `options` are further ones
-    /// of `hsm-proxy dev`.
+    /// Starts all programs, and creates `kmsuser` and `alias/dev` on the first start. `options` are
+    /// passed to `hsm-proxy dev`.
     pub(crate) fn start(
         programs: &Path,
         state: &Path,
         options: &[impl AsRef<OsStr>],
         listen: SocketAddr,
     ) -> Result<Self, Error> {
-        let mut gateway = tied(&programs.join("hsm-kms"))?;
-        let mut proxy = tied(&programs.join("hsm-proxy"))?;
+        let mut gateway = supervised_command(&programs.join("hsm-kms"))?;
+        let mut proxy = supervised_command(&programs.join("hsm-proxy"))?;
         proxy.args(["dev", "--state-dir"]).arg(state).args(options);
         let (proxy, greeting, ready_line) = start_proxy(proxy)?;
 
         let state = state.canonicalize().map_err(Error::file(state))?;
         let cluster = Cluster { hsm: programs.join("hsm"), state };
-        let (config, log) = (cluster.path("kms.toml"), cluster.path("kms.log"));
-        // Only once: what the user does to the key and its alias later stays.
+        let config = cluster.path("kms.toml");
+        let log = cluster.path("kms.log");
+        // Only once, so that later changes to the key and its alias are kept.
         if !config.exists() {
             cluster.provision()?;
         }
@@ -68,16 +69,16 @@ impl KmsStack {
         fs::write(&config, text).map_err(Error::file(&config))?;
         gateway.args(["run", "--config"]).arg(&config);
         let mut gateway = Server::start(gateway, &log)?;
-        let address = || listening(&fs::read_to_string(&log).ok()?);
+        let address = || listen_address(&fs::read_to_string(&log).ok()?);
         gateway.await_ready("hsm-kms", &listen, START_TIMEOUT, || address().is_some())?;
         let address = address().unwrap_or(listen);
         Ok(Self { gateway, proxy, cluster, address, greeting, ready_line })
     }
 
-    /// Fails if a program has ended.
+    /// Fails if a program has exited.
     pub(crate) fn check(&mut self) -> Result<(), Error> {
         for (name, server) in [("hsm-kms", &mut self.gateway), ("hsm-proxy", &mut self.proxy)] {
-            if let Some(status) = server.ended()? {
+            if let Some(status) = server.exit_status()? {
                 eprintln!("{}", server.log());
                 return Err(Error::Failed { what: name.to_owned(), status });
             }
@@ -97,8 +98,8 @@ impl Cluster {
         self.state.join(name)
     }
 
-    /// A JSON file with `id` and `secret` of an access key that may do everything by this API.
-    /// Makes it the first time.
+    /// Returns a JSON file with the `id` and `secret` of an access key that has full access to this
+    /// API. Creates it on first use.
     pub(crate) fn access_key(&self, api: &str) -> Result<PathBuf, Error> {
         let path = self.path(&format!("secrets/{api}-access-key.json"));
         if !path.exists() {
@@ -111,15 +112,15 @@ impl Cluster {
         Ok(path)
     }
 
-    /// Runs `hsm` with these words, and returns the data of its answer.
-    pub(crate) fn as_kmsuser(&self, words: &str) -> Result<Value, Error> {
-        self.answer(Command::new(&self.hsm).args(["--user", "kmsuser", "--peer"]), words)
+    /// Runs `hsm` as `kmsuser`, and returns the `data` of its JSON output.
+    pub(crate) fn as_kmsuser(&self, arguments: &str) -> Result<Value, Error> {
+        self.run_hsm(Command::new(&self.hsm).args(["--user", "kmsuser", "--peer"]), arguments)
     }
 
-    fn as_admin(&self, words: &str) -> Result<Value, Error> {
+    fn as_admin(&self, arguments: &str) -> Result<Value, Error> {
         let mut hsm = Command::new(&self.hsm);
         hsm.args(["--user", "admin", "--password-file"]).arg(self.path("secrets/admin-password"));
-        self.answer(&mut hsm, words)
+        self.run_hsm(&mut hsm, arguments)
     }
 
     fn provision(&self) -> Result<(), Error> {
@@ -134,21 +135,21 @@ impl Cluster {
         self.as_kmsuser(&format!("kms key adopt {KEY} --alias alias/dev")).map(drop)
     }
 
-    fn answer(&self, hsm: &mut Command, words: &str) -> Result<Value, Error> {
-        hsm.args(["--output", "json", "--engine"]).arg(self.path("run")).args(words.split(' '));
+    fn run_hsm(&self, hsm: &mut Command, arguments: &str) -> Result<Value, Error> {
+        hsm.args(["--output", "json", "--engine"]).arg(self.path("run")).args(arguments.split(' '));
         let output = hsm.output().map_err(Error::file(&self.hsm))?;
         if !output.status.success() {
             eprint!("{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
-            return Err(Error::Failed { what: format!("hsm {words}"), status: output.status });
+            return Err(Error::Failed { what: format!("hsm {arguments}"), status: output.status });
         }
         let answer: Value = serde_json::from_slice(&output.stdout).map_err(std::io::Error::from)?;
         Ok(answer["data"].clone())
     }
 }
 
-/// A program that ends with this process, however that ends. Ctrl-C does not reach it, so this
-/// process decides the order.
-fn tied(program: &Path) -> Result<Command, Error> {
+/// Returns a command whose process gets SIGTERM when xtask exits for any reason. It has its own
+/// process group, so Ctrl-C does not reach it and xtask controls the shutdown order.
+fn supervised_command(program: &Path) -> Result<Command, Error> {
     program.metadata().map_err(Error::file(program))?;
     tools::program("setpriv", "util-linux")?;
     let mut command = Command::new("setpriv");
@@ -156,10 +157,11 @@ fn tied(program: &Path) -> Result<Command, Error> {
     Ok(command)
 }
 
-/// Returns also its greeting, and the line that says that it is ready.
+/// Starts the proxy. Also returns its greeting and its `ready` line.
 fn start_proxy(command: Command) -> Result<(Server, String, String), Error> {
     let (mut proxy, output) = Server::start_piped(command)?;
-    let (mut output, mut greeting) = (BufReader::new(output), String::new());
+    let mut output = BufReader::new(output);
+    let mut greeting = String::new();
     loop {
         let mut line = String::new();
         if output.read_line(&mut line)? == 0 {
@@ -174,7 +176,7 @@ fn start_proxy(command: Command) -> Result<(Server, String, String), Error> {
     }
 }
 
-/// The TCP address in the gateway's log.
-fn listening(log: &str) -> Option<SocketAddr> {
+/// Finds the TCP address in the gateway's log.
+fn listen_address(log: &str) -> Option<SocketAddr> {
     log.split_once("listening on http://")?.1.split_once('\n')?.0.parse().ok()
 }

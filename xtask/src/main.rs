@@ -1,5 +1,4 @@
-//! `cargo xtask dev|test|release|bench|scan`: builds and runs what a contributor needs, by one
-//! command each.
+//! `cargo xtask`: the project's development tasks, such as testing, packaging and benchmarking.
 
 mod bench;
 mod cargo;
@@ -21,7 +20,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
-/// Builds and runs what a contributor needs, by one command each.
+/// Development tasks: run, test, package, benchmark and scan.
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
 struct Cli {
@@ -31,29 +30,28 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Builds the programs and becomes `hsm-proxy dev`: cluster, keys, certificates,
-    /// engines and proxy.
+    /// Builds the programs and runs `hsm-proxy dev`: cluster, keys, certificates, engines and
+    /// proxy.
     Dev(dev::Dev),
-    /// Runs the first tier of tests, both tiers, or the tests with a name. Installs the tools that
-    /// they need if it may.
+    /// Runs the first tier of tests, both tiers, or tests by name. Installs the tools that they
+    /// need, if permitted.
     Test(test::Test),
-    /// Builds the programs as they are shipped; hsm-proxy is optimized with a profile of its work
-    /// under load.
+    /// Builds the programs as they are shipped, with profile-guided optimization of hsm-proxy.
     Release(release::Release),
-    /// Makes .deb and .rpm packages and a tarball; checks, signs or reproduces them.
+    /// Builds .deb and .rpm packages and a tarball; checks, signs or reproduces them.
     Dist(dist::Dist),
-    /// Makes container images of those packages; checks them, the Helm chart and the template.
+    /// Builds container images from those packages; checks them, the Helm chart and the
+    /// CloudFormation template.
     Images(images::Images),
-    /// Builds the key storage provider for Windows; tries it under Wine.
+    /// Builds the key storage provider for Windows; tests it under Wine.
     Windows(windows::Windows),
-    /// Measures work per CPU-second side by side with peers, and writes a report to
+    /// Compares throughput per CPU-second with other servers, and writes a report to
     /// loadtest/results.
     Bench(bench::Bench),
     /// Checks that the top-level modules of each crate have no import cycle.
     #[command(alias = "rooms")]
     Layers(layers::Layers),
-    /// Has testssl.sh and sslyze look at the proxy's TLS, and fails if they find something that is
-    /// not explained.
+    /// Scans the proxy's TLS with testssl.sh and sslyze, and fails on unexpected findings.
     Scan(scan::Scan),
 }
 

@@ -1,4 +1,4 @@
-//! Runs other programs, to their end or while a measurement needs them.
+//! Runs other programs, to completion or in the background, and turns failures into [`Error`]s.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, Write};
@@ -12,16 +12,16 @@ use serde_json::Value;
 
 use crate::error::Error;
 
-/// How long a server may take to end by itself before it is killed.
-const END_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a server may take to exit after SIGTERM before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs a program to its end. It must succeed.
+/// Runs a program to completion. It must succeed.
 pub(crate) fn run(mut command: Command, what: &str) -> Result<(), Error> {
     let status = command.status().map_err(|source| start_error(&command, source))?;
     if status.success() { Ok(()) } else { Err(Error::Failed { what: what.to_owned(), status }) }
 }
 
-/// Runs a program to its end and returns its standard output. It must succeed.
+/// Runs a program to completion and returns its standard output. It must succeed.
 pub(crate) fn output_of(mut command: Command) -> Result<String, Error> {
     let output = command
         .stderr(Stdio::inherit())
@@ -33,7 +33,7 @@ pub(crate) fn output_of(mut command: Command) -> Result<String, Error> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs a program to its end and returns its report, a JSON value. It must succeed.
+/// Runs a program to completion and parses its output as JSON. It must succeed.
 pub(crate) fn report_of(command: Command) -> Result<Value, Error> {
     report(&output_of(command)?)
 }
@@ -42,7 +42,7 @@ fn report(text: &str) -> Result<Value, Error> {
     serde_json::from_str(text).map_err(|error| Error::LoadReport(format!("{error} in {text:?}")))
 }
 
-/// A server that is measured. Dropping it ends the process, by SIGKILL if SIGTERM is not enough.
+/// A background server. Dropping it sends SIGTERM, and SIGKILL if that is not enough.
 pub(crate) struct Server {
     program: Program,
     log: PathBuf,
@@ -54,12 +54,12 @@ impl Server {
         Self::start_with(command, Stdio::null(), log)
     }
 
-    /// The same for a program that ends when its standard input does.
-    pub(crate) fn start_with_lifeline(command: Command, log: &Path) -> Result<Self, Error> {
+    /// Like [`Self::start`], for a program that exits when its standard input closes.
+    pub(crate) fn start_with_stdin_pipe(command: Command, log: &Path) -> Result<Self, Error> {
         Self::start_with(command, Stdio::piped(), log)
     }
 
-    /// Starts a program without a log: returns its standard output, and shows its errors.
+    /// Starts a program without a log. Returns its standard output; standard error is inherited.
     pub(crate) fn start_piped(mut command: Command) -> Result<(Self, PipeReader), Error> {
         let (reader, writer) = std::io::pipe()?;
         command.stdin(Stdio::null()).stdout(writer);
@@ -79,18 +79,18 @@ impl Server {
         self.program.pid()
     }
 
-    /// Its exit status, if it has ended.
-    pub(crate) fn ended(&mut self) -> Result<Option<ExitStatus>, Error> {
+    /// Returns the exit status, if the server has exited.
+    pub(crate) fn exit_status(&mut self) -> Result<Option<ExitStatus>, Error> {
         Ok(self.program.child().try_wait()?)
     }
 
-    /// Waits until it ends by itself.
+    /// Waits until the server exits.
     pub(crate) fn wait(&mut self) -> Result<ExitStatus, Error> {
         Ok(self.program.child().wait()?)
     }
 
     /// Waits until `accepts` returns true. `name` and `address` are for the error if the program
-    /// ends before that or takes longer than `limit`.
+    /// exits before that or takes longer than `limit`.
     pub(crate) fn await_ready(
         &mut self,
         name: &str,
@@ -100,11 +100,12 @@ impl Server {
     ) -> Result<(), Error> {
         let deadline = Instant::now() + limit;
         while !accepts() {
-            if let Some(status) = self.ended()? {
-                return Err(Error::Ended { name: name.to_owned(), status, log: self.log() });
+            if let Some(status) = self.exit_status()? {
+                return Err(Error::Exited { name: name.to_owned(), status, log: self.log() });
             }
             if Instant::now() > deadline {
-                let (name, address) = (name.to_owned(), address.to_string());
+                let name = name.to_owned();
+                let address = address.to_string();
                 return Err(Error::NotReady { name, address, limit, log: self.log() });
             }
             // Short, because some benchmarks measure this time.
@@ -113,20 +114,25 @@ impl Server {
         Ok(())
     }
 
-    /// Ends the program as an operator would. It must end by itself and succeed. `name` is for the
-    /// error.
-    pub(crate) fn end(mut self, name: &str) -> Result<(), Error> {
-        match self.program.terminate(END_TIMEOUT) {
+    /// Sends SIGTERM, after which the server must exit cleanly. `name` is for the error.
+    pub(crate) fn stop(mut self, name: &str) -> Result<(), Error> {
+        match self.program.terminate(STOP_TIMEOUT) {
             Some(status) if status.success() => Ok(()),
-            Some(status) => Err(Error::BadEnd { name: name.to_owned(), status, log: self.log() }),
+            Some(status) => {
+                Err(Error::UncleanExit { name: name.to_owned(), status, log: self.log() })
+            }
             None => {
                 self.program.kill();
-                Err(Error::NoEnd { name: name.to_owned(), limit: END_TIMEOUT, log: self.log() })
+                Err(Error::StopTimeout {
+                    name: name.to_owned(),
+                    limit: STOP_TIMEOUT,
+                    log: self.log(),
+                })
             }
         }
     }
 
-    /// The end of its output.
+    /// Returns the last 4 KiB of its output.
     pub(crate) fn log(&self) -> String {
         let text = std::fs::read(&self.log).unwrap_or_default();
         let tail = &text[text.len().saturating_sub(4096)..];
@@ -137,12 +143,11 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // If this times out, dropping `program` kills the process.
-        self.program.terminate(END_TIMEOUT);
+        self.program.terminate(STOP_TIMEOUT);
     }
 }
 
-/// A program that runs during a measurement and exchanges lines with this one. Dropping it ends the
-/// process.
+/// A program that runs during a measurement and exchanges lines with xtask. It is killed on drop.
 pub(crate) struct HelperProgram {
     name: String,
     program: Program,
@@ -150,7 +155,7 @@ pub(crate) struct HelperProgram {
 }
 
 impl HelperProgram {
-    /// Starts it with pipes to its standard input and from its standard output.
+    /// Starts the program with piped standard input and output.
     pub(crate) fn start(mut command: Command) -> Result<Self, Error> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut program = spawn(&mut command)?;
@@ -158,16 +163,16 @@ impl HelperProgram {
         Ok(Self { name: name(&command), program, output })
     }
 
-    /// Sends it a line.
-    pub(crate) fn tell(&mut self, line: &str) -> Result<(), Error> {
+    /// Writes a line to its standard input.
+    pub(crate) fn send_line(&mut self, line: &str) -> Result<(), Error> {
         if let Some(input) = &mut self.program.child().stdin {
             writeln!(input, "{line}")?;
         }
         Ok(())
     }
 
-    /// The next line of its output.
-    pub(crate) fn line(&mut self) -> Result<String, Error> {
+    /// Reads the next line of its output.
+    pub(crate) fn read_line(&mut self) -> Result<String, Error> {
         let mut line = String::new();
         if let Some(output) = &mut self.output {
             output.read_line(&mut line)?;
@@ -181,9 +186,9 @@ impl HelperProgram {
         Ok(line.trim().to_owned())
     }
 
-    /// The next line of its output, as a JSON report.
+    /// Reads the next line of its output as a JSON report.
     pub(crate) fn report(&mut self) -> Result<Value, Error> {
-        report(&self.line()?)
+        report(&self.read_line()?)
     }
 }
 
@@ -207,19 +212,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_ends_with_its_guard() {
+    fn dropping_a_server_stops_it() {
         let directory = tempfile::tempdir().unwrap();
         let mut command = Command::new("sleep");
         command.arg("60");
         let mut server = Server::start(command, &directory.path().join("log")).unwrap();
-        assert!(server.ended().unwrap().is_none());
+        assert!(server.exit_status().unwrap().is_none());
         let pid = server.pid();
         drop(server);
-        assert!(kill_process(pid, Signal::CONT).is_err(), "it is gone and waited for");
+        assert!(kill_process(pid, Signal::CONT).is_err(), "it has been reaped");
     }
 
     #[test]
-    fn a_server_is_ended_well_or_named() {
+    fn an_unclean_exit_is_reported_with_the_name() {
         let directory = tempfile::tempdir().unwrap();
         let start = |script: &str| {
             let mut command = Command::new("sh");
@@ -234,15 +239,15 @@ mod tests {
             server.await_ready("it", &"there", Duration::from_secs(60), up).unwrap();
             server
         };
-        assert!(start("exit 0").end("it").is_ok());
-        let ended = start("exit 3").end("it");
+        assert!(start("exit 0").stop("it").is_ok());
+        let ended = start("exit 3").stop("it");
         assert!(
-            matches!(ended, Err(Error::BadEnd { name, status, .. }) if name == "it" && status.code() == Some(3))
+            matches!(ended, Err(Error::UncleanExit { name, status, .. }) if name == "it" && status.code() == Some(3))
         );
     }
 
     #[test]
-    fn a_server_that_is_not_ready_is_named() {
+    fn a_server_that_is_not_ready_is_reported_with_the_name() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let mut sleeper = Command::new("sleep");
@@ -255,11 +260,11 @@ mod tests {
         );
         let mut server = Server::start(Command::new("false"), &log).unwrap();
         let ended = server.await_ready("it", &"there", Duration::from_secs(60), || false);
-        assert!(matches!(ended, Err(Error::Ended { name, .. }) if name == "it"));
+        assert!(matches!(ended, Err(Error::Exited { name, .. }) if name == "it"));
     }
 
     #[test]
-    fn a_failure_is_named() {
+    fn a_failed_command_is_reported_with_its_description() {
         assert!(
             matches!(run(Command::new("false"), "this"), Err(Error::Failed { what, .. }) if what == "this")
         );

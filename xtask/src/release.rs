@@ -1,8 +1,8 @@
 //! `cargo xtask release`: builds the programs as they are shipped.
 //!
-//! hsm-proxy is built twice. The first build counts which code runs, under a load with everything
-//! that clients do. The second is optimized with these counts. The engines are not, because most of
-//! their time is spent in aws-lc, which is C and assembly.
+//! hsm-proxy is built with profile-guided optimization: an instrumented build runs under a load
+//! that covers all kinds of clients, and the final build uses its profile. The engines are not,
+//! because they spend most of their time in aws-lc, which is C and assembly.
 
 use std::ffi::OsString;
 use std::fs;
@@ -21,7 +21,7 @@ use crate::process::run;
 /// hsm-loadtest; and the PKCS#11 library, libhsm_pkcs11.so.
 #[derive(Args)]
 pub(crate) struct Release {
-    /// Where they are put [default: target/shipped]
+    /// Output directory [default: target/shipped]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
@@ -30,12 +30,12 @@ pub(crate) struct Release {
 pub(crate) const PACKAGES: [&str; 7] =
     ["hsm-proxy", "hsm-engine", "hsm-store-link", "hsm-cli", "hsm-loadtest", "hsm-kms", LIBRARY];
 
-/// Packages that are optimized with the profile of hsm-proxy: itself, and its code with another
-/// `main`.
-const BY_PROFILE: [&str; 2] = ["hsm-proxy", "hsm-bench-inprocess"];
+/// Packages that are optimized with hsm-proxy's profile. The second is the proxy's code with
+/// another `main`.
+const PGO_PACKAGES: [&str; 2] = ["hsm-proxy", "hsm-bench-inprocess"];
 
 /// Packages that the load needs besides hsm-proxy.
-const FOR_LOAD: [&str; 4] = ["hsm-bench-clients", "hsm-engine", "hsm-cli", "hsm-loadtest"];
+const LOAD_PACKAGES: [&str; 4] = ["hsm-bench-clients", "hsm-engine", "hsm-cli", "hsm-loadtest"];
 
 impl Release {
     pub(crate) fn run(&self) -> Result<(), Error> {
@@ -53,20 +53,21 @@ pub(crate) fn build(
     packages: &[&'static str],
     out: &Path,
 ) -> Result<(), Error> {
-    let (by_profile, mut plain): (Vec<_>, Vec<_>) =
-        packages.iter().partition(|package| BY_PROFILE.contains(package));
+    let (pgo_packages, mut plain): (Vec<_>, Vec<_>) =
+        packages.iter().partition(|package| PGO_PACKAGES.contains(package));
     // Missing tools are reported before the builds, which take minutes.
-    let profiled = if by_profile.is_empty() { None } else { Some(Profiled::new(workspace)?) };
+    let profiled = if pgo_packages.is_empty() { None } else { Some(Profiled::new(workspace)?) };
     if profiled.is_some() {
-        plain.extend(FOR_LOAD.iter().filter(|package| !packages.contains(package)));
+        plain.extend(LOAD_PACKAGES.iter().filter(|package| !packages.contains(package)));
     }
     workspace.build_release(&plain)?;
     copy_programs(&workspace.release(), &plain, out)?;
-    profiled
-        .map_or(Ok(()), |profiled| copy_programs(&profiled.build(&by_profile)?, &by_profile, out))
+    profiled.map_or(Ok(()), |profiled| {
+        copy_programs(&profiled.build(&pgo_packages)?, &pgo_packages, out)
+    })
 }
 
-/// Builds with a profile.
+/// Builds with profile-guided optimization.
 struct Profiled<'a> {
     workspace: &'a Workspace,
     directory: PathBuf,
@@ -75,9 +76,9 @@ struct Profiled<'a> {
 }
 
 impl<'a> Profiled<'a> {
-    /// Fails if this machine lacks something that it needs.
+    /// Fails if a required tool is missing.
     fn new(workspace: &'a Workspace) -> Result<Self, Error> {
-        bench::can_exercise()?;
+        bench::check_training_tools()?;
         Ok(Self { workspace, directory: workspace.profiled(), merge: llvm_tool("llvm-profdata")? })
     }
 
@@ -95,8 +96,8 @@ impl<'a> Profiled<'a> {
         self.directory.join("optimized")
     }
 
-    /// The profile of hsm-proxy as it is now. It is made again when the build that counts changes,
-    /// or this program, which defines the load.
+    /// Returns the profile of the current hsm-proxy. It is recorded again when the instrumented
+    /// build changes, or xtask, which defines the load.
     fn profile(&self) -> Result<PathBuf, Error> {
         let counts = self.directory.join("counts");
         let counting = self.workspace.build_release_with(
@@ -111,7 +112,7 @@ impl<'a> Profiled<'a> {
             return Ok(profile);
         }
         let training = self.directory.join("training");
-        copy_programs(&self.workspace.release(), &FOR_LOAD, &training)?;
+        copy_programs(&self.workspace.release(), &LOAD_PACKAGES, &training)?;
         copy_programs(&counting, &["hsm-proxy"], &training)?;
         // Old profiles are useless and large.
         empty(&self.optimized())?;
@@ -126,8 +127,8 @@ impl<'a> Profiled<'a> {
     }
 }
 
-/// Loads the hsm-proxy of `programs`, which was built to write to the directory `counts`. Then
-/// `merge`, which is llvm-profdata, makes the `profile` of that.
+/// Runs the instrumented hsm-proxy in `programs` under load. It writes raw profiles to the
+/// directory `counts`, which `merge` (llvm-profdata) combines into `profile`.
 pub(crate) fn record_profile(
     programs: &Path,
     counts: &Path,
@@ -136,7 +137,7 @@ pub(crate) fn record_profile(
 ) -> Result<(), Error> {
     empty(counts)?;
     println!("hsm-proxy runs under load, for its profile");
-    bench::exercise(programs)?;
+    bench::run_training_load(programs)?;
 
     let mut raw = Vec::new();
     for entry in fs::read_dir(counts).map_err(Error::file(counts))? {
@@ -159,7 +160,7 @@ fn flag(option: &str, path: &Path) -> OsString {
     flag
 }
 
-/// Identifies builds.
+/// Hashes the content of these files, to identify a build.
 pub(crate) fn digest(programs: &[&Path]) -> Result<u64, Error> {
     let mut hasher = DefaultHasher::new();
     for program in programs {
@@ -185,7 +186,8 @@ pub(crate) fn copy_programs(
     fs::create_dir_all(to).map_err(Error::file(to))?;
     for package in packages {
         let program = file_of(package);
-        let (source, copy) = (from.join(program), to.join(program));
+        let source = from.join(program);
+        let copy = to.join(program);
         // Copied under another name first, so that the file is always complete, and a running
         // program keeps the old one.
         let unfinished = to.join(format!("{program}.unfinished"));
@@ -200,9 +202,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_are_put_anew_under_their_names() {
+    fn copying_programs_overwrites_existing_ones() {
         let directory = tempfile::tempdir().unwrap();
-        let (from, to) = (directory.path().join("from"), directory.path().join("to/there"));
+        let from = directory.path().join("from");
+        let to = directory.path().join("to/there");
         fs::create_dir(&from).unwrap();
         for text in ["one", "another"] {
             fs::write(from.join("hsm"), text).unwrap();

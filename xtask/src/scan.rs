@@ -1,4 +1,4 @@
-//! `cargo xtask scan`: has scanners check the TLS that browsers get.
+//! `cargo xtask scan`: checks the proxy's TLS configuration with third-party scanners.
 //!
 //! Engines and proxies are started as an operator would start them. Each scanner checks one proxy
 //! at a time, as it would from the Internet. A finding of medium severity or worse fails the task,
@@ -23,10 +23,10 @@ use sslyze::Sslyze;
 /// Scans the TLS of a proxy with testssl.sh and sslyze. Takes five minutes or more.
 #[derive(Args)]
 pub(crate) struct Scan {
-    /// Scan only these.
+    /// Scan only these targets.
     #[arg(long, value_enum, value_name = "TARGET")]
     target: Vec<Target>,
-    /// Ask only this scanner.
+    /// Use only this scanner.
     #[arg(long, value_enum, value_name = "SCANNER")]
     scanner: Option<Scanner>,
     /// Scan the programs of this directory instead of building them.
@@ -47,7 +47,7 @@ enum Target {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
 enum Scanner {
-    /// testssl.sh, Debian's.
+    /// testssl.sh, from Debian.
     Testssl,
     /// sslyze, from PyPI.
     Sslyze,
@@ -111,23 +111,23 @@ impl Scan {
                 continue;
             }
             if let Some(program) = &testssl {
-                println!("xtask: testssl.sh looks at {}; this takes minutes", target.name());
+                println!("xtask: testssl.sh is scanning {}; this takes minutes", target.name());
                 let findings = testssl::scan(program, &workspace.scan(), &front, *target)?;
                 reports.push(Report { target: *target, scanner: Scanner::Testssl, findings });
             }
             if let Some(sslyze) = &sslyze {
-                println!("xtask: sslyze looks at {}", target.name());
+                println!("xtask: sslyze is scanning {}", target.name());
                 let findings = sslyze.scan(&front, *target)?;
                 reports.push(Report { target: *target, scanner: Scanner::Sslyze, findings });
             }
         }
         drop(front);
-        judge(&reports)
+        evaluate(&reports)
     }
 }
 
 /// Prints the findings. Fails if one of them is not explained.
-fn judge(reports: &[Report]) -> Result<(), Error> {
+fn evaluate(reports: &[Report]) -> Result<(), Error> {
     println!(
         "\n{:<8} {:<8} {:>7} {:>4} {:>4} {:>4}",
         "target", "scanner", "results", "low", "warn", "bad"
@@ -151,7 +151,8 @@ fn judge(reports: &[Report]) -> Result<(), Error> {
     for report in reports {
         let notable = report.findings.iter().filter(|finding| finding.severity >= Severity::Warn);
         for Finding { id, severity, finding } in notable {
-            let (target, scanner) = (report.target.name(), report.scanner.name());
+            let target = report.target.name();
+            let scanner = report.scanner.name();
             let allowed = allowed(report.scanner, id);
             unexplained += usize::from(*severity >= Severity::Medium && allowed.is_none());
             let why = allowed.map(|why| format!(" [allowed: {why}]")).unwrap_or_default();
@@ -171,9 +172,10 @@ fn report_file(directory: &Path, name: &str) -> Result<PathBuf, Error> {
     }
 }
 
-/// The reason why such a finding is not a fault.
+/// Returns the reason from [`ALLOWED`], if the finding is listed there.
 fn allowed(scanner: Scanner, id: &str) -> Option<&'static str> {
-    let line = ALLOWED.iter().find(|(of, begins, _)| *of == scanner && id.starts_with(begins));
+    let line =
+        ALLOWED.iter().find(|(source, prefix, _)| *source == scanner && id.starts_with(prefix));
     line.map(|(_, _, why)| *why)
 }
 
@@ -222,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_medium_or_worse_fails_and_what_is_less_does_not() {
+    fn only_medium_or_worse_findings_fail() {
         for severity in [Severity::Ok, Severity::Info, Severity::Warn, Severity::Low] {
-            assert!(judge(&[report(severity)]).is_ok(), "{severity:?}");
+            assert!(evaluate(&[report(severity)]).is_ok(), "{severity:?}");
         }
         for severity in [Severity::Medium, Severity::High, Severity::Critical, Severity::Fatal] {
             assert!(matches!(
-                judge(&[report(Severity::Ok), report(severity)]),
+                evaluate(&[report(Severity::Ok), report(severity)]),
                 Err(Error::Findings(1))
             ));
         }

@@ -22,15 +22,15 @@ pub(crate) const SYSTEM_PYTHON: &str = "/usr/bin/python3";
 /// testssl.sh. Only `cargo xtask scan` needs it.
 pub(crate) fn testssl() -> Result<PathBuf, Error> {
     let found = || find("testssl").or_else(|| find("testssl.sh"));
-    found_or_installed(found, "testssl.sh")
+    find_or_install(found, "testssl.sh")
 }
 
 /// valgrind. Only `cargo xtask bench instructions` needs it.
 pub(crate) fn valgrind() -> Result<PathBuf, Error> {
-    found_or_installed(|| find("valgrind"), "valgrind")
+    find_or_install(|| find("valgrind"), "valgrind")
 }
 
-/// Checks for the programs that a load of every kind needs.
+/// Checks for the programs that the benchmark loads need.
 pub(crate) fn for_load() -> Result<(), Error> {
     require(&[
         ("nginx", "nginx"),
@@ -40,7 +40,7 @@ pub(crate) fn for_load() -> Result<(), Error> {
     ])
 }
 
-/// Checks for the rights and the programs that hosts in namespaces need.
+/// Checks for the privileges and the programs that hosts in namespaces need.
 pub(crate) fn for_hosts() -> Result<(), Error> {
     if !hsm_hosts::namespaces::can_create() {
         return Err(Error::NoNamespaces);
@@ -55,8 +55,7 @@ pub(crate) fn for_hosts() -> Result<(), Error> {
     ])
 }
 
-/// Checks for a Wine that runs programs of 64 and of 32 bits. Debian has the second among its
-/// packages for i386.
+/// Checks for 64-bit and 32-bit Wine. Debian has the latter as an i386 package.
 pub(crate) fn for_wine() -> Result<(), Error> {
     const PARTS: [(&str, &str); 3] = [
         ("wine", "wine"),
@@ -74,17 +73,17 @@ pub(crate) fn for_wine() -> Result<(), Error> {
     require(&PARTS)
 }
 
-/// Checks for a program, by its name and that of its package in Debian.
+/// Checks for a program, and installs its Debian package if necessary and permitted.
 pub(crate) fn program(name: &str, package: &'static str) -> Result<(), Error> {
-    found_or_installed(|| find(name), package).map(drop)
+    find_or_install(|| find(name), package).map(drop)
 }
 
 fn require(programs: &[(&str, &'static str)]) -> Result<(), Error> {
     programs.iter().try_for_each(|(name, package)| program(name, package))
 }
 
-/// Finds a program, or installs it if this user may.
-fn found_or_installed(
+/// Finds a program, or installs it if permitted.
+fn find_or_install(
     found: impl Fn() -> Option<PathBuf>,
     package: &'static str,
 ) -> Result<PathBuf, Error> {
@@ -102,7 +101,7 @@ pub(crate) fn may_install() -> bool {
 /// Installs Debian packages. Needs root.
 pub(crate) fn install(packages: &[&str]) -> Result<(), Error> {
     println!("xtask: installing {}", packages.join(", "));
-    // Only these commands know of the backports: apt's own sources stay as they are.
+    // The backports are enabled for these commands only; apt's own sources are unchanged.
     let sources = tempfile::NamedTempFile::new()?;
     let mut with_sources = Vec::new();
     if packages.iter().any(|package| IN_BACKPORTS.contains(package)) && is_debian_12() {

@@ -1,4 +1,4 @@
-//! `cargo xtask windows`: builds the key storage provider for Windows, and tries it under Wine.
+//! `cargo xtask windows`: builds the key storage provider for Windows, and tests it under Wine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ pub(crate) struct Windows {
     lint: bool,
 }
 
-/// What a DLL is built for. Programs of 32 bits need their own.
+/// A target of the DLL. 32-bit programs need their own DLL.
 struct Architecture {
     /// The name of its directory.
     name: &'static str,
@@ -60,7 +60,8 @@ impl Windows {
         if self.lint {
             return lint(&workspace, &directory);
         }
-        let (package, for_tests) = (directory.join("hsm-ksp"), directory.join("tests"));
+        let package = directory.join("hsm-ksp");
+        let for_tests = directory.join("tests");
         // For the assembly of AWS-LC.
         tools::program("nasm", "nasm")?;
         for architecture in &ARCHITECTURES {
@@ -103,7 +104,7 @@ impl Architecture {
         Ok(command)
     }
 
-    /// Has cargo compile the standard library, which the toolchain lacks for this target.
+    /// Makes cargo compile the standard library, which the toolchain lacks for this target.
     fn build_standard_library(&self, cargo: &mut Command, directory: &Path) -> Result<(), Error> {
         const SOURCE: &str = "lib/rustlib/src/rust/library";
         let root = with_component("rust-src", SOURCE, directory)?;
@@ -113,7 +114,7 @@ impl Architecture {
              you ship: rustup target add {}",
             self.target
         );
-        // The linker wants these two objects, which cargo does not make.
+        // The linker needs these two objects, which cargo does not build.
         let objects = directory.join("startup").join(self.target);
         fs::create_dir_all(&objects).map_err(Error::file(&objects))?;
         for name in ["rsbegin", "rsend"] {
@@ -130,7 +131,7 @@ impl Architecture {
         Ok(())
     }
 
-    /// Fills a directory with all that Wine runs.
+    /// Fills a directory with the DLLs and the test host that run under Wine.
     fn build_host(&self, workspace: &Workspace, built: &Path, to: &Path) -> Result<(), Error> {
         copy(&built.join(DLL), to)?;
         copy(&built.join("examples/panics.dll"), to)?;
@@ -147,7 +148,7 @@ impl Architecture {
     }
 }
 
-/// Runs clippy on the code that only Windows has, also on that of the client's pool.
+/// Runs clippy on the Windows-only code, including that of the client's pool.
 fn lint(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     // conda-forge has no standard library for the GNU target, and the code is the same for both.
     const MSVC: &str = "x86_64-pc-windows-msvc";
@@ -175,7 +176,7 @@ fn has_target(target: &str) -> Result<bool, Error> {
     Ok(sysroot()?.join("lib/rustlib").join(target).is_dir())
 }
 
-/// Returns a sysroot in which a component of the compiler's own version has installed `path`: the
+/// Returns a sysroot that contains `path` from a component matching the compiler's version: the
 /// toolchain's, or else one in `directory` with conda-forge's package.
 fn with_component(component: &str, path: &str, directory: &Path) -> Result<Option<PathBuf>, Error> {
     let mut rustc = Command::new("rustc");
@@ -187,7 +188,7 @@ fn with_component(component: &str, path: &str, directory: &Path) -> Result<Optio
         let mut command = Command::new("micromamba");
         command.args(["create", "-qy", "--no-deps", "--override-channels", "-c", "conda-forge"]);
         command.arg("-p").arg(&own).arg(format!("{component}={version}"));
-        // The standard library for Windows asks for a Windows machine.
+        // The package declares that it needs Windows.
         command.env("CONDA_OVERRIDE_WIN", "10");
         run(command, &format!("the installation of {component}"))?;
     }

@@ -19,7 +19,7 @@ pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Option
         if let Some(value) = probe() {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting until: {what}");
+        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }

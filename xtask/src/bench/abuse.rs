@@ -1,11 +1,11 @@
-//! `cargo xtask bench abuse`: measures how one attacker with HTTP/2 affects another client and the
+//! `cargo xtask bench abuse`: measures how one HTTP/2 attacker affects another client and the
 //! proxy's memory.
 //!
 //! Rounds with and without the attack alternate. The other client's normal latency is the 99th
-//! percentile of all rounds without an attack. The attacker connects again whenever the proxy
-//! closes its connection, so each attack is a flood of handshakes, too; that alone is measured as
-//! `connect`. Each kind of attack comes from an address of its own, because the proxy limits
-//! addresses that have attacked before.
+//! percentile in the rounds without an attack. The attacker reconnects whenever the proxy closes
+//! its connection, so each attack is also a handshake flood; `connect` measures that alone. Each
+//! attack uses its own source address, because the proxy limits addresses that have attacked
+//! before.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -16,12 +16,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::Bench;
+use super::bench_clients::BenchClients;
 use super::cores::Cores;
 use super::figures::{median, now, write_json};
 use super::machine::{self, Machine};
-use super::peers::{Peer, Stage};
+use super::peers::{Peer, Testbed};
 use super::scale::resident_kib;
-use super::visitors::Visitors;
 use crate::error::Error;
 
 const KINDS: [&str; 8] = [
@@ -35,10 +35,10 @@ const KINDS: [&str; 8] = [
     "connect",
 ];
 
-/// How much the proxy's memory may grow during an attack.
-const GROWTH_KIB: u64 = 64 * 1024;
+/// Goal for the growth of the proxy's memory during an attack.
+const MAX_GROWTH_KIB: u64 = 64 * 1024;
 
-/// By what factor the other client's 99th percentile may increase.
+/// Goal for the factor by which the other client's 99th percentile increases.
 const MAX_SLOWDOWN: f64 = 2.0;
 
 #[derive(Debug, Serialize)]
@@ -61,19 +61,19 @@ struct Attack {
     attacked_p99_ms: Vec<f64>,
     /// Requests of the other client that failed.
     failed: u64,
-    /// Resident memory of the proxy before the first round, and the most during an attack.
+    /// Resident memory of the proxy before the first round, and its peak during an attack.
     before_kib: u64,
     most_kib: u64,
 }
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
-    let stage = Stage::set(programs, cores)?;
-    let setting = stage.setting();
-    let mut proxy = Peer::ours(&setting)?;
-    let visitors = Visitors { programs, cores };
+    let testbed = Testbed::new(programs, cores)?;
+    let settings = testbed.settings();
+    let mut proxy = Peer::ours(&settings)?;
+    let bench_clients = BenchClients { programs, cores };
     let seconds = bench.seconds.to_string();
     // This also warms up caches, allocators and the connections to the engines.
-    bystander(&visitors, &proxy, "3")?;
+    bystander(&bench_clients, &proxy, "3")?;
     let mut results = Results {
         when: now(),
         machine: machine::describe(root),
@@ -95,12 +95,12 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
             most_kib: before_kib,
         };
         for _ in 0..bench.rounds {
-            let calm = bystander(&visitors, &proxy, &seconds)?;
+            let calm = bystander(&bench_clients, &proxy, &seconds)?;
             attack.calm_p99_ms.push(number(&calm, "p99-ms")?);
             let arguments = ["--kind", kind, "--from", &from, "--seconds", &seconds];
-            let mut attacker = visitors.start_client(&proxy, "flood", &arguments)?;
+            let mut attacker = bench_clients.start_client(&proxy, "flood", &arguments)?;
             let (attacked, most) =
-                watched(proxy.pid()?, || bystander(&visitors, &proxy, &seconds))?;
+                with_peak_memory(proxy.pid()?, || bystander(&bench_clients, &proxy, &seconds))?;
             attack.attacked_p99_ms.push(number(&attacked, "p99-ms")?);
             attack.failed += count(&calm, "failed")? + count(&attacked, "failed")?;
             attack.most_kib = attack.most_kib.max(most);
@@ -125,9 +125,10 @@ const HEADING: &str = "| attack | connections | frames | resident before, most |
 
 impl Attack {
     fn row(&self) -> String {
-        let (calm, attacked) =
-            (median(self.calm_p99_ms.clone()), median(self.attacked_p99_ms.clone()));
-        let (growth, ratio) = (self.most_kib.saturating_sub(self.before_kib), attacked / calm);
+        let calm = median(self.calm_p99_ms.clone());
+        let attacked = median(self.attacked_p99_ms.clone());
+        let growth = self.most_kib.saturating_sub(self.before_kib);
+        let ratio = attacked / calm;
         let verdict = |met: bool| if met { "met" } else { "**not met**" };
         format!(
             "| {} | {} | {} KB | {}, {} KiB | {growth} KiB; goal 64 MiB: {} | {calm:.2} ms | \
@@ -137,20 +138,28 @@ impl Attack {
             self.bytes / 1000,
             self.before_kib,
             self.most_kib,
-            verdict(growth < GROWTH_KIB),
+            verdict(growth < MAX_GROWTH_KIB),
             verdict(ratio < MAX_SLOWDOWN),
             self.failed,
         )
     }
 }
 
-fn bystander(visitors: &Visitors<'_>, proxy: &Peer, seconds: &str) -> Result<Value, Error> {
-    visitors.client(proxy, "bystander", &["--seconds", seconds])
+fn bystander(
+    bench_clients: &BenchClients<'_>,
+    proxy: &Peer,
+    seconds: &str,
+) -> Result<Value, Error> {
+    bench_clients.client(proxy, "bystander", &["--seconds", seconds])
 }
 
-/// Runs `work`. Also returns the most memory that the process had meanwhile.
-fn watched<T>(pid: Pid, work: impl FnOnce() -> Result<T, Error>) -> Result<(T, u64), Error> {
-    let (done, most) = (AtomicBool::new(false), AtomicU64::new(0));
+/// Runs `work`, and also returns the peak resident memory of the process meanwhile.
+fn with_peak_memory<T>(
+    pid: Pid,
+    work: impl FnOnce() -> Result<T, Error>,
+) -> Result<(T, u64), Error> {
+    let done = AtomicBool::new(false);
+    let most = AtomicU64::new(0);
     let result = std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Relaxed) {

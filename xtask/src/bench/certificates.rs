@@ -29,15 +29,17 @@ pub(crate) struct Certificate {
 impl Certificates {
     pub(crate) fn make(directory: &Path) -> Result<Self, Error> {
         let openssl = find("openssl").ok_or(Error::MissingTool("openssl"))?;
-        let (ca_key, ca) = (directory.join("ca.key"), directory.join("ca.pem"));
+        let ca_key = directory.join("ca.key");
+        let ca = directory.join("ca.pem");
         let extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"];
         request(&openssl, &P256, "/CN=benchmark CA", &ca_key, &ca, &extensions, None)?;
         let leaf = |site: Site| Certificate::make(&openssl, directory, site, (&ca, &ca_key));
-        let (p256, rsa2048) = (leaf(Site::P256)?, leaf(Site::Rsa2048)?);
+        let p256 = leaf(Site::P256)?;
+        let rsa2048 = leaf(Site::Rsa2048)?;
         Ok(Self { p256, rsa2048, ca })
     }
 
-    pub(crate) fn of(&self, site: Site) -> &Certificate {
+    pub(crate) fn for_site(&self, site: Site) -> &Certificate {
         match site {
             Site::P256 => &self.p256,
             Site::Rsa2048 => &self.rsa2048,

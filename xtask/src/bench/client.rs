@@ -1,4 +1,4 @@
-//! Measures one server: the report of the client, and the server's CPU time.
+//! Runs the load generators against one server, and combines their reports with its CPU time.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -12,17 +12,17 @@ use super::peers::Peer;
 use super::scenario::{Driver, Scenario, Unit};
 use crate::error::Error;
 
-/// Seconds before the measurement. They warm up caches, allocators and the connections to engines.
+/// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
 const WARM_UP: u16 = 1;
 
-/// hsm-loadtest verifies one signature in this many handshakes. If it verified all of them, it
-/// couldn't keep the fastest server busy, which would then sleep and wake up for each message. No
-/// server knows which one is verified.
+/// hsm-loadtest verifies one signature in this many handshakes. If it verified all, it couldn't
+/// saturate the fastest server, which would then sleep and wake up for each message. Servers can't
+/// know which handshake is verified.
 const VERIFY_ONE_IN: u32 = 16;
 
-/// Most handshakes under way at a time in an open loop. Those that are due when this is reached
-/// begin later, and their latency includes the delay. More would exceed `limits.signature-queue`.
-const AT_APPOINTED_TIMES: &str = "1000";
+/// Maximum number of concurrent handshakes in an open loop. Further ones are delayed, and the delay
+/// counts towards their latency. More would exceed `limits.signature-queue`.
+const MAX_OPEN_LOOP_CONCURRENCY: &str = "1000";
 
 /// Makes wrk print its results as one line of JSON.
 const WRK_SUMMARY: &str = r#"done = function(s, l, r)
@@ -34,7 +34,7 @@ const WRK_SUMMARY: &str = r#"done = function(s, l, r)
 end
 "#;
 
-/// The load generators. They run on a core of their own.
+/// The load generators. They run on the client core.
 pub(crate) struct Client<'a> {
     loadtest: PathBuf,
     clients: PathBuf,
@@ -87,7 +87,7 @@ impl<'a> Client<'a> {
         Ok(Figure::new(&work, parts.collect()))
     }
 
-    /// Begins handshakes at a fixed rate, however the server responds.
+    /// Starts an open-loop load: handshakes begin at a fixed rate, regardless of the responses.
     pub(crate) fn start_at_rate(
         &self,
         scenario: &Scenario,
@@ -96,7 +96,7 @@ impl<'a> Client<'a> {
         seconds: u16,
     ) -> Result<Load, Error> {
         let mut command = self.loadtest(scenario, peer, seconds)?;
-        command.args(["--rate", &format!("{rate:.0}"), "--concurrency", AT_APPOINTED_TIMES]);
+        command.args(["--rate", &format!("{rate:.0}"), "--concurrency", MAX_OPEN_LOOP_CONCURRENCY]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let child = self.cores.on_client(|| {
             command
@@ -131,7 +131,7 @@ impl<'a> Client<'a> {
                 command.args(["-m", &streams.to_string()]).arg(url(scenario, peer, path));
                 let text = self.output(command)?;
                 let report = h2load(&text).ok_or_else(|| Error::LoadReport(text.clone()))?;
-                counted(peer, report.failed, "h2load says no more")?;
+                reject_failures(peer, report.failed, "h2load gives no details")?;
                 Ok(Work { done: report.succeeded, seconds: f64::from(seconds), latency: None })
             }
             Driver::Http3 { connections, streams, rounds } => {
@@ -145,14 +145,15 @@ impl<'a> Client<'a> {
                 ]);
                 let text = self.output(command)?;
                 let report = serde_json::from_str(&text).map_err(|_| Error::LoadReport(text))?;
-                counted(peer, number(&report, "failed")?, &report["failure"].to_string())?;
+                reject_failures(peer, number(&report, "failed")?, &report["failure"].to_string())?;
                 let done = number(&report, "requests")?;
                 Ok(Work { done, seconds: f64::from(seconds), latency: None })
             }
         }
     }
 
-    /// The same client settings for all servers: one version and one group.
+    /// Returns the hsm-loadtest command. All servers get the same TLS version and key exchange
+    /// group.
     fn loadtest(&self, scenario: &Scenario, peer: &Peer, seconds: u16) -> Result<Command, Error> {
         let Driver::Handshakes { tls, group, resume } = scenario.driver else {
             return Err(Error::LoadReport(format!("{} has no handshakes", scenario.name)));
@@ -195,7 +196,7 @@ impl<'a> Client<'a> {
         let line = text.lines().find(|line| line.starts_with('{')).unwrap_or_default();
         let report: Value = serde_json::from_str(line)
             .map_err(|error| Error::LoadReport(format!("{error}: {text}")))?;
-        counted(peer, number(&report, "failed")?, "wrk says no more")?;
+        reject_failures(peer, number(&report, "failed")?, "wrk gives no details")?;
         Ok(Work {
             done: match scenario.unit {
                 Unit::Megabytes => number(&report, "bytes")? / 1e6,
@@ -220,7 +221,7 @@ impl<'a> Client<'a> {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if text.trim().is_empty() {
             return Err(Error::LoadReport(format!(
-                "{program} said nothing; it ended with {}",
+                "{program} printed nothing; it exited with {}",
                 output.status
             )));
         }
@@ -234,9 +235,12 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Waits for the end of the load.
+    /// Waits until the load has finished.
     pub(crate) fn finish(mut self, peer: &Peer) -> Result<Work, Error> {
-        let child = self.child.take().ok_or_else(|| Error::LoadReport("it is over".to_owned()))?;
+        let child = self
+            .child
+            .take()
+            .ok_or_else(|| Error::LoadReport("the load has already finished".to_owned()))?;
         handshakes(peer, &String::from_utf8_lossy(&child.wait_with_output()?.stdout))
     }
 }
@@ -244,8 +248,8 @@ impl Load {
 impl Drop for Load {
     fn drop(&mut self) {
         if let Some(child) = &mut self.child {
-            let _gone = child.kill();
-            let _gone = child.wait();
+            let _ = child.kill();
+            let _ = child.wait();
         }
     }
 }
@@ -254,7 +258,7 @@ impl Drop for Load {
 fn handshakes(peer: &Peer, text: &str) -> Result<Work, Error> {
     let report: Value =
         serde_json::from_str(text).map_err(|error| Error::LoadReport(error.to_string()))?;
-    counted(peer, number(&report, "failed")?, &report["failures"].to_string())?;
+    reject_failures(peer, number(&report, "failed")?, &report["failures"].to_string())?;
     let latency = &report["latency_ms"];
     Ok(Work {
         done: number(&report, "handshakes")?,
@@ -273,13 +277,14 @@ fn url(scenario: &Scenario, peer: &Peer, path: &str) -> String {
 }
 
 fn number(value: &Value, name: &str) -> Result<f64, Error> {
-    value[name].as_f64().ok_or_else(|| Error::LoadReport(format!("no {name} in it")))
+    value[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
 }
 
-/// If anything failed, the round is not valid.
-fn counted(peer: &Peer, failed: f64, reasons: &str) -> Result<(), Error> {
+/// Rejects a round in which anything failed.
+fn reject_failures(peer: &Peer, failed: f64, reasons: &str) -> Result<(), Error> {
     if failed > 0.0 {
-        let (name, reasons) = (peer.name().to_owned(), reasons.to_owned());
+        let name = peer.name().to_owned();
+        let reasons = reasons.to_owned();
         return Err(Error::FailedRound { name, failed, reasons });
     }
     Ok(())
@@ -293,12 +298,12 @@ struct H2load {
 /// `requests: 1000 total, 1000 started, 1000 done, 1000 succeeded, 0 failed, 0 errored, 0 timeout`
 fn h2load(text: &str) -> Option<H2load> {
     let line = text.lines().find_map(|line| line.strip_prefix("requests: "))?;
-    let of = |what: &str| {
+    let count = |what: &str| {
         line.split(", ").find_map(|part| part.strip_suffix(what)?.trim().parse::<f64>().ok())
     };
     Some(H2load {
-        succeeded: of("succeeded")?,
-        failed: of("failed")? + of("errored")? + of("timeout")?,
+        succeeded: count("succeeded")?,
+        failed: count("failed")? + count("errored")? + count("timeout")?,
     })
 }
 
@@ -307,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_h2load_says_is_read() {
+    fn h2load_output_is_parsed() {
         let text = "finished in 5.00s, 1 req/s\nrequests: 12 total, 12 started, 11 done, 10 \
                     succeeded, 1 failed, 0 errored, 1 timeout\nstatus codes: 10 2xx\n";
         let report = h2load(text).unwrap();

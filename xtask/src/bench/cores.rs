@@ -37,7 +37,7 @@ impl Cores {
         self.on(self.server, start)
     }
 
-    /// The same on the client's core.
+    /// Like [`Self::on_server`], for the client's core.
     pub(crate) fn on_client<T>(
         &self,
         start: impl FnOnce() -> Result<T, Error>,
@@ -74,14 +74,14 @@ impl Cores {
     }
 }
 
-/// The CPU time, user and system, that a process and its descendants have used, in nanoseconds.
-/// Threads that have ended are missing, so a difference is only right if no thread ended in
-/// between. Servers keep their threads.
+/// Returns the user and system CPU time of a process and its descendants. Threads that have exited
+/// are not counted, so a difference is only valid if no thread exited in between. The servers keep
+/// their threads.
 pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
     let mut total = Duration::ZERO;
     for pid in tree(root.as_raw_pid())? {
         let tasks = format!("/proc/{pid}/task");
-        // A process may have ended since it was listed.
+        // A process may have exited since it was listed.
         let Ok(entries) = fs::read_dir(&tasks) else { continue };
         for task in entries.flatten() {
             total += run_time(&task.path()).unwrap_or_default();
@@ -96,7 +96,7 @@ pub(crate) fn resident_kib_of_all(root: Pid) -> Result<u64, Error> {
     processes.map(super::scale::resident_kib).sum()
 }
 
-/// Numbers of processes and threads of a server, for the report.
+/// Counts the processes and threads of a server, for the report.
 pub(crate) fn count_processes(root: Pid) -> Result<(usize, usize), Error> {
     let processes = tree(root.as_raw_pid())?;
     let threads = processes
@@ -146,32 +146,32 @@ pub(crate) fn check_accounting() -> Result<(), Error> {
     }
 }
 
-/// The first line that a program prints about its version, for the report.
+/// Returns the first line of a program's version output, for the report.
 pub(crate) fn version_of(program: &Path, argument: &str) -> String {
-    said_by(program, argument).lines().next().unwrap_or("unknown").trim().to_owned()
+    version_output(program, argument).lines().next().unwrap_or("unknown").trim().to_owned()
 }
 
-/// The version of nginx or HAProxy, and that of the TLS library that it runs with.
+/// Returns the version of nginx or HAProxy, and of the TLS library that it runs with.
 pub(crate) fn version_with_library(program: &Path, argument: &str) -> String {
-    summarize_build(&said_by(program, argument))
+    summarize_build(&version_output(program, argument))
 }
 
-fn summarize_build(said: &str) -> String {
-    let version = said.lines().next().unwrap_or("unknown");
+fn summarize_build(output: &str) -> String {
+    let version = output.lines().next().unwrap_or("unknown");
     // HAProxy's first line ends with its web site.
     let version = version.split(" - http").next().unwrap_or(version).trim();
-    let behind = |words: &str| said.split_once(words)?.1.lines().next();
-    let library = behind("(running with ")
+    let line_after = |words: &str| output.split_once(words)?.1.lines().next();
+    let library = line_after("(running with ")
         .and_then(|rest| rest.strip_suffix(')'))
-        .or_else(|| behind("built with "))
+        .or_else(|| line_after("built with "))
         .or_else(|| {
-            let mut lines = said.lines().filter_map(|line| line.strip_prefix("Running on "));
+            let mut lines = output.lines().filter_map(|line| line.strip_prefix("Running on "));
             lines.find_map(|line| Some(line.split_once(" version : ")?.1))
         });
     format!("{version}, with {}", library.unwrap_or("an unknown TLS library").trim())
 }
 
-fn said_by(program: &Path, argument: &str) -> String {
+fn version_output(program: &Path, argument: &str) -> String {
     let Ok(output) = Command::new(program).arg(argument).output() else { return String::new() };
     let text = if output.stdout.is_empty() { output.stderr } else { output.stdout };
     String::from_utf8_lossy(&text).into_owned()
@@ -182,8 +182,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_library_is_the_one_that_runs() {
-        for (said, expected) in [
+    fn the_runtime_library_version_is_preferred() {
+        for (output, expected) in [
             ("nginx version: 1\nbuilt with A 2 (running with A 3)\n", "nginx version: 1, with A 3"),
             ("nginx version: 1\nbuilt by gcc\nbuilt with A 2\n", "nginx version: 1, with A 2"),
             (
@@ -193,12 +193,12 @@ mod tests {
             ),
             ("", "unknown, with an unknown TLS library"),
         ] {
-            assert_eq!(summarize_build(said), expected);
+            assert_eq!(summarize_build(output), expected);
         }
     }
 
     #[test]
-    fn children_count_with_their_parent() {
+    fn descendants_are_counted_with_their_parent() {
         let mut child = Command::new("sh").args(["-c", "sleep 60 & wait"]).spawn().unwrap();
         let shell = Pid::from_child(&child);
         let deadline = std::time::Instant::now() + Duration::from_secs(5);

@@ -1,11 +1,11 @@
 //! `cargo xtask bench engine`: compares signatures through an engine's socket, with the audit log
 //! on, with the same signatures in one process.
 //!
-//! Both run on the same core and are compared per CPU-second: the engine with all its processes and
-//! threads, the other by the thread that signs. They alternate quickly, because the speed of a core
-//! on a shared machine differs by a fifth from one second to the next. Single signatures are
-//! compared by elapsed time. With the client on the engine's core, that shows what the engine adds;
-//! with the client on another core, it also includes waking an idle core twice.
+//! Both run on the same core and are compared per CPU-second. For the engine, all processes and
+//! threads count; for the in-process signer, the signing thread. They alternate quickly, because
+//! the speed of a core on a shared machine varies by a fifth from one second to the next. Single
+//! signatures are compared by elapsed time. With the client on the engine's core, that shows the
+//! engine's overhead; with the client on another core, it also includes waking an idle core twice.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ use crate::process::HelperProgram;
 /// A goal for one algorithm.
 struct Goal {
     algorithm: &'static str,
-    /// Lowest rate, as a fraction of the rate without an engine.
+    /// Minimum rate, as a fraction of the in-process rate.
     share: f64,
 }
 
@@ -33,15 +33,14 @@ const GOALS: [Goal; 2] =
 /// Microseconds that an engine may add to one signature.
 const MAX_ADDED_MICROS: f64 = 25.0;
 
-/// Lowest rate of two engines on two cores, as a multiple of the rate of one.
-const TWO_ENGINES: f64 = 1.8;
+/// Minimum rate of two engines on two cores, as a multiple of the rate of one.
+const MIN_TWO_ENGINE_SPEEDUP: f64 = 1.8;
 
-/// How long each of the two signs in turn. The engine's turn ends when all its requests are
-/// answered.
+/// Duration of each signer's turn. The engine's turn ends when all its requests are answered.
 const TURN_MILLIS: u64 = 250;
 
 /// Number of single signatures in each round.
-const SINGLE: &str = "2000";
+const SINGLE_SIGNATURES: &str = "2000";
 
 #[derive(Debug, Serialize)]
 struct Results {
@@ -49,8 +48,8 @@ struct Results {
     machine: Machine,
     in_flight: u16,
     rounds: Vec<Round>,
-    /// RSA-2048 signatures of two engines on a core each, divided by those of one engine alone in
-    /// the turn before. A median for each round.
+    /// For each round, the median ratio of RSA-2048 signatures by two engines on two cores to those
+    /// by one engine in the preceding turn.
     two_engines: Vec<f64>,
 }
 
@@ -59,20 +58,20 @@ struct Round {
     algorithm: &'static str,
     raw_per_cpu_second: f64,
     engine_per_cpu_second: f64,
-    /// Median of the rate divided by the rate without an engine in the turn before.
+    /// Median ratio of the engine's rate to the in-process rate in the preceding turn.
     share: f64,
     /// Single signatures, with client and engine on one core.
-    one_core: OneAtATime,
+    one_core: SequentialLatency,
     /// Single signatures, with client and engine on two cores.
-    two_cores: OneAtATime,
+    two_cores: SequentialLatency,
 }
 
 /// Medians in microseconds.
 #[derive(Debug, Clone, Serialize)]
-struct OneAtATime {
+struct SequentialLatency {
     raw: f64,
     engine: f64,
-    /// How much longer the engine took than the signature without it that followed.
+    /// The engine's latency minus that of the in-process signature that followed it.
     added: f64,
 }
 
@@ -83,7 +82,8 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     setup.await_ready(&mut engine)?;
     setup.client(cores, "provision", &[])?;
 
-    let (machine, in_flight) = (machine::describe(root), in_flight(bench));
+    let machine = machine::describe(root);
+    let in_flight = in_flight(bench);
     let mut results =
         Results { when: now(), machine, in_flight, rounds: Vec::new(), two_engines: Vec::new() };
     for number in 1..=bench.rounds {
@@ -123,15 +123,17 @@ fn measure(
         "load",
         &[&select[..], &["--in-flight", &in_flight]].concat(),
     )?;
-    let (mut raw_rates, mut engine_rates, mut shares) = (Vec::new(), Vec::new(), Vec::new());
+    let mut raw_rates = Vec::new();
+    let mut engine_rates = Vec::new();
+    let mut shares = Vec::new();
     // The first turn of each is only a warm-up.
     for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
         let report = take_turn(&mut raw)?;
-        let raw_rate = number_of(&report, "signatures")? / number_of(&report, "cpu_seconds")?;
+        let raw_rate = read_number(&report, "signatures")? / read_number(&report, "cpu_seconds")?;
         let before = cpu_time(engine)?;
         let report = take_turn(&mut load)?;
         let cpu = cpu_time(engine)?.saturating_sub(before);
-        let engine_rate = number_of(&report, "signatures")? / cpu.as_secs_f64();
+        let engine_rate = read_number(&report, "signatures")? / cpu.as_secs_f64();
         if turn > 0 {
             raw_rates.push(raw_rate);
             engine_rates.push(engine_rate);
@@ -139,9 +141,9 @@ fn measure(
         }
     }
     drop((raw, load));
-    let count = [&select[..], &["--count", SINGLE]].concat();
-    let one_core = one_at_a_time(&setup.neighbour(cores, "latency", &count)?)?;
-    let two_cores = one_at_a_time(&setup.client(cores, "latency", &count)?)?;
+    let count = [&select[..], &["--count", SINGLE_SIGNATURES]].concat();
+    let one_core = sequential_latency(&setup.colocated_client(cores, "latency", &count)?)?;
+    let two_cores = sequential_latency(&setup.client(cores, "latency", &count)?)?;
     Ok(Round {
         algorithm,
         raw_per_cpu_second: median(raw_rates),
@@ -163,20 +165,20 @@ fn two_engines(bench: &Bench, programs: &Path, cores: &Cores) -> Result<Vec<f64>
     let in_flight = in_flight(bench).to_string();
     let arguments = ["--algorithm", "rsa2048", "--in-flight", &in_flight];
     let mut first = setup.client_in_turns(cores, "load", &arguments)?;
-    // The first client has stored its session, and the second may use it.
+    // Let the first client store its session, so that the second can reuse it.
     take_turn(&mut first)?;
-    let mut second = setup.neighbour_in_turns(cores, "load", &arguments)?;
+    let mut second = setup.colocated_client_in_turns(cores, "load", &arguments)?;
     take_turn(&mut second)?;
     let mut rounds = Vec::new();
     for number in 1..=bench.rounds {
         let mut ratios = Vec::new();
         for _ in 0..u64::from(bench.seconds) * 1000 / TURN_MILLIS {
-            let alone = number_of(&take_turn(&mut first)?, "signatures")?;
+            let alone = read_number(&take_turn(&mut first)?, "signatures")?;
             [&mut first, &mut second]
                 .into_iter()
-                .try_for_each(|signer| signer.tell(&TURN_MILLIS.to_string()))?;
-            let both = number_of(&first.report()?, "signatures")?
-                + number_of(&second.report()?, "signatures")?;
+                .try_for_each(|signer| signer.send_line(&TURN_MILLIS.to_string()))?;
+            let both = read_number(&first.report()?, "signatures")?
+                + read_number(&second.report()?, "signatures")?;
             ratios.push(both / alone);
         }
         let ratio = median(ratios);
@@ -190,23 +192,23 @@ fn two_engines_line(rounds: &[f64]) -> String {
     let least = rounds.iter().copied().fold(f64::MAX, f64::min);
     let most = rounds.iter().copied().fold(f64::MIN, f64::max);
     let ratio = median(rounds.to_vec());
-    let verdict = if ratio >= TWO_ENGINES { "is met" } else { "is NOT met" };
+    let verdict = if ratio >= MIN_TWO_ENGINE_SPEEDUP { "is met" } else { "is NOT met" };
     format!(
         "two engines on two cores, RSA-2048: {ratio:.2} of one ({least:.2} to {most:.2}); the goal \
-         of {TWO_ENGINES} {verdict}"
+         of {MIN_TWO_ENGINE_SPEEDUP} {verdict}"
     )
 }
 
 fn take_turn(signer: &mut HelperProgram) -> Result<Value, Error> {
-    signer.tell(&TURN_MILLIS.to_string())?;
+    signer.send_line(&TURN_MILLIS.to_string())?;
     signer.report()
 }
 
-fn one_at_a_time(report: &Value) -> Result<OneAtATime, Error> {
-    Ok(OneAtATime {
-        raw: number_of(report, "raw_us")?,
-        engine: number_of(report, "engine_us")?,
-        added: number_of(report, "added_us")?,
+fn sequential_latency(report: &Value) -> Result<SequentialLatency, Error> {
+    Ok(SequentialLatency {
+        raw: read_number(report, "raw_us")?,
+        engine: read_number(report, "engine_us")?,
+        added: read_number(report, "added_us")?,
     })
 }
 
@@ -214,8 +216,8 @@ fn in_flight(bench: &Bench) -> u16 {
     bench.concurrency.unwrap_or(64)
 }
 
-fn number_of(report: &Value, name: &str) -> Result<f64, Error> {
-    report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("no {name} in it")))
+fn read_number(report: &Value, name: &str) -> Result<f64, Error> {
+    report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
 }
 
 fn table(rounds: &[Round]) -> String {
@@ -223,26 +225,27 @@ fn table(rounds: &[Round]) -> String {
                 added to one, same core | goal | two cores |\n";
     let mut text = format!("{head}|{}\n", "---|".repeat(8));
     for Goal { algorithm, share: goal } in GOALS {
-        let of = |figure: fn(&Round) -> f64| {
+        let values = |figure: fn(&Round) -> f64| {
             rounds
                 .iter()
                 .filter(|round| round.algorithm == algorithm)
                 .map(figure)
                 .collect::<Vec<_>>()
         };
-        let shares = of(|round| round.share);
+        let shares = values(|round| round.share);
         let least = shares.iter().copied().fold(f64::MAX, f64::min);
         let most = shares.iter().copied().fold(f64::MIN, f64::max);
-        let (share, added) = (median(shares), median(of(|round| round.one_core.added)));
+        let share = median(shares);
+        let added = median(values(|round| round.one_core.added));
         let verdict = |met| if met { "met" } else { "**not met**" };
         text += &format!(
             "| {algorithm} | {:.0} | {:.0} | {share:.3} ({least:.3} to {most:.3}) | {goal}: {} | \
              {added:.1} µs | {MAX_ADDED_MICROS} µs: {} | {:.1} µs |\n",
-            median(of(|round| round.raw_per_cpu_second)),
-            median(of(|round| round.engine_per_cpu_second)),
+            median(values(|round| round.raw_per_cpu_second)),
+            median(values(|round| round.engine_per_cpu_second)),
             verdict(share >= goal),
             verdict(added <= MAX_ADDED_MICROS),
-            median(of(|round| round.two_cores.added)),
+            median(values(|round| round.two_cores.added)),
         );
     }
     text

@@ -42,7 +42,7 @@ impl EngineSetup {
         Self::prepare_replicas(1, directory, programs, settings)
     }
 
-    /// The same for a cluster with several replicas.
+    /// Like [`Self::prepare`], for a cluster with several replicas.
     pub(super) fn prepare_replicas(
         replicas: u16,
         directory: &Path,
@@ -57,7 +57,7 @@ impl EngineSetup {
         Ok(Self { directory, programs: programs.to_owned(), replicas })
     }
 
-    /// Length of the store's database.
+    /// Size of the store's database.
     pub(super) fn store_bytes(&self) -> Result<u64, Error> {
         let path = self.directory.path("state/store.db");
         Ok(std::fs::metadata(&path).map_err(Error::file(&path))?.len())
@@ -86,57 +86,57 @@ impl EngineSetup {
         command: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        cores.on_client(|| report_of(self.speaking(0, command, arguments)))
+        cores.on_client(|| report_of(self.client_command(0, command, arguments)))
     }
 
-    /// The same for a client that loads the PKCS#11 library, whose token is the provisioned user.
+    /// Like [`Self::client`], with the PKCS#11 library configured for the provisioned user.
     pub(super) fn client_with_library(
         &self,
         cores: &Cores,
         command: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        let (settings, engines) =
-            (self.directory.path("pkcs11.toml"), [self.directory.replica(0).socket()]);
+        let settings = self.directory.path("pkcs11.toml");
+        let engines = [self.directory.replica(0).socket()];
         let text = format!("engines = {engines:?}\n[[slot]]\nlabel = \"web\"\nuser = \"web\"\n");
         std::fs::write(&settings, text).map_err(Error::file(&settings))?;
-        let mut client = self.speaking(0, command, arguments);
+        let mut client = self.client_command(0, command, arguments);
         client.arg("--library").arg(self.programs.join("libhsm_pkcs11.so"));
         client.env("HSM_PKCS11_CONFIG", settings);
         cores.on_client(|| report_of(client))
     }
 
     /// Runs a client of this engine on the engine's core.
-    pub(super) fn neighbour(
+    pub(super) fn colocated_client(
         &self,
         cores: &Cores,
         command: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        cores.on_server(|| report_of(self.speaking(0, command, arguments)))
+        cores.on_server(|| report_of(self.client_command(0, command, arguments)))
     }
 
-    /// Starts a client of this engine on the client's core, which signs when it is told to.
+    /// Starts a client of this engine on the client's core. It signs on request.
     pub(super) fn client_in_turns(
         &self,
         cores: &Cores,
         command: &str,
         arguments: &[&str],
     ) -> Result<HelperProgram, Error> {
-        cores.on_client(|| HelperProgram::start(self.speaking(0, command, arguments)))
+        cores.on_client(|| HelperProgram::start(self.client_command(0, command, arguments)))
     }
 
     /// Starts such a client of the second replica on the first replica's core.
-    pub(super) fn neighbour_in_turns(
+    pub(super) fn colocated_client_in_turns(
         &self,
         cores: &Cores,
         command: &str,
         arguments: &[&str],
     ) -> Result<HelperProgram, Error> {
-        cores.on_server(|| HelperProgram::start(self.speaking(1, command, arguments)))
+        cores.on_server(|| HelperProgram::start(self.client_command(1, command, arguments)))
     }
 
-    /// Starts a program on the engine's core that signs without an engine when it is told to.
+    /// Starts a program on the engine's core that signs in process on request.
     pub(super) fn raw_in_turns(
         &self,
         cores: &Cores,
@@ -147,7 +147,7 @@ impl EngineSetup {
         cores.on_server(|| HelperProgram::start(raw))
     }
 
-    fn speaking(&self, replica: u16, command: &str, arguments: &[&str]) -> Command {
+    fn client_command(&self, replica: u16, command: &str, arguments: &[&str]) -> Command {
         let mut client = Command::new(self.programs.join("hsm-bench-signatures"));
         client.arg(command).arg("--socket").arg(self.directory.replica(replica).socket());
         client.arg("--token").arg(self.directory.path("token")).args(arguments);

@@ -23,7 +23,7 @@ pub(crate) struct Results {
     pub(crate) machine: Machine,
     pub(crate) rounds: u16,
     pub(crate) seconds: u16,
-    /// Most handshakes under way at a time.
+    /// Maximum number of concurrent handshakes.
     pub(crate) concurrency: u16,
     pub(crate) comparisons: Vec<Comparison>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,12 +91,12 @@ pub(crate) struct Ratio {
 impl Figure {
     pub(crate) fn new(work: &Work, parts: Vec<(&'static str, Duration)>) -> Self {
         let cpu_seconds = parts.iter().map(|(_, cpu)| cpu.as_secs_f64()).sum::<f64>();
-        let share = |of: f64| if of > 0.0 { work.done / of } else { 0.0 };
+        let rate = |seconds: f64| if seconds > 0.0 { work.done / seconds } else { 0.0 };
         Self {
             done: round(work.done, 1),
-            per_second: round(share(work.seconds), 1),
+            per_second: round(rate(work.seconds), 1),
             cpu_seconds: round(cpu_seconds, 4),
-            per_cpu_second: round(share(cpu_seconds), 1),
+            per_cpu_second: round(rate(cpu_seconds), 1),
             parts: parts
                 .into_iter()
                 .map(|(program, cpu)| Part { program, cpu_seconds: round(cpu.as_secs_f64(), 4) })
@@ -112,12 +112,12 @@ impl ServerResults {
     }
 
     /// `None` if no round has this value.
-    pub(crate) fn median_of(&self, of: impl Fn(&Figure) -> Option<f64>) -> Option<f64> {
-        let values: Vec<f64> = self.rounds.iter().filter_map(of).collect();
+    pub(crate) fn median_of(&self, select: impl Fn(&Figure) -> Option<f64>) -> Option<f64> {
+        let values: Vec<f64> = self.rounds.iter().filter_map(select).collect();
         (!values.is_empty()).then(|| median(values))
     }
 
-    /// CPU-microseconds that each program uses for one piece of work.
+    /// Returns each program's CPU-microseconds per unit of work.
     pub(crate) fn costs(&self) -> Vec<(&'static str, f64)> {
         let Some(first) = self.rounds.first() else { return Vec::new() };
         (0..first.parts.len())
@@ -140,15 +140,19 @@ impl Comparison {
         let servers = peers
             .map(|peer| {
                 let (processes, threads) = peer.count_processes().unwrap_or_default();
-                let (kind, name, version) = (peer.kind(), peer.name(), peer.version().to_owned());
+                let kind = peer.kind();
+                let name = peer.name();
+                let version = peer.version().to_owned();
                 ServerResults { kind, name, version, processes, threads, rounds: Vec::new() }
             })
             .collect();
-        let (name, title, unit) = (scenario.name, scenario.title, scenario.unit.name());
+        let name = scenario.name;
+        let title = scenario.title;
+        let unit = scenario.unit.name();
         Self { name, title, unit, servers, ratios: Vec::new() }
     }
 
-    /// Adds a figure.
+    /// Adds a server's result for one round, and updates the ratios.
     pub(crate) fn add(&mut self, scenario: &Scenario, kind: Kind, figure: Figure) {
         if let Some(server) = self.servers.iter_mut().find(|server| server.kind == kind) {
             server.rounds.push(figure);
@@ -156,18 +160,18 @@ impl Comparison {
         self.ratios = ratios(scenario, &self.servers);
     }
 
-    /// A table for the terminal.
+    /// Formats a table for the terminal.
     pub(crate) fn table(&self) -> String {
         let mut text = format!(
             "{}\n{:<28} {:>14} {:>10} {:>12} {:>12}\n",
             self.title, self.unit, "per CPU-second", "per second", "p50", "p99"
         );
         for server in &self.servers {
-            let latency = |of: fn(&Latency) -> f64| {
-                let median = server.median_of(|figure| figure.latency.as_ref().map(of));
+            let latency = |select: fn(&Latency) -> f64| {
+                let median = server.median_of(|figure| figure.latency.as_ref().map(select));
                 median.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.2} ms"))
             };
-            let _infallible = writeln!(
+            let _ = writeln!(
                 text,
                 "{:<28} {:>14.0} {:>10.0} {:>12} {:>12}",
                 server.name,
@@ -178,7 +182,7 @@ impl Comparison {
             );
         }
         for Ratio { to, goal, median, least, most } in &self.ratios {
-            let _infallible = write!(text, "{median:.2} times {to} ({least:.2} to {most:.2})");
+            let _ = write!(text, "{median:.2} times {to} ({least:.2} to {most:.2})");
             let verdict = match goal {
                 Some(goal) if median >= goal => format!(": the goal of {goal:.2} is met"),
                 Some(goal) => format!(": BELOW the goal of {goal:.2}"),
@@ -192,8 +196,7 @@ impl Comparison {
 }
 
 impl Results {
-    /// Writes the results as JSON with the date in its name, and as a page in HTML. Returns both
-    /// paths.
+    /// Writes the results as a timestamped JSON file and as an HTML page. Returns both paths.
     pub(crate) fn write(&self, work: &str, directory: &Path) -> Result<[PathBuf; 2], Error> {
         std::fs::create_dir_all(directory).map_err(Error::file(directory))?;
         let json = directory.join(format!("{work}-{}.json", self.when.replace([':', '-'], "")));
@@ -206,7 +209,7 @@ impl Results {
     }
 }
 
-/// Writes the results of a benchmark that has no page in HTML.
+/// Writes the results of a benchmark that has no HTML page.
 pub(super) fn write_json(
     directory: &Path,
     name: &str,
@@ -225,7 +228,7 @@ fn ratios(scenario: &Scenario, servers: &[ServerResults]) -> Vec<Ratio> {
     others
         .iter()
         .filter_map(|other| {
-            // Divided in each round, because the machine was the same then.
+            // Compare within each round, where both servers ran under the same conditions.
             let each: Vec<f64> = ours
                 .rounds
                 .iter()
@@ -316,7 +319,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn ratios_are_of_the_same_round() {
+    fn ratios_compare_results_of_the_same_round() {
         let results = sample();
         let comparison = &results.comparisons[0];
         let [in_process, nginx] = &comparison.ratios[..] else { panic!("two others") };
@@ -332,13 +335,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_programs_cost_is_that_of_a_piece_of_work() {
+    fn costs_are_per_unit_of_work() {
         let costs = sample().comparisons[0].servers[0].costs();
         assert_eq!(costs, [("proxy", 7500.0), ("engine", 2500.0)]);
     }
 
     #[test]
-    fn what_is_measured_is_kept() {
+    fn results_are_written_as_json_and_html() {
         let directory = tempfile::tempdir().unwrap();
         let [json, page] = sample().write("handshakes", directory.path()).unwrap();
         assert!(json.ends_with("handshakes-20260102T030405Z.json"));
@@ -348,7 +351,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn medians_of_few() {
+    fn median_of_zero_one_and_two_values() {
         assert_eq!((median(vec![]), median(vec![2.0]), median(vec![3.0, 1.0])), (0.0, 2.0, 2.0));
     }
 }

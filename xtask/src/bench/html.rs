@@ -1,4 +1,4 @@
-//! The report as one HTML page without other files.
+//! Renders the report as a self-contained HTML page.
 
 use std::fmt::Write as _;
 
@@ -111,13 +111,14 @@ fn costs(servers: &[ServerResults]) -> String {
 }
 
 /// Selects one of the latencies.
-type Of = fn(&Latency) -> f64;
+type Selector = fn(&Latency) -> f64;
 
-/// On a logarithmic scale, because the slowest are far from the others.
+/// Draws the latencies on a logarithmic scale, because the tail is far from the median.
 fn latencies(servers: &[ServerResults]) -> String {
-    let at =
-        |server: &ServerResults, of: Of| server.median_of(|figure| figure.latency.as_ref().map(of));
-    const QUANTILES: [(&str, Of); 4] = [
+    let at = |server: &ServerResults, select: Selector| {
+        server.median_of(|figure| figure.latency.as_ref().map(select))
+    };
+    const QUANTILES: [(&str, Selector); 4] = [
         ("p50", |latency| latency.p50_ms),
         ("p90", |latency| latency.p90_ms),
         ("p99", |latency| latency.p99_ms),
@@ -125,12 +126,10 @@ fn latencies(servers: &[ServerResults]) -> String {
     ];
     let all: Vec<f64> = servers
         .iter()
-        .flat_map(|server| QUANTILES.iter().filter_map(|(_, of)| at(server, *of)))
+        .flat_map(|server| QUANTILES.iter().filter_map(|(_, select)| at(server, *select)))
         .collect();
-    let (least, most) = (
-        all.iter().copied().fold(f64::INFINITY, f64::min).max(0.001),
-        all.iter().copied().fold(0.002, f64::max),
-    );
+    let least = all.iter().copied().fold(f64::INFINITY, f64::min).max(0.001);
+    let most = all.iter().copied().fold(0.002, f64::max);
     if all.is_empty() {
         return String::new();
     }
@@ -140,8 +139,8 @@ fn latencies(servers: &[ServerResults]) -> String {
     for (index, server) in servers.iter().enumerate() {
         let Some(slowest) = at(server, |latency| latency.p999_ms) else { continue };
         chart.line(server.name, &format!("{slowest:.1} ms"));
-        for (name, of) in QUANTILES {
-            if let Some(ms) = at(server, of) {
+        for (name, select) in QUANTILES {
+            if let Some(ms) = at(server, select) {
                 chart.tick(place(ms), colour(index, 0), &format!("{name} {ms:.2} ms"));
             }
         }
@@ -166,12 +165,12 @@ struct Chart {
 }
 
 impl Chart {
-    /// Puts the number after the longest bar.
+    /// Adds a bar whose label is in the column to the right of the longest bar.
     fn bar(&mut self, name: &str, parts: &[(&str, f64)], figure: &str) {
         self.row(name, parts, NAMES + BAR + 14.0, figure);
     }
 
-    /// Puts the number into the row of the bar, at its beginning.
+    /// Adds a bar whose label follows it, or overlaps it if the bar is long.
     fn bar_inside(&mut self, name: &str, parts: &[(&str, f64)], figure: &str) {
         let length: f64 = parts.iter().map(|(_, width)| width).sum();
         self.row(name, parts, NAMES + length.min(BAR * 0.6) + 8.0, figure);
@@ -184,9 +183,9 @@ impl Chart {
     fn row(&mut self, name: &str, parts: &[(&str, f64)], figure_at: f64, figure: &str) {
         let text = self.top + ROW / 2.0 + 5.0;
         let mut x = NAMES;
-        let _infallible = write!(self.rows, "<text x=\"0\" y=\"{text}\">{}</text>", escape(name));
+        let _ = write!(self.rows, "<text x=\"0\" y=\"{text}\">{}</text>", escape(name));
         for (fill, width) in parts {
-            let _infallible = write!(
+            let _ = write!(
                 self.rows,
                 "<rect x=\"{x:.1}\" y=\"{}\" width=\"{width:.1}\" height=\"{}\" fill=\"{fill}\"/>",
                 self.top + 8.0,
@@ -194,23 +193,25 @@ impl Chart {
             );
             x += width;
         }
-        let _infallible =
+        let _ =
             write!(self.rows, "<text x=\"{figure_at:.1}\" y=\"{text}\">{}</text>", escape(figure));
         self.top += ROW;
     }
 
     /// Adds a dot to the last row.
     fn dot(&mut self, x: f64) {
-        let (x, y) = (NAMES + x, self.top - ROW / 2.0);
-        let _infallible = write!(
+        let x = NAMES + x;
+        let y = self.top - ROW / 2.0;
+        let _ = write!(
             self.rows,
             "<circle cx=\"{x:.1}\" cy=\"{y}\" r=\"4\" fill=\"#d29922\" fill-opacity=\".8\"/>"
         );
     }
 
     fn tick(&mut self, x: f64, fill: &str, title: &str) {
-        let (x, y) = (NAMES + x, self.top - ROW + 10.0);
-        let _infallible = write!(
+        let x = NAMES + x;
+        let y = self.top - ROW + 10.0;
+        let _ = write!(
             self.rows,
             "<rect x=\"{x:.1}\" y=\"{y}\" width=\"4\" height=\"{}\" \
              fill=\"{fill}\"><title>{}</title></rect>",
@@ -233,23 +234,23 @@ fn table(servers: &[ServerResults]) -> String {
     let rounds = servers.iter().map(|server| server.rounds.len()).max().unwrap_or(0);
     let mut text = "<table><tr><th>per CPU-second</th><th>median</th>".to_owned();
     for round in 1..=rounds {
-        let _infallible = write!(text, "<th>round {round}</th>");
+        let _ = write!(text, "<th>round {round}</th>");
     }
     text.push_str("<th>processes</th><th>threads</th><th>version</th></tr>");
     for server in servers {
-        let _infallible = write!(
+        let _ = write!(
             text,
             "<tr><td>{}</td><td>{:.0}</td>",
             escape(server.name),
             server.per_cpu_second()
         );
         for figure in &server.rounds {
-            let _infallible = write!(text, "<td>{:.0}</td>", figure.per_cpu_second);
+            let _ = write!(text, "<td>{:.0}</td>", figure.per_cpu_second);
         }
-        let (processes, threads, version) =
-            (server.processes, server.threads, escape(&server.version));
-        let _infallible =
-            write!(text, "<td>{processes}</td><td>{threads}</td><td>{version}</td></tr>");
+        let processes = server.processes;
+        let threads = server.threads;
+        let version = escape(&server.version);
+        let _ = write!(text, "<td>{processes}</td><td>{threads}</td><td>{version}</td></tr>");
     }
     text + "</table>"
 }
@@ -257,11 +258,11 @@ fn table(servers: &[ServerResults]) -> String {
 fn ratios(ratios: &[Ratio]) -> String {
     let mut text = "<ul>".to_owned();
     for Ratio { to, goal, median, least, most } in ratios {
-        let _infallible =
+        let _ =
             write!(text, "<li><b>{median:.2}</b> times {} ({least:.2} to {most:.2})", escape(to));
         if let Some(goal) = goal {
             let verdict = if median >= goal { "met" } else { "missed" };
-            let _infallible = write!(text, "; the goal of {goal:.2} is {verdict}");
+            let _ = write!(text, "; the goal of {goal:.2} is {verdict}");
         }
         text.push_str("</li>");
     }
@@ -273,7 +274,7 @@ fn tail(tail: &Tail) -> String {
                     handshakes</h2><table><tr><th>what</th><th>median</th><th>least</th><th>most</th><th>goal</th></tr>".to_owned();
     for ratio in tail.ratios() {
         let verdict = if ratio.median <= ratio.goal { "met" } else { "missed" };
-        let _infallible = write!(
+        let _ = write!(
             text,
             "<tr><td>{}</td><td>{:.2}</td><td>{:.2}</td><td>{:.2}</td><td>at most {:.2}: \
              {verdict}</td></tr>",
@@ -297,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_stands_alone_and_escapes() {
+    fn the_page_is_self_contained_and_escaped() {
         let page = page(&sample(), "handshakes");
         assert!(page.contains("1 &lt;2&gt;") && !page.contains("1 <2>"));
         assert!(!page.contains("http://") && !page.contains("https://") && !page.contains("src="));

@@ -11,17 +11,17 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::Bench;
+use super::bench_clients::BenchClients;
 use super::cores::{Cores, resident_kib_of_all};
 use super::figures::{now, write_json};
 use super::machine::{self, Machine};
-use super::peers::{Peer, Setting, Stage};
-use super::visitors::Visitors;
+use super::peers::{Peer, Settings, Testbed};
 use crate::error::Error;
 
-/// The most memory for a connection, as a multiple of nginx's.
+/// Goal for the memory per connection, as a multiple of nginx's.
 const GOAL: f64 = 1.2;
 
-/// Connections before the measurement.
+/// Number of warm-up connections.
 const WARM_UP: usize = 200;
 
 /// How long a server may take to become idle after a response: hsm-proxy keeps the buffers of a
@@ -51,20 +51,27 @@ pub(super) fn run(
     root: &Path,
     cores: &Cores,
 ) -> Result<(), Error> {
-    // Also for all that it starts.
+    // Child processes inherit the limit.
     keycore_files::raise_open_files(u64::MAX);
-    let (stage, visitors) = (Stage::set(programs, cores)?, Visitors { programs, cores });
+    let testbed = Testbed::new(programs, cores)?;
+    let bench_clients = BenchClients { programs, cores };
     let mut servers = Vec::new();
     for (protocol, directory, arguments) in
         [("HTTP/1.1", "1", &[][..]), ("HTTP/2", "2", &["--http2"][..])]
     {
-        let usual = stage.setting();
-        let scratch = usual.scratch.join(directory);
+        let defaults = testbed.settings();
+        let scratch = defaults.scratch.join(directory);
         std::fs::create_dir(&scratch).map_err(Error::file(&scratch))?;
-        let setting = Setting { scratch: &scratch, patient: true, ..usual };
+        let settings = Settings { scratch: &scratch, many_idle_connections: true, ..defaults };
         for (server, start) in [("hsm-proxy", Peer::ours as fn(&_) -> _), ("nginx", Peer::nginx)] {
-            let figure =
-                measured(&visitors, server, protocol, start(&setting)?, connections, arguments)?;
+            let figure = measure(
+                &bench_clients,
+                server,
+                protocol,
+                start(&settings)?,
+                connections,
+                arguments,
+            )?;
             println!("{}", figure.row(connections));
             servers.push(figure);
         }
@@ -75,7 +82,8 @@ pub(super) fn run(
     );
     servers.iter().for_each(|figure| println!("{}", figure.row(connections)));
     for [ours, nginx] in servers.as_chunks().0 {
-        let ratio = ours.each(connections) as f64 / nginx.each(connections).max(1) as f64;
+        let ratio = ours.bytes_per_connection(connections) as f64
+            / nginx.bytes_per_connection(connections).max(1) as f64;
         let verdict = if ratio <= GOAL { "is met" } else { "is NOT met" };
         println!("{}: {ratio:.2} of nginx: the goal of at most {GOAL} {verdict}", ours.protocol);
     }
@@ -85,25 +93,28 @@ pub(super) fn run(
     write_json(&directory, &name, &results)
 }
 
-fn measured(
-    visitors: &Visitors<'_>,
+fn measure(
+    bench_clients: &BenchClients<'_>,
     server: &'static str,
     protocol: &'static str,
     mut peer: Peer,
     connections: usize,
     arguments: &[&str],
 ) -> Result<Figure, Error> {
-    let held = |count: usize| {
+    let open = |count: usize| {
         let count = count.to_string();
-        let mut clients =
-            visitors.start_client(&peer, "idle", &[&["--count", &count], arguments].concat())?;
-        clients.line()?;
+        let mut clients = bench_clients.start_client(
+            &peer,
+            "idle",
+            &[&["--count", &count], arguments].concat(),
+        )?;
+        clients.read_line()?;
         Ok::<_, Error>(clients)
     };
-    drop(held(WARM_UP)?);
+    drop(open(WARM_UP)?);
     std::thread::sleep(SETTLE_TIME);
     let before_kib = resident_kib_of_all(peer.pid()?)?;
-    let clients = held(connections)?;
+    let clients = open(connections)?;
     std::thread::sleep(SETTLE_TIME);
     let after_kib = resident_kib_of_all(peer.pid()?)?;
     drop(clients);
@@ -112,14 +123,14 @@ fn measured(
 }
 
 impl Figure {
-    /// Bytes for each connection.
-    fn each(&self, connections: usize) -> u64 {
+    /// Returns the memory per connection, in bytes.
+    fn bytes_per_connection(&self, connections: usize) -> u64 {
         self.after_kib.saturating_sub(self.before_kib) * 1024 / connections as u64
     }
 
     fn row(&self, connections: usize) -> String {
         let Self { server, protocol, before_kib, after_kib } = self;
-        let each = self.each(connections);
+        let each = self.bytes_per_connection(connections);
         format!("| {server} | {protocol} | {before_kib} KiB | {after_kib} KiB | {each} B |")
     }
 }

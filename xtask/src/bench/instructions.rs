@@ -1,11 +1,11 @@
-//! `cargo xtask bench instructions`: counts the instructions of the proxy and of the engine for
-//! each operation, by callgrind, and compares them with those of the baseline. Unlike time, they
-//! hardly change on a shared machine.
+//! `cargo xtask bench instructions`: counts the instructions per operation in the proxy and the
+//! engine with callgrind, and compares them with the baseline. Unlike times, the counts hardly vary
+//! on a shared machine.
 //!
-//! Each operation is measured with a short and a long load, and the difference counts. So starting,
-//! closing connections and everything else that happens once is not included. Neither are the
-//! kernel's instructions, nor waiting. callgrind doesn't support AVX-512, so on processors that
-//! have it, signatures use other code than usual.
+//! Each operation is measured as the difference between a long and a short load, which excludes
+//! one-time costs such as start-up and closing connections. Kernel instructions and waiting are not
+//! counted either. callgrind doesn't support AVX-512, so on processors that have it, signatures
+//! take another code path than usual.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Bench;
 use super::cores::{Cores, version_of};
-use super::peers::{Peer, Setting, Stage};
+use super::peers::{Peer, Settings, Testbed};
 use super::scenario::Site;
 use crate::error::Error;
 use crate::process::output_of;
 use crate::tools;
 
-/// How far a figure may be above the baseline. Scheduling and hash seeds change it by less.
+/// Allowed increase over the baseline. Scheduling and hash seeds cause less variation than this.
 const TOLERANCE: f64 = 0.05;
 
 /// The path of the baseline in the repository.
@@ -74,13 +74,20 @@ struct Baseline {
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
     let valgrind = tools::valgrind()?;
-    let stage = Stage::set(programs, cores)?;
-    let setting = Setting { patient: true, valgrind: Some(valgrind.clone()), ..stage.setting() };
-    let mut counted =
-        Counted { peer: Peer::ours(&setting)?, home: setting.scratch.join("ours"), programs };
+    let testbed = Testbed::new(programs, cores)?;
+    let settings = Settings {
+        many_idle_connections: true,
+        valgrind: Some(valgrind.clone()),
+        ..testbed.settings()
+    };
+    let mut instrumented = Instrumented {
+        peer: Peer::ours(&settings)?,
+        home: settings.scratch.join("ours"),
+        programs,
+    };
     let mut figures = Figures::new();
     for operation in &OPERATIONS {
-        let each = counted.measure(operation, cores)?;
+        let each = instrumented.measure(operation, cores)?;
         let text: Vec<_> =
             each.iter().map(|(program, count)| format!("{program} {count}")).collect();
         println!("{}: {}", operation.name, text.join(", "));
@@ -112,14 +119,14 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
 }
 
 /// A proxy and an engine that run under callgrind.
-struct Counted<'a> {
+struct Instrumented<'a> {
     peer: Peer,
     home: PathBuf,
     programs: &'a Path,
 }
 
-impl Counted<'_> {
-    /// The instructions of one operation, for each program.
+impl Instrumented<'_> {
+    /// Returns each program's instructions per operation.
     fn measure(
         &mut self,
         operation: &Operation,
@@ -142,7 +149,8 @@ impl Counted<'_> {
     }
 
     fn work(&self, operation: &Operation, times: u32, cores: &Cores) -> Result<(), Error> {
-        let (times, address) = (times.to_string(), self.peer.address());
+        let times = times.to_string();
+        let address = self.peer.address();
         let command = match operation.load {
             Load::Handshakes { site, resume } => {
                 let mut command = Command::new(self.programs.join("hsm-loadtest"));
@@ -179,7 +187,7 @@ impl Counted<'_> {
         }
     }
 
-    /// The instructions since the last call, for each program.
+    /// Returns each program's instructions since the last call.
     fn counts(&self) -> Result<BTreeMap<String, u64>, Error> {
         self.peer
             .programs()
@@ -191,7 +199,7 @@ impl Counted<'_> {
             .collect()
     }
 
-    /// Makes callgrind write its counts since the last call, and begin again at zero.
+    /// Makes callgrind dump and reset its counters, and returns the total.
     fn count(&self, file: &str, pid: Pid) -> Result<u64, Error> {
         let mut command = Command::new(find("vgdb").ok_or(Error::MissingTool("valgrind"))?);
         command.current_dir(&self.home).args([
@@ -248,10 +256,10 @@ fn table(before: &Figures, now: &Figures) -> String {
     text
 }
 
-/// The operations that take more instructions than before. Programs that hardly take part in an
-/// operation are left out, because a timer could look like a regression.
+/// Lists the operations that take more instructions than before. Programs that are barely involved
+/// in an operation are ignored, because a timer could look like a regression.
 fn regressions(before: &Figures, now: &Figures) -> Vec<String> {
-    const LEAST: u64 = 50_000;
+    const MIN_INSTRUCTIONS: u64 = 50_000;
     let mut regressions = Vec::new();
     for (operation, programs) in before {
         for (program, &before) in programs {
@@ -259,7 +267,7 @@ fn regressions(before: &Figures, now: &Figures) -> Vec<String> {
                 continue;
             };
             let change = change(before, now);
-            if before.max(now) >= LEAST && change > TOLERANCE {
+            if before.max(now) >= MIN_INSTRUCTIONS && change > TOLERANCE {
                 regressions.push(format!("{operation}, {program}: {:+.1} %", change * 100.0));
             }
         }
@@ -286,7 +294,7 @@ mod tests {
         idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 1_000);
         assert!(regressions(&before, &idle).is_empty());
         idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 50_000);
-        assert_eq!(regressions(&before, &idle).len(), 1, "what was nothing is something now");
+        assert_eq!(regressions(&before, &idle).len(), 1, "an idle program has become active");
         assert!(table(&before, &figures(110_000)).contains("| 100000 | 110000 | +10.0 % |"));
     }
 }

@@ -1,5 +1,5 @@
-//! `cargo xtask bench kms`: the work of hsm-kms per CPU-second beside OpenBao's, and the latency
-//! of XKS while engines fail.
+//! `cargo xtask bench kms`: compares the throughput of hsm-kms per CPU-second with OpenBao's, and
+//! measures XKS latency while engines fail.
 //!
 //! All servers are on one core and the client on another. Stores and logs are in the system's
 //! temporary directory.
@@ -34,34 +34,36 @@ pub(super) fn run(
     check_accounting()?;
     let bao = pypi::kms::programs(workspace.target())?.join("bao");
     let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
-    let setting = Setting { bench, programs, cores, scratch: scratch.path() };
-    let (when, version) = (now(), version_of(&bao, "version"));
+    let settings = Settings { bench, programs, cores, scratch: scratch.path() };
+    let when = now();
+    let version = version_of(&bao, "version");
     println!("beside {version}");
     let results = json!({
         "when": when,
         "machine": machine::describe(workspace.root()),
         "openbao": version,
         "seconds": bench.seconds,
-        "concurrency": bench.handshakes_at_a_time(),
+        "concurrency": bench.concurrency_or_default(),
         "xks-rate": bench.rate,
-        "throughput": throughput::measure(&setting, &bao)?,
-        "outage": outage::measure(&setting)?,
+        "throughput": throughput::measure(&settings, &bao)?,
+        "outage": outage::measure(&settings)?,
     });
     let name = format!("kms-{}", when.replace([':', '-'], ""));
     write_json(&bench.reports(workspace.root()), &name, &results)
 }
 
-struct Setting<'a> {
+struct Settings<'a> {
     bench: &'a Bench,
     programs: &'a Path,
     cores: &'a Cores,
     scratch: &'a Path,
 }
 
-impl Setting<'_> {
-    /// Starts engines, a gateway, and a proxy in front of it. Returns also the proxy's address.
+impl Settings<'_> {
+    /// Starts engines, a gateway, and a proxy in front of it. Also returns the proxy's address.
     fn start(&self, name: &str, engines: u16) -> Result<(KmsStack, SocketAddr), Error> {
-        let (state, proxy) = (self.scratch.join(name), address::reserve()?);
+        let state = self.scratch.join(name);
+        let proxy = address::reserve()?;
         let options = [
             format!("--replicas={engines}"),
             format!("--listen={proxy}"),
@@ -80,10 +82,11 @@ impl Setting<'_> {
         client
     }
 
-    /// Starts a client and waits until its connections are warm. It begins when it is told a line.
+    /// Starts a client and waits until its connections are warm. The load begins when the client
+    /// receives a line.
     fn connected(&self, client: Command) -> Result<HelperProgram, Error> {
         let mut client = self.cores.on_client(|| HelperProgram::start(client))?;
-        client.line()?;
+        client.read_line()?;
         Ok(client)
     }
 }

@@ -1,10 +1,10 @@
 //! `cargo xtask bench pkcs11`: compares our PKCS#11 library and its engines with SoftHSM.
 //!
-//! First searches among many keys, by our library alone.
+//! It first measures searches among many keys, with our library only.
 //!
-//! Then the signatures of one process with one thread and with many, all cores for both sides.
-//! They alternate quickly, because the speed of a shared machine changes. Then the handshakes of
-//! nginx with either library, on one core, per CPU-second of all processes.
+//! It then measures signatures by one process with one and with many threads, on all cores. The
+//! libraries alternate quickly, because the speed of a shared machine varies. Finally it measures
+//! nginx's handshakes with each library, on one core, per CPU-second of all processes.
 
 mod searches;
 
@@ -19,19 +19,19 @@ use super::client::Client;
 use super::cores::{Cores, cpu_time};
 use super::figures::{Comparison, median, now, write_json};
 use super::machine::{self, Machine};
-use super::peers::{Kind, PIN, Peer, Setting, Stage, Token};
-use super::scenario::WITH_A_TOKEN;
+use super::peers::{Kind, PIN, Peer, Settings, Testbed, Token};
+use super::scenario::TOKEN_HANDSHAKES;
 use crate::error::Error;
 use crate::process::HelperProgram;
 use searches::Searches;
 
-/// Lowest rate, as a multiple of SoftHSM's.
+/// Minimum rate, as a multiple of SoftHSM's.
 const GOAL: f64 = 3.0;
 
 const ALGORITHMS: [&str; 2] = ["p256", "rsa2048"];
 const THREADS: [u16; 3] = [1, 8, 64];
 
-/// How long each of the two signs in turn.
+/// Duration of each library's turn.
 const TURN_MILLIS: u64 = 500;
 
 #[derive(Debug, Serialize)]
@@ -43,7 +43,7 @@ struct Results {
     nginx: Comparison,
 }
 
-/// The signatures of one algorithm with so many threads: medians of all turns.
+/// The signature rates for one algorithm and thread count, as medians of all turns.
 #[derive(Debug, Serialize)]
 struct Row {
     algorithm: &'static str,
@@ -57,11 +57,11 @@ struct Row {
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Rate {
     per_second: f64,
-    /// Of all processes: the program with the library, and the engines.
+    /// Counts all processes: the program with the library, and the engines.
     per_cpu_second: f64,
 }
 
-/// A program that signs through a library when it is told to.
+/// A program that signs through a library on request.
 struct Signer {
     program: HelperProgram,
     engines: Option<Pid>,
@@ -71,33 +71,33 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let searches = Searches::measure(bench.keys.unwrap_or(100_000), programs, cores)?;
     print!("\n{}", searches.table());
 
-    let stage = Stage::set(programs, cores)?;
-    let signatures = signatures(bench, &Setting { on_all_cores: true, ..stage.setting() })?;
+    let testbed = Testbed::new(programs, cores)?;
+    let signatures = signatures(bench, &Settings { on_all_cores: true, ..testbed.settings() })?;
     print!("\n{}", table(&signatures));
-    drop(stage);
+    drop(testbed);
 
-    // Another directory, because the engines are others, too.
-    let stage = Stage::set(programs, cores)?;
-    let setting = stage.setting();
+    // The new engines need a new directory.
+    let testbed = Testbed::new(programs, cores)?;
+    let settings = testbed.settings();
     let missing = || Error::MissingTool("softhsm2");
-    let softhsm = Token::softhsm(&setting)?.ok_or_else(missing)?;
-    if !Token::openssl_can_use_one() {
+    let softhsm = Token::softhsm(&settings)?.ok_or_else(missing)?;
+    if !Token::has_openssl_engine() {
         return Err(Error::MissingTool("libengine-pkcs11-openssl"));
     }
     let mut peers = [
-        Peer::nginx_with(Kind::Library, Token::ours(&setting)?, &setting)?,
-        Peer::nginx_with(Kind::Softhsm, softhsm, &setting)?,
-        Peer::nginx(&setting)?,
+        Peer::nginx_with(Kind::Library, Token::ours(&settings)?, &settings)?,
+        Peer::nginx_with(Kind::Softhsm, softhsm, &settings)?,
+        Peer::nginx(&settings)?,
     ];
-    let client = Client::new(programs, setting.scratch, bench.handshakes_at_a_time(), cores)?;
+    let client = Client::new(programs, settings.scratch, bench.concurrency_or_default(), cores)?;
     for peer in &mut peers {
-        client.warm_up(&WITH_A_TOKEN, peer)?;
+        client.warm_up(&TOKEN_HANDSHAKES, peer)?;
     }
-    let mut nginx = Comparison::new(&WITH_A_TOKEN, peers.iter());
+    let mut nginx = Comparison::new(&TOKEN_HANDSHAKES, peers.iter());
     for _ in 0..bench.rounds {
         for peer in &mut peers {
-            let figure = client.measure(&WITH_A_TOKEN, peer, bench.seconds)?;
-            nginx.add(&WITH_A_TOKEN, peer.kind(), figure);
+            let figure = client.measure(&TOKEN_HANDSHAKES, peer, bench.seconds)?;
+            nginx.add(&TOKEN_HANDSHAKES, peer.kind(), figure);
         }
     }
     println!("\n{}", nginx.table());
@@ -106,15 +106,16 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     write_json(&bench.reports(root), "pkcs11", &results)
 }
 
-fn signatures(bench: &Bench, setting: &Setting<'_>) -> Result<Vec<Row>, Error> {
-    let softhsm = Token::softhsm(setting)?.ok_or(Error::MissingTool("softhsm2"))?;
-    let ours = Token::ours(setting)?;
+fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<Row>, Error> {
+    let softhsm = Token::softhsm(settings)?.ok_or(Error::MissingTool("softhsm2"))?;
+    let ours = Token::ours(settings)?;
     let mut rows = Vec::new();
     for algorithm in ALGORITHMS {
         for threads in THREADS {
-            let mut ours = Signer::start(setting, &ours, algorithm, threads)?;
-            let mut softhsm = Signer::start(setting, &softhsm, algorithm, threads)?;
-            let (mut mine, mut theirs) = (Vec::new(), Vec::new());
+            let mut ours = Signer::start(settings, &ours, algorithm, threads)?;
+            let mut softhsm = Signer::start(settings, &softhsm, algorithm, threads)?;
+            let mut mine = Vec::new();
+            let mut theirs = Vec::new();
             // The first turn of each is only a warm-up.
             for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
                 let rates = (ours.take_turn()?, softhsm.take_turn()?);
@@ -123,7 +124,8 @@ fn signatures(bench: &Bench, setting: &Setting<'_>) -> Result<Vec<Row>, Error> {
                     theirs.push(rates.1);
                 }
             }
-            let ratios: Vec<_> = mine.iter().zip(&theirs).map(|(mine, of)| mine.over(of)).collect();
+            let ratios: Vec<_> =
+                mine.iter().zip(&theirs).map(|(mine, theirs)| mine.ratio_to(theirs)).collect();
             rows.push(Row {
                 algorithm,
                 threads,
@@ -138,47 +140,47 @@ fn signatures(bench: &Bench, setting: &Setting<'_>) -> Result<Vec<Row>, Error> {
 
 impl Signer {
     fn start(
-        setting: &Setting<'_>,
+        settings: &Settings<'_>,
         token: &Token,
         algorithm: &str,
         threads: u16,
     ) -> Result<Self, Error> {
-        let mut command = Command::new(setting.programs.join("hsm-bench-signatures"));
+        let mut command = Command::new(settings.programs.join("hsm-bench-signatures"));
         command.args(["library", "--pin", PIN, "--algorithm", algorithm]);
         command.args(["--threads", &threads.to_string(), "--library"]).arg(&token.library);
-        token.equip(&mut command);
+        token.set_environment(&mut command);
         Ok(Self { program: HelperProgram::start(command)?, engines: token.engines() })
     }
 
     fn take_turn(&mut self) -> Result<Rate, Error> {
-        let engines = |of: &Self| of.engines.map_or(Ok(Default::default()), cpu_time);
+        let engines = |signer: &Self| signer.engines.map_or(Ok(Default::default()), cpu_time);
         let before = engines(self)?;
-        self.program.tell(&TURN_MILLIS.to_string())?;
+        self.program.send_line(&TURN_MILLIS.to_string())?;
         let report = self.program.report()?;
-        let of_engines = engines(self)?.saturating_sub(before).as_secs_f64();
+        let engine_seconds = engines(self)?.saturating_sub(before).as_secs_f64();
         let number = |name: &str| {
-            report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("no {name} in it")))
+            report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
         };
         let signatures = number("signatures")?;
         Ok(Rate {
             per_second: signatures / number("seconds")?,
-            per_cpu_second: signatures / (number("cpu_seconds")? + of_engines),
+            per_cpu_second: signatures / (number("cpu_seconds")? + engine_seconds),
         })
     }
 }
 
 impl Rate {
-    fn over(&self, other: &Self) -> Self {
+    fn ratio_to(&self, other: &Self) -> Self {
         Self {
             per_second: self.per_second / other.per_second,
             per_cpu_second: self.per_cpu_second / other.per_cpu_second,
         }
     }
 
-    fn median(of: &[Self]) -> Self {
+    fn median(rates: &[Self]) -> Self {
         Self {
-            per_second: median(of.iter().map(|rate| rate.per_second).collect()),
-            per_cpu_second: median(of.iter().map(|rate| rate.per_cpu_second).collect()),
+            per_second: median(rates.iter().map(|rate| rate.per_second).collect()),
+            per_cpu_second: median(rates.iter().map(|rate| rate.per_cpu_second).collect()),
         }
     }
 }

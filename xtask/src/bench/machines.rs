@@ -1,4 +1,4 @@
-//! `cargo xtask bench machines`: what a shared store costs, on hosts in network namespaces.
+//! `cargo xtask bench machines`: measures the cost of a shared store, on simulated hosts.
 //!
 //! All hosts share this machine's cores and its disk.
 

@@ -1,4 +1,4 @@
-//! The web server behind the proxies: nginx with static responses, on the client's core.
+//! The upstream of all proxies: nginx with static responses, on the client's core.
 
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -17,7 +17,7 @@ const LARGE: u64 = 100_000_000;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The web server. Dropping it ends the process.
+/// The upstream server. Dropping this stops it.
 pub(crate) struct Origin {
     _server: Server,
     address: SocketAddr,
@@ -26,7 +26,8 @@ pub(crate) struct Origin {
 impl Origin {
     pub(crate) fn start(scratch: &Path, cores: &Cores) -> Result<Self, Error> {
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
-        let (address, home) = (address::reserve()?, scratch.join("origin"));
+        let address = address::reserve()?;
+        let home = scratch.join("origin");
         std::fs::create_dir(&home).map_err(Error::file(&home))?;
         let large = home.join("large");
         std::fs::File::create(&large)
@@ -49,7 +50,7 @@ impl Origin {
         command.arg("-p").arg(&home).arg("-c").arg(&config).args(["-e", "stderr"]);
         let mut server = cores.on_client(|| Server::start(command, &home.join("log")))?;
         let accepts = || TcpStream::connect(address).is_ok();
-        server.await_ready("the web server behind", &address, START_TIMEOUT, accepts)?;
+        server.await_ready("the upstream", &address, START_TIMEOUT, accepts)?;
         Ok(Self { _server: server, address })
     }
 

@@ -54,28 +54,27 @@ pub(crate) enum Kind {
     Nginx,
     /// nginx with its key in SoftHSM, through OpenSSL's PKCS#11 engine.
     Softhsm,
-    /// The same with our own library, and engines.
+    /// nginx with our PKCS#11 library and engines.
     Library,
     Haproxy,
     /// The program of `--haproxy`. Its goals are meant for version 3 with AWS-LC.
     GivenHaproxy,
 }
 
-/// What all servers of a benchmark share: a directory, certificates, and the web server behind
-/// them.
-pub(crate) struct Stage<'a> {
+/// The resources that all servers of a benchmark share: a directory, certificates and the upstream.
+pub(crate) struct Testbed<'a> {
     programs: &'a Path,
     cores: &'a Cores,
     certificates: Certificates,
     origin: Origin,
     // The last field, because fields are dropped in order: processes that use the directory must
-    // end first.
+    // exit first.
     directory: TempDir,
 }
 
-impl<'a> Stage<'a> {
-    /// Makes the certificates and starts the web server.
-    pub(crate) fn set(programs: &'a Path, cores: &'a Cores) -> Result<Self, Error> {
+impl<'a> Testbed<'a> {
+    /// Creates the certificates and starts the upstream.
+    pub(crate) fn new(programs: &'a Path, cores: &'a Cores) -> Result<Self, Error> {
         let directory = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
         let certificates = Certificates::make(directory.path())?;
         let origin = Origin::start(directory.path(), cores)?;
@@ -83,16 +82,16 @@ impl<'a> Stage<'a> {
     }
 
     /// The default settings of a server.
-    pub(crate) fn setting(&self) -> Setting<'_> {
+    pub(crate) fn settings(&self) -> Settings<'_> {
         let Self { programs, cores, certificates, origin, directory } = self;
         let scratch = directory.path();
-        Setting {
+        Settings {
             programs,
             scratch,
             certificates,
             origin,
             cores,
-            patient: false,
+            many_idle_connections: false,
             http3: false,
             on_all_cores: false,
             valgrind: None,
@@ -101,48 +100,48 @@ impl<'a> Stage<'a> {
 }
 
 /// The settings with which a server is started.
-pub(crate) struct Setting<'a> {
+pub(crate) struct Settings<'a> {
     pub(crate) programs: &'a Path,
     pub(crate) scratch: &'a Path,
     pub(crate) certificates: &'a Certificates,
     pub(crate) origin: &'a Origin,
     pub(crate) cores: &'a Cores,
-    /// Whether connections may be idle for an hour, and whether there may be thousands of them.
-    pub(crate) patient: bool,
+    /// Whether to allow thousands of connections that are idle for up to an hour.
+    pub(crate) many_idle_connections: bool,
     /// Whether this proxy and the given HAProxy serve HTTP/3, too.
     pub(crate) http3: bool,
     /// Whether the servers may use all cores instead of one.
     pub(crate) on_all_cores: bool,
-    /// The program that counts instructions, if they are counted.
+    /// The path of valgrind, if instructions are counted.
     pub(crate) valgrind: Option<PathBuf>,
 }
 
 impl Peer {
-    /// Starts all servers that are installed, and a further HAProxy. nginx must be installed.
+    /// Starts all installed servers, and the HAProxy of `--haproxy`. nginx must be installed.
     pub(crate) fn start_all(
-        setting: &Setting<'_>,
+        settings: &Settings<'_>,
         given_haproxy: Option<&Path>,
     ) -> Result<Vec<Self>, Error> {
         super::cores::check_accounting()?;
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
         let mut peers = vec![
-            ours::start(setting)?,
-            in_process::start(setting)?,
-            nginx::start(&nginx, setting, nginx::Keys::Files)?,
+            ours::start(settings)?,
+            in_process::start(settings)?,
+            nginx::start(&nginx, settings, nginx::Keys::Files)?,
         ];
-        match Token::softhsm(setting)?.filter(|_| Token::openssl_can_use_one()) {
-            Some(token) => peers.push(Self::nginx_with(Kind::Softhsm, token, setting)?),
+        match Token::softhsm(settings)?.filter(|_| Token::has_openssl_engine()) {
+            Some(token) => peers.push(Self::nginx_with(Kind::Softhsm, token, settings)?),
             None => println!(
                 "not measured: nginx with SoftHSM (Debian: apt install softhsm2 \
                  libengine-pkcs11-openssl)"
             ),
         }
         match find("haproxy") {
-            Some(haproxy) => peers.push(haproxy::start(&haproxy, Kind::Haproxy, setting)?),
+            Some(haproxy) => peers.push(haproxy::start(&haproxy, Kind::Haproxy, settings)?),
             None => println!("not measured: HAProxy (Debian: apt install haproxy)"),
         }
         if let Some(program) = given_haproxy {
-            peers.push(haproxy::start(program, Kind::GivenHaproxy, setting)?);
+            peers.push(haproxy::start(program, Kind::GivenHaproxy, settings)?);
         }
         for peer in &peers {
             println!("{:<28} {}", peer.name(), peer.version);
@@ -151,24 +150,24 @@ impl Peer {
     }
 
     /// hsm-proxy and its engines.
-    pub(crate) fn ours(setting: &Setting<'_>) -> Result<Self, Error> {
-        ours::start(setting)
+    pub(crate) fn ours(settings: &Settings<'_>) -> Result<Self, Error> {
+        ours::start(settings)
     }
 
     /// nginx with its keys in files.
-    pub(crate) fn nginx(setting: &Setting<'_>) -> Result<Self, Error> {
+    pub(crate) fn nginx(settings: &Settings<'_>) -> Result<Self, Error> {
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
-        nginx::start(&nginx, setting, nginx::Keys::Files)
+        nginx::start(&nginx, settings, nginx::Keys::Files)
     }
 
     /// nginx with its P-256 key in a token.
     pub(crate) fn nginx_with(
         kind: Kind,
         token: Token,
-        setting: &Setting<'_>,
+        settings: &Settings<'_>,
     ) -> Result<Self, Error> {
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
-        nginx::start(&nginx, setting, nginx::Keys::Token(kind, token))
+        nginx::start(&nginx, settings, nginx::Keys::Token(kind, token))
     }
 
     /// The process that listens, or its parent.
@@ -205,7 +204,7 @@ impl Peer {
             .collect()
     }
 
-    /// Numbers of processes and threads.
+    /// Counts the server's processes and threads.
     pub(crate) fn count_processes(&self) -> Result<(usize, usize), Error> {
         self.programs.iter().try_fold((0, 0), |(processes, threads), program| {
             let (more_processes, more_threads) = count_processes(program.server.pid())?;
@@ -218,11 +217,11 @@ impl Peer {
         self.programs.iter().map(|program| (program.name, program.server.pid()))
     }
 
-    /// Fails if a program of the server has ended.
+    /// Fails if a program of the server has exited.
     pub(crate) fn check(&mut self) -> Result<(), Error> {
         for program in &mut self.programs {
-            if let Some(status) = program.server.ended()? {
-                return Err(Error::Ended {
+            if let Some(status) = program.server.exit_status()? {
+                return Err(Error::Exited {
                     name: program.name.to_owned(),
                     status,
                     log: program.server.log(),
@@ -232,14 +231,15 @@ impl Peer {
         Ok(())
     }
 
-    /// Ends its programs, the one that listens first. Each must end by itself and succeed.
-    pub(crate) fn end(self) -> Result<(), Error> {
-        self.programs.into_iter().try_for_each(|program| program.server.end(program.name))
+    /// Stops the server's programs, the listener first. Each must exit cleanly.
+    pub(crate) fn stop(self) -> Result<(), Error> {
+        self.programs.into_iter().try_for_each(|program| program.server.stop(program.name))
     }
 
     /// Waits until the server accepts connections.
     fn ready(mut self) -> Result<Self, Error> {
-        let (name, address) = (self.name(), self.address);
+        let name = self.name();
+        let address = self.address;
         let accepts = || TcpStream::connect(address).is_ok();
         if let Some(listener) = self.programs.first_mut() {
             listener.server.await_ready(name, &address, START_TIMEOUT, accepts)?;
@@ -252,12 +252,12 @@ impl Program {
     fn start(
         name: &'static str,
         command: Command,
-        setting: &Setting<'_>,
+        settings: &Settings<'_>,
         log: &Path,
     ) -> Result<Self, Error> {
         let start = || Server::start(command, log);
         let server =
-            if setting.on_all_cores { start()? } else { setting.cores.on_server(start)? };
+            if settings.on_all_cores { start()? } else { settings.cores.on_server(start)? };
         Ok(Self { name, server })
     }
 }
@@ -277,8 +277,8 @@ impl Kind {
 }
 
 /// Creates a directory for the files of a server.
-fn home(setting: &Setting<'_>, name: &str) -> Result<PathBuf, Error> {
-    let home = setting.scratch.join(name);
+fn home(settings: &Settings<'_>, name: &str) -> Result<PathBuf, Error> {
+    let home = settings.scratch.join(name);
     std::fs::create_dir(&home).map_err(Error::file(&home))?;
     Ok(home)
 }

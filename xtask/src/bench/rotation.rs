@@ -17,7 +17,7 @@ use super::figures::{now, write_json};
 use super::machine::{self, Machine};
 use crate::error::Error;
 
-/// Keys that provisioning makes.
+/// Number of keys that provisioning creates.
 const PROVISIONED: u64 = 2;
 
 #[derive(Debug, Serialize)]
@@ -58,9 +58,7 @@ pub(super) fn run(
     drop(engine);
     let records = rotation["records"].as_u64().unwrap_or_default();
     let seconds = rotation["seconds"].as_f64().unwrap_or_default();
-    println!(
-        "{records} records of {keys} keys sealed anew in {seconds:.1} s; no signature failed\n"
-    );
+    println!("{records} records of {keys} keys resealed in {seconds:.1} s; no signature failed\n");
     print!("{}", table(&rotation));
     write_json(
         &bench.reports(root),
@@ -76,13 +74,13 @@ fn table(rotation: &Value) -> String {
     );
     for (signs, with) in [("one_key", "with one key"), ("all_keys", "with all keys in turn")] {
         for when in ["before", "during"] {
-            let of = |what: &str| rotation[signs][when][what].as_f64().unwrap_or_default();
+            let value = |what: &str| rotation[signs][when][what].as_f64().unwrap_or_default();
             text += &format!(
                 "| {with} | {when} | {} | {:.0} µs | {:.0} µs | {:.1} ms |\n",
-                of("signatures"),
-                of("p50_us"),
-                of("p99_us"),
-                of("most_us") / 1000.0
+                value("signatures"),
+                value("p50_us"),
+                value("p99_us"),
+                value("most_us") / 1000.0
             );
         }
     }
@@ -96,7 +94,8 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<(), Error> {
     fs::set_permissions(to, permissions).map_err(Error::file(to))?;
     for entry in fs::read_dir(from).map_err(Error::file(from))? {
         let entry = entry.map_err(Error::file(from))?;
-        let (path, target) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let target = to.join(entry.file_name());
         if path.is_dir() {
             copy(&path, &target)?;
         } else {

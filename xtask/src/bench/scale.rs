@@ -20,15 +20,15 @@ use crate::error::Error;
 
 const SIZES: [u64; 4] = [1_000, 10_000, 100_000, 1_000_000];
 
-/// A replica with this many keys must make its first signature within [`SECONDS`].
+/// A replica with this many keys must make its first signature within [`GOAL_SECONDS`].
 const GOAL_KEYS: u64 = 100_000;
-const SECONDS: f64 = 1.0;
+const GOAL_SECONDS: f64 = 1.0;
 
-/// Keys of a provisioned cluster, one for each algorithm. They count for the limit of 1,000,000
-/// keys.
+/// Number of keys that provisioning creates, one per algorithm. They count towards the limit of
+/// 1,000,000 keys.
 pub(super) const PROVISIONED: u64 = 2;
 
-/// Room for all keys, to measure the memory that each takes.
+/// A cache that holds all keys, to measure the memory per key.
 const SETTINGS: &str = "key-cache = 2000000";
 
 #[derive(Debug, Serialize)]
@@ -84,7 +84,8 @@ pub(super) fn run(
         let replica = setup.replica(0)?;
         let resident_kib = resident_kib(replica)?;
         setup.client(cores, "touch", &["--keys", &numbered.to_string()])?;
-        let (all_unsealed_kib, store_bytes) = (self::resident_kib(replica)?, setup.store_bytes()?);
+        let all_unsealed_kib = self::resident_kib(replica)?;
+        let store_bytes = setup.store_bytes()?;
         println!(
             "{keys} keys: first signature after {:.0} ms, {resident_kib} KiB, all unsealed \
              {all_unsealed_kib} KiB",
@@ -120,12 +121,10 @@ fn table(sizes: &[Size]) -> String {
     );
     text += &format!("|{}\n", "---|".repeat(6));
     for size in sizes {
-        let (middle, most) = (
-            median(size.first_signature_ms.clone()),
-            size.first_signature_ms.iter().copied().fold(0.0, f64::max),
-        );
+        let middle = median(size.first_signature_ms.clone());
+        let most = size.first_signature_ms.iter().copied().fold(0.0, f64::max);
         let verdict = match size.keys {
-            GOAL_KEYS if middle / 1000.0 < SECONDS => "; goal 1 s: met",
+            GOAL_KEYS if middle / 1000.0 < GOAL_SECONDS => "; goal 1 s: met",
             GOAL_KEYS => "; goal 1 s: **not met**",
             _ => "",
         };

@@ -5,14 +5,14 @@ use super::peers::Kind;
 /// One comparison of servers.
 #[derive(Debug)]
 pub(crate) struct Scenario {
-    /// Name for files and programs.
+    /// Machine-readable name.
     pub(crate) name: &'static str,
-    /// Title for people.
+    /// Human-readable title.
     pub(crate) title: &'static str,
     pub(crate) unit: Unit,
     pub(crate) driver: Driver,
     pub(crate) site: Site,
-    /// The lowest ratio of our rate to that of another server.
+    /// Minimum ratios of our rate to those of other servers.
     pub(crate) goals: &'static [(Kind, f64)],
 }
 
@@ -33,7 +33,7 @@ pub(crate) enum Driver {
     Wrk { path: &'static str, connections: u16 },
     /// h2load: HTTP/2 with this many streams at a time on each connection.
     H2load { path: &'static str, connections: u16, streams: u16 },
-    /// `hsm-bench-clients http3`: the same with quinn, and `rounds` requests on each stream.
+    /// `hsm-bench-clients http3`: like h2load, with quinn and `rounds` requests on each stream.
     Http3 { connections: u16, streams: u16, rounds: u64 },
 }
 
@@ -80,8 +80,8 @@ impl Scenario {
         self.goals.iter().find(|(kind, _)| *kind == other).map(|(_, goal)| *goal)
     }
 
-    /// Whether this server takes part. The in-process proxy and SoftHSM have only one key, and
-    /// SoftHSM is only compared by its signatures. Debian's nginx and HAProxy have no QUIC.
+    /// Returns whether this server takes part. The in-process proxy and SoftHSM have only one key,
+    /// and SoftHSM is only compared on full handshakes. Debian's nginx and HAProxy have no QUIC.
     pub(crate) fn includes(&self, kind: Kind) -> bool {
         match kind {
             _ if matches!(self.driver, Driver::Http3 { .. }) => {
@@ -132,7 +132,7 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
         name: "handshakes-tls12",
         title: "Full TLS 1.2 handshakes, ECDSA and ECDHE P-256",
         unit: Unit::Handshakes,
-        // OpenSSL requires that the client knows the curve of the certificate.
+        // OpenSSL requires the client to offer the certificate's curve.
         driver: Driver::Handshakes { tls: "1.2", group: "secp256r1", resume: false },
         site: Site::P256,
         goals: &[(Kind::Nginx, 2.0)],
@@ -140,7 +140,7 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
 ];
 
 /// nginx with our PKCS#11 library, and with another.
-pub(crate) static WITH_A_TOKEN: Scenario = Scenario {
+pub(crate) static TOKEN_HANDSHAKES: Scenario = Scenario {
     name: "handshakes-token",
     title: "Full TLS 1.3 handshakes of nginx, ECDSA P-256 in a PKCS#11 token, X25519",
     unit: Unit::Handshakes,

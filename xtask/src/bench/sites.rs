@@ -26,24 +26,23 @@ use crate::process::Server;
 
 const SIZES: [u64; 4] = [10, 1_000, 100_000, 1_000_000];
 
-/// The only site that is used to warm up connections and allocators. The others remain unknown to
-/// the programs.
+/// The only site that is used to warm up connections and allocators. All others stay cold.
 const WARM_UP_SITE: u64 = 0;
 const WARM_UP: u64 = 200;
 
-/// Single handshakes, each for a site that was not requested before (or for all sites, if there are
-/// fewer), followed by as many for a few sites.
+/// Number of sequential handshakes, each for a site that was not requested before (or for all
+/// sites, if there are fewer). The same number then goes to a few warm sites.
 const COLD: u64 = 2_000;
 const FEW: u64 = 10;
 
-/// More sites than the proxy remembers and than the engine keeps in memory.
-const FILLING: u64 = 60_000;
+/// More sites than the caches of the proxy and the engine hold.
+const CACHE_FILL_SITES: u64 = 60_000;
 
 /// Limits that allow a million sites and the keys of a provisioned cluster.
 const SETTINGS: &str = "max-keys = 1000010\nmax-user-keys = 1000010\n\
                         max-objects = 1000010\nmax-user-objects = 1000010";
 
-/// Limits for a million sites, in milliseconds and in MiB of resident memory.
+/// Goals for a million sites, in milliseconds and in MiB of resident memory.
 const START_MS: f64 = 3000.0;
 const COLD_MS: f64 = 5.0;
 const PROXY_MIB: u64 = 400;
@@ -62,10 +61,10 @@ struct Results {
 #[derive(Debug, Serialize)]
 struct Size {
     sites: u64,
-    /// Seconds that it took to make the keys and certificates, without those of smaller sizes.
+    /// Seconds spent creating the keys and certificates that the previous size did not have.
     making_seconds: f64,
     rounds: Vec<Round>,
-    /// After one handshake for each site, but at most [`FILLING`].
+    /// After one handshake for each site, but at most [`CACHE_FILL_SITES`].
     full: Resident,
 }
 
@@ -117,7 +116,7 @@ struct SitesSetup<'a> {
     in_cluster: bool,
 }
 
-/// Both programs while they run. The proxy ends first.
+/// The running proxy and engine. The proxy is dropped first.
 struct Running {
     address: SocketAddr,
     proxy: Server,
@@ -157,7 +156,7 @@ pub(super) fn run(
         let mut rounds = Vec::new();
         let mut last = None;
         for _ in 0..bench.rounds {
-            // The programs of the previous round end first, because all share one core.
+            // Stop the previous round's programs first, because they share one core.
             drop(last.take());
             let (running, found) = setup.round(sites, bench.seconds)?;
             println!("{sites} sites: {}", found.line());
@@ -166,7 +165,12 @@ pub(super) fn run(
         }
         let Some(mut running) = last else { continue };
         let filling = Names { from: 0, to: sites, skip: 0 };
-        setup.load(&mut running, filling, 16, &["--count", &sites.min(FILLING).to_string()])?;
+        setup.load(
+            &mut running,
+            filling,
+            16,
+            &["--count", &sites.min(CACHE_FILL_SITES).to_string()],
+        )?;
         results.sizes.push(Size { sites, making_seconds, rounds, full: setup.resident(&running)? });
         // Written after each size, so that a later failure doesn't lose the results.
         let name = if bench.cluster { "sites-in-cluster" } else { "sites" };
@@ -194,13 +198,13 @@ impl<'a> SitesSetup<'a> {
         Ok(Self { engine, scratch, programs, cores, in_cluster })
     }
 
-    /// Makes the keys and certificates of the sites with the numbers from `from` to `to`,
-    /// exclusive.
+    /// Creates the keys and certificates of the sites `from..to`.
     fn make(&self, from: u64, to: u64) -> Result<(), Error> {
         let mut engine = self.engine.start(self.cores)?;
         self.engine.await_ready(&mut engine)?;
         let path = |name: &str| self.scratch.join(name).display().to_string();
-        let (from, to) = (from.to_string(), to.to_string());
+        let from = from.to_string();
+        let to = to.to_string();
         let arguments =
             ["--directory", &path("certificates"), "--ca", &path(""), "--from", &from, "--to", &to];
         let arguments = &arguments[if self.in_cluster { 2 } else { 0 }..];
@@ -229,7 +233,8 @@ impl<'a> SitesSetup<'a> {
     /// Starts both programs and waits for the first handshake. Returns the milliseconds from the
     /// start to its end.
     fn start(&self) -> Result<(Running, f64), Error> {
-        let (address, path) = (address::reserve()?, |name: &str| self.scratch.join(name));
+        let address = address::reserve()?;
+        let path = |name: &str| self.scratch.join(name);
         let directory = EngineDirectory::new(self.scratch);
         let config = path("hsm-proxy.toml");
         let text = format!(
@@ -343,11 +348,11 @@ impl<'a> SitesSetup<'a> {
 }
 
 impl Running {
-    /// Fails if one of them has ended.
+    /// Fails if either program has exited.
     fn check(&mut self) -> Result<(), Error> {
         for (name, server) in [("hsm-proxy", &mut self.proxy), ("hsm-engine", &mut self.engine)] {
-            if let Some(status) = server.ended()? {
-                return Err(Error::Ended { name: name.to_owned(), status, log: server.log() });
+            if let Some(status) = server.exit_status()? {
+                return Err(Error::Exited { name: name.to_owned(), status, log: server.log() });
             }
         }
         Ok(())
@@ -375,10 +380,10 @@ impl Cost {
 }
 
 fn number(value: &Value, name: &str) -> Result<f64, Error> {
-    value[name].as_f64().ok_or_else(|| Error::LoadReport(format!("no {name} in it")))
+    value[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
 }
 
-/// A table of the medians of all rounds. Says whether the limits for a million sites are kept.
+/// Formats the medians of all rounds, and whether the goals for a million sites are met.
 fn table(sizes: &[Size]) -> String {
     let mut text = String::from(
         "| sites | start to first handshake | cold, median (p99) | warm | CPU with all sites, \
@@ -387,24 +392,25 @@ fn table(sizes: &[Size]) -> String {
     );
     text += &format!("|{}\n", "---|".repeat(8));
     for size in sizes {
-        let of = |of: fn(&Round) -> f64| median(size.rounds.iter().map(of).collect());
-        let resident = |of: fn(&Resident) -> u64| {
-            size.rounds.iter().map(|round| of(&round.started)).max().unwrap_or_default() / 1024
+        let median_of =
+            |select: fn(&Round) -> f64| median(size.rounds.iter().map(select).collect());
+        let resident = |select: fn(&Resident) -> u64| {
+            size.rounds.iter().map(|round| select(&round.started)).max().unwrap_or_default() / 1024
         };
         text += &format!(
             "| {} | {:.0} ms | {:.2} ms ({:.2} ms) | {:.2} ms ({:.2} ms) | {:.0} + {:.0} µs | \
              {:.0} + {:.0} µs | \
              {} + {} MiB | {} + {} MiB |\n",
             size.sites,
-            of(|round| round.first_handshake_ms),
-            of(|round| round.cold.p50_ms),
-            of(|round| round.cold.p99_ms),
-            of(|round| round.warm.p50_ms),
-            of(|round| round.warm.p99_ms),
-            of(|round| round.all_sites.proxy_us),
-            of(|round| round.all_sites.engine_us),
-            of(|round| round.few_sites.proxy_us),
-            of(|round| round.few_sites.engine_us),
+            median_of(|round| round.first_handshake_ms),
+            median_of(|round| round.cold.p50_ms),
+            median_of(|round| round.cold.p99_ms),
+            median_of(|round| round.warm.p50_ms),
+            median_of(|round| round.warm.p99_ms),
+            median_of(|round| round.all_sites.proxy_us),
+            median_of(|round| round.all_sites.engine_us),
+            median_of(|round| round.few_sites.proxy_us),
+            median_of(|round| round.few_sites.engine_us),
             resident(|resident| resident.proxy_kib),
             resident(|resident| resident.engine_kib),
             size.full.proxy_kib / 1024,
@@ -412,10 +418,13 @@ fn table(sizes: &[Size]) -> String {
         );
     }
     let Some(last) = sizes.last() else { return text };
-    let of = |of: fn(&Round) -> f64| median(last.rounds.iter().map(of).collect());
-    let more = of(|round| round.cold.p50_ms) - of(|round| round.warm.p50_ms);
+    let median_of = |select: fn(&Round) -> f64| median(last.rounds.iter().map(select).collect());
+    let more = median_of(|round| round.cold.p50_ms) - median_of(|round| round.warm.p50_ms);
     let verdicts = [
-        ("start to first handshake below 3 s", of(|round| round.first_handshake_ms) < START_MS),
+        (
+            "start to first handshake below 3 s",
+            median_of(|round| round.first_handshake_ms) < START_MS,
+        ),
         ("a cold handshake less than 5 ms above a warm one (medians)", more < COLD_MS),
         ("the proxy below 400 MiB with full caches", last.full.proxy_kib < PROXY_MIB * 1024),
         ("the engine below 300 MiB with full caches", last.full.engine_kib < ENGINE_MIB * 1024),

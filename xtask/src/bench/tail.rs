@@ -1,5 +1,5 @@
-//! Measures the slowest handshakes: beside nginx at the same rate, and at 70 % of the highest rate
-//! while engines are frozen, killed or overloaded.
+//! Measures the tail latency of handshakes: compared with nginx at the same rate, and at 70 % of
+//! the maximum rate while engines are frozen, killed or overloaded.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::client::{Client, Work};
 use super::figures::{median, round};
-use super::peers::{Cluster, Kind, Peer, Setting};
+use super::peers::{Cluster, Kind, Peer, Settings};
 use super::scenario::{HANDSHAKES, Scenario};
 use crate::error::Error;
 use crate::process::Server;
@@ -20,10 +20,10 @@ const SHARE: f64 = 0.7;
 /// Fraction of nginx's highest rate at which both are compared.
 const SHARE_OF_NGINX: f64 = 0.6;
 
-/// Seconds of each load. An engine is disturbed from the third second on, for five seconds.
+/// Duration of each load, in seconds. A fault begins after three seconds, and a freeze lasts five.
 const SECONDS: u16 = 10;
-const DISTURBANCE_AFTER: Duration = Duration::from_secs(3);
-const FROZEN: Duration = Duration::from_secs(5);
+const FAULT_DELAY: Duration = Duration::from_secs(3);
+const FREEZE_DURATION: Duration = Duration::from_secs(5);
 
 /// The other user, whose signatures overload an engine.
 const FLOOD_USER: &str = "flood";
@@ -49,7 +49,7 @@ struct Round {
     flooded_p99_ms: f64,
 }
 
-/// A latency divided by another of the same round, and the highest allowed ratio.
+/// The ratio of two latencies of the same round, and its goal.
 pub(crate) struct TailRatio {
     pub(crate) what: &'static str,
     pub(crate) goal: f64,
@@ -61,14 +61,14 @@ pub(crate) struct TailRatio {
 impl Tail {
     /// Measures with the servers that are running.
     pub(crate) fn measure(
-        setting: &Setting<'_>,
+        settings: &Settings<'_>,
         client: &Client<'_>,
         peers: &mut [Peer],
         rounds: u16,
         seconds: u16,
     ) -> Result<Self, Error> {
         let scenario = &HANDSHAKES[0];
-        let cluster = Cluster::of(setting);
+        let cluster = Cluster::from_settings(settings);
         cluster.add_user(FLOOD_USER)?;
         cluster.as_user(
             FLOOD_USER,
@@ -87,27 +87,37 @@ impl Tail {
         let mut tail = Self::default();
         for number in 1..=rounds {
             let saturation = |peers: &mut [Peer], kind| {
-                Ok::<_, Error>(client.measure(scenario, of(peers, kind)?, seconds)?.per_second)
+                Ok::<_, Error>(
+                    client.measure(scenario, find_peer(peers, kind)?, seconds)?.per_second,
+                )
             };
-            let (ours, nginx) = (saturation(peers, Kind::Ours)?, saturation(peers, Kind::Nginx)?);
+            let ours = saturation(peers, Kind::Ours)?;
+            let nginx = saturation(peers, Kind::Nginx)?;
             let mut at_one_rate = |kind| {
-                let peer = of(peers, kind)?;
+                let peer = find_peer(peers, kind)?;
                 client.start_at_rate(scenario, peer, nginx * SHARE_OF_NGINX, SECONDS)?.finish(peer)
             };
-            let (nginx_work, our_work) = (at_one_rate(Kind::Nginx)?, at_one_rate(Kind::Ours)?);
-            let mut under = |trouble: &dyn Fn() -> Result<(), Error>| {
-                loaded(client, scenario, of(peers, Kind::Ours)?, ours * SHARE, trouble)
+            let nginx_work = at_one_rate(Kind::Nginx)?;
+            let our_work = at_one_rate(Kind::Ours)?;
+            let mut under = |fault: &dyn Fn() -> Result<(), Error>| {
+                load_with_fault(
+                    client,
+                    scenario,
+                    find_peer(peers, Kind::Ours)?,
+                    ours * SHARE,
+                    fault,
+                )
             };
             let calm = under(&|| Ok(()))?;
             let frozen = under(&|| freeze(&cluster))?;
             let killed = under(&|| {
                 Ok(kill_process(cluster.replica(0)?, Signal::KILL).map_err(std::io::Error::from)?)
             })?;
-            let flood = flood(setting, &cluster)?;
+            let flood = flood(settings, &cluster)?;
             let flooded = under(&|| Ok(()))?;
             drop(flood);
-            let at = |work: &Work, of: fn(&super::figures::Latency) -> f64| {
-                work.latency.as_ref().map_or(0.0, of)
+            let at = |work: &Work, select: fn(&super::figures::Latency) -> f64| {
+                work.latency.as_ref().map_or(0.0, select)
             };
             let found = Round {
                 ours_per_second: ours,
@@ -136,9 +146,9 @@ impl Tail {
     }
 
     pub(crate) fn ratios(&self) -> Vec<TailRatio> {
-        let ratio = |what, goal, of: fn(&Round) -> f64| {
+        let ratio = |what, goal, select: fn(&Round) -> f64| {
             let each: Vec<f64> =
-                self.rounds.iter().map(of).filter(|ratio| ratio.is_finite()).collect();
+                self.rounds.iter().map(select).filter(|ratio| ratio.is_finite()).collect();
             let least = each.iter().copied().fold(f64::INFINITY, f64::min);
             let most = each.iter().copied().fold(0.0, f64::max);
             TailRatio {
@@ -169,7 +179,7 @@ impl Tail {
         ]
     }
 
-    /// A table for the terminal.
+    /// Formats a table for the terminal.
     pub(crate) fn table(&self) -> String {
         let line = |ratio: TailRatio| {
             let TailRatio { what, goal, median, least, most } = ratio;
@@ -183,37 +193,37 @@ impl Tail {
     }
 }
 
-fn of(peers: &mut [Peer], kind: Kind) -> Result<&mut Peer, Error> {
+fn find_peer(peers: &mut [Peer], kind: Kind) -> Result<&mut Peer, Error> {
     peers.iter_mut().find(|peer| peer.kind() == kind).ok_or(Error::MissingTool("nginx"))
 }
 
-/// Begins the disturbance when the load has been running for a while.
-fn loaded(
+/// Runs a load, and injects the fault after [`FAULT_DELAY`].
+fn load_with_fault(
     client: &Client<'_>,
     scenario: &Scenario,
     peer: &mut Peer,
     rate: f64,
-    trouble: &dyn Fn() -> Result<(), Error>,
+    fault: &dyn Fn() -> Result<(), Error>,
 ) -> Result<Work, Error> {
     let load = client.start_at_rate(scenario, peer, rate, SECONDS)?;
-    std::thread::sleep(DISTURBANCE_AFTER);
-    let troubled = trouble();
+    std::thread::sleep(FAULT_DELAY);
+    let injected = fault();
     let work = load.finish(peer)?;
-    troubled.map(|()| work)
+    injected.map(|()| work)
 }
 
-/// The engine is continued in any case, even after an error.
+/// Stops engine 0 for [`FREEZE_DURATION`].
 fn freeze(cluster: &Cluster) -> Result<(), Error> {
     let engine = cluster.replica(0)?;
     kill_process(engine, Signal::STOP).map_err(std::io::Error::from)?;
-    std::thread::sleep(FROZEN);
+    std::thread::sleep(FREEZE_DURATION);
     kill_process(engine, Signal::CONT).map_err(std::io::Error::from)?;
     Ok(())
 }
 
-/// Keeps RSA-4096 signatures under way at engine 0 until dropped.
-fn flood(setting: &Setting<'_>, cluster: &Cluster) -> Result<Server, Error> {
-    let mut command = Command::new(setting.programs.join("hsm-bench-signatures"));
+/// Keeps RSA-4096 signatures in flight at engine 0 until dropped.
+fn flood(settings: &Settings<'_>, cluster: &Cluster) -> Result<Server, Error> {
+    let mut command = Command::new(settings.programs.join("hsm-bench-signatures"));
     command.args([
         "load",
         "--algorithm",
@@ -224,6 +234,6 @@ fn flood(setting: &Setting<'_>, cluster: &Cluster) -> Result<Server, Error> {
         FLOOD_USER,
     ]);
     command.arg("--seconds").arg("600").arg("--socket").arg(cluster.socket(0));
-    command.arg("--token").arg(setting.scratch.join("flood-token")).stdin(Stdio::null());
-    setting.cores.on_client(|| Server::start(command, &setting.scratch.join("flood.log")))
+    command.arg("--token").arg(settings.scratch.join("flood-token")).stdin(Stdio::null());
+    settings.cores.on_client(|| Server::start(command, &settings.scratch.join("flood.log")))
 }

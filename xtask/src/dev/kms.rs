@@ -1,4 +1,4 @@
-//! `cargo xtask dev --kms`: tells how to reach the gateway, and waits for Ctrl-C.
+//! `cargo xtask dev --kms`: prints how to reach the gateway, and waits for Ctrl-C.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use signal_hook::iterator::Signals;
 use crate::error::Error;
 use crate::kms_stack::{KmsStack, REGION};
 
-/// Serves until a signal comes or a program ends, and then ends all.
+/// Runs until a signal arrives or a program exits, then stops all programs.
 pub(super) fn serve(mut stack: KmsStack, programs: &Path) -> Result<(), Error> {
     let greeting = greeting(&stack, programs)?;
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGCHLD])?;

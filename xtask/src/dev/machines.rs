@@ -1,5 +1,5 @@
-//! `cargo xtask dev --machines`: one cluster on several hosts in namespaces, which can be killed
-//! and cut off.
+//! `cargo xtask dev --machines`: one cluster on several simulated hosts, which can be killed and
+//! partitioned.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -12,7 +12,7 @@ use signal_hook::iterator::Signals;
 
 use crate::error::Error;
 
-/// Starts the cluster, and does what is written to its control pipe until a signal comes.
+/// Starts the cluster, and executes the commands from its control FIFO until a signal arrives.
 pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
     let options = ClusterOptions { machines, etcd_members: machines, ..ClusterOptions::default() };
     println!("starting {machines} hosts, each with etcd, hsm-store-link, two engines and a proxy");
@@ -25,9 +25,10 @@ pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
 
     let path = cluster.path("control");
     mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR).map_err(std::io::Error::from)?;
-    // Open for writing, too, so that it does not end with each `echo`.
+    // Also opened for writing, so that reads don't hit EOF after each `echo`.
     let control = File::options().read(true).write(true).open(&path).map_err(Error::file(&path))?;
-    let (mut signals, mut pipe) = (Signals::new([SIGINT, SIGTERM, SIGHUP])?, control.try_clone()?);
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;
+    let mut pipe = control.try_clone()?;
     std::thread::spawn(move || signals.forever().try_for_each(|_| pipe.write_all(b"\nquit\n")));
 
     let functions = cluster.path("functions");
@@ -38,15 +39,15 @@ pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
         match String::from_utf8_lossy(&line?).trim() {
             "quit" => break,
             "" => {}
-            line if obey(&cluster, line).is_some() => println!("done: {line}"),
+            line if execute(&cluster, line).is_some() => println!("done: {line}"),
             line => println!("{line:?}: write kill, freeze, cut or back, then 1 to {machines}"),
         }
     }
     Ok(())
 }
 
-/// Carries out a line such as `kill 2`; `None` if it means nothing.
-fn obey(cluster: &Cluster, line: &str) -> Option<()> {
+/// Executes a command such as `kill 2`. Returns `None` if it is invalid.
+fn execute(cluster: &Cluster, line: &str) -> Option<()> {
     let (verb, host) = line.split_once(' ')?;
     let machine = cluster.machines().iter().find(|it| host.parse() == Ok(it.number()))?;
     match verb {
@@ -57,7 +58,8 @@ fn obey(cluster: &Cluster, line: &str) -> Option<()> {
             cluster.network().reconnect(machine.number());
             machine.thaw();
             machine.revive();
-            // It can't log in while most hosts are away, and the next line may bring them back.
+            // Don't wait: the proxy can't log in without a quorum, which a later command may
+            // restore.
             machine.spawn_proxy();
         }
         _ => return None,
@@ -65,9 +67,10 @@ fn obey(cluster: &Cluster, line: &str) -> Option<()> {
     Some(())
 }
 
-/// Short names for commands in the hosts' network.
+/// Returns shell functions that run commands in the hosts' network.
 fn shell_functions(cluster: &Cluster, programs: &Path) -> String {
-    let (root, programs) = (cluster.path(""), programs.display());
+    let root = cluster.path("");
+    let programs = programs.display();
     let root = root.display();
     let visitor =
         format!("nsenter --net --target {}", cluster.client_host().namespaces().init_pid());

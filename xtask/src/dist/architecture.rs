@@ -1,4 +1,4 @@
-//! The processors that packages are made for, and their names in each tool.
+//! The architectures that packages are built for, and their names in each tool.
 
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum Architecture {
@@ -10,7 +10,7 @@ impl Architecture {
     pub(super) const HOST: Self =
         if cfg!(target_arch = "aarch64") { Self::Arm64 } else { Self::Amd64 };
 
-    /// Debian's name, which the names of all files have.
+    /// Debian's name, which is used in all file names.
     pub(super) const fn debian(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",

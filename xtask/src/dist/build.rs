@@ -1,12 +1,13 @@
-//! Builds the programs of the packages: optimized, stripped, for an old glibc, and the same in any
-//! directory. zig compiles the C and links, because it brings the symbols of every glibc along.
+//! Builds the packaged programs: optimized, stripped, for an old glibc, and independent of the
+//! build directory. zig compiles the C code and links, because it ships the symbols of every glibc
+//! version.
 
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::architecture::Architecture;
-use super::edition::Edition;
+use super::revision::Revision;
 use super::{files, package};
 use crate::cargo::{LIBRARY, llvm_tool};
 use crate::error::Error;
@@ -14,32 +15,32 @@ use crate::process::{output_of, run};
 use crate::release::{self, copy_programs};
 use crate::{bench, tools};
 
-/// That of RHEL 8. Debian 11 has 2.31.
+/// The glibc version of RHEL 8. Debian 11 has 2.31.
 pub(super) const GLIBC: &str = "2.28";
 
 pub(super) struct Builder<'a> {
-    edition: &'a Edition,
+    revision: &'a Revision,
     /// The directory of cargo-zigbuild, and of the Python that has zig.
     tools: PathBuf,
 }
 
 impl<'a> Builder<'a> {
-    pub(super) fn new(edition: &'a Edition) -> Result<Self, Error> {
-        let tools = from_pypi(&edition.packaging("tools.txt"), &edition.work.join("tools"))?;
-        Ok(Self { edition, tools })
+    pub(super) fn new(revision: &'a Revision) -> Result<Self, Error> {
+        let tools = from_pypi(&revision.packaging("tools.txt"), &revision.work.join("tools"))?;
+        Ok(Self { revision, tools })
     }
 
-    /// Runs hsm-proxy with counters under load, and writes what they say to `profile`.
+    /// Runs an instrumented hsm-proxy under load, and writes the result to `profile`.
     pub(super) fn record_profile(&self, profile: &Path) -> Result<(), Error> {
-        bench::can_exercise()?;
+        bench::check_training_tools()?;
         let merge = llvm_tool("llvm-profdata")?;
         let [others, _library, proxy] = groups();
-        let training = self.edition.work.join("training");
+        let training = self.revision.work.join("training");
         self.compile(Architecture::HOST, &others, "plain", &[], &training)?;
         self.compile(Architecture::HOST, &["hsm-bench-clients"], "plain", &[], &training)?;
-        // zig can't link the counters' runtime. All else must be as in the optimized build, or the
-        // functions would have other symbols there.
-        let counts = self.edition.work.join("counts");
+        // zig can't link the profiler runtime. Everything else must match the optimized build, or
+        // the functions' symbols would differ.
+        let counts = self.revision.work.join("counts");
         let flags = [format!("-Cprofile-generate={}", counts.display()), "-Clinker=cc".to_owned()];
         self.compile(Architecture::HOST, &proxy, "counting", &flags, &training)?;
         release::record_profile(&training, &counts, &merge, profile)
@@ -51,7 +52,7 @@ impl<'a> Builder<'a> {
         architecture: Architecture,
         profile: Option<&Path>,
     ) -> Result<PathBuf, Error> {
-        let out = self.edition.work.join(architecture.debian());
+        let out = self.revision.work.join(architecture.debian());
         let flag = profile.map(|profile| self.flag_for(profile)).transpose()?;
         let [others, library, proxy] = groups();
         self.compile(architecture, &others, "plain", &[], &out)?;
@@ -61,21 +62,23 @@ impl<'a> Builder<'a> {
         Ok(out)
     }
 
-    /// The flag names a copy by its content, so that cargo builds again just when that changes.
+    /// Returns the compiler flag for a copy of `profile` that is named after its hash, so that
+    /// cargo rebuilds exactly when the content changes.
     fn flag_for(&self, profile: &Path) -> Result<String, Error> {
-        // The compiler only warns of a profile that it can't read.
+        // The compiler only warns about an unreadable profile.
         let mut show = Command::new(llvm_tool("llvm-profdata")?);
         show.arg("show").arg(profile);
         output_of(show)?;
         let copy =
-            self.edition.work.join(format!("{:016x}.profdata", release::digest(&[profile])?));
+            self.revision.work.join(format!("{:016x}.profdata", release::digest(&[profile])?));
         if !copy.is_file() {
             files::copy(profile, &copy, 0o644)?;
         }
         Ok(format!("-Cprofile-use={}", copy.display()))
     }
 
-    /// Builds crates in a `directory` that is for these `flags` alone, and copies them to `out`.
+    /// Builds crates and copies their programs to `out`. Each set of `flags` needs its own target
+    /// `directory`.
     fn compile(
         &self,
         architecture: Architecture,
@@ -84,30 +87,31 @@ impl<'a> Builder<'a> {
         flags: &[String],
         out: &Path,
     ) -> Result<(), Error> {
-        let (target, directory) = (architecture.rust_target(), self.edition.work.join(directory));
+        let target = architecture.rust_target();
+        let directory = self.revision.work.join(directory);
         let home = env::var_os("CARGO_HOME").map(PathBuf::from);
         let home = home.unwrap_or_else(|| env::home_dir().unwrap_or_default().join(".cargo"));
         for path in [&home, &directory] {
             if path.to_string_lossy().contains(char::is_whitespace) {
-                return Err(Error::BlankInPath(path.clone()));
+                return Err(Error::SpaceInPath(path.clone()));
             }
         }
-        // Panic messages have the paths of sources in them. The workspace's own are relative.
+        // Panic messages contain source paths. Those of the workspace are already relative.
         let renamed =
             [format!("{}=/cargo", home.display()), format!("{}=/target", directory.display())];
-        let of_rust = renamed.iter().map(|pair| format!("--remap-path-prefix={pair}"));
-        let of_rust: Vec<_> = of_rust.chain(flags.iter().cloned()).collect();
-        let of_c = renamed.map(|pair| format!("-ffile-prefix-map={pair}"));
+        let rustflags = renamed.iter().map(|pair| format!("--remap-path-prefix={pair}"));
+        let rustflags: Vec<_> = rustflags.chain(flags.iter().cloned()).collect();
+        let cflags = renamed.map(|pair| format!("-ffile-prefix-map={pair}"));
 
         let mut path = self.tools.clone().into_os_string();
         path.push(":");
         path.push(env::var_os("PATH").unwrap_or_default());
         let mut cargo = Command::new(self.tools.join("cargo-zigbuild"));
-        cargo.current_dir(&self.edition.sources).args(["zigbuild", "--release", "--locked"]);
+        cargo.current_dir(&self.revision.sources).args(["zigbuild", "--release", "--locked"]);
         cargo.args(["--target", &format!("{target}.{GLIBC}"), "--target-dir"]).arg(&directory);
         cargo.args(crates.iter().flat_map(|name| ["--package", name]));
-        cargo.env("PATH", path).env("CARGO_ENCODED_RUSTFLAGS", of_rust.join("\x1f"));
-        cargo.env("CFLAGS", format!("-g0 {}", of_c.join(" ")));
+        cargo.env("PATH", path).env("CARGO_ENCODED_RUSTFLAGS", rustflags.join("\x1f"));
+        cargo.env("CFLAGS", format!("-g0 {}", cflags.join(" ")));
         cargo.env("CARGO_PROFILE_RELEASE_STRIP", "symbols");
         // For __DATE__ in C. Not the commit's time: compiled dependencies outlive a commit.
         cargo.env("SOURCE_DATE_EPOCH", "0");
@@ -135,7 +139,7 @@ pub(super) fn provide_standard_library(architecture: Architecture) -> Result<(),
     run(rustup, &format!("rustup target add {target}"))
 }
 
-/// Installs a list of requirements into an environment of Python. Returns its programs' directory.
+/// Installs a requirements file into a Python virtual environment. Returns its `bin` directory.
 pub(super) fn from_pypi(requirements: &Path, environment: &Path) -> Result<PathBuf, Error> {
     let requirements = format!("--requirement={}", requirements.display());
     tools::pypi::provide_in(environment, &["--only-binary=:all:", &requirements])

@@ -1,12 +1,12 @@
-//! `cargo xtask dist --check`: runs the scripts of packaging/check. Some look at the packages from
-//! outside. The others use them as an administrator does, each in a fresh Debian without a network.
+//! `cargo xtask dist --check`: runs the scripts of packaging/check. Some inspect the package files.
+//! The others use them as an administrator does, each in a fresh Debian without a network.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::architecture::Architecture;
-use super::edition::Edition;
+use super::revision::Revision;
 use super::tree::Contents;
 use super::{Format, build, files, pack, sums, tarball};
 use crate::error::Error;
@@ -22,22 +22,23 @@ const TOOLS: [(&str, &str); 5] = [
     ("rpmbuild", "rpm"),
 ];
 
-/// What the scripts need besides the least that is Debian. busybox is the web server.
-const IN_ROOT: &str = "--include=systemd,curl,busybox,logrotate,rpm";
+/// Packages that the scripts need on top of a minimal Debian. busybox is the web server.
+const EXTRA_PACKAGES: &str = "--include=systemd,curl,busybox,logrotate,rpm";
 
-pub(super) fn run_all(edition: &Edition, out: &Path, suite: &str) -> Result<(), Error> {
+pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<(), Error> {
     let sums = sums::verify(out)?;
     if !rustix::process::geteuid().is_root() {
         return Err(Error::CheckNeedsRoot);
     }
     TOOLS.iter().try_for_each(|(program, package)| tools::program(program, package))?;
-    let scripts = edition.packaging("check");
-    let python = build::from_pypi(&scripts.join("tools.txt"), &edition.work.join("check-tools"))?;
-    let debian = bootstrap(edition, suite)?;
+    let scripts = revision.packaging("check");
+    let python = build::from_pypi(&scripts.join("tools.txt"), &revision.work.join("check-tools"))?;
+    let debian = bootstrap(revision, suite)?;
 
     // The same programs under a higher version, to upgrade to.
-    let next = Edition { version: format!("{}.1", edition.version), ..edition.clone() };
-    let (programs, upgrades) = (tarball::programs(edition, out)?, edition.scratch()?);
+    let next = Revision { version: format!("{}.1", revision.version), ..revision.clone() };
+    let programs = tarball::programs(revision, out)?;
+    let upgrades = revision.scratch()?;
     let contents = Contents::new(&next, Architecture::HOST, programs.path(), programs.path())?;
     pack(&contents, &[Format::Deb, Format::Rpm], upgrades.path())?;
 
@@ -58,7 +59,7 @@ pub(super) fn run_all(edition: &Edition, out: &Path, suite: &str) -> Result<(), 
     let mut failed = Vec::new();
     for check in checks {
         println!("== {check}");
-        let scratch = edition.scratch()?;
+        let scratch = revision.scratch()?;
         let mut bash = Command::new("bash");
         bash.current_dir(&scripts).args(check.split(' ')).stdin(Stdio::null());
         bash.env("PACKAGES", out).env("UPGRADES", upgrades.path()).env("SCRATCH", scratch.path());
@@ -74,17 +75,17 @@ pub(super) fn run_all(edition: &Edition, out: &Path, suite: &str) -> Result<(), 
     Ok(())
 }
 
-/// A root of Debian. It is kept for the next run; checks work in copies of it.
-fn bootstrap(edition: &Edition, suite: &str) -> Result<PathBuf, Error> {
-    let root = edition.work.join(format!("debian-{suite}"));
+/// Returns a Debian root file system. It is cached for the next run; checks use copies of it.
+fn bootstrap(revision: &Revision, suite: &str) -> Result<PathBuf, Error> {
+    let root = revision.work.join(format!("debian-{suite}"));
     if !root.is_dir() {
         println!("== debootstrap {suite}");
-        let scratch = edition.scratch()?;
+        let scratch = revision.scratch()?;
         let unfinished = scratch.path().join("root");
         files::make_directory(&unfinished)?;
-        // With mounts of its own, so that none stays behind after a failure.
+        // Use a mount namespace, so that a failure leaves no mounts behind.
         let mut debootstrap = Command::new("unshare");
-        debootstrap.args(["--mount", "debootstrap", "--variant=minbase", IN_ROOT, suite]);
+        debootstrap.args(["--mount", "debootstrap", "--variant=minbase", EXTRA_PACKAGES, suite]);
         debootstrap.arg(&unfinished).args(std::env::var_os("DEBIAN_MIRROR"));
         run(debootstrap, "debootstrap")?;
         fs::rename(&unfinished, &root).map_err(Error::file(&root))?;

@@ -1,7 +1,7 @@
 //! The crates that are linked into each program, and their licences.
 //!
-//! They come from `cargo tree`. Cargo.lock would not do: it also has the crates of tests, of other
-//! systems and of features that are off.
+//! The list comes from `cargo tree`. Cargo.lock also contains dev-dependencies, and the crates of
+//! other platforms and of disabled features.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -52,9 +52,10 @@ impl Crates {
         metadata.args(["--filter-platform", &target]);
         let metadata: Metadata =
             serde_json::from_str(&output_of(metadata)?).map_err(|_| Error::Metadata("packages"))?;
-        let linked = metadata.packages.into_iter().filter_map(|one| {
-            let (id, links_to) = graph.remove_entry(&format!("{}@{}", one.name, one.version))?;
-            Some((id, Crate { links_to, ..one }))
+        let linked = metadata.packages.into_iter().filter_map(|krate| {
+            let (id, links_to) =
+                graph.remove_entry(&format!("{}@{}", krate.name, krate.version))?;
+            Some((id, Crate { links_to, ..krate }))
         });
         let crates = Self(linked.collect());
         if !graph.is_empty() || package::crates().any(|name| crates.ids(&[name]).is_empty()) {
@@ -64,13 +65,14 @@ impl Crates {
     }
 
     pub(super) fn ids(&self, names: &[&str]) -> Vec<&String> {
-        let named = self.0.iter().filter(|(_, one)| names.contains(&one.name.as_str()));
+        let named = self.0.iter().filter(|(_, krate)| names.contains(&krate.name.as_str()));
         named.map(|(id, _)| id).collect()
     }
 
-    /// The licences and notices of other people's crates in a package. Each text is there once.
+    /// The licences and notices of the third-party crates in a package, without duplicate texts.
     pub(super) fn notices(&self, package: &Package) -> Result<String, Error> {
-        let (mut linked, mut waiting) = (BTreeSet::new(), self.ids(package.crates));
+        let mut linked = BTreeSet::new();
+        let mut waiting = self.ids(package.crates);
         while let Some(id) = waiting.pop() {
             if linked.insert(id) {
                 waiting.extend(&self.0[id].links_to);
@@ -122,11 +124,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notices_name_what_is_linked_and_nothing_else() {
+    fn notices_list_only_linked_crates() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR"));
         let crates = Crates::find(sources, Architecture::HOST).unwrap();
-        let of = |name| crates.notices(package::ALL.iter().find(|it| it.name == name).unwrap());
-        let (proxy, engine) = (of("hsm-proxy").unwrap(), of("hsm-engine").unwrap());
+        let notices =
+            |name| crates.notices(package::ALL.iter().find(|it| it.name == name).unwrap());
+        let proxy = notices("hsm-proxy").unwrap();
+        let engine = notices("hsm-engine").unwrap();
         assert!(engine.contains("==== libsqlite3-sys@") && !proxy.contains("libsqlite3-sys@"));
         assert!(proxy.contains("==== aws-lc-sys@") && proxy.contains("Permission is hereby"));
         assert!(crates.ids(&["proptest", "windows-sys", "syn"]).is_empty());

@@ -1,17 +1,17 @@
-//! Makes a .deb, by dpkg-deb.
+//! Builds a .deb with dpkg-deb.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::edition::Edition;
-use super::elf::Needs;
+use super::elf::LibraryRequirements;
 use super::package::Package;
+use super::revision::Revision;
 use super::tree::Contents;
 use super::{Format, files};
 use crate::error::Error;
 use crate::process::{output_of, run};
 
-/// dpkg's scripts, their sources, and when they act.
+/// The maintainer scripts: name, source file, and the condition under which each runs.
 const SCRIPTS: [(&str, &str, &str); 3] = [
     ("postinst", "after-install.sh", r#"[ "$1" = configure ]"#),
     ("prerm", "before-removal.sh", r#"[ "$1" = remove ]"#),
@@ -19,11 +19,11 @@ const SCRIPTS: [(&str, &str, &str); 3] = [
 ];
 
 pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
-    let edition = contents.edition;
-    let scratch = edition.scratch()?;
+    let revision = contents.revision;
+    let scratch = revision.scratch()?;
     let root = scratch.path().join("root");
     contents.lay_out(package, Format::Deb, &root)?;
-    write_changelog(edition, package.name, &root)?;
+    write_changelog(revision, package.name, &root)?;
 
     let installed = files::below(&root)?;
     let mut kibibytes = 0;
@@ -44,19 +44,20 @@ pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result
     }
     if !package.units.is_empty() {
         for (name, file, condition) in SCRIPTS {
-            let script = package.script(edition, file, condition)?;
+            let script = package.script(revision, file, condition)?;
             write(name, format!("#!/bin/sh\n{script}"), 0o755)?;
         }
     }
-    // Debian 11 can't read zstd, and xz takes longer to unpack than it saves on the way.
-    let mut dpkg = edition.command("dpkg-deb");
+    // Debian 11 can't read zstd, and xz takes longer to unpack than it saves in download time.
+    let mut dpkg = revision.command("dpkg-deb");
     dpkg.args(["--root-owner-group", "-Zgzip", "-z6", "--build"]).arg(&root).stdout(Stdio::null());
     dpkg.arg(out.join(contents.file_name(package.name, "deb")));
     run(dpkg, "dpkg-deb")
 }
 
 fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<String, Error> {
-    let needs = Needs::of(package.binaries().map(|name| contents.programs.join(name)))?;
+    let needs =
+        LibraryRequirements::read(package.binaries().map(|name| contents.programs.join(name)))?;
     let mut depends = format!("libc6 (>= 2.{})", needs.glibc);
     if needs.libgcc {
         depends += ", libgcc-s1";
@@ -67,9 +68,9 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
     let description = format!("{}\n{}", package.summary, package.description);
     let fields = [
         ("Package", package.name),
-        ("Version", &contents.edition.version),
+        ("Version", &contents.revision.version),
         ("Architecture", contents.architecture.debian()),
-        ("Maintainer", &contents.edition.maintainer),
+        ("Maintainer", &contents.revision.maintainer),
         ("Installed-Size", &kibibytes.to_string()),
         ("Depends", &depends),
         ("Recommends", &package.recommends.join(", ")),
@@ -81,9 +82,9 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
     Ok(given.map(|(field, value)| format!("{field}: {value}\n")).collect())
 }
 
-fn write_changelog(edition: &Edition, name: &str, root: &Path) -> Result<(), Error> {
-    let Edition { version, commit, maintainer, .. } = edition;
-    let date = edition.date("--rfc-email")?;
+fn write_changelog(revision: &Revision, name: &str, root: &Path) -> Result<(), Error> {
+    let Revision { version, commit, maintainer, .. } = revision;
+    let date = revision.date("--rfc-email")?;
     let text = format!(
         "{name} ({version}) stable; urgency=medium\n\n  * Built from commit {commit}.\n    \
          The changes are in CHANGELOG.md, in the package hsm-tools.\n\n -- {maintainer}  {date}\n"

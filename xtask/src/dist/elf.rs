@@ -1,4 +1,4 @@
-//! Strips programs, and reads what they need of the system.
+//! Strips programs, and reads which system libraries they require.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,14 +10,14 @@ use crate::process::{output_of, run};
 
 /// The shared libraries that programs are linked to.
 #[derive(Debug, PartialEq)]
-pub(super) struct Needs {
+pub(super) struct LibraryRequirements {
     /// The N of the oldest glibc 2.N that has all their symbols.
     pub(super) glibc: u32,
     pub(super) libgcc: bool,
 }
 
-impl Needs {
-    pub(super) fn of(binaries: impl Iterator<Item = PathBuf>) -> Result<Self, Error> {
+impl LibraryRequirements {
+    pub(super) fn read(binaries: impl Iterator<Item = PathBuf>) -> Result<Self, Error> {
         let mut readelf = Command::new("readelf");
         readelf.args(["--wide", "--version-info"]).args(binaries);
         Ok(Self::parse(&output_of(readelf)?))
@@ -49,6 +49,9 @@ mod tests {
     #[test]
     fn versions_of_glibc_are_compared_as_numbers() {
         let versions = "Name: GLIBC_2.2.5  Flags: none\nName: GLIBC_2.28 \nName: GLIBC_2.9 \n";
-        assert_eq!(Needs::parse(versions), Needs { glibc: 28, libgcc: false });
+        assert_eq!(
+            LibraryRequirements::parse(versions),
+            LibraryRequirements { glibc: 28, libgcc: false }
+        );
     }
 }

@@ -13,7 +13,7 @@ pub(super) fn read(path: &Path) -> Result<String, Error> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Writes a file, and makes the directories above it.
+/// Writes a file, and creates its parent directories.
 pub(super) fn write(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<(), Error> {
     path.parent().map(make_directory).transpose()?;
     fs::write(path, content).map_err(Error::file(path))?;
@@ -28,14 +28,14 @@ pub(super) fn make_directory(path: &Path) -> Result<(), Error> {
     fs::create_dir_all(path).map_err(Error::file(path))
 }
 
-/// Replaces a file, or each file in a directory, by a .gz without name and time in it.
+/// Replaces a file, or each file in a directory, by a .gz with no name or timestamp in its header.
 pub(super) fn compress(path: &Path) -> Result<(), Error> {
     let mut gzip = Command::new("gzip");
     gzip.args(["--best", "--no-name", "--recursive"]).arg(path);
     run(gzip, "gzip")
 }
 
-/// All files below a directory, relative to it, in the order of their names.
+/// Returns the sorted relative paths of all files below a directory.
 pub(super) fn below(directory: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).map_err(Error::file(directory))? {

@@ -1,7 +1,7 @@
-//! The packages, and what each of them holds.
+//! The packages and their contents.
 
-use super::edition::Edition;
 use super::files;
+use super::revision::Revision;
 use crate::cargo::LIBRARY;
 use crate::cargo::file_of;
 use crate::error::Error;
@@ -85,16 +85,17 @@ impl Package {
         self.crates.iter().copied().map(file_of)
     }
 
-    /// A script of packaging/ for dpkg or rpm. It does nothing unless the shell's `condition`
-    /// holds.
+    /// Returns a maintainer script from packaging/ for dpkg or rpm. It does nothing unless the
+    /// shell `condition` holds.
     pub(super) fn script(
         &self,
-        edition: &Edition,
+        revision: &Revision,
         file: &str,
         condition: &str,
     ) -> Result<String, Error> {
-        let (name, units) = (self.name, self.units.join(" "));
-        let body = files::read(&edition.packaging(file))?;
+        let name = self.name;
+        let units = self.units.join(" ");
+        let body = files::read(&revision.packaging(file))?;
         Ok(format!("set -e\n{condition} || exit 0\npackage={name}\nunits='{units}'\n\n{body}"))
     }
 }
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_package_makes_the_users_and_groups_of_its_units() {
+    fn a_package_creates_the_users_and_groups_of_its_units() {
         for package in ALL {
             for unit in package.units {
                 let users = source(&format!("packaging/{}/sysusers.conf", package.name));

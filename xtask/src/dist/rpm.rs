@@ -1,23 +1,24 @@
-//! Makes an .rpm, by rpmbuild.
+//! Builds an .rpm with rpmbuild.
 
 use std::path::Path;
 use std::process::Stdio;
 
-use super::edition::Edition;
 use super::package::Package;
+use super::revision::Revision;
 use super::tree::Contents;
 use super::{Format, files};
 use crate::error::Error;
 use crate::process::run;
 
-/// rpm's scripts, their sources, and when they act. `$1` counts the versions that stay installed.
+/// The scriptlets: name, source file, and the condition under which each runs. `$1` counts the
+/// versions that stay installed.
 const SCRIPTS: [(&str, &str, &str); 3] = [
     ("post", "after-install.sh", r#"[ "$1" -ge 1 ]"#),
     ("preun", "before-removal.sh", r#"[ "$1" = 0 ]"#),
     ("postun", "after-removal.sh", r#"[ "$1" = 0 ]"#),
 ];
 
-/// Macros with which rpmbuild leaves the files as they are, and adds nothing of this machine.
+/// Macros that keep rpmbuild from modifying the files and from recording the build host.
 const MACROS: [&str; 8] = [
     "__os_install_post %{nil}",
     "debug_package %{nil}",
@@ -30,13 +31,13 @@ const MACROS: [&str; 8] = [
 ];
 
 pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
-    // Not below the checkout: rpmbuild fails at blanks in a path.
+    // Not below the checkout: rpmbuild fails on paths with spaces.
     let scratch = tempfile::tempdir()?;
     let top = scratch.path();
     let root = top.join("SOURCES");
     contents.lay_out(package, Format::Rpm, &root)?;
-    files::write(&top.join("package.spec"), spec(contents.edition, package, &root)?, 0o644)?;
-    let mut rpmbuild = contents.edition.command("rpmbuild");
+    files::write(&top.join("package.spec"), spec(contents.revision, package, &root)?, 0o644)?;
+    let mut rpmbuild = contents.revision.command("rpmbuild");
     // HOME keeps the user's own macros out.
     rpmbuild.current_dir(top).env("HOME", top).stdout(Stdio::null());
     rpmbuild.args(["-bb", "--quiet", "--nodeps", "package.spec"]);
@@ -48,11 +49,12 @@ pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result
     files::copy(&top.join("RPMS/package.rpm"), &out.join(name), 0o644)
 }
 
-fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Error> {
+fn spec(revision: &Revision, package: &Package, root: &Path) -> Result<String, Error> {
     let Package { name, summary, description, .. } = package;
-    // The release is the time of the commit, because dnf replaces no package by an equal one.
-    let Edition { version, commit, epoch: release, .. } = edition;
-    let maintainer = escape(&edition.maintainer);
+    // The release is the commit time, because dnf does not replace a package by one with the same
+    // version and release.
+    let Revision { version, commit, epoch: release, .. } = revision;
+    let maintainer = escape(&revision.maintainer);
     let mut lines = vec![
         format!("Name: {name}\nVersion: {version}\nRelease: {release}\nSummary: {summary}"),
         format!("License: {}\nPackager: {maintainer}", env!("CARGO_PKG_LICENSE")),
@@ -63,7 +65,7 @@ fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Err
     if !package.units.is_empty() {
         lines.push("Requires(post): coreutils, /usr/sbin/useradd".to_owned());
         for (section, file, condition) in SCRIPTS {
-            let script = escape(&package.script(edition, file, condition)?);
+            let script = escape(&package.script(revision, file, condition)?);
             scripts.push(format!("%{section}\n{script}"));
         }
     }
@@ -76,13 +78,13 @@ fn spec(edition: &Edition, package: &Package, root: &Path) -> Result<String, Err
         let kind = if file.starts_with("etc") { "%config(noreplace) " } else { "" };
         lines.push(format!("{kind}/{}", file.display()));
     }
-    let day = edition.date("+%a %b %d %Y")?;
+    let day = revision.date("+%a %b %d %Y")?;
     lines.push(format!("%changelog\n* {day} {maintainer} - {version}-{release}"));
     lines.push(format!("- Built from commit {commit}.\n"));
     Ok(lines.join("\n"))
 }
 
-/// Keeps rpmbuild from finding macros in a text.
+/// Escapes rpm macros in a text.
 fn escape(text: &str) -> String {
     text.replace('%', "%%")
 }

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::process::output_of;
 
 pub(super) fn write(contents: &Contents, out: &Path) -> Result<(), Error> {
-    let Contents { edition, crates, .. } = contents;
+    let Contents { revision, crates, .. } = contents;
     let names: Vec<_> = package::ALL.iter().map(|package| package.name).collect();
     let mut components = Vec::new();
     let mut dependencies = vec![json!({ "ref": "hsm", "dependsOn": names })];
@@ -20,23 +20,24 @@ pub(super) fn write(contents: &Contents, out: &Path) -> Result<(), Error> {
             "type": "application",
             "bom-ref": package.name,
             "name": package.name,
-            "version": edition.version,
+            "version": revision.version,
             "description": package.summary,
         }));
         dependencies.push(json!({ "ref": package.name, "dependsOn": crates.ids(package.crates) }));
     }
-    for (id, one) in &crates.0 {
-        let mut component =
-            json!({ "type": "library", "bom-ref": id, "name": one.name, "version": one.version });
-        if one.source.is_some() {
+    for (id, krate) in &crates.0 {
+        let mut component = json!({
+            "type": "library", "bom-ref": id, "name": krate.name, "version": krate.version,
+        });
+        if krate.source.is_some() {
             component["purl"] = json!(format!("pkg:cargo/{}", id.replace('+', "%2B")));
         }
-        if let Some(license) = &one.license {
+        if let Some(license) = &krate.license {
             // Old crates write MIT/Apache-2.0.
             component["licenses"] = json!([{ "expression": license.replace('/', " OR ") }]);
         }
         components.push(component);
-        dependencies.push(json!({ "ref": id, "dependsOn": one.links_to }));
+        dependencies.push(json!({ "ref": id, "dependsOn": krate.links_to }));
     }
     let mut rustc = Command::new("rustc");
     rustc.arg("--version");
@@ -45,12 +46,12 @@ pub(super) fn write(contents: &Contents, out: &Path) -> Result<(), Error> {
         "specVersion": "1.5",
         "version": 1,
         "metadata": {
-            "timestamp": edition.date("--iso-8601=seconds")?,
+            "timestamp": revision.date("--iso-8601=seconds")?,
             "component": {
-                "type": "application", "bom-ref": "hsm", "name": "hsm", "version": edition.version,
+                "type": "application", "bom-ref": "hsm", "name": "hsm", "version": revision.version,
             },
             "properties": [
-                { "name": "commit", "value": edition.commit },
+                { "name": "commit", "value": revision.commit },
                 { "name": "compiler", "value": output_of(rustc)?.trim() },
                 { "name": "target", "value": contents.architecture.rust_target() },
             ],

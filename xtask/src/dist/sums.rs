@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::edition::Edition;
+use super::revision::Revision;
 use super::{files, tarball};
 use crate::error::Error;
 use crate::process::{output_of, run};
@@ -13,14 +13,14 @@ use crate::process::{output_of, run};
 const SUMS: &str = "SHA256SUMS";
 const SIGNATURE: &str = "SHA256SUMS.sig";
 
-/// Puts the files of `made` in place of those that the last run left in `out`, with their sums.
-/// Other files there stay. Returns the sums.
+/// Replaces the previous run's files in `out` with those in `made`, and writes their checksums.
+/// Other files are kept. Returns the checksums.
 pub(super) fn publish(made: &Path, out: &Path) -> Result<String, Error> {
     let names = files::below(made)?;
     let mut sha256sum = Command::new("sha256sum");
     sha256sum.current_dir(made).args(&names);
     let sums = output_of(sha256sum)?;
-    // The list may be another product's, so only names that are made here count.
+    // The list may belong to another product, so only delete files with our names.
     let is_ours = |name: &&str| name.trim_start_matches("lib").starts_with("hsm");
     let before = files::read(&out.join(SUMS)).unwrap_or_default();
     for name in before.lines().filter_map(name_in).filter(is_ours).chain([SIGNATURE]) {
@@ -36,7 +36,7 @@ pub(super) fn publish(made: &Path, out: &Path) -> Result<String, Error> {
     Ok(sums)
 }
 
-/// Returns the sums, if the files still have them.
+/// Verifies the files against the checksums, and returns the checksums.
 pub(super) fn verify(out: &Path) -> Result<String, Error> {
     if !out.join(SUMS).is_file() {
         return Err(Error::NotPackaged(out.to_owned()));
@@ -47,22 +47,22 @@ pub(super) fn verify(out: &Path) -> Result<String, Error> {
     files::read(&out.join(SUMS))
 }
 
-/// Has an engine sign the sums. `login` is options of `hsm`.
+/// Signs the checksums with an engine's key. `login` are options of `hsm`.
 pub(super) fn sign(
-    edition: &Edition,
+    revision: &Revision,
     out: &Path,
     key: &str,
     login: &[OsString],
 ) -> Result<(), Error> {
     verify(out)?;
-    let programs = tarball::programs(edition, out)?;
+    let programs = tarball::programs(revision, out)?;
     let mut hsm = Command::new(programs.path().join("hsm"));
     hsm.args(login).args(["crypto", "sign", "--mechanism=ecdsa-sha256", "--force", "--key", key]);
     hsm.arg("--data-file").arg(out.join(SUMS)).arg("--out").arg(out.join(SIGNATURE));
     run(hsm, "hsm crypto sign")
 }
 
-/// The files of the `first` sums that the `second` lack, or have with another sum.
+/// Returns the files in `first` that are missing from `second` or have another checksum there.
 pub(super) fn differences<'a>(first: &'a str, second: &str) -> Vec<&'a str> {
     let differs = |line: &&str| second.lines().all(|other| other != *line);
     first.lines().filter(differs).filter_map(name_in).collect()
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_replaces_the_last_one_and_its_signature_only() {
+    fn publishing_replaces_only_the_previous_files_and_signature() {
         let directory = tempfile::tempdir().unwrap();
         let out = directory.path();
         let publish_files = |contents: [(&str, &str); 3]| {

@@ -6,35 +6,35 @@ use std::process::Command;
 use super::Format;
 use super::architecture::Architecture;
 use super::crates::Crates;
-use super::edition::Edition;
 use super::files;
 use super::package::Package;
+use super::revision::Revision;
 use crate::error::Error;
 use crate::process::output_of;
 
-/// What the packages for one processor are made of.
+/// The inputs of the packages for one architecture.
 pub(super) struct Contents<'a> {
-    pub(super) edition: &'a Edition,
+    pub(super) revision: &'a Revision,
     pub(super) architecture: Architecture,
     pub(super) programs: &'a Path,
     pub(super) crates: Crates,
-    /// The same programs for this machine's processor. They write pages and completions.
+    /// The same programs for the host architecture. They generate the man pages and completions.
     native: &'a Path,
 }
 
 impl<'a> Contents<'a> {
     pub(super) fn new(
-        edition: &'a Edition,
+        revision: &'a Revision,
         architecture: Architecture,
         programs: &'a Path,
         native: &'a Path,
     ) -> Result<Self, Error> {
-        let crates = Crates::find(&edition.sources, architecture)?;
-        Ok(Self { edition, architecture, programs, crates, native })
+        let crates = Crates::find(&revision.sources, architecture)?;
+        Ok(Self { revision, architecture, programs, crates, native })
     }
 
     pub(super) fn file_name(&self, name: &str, kind: &str) -> String {
-        self.edition.file_name(name, self.architecture, kind)
+        self.revision.file_name(name, self.architecture, kind)
     }
 
     /// Puts the package's files below `root`, which stands for /, or in the tarball for /usr/local.
@@ -60,7 +60,7 @@ impl<'a> Contents<'a> {
         }
         let documents = prefix.join("share/doc").join(package.name);
         self.documents(package, &documents)?;
-        let rotation = self.edition.packaging(package.name).join("logrotate");
+        let rotation = self.revision.packaging(package.name).join("logrotate");
         if rotation.is_file() {
             let place = if is_tarball { documents.join("examples") } else { root.join("etc") };
             files::copy(&rotation, &place.join("logrotate.d").join(package.name), 0o644)?;
@@ -102,13 +102,13 @@ impl<'a> Contents<'a> {
     }
 
     fn manual(&self, program: &str, section: &str, prefix: &Path) -> Result<(), Error> {
-        let written = self.edition.scratch()?;
+        let written = self.revision.scratch()?;
         let mut man = Command::new(self.native.join(program));
         man.arg("man").arg(written.path());
         output_of(man)?;
         let pages = prefix.join(format!("share/man/man{section}"));
         for page in files::below(written.path())? {
-            // Programs write for section 1, in the title and in the references to subcommands.
+            // The programs generate section 1, in the title and in references to subcommands.
             let title = format!(".TH {}", page.with_extension("").display());
             let text = files::read(&written.path().join(&page))?
                 .replace(&format!("{title} 1"), &format!("{title} {section}"))
@@ -118,16 +118,16 @@ impl<'a> Contents<'a> {
         files::compress(&pages)
     }
 
-    /// `installed` is where `prefix` is on the user's machine.
+    /// `installed` is the path of `prefix` on the user's machine.
     fn services(&self, package: &Package, installed: &str, prefix: &Path) -> Result<(), Error> {
         for unit in package.units {
-            let text = files::read(&self.edition.sources.join("docs/systemd").join(unit))?;
+            let text = files::read(&self.revision.sources.join("docs/systemd").join(unit))?;
             let text = text.replace("/usr/local", installed);
             files::write(&prefix.join("lib/systemd/system").join(unit), text, 0o644)?;
         }
         let name = package.name;
         for kind in ["sysusers", "tmpfiles"] {
-            let source = self.edition.packaging(&format!("{name}/{kind}.conf"));
+            let source = self.revision.packaging(&format!("{name}/{kind}.conf"));
             files::copy(&source, &prefix.join(format!("lib/{kind}.d/{name}.conf")), 0o644)?;
         }
         Ok(())
@@ -135,7 +135,7 @@ impl<'a> Contents<'a> {
 
     fn documents(&self, package: &Package, directory: &Path) -> Result<(), Error> {
         let copy = |from: &str, to: &str| {
-            files::copy(&self.edition.sources.join(from), &directory.join(to), 0o644)
+            files::copy(&self.revision.sources.join(from), &directory.join(to), 0o644)
         };
         for sample in package.samples {
             let name = sample.rsplit('/').next().unwrap_or(sample);
@@ -144,12 +144,12 @@ impl<'a> Contents<'a> {
         // Messages and --help refer to these pages.
         if package.name == "hsm-tools" {
             let mut git = Command::new("git");
-            git.current_dir(&self.edition.sources);
+            git.current_dir(&self.revision.sources);
             git.args(["ls-files", "-z", "docs", "README.md", "CHANGELOG.md", "SECURITY.md"]);
             output_of(git)?.split_terminator('\0').try_for_each(|page| copy(page, page))?;
         }
-        let copyright = files::read(&self.edition.packaging("copyright"))?
-            + &files::read(&self.edition.sources.join("LICENSE-MIT"))?;
+        let copyright = files::read(&self.revision.packaging("copyright"))?
+            + &files::read(&self.revision.sources.join("LICENSE-MIT"))?;
         files::write(&directory.join("copyright"), copyright, 0o644)?;
         let notices = directory.join("third-party-notices");
         files::write(&notices, self.crates.notices(package)?, 0o644)?;

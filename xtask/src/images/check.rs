@@ -21,7 +21,7 @@ const FROM_DEBIAN: [(&str, &str); 5] = [
     ("pebble", "pebble"),
 ];
 
-/// Lines for a shell in the repository's root.
+/// Shell command lines that run in the repository's root.
 const LINTERS: [&str; 5] = [
     "helm version --short && helm lint --strict deploy/chart",
     "helm lint --strict deploy/chart --values deploy/site.yaml --set kms.enabled=true",
@@ -31,9 +31,9 @@ const LINTERS: [&str; 5] = [
 ];
 
 pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Result<(), Error> {
-    let folder = images.join("check");
-    provide(workspace, &folder)?;
-    let own = ["python/bin", "kubernetes/bin"].map(|programs| folder.join(programs));
+    let directory = images.join("check");
+    provide(workspace, &directory)?;
+    let own = ["python/bin", "kubernetes/bin"].map(|programs| directory.join(programs));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path = std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)))
         .map_err(io::Error::other)?;
@@ -47,24 +47,25 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
     tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
     tests.args(["aws::", "chart::", "compose::"]);
     tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
-    // Not as PATH: with another one, cargo may build dependencies again.
+    // Not passed as PATH, because changing that may make cargo rebuild dependencies.
     tests.env("HSM_E2E_PATH", path);
     run(tests, "running the deployments")
 }
 
-/// Installs what is missing: Debian's packages in the system, all else in `folder`.
-fn provide(workspace: &Workspace, folder: &Path) -> Result<(), Error> {
+/// Installs missing tools: Debian packages system-wide, and everything else in `directory`.
+fn provide(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     tools::for_hosts()?;
     FROM_DEBIAN.into_iter().try_for_each(|(name, package)| tools::program(name, package))?;
-    std::fs::create_dir_all(folder).map_err(Error::file(folder))?;
+    std::fs::create_dir_all(directory).map_err(Error::file(directory))?;
     let install = |line: &str| {
-        println!("xtask: in {}: {line}", folder.display());
+        println!("xtask: in {}: {line}", directory.display());
         let mut shell = Command::new("sh");
-        shell.current_dir(folder).env("SOURCE", workspace.root()).args(["-c", line]);
+        shell.current_dir(directory).env("SOURCE", workspace.root()).args(["-c", line]);
         run(shell, line)
     };
-    let is_there = |name| find(name).is_some() || folder.join("kubernetes/bin").join(name).exists();
-    if !KUBERNETES.into_iter().all(is_there) {
+    let is_installed =
+        |name| find(name).is_some() || directory.join("kubernetes/bin").join(name).exists();
+    if !KUBERNETES.into_iter().all(is_installed) {
         if find("micromamba").is_none() {
             let programs = KUBERNETES.join(", ");
             return Err(Error::Images(format!("install {programs}, or micromamba to fetch them")));
@@ -74,10 +75,10 @@ fn provide(workspace: &Workspace, folder: &Path) -> Result<(), Error> {
              kubernetes-server=1.34.3 kubernetes-client=1.34.3",
         )?;
     }
-    if !folder.join("python/bin/cfn-lint").exists() {
-        tools::pypi::provide_in(&folder.join("python"), &["cfn-lint==1.64.0"])?;
+    if !directory.join("python/bin/cfn-lint").exists() {
+        tools::pypi::provide_in(&directory.join("python"), &["cfn-lint==1.64.0"])?;
     }
-    if !folder.join("debian").exists() {
+    if !directory.join("debian").exists() {
         install("sh \"$SOURCE/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;
     }
     Ok(())

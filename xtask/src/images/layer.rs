@@ -1,4 +1,4 @@
-//! A layer of an image. Its bytes depend on neither clock, user nor umask of the build.
+//! A layer of an image. Its bytes don't depend on the clock, user or umask of the build.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -20,26 +20,26 @@ impl Layer {
         Ok(Self { root: tempfile::tempdir()? })
     }
 
-    /// Copies files of a package, and its licence. Notes its version where scanners for
-    /// vulnerabilities look in images that have no package manager.
-    pub(super) fn take(&self, package: &Package, paths: &[String]) -> Result<(), Error> {
+    /// Copies files of a package, and its licence. Records the package's version where
+    /// vulnerability scanners look in images without a package manager.
+    pub(super) fn copy_from(&self, package: &Package, paths: &[String]) -> Result<(), Error> {
         let licence = format!("usr/share/doc/{}/copyright", package.name);
         for path in paths.iter().chain(package.find(&licence).is_ok().then_some(&licence)) {
-            fs::copy(package.find(path)?, self.place(path)?).map_err(Error::file(path))?;
+            fs::copy(package.find(path)?, self.local_path(path)?).map_err(Error::file(path))?;
         }
         self.write(&format!("var/lib/dpkg/status.d/{}", package.name), &package.control)
     }
 
     pub(super) fn write(&self, path: &str, text: &str) -> Result<(), Error> {
-        fs::write(self.place(path)?, text).map_err(Error::file(path))
+        fs::write(self.local_path(path)?, text).map_err(Error::file(path))
     }
 
     pub(super) fn link(&self, path: &str, target: &str) -> Result<(), Error> {
-        symlink(target, self.place(path)?).map_err(Error::file(path))
+        symlink(target, self.local_path(path)?).map_err(Error::file(path))
     }
 
-    /// Makes the archive. All in it belongs to root, except for `directories`, a table as in
-    /// `docker/image/directories`.
+    /// Creates the archive. Everything in it belongs to root, except for `directories`, a table as
+    /// in `docker/image/directories`.
     pub(super) fn pack(self, directories: &str) -> Result<TempPath, Error> {
         let archive = NamedTempFile::new()?.into_temp_path();
         let tar = |action: &str, [path, mode, uid, gid]: [&str; 4]| {
@@ -54,7 +54,7 @@ impl Layer {
         for line in directories.lines().filter(|line| !line.starts_with('#')) {
             let row = <[&str; 4]>::try_from(line.split_whitespace().collect::<Vec<_>>())
                 .map_err(|_| Error::Images(format!("expected path, mode, uid and gid: {line}")))?;
-            rows.push((self.place(row[0])?, row));
+            rows.push((self.local_path(row[0])?, row));
         }
         tar("--create", [".", "u=rwX,go=rX,a-s", "0", "0"])?;
         for (place, row) in rows {
@@ -64,8 +64,8 @@ impl Layer {
         Ok(archive)
     }
 
-    /// Makes the folders above a path of the image.
-    fn place(&self, path: &str) -> Result<PathBuf, Error> {
+    /// Returns the local path for a path in the image, and creates its parent directories.
+    fn local_path(&self, path: &str) -> Result<PathBuf, Error> {
         let place = self.root.path().join(path);
         place.parent().map_or(Ok(()), fs::create_dir_all).map_err(Error::file(path))?;
         Ok(place)
@@ -80,12 +80,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_time_and_umask_leave_no_trace() {
+    fn archive_is_independent_of_order_time_and_umask() {
         let packed = |names: [&str; 2], mode: u32| {
             let layer = Layer::new().unwrap();
             for name in names {
                 layer.write(name, name).unwrap();
-                let file = fs::File::open(layer.place(name).unwrap()).unwrap();
+                let file = fs::File::open(layer.local_path(name).unwrap()).unwrap();
                 file.set_permissions(fs::Permissions::from_mode(mode)).unwrap();
                 file.set_modified(UNIX_EPOCH + Duration::from_secs(mode.into())).unwrap();
             }

@@ -1,4 +1,4 @@
-//! Debian packages in a folder, and their files.
+//! Debian packages in a directory, and their files.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,32 +9,39 @@ use tempfile::TempDir;
 use crate::error::Error;
 use crate::process::{output_of, run};
 
-/// The packages of a folder that are for one processor.
+/// The packages for one architecture in a directory.
 pub(super) struct Packages {
-    folder: PathBuf,
+    directory: PathBuf,
     architecture: String,
     files: Vec<String>,
-    /// What to do about a package that is missing.
+    /// The hint for the error about a missing package.
     advice: &'static str,
 }
 
 impl Packages {
     pub(super) fn new(
-        folder: &Path,
+        directory: &Path,
         architecture: &str,
         advice: &'static str,
     ) -> Result<Self, Error> {
-        let entries = fs::read_dir(folder)
-            .map_err(|error| Error::Images(format!("{}: {error}; {advice}", folder.display())))?;
+        let entries = fs::read_dir(directory).map_err(|error| {
+            Error::Images(format!("{}: {error}; {advice}", directory.display()))
+        })?;
         let ends = [format!("_{architecture}.deb"), "_all.deb".to_owned()];
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let files = names.filter(|name| ends.iter().any(|end| name.ends_with(end))).collect();
-        Ok(Self { folder: folder.to_owned(), architecture: architecture.to_owned(), files, advice })
+        Ok(Self {
+            directory: directory.to_owned(),
+            architecture: architecture.to_owned(),
+            files,
+            advice,
+        })
     }
 
-    /// Runs none of the package's scripts.
+    /// Extracts a package without running its scripts.
     pub(super) fn unpack(&self, name: &'static str) -> Result<Package, Error> {
-        let (file, files) = (self.find(name)?, tempfile::tempdir()?);
+        let file = self.find(name)?;
+        let files = tempfile::tempdir()?;
         let mut extract = Command::new("dpkg-deb");
         extract.arg("--extract").arg(&file).arg(files.path());
         run(extract, &format!("unpacking {}", file.display()))?;
@@ -47,11 +54,11 @@ impl Packages {
         let start = format!("{name}_");
         let found: Vec<_> = self.files.iter().filter(|file| file.starts_with(&start)).collect();
         let problem = match found[..] {
-            [file] => return Ok(self.folder.join(file)),
+            [file] => return Ok(self.directory.join(file)),
             [] => format!("no {name}_VERSION_{}.deb: {}", self.architecture, self.advice),
             _ => format!("several versions of {name}: remove all but one"),
         };
-        Err(Error::Images(format!("{} has {problem}", self.folder.display())))
+        Err(Error::Images(format!("{} has {problem}", self.directory.display())))
     }
 }
 
@@ -64,7 +71,7 @@ pub(super) struct Package {
 }
 
 impl Package {
-    /// Finds a file or folder below `usr/`. Older packages have some of those without that prefix.
+    /// Finds a file or directory below `usr/`. Older packages may lack that prefix.
     pub(super) fn find(&self, path: &str) -> Result<PathBuf, Error> {
         let places = [path, path.trim_start_matches("usr/")].map(|it| self.files.path().join(it));
         let found = places.into_iter().find(|place| place.exists());
@@ -77,12 +84,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_package_is_taken_only_if_there_is_exactly_one() {
-        let folder = tempfile::tempdir().unwrap();
+    fn find_requires_exactly_one_matching_package() {
+        let directory = tempfile::tempdir().unwrap();
         for name in ["a_1_amd64", "a_1_arm64", "a-b_1_all", "a-b_2_amd64", "c_1_arm64"] {
-            fs::write(folder.path().join(format!("{name}.deb")), "").unwrap();
+            fs::write(directory.path().join(format!("{name}.deb")), "").unwrap();
         }
-        let packages = Packages::new(folder.path(), "amd64", "make it").unwrap();
+        let packages = Packages::new(directory.path(), "amd64", "make it").unwrap();
         assert!(packages.find("a").unwrap().ends_with("a_1_amd64.deb"));
         let refusal = |name| packages.find(name).unwrap_err().to_string();
         assert!(refusal("a-b").contains("several versions of a-b"));

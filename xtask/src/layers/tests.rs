@@ -1,3 +1,5 @@
+//! Tests the cycle check on small crates, and runs it on the workspace.
+
 use std::fs;
 
 use super::ModuleGraph;

@@ -1,4 +1,4 @@
-//! What is scanned: two engines, and a proxy with one site for each target, set up as in
+//! The system under scan: two engines, and a proxy with one site for each target, set up as in
 //! docs/operations.md.
 
 use std::io::{BufRead, BufReader, Write};
@@ -32,13 +32,13 @@ add-headers = ["X-Content-Type-Options: nosniff", "X-Frame-Options: DENY", "Cont
   "Referrer-Policy: no-referrer"]
 "#;
 
-/// The proxies and the engines. When this is dropped, the proxies end first.
+/// The proxies and the engines. When this is dropped, the proxies stop first.
 pub(super) struct Front {
     proxies: Vec<(Target, SocketAddr, Server)>,
     _engines: Server,
     ca: PathBuf,
     // The last field, because fields are dropped in order: processes that use the directory must
-    // end first.
+    // exit first.
     _directory: TempDir,
 }
 
@@ -57,7 +57,7 @@ impl Front {
 
         let openssl = find("openssl").ok_or(Error::MissingTool("openssl"))?;
         let ca = Pair::authority(&openssl, directory.path())?;
-        let origin = answer()?;
+        let origin = start_upstream()?;
         let mut proxies = Vec::new();
         for target in Target::value_variants() {
             let pair = Pair::site(&openssl, directory.path(), *target, &ca)?;
@@ -99,7 +99,7 @@ impl Front {
 
     /// The address that a scanner connects to.
     pub(super) fn server(&self, target: Target) -> String {
-        let found = self.proxies.iter().find(|(of, ..)| *of == target);
+        let found = self.proxies.iter().find(|(candidate, ..)| *candidate == target);
         found.map_or_else(String::new, |(_, address, _)| format!("{HOST}:{}", address.port()))
     }
 
@@ -146,7 +146,8 @@ impl Pair {
         issuer: Option<&Self>,
     ) -> Result<Self, Error> {
         let file = |suffix: &str| directory.join(format!("{name}.{suffix}"));
-        let (made, config) = (Self { certificate: file("pem"), key: file("key") }, file("cnf"));
+        let made = Self { certificate: file("pem"), key: file("key") };
+        let config = file("cnf");
         // Without the system's configuration file, which would add other extensions.
         std::fs::write(&config, "[req]\ndistinguished_name = dn\n[dn]\n")
             .map_err(Error::file(&config))?;
@@ -174,20 +175,20 @@ impl Pair {
 const P256: [&str; 4] = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"];
 const RSA_2048: [&str; 4] = ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:2048"];
 
-/// A web server that always sends the same response. Its thread ends with the process.
-fn answer() -> Result<SocketAddr, Error> {
+/// Starts a web server that always sends the same response. It runs until the process exits.
+fn start_upstream() -> Result<SocketAddr, Error> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
             // One connection at a time; errors of clients are ignored.
-            let _ = say_hello(stream);
+            let _ = respond(stream);
         }
     });
     Ok(address)
 }
 
-fn say_hello(mut stream: TcpStream) -> std::io::Result<()> {
+fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
     let mut head = BufReader::new(stream.try_clone()?);
     let mut line = String::new();

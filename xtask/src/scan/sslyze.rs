@@ -1,4 +1,4 @@
-//! Runs sslyze in a Python environment of its own.
+//! Runs sslyze in its own Python virtual environment.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -41,7 +41,7 @@ impl Sslyze {
         let file = super::report_file(&self.reports, &format!("sslyze-{}.json", target.name()))?;
         let mut command = Command::new(&self.program);
         command.arg("--json_out").arg(&file).arg("--certinfo_ca_file").arg(front.ca());
-        // The guidelines include some checks; these are added.
+        // The guidelines imply some checks; these are additional.
         command.args([
             "--early_data",
             "--fallback",
@@ -50,7 +50,7 @@ impl Sslyze {
             target.preset(),
         ]);
         command.arg(front.server(target)).stdin(Stdio::null());
-        // It also fails if the guidelines are not met, so its output decides.
+        // sslyze also exits with an error if the guidelines are not met, so rely on its output.
         let output = command.output().map_err(|source| Error::Start {
             program: self.program.display().to_string(),
             source,
@@ -63,8 +63,7 @@ impl Sslyze {
     }
 }
 
-/// What is bad in the results: the scan command, a member of its result, the bad value, and the
-/// severity.
+/// The checks: scan command, field of its result, the bad value, and the severity.
 const CHECKS: [(&str, &str, Bad, Severity); 13] = [
     ("ssl_2_0_cipher_suites", "is_tls_version_supported", Bad::If(true), Severity::Critical),
     ("ssl_3_0_cipher_suites", "is_tls_version_supported", Bad::If(true), Severity::High),
@@ -73,7 +72,7 @@ const CHECKS: [(&str, &str, Bad, Severity); 13] = [
     ("tls_1_3_cipher_suites", "is_tls_version_supported", Bad::If(false), Severity::Medium),
     ("heartbleed", "is_vulnerable_to_heartbleed", Bad::If(true), Severity::Critical),
     ("openssl_ccs_injection", "is_vulnerable_to_ccs_injection", Bad::If(true), Severity::High),
-    ("robot", "robot_result", Bad::IfBegins("VULNERABLE"), Severity::High),
+    ("robot", "robot_result", Bad::IfStartsWith("VULNERABLE"), Severity::High),
     ("tls_compression", "supports_compression", Bad::If(true), Severity::High),
     (
         "session_renegotiation",
@@ -89,7 +88,7 @@ const CHECKS: [(&str, &str, Bad, Severity); 13] = [
 #[derive(Clone, Copy)]
 enum Bad {
     If(bool),
-    IfBegins(&'static str),
+    IfStartsWith(&'static str),
 }
 
 impl Bad {
@@ -97,7 +96,7 @@ impl Bad {
     fn is(self, value: &Value) -> Option<bool> {
         match self {
             Self::If(bad) => Some(value.as_bool()? == bad),
-            Self::IfBegins(bad) => Some(value.as_str()?.starts_with(bad)),
+            Self::IfStartsWith(bad) => Some(value.as_str()?.starts_with(bad)),
         }
     }
 }
@@ -134,16 +133,16 @@ struct Commands {
 
 /// Reads the JSON. Fails if a check was not made or its result is not where it is expected.
 fn parse(text: &str) -> Result<Vec<Finding>, Error> {
-    let unread = |what: &str| Error::ScanReport(format!("sslyze: {what}"));
-    let output: Output = serde_json::from_str(text).map_err(|error| unread(&error.to_string()))?;
-    let scan = output.server_scan_results.into_iter().next().ok_or_else(|| unread("no server"))?;
+    let invalid = |what: &str| Error::ScanReport(format!("sslyze: {what}"));
+    let output: Output = serde_json::from_str(text).map_err(|error| invalid(&error.to_string()))?;
+    let scan = output.server_scan_results.into_iter().next().ok_or_else(|| invalid("no server"))?;
     let Some(result) = scan.scan_result.filter(|_| scan.scan_status == "COMPLETED") else {
-        return Err(unread(&format!("the scan is not completed: {}", scan.scan_status)));
+        return Err(invalid(&format!("the scan is not completed: {}", scan.scan_status)));
     };
-    let result = serde_json::to_value(result).map_err(|error| unread(&error.to_string()))?;
+    let result = serde_json::to_value(result).map_err(|error| invalid(&error.to_string()))?;
     let checks = CHECKS.iter().map(|(command, member, bad, severity)| {
         let value = &result[command]["result"][member];
-        let is_bad = bad.is(value).ok_or_else(|| unread(&format!("no {member} of {command}")))?;
+        let is_bad = bad.is(value).ok_or_else(|| invalid(&format!("no {member} of {command}")))?;
         let severity = if is_bad { *severity } else { Severity::Ok };
         Ok(Finding { id: (*command).to_owned(), severity, finding: format!("{member}: {value}") })
     });
@@ -153,8 +152,8 @@ fn parse(text: &str) -> Result<Vec<Finding>, Error> {
 /// Reads the comparison with Mozilla's guidelines: one line if they are met, or one for each
 /// violation.
 fn guidelines(text: &str) -> Result<Vec<Finding>, Error> {
-    let unread = || Error::ScanReport("sslyze: no word on Mozilla's guidelines".to_owned());
-    let (_, verdict) = text.split_once("COMPLIANCE AGAINST").ok_or_else(unread)?;
+    let invalid = || Error::ScanReport("sslyze: no result for Mozilla's guidelines".to_owned());
+    let (_, verdict) = text.split_once("COMPLIANCE AGAINST").ok_or_else(invalid)?;
     if verdict.contains(": OK - Compliant") {
         let finding = "met".to_owned();
         return Ok(vec![Finding { id: "mozilla".to_owned(), severity: Severity::Ok, finding }]);
@@ -168,27 +167,27 @@ fn guidelines(text: &str) -> Result<Vec<Finding>, Error> {
             finding: finding.to_owned(),
         })
         .collect();
-    if findings.is_empty() { Err(unread()) } else { Ok(findings) }
+    if findings.is_empty() { Err(invalid()) } else { Ok(findings) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A scan in which nothing is bad.
+    /// Returns a scan without findings.
     fn good() -> Value {
         let mut scan = serde_json::json!({ "scan_status": "COMPLETED", "scan_result": {} });
         for (command, member, bad, _) in CHECKS {
             scan["scan_result"][command]["result"][member] = match bad {
                 Bad::If(bad) => (!bad).into(),
-                Bad::IfBegins(_) => "NOT_VULNERABLE_NO_ORACLE".into(),
+                Bad::IfStartsWith(_) => "NOT_VULNERABLE_NO_ORACLE".into(),
             };
         }
         serde_json::json!({ "server_scan_results": [scan] })
     }
 
     #[test]
-    fn each_check_is_found_bad_and_none_may_be_missing() {
+    fn each_bad_value_is_reported_and_a_missing_check_is_an_error() {
         let findings = parse(&good().to_string()).unwrap();
         assert!(findings.iter().all(|finding| finding.severity == Severity::Ok));
         for (at, (command, member, bad, severity)) in CHECKS.iter().enumerate() {
@@ -197,7 +196,7 @@ mod tests {
                 &mut json["server_scan_results"][0]["scan_result"][command]["result"][member];
             *value = match bad {
                 Bad::If(bad) => (*bad).into(),
-                Bad::IfBegins(bad) => format!("{bad}_WEAK_ORACLE").into(),
+                Bad::IfStartsWith(bad) => format!("{bad}_WEAK_ORACLE").into(),
             };
             assert_eq!(parse(&json.to_string()).unwrap()[at].severity, *severity, "{command}");
             json["server_scan_results"][0]["scan_result"][command] = Value::Null;
@@ -216,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn guidelines_are_met_or_told_one_by_one() {
+    fn guideline_violations_are_reported_individually() {
         let verdict =
             |text: &str| guidelines(&format!(" COMPLIANCE AGAINST TLS CONFIGURATION\n\n{text}"));
         assert_eq!(

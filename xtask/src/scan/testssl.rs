@@ -7,7 +7,7 @@ use super::front::Front;
 use super::{Finding, Target};
 use crate::error::Error;
 
-/// From this exit status on there was no scan; lower ones count the findings.
+/// The lowest exit status that means a failed scan; lower ones count the findings.
 const FIRST_ERROR: i32 = 242;
 
 /// Runs the scan, which takes minutes. The report stays in the directory `reports`.
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_whole_scan_is_read_and_half_of_one_is_none() {
+    fn a_complete_scan_is_parsed_and_a_partial_one_is_an_error() {
         let item = |id: &str, severity: &str, finding: &str| {
             serde_json::json!({
                 "id": id, "ip": "localhost/127.0.0.1", "port": "443", "severity": severity, "finding": finding,

@@ -21,8 +21,8 @@ const COMMON_TOOLS: [(&str, &str); 6] = [
     ("hsm-store-link", "openssl"),
 ];
 
-/// Prefixes of end-to-end tests that are in the second tier because they go beyond the main job.
-const BEYOND_THE_MAIN_JOB: [&str; 8] = [
+/// Prefixes of end-to-end tests that are in the second tier because they cover secondary features.
+const SECOND_TIER_PREFIXES: [&str; 8] = [
     "hsm-e2e::engines::trust_anchor::",
     "hsm-e2e::pkcs11::login::",
     "hsm-e2e::pkcs11::objects::",
@@ -94,8 +94,7 @@ impl Artifact {
             command
         };
         let ignored = list(harness(), &["--ignored"])?;
-        // A listing has no reasons. The harness prints them when it is asked to run the tests,
-        // and does not run them.
+        // `--list` does not print reasons. The harness prints them when it skips the ignored tests.
         let mut report = String::new();
         if !ignored.is_empty() {
             let mut command = harness();
@@ -110,7 +109,7 @@ impl Artifact {
                 conditions = Conditions::parse(reason(&report, &name)).map_err(|wrong| {
                     Error::IgnoreReason { test: full_name, wrong: wrong.into() }
                 })?;
-            } else if BEYOND_THE_MAIN_JOB.iter().any(|prefix| full_name.starts_with(prefix)) {
+            } else if SECOND_TIER_PREFIXES.iter().any(|prefix| full_name.starts_with(prefix)) {
                 conditions.tier = Tier::Second;
             }
             let is_common =

@@ -254,7 +254,7 @@ mod tests {
     ];
 
     #[test]
-    fn whatever_the_tests_look_for_is_known_here() {
+    fn every_program_that_tests_use_has_a_requirement() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut looked_for = BTreeSet::new();
         for member in ["e2e", "keycore", "proxy", "certs", "loadtest", "cng", "kms", "pkcs11"] {

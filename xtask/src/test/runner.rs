@@ -53,7 +53,7 @@ impl<'a> Runner<'a> {
         succeeds(command)
     }
 
-    /// nextest gives each test a process of its own, and schedules them by `.config/nextest.toml`.
+    /// nextest runs each test in its own process, and schedules them by `.config/nextest.toml`.
     fn nextest(&self, tests: &[&TestCase]) -> Command {
         let mut command = self.workspace.cargo(&["nextest", "run", "--workspace", "--tests"]);
         command.arg("--run-ignored=all").args(self.no_capture.then_some("--no-capture"));

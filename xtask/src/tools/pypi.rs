@@ -1,4 +1,4 @@
-//! Python packages from PyPI that tests need. They get an environment of their own below `target`.
+//! Installs the PyPI packages that tests need into a virtual environment below `target`.
 
 pub(crate) mod kms;
 
@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use hsm_hosts::tool::find;
 
-use super::found_or_installed;
+use super::find_or_install;
 use crate::error::Error;
 use crate::process::run;
 
@@ -23,40 +23,41 @@ pub(crate) fn is_installed(target: &Path) -> bool {
     is_current(&environment, &receipt(&environment, &PACKAGES))
 }
 
-/// Installs the packages if there is a Python that they run on.
+/// Installs the packages if a suitable Python is available.
 pub(crate) fn provide(target: &Path) -> Result<(), Error> {
     let Some(python) = python() else { return Ok(()) };
     let environment = target.join("pypi");
-    keep_or_make(&environment, &receipt(&environment, &PACKAGES), || {
+    ensure_environment(&environment, &receipt(&environment, &PACKAGES), || {
         println!("xtask: installing {} in {}", PACKAGES.join(", "), environment.display());
         install(&python, &environment, &PACKAGES)
     })
 }
 
-/// A Python that they run on. Debian 12 has no package with one.
+/// Returns a Python that is recent enough for the packages. Debian 12 ships none.
 pub(crate) fn python() -> Option<PathBuf> {
     python_from(12)
 }
 
-/// A Python of version 3.`minor` or later that can make environments.
+/// Returns a Python of version 3.`minor` or later that can create virtual environments.
 fn python_from(minor: u8) -> Option<PathBuf> {
-    pythons().into_iter().find(|python| is_fit(python, minor))
+    pythons().into_iter().find(|python| is_suitable(python, minor))
 }
 
-/// Gives pip these `arguments` in an environment, which is made if it is missing. Returns the
-/// directory of its programs.
+/// Runs `pip install` with `arguments` in a virtual environment, which is created if necessary.
+/// Returns its `bin` directory.
 pub(crate) fn provide_in(environment: &Path, arguments: &[&str]) -> Result<PathBuf, Error> {
     let programs = environment.join("bin");
     if programs.join("pip").is_file() {
         pip_install(environment, arguments)?;
     } else {
-        install(&found_or_installed(|| python_from(9), "python3-venv")?, environment, arguments)?;
+        install(&find_or_install(|| python_from(9), "python3-venv")?, environment, arguments)?;
     }
     Ok(programs)
 }
 
-/// An environment is complete when it has a receipt, which is written last.
-fn keep_or_make(
+/// Calls `make` unless the environment is current. The receipt is written last, and marks it as
+/// complete.
+fn ensure_environment(
     environment: &Path,
     wanted: &str,
     make: impl FnOnce() -> Result<(), Error>,
@@ -69,8 +70,8 @@ fn keep_or_make(
         fs::remove_file(&receipt).map_err(Error::file(&receipt))?;
     }
     if let Err(error) = make() {
-        // Tests are skipped without an environment, and would fail with a part of one.
-        let _never_made = fs::remove_dir_all(environment);
+        // Tests are skipped without an environment, but would fail with a partial one.
+        let _ = fs::remove_dir_all(environment);
         return Err(error);
     }
     fs::write(&receipt, wanted).map_err(Error::file(&receipt))
@@ -81,7 +82,7 @@ fn is_current(environment: &Path, wanted: &str) -> bool {
         && environment.join("bin/python").exists()
 }
 
-/// Scripts name their Python by its path, so an environment that has moved is outdated, too.
+/// Includes the path: scripts have it in their shebang, so a moved environment is outdated too.
 fn receipt(environment: &Path, packages: &[&str]) -> String {
     format!("{}\n{}\n", packages.join("\n"), environment.display())
 }
@@ -99,20 +100,20 @@ fn pip_install(environment: &Path, arguments: &[&str]) -> Result<(), Error> {
     run(install, "pip install")
 }
 
-/// All that are installed, those of pyenv too, whose command `python3` is only one of them.
+/// Lists the installed interpreters, including all of pyenv's; its `python3` shim selects only one.
 fn pythons() -> Vec<PathBuf> {
     let named = ["python3.14", "python3.13", "python3.12", "python3", super::SYSTEM_PYTHON];
     let root = std::env::var_os("PYENV_ROOT").map(PathBuf::from);
     let root = root.or_else(|| Some(std::env::home_dir()?.join(".pyenv")));
     let versions = root.and_then(|root| fs::read_dir(root.join("versions")).ok());
-    let of_pyenv = versions.into_iter().flatten().flatten();
-    let of_pyenv = of_pyenv.map(|version| version.path().join("bin/python3"));
-    named.into_iter().filter_map(find).chain(of_pyenv).collect()
+    let pyenv_pythons = versions.into_iter().flatten().flatten();
+    let pyenv_pythons = pyenv_pythons.map(|version| version.path().join("bin/python3"));
+    named.into_iter().filter_map(find).chain(pyenv_pythons).collect()
 }
 
-fn is_fit(python: &Path, minor: u8) -> bool {
+fn is_suitable(python: &Path, minor: u8) -> bool {
     let mut command = Command::new(python);
-    // Debian has ensurepip in a package of its own.
+    // Debian ships ensurepip in a separate package.
     let script = format!("import ensurepip, sys; sys.exit(sys.version_info < (3, {minor}))");
     command.args(["-c", &script]);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -134,7 +135,7 @@ mod tests {
                 is_made = true;
                 Ok(fs::create_dir_all(&python)?)
             };
-            keep_or_make(&environment, wanted, make).unwrap();
+            ensure_environment(&environment, wanted, make).unwrap();
             is_made
         };
         fs::create_dir_all(&python).unwrap();
@@ -143,7 +144,7 @@ mod tests {
         assert!(is_made("a==2"), "outdated");
         fs::remove_dir(&python).unwrap();
         assert!(is_made("a==2"), "its Python is gone");
-        keep_or_make(&environment, "a==3", || Err(Error::MissingTool("pip"))).unwrap_err();
+        ensure_environment(&environment, "a==3", || Err(Error::MissingTool("pip"))).unwrap_err();
         assert!(!environment.exists());
     }
 }

@@ -9,22 +9,23 @@ use std::time::Duration;
 use hsm_hosts::address;
 use serde_json::json;
 
-use super::Setting;
+use super::Settings;
 use crate::error::Error;
 use crate::process::{Server, output_of, report_of};
 
 pub(super) struct OpenBao {
     pub(super) server: Server,
     pub(super) address: SocketAddr,
-    /// Has the root token, for which OpenBao evaluates no policy: that is in its favour.
+    /// Holds the root token. OpenBao evaluates no policy for it, which favours OpenBao.
     pub(super) access_key: PathBuf,
 }
 
 impl OpenBao {
-    pub(super) fn start(setting: &Setting<'_>, bao: &Path, audited: bool) -> Result<Self, Error> {
-        let home = setting.scratch.join(if audited { "openbao-audited" } else { "openbao" });
+    pub(super) fn start(settings: &Settings<'_>, bao: &Path, audited: bool) -> Result<Self, Error> {
+        let home = settings.scratch.join(if audited { "openbao-audited" } else { "openbao" });
         fs::create_dir(&home).map_err(Error::file(&home))?;
-        let (address, config) = (address::reserve()?, home.join("bao.hcl"));
+        let address = address::reserve()?;
+        let config = home.join("bao.hcl");
         let mut text = format!(
             "disable_clustering = true\nstorage \"file\" {{ path = \"data\" }}\n\
              listener \"tcp\" {{\naddress = \"{address}\"\ntls_disable = true\n}}\n"
@@ -40,14 +41,15 @@ impl OpenBao {
             command
         };
         let start = || Server::start(command("", "server -config=bao.hcl"), &home.join("log"));
-        let mut server = setting.cores.on_server(start)?;
+        let mut server = settings.cores.on_server(start)?;
         let accepts = || TcpStream::connect(address).is_ok();
         server.await_ready("OpenBao", &address, Duration::from_secs(60), accepts)?;
 
         let init = "operator init -format=json -key-shares=1 -key-threshold=1";
         let secrets = report_of(command("", init))?;
         let token = secrets["root_token"].as_str().unwrap_or_default();
-        let (access_key, share) = (home.join("access-key.json"), home.join("share.json"));
+        let access_key = home.join("access-key.json");
+        let share = home.join("share.json");
         for (path, content) in [
             (&access_key, json!({ "secret": token })),
             (&share, json!({ "key": secrets["unseal_keys_hex"][0] })),
@@ -58,7 +60,7 @@ impl OpenBao {
         output_of(command(token, "secrets enable transit"))?;
         output_of(command(token, "write -f transit/keys/dev"))?;
         if audited {
-            // A setting that OpenBao does not know would only be warned of.
+            // Check that auditing is on: OpenBao only warns about unknown settings.
             let log = home.join("audit.log");
             log.metadata().map_err(Error::file(&log))?;
         }

@@ -10,7 +10,7 @@ use hsm_hosts::engines::EngineDirectory;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-use super::{Setting, report};
+use super::{Settings, report};
 use crate::bench::cores::cpu_time;
 use crate::error::Error;
 
@@ -29,11 +29,11 @@ pub(super) struct Round {
     most_ms: f64,
 }
 
-/// The first round has no faults, and shows what the machine adds by itself.
-pub(super) fn measure(setting: &Setting<'_>) -> Result<Vec<Round>, Error> {
-    let rounds = (0..=setting.bench.rounds).map(|number| round(setting, number));
+/// The first round has no faults, and shows the machine's baseline latency.
+pub(super) fn measure(settings: &Settings<'_>) -> Result<Vec<Round>, Error> {
+    let rounds = (0..=settings.bench.rounds).map(|number| round(settings, number));
     let rounds = rounds.collect::<Result<Vec<_>, _>>()?;
-    let rate = setting.bench.rate;
+    let rate = settings.bench.rate;
     println!(
         "\nXKS through hsm-proxy, {rate} requests a second, {ENGINES} engines\n\n\
          | engines | requests | errors | median | p99.9 (goal 100 ms) | longest (goal 250 ms) |\n\
@@ -51,25 +51,27 @@ pub(super) fn measure(setting: &Setting<'_>) -> Result<Vec<Round>, Error> {
 }
 
 /// Each round has a new cluster, so that it begins with all engines in use.
-fn round(setting: &Setting<'_>, number: u16) -> Result<Round, Error> {
-    let (mut stack, proxy) = setting.start(&format!("outage-{number}"), ENGINES)?;
+fn round(settings: &Settings<'_>, number: u16) -> Result<Round, Error> {
+    let (mut stack, proxy) = settings.start(&format!("outage-{number}"), ENGINES)?;
     stack.cluster.as_kmsuser("key generate-symmetric aes --usage encrypt --label dev")?;
-    let mut client = setting.client("xks", proxy, &stack.cluster.access_key("xks")?);
-    // With fewer connections, a request could lack one while all others are still within 250 ms.
-    let (rate, connections) = (setting.bench.rate, setting.bench.rate / 4);
+    let mut client = settings.client("xks", proxy, &stack.cluster.access_key("xks")?);
+    // With fewer connections, a request could wait for one even though all others meet the 250 ms
+    // goal.
+    let rate = settings.bench.rate;
+    let connections = settings.bench.rate / 4;
     client.args([format!("--per-second={rate}"), format!("--connections={connections}")]);
     client.arg("--ca").arg(stack.cluster.path("ca.pem"));
-    let mut client = setting.connected(client)?;
+    let mut client = settings.connected(client)?;
     let directory = EngineDirectory::new(&stack.cluster.path(""));
     let mut engines =
         (0..ENGINES).map(|it| directory.replica(it).pid()).collect::<Result<_, _>>()?;
 
-    client.tell("begin")?;
+    client.send_line("begin")?;
     let mut frozen = None;
     if number > 0 {
-        let third = Duration::from_secs(setting.bench.seconds.into()) / 3;
+        let third = Duration::from_secs(settings.bench.seconds.into()) / 3;
         frozen = Some(Frozen::new(take_busiest(&mut engines, third)?)?);
-        // Soon, before the supervisor replaces the frozen one: only one engine is left then.
+        // Kill it before the supervisor replaces the frozen one, so that only one engine is left.
         let second = take_busiest(&mut engines, Duration::from_millis(200))?;
         kill_process(second, Signal::KILL).map_err(io::Error::from)?;
     }
@@ -78,7 +80,8 @@ fn round(setting: &Setting<'_>, number: u16) -> Result<Round, Error> {
     Ok(round)
 }
 
-/// Takes out the engine that works most during this time. The loss of an idle one shows nothing.
+/// Removes and returns the engine that uses the most CPU during `time`. Losing an idle engine would
+/// show nothing.
 fn take_busiest(engines: &mut Vec<Pid>, time: Duration) -> Result<Pid, Error> {
     let used = || engines.iter().copied().map(cpu_time).collect::<Result<Vec<_>, _>>();
     let before = used()?;
@@ -101,6 +104,6 @@ impl Frozen {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        let _replaced_meanwhile = pidfd_send_signal(&self.0, Signal::CONT);
+        let _ = pidfd_send_signal(&self.0, Signal::CONT);
     }
 }

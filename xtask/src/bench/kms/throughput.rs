@@ -9,13 +9,13 @@ use rustix::process::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::openbao::OpenBao;
-use super::{Setting, report};
+use super::{Settings, report};
 use crate::bench::cores::cpu_time;
 use crate::bench::figures::median;
 use crate::error::Error;
 
-/// The engines write the audit records of uses after their replies. That work counts, too.
-const AFTERMATH: Duration = Duration::from_millis(200);
+/// The engines write audit records after replying. This wait includes that work in the CPU time.
+const AUDIT_FLUSH_TIME: Duration = Duration::from_millis(200);
 
 #[derive(Serialize)]
 pub(super) struct Figures {
@@ -26,21 +26,23 @@ pub(super) struct Figures {
 }
 
 impl Figures {
-    /// Divided in each round, because the machine was the same then.
+    /// Compares within each round, where both servers ran under the same conditions.
     fn ratio_to(&self, other: &Self) -> f64 {
         median(self.per_cpu_second.iter().zip(&other.per_cpu_second).map(|(a, b)| a / b).collect())
     }
 }
 
-pub(super) fn measure(setting: &Setting<'_>, bao: &Path) -> Result<Vec<Figures>, Error> {
-    let (mut stack, _) = setting.start("throughput", 2)?;
+pub(super) fn measure(settings: &Settings<'_>, bao: &Path) -> Result<Vec<Figures>, Error> {
+    let (mut stack, _) = settings.start("throughput", 2)?;
     let [token, access_key] = ["transit", "kms"].map(|api| stack.cluster.access_key(api));
-    let (token, access_key) = (token?, access_key?);
-    let plain = OpenBao::start(setting, bao, false)?;
-    let audited = OpenBao::start(setting, bao, true)?;
+    let token = token?;
+    let access_key = access_key?;
+    let plain = OpenBao::start(settings, bao, false)?;
+    let audited = OpenBao::start(settings, bao, true)?;
     let peers = {
         // The proxy is idle, but the engines are its descendants.
-        let (address, roots) = (stack.address, [stack.gateway.pid(), stack.proxy.pid()]);
+        let address = stack.address;
+        let roots = [stack.gateway.pid(), stack.proxy.pid()];
         let ours =
             |name, api, access_key| Peer { name, api, address, access_key, roots: roots.into() };
         [
@@ -53,10 +55,12 @@ pub(super) fn measure(setting: &Setting<'_>, bao: &Path) -> Result<Vec<Figures>,
     let mut results = ["encrypt", "decrypt"].map(|operation| {
         peers.each_ref().map(|it| Figures { server: it.name, operation, per_cpu_second: vec![] })
     });
-    for round in 1..=setting.bench.rounds {
-        for (figures, peer) in results.iter_mut().flat_map(|of_all| of_all.iter_mut().zip(&peers)) {
+    for round in 1..=settings.bench.rounds {
+        for (figures, peer) in
+            results.iter_mut().flat_map(|per_server| per_server.iter_mut().zip(&peers))
+        {
             let Figures { server, operation, per_cpu_second } = figures;
-            let figure = peer.per_cpu_second(setting, operation)?;
+            let figure = peer.per_cpu_second(settings, operation)?;
             println!("round {round}  {operation}  {server:<28} {figure:>8.0} per CPU-second");
             per_cpu_second.push(figure);
         }
@@ -67,8 +71,8 @@ pub(super) fn measure(setting: &Setting<'_>, bao: &Path) -> Result<Vec<Figures>,
          | operation | server | per CPU-second | to OpenBao (goal 2) | to OpenBao with audit |\n\
          |---|---|---|---|---|"
     );
-    for of_all @ [.., plain, audited] in &results {
-        for figures @ Figures { server, operation, per_cpu_second } in of_all {
+    for per_server @ [.., plain, audited] in &results {
+        for figures @ Figures { server, operation, per_cpu_second } in per_server {
             let figure = median(per_cpu_second.clone());
             let [plain, audited] = [plain, audited].map(|other| figures.ratio_to(other));
             println!("| {operation} | {server} | {figure:.0} | {plain:.2} | {audited:.2} |");
@@ -91,23 +95,24 @@ impl<'a> Peer<'a> {
         Self { name, api: "transit", address: *address, access_key, roots: vec![server.pid()] }
     }
 
-    fn per_cpu_second(&self, setting: &Setting<'_>, operation: &str) -> Result<f64, Error> {
-        let mut client = setting.client(self.api, self.address, self.access_key);
-        client.arg(format!("--connections={}", setting.bench.handshakes_at_a_time()));
+    fn per_cpu_second(&self, settings: &Settings<'_>, operation: &str) -> Result<f64, Error> {
+        let mut client = settings.client(self.api, self.address, self.access_key);
+        client.arg(format!("--connections={}", settings.bench.concurrency_or_default()));
         client.args(["--only", operation]);
-        let mut client = setting.connected(client)?;
+        let mut client = settings.connected(client)?;
         let used = || self.roots.iter().copied().map(cpu_time).sum::<Result<Duration, _>>();
         let before = used()?;
-        client.tell("begin")?;
+        client.send_line("begin")?;
         let Report { requests, failed, reasons } = report(&mut client)?;
         if failed > 0.0 {
-            let (name, reasons) = (self.name.to_owned(), format!("{reasons:?}"));
+            let name = self.name.to_owned();
+            let reasons = format!("{reasons:?}");
             return Err(Error::FailedRound { name, failed, reasons });
         }
-        std::thread::sleep(AFTERMATH);
+        std::thread::sleep(AUDIT_FLUSH_TIME);
         let used = used()?.saturating_sub(before);
-        client.tell("verify")?;
-        client.line()?;
+        client.send_line("verify")?;
+        client.read_line()?;
         Ok(requests / used.as_secs_f64())
     }
 }

@@ -10,13 +10,13 @@ use crate::bench::figures::median;
 use crate::bench::scale::PROVISIONED;
 use crate::error::Error;
 
-/// No search after the first list may take as long.
+/// Goal for every search after the first listing.
 const GOAL_MILLIS: f64 = 10.0;
 
 /// The time of each search, from `C_FindObjectsInit` to `C_FindObjectsFinal`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Searches {
-    /// As many as the first list had.
+    /// Number of keys in the first listing.
     keys: u64,
     before_list_ms: Vec<f64>,
     first_list_ms: f64,
@@ -51,8 +51,8 @@ impl Searches {
             ("by id", &self.by_id_ms),
             ("by label, after another program has deleted a key", &self.after_deletion_ms),
         ] {
-            let (middle, most) =
-                (median(millis.clone()), millis.iter().copied().fold(0.0, f64::max));
+            let middle = median(millis.clone());
+            let most = millis.iter().copied().fold(0.0, f64::max);
             let verdict = if most < GOAL_MILLIS { "met" } else { "**not met**" };
             text += &format!(
                 "| {how} | {middle:.2} ms | {most:.2} ms | {GOAL_MILLIS} ms: {verdict} |\n"

@@ -1,15 +1,15 @@
-//! New keys per second, beside plain writes to the same etcd.
+//! Measures key generations per second, compared with plain writes to the same etcd.
 
 use std::time::Instant;
 
 use hsm_hosts::{Cluster, Machine};
 use serde_json::{Value, json};
 
-use super::hosts::{client, number, spread};
+use super::hosts::{client, number, quantiles};
 use crate::error::Error;
 use crate::process::{output_of, report_of};
 
-/// Seconds of a measurement, and the milliseconds of each write.
+/// The duration of a measurement in seconds, and the latency of each write in milliseconds.
 type Times = (f64, Vec<f64>);
 
 pub(super) fn measure(single: &Cluster, shared: &Cluster, seconds: u16) -> Result<Value, Error> {
@@ -26,7 +26,7 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, seconds: u16) -> Resul
 
 fn row(what: &str, hosts: usize, (seconds, millis): Times) -> Value {
     let rate = millis.len() as f64 / seconds;
-    let [p50, p99, most] = spread(millis);
+    let [p50, p99, most] = quantiles(millis);
     println!("| {what} | {hosts} | {rate:.0} | {p50:.1} ms | {p99:.1} ms | {most:.1} ms |");
     json!({
         "what": what, "hosts": hosts, "per_second": rate,
@@ -43,10 +43,11 @@ fn keys(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
 }
 
 fn puts(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
-    // A frame of gRPC with a PutRequest of 1,035 bytes: the key "/plain", and 1,024 bytes.
+    // A gRPC frame with a PutRequest of 1,035 bytes: the key "/plain" and a 1,024-byte value.
     let request = [&b"\0\0\0\x04\x0b\x0a\x06/plain\x12\x80\x08"[..], &[b'x'; 1024]].concat();
     std::fs::write(cluster.path("put"), request)?;
-    let (count, began) = (150 * usize::from(seconds.min(30)), Instant::now());
+    let count = 150 * usize::from(seconds.min(30));
+    let began = Instant::now();
     let millis = std::thread::scope(|scope| {
         let machines = cluster.machines()[..hosts].iter();
         let clients: Vec<_> = machines.map(|it| scope.spawn(move || put(it, count))).collect();
@@ -56,7 +57,7 @@ fn puts(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     Ok((began.elapsed().as_secs_f64(), millis.concat()))
 }
 
-/// Writes to the host's own member on one connection. etcdctl would make one for each write.
+/// Writes to the local member over one connection. etcdctl would open one for each write.
 fn put(machine: &Machine, count: usize) -> Result<Vec<f64>, Error> {
     const CURL: &str = "curl -sS --http2 --cacert ../etcd/ca.crt --cert ../etcd/client.crt \
         --key ../etcd/client.key -H content-type:application/grpc -H te:trailers \
@@ -66,7 +67,7 @@ fn put(machine: &Machine, count: usize) -> Result<Vec<f64>, Error> {
     let url = format!("https://{}:2379/etcdserverpb.KV/Put", machine.address());
     curl.args(["-o", "/dev/null", &url].repeat(count));
     let millis = |line: &str| {
-        // A call that has failed has no body.
+        // A failed call has no body.
         let (_, seconds) = line.split_once(',').filter(|(bytes, _)| *bytes != "0")?;
         Some(seconds.parse::<f64>().ok()? * 1e3)
     };

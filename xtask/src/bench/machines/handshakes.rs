@@ -1,4 +1,4 @@
-//! The CPU time of a full handshake: with a store of one's own, and with etcd up and down.
+//! Measures the CPU time of a full handshake: with a local store, and with etcd up and down.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ const CASES: [&str; 4] = [
 
 pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Result<Value, Error> {
     cores::check_accounting()?;
-    let load = |cluster, seconds| load(cluster, seconds, bench.handshakes_at_a_time());
+    let load = |cluster, seconds| load(cluster, seconds, bench.concurrency_or_default());
     for cluster in [single, shared] {
         cluster.machine(1).start_proxy();
         load(cluster, 1)?;
     }
-    // A saturated proxy asks far engines, too, by TLS. That is measured once, and then left out, so
-    // that the cases differ in their store only.
+    // A saturated proxy also uses remote engines, over TLS. Measure that once and then stop them,
+    // so that the other cases differ only in their store.
     let far = load(shared, bench.seconds)?;
     for machine in &shared.machines()[1..] {
         machine.stop_engines();
@@ -75,7 +75,7 @@ fn load(cluster: &Cluster, seconds: u16, concurrency: u16) -> Result<Round, Erro
     Ok(Round { rate: number(&report, "rate")?, micros: micros / number(&report, "handshakes")? })
 }
 
-/// Of the proxy, and of the engines of all machines.
+/// Returns the CPU time of the proxy and of the engines of all machines.
 fn cpu_time(cluster: &Cluster) -> Result<Duration, Error> {
     let programs = |machine: &Machine| ["proxy", "engines"].map(|name| machine.process(name));
     let processes = cluster.machines().iter().flat_map(programs).flatten();

@@ -10,19 +10,20 @@ use serde_json::Value;
 use crate::bench::engine_process::PASSWORD;
 use crate::error::Error;
 
-/// As between the availability zones of a region.
+/// A typical round trip between the availability zones of a region.
 pub(super) const ROUND_TRIP: Duration = Duration::from_millis(2);
 
-/// Hosts on which nothing runs yet.
+/// Boots the hosts without starting any program.
 pub(super) fn boot(programs: &Path, machines: u8, etcd_members: u8) -> Result<Cluster, Error> {
-    let usual = ClusterOptions::default();
-    let options = ClusterOptions { machines, etcd_members, round_trip: ROUND_TRIP, ..usual };
+    let defaults = ClusterOptions::default();
+    let options = ClusterOptions { machines, etcd_members, round_trip: ROUND_TRIP, ..defaults };
     let cluster = Cluster::boot(programs, options);
     std::fs::write(cluster.path("password"), PASSWORD)?;
     Ok(cluster)
 }
 
-/// A command of `hsm-bench-signatures` for the first engine of host 1, and for others.
+/// Returns an `hsm-bench-signatures` command for the first engine of host 1 and the sockets in
+/// `others`.
 pub(super) fn client(cluster: &Cluster, line: &str, others: &[PathBuf]) -> Command {
     let line = format!("{line} --socket run/engine-0.sock --token token");
     let mut command = cluster.machine(1).command("hsm-bench-signatures", &line);
@@ -30,13 +31,13 @@ pub(super) fn client(cluster: &Cluster, line: &str, others: &[PathBuf]) -> Comma
     command
 }
 
-/// A number of a client's report.
+/// Reads a number from a client's report.
 pub(super) fn number(report: &Value, name: &str) -> Result<f64, Error> {
     report[name].as_f64().ok_or_else(|| Error::LoadReport(format!("{name} is missing")))
 }
 
-/// Median, 99th percentile and maximum.
-pub(super) fn spread(mut values: Vec<f64>) -> [f64; 3] {
+/// Returns the median, the 99th percentile and the maximum.
+pub(super) fn quantiles(mut values: Vec<f64>) -> [f64; 3] {
     values.sort_unstable_by(f64::total_cmp);
     let last = values.len().saturating_sub(1);
     [50, 99, 100].map(|percent| values.get(last * percent / 100).copied().unwrap_or(f64::NAN))

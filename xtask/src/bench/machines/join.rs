@@ -1,4 +1,4 @@
-//! A large store is published, and a second machine joins.
+//! Measures how long it takes to publish a large store, and for a second machine to join.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::bench::rotation::copy;
 use crate::error::Error;
 use crate::process::{HelperProgram, report_of};
 
-/// Keys that one run of the client makes, well within the time limit of a command on a host.
+/// Keys per run of the client, well within the timeout of a command on a host.
 const BATCH: u16 = 10_000;
 
 pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
@@ -22,14 +22,15 @@ pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
     cluster.start_etcd();
     let began = Instant::now();
     cluster.machine(1).publish();
-    let (published, began) = (began.elapsed().as_secs_f64(), Instant::now());
+    let published = began.elapsed().as_secs_f64();
+    let began = Instant::now();
     cluster.machine(2).join();
     let joined = began.elapsed().as_secs_f64();
     let client = hosts::client(&cluster, "revocations", &cluster.machine(2).sockets());
     let mut client = HelperProgram::start(client)?;
-    let signed = revocation::make(&mut client)?;
+    let signed = revocation::generate(&mut client)?;
     revocation::delete(&mut client)?;
-    revocation::end(client)?;
+    revocation::stop(client)?;
     println!(
         "{keys} keys: published in {published:.1} s; a second machine joins in {joined:.1} s, and \
          signs with a key {signed:.0} ms after the first has made it\n"
@@ -40,12 +41,14 @@ pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
     }))
 }
 
-/// Makes the keys in memory, where commits are faster, and moves the store to the disk.
+/// Generates the keys on tmpfs, where commits are faster, and then copies the store to the disk.
 fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
-    let (first, memory) = (cluster.machine(1), memory_directory()?);
-    let (fast, lasting) = (memory.path().join("state"), first.path("state"));
+    let first = cluster.machine(1);
+    let memory = memory_directory()?;
+    let fast = memory.path().join("state");
+    let on_disk = first.path("state");
     let settings = fs::read_to_string(first.path("engine.toml"))?;
-    first.write("engine.toml", &settings.replace(&format!("{lasting:?}"), &format!("{fast:?}")));
+    first.write("engine.toml", &settings.replace(&format!("{on_disk:?}"), &format!("{fast:?}")));
     cluster.bootstrap();
     // The site's key is the first.
     for from in (1..keys).step_by(BATCH.into()) {
@@ -54,5 +57,5 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
     }
     first.stop_engines();
     first.write("engine.toml", &settings);
-    copy(&fast, &lasting)
+    copy(&fast, &on_disk)
 }

@@ -5,68 +5,71 @@ use std::time::{Duration, Instant};
 use hsm_hosts::{Cluster, Cut, Machine};
 use serde_json::{Value, json};
 
-use super::hosts::{client, number, spread};
+use super::hosts::{client, number, quantiles};
 use crate::error::Error;
 use crate::process::HelperProgram;
 
-/// The host that is cut off.
-const VICTIM: u8 = 3;
-/// Its `stale-for` in seconds: the least that engines accept.
+/// The host that is partitioned.
+const PARTITIONED_HOST: u8 = 3;
+/// Its `stale-for` in seconds: the minimum that engines accept.
 const STALE_FOR: u64 = 30;
 
 /// Configures a cluster that has not started yet.
 pub(super) fn prepare(cluster: &Cluster) {
-    cluster.machine(VICTIM).configure_engines(&format!("[cluster]\nstale-for = '{STALE_FOR}s'\n"));
+    cluster
+        .machine(PARTITIONED_HOST)
+        .configure_engines(&format!("[cluster]\nstale-for = '{STALE_FOR}s'\n"));
 }
 
 pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
     let others: Vec<_> = cluster.machines().iter().flat_map(Machine::sockets).skip(1).collect();
     let start = || HelperProgram::start(client(cluster, "revocations", &others));
-    let (mut client, mut millis) = (start()?, Vec::new());
+    let mut client = start()?;
+    let mut millis = Vec::new();
     for key in 0..keys {
-        make(&mut client)?;
-        // The first signature has made each link look. Deletions must fall anywhere between looks.
+        generate(&mut client)?;
+        // The first signature made each link poll. Spread the deletions over the polling interval.
         std::thread::sleep(Duration::from_millis(u64::from(key) * 7 % 25));
         millis.push(delete(&mut client)?);
     }
-    let [p50, p99, most] = spread(millis);
+    let [p50, p99, most] = quantiles(millis);
     println!(
         "from the request to delete a key to its last signature on 5 other engines, {keys} keys: \
          median {p50:.0} ms, p99 {p99:.0} ms, longest {most:.0} ms"
     );
-    end(client)?;
+    stop(client)?;
 
     let mut client = start()?;
-    make(&mut client)?;
-    cluster.network().cut(VICTIM, Cut::BothWays);
+    generate(&mut client)?;
+    cluster.network().cut(PARTITIONED_HOST, Cut::BothWays);
     let cut = Instant::now();
     // etcd may have lost its leader.
     [1, 2].iter().for_each(|&host| cluster.machine(host).await_contact());
     let seconds = cut.elapsed().as_secs_f64() + delete(&mut client)? / 1e3;
     println!("on a host that is cut off, stale-for {STALE_FOR} s: {seconds:.2} s after the cut\n");
-    end(client)?;
+    stop(client)?;
     cluster.network().heal();
-    cluster.machine(VICTIM).await_contact();
+    cluster.machine(PARTITIONED_HOST).await_contact();
     Ok(json!({
         "keys": keys, "p50_ms": p50, "p99_ms": p99, "most_ms": most,
         "stale_for_seconds": STALE_FOR, "cut_off_seconds": seconds,
     }))
 }
 
-/// Makes a key. Returns the milliseconds from then until the other engines have signed with it.
-pub(super) fn make(client: &mut HelperProgram) -> Result<f64, Error> {
-    client.tell("make")?;
+/// Generates a key. Returns the milliseconds until the other engines have signed with it.
+pub(super) fn generate(client: &mut HelperProgram) -> Result<f64, Error> {
+    client.send_line("make")?;
     number(&client.report()?, "first_signature_ms")
 }
 
 /// Deletes that key. Returns the milliseconds until its last signature.
 pub(super) fn delete(client: &mut HelperProgram) -> Result<f64, Error> {
-    client.tell("delete")?;
+    client.send_line("delete")?;
     number(&client.report()?, "last_signature_ms")
 }
 
-/// Ends the client. Dropping it would kill only the program that has started it on the host.
-pub(super) fn end(mut client: HelperProgram) -> Result<(), Error> {
-    client.tell("end")?;
-    client.line().map(drop)
+/// Asks the client to exit. Dropping it would only kill the wrapper that started it on the host.
+pub(super) fn stop(mut client: HelperProgram) -> Result<(), Error> {
+    client.send_line("end")?;
+    client.read_line().map(drop)
 }

@@ -5,16 +5,17 @@ use std::process::Command;
 
 use hsm_hosts::address;
 
-use super::{Kind, Peer, Program, Setting, home, write};
+use super::{Kind, Peer, Program, Settings, home, write};
 use crate::bench::cores::version_with_library;
 use crate::error::Error;
 
-pub(super) fn start(program: &Path, kind: Kind, setting: &Setting<'_>) -> Result<Peer, Error> {
-    let home = home(setting, if kind == Kind::Haproxy { "haproxy" } else { "given-haproxy" })?;
-    let (address, config) = (address::reserve()?, home.join("haproxy.cfg"));
-    let p256 = setting.certificates.p256.both.display();
+pub(super) fn start(program: &Path, kind: Kind, settings: &Settings<'_>) -> Result<Peer, Error> {
+    let home = home(settings, if kind == Kind::Haproxy { "haproxy" } else { "given-haproxy" })?;
+    let address = address::reserve()?;
+    let config = home.join("haproxy.cfg");
+    let p256 = settings.certificates.p256.both.display();
     let quic = format!("  bind quic4@{address} ssl crt {p256} alpn h3\n");
-    let quic = if setting.http3 && kind == Kind::GivenHaproxy { &quic[..] } else { "" };
+    let quic = if settings.http3 && kind == Kind::GivenHaproxy { &quic[..] } else { "" };
     let text = format!(
         "global\n  nbthread 1\n  maxconn 4096\n  log stdout format raw local0 info\n  \
          ssl-default-bind-curves X25519:P-256\n\
@@ -26,14 +27,14 @@ pub(super) fn start(program: &Path, kind: Kind, setting: &Setting<'_>) -> Result
          frontend tls\n  bind {address} ssl crt {p256} crt {rsa} alpn h2,http/1.1 ssl-min-ver \
          TLSv1.2\n{quic}  default_backend origin\n\
          backend origin\n  server origin {origin}\n",
-        rsa = setting.certificates.rsa2048.both.display(),
-        origin = setting.origin.address(),
+        rsa = settings.certificates.rsa2048.both.display(),
+        origin = settings.origin.address(),
     );
     write(&config, &text)?;
     let mut command = Command::new(program);
     command.arg("-db").arg("-f").arg(&config);
     let version = version_with_library(program, "-vv");
-    let haproxy = Program::start("haproxy", command, setting, &home.join("log"))?;
-    let ca = setting.certificates.ca.clone();
+    let haproxy = Program::start("haproxy", command, settings, &home.join("log"))?;
+    let ca = settings.certificates.ca.clone();
     Peer { kind, version, programs: vec![haproxy], address, ca }.ready()
 }

@@ -1,31 +1,32 @@
-//! The same proxy with the private key in its own process. It shows the most that an engine can
-//! cost.
+//! The same proxy with the private key in its own process: the baseline for the cost of using an
+//! engine.
 
 use std::process::Command;
 
 use hsm_hosts::address;
 
-use super::{Kind, Peer, Program, Setting, home, ours, write};
+use super::{Kind, Peer, Program, Settings, home, ours, write};
 use crate::bench::cores::version_of;
 use crate::bench::scenario::Site;
 use crate::error::Error;
 
-pub(super) fn start(setting: &Setting<'_>) -> Result<Peer, Error> {
-    let home = home(setting, "in-process")?;
-    let (address, config) = (address::reserve()?, home.join("hsm-proxy.toml"));
+pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
+    let home = home(settings, "in-process")?;
+    let address = address::reserve()?;
+    let config = home.join("hsm-proxy.toml");
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n[tls]\n\
          ticket-keys = \"process\"\n[log]\naccess = {log:?}\nformat = \"combined\"\n",
         admin = address::reserve()?,
         log = home.join("access.log"),
     );
-    text.push_str(&ours::sites(setting, &[Site::P256]));
+    text.push_str(&ours::sites(settings, &[Site::P256]));
     write(&config, &text)?;
-    let program = setting.programs.join("hsm-bench-inprocess");
+    let program = settings.programs.join("hsm-bench-inprocess");
     let version = version_of(&program, "--version");
     let mut command = Command::new(program);
-    command.arg("--config").arg(&config).arg("--key").arg(&setting.certificates.p256.key);
-    let proxy = Program::start("hsm-bench-inprocess", command, setting, &home.join("log"))?;
-    let ca = setting.certificates.ca.clone();
+    command.arg("--config").arg(&config).arg("--key").arg(&settings.certificates.p256.key);
+    let proxy = Program::start("hsm-bench-inprocess", command, settings, &home.join("log"))?;
+    let ca = settings.certificates.ca.clone();
     Peer { kind: Kind::InProcess, version, programs: vec![proxy], address, ca }.ready()
 }

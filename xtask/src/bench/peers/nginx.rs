@@ -6,7 +6,7 @@ use std::process::Command;
 use hsm_hosts::address;
 
 use super::token::{PIN, Token};
-use super::{Kind, Peer, Program, Setting, home, write};
+use super::{Kind, Peer, Program, Settings, home, write};
 use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
 use crate::error::Error;
@@ -18,13 +18,14 @@ pub(super) enum Keys {
     Token(Kind, Token),
 }
 
-pub(super) fn start(program: &Path, setting: &Setting<'_>, keys: Keys) -> Result<Peer, Error> {
+pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Result<Peer, Error> {
     let (kind, name) = match &keys {
         Keys::Files => (Kind::Nginx, "nginx"),
         Keys::Token(Kind::Softhsm, _) => (Kind::Softhsm, "nginx-softhsm"),
         Keys::Token(kind, _) => (*kind, "nginx-library"),
     };
-    let (address, home) = (address::reserve()?, home(setting, name)?);
+    let address = address::reserve()?;
+    let home = home(settings, name)?;
     let config = home.join("nginx.conf");
     // If root starts nginx, its workers run as nobody, who can't read the scratch directory.
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
@@ -33,7 +34,7 @@ pub(super) fn start(program: &Path, setting: &Setting<'_>, keys: Keys) -> Result
         Keys::Token(_, token) => token.variables().map(|name| format!("env {name}; ")).collect(),
     };
     let (connections, keepalive) =
-        if setting.patient { (19_000, "keepalive_timeout 1h;") } else { (4096, "") };
+        if settings.many_idle_connections { (19_000, "keepalive_timeout 1h;") } else { (4096, "") };
     let mut text = format!(
         "daemon off; worker_processes 1; {user} {environment} pid nginx.pid; error_log stderr \
          error;\n\
@@ -43,10 +44,10 @@ pub(super) fn start(program: &Path, setting: &Setting<'_>, keys: Keys) -> Result
          uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
          keepalive_requests 1000000000;\n\
          upstream origin {{ server {origin}; keepalive 512; keepalive_requests 1000000000; }}\n",
-        origin = setting.origin.address(),
+        origin = settings.origin.address(),
     );
     for site in keys.sites() {
-        let certificate = setting.certificates.of(*site);
+        let certificate = settings.certificates.for_site(*site);
         text.push_str(&format!(
             "server {{\n  listen {address} ssl http2;\n  server_name {host};\n\
              ssl_certificate {chain};\n  ssl_certificate_key {key};\n\
@@ -69,11 +70,11 @@ pub(super) fn start(program: &Path, setting: &Setting<'_>, keys: Keys) -> Result
     let mut command = Command::new(program);
     command.arg("-p").arg(&home).arg("-c").arg(&config).args(["-e", "stderr"]);
     if let Keys::Token(_, token) = &keys {
-        token.equip(&mut command);
+        token.set_environment(&mut command);
     }
     let version = version_with_library(program, "-V");
-    let nginx = Program::start("nginx", command, setting, &home.join("log"))?;
-    let ca = setting.certificates.ca.clone();
+    let nginx = Program::start("nginx", command, settings, &home.join("log"))?;
+    let ca = settings.certificates.ca.clone();
     let engines = match keys {
         Keys::Token(_, token) => token.engines,
         Keys::Files => None,

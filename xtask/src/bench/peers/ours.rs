@@ -8,7 +8,7 @@ use hsm_hosts::address;
 use hsm_hosts::engines::{EngineDirectory, User};
 use rustix::process::Pid;
 
-use super::{Kind, Peer, Program, Setting, home, write};
+use super::{Kind, Peer, Program, Settings, home, write};
 use crate::bench::cores::version_of;
 use crate::bench::engine_process::PASSWORD;
 use crate::bench::scenario::Site;
@@ -22,88 +22,89 @@ pub(crate) struct Cluster {
     programs: PathBuf,
 }
 
-pub(super) fn start(setting: &Setting<'_>) -> Result<Peer, Error> {
-    let home = home(setting, "ours")?;
-    let cluster = Cluster::of(setting);
-    let engines = cluster.start(setting, "tls-server")?;
+pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
+    let home = home(settings, "ours")?;
+    let cluster = Cluster::from_settings(settings);
+    let engines = cluster.start(settings, "tls-server")?;
 
-    let (address, config) = (address::reserve()?, home.join("hsm-proxy.toml"));
+    let address = address::reserve()?;
+    let config = home.join("hsm-proxy.toml");
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
          [log]\naccess = {log:?}\nformat = \"combined\"\n",
         admin = address::reserve()?,
-        http3 = if setting.http3 { "http3 = true\n" } else { "" },
+        http3 = if settings.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
-        engines = (0..replicas(setting)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
+        engines = (0..replicas(settings)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
         log = home.join("access.log"),
     );
-    text.push_str(&sites(setting, &Site::ALL));
-    if setting.patient {
+    text.push_str(&sites(settings, &Site::ALL));
+    if settings.many_idle_connections {
         text.push_str("[timeouts]\nidle = \"1h\"\n");
-        if setting.valgrind.is_some() {
+        if settings.valgrind.is_some() {
             // callgrind makes the programs some fifty times slower, and other work may delay them
             // further.
             text.push_str("handshake = \"1m\"\nsign = \"1m\"\n");
         }
     }
     write(&config, &text)?;
-    let program = setting.programs.join("hsm-proxy");
+    let program = settings.programs.join("hsm-proxy");
     let version = version_of(&program, "--version");
-    let mut command = counted(setting, &program, &home.join("proxy.callgrind"));
+    let mut command = program_command(settings, &program, &home.join("proxy.callgrind"));
     command.args(["run", "--config"]).arg(&config);
-    let proxy = Program::start("hsm-proxy", command, setting, &home.join("proxy.log"))?;
-    let ca = setting.certificates.ca.clone();
+    let proxy = Program::start("hsm-proxy", command, settings, &home.join("proxy.log"))?;
+    let ca = settings.certificates.ca.clone();
     Peer { kind: Kind::Ours, version, programs: vec![proxy, engines], address, ca }.ready()
 }
 
 /// Number of replicas: usually two. If instructions are counted only one, because hedges and the
 /// work of a second replica would be counted as well.
-fn replicas(setting: &Setting<'_>) -> u16 {
-    if setting.valgrind.is_some() { 1 } else { 2 }
+fn replicas(settings: &Settings<'_>) -> u16 {
+    if settings.valgrind.is_some() { 1 } else { 2 }
 }
 
 /// The command for a program. If instructions are counted, it runs under callgrind, which writes
 /// them to `counts` with a number for each file.
-fn counted(setting: &Setting<'_>, program: &Path, counts: &Path) -> Command {
-    let Some(valgrind) = &setting.valgrind else { return Command::new(program) };
+fn program_command(settings: &Settings<'_>, program: &Path, counts: &Path) -> Command {
+    let Some(valgrind) = &settings.valgrind else { return Command::new(program) };
     let mut command = Command::new(valgrind);
-    command.args(["--tool=callgrind", "--vgdb-prefix=vgdb"]).current_dir(setting.scratch);
+    command.args(["--tool=callgrind", "--vgdb-prefix=vgdb"]).current_dir(settings.scratch);
     command.arg(format!("--callgrind-out-file={}", counts.display())).arg(program);
     command
 }
 
 /// `[[site]]` tables.
-pub(super) fn sites(setting: &Setting<'_>, sites: &[Site]) -> String {
+pub(super) fn sites(settings: &Settings<'_>, sites: &[Site]) -> String {
     sites
         .iter()
         .map(|site| {
             format!(
                 "[[site]]\nhost = \"{host}\"\ncert = {chain:?}\nto = \"http://{origin}\"\n",
                 host = site.host(),
-                chain = setting.certificates.of(*site).chain,
-                origin = setting.origin.address(),
+                chain = settings.certificates.for_site(*site).chain,
+                origin = settings.origin.address(),
             )
         })
         .collect()
 }
 
 impl Cluster {
-    /// The cluster that [`start`] makes with the same setting.
-    pub(crate) fn of(setting: &Setting<'_>) -> Self {
-        Self::at(setting, &setting.scratch.join("ours"))
+    /// The cluster that [`start`] creates with the same settings.
+    pub(crate) fn from_settings(settings: &Settings<'_>) -> Self {
+        Self::at(settings, &settings.scratch.join("ours"))
     }
 
     /// A cluster in another directory, which must exist.
-    pub(super) fn at(setting: &Setting<'_>, home: &Path) -> Self {
-        Self { directory: EngineDirectory::new(home), programs: setting.programs.to_owned() }
+    pub(super) fn at(settings: &Settings<'_>, home: &Path) -> Self {
+        Self { directory: EngineDirectory::new(home), programs: settings.programs.to_owned() }
     }
 
     /// Starts its engines, and imports the keys of the certificates with this usage.
-    pub(super) fn start(&self, setting: &Setting<'_>, usage: &str) -> Result<Program, Error> {
-        let mut engines = self.start_engines(setting)?;
-        engines::await_ready(&self.directory, &mut engines.server, replicas(setting))?;
-        self.provision(setting, usage)?;
+    pub(super) fn start(&self, settings: &Settings<'_>, usage: &str) -> Result<Program, Error> {
+        let mut engines = self.start_engines(settings)?;
+        engines::await_ready(&self.directory, &mut engines.server, replicas(settings))?;
+        self.provision(settings, usage)?;
         Ok(engines)
     }
 
@@ -120,7 +121,7 @@ impl Cluster {
         self.directory.path("password")
     }
 
-    /// Makes a crypto user.
+    /// Creates a crypto user.
     pub(crate) fn add_user(&self, name: &str) -> Result<(), Error> {
         let password = self.password().display().to_string();
         let [admin, user] = ["admin", name].map(|name| User::new(name, &password));
@@ -133,34 +134,35 @@ impl Cluster {
         Ok(self.directory.hsm(&self.programs, &User::new(user, &password).run(arguments))?)
     }
 
-    fn start_engines(&self, setting: &Setting<'_>) -> Result<Program, Error> {
-        let (directory, by_valgrind) = (&self.directory, setting.valgrind.is_some());
-        // valgrind asks the kernel for more than the engine may.
+    fn start_engines(&self, settings: &Settings<'_>) -> Result<Program, Error> {
+        let directory = &self.directory;
+        let under_valgrind = settings.valgrind.is_some();
+        // valgrind makes system calls that the engine's sandbox forbids.
         directory.prepare(
             UNSEAL_KEY,
-            if by_valgrind { "replicas = 1\nsandbox = \"off\"" } else { "" },
+            if under_valgrind { "replicas = 1\nsandbox = \"off\"" } else { "" },
         )?;
         directory.write_secret("password", PASSWORD)?;
         let program = self.programs.join("hsm-engine");
-        let mut command = counted(setting, &program, &directory.path("engine.callgrind"));
+        let mut command = program_command(settings, &program, &directory.path("engine.callgrind"));
         let log = directory.path("engine.log");
-        if !by_valgrind {
+        if !under_valgrind {
             command.args(["run", "--config"]).arg(directory.config());
-            return Program::start("hsm-engine", command, setting, &log);
+            return Program::start("hsm-engine", command, settings, &log);
         }
         // A supervisor can't be used here: the kernel reports valgrind as its program, so it would
         // start that as a replica.
         directory.create_subdirectories()?;
         command.args(["replica", "--index", "0", "--config"]).arg(directory.config());
-        let server = setting.cores.on_server(|| Server::start_with_lifeline(command, &log))?;
+        let server = settings.cores.on_server(|| Server::start_with_stdin_pipe(command, &log))?;
         Ok(Program { name: "hsm-engine", server })
     }
 
-    fn provision(&self, setting: &Setting<'_>, usage: &str) -> Result<(), Error> {
+    fn provision(&self, settings: &Settings<'_>, usage: &str) -> Result<(), Error> {
         let password = self.password().display().to_string();
         engines::initialize(&self.directory, &self.programs, &password)?;
         for site in Site::ALL {
-            let key = setting.certificates.of(site).key.display().to_string();
+            let key = settings.certificates.for_site(site).key.display().to_string();
             self.as_user(
                 "web",
                 &["key", "import", "--label", site.label(), "--usage", usage, "--file", &key],

@@ -7,13 +7,13 @@ use hsm_hosts::tool::find;
 use rustix::process::Pid;
 
 use super::ours::Cluster;
-use super::{Program, Setting, home, write};
+use super::{Program, Settings, home, write};
 use crate::bench::scenario::Site;
 use crate::error::Error;
 use crate::process::output_of;
 
-/// Not a secret: the tokens exist only while the benchmark runs. Ours logs in by a file, and takes
-/// any PIN.
+/// Not a secret: the tokens exist only while the benchmark runs. Ours logs in with a password
+/// file, and accepts any PIN.
 pub(crate) const PIN: &str = "1234";
 
 /// Where Debian and other distributions install OpenSSL's engine for PKCS#11 libraries, and
@@ -33,21 +33,21 @@ const SOFTHSM: [&str; 3] = [
 pub(crate) struct Token {
     /// The library's file.
     pub(crate) library: PathBuf,
-    /// Variables with which programs find its settings.
+    /// Environment variables that point to its configuration.
     environment: Vec<(&'static str, PathBuf)>,
-    /// The engines behind it.
+    /// The token's engines.
     pub(super) engines: Option<Program>,
 }
 
 impl Token {
     /// Our library, with two engines of its own.
-    pub(crate) fn ours(setting: &Setting<'_>) -> Result<Self, Error> {
-        let home = home(setting, "library")?;
-        let cluster = Cluster::at(setting, &home);
-        let engines = cluster.start(setting, "sign")?;
-        let settings = home.join("pkcs11.toml");
+    pub(crate) fn ours(settings: &Settings<'_>) -> Result<Self, Error> {
+        let home = home(settings, "library")?;
+        let cluster = Cluster::at(settings, &home);
+        let engines = cluster.start(settings, "sign")?;
+        let config = home.join("pkcs11.toml");
         write(
-            &settings,
+            &config,
             &format!(
                 "engines = {engines:?}\n[[slot]]\nlabel = \"bench\"\nuser = \"web\"\nlogin = \
                  \"file\"\npassword-file = {password:?}\n",
@@ -55,10 +55,10 @@ impl Token {
                 password = cluster.password(),
             ),
         )?;
-        let library = setting.programs.join("libhsm_pkcs11.so");
+        let library = settings.programs.join("libhsm_pkcs11.so");
         let mut token = Self {
             library,
-            environment: vec![("HSM_PKCS11_CONFIG", settings)],
+            environment: vec![("HSM_PKCS11_CONFIG", config)],
             engines: Some(engines),
         };
         token.configure_openssl(&home)?;
@@ -66,37 +66,38 @@ impl Token {
     }
 
     /// SoftHSM; `None` if it is not installed.
-    pub(crate) fn softhsm(setting: &Setting<'_>) -> Result<Option<Self>, Error> {
+    pub(crate) fn softhsm(settings: &Settings<'_>) -> Result<Option<Self>, Error> {
         let library = SOFTHSM.iter().map(PathBuf::from).find(|path| path.exists());
         let (Some(util), Some(library)) = (find("softhsm2-util"), library) else {
             return Ok(None);
         };
-        let home = home(setting, "softhsm")?;
-        let (settings, tokens) = (home.join("softhsm2.conf"), home.join("tokens"));
+        let home = home(settings, "softhsm")?;
+        let config = home.join("softhsm2.conf");
+        let tokens = home.join("tokens");
         std::fs::create_dir(&tokens).map_err(Error::file(&tokens))?;
         write(
-            &settings,
+            &config,
             &format!("directories.tokendir = {}\nlog.level = ERROR\n", tokens.display()),
         )?;
         let util = |arguments: &[&str]| {
             let mut command = Command::new(&util);
-            command.args(arguments).env("SOFTHSM2_CONF", &settings);
+            command.args(arguments).env("SOFTHSM2_CONF", &config);
             output_of(command)
         };
         util(&["--init-token", "--free", "--label", "bench", "--so-pin", PIN, "--pin", PIN])?;
         for (site, id) in Site::ALL.into_iter().zip(["01", "02"]) {
-            let key = setting.certificates.of(site).key.display().to_string();
+            let key = settings.certificates.for_site(site).key.display().to_string();
             let import = ["--import", &key, "--token", "bench", "--pin", PIN];
             util(&[&import[..], &["--label", site.label(), "--id", id]].concat())?;
         }
         let mut token =
-            Self { library, environment: vec![("SOFTHSM2_CONF", settings)], engines: None };
+            Self { library, environment: vec![("SOFTHSM2_CONF", config)], engines: None };
         token.configure_openssl(&home)?;
         Ok(Some(token))
     }
 
-    /// Lets a program find the token, by the library itself and by OpenSSL's engine.
-    pub(crate) fn equip(&self, command: &mut Command) {
+    /// Sets the variables with which the library and OpenSSL's engine find the token.
+    pub(crate) fn set_environment(&self, command: &mut Command) {
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
     }
 
@@ -105,21 +106,21 @@ impl Token {
         self.environment.iter().map(|(name, _)| *name)
     }
 
-    /// The first process of the engines behind it.
+    /// The process id of the engines' supervisor.
     pub(crate) fn engines(&self) -> Option<Pid> {
         self.engines.as_ref().map(|engines| engines.server.pid())
     }
 
     /// Whether OpenSSL has the engine that uses such libraries.
-    pub(crate) fn openssl_can_use_one() -> bool {
+    pub(crate) fn has_openssl_engine() -> bool {
         openssl_engine().is_some()
     }
 
     fn configure_openssl(&mut self, home: &Path) -> Result<(), Error> {
         let Some(engine) = openssl_engine() else { return Ok(()) };
-        let settings = home.join("openssl.cnf");
+        let config = home.join("openssl.cnf");
         write(
-            &settings,
+            &config,
             &format!(
                 "openssl_conf = init\n[init]\nengines = engines\n[engines]\npkcs11 = pkcs11\n\
                  [pkcs11]\n\
@@ -128,7 +129,7 @@ impl Token {
                 self.library.display()
             ),
         )?;
-        self.environment.push(("OPENSSL_CONF", settings));
+        self.environment.push(("OPENSSL_CONF", config));
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The commit that packages are made of: its sources, version and time.
+//! The commit that packages are built from: its sources, version and time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,21 +11,21 @@ use crate::error::Error;
 use crate::process::{output_of, run};
 
 #[derive(Clone)]
-pub(super) struct Edition {
+pub(super) struct Revision {
     pub(super) sources: PathBuf,
-    /// The directory for tools, builds and whatever else is not published.
+    /// The directory for tools, builds and other unpublished files.
     pub(super) work: PathBuf,
-    /// As dpkg and rpm sort it: `1.0.0~rc1` is before `1.0.0`.
+    /// The version in the syntax of dpkg and rpm, where `1.0.0~rc1` sorts before `1.0.0`.
     pub(super) version: String,
     pub(super) commit: String,
-    /// The time of the commit, in seconds since 1970. Every file in the packages has it.
+    /// The commit time in seconds since 1970, used as the mtime of every packaged file.
     pub(super) epoch: String,
     /// The committer's name and address.
     pub(super) maintainer: String,
 }
 
-impl Edition {
-    pub(super) fn of(sources: &Path, work: PathBuf) -> Result<Self, Error> {
+impl Revision {
+    pub(super) fn from_checkout(sources: &Path, work: PathBuf) -> Result<Self, Error> {
         let last = |field: &str| {
             let mut git = Command::new("git");
             git.current_dir(sources).args(["log", "-1", "--no-show-signature"]);
@@ -49,13 +49,13 @@ impl Edition {
         Ok(!output_of(git)?.is_empty())
     }
 
-    /// The same commit in another directory, without changes that are not committed.
+    /// Clones the commit into another directory, without uncommitted changes.
     pub(super) fn clone_to(&self, directory: &Path) -> Result<Self, Error> {
         let sources = directory.join("clone");
         let mut git = Command::new("git");
         git.args(["clone", "--quiet"]).arg(&self.sources).arg(&sources);
         run(git, "git clone")?;
-        Self::of(&sources, directory.join("work"))
+        Self::from_checkout(&sources, directory.join("work"))
     }
 
     /// The time of the commit in UTC, in a format of `date`.
@@ -65,7 +65,7 @@ impl Edition {
         Ok(output_of(date)?.trim().to_owned())
     }
 
-    /// A command whose output does not depend on this machine's clock and language.
+    /// Returns a command whose output does not depend on this machine's clock and locale.
     pub(super) fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.env("SOURCE_DATE_EPOCH", &self.epoch).env("TZ", "UTC").env("LC_ALL", "C");

@@ -1,4 +1,4 @@
-//! Clients other than the load: attackers, a normal client beside them, and idle connections.
+//! Runs `hsm-bench-clients`: attackers, a normal client beside them, and idle connections.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,13 +11,13 @@ use crate::error::Error;
 use crate::process::{HelperProgram, report_of};
 
 /// Starts `hsm-bench-clients` on the clients' core.
-pub(super) struct Visitors<'a> {
+pub(super) struct BenchClients<'a> {
     pub(super) programs: &'a Path,
     pub(super) cores: &'a Cores,
 }
 
-impl Visitors<'_> {
-    /// Runs one of the clients to its end. Returns its report.
+impl BenchClients<'_> {
+    /// Runs one of the clients to completion, and returns its report.
     pub(super) fn client(
         &self,
         server: &Peer,
