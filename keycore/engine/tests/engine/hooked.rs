@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use keycore_store::{
-    Change, Changes, CommitError, GroupTag, IndexTag, Kind, Record, RecordId, Revision, Store,
-    StoreError,
+    Change, CommitError, GroupTag, Kind, Record, RecordId, Revision, Store, StoreError,
 };
+
+use crate::delegate::delegate;
 
 type Callback = Box<dyn FnMut(Kind) -> Result<Next, StoreError> + Send>;
 
@@ -72,17 +73,11 @@ pub(crate) struct Hooked {
 }
 
 impl Store for Hooked {
-    fn revision(&mut self) -> Result<Revision, StoreError> {
-        self.store.revision()
-    }
+    delegate!(store: revision, find, count, walk, total, erase, changes_since);
 
     fn load(&mut self, kind: Kind, id: RecordId) -> Result<Option<Record>, StoreError> {
         self.hook.read(kind)?;
         self.store.load(kind, id)
-    }
-
-    fn find(&mut self, kind: Kind, tag: &IndexTag) -> Result<Option<Record>, StoreError> {
-        self.store.find(kind, tag)
     }
 
     fn scan(
@@ -108,22 +103,6 @@ impl Store for Hooked {
         self.store.scan_changed(kind, group, since, after, limit)
     }
 
-    fn count(&mut self, kind: Kind, group: Option<&GroupTag>) -> Result<u64, StoreError> {
-        self.store.count(kind, group)
-    }
-
-    fn walk(
-        &mut self,
-        after: Option<(Kind, RecordId)>,
-        limit: usize,
-    ) -> Result<Vec<(Kind, Record)>, StoreError> {
-        self.store.walk(after, limit)
-    }
-
-    fn total(&mut self) -> Result<u64, StoreError> {
-        self.store.total()
-    }
-
     fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError> {
         if self.hook.1.load(Ordering::SeqCst) {
             return Err(StoreError::Full { path: "store.db".into() }.into());
@@ -131,16 +110,8 @@ impl Store for Hooked {
         self.store.commit(base, changes)
     }
 
-    fn erase(&mut self) -> Result<Revision, StoreError> {
-        self.store.erase()
-    }
-
     /// Uses a timeout of zero, so that no test waits.
     fn purge(&mut self, _timeout: core::time::Duration) -> Result<bool, StoreError> {
         self.store.purge(core::time::Duration::ZERO)
-    }
-
-    fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
-        self.store.changes_since(since)
     }
 }

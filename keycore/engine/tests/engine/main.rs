@@ -13,6 +13,7 @@ mod cluster;
 mod cluster_rotation;
 mod crash;
 mod custodians;
+mod delegate;
 mod full_disks;
 mod harness;
 mod hooked;

@@ -5,16 +5,14 @@ use std::time::Duration;
 
 use keycore_engine::{Now, Resealed};
 use keycore_link::{Commit, CommitId, Machine, Seen};
-use keycore_store::{
-    Change, Changes, CommitError, CommitOutcome, GroupTag, IndexTag, Kind, Link, Record, RecordId,
-    Revision, Sharing, Store, StoreError,
-};
+use keycore_store::{Change, CommitError, CommitOutcome, Link, Revision, Sharing, Store};
 use keycore_wire::{
     Attributes, ChangeUnseal, EngineHealth, ForgetMachine, GivenNames, KeyAlgorithm, KeyId,
     ListKeys, MAX_OBJECT, Random, RefusalCode, Role, RotateClusterKey, RotateKey, SetGivenNames,
     SetKeyState, StateChange, UnixMillis, UnsealMethod, UserList, UserSetPeerUid, ZeroizeKeys,
 };
 
+use crate::delegate::delegate;
 use crate::harness::{Replica, World, generate, name, random_key, secret};
 use crate::objects::certificate;
 
@@ -85,54 +83,8 @@ impl Link for FakeLink {
 struct Beside(Box<dyn Store>, FakeLink);
 
 impl Store for Beside {
-    fn revision(&mut self) -> Result<Revision, StoreError> {
-        self.0.revision()
-    }
-
-    fn load(&mut self, kind: Kind, id: RecordId) -> Result<Option<Record>, StoreError> {
-        self.0.load(kind, id)
-    }
-
-    fn find(&mut self, kind: Kind, tag: &IndexTag) -> Result<Option<Record>, StoreError> {
-        self.0.find(kind, tag)
-    }
-
-    fn scan(
-        &mut self,
-        kind: Kind,
-        group: Option<&GroupTag>,
-        after: Option<RecordId>,
-        limit: usize,
-    ) -> Result<Vec<Record>, StoreError> {
-        self.0.scan(kind, group, after, limit)
-    }
-
-    fn scan_changed(
-        &mut self,
-        kind: Kind,
-        group: &GroupTag,
-        since: Revision,
-        after: Option<RecordId>,
-        limit: usize,
-    ) -> Result<Vec<Record>, StoreError> {
-        self.0.scan_changed(kind, group, since, after, limit)
-    }
-
-    fn count(&mut self, kind: Kind, group: Option<&GroupTag>) -> Result<u64, StoreError> {
-        self.0.count(kind, group)
-    }
-
-    fn walk(
-        &mut self,
-        after: Option<(Kind, RecordId)>,
-        limit: usize,
-    ) -> Result<Vec<(Kind, Record)>, StoreError> {
-        self.0.walk(after, limit)
-    }
-
-    fn total(&mut self) -> Result<u64, StoreError> {
-        self.0.total()
-    }
+    delegate!(0: revision, load, find, scan, scan_changed, count);
+    delegate!(0: walk, total, erase, purge, changes_since);
 
     fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError> {
         let sealed = |change: &Change| match change {
@@ -144,18 +96,6 @@ impl Store for Beside {
         state.max_bytes = state.max_bytes.max(changes.iter().map(sealed).sum());
         drop(state);
         self.0.commit(base, changes)
-    }
-
-    fn erase(&mut self) -> Result<Revision, StoreError> {
-        self.0.erase()
-    }
-
-    fn purge(&mut self, timeout: Duration) -> Result<bool, StoreError> {
-        self.0.purge(timeout)
-    }
-
-    fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
-        self.0.changes_since(since)
     }
 
     fn sharing(&self) -> Option<Arc<Sharing>> {

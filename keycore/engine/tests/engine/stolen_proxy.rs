@@ -9,17 +9,7 @@ use keycore_wire::{
 use crate::harness::{World, handshake};
 
 fn element(tag: u8, content: &[u8]) -> Vec<u8> {
-    let mut out = vec![tag];
-    match u8::try_from(content.len()) {
-        Ok(length @ 0..=0x7f) => out.push(length),
-        Ok(length) => out.extend([0x81, length]),
-        Err(_) => {
-            out.push(0x82);
-            out.extend(u16::try_from(content.len()).unwrap().to_be_bytes());
-        }
-    }
-    out.extend_from_slice(content);
-    out
+    keycore_wire::der::element(tag, &[content])
 }
 
 /// Returns the name `CN=x` in DER.

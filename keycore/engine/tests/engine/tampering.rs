@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex};
 
 use keycore_engine::{FollowError, LeftBehind, OpenError, PasswordCost, Resealed};
 use keycore_store::{
-    Change, Changes, CommitError, GroupTag, IndexTag, Kind, Record, RecordId, Revision, Store,
-    StoreError,
+    Changes, GroupTag, IndexTag, Kind, Record, RecordId, Revision, Store, StoreError,
 };
 use keycore_wire::{
     ActivateCluster, Attributes, FindKey, KeyAlgorithm, KeySelector, ListKeys, RefusalCode,
     RotateClusterKey, Sign, SignatureScheme,
 };
 
+use crate::delegate::delegate;
 use crate::harness::{PASSWORD, World, name, secret};
 
 const CLUSTER: Kind = Kind(1);
@@ -43,6 +43,8 @@ impl TamperingStore {
 }
 
 impl Store for TamperingStore {
+    delegate!(honest: walk, total, erase, purge, commit);
+
     fn revision(&mut self) -> Result<Revision, StoreError> {
         let forgotten = self.hidden_commits.load(Ordering::SeqCst);
         Ok(Revision(self.honest.revision()?.0 - forgotten))
@@ -87,30 +89,6 @@ impl Store for TamperingStore {
             Some(Hidden::Count(hidden) | Hidden::Records(hidden)) if hidden == kind => Ok(0),
             _ => self.honest.count(kind, group),
         }
-    }
-
-    fn walk(
-        &mut self,
-        after: Option<(Kind, RecordId)>,
-        limit: usize,
-    ) -> Result<Vec<(Kind, Record)>, StoreError> {
-        self.honest.walk(after, limit)
-    }
-
-    fn total(&mut self) -> Result<u64, StoreError> {
-        self.honest.total()
-    }
-
-    fn erase(&mut self) -> Result<Revision, StoreError> {
-        self.honest.erase()
-    }
-
-    fn purge(&mut self, timeout: core::time::Duration) -> Result<bool, StoreError> {
-        self.honest.purge(timeout)
-    }
-
-    fn commit(&mut self, base: Revision, changes: &[Change]) -> Result<Revision, CommitError> {
-        self.honest.commit(base, changes)
     }
 
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
