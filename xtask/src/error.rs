@@ -38,9 +38,7 @@ pub(crate) enum Error {
         "the benchmark needs two cores of its own, one for the server and one for the client: {0}"
     )]
     Cores(String),
-    #[error(
-        "{failed} operations failed against {name}, so the round is invalid: {reasons}"
-    )]
+    #[error("{failed} operations failed against {name}, so the round is invalid: {reasons}")]
     FailedRound { name: String, failed: f64, reasons: String },
     #[error("invalid report from the client: {0}")]
     LoadReport(String),
