@@ -9,8 +9,7 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/scrip
 
 fn cluster() -> Site {
     let site = Site::start(SiteOptions::default());
-    site.hsm("cluster init").success();
-    site.activate();
+    site.initialize();
     site
 }
 

@@ -22,8 +22,7 @@ fn start(unseal: &str, backup: &str) -> Site {
 }
 
 fn initialize(site: &Site) {
-    site.hsm("cluster init").success();
-    site.activate();
+    site.initialize();
 }
 
 /// Generates a backup identity. Returns its shares and a `[backup]` table with its recipient.

@@ -15,8 +15,7 @@ use serde_json::Value;
 fn active_cluster() -> Site {
     let unseal = Some("an unseal secret for this test\n");
     let cluster = Site::start(SiteOptions { unseal, ..SiteOptions::default() });
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     cluster
 }
 

@@ -7,8 +7,7 @@ use hsm_e2e::{Finished, Site, SiteOptions, run, tool, write_private};
 /// A cluster with its users.
 fn active_cluster() -> Site {
     let cluster = Site::start(SiteOptions::default());
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     cluster
 }
 

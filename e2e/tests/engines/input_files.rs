@@ -58,8 +58,7 @@ fn configurations(cluster: &Site) -> Vec<String> {
 #[test]
 fn a_fifo_or_a_device_is_rejected_by_every_program() {
     let cluster = Site::start(SiteOptions::default());
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     self_signed(&tool::require("openssl"), &cluster.path(""), "a");
     cluster.json("web", "key import --usage tls-server --label a --file a.key");
     cluster.hsm("backup keygen --out identity").success();
@@ -107,8 +106,7 @@ fn a_fifo_or_a_device_is_rejected_by_every_program() {
 #[test]
 fn hsm_reads_standard_input_and_pipes() {
     let cluster = Site::start(SiteOptions::default());
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     for name in ["-", "/dev/stdin"] {
         let line = format!("--user web --password-file web crypto digest --data-file {name}");
         let mut command = cluster.hsm_at(&[0], &line);

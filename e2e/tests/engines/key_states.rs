@@ -14,8 +14,7 @@ use serde_json::{Value, json};
 /// A cluster whose user web has the AES key `a`.
 fn cluster() -> Site {
     let cluster = Site::start(SiteOptions::default());
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     cluster.as_user("web", "key generate-symmetric aes --label a --usage encrypt").success();
     cluster
 }

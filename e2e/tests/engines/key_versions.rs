@@ -9,8 +9,7 @@ const GENERATE: &str = "key generate-asymmetric-pair ec --curve p256 --usage tls
 
 fn cluster() -> Site {
     let cluster = Site::start(SiteOptions::default());
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     cluster
 }
 

@@ -10,8 +10,7 @@ const LABEL: &str = "site:localhost";
 /// A cluster whose user web has the site localhost. The file `object` holds the site's object.
 fn cluster() -> Site {
     let cluster = Site::start(SiteOptions::default());
-    cluster.hsm("cluster init").success();
-    cluster.activate();
+    cluster.initialize();
     self_signed(&tool::require("openssl"), &cluster.path(""), "a");
     cluster.json("web", "key import --usage tls-server --label a --file a.key");
     cluster.json("web", "site add --cert a.pem");

@@ -11,8 +11,7 @@ use hsm_e2e::{Finished, Program, Site, SiteOptions, Upstream, address, binary, r
 /// Makes the trust anchor, the cluster's certificate and a client's, with the commands of
 /// docs/cluster.md.
 fn certify(site: &Site) {
-    site.hsm("cluster init").success();
-    site.activate();
+    site.initialize();
     site.as_user("ca", &["cert", "trust-anchor", "--cn", "HSM CA", "--out", "ca.crt"]).success();
     site.as_user("alice", "cluster csr --dns localhost --out cluster.csr").success();
     let issuer = ["--issuer", "ca.crt", "--issuer-key", "trust-anchor"];

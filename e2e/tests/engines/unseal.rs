@@ -145,8 +145,7 @@ fn custodians_unseal_each_replica_while_signing_continues() {
 fn a_cluster_key_rotation_under_load_survives_kills() {
     const KEYS: u32 = 1500;
     let site = start(Some(PASSPHRASE));
-    site.hsm("cluster init").success();
-    site.activate();
+    site.initialize();
     site.make_keys(KEYS);
     let stop = AtomicBool::new(false);
     let made = AtomicU64::new(0);
@@ -214,8 +213,7 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
 #[ignore = "slow"]
 fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     let site = start(Some(PASSPHRASE));
-    site.hsm("cluster init").success();
-    site.activate();
+    site.initialize();
     let alice = ["--user", "alice", "--password-file", "alice"];
     let change = [&alice[..], &["cluster", "change-unseal", "--custodians", "2/3"]].concat();
     let kept = [&change[..], &["--share-out", "share"]].concat();
