@@ -50,7 +50,7 @@ const ARCHITECTURES: [Architecture; 2] = [
 
 const DLL: &str = "hsm_ksp.dll";
 
-/// The files in `cng/windows` that go with the DLLs.
+/// The files in `frontends/cng/windows` that go with the DLLs.
 const SCRIPTS: [&str; 3] = ["register.ps1", "checks.ps1", "ksp.toml"];
 
 impl Windows {
@@ -73,7 +73,7 @@ impl Windows {
             }
         }
         for name in SCRIPTS {
-            copy(&workspace.root().join("cng/windows").join(name), &package)?;
+            copy(&workspace.root().join("frontends/cng/windows").join(name), &package)?;
         }
         println!("xtask: the provider is in {}", package.display());
         if self.check {
@@ -141,7 +141,9 @@ impl Architecture {
         ] {
             let mut command = Command::new(self.compiler);
             command.args(["-Wall", "-Werror"]).args(flags).arg("-o").arg(to.join(made));
-            command.arg(workspace.root().join("cng/tests/provider").join(source)).arg("-lbcrypt");
+            command
+                .arg(workspace.root().join("frontends/cng/tests/provider").join(source))
+                .arg("-lbcrypt");
             run(command, "the build of the host")?;
         }
         Ok(())

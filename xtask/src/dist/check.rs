@@ -1,5 +1,5 @@
-//! `cargo xtask dist --check`: runs the scripts of packaging/check. Some inspect the package files.
-//! The others use them as an administrator does, each in a fresh Debian without a network.
+//! `cargo xtask dist --check`: runs the scripts of deploy/packaging/check. Some inspect the package
+//! files. The others use them as an administrator does, each in a fresh Debian without a network.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -13,7 +13,8 @@ pub(super) struct Package {
     pub(super) description: &'static str,
     /// The crates whose programs it holds.
     pub(super) crates: &'static [&'static str],
-    /// Files of docs/systemd. A package with units has its users and directories in packaging/NAME.
+    /// Files of docs/systemd. A package with units has its users and directories in
+    /// deploy/packaging/NAME.
     pub(super) units: &'static [&'static str],
     /// Empty directories in /etc, for the administrator's configuration.
     pub(super) configuration: &'static [&'static str],
@@ -63,7 +64,7 @@ pub(super) const ALL: &[Package] = &[
         crates: &[LIBRARY],
         units: &[],
         configuration: &["hsm"],
-        samples: &["packaging/libhsm-pkcs11/pkcs11.toml"],
+        samples: &["deploy/packaging/libhsm-pkcs11/pkcs11.toml"],
         recommends: &["hsm-tools"],
     },
     Package {
@@ -74,7 +75,7 @@ pub(super) const ALL: &[Package] = &[
         crates: &["hsm-kms"],
         units: &["hsm-kms.service"],
         configuration: &["hsm-kms"],
-        samples: &["kms/hsm-kms.sample.toml"],
+        samples: &["frontends/kms/hsm-kms.sample.toml"],
         recommends: &["hsm-tools"],
     },
 ];
@@ -85,8 +86,8 @@ impl Package {
         self.crates.iter().copied().map(file_of)
     }
 
-    /// Returns a maintainer script from packaging/ for dpkg or rpm. It does nothing unless the
-    /// shell `condition` holds.
+    /// Returns a maintainer script from deploy/packaging/ for dpkg or rpm. It does nothing unless
+    /// the shell `condition` holds.
     pub(super) fn script(
         &self,
         revision: &Revision,
@@ -131,7 +132,7 @@ mod tests {
     fn a_package_creates_the_users_and_groups_of_its_units() {
         for package in ALL {
             for unit in package.units {
-                let users = source(&format!("packaging/{}/sysusers.conf", package.name));
+                let users = source(&format!("deploy/packaging/{}/sysusers.conf", package.name));
                 let users = files::read(&users).unwrap();
                 let makes = |kind, name: &str| users.contains(&format!("{kind} {name} -"));
                 for line in files::read(&source("docs/systemd").join(unit)).unwrap().lines() {

@@ -82,7 +82,7 @@ impl Revision {
     }
 
     pub(super) fn packaging(&self, file: &str) -> PathBuf {
-        self.sources.join("packaging").join(file)
+        self.sources.join("deploy/packaging").join(file)
     }
 
     pub(super) fn scratch(&self) -> Result<TempDir, Error> {

@@ -79,7 +79,7 @@ fn provide(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
         tools::pypi::provide_in(&directory.join("python"), &["cfn-lint==1.64.0"])?;
     }
     if !directory.join("debian").exists() {
-        install("sh \"$SOURCE/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;
+        install("sh \"$SOURCE/tests/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;
     }
     Ok(())
 }

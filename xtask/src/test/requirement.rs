@@ -257,7 +257,7 @@ mod tests {
     fn every_program_that_tests_use_has_a_requirement() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let mut looked_for = BTreeSet::new();
-        for member in ["e2e", "keycore", "proxy", "certs", "loadtest", "cng", "kms", "pkcs11"] {
+        for member in ["tests", "keycore", "cli", "proxy", "certs", "loadtest", "frontends"] {
             add_programs(&root.join(member), &mut looked_for);
         }
         for expected in ["age", "openssl", "strace", "wrk"] {

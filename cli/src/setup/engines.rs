@@ -1,0 +1,239 @@
+//! Section 2 of `docs/operations.md`: configures and starts the engines.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use keycore_client::blocking::Client;
+use keycore_client::{Endpoint, SOCKET_DIRECTORY, sockets_in};
+use keycore_wire::{ClusterState, InitializeCluster, RefusalCode};
+use serde::Deserialize;
+
+use super::account::Account;
+use super::files;
+use super::program::{command, has_credentials, query, run};
+use super::report::Report;
+use super::service::Service;
+use super::trust::Kind;
+use crate::error::CliError;
+
+/// The file from which the systemd unit loads the unseal secret.
+const UNSEAL_FILE: &str = "/etc/hsm-engine/unseal";
+
+const STATE_DIRECTORY: &str = "/var/lib/hsm-engine";
+
+/// Bounds for each replica's audit log limit in a new configuration, in MiB.
+const MIN_AUDIT_MIB: u64 = 256;
+const MAX_AUDIT_MIB: u64 = 10_240;
+
+/// Ensures that the engines are running and have a cluster key. Returns their socket directory.
+pub(super) fn ensure(
+    service: &Service<'_>,
+    proxy: &Account,
+    timeout: Duration,
+    report: &Report,
+) -> Result<PathBuf, CliError> {
+    let path = service.configuration;
+    files::ensure(path, files::PUBLIC, report, || {
+        let lines = Settings::default().missing_lines(proxy);
+        let mib = audit_limit(Path::new(STATE_DIRECTORY));
+        // A dotted key, because a table would capture the keys that operators append.
+        Ok(format!(
+            "# Every setting and its default: engine.sample.toml\n{lines}\
+             # The oldest records are deleted when a replica's audit log exceeds this size.\n\
+             audit-retention.mib = {mib}\n"
+        ))
+    })?;
+    let settings: Settings = files::read_toml(path)?;
+    let missing = settings.missing_lines(proxy);
+    if !missing.is_empty() {
+        let lines = format!(
+            "# Insert above the first [table], and restart any running engines.\n{missing}"
+        );
+        return Err(files::missing_settings(path, "is missing settings", &lines));
+    }
+    let sockets = settings.socket_dir.clone().unwrap_or_else(|| SOCKET_DIRECTORY.into());
+    let state = settings.state_dir.as_deref().unwrap_or(Path::new(STATE_DIRECTORY));
+    if !settings.audit_retention.contains_key("mib") {
+        report.warn(format_args!(
+            "the audit log has no size limit, and signing stops when the disk is full: add mib = \
+             {} to [audit-retention] in {}",
+            audit_limit(state),
+            path.display()
+        ));
+    }
+    // Passwords are sent to any process that listens in the socket directory.
+    let owners = service.account.owners();
+    let has_sockets = owners.check(&sockets, Kind::Directory)?.is_some();
+    owners.check(state, Kind::Directory)?;
+    let is_running = has_sockets && connect(&sockets, timeout).is_ok();
+    if !is_running {
+        settings.ensure_secret(state, service.account, report)?;
+        service.account.ensure_directory(state, 0o700)?;
+        service.account.ensure_directory(&sockets, 0o750)?;
+        let mut check = command(&service.program);
+        run(check.args(["check", "--config"]).arg(path), "fix that, and run hsm setup again")?;
+    }
+    // Every step uses the first replica that responds, so that it sees the previous step's changes.
+    // After a start, wait for replica 0 so that this choice does not change halfway.
+    let first = [Endpoint::Unix(sockets.join("engine-0.sock"))];
+    let mut engine = service.ensure(is_running, timeout, report, || {
+        if is_running { connect(&sockets, timeout) } else { Ok(Client::connect(&first, timeout)?) }
+    })?;
+    settings.ensure_cluster_key(&mut engine, report)?;
+    Ok(sockets)
+}
+
+/// Returns a limit in MiB at which the logs of two replicas take a quarter of the free space.
+fn audit_limit(state: &Path) -> u64 {
+    let disk = state.ancestors().find_map(|path| rustix::fs::statvfs(path).ok());
+    let free_mib = disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize) >> 20);
+    (free_mib / 8).clamp(MIN_AUDIT_MIB, MAX_AUDIT_MIB)
+}
+
+/// Connects to the first responding engine in a directory.
+pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, CliError> {
+    let none = |source| CliError::NoSocket { directory: directory.to_owned(), source };
+    let sockets = sockets_in(directory).map_err(|error| none(Some(error)))?;
+    if sockets.is_empty() {
+        return Err(none(None));
+    }
+    let endpoints: Vec<_> = sockets.into_iter().map(Endpoint::Unix).collect();
+    Ok(Client::connect(&endpoints, timeout)?)
+}
+
+/// Returns whether a unit, including its drop-ins, loads the secret from somewhere other than
+/// [`UNSEAL_FILE`]. A secret generated there would be unused, yet setup would ask the operator to
+/// back it up.
+fn has_other_secret(unit: &str) -> bool {
+    let settings = unit.lines().filter_map(|line| line.split_once('='));
+    let mut sources =
+        settings.map(|(key, value)| (key.trim(), value.trim())).filter(|&(key, value)| {
+            matches!(key, "LoadCredential" | "LoadCredentialEncrypted" | "SetCredentialEncrypted")
+                && value.split(':').next() == Some("unseal")
+        });
+    sources
+        .next_back()
+        .is_some_and(|last| last != ("LoadCredential", &format!("unseal:{UNSEAL_FILE}")))
+}
+
+/// The settings that setup depends on. `hsm-engine check` validates the whole file.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+struct Settings {
+    state_dir: Option<PathBuf>,
+    socket_dir: Option<PathBuf>,
+    socket_access: String,
+    allow_uids: Vec<u32>,
+    unseal: String,
+    unseal_file: Option<PathBuf>,
+    cluster: Option<toml::Table>,
+    audit_retention: toml::Table,
+}
+
+impl Settings {
+    fn has_custodians(&self) -> bool {
+        self.unseal == "custodians"
+    }
+
+    /// Returns the lines that are missing for the engines to start and to accept the proxy.
+    fn missing_lines(&self, proxy: &Account) -> String {
+        let mut lines = String::new();
+        if !self.allow_uids.contains(&proxy.uid) {
+            let uids = [&self.allow_uids[..], &[proxy.uid]].concat();
+            lines += &format!("allow-uids = {uids:?} # {} is {}\n", proxy.uid, proxy.name);
+        }
+        if self.socket_access != "group" {
+            lines += "socket-access = \"group\"\n";
+        }
+        if self.unseal_file.is_none() && !self.has_custodians() && !has_credentials() {
+            lines += &format!("unseal-file = \"{UNSEAL_FILE}\"\n");
+        }
+        lines
+    }
+
+    fn ensure_secret(
+        &self,
+        state: &Path,
+        owner: &Account,
+        report: &Report,
+    ) -> Result<(), CliError> {
+        if self.has_custodians() {
+            return Ok(());
+        }
+        if self.unseal_file.is_none()
+            && query("systemctl", &["cat", "hsm-engine.service"])
+                .is_some_and(|unit| has_other_secret(&unit))
+        {
+            report.kept("the unseal secret that the unit hsm-engine.service names");
+            return Ok(());
+        }
+        let path = self.unseal_file.as_deref().unwrap_or(Path::new(UNSEAL_FILE));
+        let is_new = !files::exists(path);
+        files::ensure_owned_by(owner.owners(), path, files::PRIVATE, report, || {
+            if files::exists(&state.join("store.db")) {
+                return Err(CliError::setup(
+                    CliError::READ,
+                    format!("{} has a store, but {} is missing", state.display(), path.display()),
+                    "a new secret would not unseal it: restore your copy. If the engines load it \
+                     from elsewhere, start them first",
+                ));
+            }
+            files::random_secret()
+        })?;
+        if is_new {
+            let path = path.display();
+            report.warn(format_args!("copy {path} to a safe place: without it every key is lost"));
+        }
+        // Without `unseal-file`, systemd reads the file as root.
+        if self.unseal_file.is_some() { owner.chown_from_root(path, Kind::Secret) } else { Ok(()) }
+    }
+
+    fn ensure_cluster_key(&self, engine: &mut Client, report: &Report) -> Result<(), CliError> {
+        let manual_step = |problem: &str, step: &str| {
+            Err(CliError::setup(
+                CliError::REFUSED,
+                problem,
+                format!("{step}, then hsm setup again"),
+            ))
+        };
+        match engine.hello().state {
+            ClusterState::Sealed => manual_step("the engines are sealed", "run hsm cluster unseal"),
+            ClusterState::Uninitialized if self.has_custodians() => manual_step(
+                "the custodians' shares have not been created",
+                "run hsm cluster init --custodians M/N",
+            ),
+            ClusterState::Uninitialized if self.cluster.is_some() => manual_step(
+                "this machine is configured for a shared store, but has not joined a cluster",
+                "follow the steps in docs/machines.md",
+            ),
+            ClusterState::Uninitialized => {
+                let outcome = engine.call(&InitializeCluster);
+                report.record_creation(RefusalCode::WrongClusterState, outcome, "the cluster key")
+            }
+            ClusterState::Initialized | ClusterState::Active => {
+                report.kept("the cluster key");
+                Ok(())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_source_of_the_secret_in_a_unit_counts() {
+        let shipped = include_str!("../../../docs/systemd/hsm-engine.service");
+        for (drop_in, expected) in [
+            ("", false),
+            ("# LoadCredentialEncrypted=unseal:/etc/unseal.cred", false),
+            ("LoadCredential=other:/etc/other", false),
+            ("LoadCredential=\nLoadCredentialEncrypted = unseal:/etc/unseal.cred", true),
+            ("LoadCredential=unseal:/media/key/unseal", true),
+            ("LoadCredential=unseal", true),
+        ] {
+            assert_eq!(has_other_secret(&format!("{shipped}\n{drop_in}")), expected, "{drop_in}");
+        }
+    }
+}

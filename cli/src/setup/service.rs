@@ -1,0 +1,245 @@
+//! Starts the engines or the proxy, through systemd or else as a background process.
+
+use std::fmt::Display;
+use std::fs::{File, TryLockError};
+use std::io::{Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, Rlimit, setrlimit};
+use rustix::thread::{CapabilitySet, capability_is_in_bounding_set};
+
+use super::account::Account;
+use super::files;
+use super::program::{command, has_systemd, query, run};
+use super::report::Report;
+use crate::error::CliError;
+
+pub(super) const PROXY_CONFIGURATION: &str = "/etc/hsm-proxy/hsm-proxy.toml";
+
+/// The initial and the maximum interval between probes of a starting service.
+const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many lines of its log are shown when a service fails.
+const LOG_LINES: usize = 10;
+
+/// How much of the end of a log file is searched for those lines, in bytes.
+const MAX_LOG_TAIL: u64 = 256 * 1024;
+
+const LOGROTATE_DIRECTORY: &str = "/etc/logrotate.d";
+
+/// A service whose executable, unit and user all have the same name.
+pub(super) struct Service<'a> {
+    pub(super) program: PathBuf,
+    pub(super) account: &'a Account,
+    pub(super) configuration: &'static Path,
+    unit: &'static str,
+    needs_low_ports: bool,
+}
+
+impl<'a> Service<'a> {
+    pub(super) fn engine(program: PathBuf, account: &'a Account) -> Self {
+        let configuration = Path::new("/etc/hsm-engine/engine.toml");
+        let unit = include_str!("../../../docs/systemd/hsm-engine.service");
+        Self { program, account, configuration, unit, needs_low_ports: false }
+    }
+
+    pub(super) fn proxy(program: PathBuf, account: &'a Account) -> Self {
+        let configuration = Path::new(PROXY_CONFIGURATION);
+        let unit = include_str!("../../../docs/systemd/hsm-proxy.service");
+        Self { program, account, configuration, unit, needs_low_ports: true }
+    }
+
+    /// Starts the service unless it `is_running`, and waits until `probe` succeeds.
+    pub(super) fn ensure<T, E: Display>(
+        &self,
+        is_running: bool,
+        timeout: Duration,
+        report: &Report,
+        probe: impl Fn() -> Result<T, E>,
+    ) -> Result<T, CliError> {
+        let name = self.account.name;
+        let is_active = is_active(name);
+        let is_running = is_running || is_active;
+        let mut process = None;
+        if is_active {
+            self.enable_unit(report)?;
+        } else if !is_running && has_systemd() {
+            self.start_unit(report)?;
+        } else if !has_systemd() {
+            self.ensure_log_rotation(report)?;
+        }
+        let deadline = Instant::now() + timeout;
+        let mut interval = MIN_PROBE_INTERVAL;
+        let found = loop {
+            if !is_running && !has_systemd() && process.is_none() {
+                process = self.start_process()?;
+            }
+            let reason = match probe() {
+                Ok(found) => break found,
+                Err(reason) => reason,
+            };
+            if let Some(Ok(Some(status))) = process.as_mut().map(Child::try_wait) {
+                return Err(self.failed(CliError::REFUSED, &format!("{name} has exited: {status}")));
+            }
+            if Instant::now() >= deadline {
+                let problem = format!("{name} is not ready after {timeout:?}: {reason}");
+                return Err(self.failed(CliError::TEMPORARY, &problem));
+            }
+            std::thread::sleep(interval);
+            interval = MAX_PROBE_INTERVAL.min(2 * interval);
+        };
+        if is_running {
+            report.kept(format_args!("{name} running"));
+        } else {
+            report.created(format_args!("{name} run; its log: {}", self.log_location()));
+        }
+        Ok(found)
+    }
+
+    /// Enables the unit, so that a manually started service also starts at boot.
+    fn enable_unit(&self, report: &Report) -> Result<(), CliError> {
+        let name = self.account.name;
+        if query("systemctl", &["is-enabled", name]).is_none() {
+            run(command("systemctl").args(["enable", name]), "fix that, and run hsm setup again")?;
+            report.created(format_args!("{name} start at boot"));
+        }
+        Ok(())
+    }
+
+    fn start_unit(&self, report: &Report) -> Result<(), CliError> {
+        let unit = format!("{}.service", self.account.name);
+        let state = query("systemctl", &["show", "--property=LoadState", &unit]);
+        if state.is_some_and(|state| state.ends_with("=not-found")) {
+            let path = Path::new("/etc/systemd/system").join(&unit);
+            let text = with_program(self.unit, self.account.name, &self.program);
+            files::ensure(&path, files::PUBLIC, report, || Ok(text))?;
+        }
+        // After several consecutive failures, systemd refuses to start the unit again.
+        let _ = query("systemctl", &["reset-failed", &unit]);
+        // Some versions of systemd don't report a failed start for `enable --now`.
+        for verb in ["enable", "start"] {
+            run(command("systemctl").args([verb, &unit]), "")
+                .map_err(|failure| self.failed(CliError::REFUSED, &failure.to_string()))?;
+        }
+        Ok(())
+    }
+
+    /// Starts the service as in "Without systemd" in `docs/operations.md`. Returns `None` while a
+    /// process from an earlier run, which has inherited the lock on the log, is still starting or
+    /// exiting.
+    fn start_process(&self) -> Result<Option<Child>, CliError> {
+        let name = self.account.name;
+        let path = PathBuf::from(self.log_location());
+        let log = self.open_log()?;
+        if matches!(log.try_lock(), Err(TryLockError::WouldBlock)) {
+            return Ok(None);
+        }
+        // Root in a container may be unable to raise limits. The services log limits that are too
+        // low.
+        let _ = setrlimit(Resource::Memlock, Rlimit { current: None, maximum: None });
+        if keycore_files::raise_open_files(65_536) < 65_536 {
+            let files = Some(65_536);
+            let _ = setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files });
+        }
+        let mut start = command("setsid");
+        start.args(["setpriv", "--reuid", name, "--regid", name]);
+        start.args(["--init-groups", "--no-new-privs"]);
+        if self.needs_low_ports
+            && capability_is_in_bounding_set(CapabilitySet::NET_BIND_SERVICE) == Ok(true)
+        {
+            start.args(["--inh-caps=+net_bind_service", "--ambient-caps=+net_bind_service"]);
+        }
+        start.arg(&self.program).args(["run", "--config"]).arg(self.configuration);
+        start.stdout(log.try_clone().map_err(files::unwritable(&path))?).stderr(log);
+        start.spawn().map(Some).map_err(|error| {
+            CliError::setup(
+                CliError::READ,
+                format!("can't run setsid: {error}"),
+                "install util-linux",
+            )
+        })
+    }
+
+    /// Configures logrotate for the log file. The service never reopens it, hence `copytruncate`.
+    fn ensure_log_rotation(&self, report: &Report) -> Result<(), CliError> {
+        let log = self.log_location();
+        if query("logrotate", &["--version"]).is_none() {
+            report.warn(format_args!("{log} grows without limit until logrotate is installed"));
+        }
+        let path = Path::new(LOGROTATE_DIRECTORY).join(format!("{}-setup", self.account.name));
+        files::ensure(&path, files::PUBLIC, report, || {
+            let rules = "su root root\nsize 10M\nrotate 5\ncopytruncate\ncompress\nmissingok";
+            Ok(format!("{log} {{\n    {}\n}}\n", rules.replace('\n', "\n    ")))
+        })
+    }
+
+    fn open_log(&self) -> Result<File, CliError> {
+        self.account.owners().open_append(Path::new(&self.log_location()), 0o640)
+    }
+
+    fn log_tail(&self) -> Option<String> {
+        let mut log = self.open_log().ok()?;
+        let start = log.metadata().ok()?.len().saturating_sub(MAX_LOG_TAIL);
+        log.seek(SeekFrom::Start(start)).ok()?;
+        let mut bytes = Vec::new();
+        log.take(MAX_LOG_TAIL).read_to_end(&mut bytes).ok()?;
+        Some(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    fn log_location(&self) -> String {
+        let name = self.account.name;
+        if has_systemd() { format!("journalctl -u {name}") } else { format!("/var/log/{name}.log") }
+    }
+
+    /// Returns an error that includes the last lines of the service's log.
+    fn failed(&self, exit: u8, problem: &str) -> CliError {
+        let log = if has_systemd() {
+            query("journalctl", &["--unit", self.account.name, "--output=cat", "--lines=1000"])
+        } else {
+            self.log_tail()
+        };
+        // Omit the failed probe handshakes, which would crowd out the cause.
+        let lines = log.iter().flat_map(|log| log.lines());
+        let lines: Vec<_> = lines.filter(|line| !line.contains("handshake failed")).collect();
+        let end = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        let advice = format!(
+            "see {} and {}, then run hsm setup again",
+            self.log_location(),
+            self.configuration.display()
+        );
+        CliError::setup(exit, format!("{problem}\n{end}").trim_end(), advice)
+    }
+}
+
+/// Returns whether a systemd unit is active.
+pub(super) fn is_active(unit: &str) -> bool {
+    has_systemd() && query("systemctl", &["is-active", unit]).is_some()
+}
+
+/// Rewrites a unit's `Exec` lines to run `program` instead of the packaged executable `name`.
+fn with_program(unit: &str, name: &str, program: &Path) -> String {
+    let escaped = program.display().to_string().replace('%', "%%");
+    let rewritten = |line: &str| {
+        let (key, command) = line.split_once('=').filter(|(key, _)| key.starts_with("Exec"))?;
+        let (shipped, arguments) = command.split_once(' ')?;
+        Path::new(shipped).ends_with(name).then(|| format!("{key}=\"{escaped}\" {arguments}"))
+    };
+    unit.split_inclusive('\n').map(|line| rewritten(line).unwrap_or_else(|| line.into())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_services_own_program_is_replaced() {
+        let unit = "ExecStart=/usr/bin/a run /etc/a\nExecReload=/bin/kill 1\nUser=a\n";
+        assert_eq!(
+            with_program(unit, "a", Path::new("/opt/100% new/a")),
+            "ExecStart=\"/opt/100%% new/a\" run /etc/a\nExecReload=/bin/kill 1\nUser=a\n"
+        );
+    }
+}

@@ -1,0 +1,252 @@
+//! A simulated machine with systemd as PID 1.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use crate::namespaces::Namespaces;
+use crate::page::{self, Step};
+use crate::{Finished, binary, run};
+use crate::{tool, wait};
+
+/// Targets that the service units refer to. They are empty here.
+const TARGETS: [&str; 9] = [
+    "machine",
+    "multi-user",
+    "network-online",
+    "sysinit",
+    "basic",
+    "sockets",
+    "timers",
+    "paths",
+    "shutdown",
+];
+
+/// The answer to every password prompt.
+const PASSWORD: &str = "correct horse battery staple";
+
+/// The guide from a fresh machine to running engines with users.
+const OPERATIONS: &str = include_str!("../../../docs/operations.md");
+
+/// The guide to the PKCS#11 library.
+const PKCS11: &str = include_str!("../../../docs/pkcs11.md");
+
+/// A simulated machine. It has its own users, its own network, and its own directories below
+/// `/etc`, `/run`, `/var`, `/root`, `/media` and `/usr/local`.
+#[derive(Debug)]
+pub struct Machine {
+    namespaces: Namespaces,
+    folder: tempfile::TempDir,
+}
+
+impl Machine {
+    /// Boots a machine.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    pub fn boot() -> Self {
+        tool::require("systemd-analyze");
+        tool::require_privileged();
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let path = folder.path();
+        run(Command::new("cp").args(["-a", "/etc"]).arg(path.join("etc"))).success();
+        let own_units = path.join("etc/systemd/system");
+        std::fs::remove_dir_all(&own_units).expect("a copy");
+        std::fs::create_dir_all(own_units.join("service.d")).expect("a copy");
+        let log = "[Service]\nStandardOutput=append:/run/services.log\n\
+                   StandardError=append:/run/services.log\n";
+        std::fs::write(own_units.join("service.d/log.conf"), log).expect("a copy");
+        std::fs::create_dir(path.join("units")).expect("a writable directory");
+        for target in TARGETS {
+            let unit = "[Unit]\nDefaultDependencies=no\n";
+            std::fs::write(path.join(format!("units/{target}.target")), unit)
+                .expect("a writable directory");
+        }
+        std::fs::create_dir(path.join("programs")).expect("a writable directory");
+        std::fs::create_dir(path.join("libraries")).expect("a writable directory");
+        // Mimics a clone of the repository after `cargo xtask release`.
+        let clone = path.join("clone");
+        let programs = binary("hsm");
+        std::fs::create_dir_all(clone.join("target")).expect("a writable directory");
+        symlink(programs.parent().expect("a file"), clone.join("target/shipped"))
+            .expect("a writable directory");
+        symlink(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs"), clone.join("docs"))
+            .expect("a writable directory");
+        let boot = concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/boot.sh");
+        let flags = ["--uts", "--ipc", "--net", "--cgroup"];
+        let namespaces = Namespaces::start(&flags, &["sh", boot, &path.display().to_string()]);
+        let machine = Self { namespaces, folder };
+        wait::until("the machine boots", Duration::from_secs(60), || {
+            let state = machine.run("systemctl is-active machine.target");
+            (state.stdout.trim() == "active").then_some(())
+        });
+        machine
+    }
+
+    /// Boots a machine and follows the guides until programs can use keys. It then has engines, the
+    /// logged-in admin alice, and the PKCS#11 library.
+    ///
+    /// # Panics
+    ///
+    /// If a command of the pages fails.
+    pub fn with_library() -> Self {
+        let machine = Self::boot();
+        machine.follow(
+            &[OPERATIONS],
+            "## 1. Programs and users",
+            &[("cargo xtask release", ""), (" target/shipped/hsm-proxy", "")],
+        );
+        let uid = machine.run("id -u hsm-proxy").success();
+        machine.follow(&[OPERATIONS], "## 2. The engines", &[("990", uid.trim())]);
+        machine.await_engines();
+        machine.follow(&[OPERATIONS], "## 3. The cluster and its users", &[]);
+        machine.follow(&[PKCS11], "## Install", &[]);
+        machine
+    }
+
+    /// Waits until both engines listen.
+    ///
+    /// # Panics
+    ///
+    /// On timeout.
+    pub fn await_engines(&self) {
+        wait::until("the engines listen", Duration::from_secs(60), || {
+            let sockets =
+                "test -S /run/hsm-engine/engine-0.sock -a -S /run/hsm-engine/engine-1.sock";
+            (self.run(sockets).code == Some(0)).then_some(())
+        });
+    }
+
+    /// Waits until both engines have been replaced. They restart one after the other, faster than a
+    /// reader types the next line.
+    fn await_engine_restart(&self, before: &[String]) {
+        wait::until("the engines have restarted", Duration::from_secs(60), || {
+            let now = self.engines();
+            (now.len() == 2 && now.iter().all(|pid| !before.contains(pid))).then_some(())
+        });
+    }
+
+    /// Returns the process ids of the listening engines.
+    fn engines(&self) -> Vec<String> {
+        let pids = self.run("cat /run/hsm-engine/engine-*.pid").stdout;
+        pids.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Follows the section under `heading` in one of the pages: writes its files and runs its
+    /// commands. Returns the commands' output. `replacements` fills in the placeholders.
+    ///
+    /// # Panics
+    ///
+    /// If no page has the heading, or if a command fails.
+    #[track_caller]
+    pub fn follow(&self, pages: &[&str], heading: &str, replacements: &[(&str, &str)]) -> String {
+        let fill_in = |text: &str| {
+            replacements.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
+        };
+        let mut screen = String::new();
+        // Exports and functions. A reader's shell keeps them, but here each line runs in a new
+        // shell.
+        let mut shell_state = String::new();
+        for step in page::steps(pages, heading) {
+            match step {
+                Step::File { path, below, text } => {
+                    // The age recipient comes from the output of an earlier command.
+                    let recipient = screen.split('"').find(|word| word.starts_with("age1"));
+                    let text = fill_in(&text).replace("age1…", recipient.unwrap_or_default());
+                    self.add(Path::new(&path), below.as_deref(), &text);
+                }
+                Step::Command(line) => {
+                    let line = fill_in(&line);
+                    if line.is_empty() {
+                        continue;
+                    }
+                    if let Some(service) = line.strip_suffix('&') {
+                        self.run(&format!("setsid {service} >>/run/services.log 2>&1 &")).success();
+                        continue;
+                    }
+                    if line.starts_with("export ") || line.contains("() { ") {
+                        shell_state += &format!("{line}\n");
+                        continue;
+                    }
+                    let is_reload = line.contains("reload hsm-engine");
+                    let before = if is_reload { self.engines() } else { Vec::new() };
+                    let done = self.type_line(&format!("{shell_state}{line}"), PASSWORD);
+                    println!("# {line}\n{}", done.stdout);
+                    assert_eq!(
+                        done.code,
+                        Some(0),
+                        "{heading}: {line}\n{}\n{}",
+                        done.stdout,
+                        self.log()
+                    );
+                    screen.push_str(&done.stdout);
+                    if is_reload {
+                        self.await_engine_restart(&before);
+                    }
+                }
+            }
+        }
+        screen
+    }
+
+    /// Adds text to a file: below the line that contains `below`, or at the end.
+    fn add(&self, path: &Path, below: Option<&str>, text: &str) {
+        let before = self.read(path).unwrap_or_default();
+        let after = below.map_or(before.len(), |line| {
+            let found = before.find(line);
+            let found = found.unwrap_or_else(|| panic!("{} has no {line}", path.display()));
+            before[found..].find('\n').map_or(before.len(), |length| found + length + 1)
+        });
+        self.write(path, &format!("{}{text}{}", &before[..after], &before[after..]));
+    }
+
+    /// Runs a shell command line as root, in a clone of the repository.
+    pub fn run(&self, line: &str) -> Finished {
+        run(&mut self.namespaces.command(&self.repository(), &["sh", "-c", line]))
+    }
+
+    /// Like [`Self::run`], in a terminal. Types `password` at each prompt.
+    pub fn type_line(&self, line: &str, password: &str) -> Finished {
+        self.namespaces.type_line(&self.repository(), line, password)
+    }
+
+    /// Like [`Self::type_line`], with several prompts in this order. Each pair is a part of the
+    /// prompt and its answer.
+    pub fn converse(&self, line: &str, dialogue: &[(&str, &str)]) -> Finished {
+        let mut dialogue = dialogue.iter().peekable();
+        self.namespaces.converse(&[], &self.repository(), line, |screen| {
+            dialogue.next_if(|(words, _)| screen.contains(words)).map(|(_, answer)| *answer)
+        })
+    }
+
+    fn repository(&self) -> PathBuf {
+        self.folder.path().join("clone")
+    }
+
+    /// Returns the output of all services.
+    pub fn log(&self) -> String {
+        self.run("cat /run/services.log").stdout
+    }
+
+    /// Writes a file on the machine.
+    ///
+    /// # Panics
+    ///
+    /// If it is not below `/etc`.
+    pub fn write(&self, path: &Path, text: &str) {
+        let path = self.folder.path().join(path.strip_prefix("/").expect("an absolute path"));
+        assert!(
+            path.starts_with(self.folder.path().join("etc")),
+            "{}: only /etc is here",
+            path.display()
+        );
+        std::fs::write(path, text).expect("a file of the machine's");
+    }
+
+    /// Reads a file below `/etc` on the machine. Returns `None` if it does not exist.
+    pub fn read(&self, path: &Path) -> Option<String> {
+        std::fs::read_to_string(self.folder.path().join(path.strip_prefix("/").ok()?)).ok()
+    }
+}

@@ -1,0 +1,364 @@
+//! `hsm setup` on machines that have nothing but the programs, each with its own `/etc`, users and
+//! network.
+
+use std::path::Path;
+use std::time::Duration;
+
+use hsm_e2e::page::{self, Step};
+use hsm_e2e::{Finished, Machine, tool, wait};
+use serde_json::{Value, json};
+
+const PAGE: &str = include_str!("../../../../docs/setup.md");
+const BY_FILE: &str = "## Answers from a file";
+const ANSWERS: &str = "/etc/first-site.toml";
+const SETUP: &str = "hsm setup --timeout 100 --answers /etc/first-site.toml";
+const ENGINE: &str = "/etc/hsm-engine/engine.toml";
+const PROXY: &str = "/etc/hsm-proxy/hsm-proxy.toml";
+const OWN_CA: &str = "/etc/hsm-proxy/ca.pem";
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Boots a machine with the binaries installed and a web server running.
+fn machine() -> Machine {
+    tool::require_all(["curl", "openssl", "python3"]);
+    let machine = Machine::boot();
+    machine.run("cd target/shipped; install -t /usr/local/bin hsm hsm-engine hsm-proxy").success();
+    machine.run("echo a page > index.html").success();
+    serve(&machine, "python3 -m http.server 3000 --bind 127.0.0.1", 3000);
+    machine
+}
+
+/// Like [`machine`], but systemd is hidden and unreachable, as in a chroot or a container.
+fn machine_without_systemd() -> Machine {
+    let machine = machine();
+    machine.run("mount -t tmpfs tmpfs /run/systemd").success();
+    machine
+}
+
+fn serve(machine: &Machine, line: &str, port: u16) {
+    machine.run(&format!("setsid {line} >>/run/services.log 2>&1 &")).success();
+    wait::until(line, TIMEOUT, || listens(machine, port).then_some(()));
+}
+
+fn listens(machine: &Machine, port: u16) -> bool {
+    !machine.run(&format!("ss -Hltn 'sport = :{port}'")).success().is_empty()
+}
+
+fn documented_answers() -> String {
+    let Step::File { text, .. } = page::steps(&[PAGE], BY_FILE).remove(0) else { panic!() };
+    text
+}
+
+fn write(machine: &Machine, path: &str, text: &str) {
+    machine.write(Path::new(path), text);
+}
+
+fn read(machine: &Machine, path: &str) -> String {
+    machine.read(Path::new(path)).unwrap()
+}
+
+#[track_caller]
+fn set_up(machine: &Machine) -> Value {
+    let done = machine.run(&format!("{SETUP} --output json"));
+    println!("{}", done.stderr);
+    assert_eq!(done.code, Some(0), "{}\n{}", done.stdout, machine.log());
+    done.json()["data"].take()
+}
+
+/// Returns the lines that the error asks to add, if there are any.
+#[track_caller]
+fn assert_fails(done: &Finished, code: i32, words: &str) -> String {
+    println!("{}", done.stderr);
+    assert!(done.code == Some(code) && done.stderr.contains(words), "{done:?}");
+    done.stderr.split_once("again:\n\n").unwrap_or_default().1.to_owned()
+}
+
+#[track_caller]
+fn assert_served(machine: &Machine, ca: &str, host_and_port: &str) {
+    let get = format!(
+        "curl -sS --cacert {ca} --resolve {host_and_port}:127.0.0.1 https://{host_and_port}/"
+    );
+    assert_eq!(machine.run(&get).success(), "a page\n");
+}
+
+/// Makes `/etc/FILE.pem` and `/etc/FILE.key`.
+fn self_signed(machine: &Machine, file: &str, host: &str) {
+    let make = format!(
+        "openssl req -x509 -newkey rsa:2048 -nodes -keyout /etc/{file}.key -out /etc/{file}.pem \
+         -subj /CN={host} -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:FALSE"
+    );
+    machine.run(&make).success();
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
+    let machine = machine();
+    assert_fails(&machine.run("hsm setup"), 2, "give --answers FILE");
+    assert_fails(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
+    assert_fails(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
+
+    assert!(machine.follow(&[PAGE], BY_FILE, &[]).ends_with("a page\n"));
+    let enabled = machine.run("systemctl is-enabled hsm-engine hsm-proxy").success();
+    assert_eq!(enabled, "enabled\nenabled\n");
+    let secrets = machine.run("stat -c '%U %a' /etc/hsm-engine/unseal /root/*.password").success();
+    assert_eq!(secrets, "root 600\n".repeat(3));
+    let keys = machine.run("runuser -u hsm-proxy -- hsm --user web --peer key list").success();
+    assert!(keys.contains("tls-server") && !keys.contains("site-ca"), "{keys}");
+
+    let edited = read(&machine, PROXY).replace("127.0.0.1:3000", "localhost:3000");
+    write(&machine, PROXY, &edited);
+    machine.run("mv /root/*.password /media").success();
+    let again = set_up(&machine);
+    assert_eq!(again["made"], json!([]));
+    assert!(again["warnings"].to_string().contains("`to` in"), "{again}");
+
+    machine.run("systemctl disable hsm-proxy").success();
+    assert_eq!(set_up(&machine)["made"], json!(["hsm-proxy start at boot"]));
+    machine.run("systemctl is-enabled hsm-proxy").success();
+
+    // A renewal.
+    machine.run("mv /media/hsm-ca.password /root; rm /etc/hsm-proxy/www.*").success();
+    assert_eq!(set_up(&machine)["made"], json!(["/etc/hsm-proxy/www.example.org.pem"]));
+
+    // A second site.
+    write(&machine, ANSWERS, &documented_answers().replace("www.example.org", "*.example.net"));
+    let lines = assert_fails(&machine.run(SETUP), 73, "has no site *.example.net");
+    assert_eq!(read(&machine, PROXY), edited);
+    write(&machine, PROXY, &(edited + &lines));
+    set_up(&machine);
+    assert_served(&machine, OWN_CA, "shop.example.net:443");
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+
+    machine.run("systemctl stop hsm-engine; rm /etc/hsm-engine/unseal").success();
+    assert_fails(&machine.run(SETUP), 66, "a new secret would not unseal it");
+    machine.run("test ! -e /etc/hsm-engine/unseal").success();
+    machine.run("! systemctl start hsm-engine").success();
+    let is_logged = || machine.log().contains("/etc/hsm-engine/unseal, is missing or empty");
+    wait::eventually("the engine names the missing file", is_logged);
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn under_systemd_the_unseal_secret_may_be_elsewhere() {
+    let machine = machine();
+    write(&machine, ANSWERS, &documented_answers());
+    let own = "unseal-file = '/etc/hsm-engine/elsewhere'\n";
+    machine.run("mkdir /etc/hsm-engine").success();
+    write(&machine, ENGINE, own);
+    let lines = assert_fails(&machine.run(SETUP), 73, "left alone");
+    write(&machine, ENGINE, &(lines.clone() + own));
+    set_up(&machine);
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+
+    write(&machine, ENGINE, &lines);
+    let unit = "/etc/systemd/system/hsm-engine.service";
+    let change =
+        format!("sed -i s,unseal:/etc/hsm-engine/unseal,unseal:/etc/hsm-engine/elsewhere, {unit}");
+    machine.run(&format!("systemctl stop hsm-engine; {change}; systemctl daemon-reload")).success();
+    assert!(set_up(&machine)["kept"].to_string().contains("the unseal secret that the unit"));
+    machine.run("test ! -e /etc/hsm-engine/unseal").success();
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn without_systemd_setup_resumes_after_a_kill_at_each_step() {
+    let machine = machine_without_systemd();
+    write(&machine, ANSWERS, &documented_answers());
+    // The loop waits for a useradd or a check that the killed run has started.
+    let killed = format!(
+        "umask 077; rm -f said; mkfifo said; setsid {SETUP} 2>said & \
+         sed '/^made/q' said; kill -KILL $!; wait $!; code=$?; \
+         while kill -0 -$!; do sleep 0.05; done; exit $code"
+    );
+    let runs = (1..=30).find(|_| {
+        let done = machine.run(&killed);
+        assert!(matches!(done.code, Some(0 | 137)), "{done:?}");
+        done.stdout.contains("serving")
+    });
+    assert!(runs > Some(2), "{runs:?}");
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+    let keys = machine.run("runuser -u hsm-proxy -- hsm --user web --peer key list").success();
+    assert_eq!(keys.matches("tls-server").count(), 1, "{keys}");
+    assert_eq!(set_up(&machine)["made"], json!([]));
+
+    let pids = "$(cat /var/lib/hsm-proxy/hsm-proxy.pid /run/hsm-engine/supervisor.pid)";
+    let owners = machine.run(&format!("cd /proc; stat -c %U {pids}")).success();
+    assert_eq!(owners, "hsm-proxy\nhsm-engine\n");
+    // As after a reboot.
+    let stop =
+        format!("for pid in {pids}; do kill $pid; tail -s 0.1 --pid $pid -f /dev/null; done");
+    machine.run(&format!("{stop}; rm -r /run/hsm-engine")).success();
+    assert!(!listens(&machine, 443));
+    assert_eq!(set_up(&machine)["made"].as_array().unwrap().len(), 2);
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn files_and_keys_that_others_control_are_refused() {
+    let machine = machine_without_systemd();
+    let answers = documented_answers().replace("/root/hsm-admin.password", "/media/admin");
+    write(&machine, ANSWERS, &answers);
+    machine.run("mkdir /etc/hsm-engine; echo kept >/etc/other").success();
+    let owned_by_nobody = "install -o nobody -m 600 /etc/other";
+    let link = "ln -s /etc/other";
+    let owned = "belongs to uid";
+    let linked = "is a symbolic or hard link";
+    // In the order of the steps.
+    for (create, path, expected) in [
+        (link, "/run/hsm-setup.lock", linked),
+        (owned_by_nobody, ENGINE, owned),
+        ("install -d -o nobody", "/run/hsm-engine", owned),
+        ("install -d -m 777", "/var/lib/hsm-engine", "writable by other users"),
+        (owned_by_nobody, "/etc/hsm-engine/unseal", owned),
+        ("mkfifo", "/var/log/hsm-engine.log", "not a regular file"),
+        (owned_by_nobody, "/media/admin", owned),
+        ("install -D -o nobody /etc/other", OWN_CA, owned),
+        ("runuser -u nobody -- ln -s /etc", "/var/lib/hsm-proxy", owned),
+        (link, "/var/log/hsm-proxy.log", linked),
+    ] {
+        machine.run(&format!("{create} {path}")).success();
+        let done = machine.run(SETUP);
+        assert_fails(&done, 77, &format!("refusing to use {path}: it "));
+        assert_fails(&done, 77, expected);
+        machine.run(&format!("rm -r {path}")).success();
+    }
+    assert_eq!(read(&machine, "/etc/other"), "kept\n");
+    set_up(&machine);
+    assert_served(&machine, OWN_CA, "www.example.org:443");
+    assert!(read(&machine, ENGINE).contains("audit-retention.mib = "));
+    assert!(read(&machine, "/etc/logrotate.d/hsm-proxy-setup").contains("size 10M"));
+
+    self_signed(&machine, "shop", "shop.example.org");
+    let import = "install -o hsm-proxy -m 600 /etc/shop.key /media/shop.key && \
+                  runuser -u hsm-proxy -- hsm --user web --peer key import --usage tls-server \
+                  --label shop.example.org --file /media/shop.key";
+    machine.run(import).success();
+    write(&machine, ANSWERS, &answers.replace("www.", "shop."));
+    assert_fails(&machine.run(SETUP), 65, "a copy may exist");
+    assert_eq!(machine.read(Path::new("/etc/hsm-proxy/shop.example.org.pem")), None);
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn interactive_setup_imports_the_files_of_a_running_server() {
+    let machine = machine();
+    self_signed(&machine, "site", "www.example.org");
+    machine.run("cat /etc/site.key /etc/site.pem > /etc/both.pem").success();
+    serve(&machine, "openssl s_server -www -accept 443 -cert /etc/both.pem", 443);
+    let password = "correct horse";
+    let wrong = "nothing/of use";
+    let dialogue = [
+        ("Names of the site", wrong),
+        ("not a valid DNS name", "www.example.org"),
+        ("Your web server", ""),
+        ("Port 443 is in use", ""),
+        ("Where does the certificate come from?", "files"),
+        ("ssl_certificate)", wrong),
+        ("No such file", "/etc/both.pem"),
+        ("ssl_certificate_key)", "/etc/both.pem"),
+        ("Name of the admin", "alice"),
+        ("New password of alice", password),
+        ("Once more", password),
+    ];
+    let screen = machine.converse("hsm setup", &dialogue).success();
+    println!("{screen}");
+    assert!(screen.ends_with("serving https://www.example.org:8443/\n"));
+    assert_served(&machine, "/etc/site.pem", "www.example.org:8443");
+    machine.type_line("hsm login --user alice", password).success();
+    machine.run(&format!("! grep -r -e PRIVATE -e '{password}' /etc/hsm-proxy")).success();
+
+    let again = machine.run("rm /etc/both.pem; hsm setup --output json").json();
+    assert_eq!(again["data"]["made"], json!([]));
+
+    // The other two certificate sources, for additional sites.
+    let acme = [
+        ("Certificate", "acme"),
+        ("directory", "https://localhost:14000/dir"),
+        ("Mail address", "ops@example.org"),
+        ("terms of service", "yes"),
+        ("Name of the admin", "alice"),
+    ];
+    let own_ca = [
+        ("Certificate", "own-ca"),
+        ("Name of the admin", "alice"),
+        ("Password of alice", password),
+        ("New password of ca", "battery staple"),
+        ("Once more", "battery staple"),
+    ];
+    let site = [("Names of the site", "a.example, b.example"), ("Your web server", "")];
+    for (source, expected) in [
+        (acme, "contact = [\"mailto:ops@example.org\"]"),
+        (own_ca, "made    /etc/hsm-proxy/a.example.pem"),
+    ] {
+        let dialogue = [&site[..], &source].concat();
+        let done = machine.converse("rm /etc/hsm-proxy/setup.toml; hsm setup", &dialogue);
+        assert!(done.code == Some(73) && done.stdout.contains(expected), "{done:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, pebble, python3"]
+fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
+    tool::require_all(["pebble", "pebble-challtestsrv"]);
+    let machine = machine_without_systemd();
+    self_signed(&machine, "site", "www.example.org");
+    self_signed(&machine, "acme", "localhost");
+    let site = "host = 'www.example.org'\nto = 'http://127.0.0.1:3000'\n";
+    let admin = "admin-password-file = '/root/admin'\n";
+    let acme = "certificate = 'acme'\n[acme]\nterms-agreed = true\nretry = '1s'\n\
+                directory = 'https://localhost:14000/dir'\nca = '/etc/acme.pem'\n";
+    let attempt = |parts: &[&str]| {
+        write(&machine, ANSWERS, &parts.concat());
+        machine.run(SETUP)
+    };
+    assert_fails(&attempt(&[site, "listen = ['0.0.0.0:3000']\n", acme]), 1, "set `listen`");
+
+    let own = "socket-dir = '/run/own/sockets'\n";
+    machine.run("mkdir /etc/hsm-engine").success();
+    write(&machine, ENGINE, own);
+    let lines = assert_fails(&attempt(&[site, acme]), 73, "left alone");
+    assert_eq!(read(&machine, ENGINE), own);
+    write(&machine, ENGINE, &(lines + own));
+
+    assert_fails(&attempt(&[site, acme]), 77, "add `admin-password-file`");
+    let files = "certificate = 'files'\nkey-file = 'acme.key'\ncertificate-file = ";
+    assert_fails(&attempt(&[site, admin, files, "'acme.pem'"]), 65, "not for www.example.org");
+    assert_fails(&attempt(&[site, admin, files, "'site.pem'"]), 65, "not the key of");
+    assert_fails(&attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "fix /etc/first-site");
+    assert_eq!(machine.read(Path::new(PROXY)), None);
+
+    let authority = json!({ "pebble": {
+        "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
+        "certificate": "/etc/acme.pem", "privateKey": "/etc/acme.key", "tlsPort": 443,
+    }});
+    write(&machine, "/etc/pebble.json", &authority.to_string());
+    serve(&machine, "pebble-challtestsrv -defaultIPv6 '' -dns01 127.0.0.1:8053", 8053);
+    // The ACME server is not running yet.
+    write(&machine, ANSWERS, &[site, acme].concat());
+    wait::until("the reason in the proxy's log is shown", TIMEOUT, || {
+        let done = machine.run(&SETUP.replace("100", "2"));
+        assert_ne!(done.code, Some(0), "{done:?}");
+        (done.code == Some(75) && done.stderr.contains("no new certificate")).then_some(())
+    });
+    let pebble =
+        "env PEBBLE_VA_NOSLEEP=1 pebble -config /etc/pebble.json -dnsserver 127.0.0.1:8053";
+    serve(&machine, pebble, 14000);
+    assert_eq!(set_up(&machine)["url"], "https://www.example.org/");
+    machine.run("curl -sS --cacert /etc/acme.pem https://localhost:15000/roots/0 >root").success();
+    assert_served(&machine, "root", "www.example.org:443");
+}
+
+#[test]
+#[ignore = "needs privileged, systemd, iproute2, python3"]
+fn installed_programs_are_tried_out_without_root_and_without_a_checkout() {
+    let machine = machine();
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().display();
+    machine.run(&format!("mount -t tmpfs tmpfs '{checkout}'")).success();
+    machine.run("install -d -o nobody /media/empty").success();
+    let dev = "runuser -u nobody -- env -i -C /media/empty /usr/local/bin/hsm-proxy dev";
+    serve(&machine, &format!("{dev} --to http://127.0.0.1:3000"), 8443);
+    wait::until("it is ready", TIMEOUT, || machine.log().contains("\nready").then_some(()));
+    assert_served(&machine, "/media/empty/.hsm-dev/ca.pem", "localhost:8443");
+    machine.run("grep -A1 audit-retention /media/empty/.hsm-dev/engine.toml | grep mib").success();
+}

@@ -1,0 +1,136 @@
+//! The operator's host. It also acts as the site's upstream, its client and its CA.
+
+use std::fs;
+use std::ops::Deref;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use hsm_e2e::page::{self, Step};
+use hsm_e2e::{Finished, run, wait};
+use hsm_hosts::{Host, Network};
+
+pub(crate) const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy");
+
+pub(crate) struct Workstation {
+    host: Host,
+    has_given_up: AtomicBool,
+}
+
+impl Workstation {
+    /// Boots it as host 1. Its file `hosts` stands in for the DNS.
+    pub(crate) fn boot(network: &Network, folder: &Path) -> Self {
+        let this = Self { host: Host::boot(network, 1, folder), has_given_up: false.into() };
+        fs::write(this.path("hosts"), "127.0.0.1 localhost\n").unwrap();
+        this.sh("set_up_workstation");
+        this.serve("web", "busybox httpd -f -p 80 -h pages");
+        this
+    }
+
+    /// Runs a shell script with the functions of `workstation.sh` defined.
+    pub(crate) fn attempt(&self, lines: &str) -> Finished {
+        let mut shell = Command::new("timeout");
+        // Stay outside the host's PID namespace, from which `kubectl exec` could not enter pods.
+        shell.args([
+            "900",
+            "nsenter",
+            "--net",
+            "--target",
+            &self.namespaces().init_pid().to_string(),
+        ]);
+        run(shell.arg("env").args(self.shell(lines)))
+    }
+
+    /// Like [`Self::attempt`], but asserts success and returns the output.
+    #[track_caller]
+    pub(crate) fn sh(&self, lines: &str) -> String {
+        let done = self.attempt(lines);
+        assert_eq!(done.code, Some(0), "{lines}\n{}\n{}", done.stdout, done.stderr);
+        done.stdout.trim().to_owned()
+    }
+
+    /// Retries a script until it succeeds.
+    #[track_caller]
+    pub(crate) fn until(&self, lines: &str) {
+        wait::until(lines, 4 * wait::DEFAULT_TIMEOUT, || {
+            assert!(!self.has_given_up.load(Ordering::Relaxed), "gave up: {lines}");
+            std::thread::sleep(std::time::Duration::from_secs(1));
+            (self.attempt(lines).code == Some(0)).then_some(())
+        });
+    }
+
+    /// Makes [`Self::until`] fail in other threads, because their condition can no longer be met.
+    pub(crate) fn give_up(&self) {
+        self.has_given_up.store(true, Ordering::Relaxed);
+    }
+
+    /// Runs a script in the background.
+    pub(crate) fn serve(&self, name: &str, lines: &str) {
+        self.start(name, Path::new("env"), &self.shell(lines));
+    }
+
+    /// Runs the commands below a heading of docs/deploy.md.
+    #[track_caller]
+    pub(crate) fn follow(&self, heading: &str) -> String {
+        println!("docs/deploy.md: {heading}");
+        self.sh(&commands(heading))
+    }
+
+    /// Runs `action` while new clients keep connecting, and asserts that all of them get the page.
+    #[track_caller]
+    pub(crate) fn assert_no_downtime(&self, what: &str, action: impl FnOnce()) {
+        self.sh("rm -f enough visits.log");
+        self.serve("visits", "until [ -e enough ]; do visit || true; sleep 0.2; done");
+        let await_more = || {
+            let before = self.log("visits").lines().count();
+            wait::eventually("visits", || self.log("visits").lines().count() > before + 10);
+        };
+        await_more();
+        action();
+        await_more();
+        self.sh("touch enough");
+        wait::eventually("the last visit", || !self.is_running("visits"));
+        let log = self.log("visits");
+        let (served, failed): (Vec<_>, Vec<_>) = log.lines().partition(|line| *line == "a page");
+        println!("{what}: {} visits served, {} failed", served.len(), failed.len());
+        assert!(failed.is_empty(), "{failed:?}");
+    }
+
+    /// Returns the arguments for `env`. The environment is cleared, so that no variable naming a
+    /// real cluster or account gets through.
+    fn shell(&self, lines: &str) -> Vec<String> {
+        let variable =
+            |name| std::env::var(name).expect("run this by `cargo xtask images --check`");
+        vec![
+            "-i".to_owned(),
+            format!("PATH={}", variable("HSM_E2E_PATH")),
+            format!("PACKAGES={}", variable("HSM_E2E_PACKAGES")),
+            format!("DEBIAN={}/check/debian", variable("HSM_E2E_IMAGES")),
+            format!("HOME={}", self.path("").display()),
+            format!("TESTS={TESTS}"),
+            "unshare".to_owned(),
+            "--mount".to_owned(),
+            "sh".to_owned(),
+            "-euc".to_owned(),
+            format!("cd; . \"$TESTS/workstation.sh\"\n{lines}"),
+        ]
+    }
+}
+
+impl Deref for Workstation {
+    type Target = Host;
+
+    fn deref(&self) -> &Host {
+        &self.host
+    }
+}
+
+/// The commands below a heading of docs/deploy.md.
+pub(crate) fn commands(heading: &str) -> String {
+    let page = fs::read_to_string(format!("{TESTS}/../../../../docs/deploy.md")).unwrap();
+    let lines = page::steps(&[&page], heading).into_iter().filter_map(|step| match step {
+        Step::Command(line) => Some(line + "\n"),
+        Step::File { .. } => None,
+    });
+    lines.collect()
+}

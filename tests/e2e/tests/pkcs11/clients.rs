@@ -1,0 +1,44 @@
+//! Runs third-party programs with the PKCS#11 library, following the recipes of docs/pkcs11.md.
+
+mod command_lines;
+mod directory;
+mod disks;
+mod gcm;
+mod java;
+mod knot;
+mod nss;
+mod openssh;
+mod oracle;
+mod python;
+mod suite;
+mod table;
+mod tomcat;
+mod web_servers;
+mod without_settings;
+
+const PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
+
+/// Makes a CA on the machine: `ca.pem` and `ca.key`.
+fn make_ca(machine: &hsm_e2e::Machine) {
+    let make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=CA \
+                -days 30 -keyout ca.key -out ca.pem";
+    machine.run(make).success();
+}
+
+/// Signs a certificate request with the machine's CA.
+fn certify(machine: &hsm_e2e::Machine, request: &str, certificate: &str) {
+    let issue = format!(
+        "openssl x509 -req -in {request} -CA ca.pem -CAkey ca.key -days 30 -copy_extensions copy \
+         -out {certificate}"
+    );
+    machine.run(&issue).success();
+}
+
+/// Installs a service's Debian unit on the machine. `directories` are commands that create what it
+/// needs below `/run`, `/var` and `/root`.
+fn install(machine: &hsm_e2e::Machine, service: &str, directories: &str) {
+    // The machine has no system log.
+    let unit = format!("/system/{service}.service");
+    let copy = format!("sed /dev.log/d /lib/systemd{unit} > /etc/systemd{unit}");
+    machine.run(&format!("{copy} && {directories} && systemctl daemon-reload")).success();
+}
