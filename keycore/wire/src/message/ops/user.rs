@@ -53,7 +53,7 @@ impl Approved for UserCreate {
     }
 }
 
-/// Lists users in the order of their ids, a page at a time. Requires a login.
+/// Lists users in the order of their ids, a page at a time. Requires no login.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct UserList {
     /// The last id of the previous page, or `None` for the first page.
