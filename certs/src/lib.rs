@@ -8,7 +8,8 @@
 //!
 //! ```no_run
 //! # use std::{cell::RefCell, time::Duration};
-//! # use hsm_certs::{CaProfile, Days, Issuer, RemoteKey, ServerNames, ServerProfile, Validity, root_ca};
+//! # use hsm_certs::{CaProfile, Days, Issuer, RemoteKey, ServerNames, ServerProfile};
+//! # use hsm_certs::{Validity, root_ca};
 //! # use keycore_wire::KeySelector;
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let client = keycore_client::blocking::Client::connect(&[], Duration::from_secs(1))?;
@@ -22,8 +23,9 @@
 //!
 //! let site_key = RemoteKey::load(&client, KeySelector::Label("www".parse()?))?;
 //! let names = ServerNames::new(["localhost".parse()?, "127.0.0.1".parse()?, "::1".parse()?])?;
+//! let profile = ServerProfile::new(names, Validity::starting(now, Days::new(365)?));
 //! let site = Issuer::new(ca.chain_pem().as_bytes(), &ca_key)?
-//!     .issue(&site_key.subject(), &ServerProfile::new(names, Validity::starting(now, Days::new(365)?)))?;
+//!     .issue(&site_key.subject(), &profile)?;
 //! println!("{}", site.chain_pem());
 //! # Ok(()) }
 //! ```

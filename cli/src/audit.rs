@@ -60,7 +60,12 @@ pub(crate) enum AuditCommand {
         #[command(flatten)]
         log: LogDirectory,
         /// Number of records
-        #[arg(long, short = 'n', default_value = "20", value_parser = clap::value_parser!(u32).range(0..=100_000))]
+        #[arg(
+            long,
+            short = 'n',
+            default_value = "20",
+            value_parser = clap::value_parser!(u32).range(0..=100_000)
+        )]
         count: u32,
         /// Also print new records as they are written, until Ctrl-C; in JSON, one per line
         #[arg(long, short = 'f')]

@@ -96,7 +96,11 @@ pub(crate) enum CryptoCommand {
     /// Generate random bytes
     Random {
         /// Number of bytes
-        #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_RANDOM)))]
+        #[arg(
+            long,
+            default_value_t = 32,
+            value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_RANDOM))
+        )]
         length: u16,
         #[command(flatten)]
         out: OutputFile,

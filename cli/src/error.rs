@@ -196,7 +196,9 @@ impl CliError {
                  $HSM_TLS_CERTIFICATE and $HSM_TLS_KEY"
                     .to_owned(),
             ),
-            Self::NoSocket { source: Some(source), .. } if source.kind() == io::ErrorKind::PermissionDenied => {
+            Self::NoSocket { source: Some(source), .. }
+                if source.kind() == io::ErrorKind::PermissionDenied =>
+            {
                 Some(SOCKET_ACCESS_ADVICE.to_owned())
             }
             Self::NoSocket { .. } => Some(

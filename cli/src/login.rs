@@ -33,11 +33,20 @@ pub(crate) struct LogIn {
 
     /// First of two steps if the key is on another machine: write the challenge to a file (- prints
     /// it), without logging in
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["mfa_key", "mfa_sign_with", "mfa_challenge"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        conflicts_with_all = ["mfa_key", "mfa_sign_with", "mfa_challenge"]
+    )]
     mfa_challenge_out: Option<PathBuf>,
 
     /// Second step, which needs no password: the file with the challenge
-    #[arg(long, value_name = "FILE", requires = "mfa_signature", conflicts_with_all = ["mfa_key", "mfa_sign_with"])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "mfa_signature",
+        conflicts_with_all = ["mfa_key", "mfa_sign_with"]
+    )]
     mfa_challenge: Option<PathBuf>,
 
     /// File with the signature of the challenge, created with openssl on the other machine

@@ -110,7 +110,12 @@ fn list(
     let head = ["SESSION", "USER", "ROLE", "BEGAN", "ENDS", "LAST USED", "CONNECTIONS", "PEERS"];
     let unreachable: Vec<_> = errors
         .iter()
-        .map(|(endpoint, error)| json!({ "engine": endpoint.to_string(), "error": error.to_string() }))
+        .map(|(endpoint, error)| {
+            json!({
+                "engine": endpoint.to_string(),
+                "error": error.to_string(),
+            })
+        })
         .collect();
     let output = Output::new(
         table(head, &rows),
@@ -268,7 +273,10 @@ fn peer_view(peer: &SessionPeer) -> Value {
     match peer {
         SessionPeer::Process { uid, gid, pid } => json!({ "uid": uid, "gid": gid, "pid": pid }),
         SessionPeer::Remote { address, certificate } => {
-            json!({ "address": address.to_string(), "certificate_sha256": HEXLOWER.encode(certificate) })
+            json!({
+                "address": address.to_string(),
+                "certificate_sha256": HEXLOWER.encode(certificate),
+            })
         }
     }
 }

@@ -276,7 +276,8 @@ fn readiness(
         .chain(engine_problems.take(max_problems))
         .collect();
     format!(
-        "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\"failing-sites\":{},\
+        "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\
+         \"failing-sites\":{},\
          \"stale-certificates\":{},\"problems\":[{}]}}\n",
         view.silent,
         engines.join(","),
@@ -304,8 +305,10 @@ mod tests {
         let health = Health { problems, failing: 1, ..Health::default() };
         assert_eq!(
             readiness(true, false, &view, &health, 1),
-            "{\"ready\":true,\"draining\":false,\"silent-workers\":0,\"engines\":[{\"engine\":\"/run/e.sock\",\"up\":true,\
-             \"state\":\"a \\\"b\\\" \"}],\"failing-sites\":1,\"stale-certificates\":0,\"problems\":[{\"site\":\"a.example\",\
+            "{\"ready\":true,\"draining\":false,\"silent-workers\":0,\
+             \"engines\":[{\"engine\":\"/run/e.sock\",\"up\":true,\
+             \"state\":\"a \\\"b\\\" \"}],\"failing-sites\":1,\"stale-certificates\":0,\
+             \"problems\":[{\"site\":\"a.example\",\
              \"problem\":\"no-key\",\"text\":\"\\\"no\\\" key\"}]}\n"
         );
         assert!(readiness(true, false, &view, &health, 0).ends_with("\"problems\":[]}\n"));

@@ -62,9 +62,10 @@ mod tests {
         for slices in [[b"one".as_slice()].as_slice(), &[b"one", b"two"], &[]] {
             let slices = slices.iter().map(|bytes| IoSlice::new(bytes)).collect::<Vec<_>>();
             let all = slices.iter().map(|slice| slice.len()).sum::<usize>();
-            assert!(
-                matches!(poll_write_slices(Pin::new(&mut counts), cx, &slices), Poll::Ready(Ok(wrote)) if wrote == all)
-            );
+            assert!(matches!(
+                poll_write_slices(Pin::new(&mut counts), cx, &slices),
+                Poll::Ready(Ok(wrote)) if wrote == all
+            ));
         }
         assert_eq!((counts.0, counts.1), (1, 2));
     }

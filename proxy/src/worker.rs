@@ -437,7 +437,9 @@ impl Worker {
         loop {
             let accepted = tokio::select! {
                 biased;
-                () = stop.requested() => return self.accept_queued(listener, &listener_info, &alive),
+                () = stop.requested() => {
+                    return self.accept_queued(listener, &listener_info, &alive);
+                }
                 accepted = listener.accept() => accepted,
             };
             match accepted {

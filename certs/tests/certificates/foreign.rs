@@ -84,8 +84,8 @@ fn version_1_ca_is_rejected() {
 fn names_that_a_ca_may_not_certify_are_refused() {
     let engine = FakeEngine::with(&[("ca", KeyAlgorithm::P256), ("site", KeyAlgorithm::P256)]);
     let key = engine.key("ca");
-    let constraints = "nameConstraints=critical,permitted;DNS:example.net,permitted;IP:10.0.0.0/255.0.0.0,\
-                       excluded;DNS:secret.example.net";
+    let constraints = "nameConstraints=critical,permitted;DNS:example.net,\
+                       permitted;IP:10.0.0.0/255.0.0.0,excluded;DNS:secret.example.net";
     let pem = ca(&engine, &["-subj", "/CN=Limited", "-addext", constraints]);
     let issuer = Issuer::new(&pem, &key).unwrap();
     let issue = |requested: &[&str]| {

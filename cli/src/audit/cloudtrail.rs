@@ -30,7 +30,11 @@ pub(super) fn event(record: &Record<'_>) -> Value {
         "eventTime": format_micros(entry.time_micros),
         "eventSource": EVENT_SOURCE,
         "eventName": entry.operation,
-        "eventType": if entry.command == Command::Engine { "HsmServiceEvent" } else { "HsmApiCall" },
+        "eventType": if entry.command == Command::Engine {
+            "HsmServiceEvent"
+        } else {
+            "HsmApiCall"
+        },
         "eventCategory": if is_data { "Data" } else { "Management" },
         "managementEvent": !is_data,
         "userIdentity": identity(record),
@@ -39,7 +43,10 @@ pub(super) fn event(record: &Record<'_>) -> Value {
             Some(Peer::Local { .. }) => "unix socket".to_owned(),
             None => "hsm-engine".to_owned(),
         },
-        "requestID": format!("{}.{}.{}.{}", record.replica, record.boot, entry.connection, entry.time_micros),
+        "requestID": format!(
+            "{}.{}.{}.{}",
+            record.replica, record.boot, entry.connection, entry.time_micros
+        ),
         "requestParameters": subject_view(&entry.subject),
         "responseElements": Value::Null,
         "additionalEventData": {

@@ -104,7 +104,11 @@ pub(super) fn decrypt(
         engine.call_with_key(&key, &Decrypt { key: key.id, mechanism, iv, data: bytes })?.bytes;
     let text = BASE64.encode(plain.expose());
     let shown = data.out.file().is_none().then_some(&text);
-    let view = json!({ "key": key.id.to_string(), "mechanism": mechanism.to_string(), "plaintext": shown });
+    let view = json!({
+        "key": key.id.to_string(),
+        "mechanism": mechanism.to_string(),
+        "plaintext": shown,
+    });
     data.out.write_bytes(
         &CryptoResult { what: "the plaintext", bytes: plain.expose(), text, is_secret: true },
         view,

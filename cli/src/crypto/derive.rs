@@ -29,7 +29,11 @@ pub(crate) struct Derivation {
     #[arg(long, default_value = "sha256")]
     hash: Hash,
     /// PEM file with the peer's public key (ecdh, ecdh-x963)
-    #[arg(long, value_name = "FILE", required_if_eq_any = [("mechanism", "ecdh"), ("mechanism", "ecdh-x963")])]
+    #[arg(
+        long,
+        value_name = "FILE",
+        required_if_eq_any = [("mechanism", "ecdh"), ("mechanism", "ecdh-x963")]
+    )]
     peer_key: Option<PathBuf>,
     /// File with the information (ecdh-x963, hkdf) or the fixed input (counter)
     #[arg(long, value_name = "FILE")]
@@ -41,7 +45,11 @@ pub(crate) struct Derivation {
     #[arg(long, default_value = "aes", value_enum)]
     key_type: KeyType,
     /// Length of the new key in bytes: 16, 24 or 32 for AES, 14 or more for a generic secret
-    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(14..=i64::from(MAX_GENERIC_SECRET)))]
+    #[arg(
+        long,
+        default_value_t = 32,
+        value_parser = clap::value_parser!(u16).range(14..=i64::from(MAX_GENERIC_SECRET))
+    )]
     key_length_bytes: u16,
     #[command(flatten)]
     new: NewKey,

@@ -58,7 +58,11 @@ pub(crate) enum SecretKey {
     /// A secret for HMAC and key derivation
     GenericSecret {
         /// Length of the secret in bytes
-        #[arg(long, default_value = "32", value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_GENERIC_SECRET)))]
+        #[arg(
+            long,
+            default_value = "32",
+            value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_GENERIC_SECRET))
+        )]
         key_length_bytes: u16,
         #[command(flatten)]
         new: NewKey,

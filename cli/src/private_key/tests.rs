@@ -54,7 +54,8 @@ fn an_ec_file_without_its_curve_is_refused() {
 
 #[test]
 fn older_rsa_files_become_pkcs8_of_the_same_key() {
-    let key = RsaPrivateKey::new(&mut OsRng, 1024).unwrap(); // small, to be quick; the engine would refuse it
+    // A small key is quick to generate. The engine would refuse it.
+    let key = RsaPrivateKey::new(&mut OsRng, 1024).unwrap();
     let file = key.to_pkcs1_pem(LineEnding::LF).unwrap();
     let read = convert(file.as_bytes()).unwrap();
     assert_eq!(read.expose(), key.to_pkcs8_der().unwrap().as_bytes());

@@ -6,7 +6,8 @@
 //! there, was truncated, rolled back or forged. These bytes are signed:
 //!
 //! ```text
-//! "keycore audit checkpoint v1" ‖ cluster (16) ‖ replica (2) ‖ boot (4) ‖ time (8) ‖ sequence (8) ‖ head (32)
+//! "keycore audit checkpoint v1" ‖ cluster (16) ‖ replica (2) ‖ boot (4) ‖ time (8)
+//!     ‖ sequence (8) ‖ head (32)
 //! ```
 //!
 //! Numbers are big-endian, the signature is Ed25519 (RFC 8032).

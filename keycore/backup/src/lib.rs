@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! age-encryption.org/v1
-//! -> keycore-backup cluster=… revision=… …      the manifest: readable by everybody, authenticated by the header's MAC
+//! -> keycore-backup cluster=… revision=… …      the manifest: readable by everybody,
+//!                                               authenticated by the header's MAC
 //! -> X25519 …                                   the file key, once for each recipient
 //! --- MAC
 //! nonce ‖ chunks of 64 KiB (ChaCha20-Poly1305)  length-prefixed items: cluster keys, records, end

@@ -1,10 +1,12 @@
 //! The HSM engine as processes: a supervisor and its replicas.
 //!
 //! ```text
-//! supervisor ──┬─ replica 0: event loop ─ worker pool ─ follower, recorder   engine-0.sock, audit/engine-0/
-//!  (no keys)   └─ replica 1: event loop ─ worker pool ─ follower, recorder   engine-1.sock, audit/engine-1/
+//! supervisor ──┬─ replica 0: event loop ─ worker pool ─ follower, recorder
+//!  (no keys)   └─ replica 1: event loop ─ worker pool ─ follower, recorder
 //!                        └──────────── store.db ───────────┘
 //! ```
+//!
+//! Replica N listens on `engine-N.sock` and writes its audit log to `audit/engine-N/`.
 //!
 //! Each replica is a separate process, so a crash of one does not affect the operations of the
 //! others. The logic is in `keycore-engine`, which does no I/O. This crate provides the sockets,

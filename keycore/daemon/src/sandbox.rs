@@ -1,10 +1,11 @@
 //! Before it serves, a replica permanently drops access to every file and system call that it does
 //! not need to use keys and answer clients.
 //!
-//! | mechanism | when | what stays allowed |
-//! |---|---|---|
-//! | landlock | before the first thread and the first secret | files below the directories of the configuration; no TCP but to listen at the port of `listen-tcp`, no signals and no abstract sockets to other processes |
-//! | seccomp | when everything is open, before `ready` | the system calls in [`syscalls`]; no new sockets, no connections, no programs, no other processes' memory |
+//! - **Landlock** is applied before the first thread starts and the first secret is read. It allows
+//!   files below the configured directories, and listening on the port of `listen-tcp`. It denies
+//!   all other TCP, and signals and abstract sockets to other processes.
+//! - **seccomp** is applied once everything is open, before `ready`. It allows the system calls in
+//!   [`syscalls`]: no new sockets, connections or programs, and no other process's memory.
 //!
 //! An attacker who achieves code execution in the engine can still use the keys in memory, but
 //! can't open connections, start programs or access files other than the engine's own. The

@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! frame ─▶ begin(connection, now, body) ─▶ Step::Answer ─▶ send
-//!                                       └▶ Step::Job ─▶ worker: run(job, now) ─▶ finish(connection, …) ─▶ send
+//!                                       └▶ Step::Job ─▶ worker: run(job, now)
+//!                                                    ─▶ finish(connection, …) ─▶ send
 //! ```
 //!
 //! **Layers.** Each module imports only from the layers below it. From the top: `engine`,

@@ -239,7 +239,8 @@ fn check_length(content: &ObjectContent) -> Result<(), Denial> {
     match content.length() {
         ..=MAX_OBJECT => Ok(()),
         length => Err(Denial::malformed(format!(
-            "an object has at most {MAX_OBJECT} bytes with its attributes, and this one has {length}"
+            "an object has at most {MAX_OBJECT} bytes with its attributes, and this one has \
+             {length}"
         ))),
     }
 }

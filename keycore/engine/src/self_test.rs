@@ -1,11 +1,12 @@
 //! Self-tests as in FIPS 140-3. Every cryptographic algorithm is tested before the engine uses it,
 //! and after a failed test the engine stops using all of them.
 //!
-//! | when | what |
-//! |---|---|
-//! | at start, before anything is unsealed, and on demand | aws-lc's own tests; a known-answer test of every algorithm, by the code that serves; the generator's health tests on 1,024 bytes |
-//! | with each new key pair | pairwise consistency (`private_key.rs`) |
-//! | with each new key and all random bytes that are handed out | the generator's health tests, continuously |
+//! - At start-up, before anything is unsealed, and on demand: aws-lc's own tests, a known-answer
+//!   test of every algorithm through the production code path, and the random generator's health
+//!   tests on 1,024 bytes.
+//! - For each new key pair: a pairwise consistency test (`private_key.rs`).
+//! - For each new key and all random bytes returned to clients: the generator's continuous health
+//!   tests.
 //!
 //! **The error state** begins with the first failure and lasts as long as the process. The engine
 //! then refuses everything but hello, ping, cluster information, health checks and the report of
@@ -45,8 +46,8 @@ const AES_128: [u8; 16] = hex("2b7e151628aed2a6abf7158809cf4f3c");
 const AES_192: [u8; 24] = hex("8e73b0f7da0e6452c810f32b809079e562f8ead2522c6b7b");
 const AES_256: [u8; 32] = hex("603deb1015ca71be2b73aef0857d77811f352c073b6108d72d9810a30914dff4");
 const NIST_PLAINTEXT: [u8; 64] = hex(concat!(
-    "6bc1bee22e409f96e93d7e117393172aae2d8a571e03ac9c9eb76fac45af8e5130c81c46a35ce411e5fbc1191a0a52ef",
-    "f69f2445df4f9b17ad2b417be66c3710",
+    "6bc1bee22e409f96e93d7e117393172aae2d8a571e03ac9c9eb76fac45af8e51",
+    "30c81c46a35ce411e5fbc1191a0a52eff69f2445df4f9b17ad2b417be66c3710",
 ));
 
 /// Loads a key as if it came from the store.

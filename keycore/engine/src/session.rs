@@ -1,7 +1,8 @@
 //! Sessions and their tokens, which are valid on every replica.
 //!
 //! ```text
-//! token = version (1) ‖ session (16) ‖ user (16) ‖ credential (8) ‖ issued (8) ‖ expires (8) [‖ used (8)] ‖ HMAC-SHA256 (32)
+//! token = version (1) ‖ session (16) ‖ user (16) ‖ credential (8) ‖ issued (8) ‖ expires (8)
+//!         [‖ used (8)] ‖ HMAC-SHA256 (32)
 //! ```
 //!
 //! Nothing is stored when a token is issued. It is valid until it expires, until its user is

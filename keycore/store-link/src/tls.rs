@@ -199,9 +199,9 @@ mod tests {
     fn a_key_must_be_private_and_unencrypted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key.pem");
-        let pem = "-----BEGIN PRIVATE \
-                   KEY-----\nMC4CAQAwBQYDK2VwBCIEIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f\n-----END \
-                   PRIVATE KEY-----\n";
+        let pem = "-----BEGIN PRIVATE KEY-----\n\
+                   MC4CAQAwBQYDK2VwBCIEIAABAgMEBQYHCAkKCwwNDg8QERITFBUWFxgZGhscHR4f\n\
+                   -----END PRIVATE KEY-----\n";
         fs::write(&path, pem).unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         let error = private_key(&path).unwrap_err().to_string();

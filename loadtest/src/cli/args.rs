@@ -76,7 +76,12 @@ pub(super) struct DrillArgs {
     #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub(super) frozen: Duration,
     /// Number of rounds.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..)
+    )]
     pub(super) rounds: u32,
     /// Pause between two rounds.
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_duration)]
@@ -114,20 +119,36 @@ pub(super) struct LoadArgs {
     #[arg(long, value_name = "N", default_value_t = 0, requires = "numbers")]
     skip: u64,
     /// How long to start new handshakes.
-    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration, conflicts_with = "count")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "10s",
+        value_parser = parse_duration,
+        conflicts_with = "count"
+    )]
     duration: Duration,
     /// Number of handshakes, instead of --duration.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Maximum number of concurrent handshakes.
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=20_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 64,
+        value_parser = clap::value_parser!(u16).range(1..=20_000)
+    )]
     pub(super) concurrency: u16,
     /// Start this many handshakes per second, however slow the server is. Latencies then count from
     /// the time at which a handshake was due.
     #[arg(long, value_name = "PER_SECOND", value_parser = parse_rate)]
     rate: Option<f64>,
     /// Number of threads of the client.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1,
+        value_parser = clap::value_parser!(u16).range(1..=1024)
+    )]
     threads: u16,
     /// Time limit for a handshake.
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]

@@ -273,7 +273,10 @@ mod tests {
         assert!(line.starts_with("too many x") && line.len() < 400, "{line}");
         assert!(line.ends_with("; for a.example; b (rateLimited)"), "{line}");
         assert_eq!(serde_json::from_str::<Problem>("{}").unwrap().to_string(), "no reason");
-        let terms = r#"{"type":"urn:ietf:params:acme:error:userActionRequired","detail":"new terms","instance":"https://ca.example/terms"}"#;
+        let terms = concat!(
+            r#"{"type":"urn:ietf:params:acme:error:userActionRequired","#,
+            r#""detail":"new terms","instance":"https://ca.example/terms"}"#
+        );
         let terms: Problem = serde_json::from_str(terms).unwrap();
         assert_eq!(
             terms.to_string(),

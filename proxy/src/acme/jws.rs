@@ -190,7 +190,12 @@ mod tests {
             serde_json::from_slice(&bytes(unsigned.message().trim_end_matches('.'))).unwrap();
         assert_eq!(
             protected,
-            json!({ "alg": "ES256", "kid": "https://ca.example/7", "nonce": "n", "url": "https://u" })
+            json!({
+                "alg": "ES256",
+                "kid": "https://ca.example/7",
+                "nonce": "n",
+                "url": "https://u",
+            })
         );
     }
 

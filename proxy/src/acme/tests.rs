@@ -31,8 +31,14 @@ fn directory(base: &str) -> CaResponse {
 async fn renewal_info_is_fetched_with_its_retry_after() {
     let authority = MockCa::start(|request| match &*request.path {
         "/directory" => directory(&request.base),
-        "/renewal/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE" => CaResponse::new(200, r#"{"suggestedWindow":{"start":"2026-01-02T04:00:00Z","end":"2026-01-03T04:00:00Z"},"explanationURL":"https://x/why"}"#)
-            .with("retry-after", "7200"),
+        "/renewal/aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE" => CaResponse::new(
+            200,
+            concat!(
+                r#"{"suggestedWindow":{"start":"2026-01-02T04:00:00Z","#,
+                r#""end":"2026-01-03T04:00:00Z"},"explanationURL":"https://x/why"}"#
+            ),
+        )
+        .with("retry-after", "7200"),
         _ => CaResponse::problem(429, "rateLimited", "too many").with("retry-after", "90"),
     })
     .await;

@@ -93,7 +93,12 @@ struct Dev {
     #[arg(long, value_name = "DIRECTORY", default_value = ".hsm-dev")]
     state_dir: PathBuf,
     /// How many engines to run.
-    #[arg(long, value_name = "NUMBER", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=16))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 2,
+        value_parser = clap::value_parser!(u16).range(1..=16)
+    )]
     replicas: u16,
     /// Preserve the case of header names, for a server or client that depends on it.
     #[arg(long, requires = "to")]

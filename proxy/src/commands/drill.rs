@@ -46,16 +46,36 @@ pub(crate) struct Options {
     #[arg(long, value_name = "N", group = "disturbance")]
     freeze: Option<u16>,
     /// How long the engine stays frozen, or how long the load continues after it is killed.
-    #[arg(long = "for", value_name = "TIME", default_value = "10s", value_parser = hsm_loadtest::parse_duration)]
+    #[arg(
+        long = "for",
+        value_name = "TIME",
+        default_value = "10s",
+        value_parser = hsm_loadtest::parse_duration
+    )]
     time: Duration,
     /// Duration of the load before and after the failure.
-    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = hsm_loadtest::parse_duration)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "3s",
+        value_parser = hsm_loadtest::parse_duration
+    )]
     around: Duration,
     /// Handshakes started per second.
-    #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 50,
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     rate: u32,
     /// Maximum allowed handshake latency.
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = hsm_loadtest::parse_duration)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        default_value = "1s",
+        value_parser = hsm_loadtest::parse_duration
+    )]
     max_latency: Duration,
     /// Server name to request [default: the first configured host that is not a wildcard].
     #[arg(long, value_name = "HOST")]

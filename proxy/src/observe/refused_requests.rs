@@ -42,7 +42,13 @@ impl RefusedRequests {
     pub(crate) fn refused(&self, client: IpAddr, refused: RefusedRequest, reason: &dyn Display) {
         self.metrics.refusals.requests.count(refused);
         if let Some(held_back) = self.throttles[refused as usize].pass() {
-            tracing::info!(%client, status = refused.label(), %reason, held_back, "request refused");
+            tracing::info!(
+                %client,
+                status = refused.label(),
+                %reason,
+                held_back,
+                "request refused"
+            );
         }
     }
 }

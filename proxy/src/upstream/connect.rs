@@ -244,8 +244,10 @@ impl Connection {
             Sender::Http1(sender, tracker) => {
                 tracker.begin();
                 let sent = sender.try_send_request(request).await;
-                if matches!(&sent, Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS)
-                {
+                if matches!(
+                    &sent,
+                    Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS
+                ) {
                     tracker.end();
                 }
                 sent

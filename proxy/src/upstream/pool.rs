@@ -404,7 +404,13 @@ impl Pool {
     pub(super) fn log_failure(&self, failure: &ForwardError, path: &str) {
         if let Some(more) = self.log_throttle.pass() {
             let path = truncate_path(path);
-            warn!(upstream = %self.server.url, path, reason = %failure, more_before = more, "request failed");
+            warn!(
+                upstream = %self.server.url,
+                path,
+                reason = %failure,
+                more_before = more,
+                "request failed"
+            );
         }
     }
 

@@ -89,7 +89,8 @@ fn truncated_response_is_marked_in_the_log() {
         assert!(line.contains("\"status\":200,\"bytes\":1000,") && line.contains(&end), "{line}");
         let server = upstream.url();
         proxy.wait_for_metric(&format!(
-            "hsm_proxy_upstream_broken_responses_total{{upstream=\"{server}\",server=\"{server}\",reason=\"{reason}\"}} 1\n"
+            "hsm_proxy_upstream_broken_responses_total{{upstream=\"{server}\",server=\"{server}\",\
+             reason=\"{reason}\"}} 1\n"
         ));
     }
 }

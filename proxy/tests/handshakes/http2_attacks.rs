@@ -136,9 +136,10 @@ fn occasional_cancellations_are_allowed() {
         client.send(&reset(2 * n + 1)).unwrap();
     }
     client.send(&get(2001)).unwrap();
-    while !matches!(client.receive().unwrap(), response if response.kind == HEADERS && response.stream == 2001)
-    {
-    }
+    while !matches!(
+        client.receive().unwrap(),
+        response if response.kind == HEADERS && response.stream == 2001
+    ) {}
 }
 
 #[test]

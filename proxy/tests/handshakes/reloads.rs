@@ -54,9 +54,10 @@ fn failed_reload_changes_nothing() {
     let mut broken = proxy.config();
     broken.sites.remove(0);
     broken.sites.push(config(&[&["new.example"]]).sites.remove(0)); // without a certificate
-    assert!(
-        matches!(proxy.reload(&broken), Err(StartError::Chain { site, .. }) if site == "new.example")
-    );
+    assert!(matches!(
+        proxy.reload(&broken),
+        Err(StartError::Chain { site, .. }) if site == "new.example"
+    ));
 
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut busy = proxy.config();

@@ -209,7 +209,11 @@ proptest! {
             let read: Value = serde_json::from_str(&text).unwrap();
             let (exported_detail, subject, name) = match format {
                 ExportFormat::Jsonl => (&read["detail"], &read["subject"], &read["operation"]),
-                _ => (&read["responseElements"]["detail"], &read["requestParameters"], &read["eventName"]),
+                _ => (
+                    &read["responseElements"]["detail"],
+                    &read["requestParameters"],
+                    &read["eventName"],
+                ),
             };
             prop_assert_eq!(exported_detail.as_str().unwrap_or(""), &detail);
             prop_assert_eq!(subject["site"].as_str().unwrap(), &site);

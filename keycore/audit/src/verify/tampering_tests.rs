@@ -135,12 +135,13 @@ fn every_tampering_is_reported_with_its_record() {
             let ranges = records(bytes);
             let a = ranges[0].clone();
             let b = ranges[1].clone();
-            let swapped = [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat();
+            let swapped =
+                [&bytes[..a.start], &bytes[b.clone()], &bytes[a], &bytes[b.end..]].concat();
             *bytes = swapped;
         }), Some((1, Violation::Hash)), Some((1, Violation::Hash))),
-        ("truncated \
-          record", |dir, _| edit(segments(dir).last().unwrap(), |bytes| bytes.truncate(bytes.len() - 9)),
-            Some((18, Violation::Truncated)), Some((18, Violation::Truncated))),
+        ("truncated record", |dir, _| edit(segments(dir).last().unwrap(), |bytes| {
+            bytes.truncate(bytes.len() - 9);
+        }), Some((18, Violation::Truncated)), Some((18, Violation::Truncated))),
         ("last two records cut off", |dir, _| edit(segments(dir).last().unwrap(), |bytes| {
             let ranges = records(bytes);
             bytes.truncate(ranges[ranges.len() - 2].start);

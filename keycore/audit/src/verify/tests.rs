@@ -223,7 +223,10 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_overwritten_range_passes(at in 0..2000usize, garbage in proptest::collection::vec(any::<u8>(), 1..64)) {
+    fn no_overwritten_range_passes(
+        at in 0..2000usize,
+        garbage in proptest::collection::vec(any::<u8>(), 1..64),
+    ) {
         let (_, bytes) = &*LOG;
         let at = at % bytes.len();
         let end = (at + garbage.len()).min(bytes.len());

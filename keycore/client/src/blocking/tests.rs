@@ -78,7 +78,10 @@ fn logs_in_and_sends_requests() {
             client.call(&Ping).unwrap();
             let refused = client.call(&Random { length: 4 }).unwrap_err();
             assert!(
-                matches!(&refused, Error::Refused(refusal) if refusal.code == RefusalCode::NotLoggedIn),
+                matches!(
+                    &refused,
+                    Error::Refused(refusal) if refusal.code == RefusalCode::NotLoggedIn
+                ),
                 "{refused}"
             );
             client.login(&identity).unwrap();
@@ -103,14 +106,20 @@ fn refused_logins_report_the_reason() {
                 Identity::with_password("admin".parse().unwrap(), Secret::new(b"wrong ".to_vec()));
             let error = client.login(&wrong).unwrap_err();
             assert!(
-                matches!(&error, Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials),
+                matches!(
+                    &error,
+                    Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials
+                ),
                 "{error}"
             );
             assert!(error.to_string().contains("a leading or trailing space"), "{error}");
             let old = Identity::with_token(SessionToken(Secret::new(b"old".to_vec())));
             let error = client.login(&old).unwrap_err();
             assert!(
-                matches!(&error, Error::Login(refusal) if refusal.code == RefusalCode::SessionEnded),
+                matches!(
+                    &error,
+                    Error::Login(refusal) if refusal.code == RefusalCode::SessionEnded
+                ),
                 "{error}"
             );
             client.login(&identity()).unwrap();
@@ -159,7 +168,10 @@ fn engine_side_login_failure_is_reported_as_a_refusal() {
             let mut client = Client::connect(&endpoints, Duration::from_secs(5)).unwrap();
             let error = client.login(&identity()).unwrap_err();
             assert!(
-                matches!(&error, Error::Refused(refusal) if refusal.code == RefusalCode::AuditUnavailable),
+                matches!(
+                    &error,
+                    Error::Refused(refusal) if refusal.code == RefusalCode::AuditUnavailable
+                ),
                 "{error}"
             );
         },
@@ -332,7 +344,10 @@ fn an_ended_session_is_renewed_once() {
             sign(&mut client, b"message").unwrap();
             let error = client.call(&Random { length: 1 }).unwrap_err();
             assert!(
-                matches!(&error, Error::Refused(refusal) if refusal.code == RefusalCode::SessionEnded),
+                matches!(
+                    &error,
+                    Error::Refused(refusal) if refusal.code == RefusalCode::SessionEnded
+                ),
                 "{error}"
             );
         },

@@ -99,7 +99,10 @@ fn exposed_or_invalid_password_files_are_rejected() {
     for mode in [0o604, 0o602, 0o620, 0o644, 0o666, 0o601] {
         write(&path, b"secret", mode);
         assert!(
-            matches!(from_file(&path), Err(IdentityError::TooOpen { mode: found, .. }) if found == mode),
+            matches!(
+                from_file(&path),
+                Err(IdentityError::TooOpen { mode: found, .. }) if found == mode
+            ),
             "{mode:o}"
         );
     }

@@ -15,8 +15,8 @@ const KEY: [u8; 32] = hex("feffe9928665731c6d6a8f9467308308feffe9928665731c6d6a8
 const AAD: [u8; 20] = hex("feedfacedeadbeeffeedfacedeadbeefabaddad2");
 /// Its plaintext.
 const PLAIN: [u8; 60] = hex(concat!(
-    "d9313225f88406e5a55909c5aff5269a86a7a9531534f7da2e4c303d8a318a721c3c0c95956809532fcf0e2449a6b525",
-    "b16aedf5aa0de657ba637b39",
+    "d9313225f88406e5a55909c5aff5269a86a7a9531534f7da2e4c303d8a318a72",
+    "1c3c0c95956809532fcf0e2449a6b525b16aedf5aa0de657ba637b39",
 ));
 
 /// SP 800-38A, appendix F.
@@ -25,8 +25,9 @@ const CTR_IV: [u8; 16] = hex("f0f1f2f3f4f5f6f7f8f9fafbfcfdfeff");
 
 /// Nonce, ciphertext and tag of test case 16.
 const ENCRYPTED: [u8; 88] = hex(concat!(
-    "cafebabefacedbaddecaf888522dc1f099567d07f47f37a32a84427d643a8cdcbfe5c0c97598a2bd2555d1aa8cb08e48",
-    "590dbb3da7b08b1056828838c5f61e6393ba7a0abcc9f66276fc6ece0f4e1768cddf8853bb2d551b",
+    "cafebabefacedbaddecaf888522dc1f099567d07f47f37a32a84427d643a8cdc",
+    "bfe5c0c97598a2bd2555d1aa8cb08e48590dbb3da7b08b1056828838c5f61e63",
+    "93ba7a0abcc9f66276fc6ece0f4e1768cddf8853bb2d551b",
 ));
 
 pub(super) const CIPHERS: &[KnownAnswer] = &[
@@ -63,8 +64,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "3ad77bb40d7a3660a89ecaf32466ef97f5d3d58503b9699de785895a96fdbaaf43b1cd7f598ece23881b00e3ed",
-                "0306887b0c785e27e8ad3f8223207104725dd4",
+                "3ad77bb40d7a3660a89ecaf32466ef97f5d3d58503b9699de785895a96fdbaaf",
+                "43b1cd7f598ece23881b00e3ed0306887b0c785e27e8ad3f8223207104725dd4",
             ))
         },
         compute: || {
@@ -82,8 +83,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "7649abac8119b246cee98e9b12e9197d5086cb9b507219ee95db113a917678b273bed6b8e3c1743b7116e69e22",
-                "2295163ff1caa1681fac09120eca307586e1a7",
+                "7649abac8119b246cee98e9b12e9197d5086cb9b507219ee95db113a917678b2",
+                "73bed6b8e3c1743b7116e69e222295163ff1caa1681fac09120eca307586e1a7",
             ))
         },
         compute: || {
@@ -101,8 +102,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "874d6191b620e3261bef6864990db6ce9806f66b7970fdff8617187bb9fffdff5ae4df3edbd5d35e5b4f09020d",
-                "b03eab1e031dda2fbe03d1792170a0f3009cee",
+                "874d6191b620e3261bef6864990db6ce9806f66b7970fdff8617187bb9fffdff",
+                "5ae4df3edbd5d35e5b4f09020db03eab1e031dda2fbe03d1792170a0f3009cee",
             ))
         },
         compute: || {
@@ -120,8 +121,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "bd334f1d6e45f25ff712a214571fa5cc974104846d0ad3ad7734ecb3ecee4eefef7afd2270e2e60adce0ba2fac",
-                "e6444e9a4b41ba738d6c72fb16691603c18e0e",
+                "bd334f1d6e45f25ff712a214571fa5cc974104846d0ad3ad7734ecb3ecee4eef",
+                "ef7afd2270e2e60adce0ba2face6444e9a4b41ba738d6c72fb16691603c18e0e",
             ))
         },
         compute: || {
@@ -139,8 +140,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "4f021db243bc633d7178183a9fa071e8b4d9ada9ad7dedf4e5e738763f69145a571b242012fb7ae07fa9baac3d",
-                "f102e008b0e27988598881d920a9e64f5615cd",
+                "4f021db243bc633d7178183a9fa071e8b4d9ada9ad7dedf4e5e738763f69145a",
+                "571b242012fb7ae07fa9baac3df102e008b0e27988598881d920a9e64f5615cd",
             ))
         },
         compute: || {
@@ -158,8 +159,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "1abc932417521ca24f2b0459fe7e6e0b090339ec0aa6faefd5ccc2c6f4ce8e941e36b26bd1ebc670d1bd1d6656",
-                "20abf74f78a7f6d29809585a97daec58c6b050",
+                "1abc932417521ca24f2b0459fe7e6e0b090339ec0aa6faefd5ccc2c6f4ce8e94",
+                "1e36b26bd1ebc670d1bd1d665620abf74f78a7f6d29809585a97daec58c6b050",
             ))
         },
         compute: || {
@@ -177,8 +178,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "f3eed1bdb5d2a03c064b5a7e3db181f8591ccb10d410ed26dc5ba74a31362870b6ed21b99ca6f4f9f153e7b1be",
-                "afed1d23304b7a39f9f3ff067d8d8f9e24ecc7",
+                "f3eed1bdb5d2a03c064b5a7e3db181f8591ccb10d410ed26dc5ba74a31362870",
+                "b6ed21b99ca6f4f9f153e7b1beafed1d23304b7a39f9f3ff067d8d8f9e24ecc7",
             ))
         },
         compute: || {
@@ -196,8 +197,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "f58c4c04d6e5f1ba779eabfb5f7bfbd69cfc4e967edb808d679f777bc6702c7d39f23369a9d9bacfa530e26304",
-                "231461b2eb05e2c39be9fcda6c19078c6a9d1b",
+                "f58c4c04d6e5f1ba779eabfb5f7bfbd69cfc4e967edb808d679f777bc6702c7d",
+                "39f23369a9d9bacfa530e26304231461b2eb05e2c39be9fcda6c19078c6a9d1b",
             ))
         },
         compute: || {
@@ -215,8 +216,8 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "NIST SP 800-38A, appendix F",
         expected: const {
             &hex::<64>(concat!(
-                "601ec313775789a5b7a7f504bbf3d228f443e3ca4d62b59aca84e990cacaf5c52b0930daa23de94ce87017ba2d",
-                "84988ddfc9c58db67aada613c2dd08457941a6",
+                "601ec313775789a5b7a7f504bbf3d228f443e3ca4d62b59aca84e990cacaf5c5",
+                "2b0930daa23de94ce87017ba2d84988ddfc9c58db67aada613c2dd08457941a6",
             ))
         },
         compute: || {
@@ -234,8 +235,9 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
         source: "GCM specification, test case 16",
         expected: const {
             &hex::<76>(concat!(
-                "522dc1f099567d07f47f37a32a84427d643a8cdcbfe5c0c97598a2bd2555d1aa8cb08e48590dbb3da7b08b1056",
-                "828838c5f61e6393ba7a0abcc9f66276fc6ece0f4e1768cddf8853bb2d551b",
+                "522dc1f099567d07f47f37a32a84427d643a8cdcbfe5c0c97598a2bd2555d1aa",
+                "8cb08e48590dbb3da7b08b1056828838c5f61e6393ba7a0abcc9f66276fc6ece",
+                "0f4e1768cddf8853bb2d551b",
             ))
         },
         compute: || {

@@ -13,18 +13,22 @@ use crate::store::keyring;
 
 /// Public keys of the other party.
 const P256_PEER: [u8; 65] = hex(concat!(
-    "048ac18823730cb76211e007006c989a54e5ad88ddf520c05afd9232c87c3e2c5e624b569e4b6d72fd9c300b99255b89",
-    "bc0262b5878249da1f5d483594935b731a",
+    "048ac18823730cb76211e007006c989a54e5ad88ddf520c05afd9232c87c3e2c",
+    "5e624b569e4b6d72fd9c300b99255b89bc0262b5878249da1f5d483594935b73",
+    "1a",
 ));
 const P384_PEER: [u8; 97] = hex(concat!(
-    "045b8943751cb7934c5723512e2a2a212d1977c4e2cbf8f549ffeecea18048061c9a514e12dc04d4ab8d8fd447a10dca",
-    "a46fbb8ce275c784ce2ee2cefb9e79f2e8dd9cbcc1949ca5ea5699e3942f9203dc01c7e3c13c20853b76ec9a8741535f",
+    "045b8943751cb7934c5723512e2a2a212d1977c4e2cbf8f549ffeecea1804806",
+    "1c9a514e12dc04d4ab8d8fd447a10dcaa46fbb8ce275c784ce2ee2cefb9e79f2",
+    "e8dd9cbcc1949ca5ea5699e3942f9203dc01c7e3c13c20853b76ec9a8741535f",
     "84",
 ));
 const P521_PEER: [u8; 133] = hex(concat!(
-    "0401288430a4239b121949f52db0b01516a727532245299b7647f156048759243e9e59eb44b8a3a0f881a4aa8c09b964",
-    "f858e999e453f0a25cc5ac99172dc65a16f0e6013a01ef5dec812ecddc955f20456e343492a5217454e0a3d3417612d0",
-    "a79d72fc1b6eb5fab0e77be2ac7491e8f770617a1e200bf652bf5158661a16b9c63c0ea4d0",
+    "0401288430a4239b121949f52db0b01516a727532245299b7647f15604875924",
+    "3e9e59eb44b8a3a0f881a4aa8c09b964f858e999e453f0a25cc5ac99172dc65a",
+    "16f0e6013a01ef5dec812ecddc955f20456e343492a5217454e0a3d3417612d0",
+    "a79d72fc1b6eb5fab0e77be2ac7491e8f770617a1e200bf652bf5158661a16b9",
+    "c63c0ea4d0",
 ));
 
 pub(super) const DERIVATIONS: &[KnownAnswer] = &[
@@ -83,8 +87,8 @@ pub(super) const DERIVATIONS: &[KnownAnswer] = &[
         source: "OpenSSL 3, with the key of RFC 6979",
         expected: const {
             &hex::<48>(concat!(
-                "f663a1f44398ab8516c434b91a2b43e94ca3e4f1b00214baa0165ab32f3115149d66de6d0ee9b5216ccf37d840",
-                "5e6150",
+                "f663a1f44398ab8516c434b91a2b43e94ca3e4f1b00214baa0165ab32f311514",
+                "9d66de6d0ee9b5216ccf37d8405e6150",
             ))
         },
         compute: || {
@@ -98,8 +102,9 @@ pub(super) const DERIVATIONS: &[KnownAnswer] = &[
         source: "OpenSSL 3, with the key of RFC 6979",
         expected: const {
             &hex::<66>(concat!(
-                "0042e18c4496a662e64a6b7f1ee71d66c04b053503168c35a7e52c14cc1227a210f66eec8d14616e927382395a",
-                "a1a1576ea5a396a040dc1eea8bb79b3716d5311d1b",
+                "0042e18c4496a662e64a6b7f1ee71d66c04b053503168c35a7e52c14cc1227a2",
+                "10f66eec8d14616e927382395aa1a1576ea5a396a040dc1eea8bb79b3716d531",
+                "1d1b",
             ))
         },
         compute: || {

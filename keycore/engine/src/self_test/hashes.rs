@@ -34,8 +34,8 @@ pub(super) const HASHES: &[KnownAnswer] = &[
         source: "FIPS 180-4, \"abc\"",
         expected: const {
             &hex::<48>(concat!(
-                "cb00753f45a35e8bb5a03d699ac65007272c32ab0eded1631a8b605a43ff5bed8086072ba1e7cc2358baeca134",
-                "c825a7",
+                "cb00753f45a35e8bb5a03d699ac65007272c32ab0eded1631a8b605a43ff5bed",
+                "8086072ba1e7cc2358baeca134c825a7",
             ))
         },
         compute: || Ok(mechanism::digest(Hash::Sha384, b"abc").as_ref().to_vec()),
@@ -45,8 +45,8 @@ pub(super) const HASHES: &[KnownAnswer] = &[
         source: "FIPS 180-4, \"abc\"",
         expected: const {
             &hex::<64>(concat!(
-                "ddaf35a193617abacc417349ae20413112e6fa4e89a97ea20a9eeee64b55d39a2192992a274fc1a836ba3c23a3",
-                "feebbd454d4423643ce80e2a9ac94fa54ca49f",
+                "ddaf35a193617abacc417349ae20413112e6fa4e89a97ea20a9eeee64b55d39a",
+                "2192992a274fc1a836ba3c23a3feebbd454d4423643ce80e2a9ac94fa54ca49f",
             ))
         },
         compute: || Ok(mechanism::digest(Hash::Sha512, b"abc").as_ref().to_vec()),
@@ -76,8 +76,8 @@ pub(super) const HASHES: &[KnownAnswer] = &[
         source: "RFC 2202 and RFC 4231, test case 2",
         expected: const {
             &hex::<48>(concat!(
-                "af45d2e376484031617f78d2b58a6b1b9c7ef464f5a01b47e42ec3736322445e8e2240ca5e69e2c78b3239ecfa",
-                "b21649",
+                "af45d2e376484031617f78d2b58a6b1b9c7ef464f5a01b47e42ec3736322445e",
+                "8e2240ca5e69e2c78b3239ecfab21649",
             ))
         },
         compute: || hmac(Hash::Sha384),
@@ -87,8 +87,8 @@ pub(super) const HASHES: &[KnownAnswer] = &[
         source: "RFC 2202 and RFC 4231, test case 2",
         expected: const {
             &hex::<64>(concat!(
-                "164b7a7bfcf819e2e395fbe73b56e0a387bd64222e831fd610270cd7ea2505549758bf75c05a994a6d034f65f8",
-                "f0e6fdcaeab1a34d4a6b4b636e070a38bce737",
+                "164b7a7bfcf819e2e395fbe73b56e0a387bd64222e831fd610270cd7ea250554",
+                "9758bf75c05a994a6d034f65f8f0e6fdcaeab1a34d4a6b4b636e070a38bce737",
             ))
         },
         compute: || hmac(Hash::Sha512),

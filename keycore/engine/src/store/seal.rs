@@ -2,7 +2,8 @@
 //! reading them.
 //!
 //! ```text
-//! sealed = format (1) ‖ generation (4) ‖ salt (32) ‖ nonce (12) ‖ AES-256-GCM ciphertext ‖ tag (16)
+//! sealed = format (1) ‖ generation (4) ‖ salt (32) ‖ nonce (12)
+//!          ‖ AES-256-GCM ciphertext ‖ tag (16)
 //! ```
 //!
 //! Each record has its own encryption key, derived from the record key of the newest generation

@@ -72,14 +72,18 @@ fn step() -> impl Strategy<Value = Step> {
     let password = prop_oneof![6 => Just(0), 1 => Just(1u8)];
     let role = prop_oneof![2 => Just(Role::CryptoUser), 1 => Just(Role::Admin)];
     prop_oneof![
-        8 => (user.clone(), password.clone()).prop_map(|(user, password)| Step::Login { user, password }),
+        8 => (user.clone(), password.clone())
+            .prop_map(|(user, password)| Step::Login { user, password }),
         1 => Just(Step::Logout),
         4 => (user.clone(), role).prop_map(|(user, role)| Step::CreateUser { user, role }),
         2 => user.clone().prop_map(|user| Step::DeleteUser { user }),
-        1 => (user.clone(), password.clone()).prop_map(|(user, new)| Step::SetPassword { user, new }),
-        1 => (password.clone(), password).prop_map(|(current, new)| Step::ChangeOwnPassword { current, new }),
+        1 => (user.clone(), password.clone())
+            .prop_map(|(user, new)| Step::SetPassword { user, new }),
+        1 => (password.clone(), password)
+            .prop_map(|(current, new)| Step::ChangeOwnPassword { current, new }),
         5 => label.clone().prop_map(|label| Step::MakeKey { label }),
-        2 => (user.clone(), label.clone()).prop_map(|(owner, label)| Step::DeleteKey { owner, label }),
+        2 => (user.clone(), label.clone())
+            .prop_map(|(owner, label)| Step::DeleteKey { owner, label }),
         3 => (user, label.clone()).prop_map(|(owner, label)| Step::Sign { owner, label }),
         2 => label.prop_map(|label| Step::FindKey { label }),
         2 => Just(Step::ListKeys),
@@ -431,7 +435,14 @@ proptest! {
                 (_, response) => (None, response),
             };
             let expected = model.apply(connection, step, made).unwrap_or_else(Response::Refused);
-            prop_assert_eq!(response, expected, "step {}: {:?} on connection {}", at, step, connection);
+            prop_assert_eq!(
+                response,
+                expected,
+                "step {}: {:?} on connection {}",
+                at,
+                step,
+                connection
+            );
         }
         replicas.follow();
         replicas.agree_with(&model);

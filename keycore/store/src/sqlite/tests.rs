@@ -182,9 +182,10 @@ fn one_commit_may_not_name_a_record_twice() {
     let mut store = file.open();
     let commit =
         store.commit(Revision(0), &[put(1, None, b"a", &[]), put(1, Some(Revision(1)), b"b", &[])]);
-    assert!(
-        matches!(commit, Err(CommitError::Repeated { kind: KEYS, id: repeated }) if repeated == id(1))
-    );
+    assert!(matches!(
+        commit,
+        Err(CommitError::Repeated { kind: KEYS, id: repeated }) if repeated == id(1)
+    ));
     assert_eq!(store.revision().unwrap(), Revision(0));
 }
 

@@ -47,8 +47,8 @@ macro_rules! operations {
                 let reply = framed(|out| Reply::encode(&Ok(Reply::$reply($answer)), out));
                 frames.insert(concat!(stringify!($name), " reply").into(), reply);
             )*
-            frames.insert("DeleteKey \
-                           refusal".into(), framed(|out| Reply::encode(&Err(refusal()), out)));
+            let refused = framed(|out| Reply::encode(&Err(refusal()), out));
+            frames.insert("DeleteKey refusal".into(), refused);
             frames
         }
 
@@ -59,7 +59,8 @@ macro_rules! operations {
             let has_secret = |printed: String| printed.contains(&format!("{:?}", secret()));
             vec![$((
                 stringify!($name),
-                has_secret(format!("{:?}", $request)) || has_secret(format!("{:?}", Reply::$reply($answer))),
+                has_secret(format!("{:?}", $request))
+                    || has_secret(format!("{:?}", Reply::$reply($answer))),
                 <$name as Operation>::SECRET,
             )),*]
         }
@@ -77,7 +78,8 @@ macro_rules! operations {
         /// Decodes a reply to the operation and encodes it again.
         fn reencode_reply(operation: &str, bytes: &[u8]) -> Vec<u8> {
             let result = match operation {
-                $(stringify!($name) => decode_reply::<$name>(body(bytes)).map(|reply| Reply::$reply(reply.into())),)*
+                $(stringify!($name) => decode_reply::<$name>(body(bytes))
+                    .map(|reply| Reply::$reply(reply.into())),)*
                 other => panic!("no operation {other}"),
             };
             framed(|out| Reply::encode(&Ok(result.unwrap()), out))

@@ -38,7 +38,8 @@ fn index_matches_the_table_of_operations() {
         let description = line.strip_prefix(&*before).and_then(|rest| rest.strip_suffix(&*after));
         assert!(
             description.is_some_and(|description| !description.is_empty()),
-            "the index in docs/wire-protocol.md should have\n{before}WHAT IT DOES{after}\nnot\n{line}"
+            "the index in docs/wire-protocol.md should have\n\
+             {before}WHAT IT DOES{after}\nnot\n{line}"
         );
     }
     assert_eq!(lines.next(), Some(""), "the index has more operations than there are");

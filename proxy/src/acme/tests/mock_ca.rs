@@ -313,7 +313,10 @@ impl GoodCa {
         let base = &request.base;
         let mut order = json!({
             "status": status,
-            "authorizations": [format!("{base}/authorization/0"), format!("{base}/authorization/1")],
+            "authorizations": [
+                format!("{base}/authorization/0"),
+                format!("{base}/authorization/1"),
+            ],
             "finalize": format!("{base}/finalize"),
         });
         if status == "valid" {

@@ -60,7 +60,8 @@ impl<'a> Entry<'a> {
         fmt_fn(move |f| {
             write!(
                 f,
-                "{{\"time\":\"{}\",\"client\":\"{}\",\"site\":{},\"method\":{},\"target\":{},\"protocol\":\"{:?}\",\
+                "{{\"time\":\"{}\",\"client\":\"{}\",\"site\":{},\"method\":{},\"target\":{},\
+                 \"protocol\":\"{:?}\",\
                  \"status\":{},\"bytes\":{},\"seconds\":{:.6}",
                 Rfc3339(self.received),
                 Address(self.client),
@@ -174,7 +175,8 @@ impl<'a> PassthroughEntry<'a> {
         fmt_fn(move |f| {
             write!(
                 f,
-                "{{\"time\":\"{}\",\"client\":\"{}\",\"passthrough\":{},\"sni\":{},\"result\":\"{}\",\"received\":{},\
+                "{{\"time\":\"{}\",\"client\":\"{}\",\"passthrough\":{},\"sni\":{},\
+                 \"result\":\"{}\",\"received\":{},\
                  \"bytes\":{},\"seconds\":{:.6},\"upstream\":{}}}",
                 Rfc3339(self.received),
                 Address(self.client),

@@ -44,10 +44,13 @@ fn json_common_and_combined_formats() {
     let entry = entry("/a", Some(&referer), Some(&agent));
     assert_eq!(
         entry.json().to_string(),
-        "{\"time\":\"2026-11-25T16:03:09.500Z\",\"client\":\"2001:db8::1\",\"site\":\"www.example.org\",\"method\":\"GET\",\
-         \"target\":\"/a\",\"protocol\":\"HTTP/2.0\",\"status\":200,\"bytes\":1234,\"seconds\":0.001500,\
+        "{\"time\":\"2026-11-25T16:03:09.500Z\",\"client\":\"2001:db8::1\",\
+         \"site\":\"www.example.org\",\"method\":\"GET\",\
+         \"target\":\"/a\",\"protocol\":\"HTTP/2.0\",\"status\":200,\"bytes\":1234,\
+         \"seconds\":0.001500,\
          \"referer\":\"https://a.example/\",\"user-agent\":\"curl/8\",\"tls\":\"TLSv1.3\",\
-         \"cipher\":\"TLS13_AES_128_GCM_SHA256\",\"resumed\":false,\"engine\":\"/run/hsm-engine/engine-0.sock\"}"
+         \"cipher\":\"TLS13_AES_128_GCM_SHA256\",\"resumed\":false,\
+         \"engine\":\"/run/hsm-engine/engine-0.sock\"}"
     );
     let common = "2001:db8::1 - - [25/Nov/2026:16:03:09 +0000] \"GET /a HTTP/2.0\" 200 1234";
     assert_eq!(entry.common().to_string(), common);

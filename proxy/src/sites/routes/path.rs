@@ -122,7 +122,11 @@ mod tests {
         fn normalization_is_complete_and_idempotent(path in "/[a./%2eEfF;\\\\]{0,20}") {
             let once = normalize(&path).into_owned();
             prop_assert!(once.starts_with('/'));
-            prop_assert!(!once.contains("//") && !once.split('/').any(|segment| segment == "." || segment == ".."), "{once}");
+            prop_assert!(
+                !once.contains("//")
+                    && !once.split('/').any(|segment| segment == "." || segment == ".."),
+                "{once}"
+            );
             if !once.contains('%') {
                 prop_assert_eq!(normalize(&once).into_owned(), once.clone());
             }

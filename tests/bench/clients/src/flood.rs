@@ -61,7 +61,11 @@ pub(crate) fn run(target: &Target, kind: Kind, time: Duration) -> Result<(), Err
         }
     }
     let Tally { connections, failed_connections, bytes } = tally;
-    let report = json!({ "connections": connections, "failed-connections": failed_connections, "bytes": bytes });
+    let report = json!({
+        "connections": connections,
+        "failed-connections": failed_connections,
+        "bytes": bytes,
+    });
     println!("{report}");
     Ok(())
 }

@@ -32,7 +32,12 @@ impl Latencies {
                 let index = (times.len() * per_mille / 1000).min(times.len().saturating_sub(1));
                 times.get(index).map(|time| time.as_secs_f64() * 1e6)
             };
-            json!({ "signatures": times.len(), "p50_us": at(500), "p99_us": at(990), "most_us": at(1000) })
+            json!({
+                "signatures": times.len(),
+                "p50_us": at(500),
+                "p99_us": at(990),
+                "most_us": at(1000),
+            })
         });
         json!({ "before": before, "during": during })
     }

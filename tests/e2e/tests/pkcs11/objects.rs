@@ -82,9 +82,10 @@ fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
         [Attribute::EcParams(P256.into()), Attribute::Sign(true), Attribute::Decrypt(false)];
     assert_eq!(session.get_attributes(private, &kinds).unwrap(), expected);
     let rsa = find_one(&session, &[PRIVATE, Attribute::KeyType(KeyType::RSA)]);
-    assert!(
-        matches!(read(&session, rsa, AttributeType::Modulus), Attribute::Modulus(n) if n.len() == 256)
-    );
+    assert!(matches!(
+        read(&session, rsa, AttributeType::Modulus),
+        Attribute::Modulus(n) if n.len() == 256
+    ));
     let aes = find_one(&session, &[SECRET]);
     assert_eq!(read(&session, aes, AttributeType::ValueLen), Attribute::ValueLen(32.into()));
     let all = session.find_objects(&[]).unwrap();

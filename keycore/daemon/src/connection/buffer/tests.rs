@@ -118,9 +118,10 @@ fn replies_stay_in_order_across_partial_writes() {
     decode_reply::<Ping>(first.body).unwrap();
     let (second, _) = frame::split(&peer.written[frame_len..], 512).unwrap().unwrap();
     assert_eq!(second.id, 2);
-    assert!(
-        matches!(decode_reply::<Ping>(second.body), Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::NotFound)
-    );
+    assert!(matches!(
+        decode_reply::<Ping>(second.body),
+        Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::NotFound
+    ));
 }
 
 #[test]

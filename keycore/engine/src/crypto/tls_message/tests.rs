@@ -188,7 +188,9 @@ fn refuses_a_certificate_in_the_shape_of_a_key_exchange() {
 
 proptest::proptest! {
     #[test]
-    fn rejects_random_bytes_without_panicking(message in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
+    fn rejects_random_bytes_without_panicking(
+        message in proptest::collection::vec(proptest::num::u8::ANY, 0..300),
+    ) {
         proptest::prop_assert!(TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err());
     }
 }

@@ -15,8 +15,9 @@ pub(super) const ACKNOWLEDGEMENTS: &str = "acknowledgements";
 /// System calls that change, rename or sync a file. Those in `UNSUPPORTED_CALLS` are not simulated,
 /// so the history must not use them on its files.
 const TRACED_CALLS: &str = "openat,write,pwrite64,ftruncate,fsync,fdatasync,unlink,rename,mkdir";
-const UNSUPPORTED_CALLS: &str = "open,creat,writev,pwritev,pwritev2,truncate,fallocate,sync_file_range,copy_file_range,unlinkat,\
-                     renameat,renameat2,mkdirat,rmdir,link,linkat,symlink";
+const UNSUPPORTED_CALLS: &str = "open,creat,writev,pwritev,pwritev2,truncate,fallocate,\
+                                 sync_file_range,copy_file_range,unlinkat,renameat,renameat2,\
+                                 mkdirat,rmdir,link,linkat,symlink";
 
 /// A traced operation. Paths are relative to the history's directory.
 #[derive(Debug, Clone, PartialEq, Eq)]

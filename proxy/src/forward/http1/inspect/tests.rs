@@ -120,7 +120,9 @@ proptest! {
         cuts.sort_unstable();
         let mut inspector = Inspector::new(1 << 16);
         let mut pieces = cuts.windows(2).map(|ends| &text.as_bytes()[ends[0]..ends[1]]);
-        let cut = pieces.find_map(|piece| inspector.inspect(piece).err()).map(|violation| violation.reason);
+        let cut = pieces
+            .find_map(|piece| inspector.inspect(piece).err())
+            .map(|violation| violation.reason);
         prop_assert_eq!(cut, whole);
     }
 }
