@@ -451,7 +451,7 @@ impl Worker {
                     self.spawn(stream, remote, &listener_info, permit, &alive);
                 }
                 Err(error) if is_exhaustion(&error) => {
-                    if let Some(held_back) = self.shared.log_throttles.accept.pass() {
+                    if let Some(held_back) = self.shared.log_throttles.accept.admit() {
                         tracing::error!(%error, held_back, "can't accept connections; raise \
                             LimitNOFILE?");
                     }
@@ -500,7 +500,7 @@ impl Worker {
         if let Ok(permit) = connections.try_acquire() {
             return Some(permit);
         }
-        if let Some(held_back) = self.shared.log_throttles.full.pass() {
+        if let Some(held_back) = self.shared.log_throttles.full.admit() {
             let limit = self.serving().generation.limits.connections;
             tracing::warn!(limit, held_back, "limits.connections is reached: new connections wait");
         }

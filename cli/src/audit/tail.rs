@@ -83,9 +83,9 @@ fn latest(
         let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?;
         let latest = last(&mut records, count, filter)?;
         let first = latest.front().and_then(|first| Some(first.record()?.entry.time_micros));
-        let is_enough =
-            latest.len() == count && first.is_none_or(|first| records.whole_from() <= Some(first));
-        if is_enough || records.whole_from().is_none() {
+        let is_enough = latest.len() == count
+            && first.is_none_or(|first| records.complete_since() <= Some(first));
+        if is_enough || records.complete_since().is_none() {
             return Ok((records, latest));
         }
         segments *= 4;

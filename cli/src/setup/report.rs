@@ -75,12 +75,12 @@ mod tests {
     #[test]
     fn already_exists_refusal_counts_as_kept() {
         let report = Report::default();
-        let note =
+        let record =
             |outcome, what| report.record_creation(RefusalCode::AlreadyExists, outcome, what);
         let refused = |code| Err(Error::Refused(Refusal::new(code, "no")));
-        assert!(note(Ok(()), "new").is_ok());
-        assert!(note(refused(RefusalCode::AlreadyExists), "old").is_ok());
-        assert!(note(refused(RefusalCode::PermissionDenied), "none").is_err());
+        assert!(record(Ok(()), "new").is_ok());
+        assert!(record(refused(RefusalCode::AlreadyExists), "old").is_ok());
+        assert!(record(refused(RefusalCode::PermissionDenied), "none").is_err());
         assert_eq!(*report.lines(), [("made", "new".to_owned()), ("kept", "old".to_owned())]);
     }
 }

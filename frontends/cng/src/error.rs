@@ -56,7 +56,7 @@ impl Error {
     }
 
     pub(crate) fn log(&self, what: &str) {
-        MODULE.note(self.level, format!("{what}: {} ({:#010x})", self.reason, self.status));
+        MODULE.log_message(self.level, format!("{what}: {} ({:#010x})", self.reason, self.status));
     }
 }
 

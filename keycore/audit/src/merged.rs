@@ -18,7 +18,7 @@ pub struct Merged {
     /// At least this many segments of each log are read.
     segments: usize,
     /// The time from which no record of any log is skipped.
-    whole_from: Option<u64>,
+    complete_since: Option<u64>,
     sources: Vec<Source>,
 }
 
@@ -65,7 +65,7 @@ impl Merged {
             only: only.to_vec(),
             follows,
             segments,
-            whole_from: None,
+            complete_since: None,
             sources: Vec::new(),
         };
         merged.find_new_logs()?;
@@ -77,8 +77,14 @@ impl Merged {
 
     /// Returns the time from which no record is skipped, in microseconds since the Unix epoch, or
     /// `None` if none is skipped at all.
+    pub fn complete_since(&self) -> Option<u64> {
+        self.complete_since
+    }
+
+    /// The former name of [`Self::complete_since`].
+    #[deprecated(note = "renamed to `complete_since`")]
     pub fn whole_from(&self) -> Option<u64> {
-        self.whole_from
+        self.complete_since()
     }
 
     /// Returns the next record, or `None` at the current end. A later call returns records written
@@ -125,7 +131,7 @@ impl Merged {
                     .map_err(|source| VerifyError::Io { path: directory, source })?;
                 if let Some((first, start_micros)) = start {
                     reader = reader.beginning_at(first);
-                    self.whole_from = self.whole_from.max(Some(start_micros));
+                    self.complete_since = self.complete_since.max(Some(start_micros));
                 }
                 let reader = if self.follows { reader.following() } else { reader };
                 self.sources.push(Source { reader, state: State::Unknown });

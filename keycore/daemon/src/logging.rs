@@ -13,7 +13,7 @@ impl RateLimit {
 
     /// If a line may be logged at `now`, returns the number suppressed since the last one.
     pub(crate) fn admit(&mut self, now: Duration) -> Option<u64> {
-        self.0.pass_at(now)
+        self.0.admit_at(now)
     }
 }
 

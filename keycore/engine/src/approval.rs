@@ -162,7 +162,7 @@ pub(crate) fn settings(records: &mut Transaction<'_>) -> Result<QuorumSettings, 
 
 /// Checks that a proposal is still valid. It ends when it expires, when its proposer is deleted,
 /// and with the session that it was created in.
-pub(crate) fn check_alive(
+pub(crate) fn check_still_valid(
     records: &mut Transaction<'_>,
     proposal: &QuorumProposal,
     now: Now,
@@ -220,7 +220,7 @@ pub(crate) fn check_approvals(
     settings: &QuorumSettings,
     now: Now,
 ) -> Result<Vec<UserName>, Denial> {
-    if check_alive(records, &found.content, now).is_err() {
+    if check_still_valid(records, &found.content, now).is_err() {
         return Err(required("its token ended"));
     }
     let names = approving_admins(records, &found.content, settings)?;
@@ -262,7 +262,7 @@ pub(crate) fn not_proposed_in_session(
     let elsewhere = proposals.find(|(_, proposal)| {
         proposal.proposer == session.user
             && proposal.operation == *operation
-            && check_alive(records, proposal, now).is_ok()
+            && check_still_valid(records, proposal, now).is_ok()
     });
     let Some((id, _)) = elsewhere else { return required("no token") };
     let detail = format!(

@@ -264,7 +264,7 @@ impl Engine {
     ///
     /// A message for the engine's log if something could not be deleted, or if this machine's clock
     /// differs from most others. The next call tries again.
-    pub fn tidy(&self, now: Now) -> Result<(), String> {
+    pub fn run_maintenance(&self, now: Now) -> Result<(), String> {
         self.probe_store();
         if self.sealing.get().is_none()
             || self.left_behind().is_some()
@@ -282,6 +282,16 @@ impl Engine {
             .and_then(|()| self.delete_ended_session_keys(now))
             .and_then(|()| self.clock.problem().map_or(Ok(()), Err))
             .map_err(|denial| format!("{} {}", denial.refusal, denial.reason))
+    }
+
+    /// The former name of [`Self::run_maintenance`].
+    ///
+    /// # Errors
+    ///
+    /// Those of that method.
+    #[deprecated(note = "renamed to `run_maintenance`")]
+    pub fn tidy(&self, now: Now) -> Result<(), String> {
+        self.run_maintenance(now)
     }
 
     /// Writes the buffered records of the audit log. The daemon calls it every 50 ms. It also tries

@@ -260,7 +260,7 @@ pub(crate) fn store_new(
         share_new(engine, records, &mut public, &new.template.share_with)?;
         check_quorum(records, &public)?;
         if let Some(session) = &session {
-            session_keys::note(records, session, public.info.id)?;
+            session_keys::register(records, session, public.info.id)?;
         }
         put(records, None, &public, &secret)?;
         Ok(None)

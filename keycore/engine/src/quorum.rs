@@ -18,8 +18,8 @@ use keycore_wire::{
 
 use crate::approval::reachability::check_reachable;
 use crate::approval::{
-    ApprovalQuery, MAX_PROPOSALS, approval_text, approving_admins, check_alive, operation_tag,
-    settings,
+    ApprovalQuery, MAX_PROPOSALS, approval_text, approving_admins, check_still_valid,
+    operation_tag, settings,
 };
 use crate::crypto::private_key::{sha256, spki_sha256};
 use crate::denial::Denial;
@@ -78,17 +78,17 @@ pub(crate) fn propose(
         }
         let tag = operation_tag(records.keys(), session, &digest);
         let clock = engine.clock.assess(now, records);
-        let alive = prune(records, clock, now)?;
+        let valid = prune(records, clock, now)?;
         if let Some(stored) =
             records.find(&tag, |found: &QuorumProposal| found.operation == digest)?
         {
-            if alive.contains(&stored.id) {
+            if valid.contains(&stored.id) {
                 return token(records, &stored, &settings);
             }
-            if !clock.covers(stored.version) {
+            if !clock.is_trusted_for(stored.version) {
                 records.delete::<QuorumProposal>(stored.id, stored.version);
             }
-        } else if alive.len() >= MAX_PROPOSALS {
+        } else if valid.len() >= MAX_PROPOSALS {
             return Err(too_many());
         }
         let new = NewProposal { service, proposer, session, operation: digest, now };
@@ -125,7 +125,7 @@ pub(crate) fn approve(
             }
         };
         permission.require_admin()?;
-        check_alive(records, &found.content, now)?;
+        check_still_valid(records, &found.content, now)?;
         let approver = approver(records)?;
         add_signature(&mut found.content, &approver, Role::Admin, &request.signature, &settings)?;
         let tag = tag_of(records.keys(), &found.content);
@@ -167,7 +167,7 @@ pub(crate) fn list(
         let settings = settings(records)?;
         let mut tokens = Vec::new();
         for found in records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
-            if check_alive(records, &found.content, now).is_ok() {
+            if check_still_valid(records, &found.content, now).is_ok() {
                 tokens.push(token(records, &found, &settings)?);
             }
         }
@@ -378,18 +378,18 @@ fn prune(
     clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<RecordId>, Denial> {
-    let mut alive = Vec::new();
+    let mut valid = Vec::new();
     let mut kept = 0;
     for found in records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
-        match check_alive(records, &found.content, now) {
-            Ok(()) => alive.push(found.id),
-            Err(_) if clock.covers(found.version) => {
+        match check_still_valid(records, &found.content, now) {
+            Ok(()) => valid.push(found.id),
+            Err(_) if clock.is_trusted_for(found.version) => {
                 records.delete::<QuorumProposal>(found.id, found.version);
             }
             Err(_) => kept += 1,
         }
     }
-    if alive.len() + kept >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(alive) }
+    if valid.len() + kept >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(valid) }
 }
 
 fn too_many() -> Denial {

@@ -129,10 +129,10 @@ impl SelfTests {
                 break;
             }
         }
-        self.note(now, outcomes);
+        self.store_results(now, outcomes);
     }
 
-    fn note(&self, now: Now, outcomes: Vec<SelfTestOutcome>) {
+    fn store_results(&self, now: Now, outcomes: Vec<SelfTestOutcome>) {
         *locked(&self.last) = Some(Run { mono: now.mono, wall: now.wall, outcomes });
     }
 
@@ -182,7 +182,7 @@ static PASSED: OnceLock<Vec<SelfTestOutcome>> = OnceLock::new();
 pub(crate) fn at_start(tests: &SelfTests, audit: &AuditWriter, now: Now) {
     match PASSED.get() {
         // Unit tests make some of them fail, so there they always run.
-        Some(outcomes) if !cfg!(test) => tests.note(now, outcomes.clone()),
+        Some(outcomes) if !cfg!(test) => tests.store_results(now, outcomes.clone()),
         _ => tests.run(now),
     }
     if let (None, Some(run)) = (tests.failed(), &*locked(&tests.last)) {

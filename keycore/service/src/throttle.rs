@@ -36,14 +36,14 @@ impl Throttle {
     }
 
     /// Returns `None` if a line must be suppressed now. Otherwise returns the number of lines
-    /// suppressed since the last one that passed.
-    pub fn pass(&self) -> Option<u64> {
-        self.pass_at(self.start.elapsed())
+    /// suppressed since the last one that was admitted.
+    pub fn admit(&self) -> Option<u64> {
+        self.admit_at(self.start.elapsed())
     }
 
-    /// Like [`pass`](Self::pass), with the time of the caller's own monotonic clock. Don't mix the
-    /// two methods on one throttle.
-    pub fn pass_at(&self, now: Duration) -> Option<u64> {
+    /// Like [`admit`](Self::admit), with the time of the caller's own monotonic clock. Don't mix
+    /// the two methods on one throttle.
+    pub fn admit_at(&self, now: Duration) -> Option<u64> {
         let now = millis(now);
         let take_token = |full_at: u64| {
             (full_at <= now + self.tolerance_ms).then(|| full_at.max(now) + self.period_ms)
@@ -73,18 +73,18 @@ mod tests {
     #[test]
     fn one_line_per_second_passes_with_the_suppressed_count() {
         let throttle = Throttle::new();
-        assert_eq!(throttle.pass_at(Duration::from_millis(5)), Some(0));
-        assert_eq!(throttle.pass_at(Duration::from_millis(5)), None);
-        assert_eq!(throttle.pass_at(Duration::from_millis(1004)), None);
-        assert_eq!(throttle.pass_at(Duration::from_millis(1005)), Some(2));
-        assert_eq!(throttle.pass_at(Duration::from_millis(9000)), Some(0));
+        assert_eq!(throttle.admit_at(Duration::from_millis(5)), Some(0));
+        assert_eq!(throttle.admit_at(Duration::from_millis(5)), None);
+        assert_eq!(throttle.admit_at(Duration::from_millis(1004)), None);
+        assert_eq!(throttle.admit_at(Duration::from_millis(1005)), Some(2));
+        assert_eq!(throttle.admit_at(Duration::from_millis(9000)), Some(0));
     }
 
     #[test]
     fn burst_passes_after_idle_time_then_one_line_per_period() {
         let throttle = Throttle::bursts(3, Duration::from_millis(500));
         let passed =
-            |at| (0..10).filter(|_| throttle.pass_at(Duration::from_millis(at)).is_some()).count();
+            |at| (0..10).filter(|_| throttle.admit_at(Duration::from_millis(at)).is_some()).count();
         assert_eq!(passed(0), 3);
         assert_eq!(passed(499), 0);
         assert_eq!(passed(500), 1);

@@ -268,7 +268,7 @@ impl CertificateDirectory {
             // The last good certificate stays in use, as at a reload.
             (Err(error), Some(previous)) => {
                 if error != LookupError::Busy
-                    && let Some(held_back) = self.log_throttle.pass()
+                    && let Some(held_back) = self.log_throttle.admit()
                 {
                     tracing::error!(
                         site = host.as_str(), %error, held_back,

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::coding::Coding;
-use super::fields::{AddedField, Hsts, RemovedField};
+use super::headers::{AddedField, Hsts, RemovedField};
 use super::site::{self, SiteSettings};
 use super::units;
 

@@ -88,7 +88,7 @@ impl Recorder {
     /// per second is logged, with the number of suppressed ones.
     pub(crate) fn abused(&self, connection: &ClientConnection, abuse: Abuse) {
         self.metrics.abuses.count(abuse);
-        if let Some(held_back) = self.abuse_throttle.pass() {
+        if let Some(held_back) = self.abuse_throttle.admit() {
             let client = connection.remote.ip().to_canonical();
             let version = if connection.protocol == Protocol::Http3 { 3 } else { 2 };
             tracing::warn!(%client, kind = %abuse, held_back, "HTTP/{version} connection ended \

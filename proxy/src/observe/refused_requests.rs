@@ -41,7 +41,7 @@ impl RefusedRequests {
     /// Counts and logs a rejected request. `reason` must not contain client-supplied text.
     pub(crate) fn refused(&self, client: IpAddr, refused: RefusedRequest, reason: &dyn Display) {
         self.metrics.refusals.requests.count(refused);
-        if let Some(held_back) = self.throttles[refused as usize].pass() {
+        if let Some(held_back) = self.throttles[refused as usize].admit() {
             tracing::info!(
                 %client,
                 status = refused.label(),

@@ -178,7 +178,7 @@ impl Listener {
         // An id of another socket may belong to a live connection, which a reset would close.
         let may_reset = || {
             ids::belongs_to(&id, self.socket.port.number(self.socket.slot))
-                && self.resets.pass().is_some()
+                && self.resets.admit().is_some()
         };
         (ids::has_long_header(bytes) || may_reset()).then_some((id, stray))
     }

@@ -199,7 +199,7 @@ impl TicketKeys {
     }
 
     fn warn_of_missing_key(&self, period: u64, reason: &str) {
-        if let Some(held_back) = self.log_throttle.pass() {
+        if let Some(held_back) = self.log_throttle.admit() {
             tracing::warn!(
                 reason,
                 period,

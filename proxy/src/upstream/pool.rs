@@ -402,7 +402,7 @@ impl Pool {
 
     /// Logs that a request for this path failed, at most once a second.
     pub(super) fn log_failure(&self, failure: &ForwardError, path: &str) {
-        if let Some(more) = self.log_throttle.pass() {
+        if let Some(more) = self.log_throttle.admit() {
             let path = truncate_path(path);
             warn!(
                 upstream = %self.server.url,
@@ -417,7 +417,7 @@ impl Pool {
     /// Counts and logs a response that the server did not finish.
     pub(super) fn record_abort(&self, abort_reason: AbortReason, reason: &str, path: &str) {
         self.server.aborted.count(abort_reason);
-        if let Some(more) = self.log_throttle.pass() {
+        if let Some(more) = self.log_throttle.admit() {
             let path = truncate_path(path);
             warn!(upstream = %self.server.url, path, reason, more_before = more, "response broken \
                 off");

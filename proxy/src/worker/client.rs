@@ -118,7 +118,7 @@ impl Worker {
 
     fn refuse(&self, remote: SocketAddr, reason: RefusedConnection) {
         self.shared.metrics.refusals.connections.count(reason);
-        if let Some(held_back) = self.shared.log_throttles.refused.pass() {
+        if let Some(held_back) = self.shared.log_throttles.refused.admit() {
             let client = remote.ip().to_canonical();
             tracing::warn!(%client, limit = %reason, held_back, "connection refused");
         }

@@ -178,7 +178,7 @@ impl Worker {
         let begun = Box::pin(self.establish_quic(attempt, tls, &serving)).await;
         drop(handshaking);
         let Some((quic, connection)) = begun else {
-            if counted.is_none() && self.quic.failures.pass().is_none() {
+            if counted.is_none() && self.quic.failures.admit().is_none() {
                 self.quic.force_retry();
             }
             return;

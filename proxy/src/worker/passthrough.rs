@@ -71,7 +71,7 @@ impl Worker {
         {
             Ok(server) => server,
             Err(error) => {
-                if let Some(held_back) = self.shared.log_throttles.passthroughs.pass() {
+                if let Some(held_back) = self.shared.log_throttles.passthroughs.admit() {
                     let passthrough = &*to.name;
                     let to = &to.to;
                     tracing::warn!(passthrough, %to, %error, held_back, "connection not passed on");

@@ -38,7 +38,7 @@ impl Telemetry {
         let problem = error.map(Error::log_message);
         let asked = request.header("x-amz-target").unwrap_or(request.head.uri.path());
         let asked = &asked[..asked.floor_char_boundary(300)];
-        if should_warn && let Some(more) = series.warnings.pass() {
+        if should_warn && let Some(more) = series.warnings.admit() {
             tracing::warn!(api, asked, %id, ?took, problem, more, "request {outcome}");
         } else {
             tracing::debug!(api, asked, %id, ?took, problem, "request {outcome}");

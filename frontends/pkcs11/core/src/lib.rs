@@ -44,5 +44,9 @@ pub use operations::Purpose;
 #[allow(deprecated, reason = "released name")]
 pub use output::Room;
 pub use output::{BufferLen, Output};
-pub use state::session::Remembered;
+pub use state::session::SessionData;
 pub use template::{Attribute, Template};
+
+/// The former name of [`SessionData`].
+#[deprecated(note = "renamed to `SessionData`")]
+pub type Remembered = SessionData;

@@ -78,15 +78,15 @@ fn latest_reads_only_the_last_segments() {
     write(&mut writer(dir.path(), 1, 1 << 20), [5, 195, 300]);
     let all = read_available(&mut Merged::new(dir.path(), &[], false).unwrap());
     let mut latest = Merged::latest(dir.path(), &[], false, 1).unwrap();
-    let whole_from = latest.whole_from().unwrap();
-    assert!(whole_from > 150, "{whole_from}");
+    let complete_since = latest.complete_since().unwrap();
+    assert!(complete_since > 150, "{complete_since}");
     let read = read_available(&mut latest);
     assert!(read.len() < 10, "{read:?}");
     let from = |records: &[(u16, u64)]| {
-        records.iter().copied().filter(|(_, time)| *time >= whole_from).collect::<Vec<_>>()
+        records.iter().copied().filter(|(_, time)| *time >= complete_since).collect::<Vec<_>>()
     };
     assert_eq!(from(&read), from(&all));
-    assert_eq!(Merged::latest(dir.path(), &[], false, usize::MAX).unwrap().whole_from(), None);
+    assert_eq!(Merged::latest(dir.path(), &[], false, usize::MAX).unwrap().complete_since(), None);
 }
 
 #[test]

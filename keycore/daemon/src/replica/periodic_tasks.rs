@@ -172,7 +172,7 @@ fn delete_expired(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
     let mut failures = FailureLog::new("keys whose time is over can't be deleted");
     while stopped.recv_timeout(PeriodicTasks::CLEANUP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         if !engine.is_zeroized() {
-            failures.update(engine.tidy(clock.now()).as_ref().err());
+            failures.update(engine.run_maintenance(clock.now()).as_ref().err());
         }
     }
 }

@@ -9,8 +9,8 @@ use keycore_store::{GroupTag, RecordId};
 use keycore_wire::{KeyId, KeyInfo, QuorumService, QuorumTokenId, Request, Role, UserId, UserName};
 
 use crate::approval::{
-    ApprovalQuery, approval_text, approvers, check_alive, not_proposed_in_session, operation_tag,
-    required, settings,
+    ApprovalQuery, approval_text, approvers, check_still_valid, not_proposed_in_session,
+    operation_tag, required, settings,
 };
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
@@ -133,7 +133,7 @@ impl KeyApproval {
         proposal: &QuorumProposal,
         query: &ApprovalQuery<'_>,
     ) -> Result<Vec<UserName>, Denial> {
-        if check_alive(records, proposal, query.now).is_err() {
+        if check_still_valid(records, proposal, query.now).is_err() {
             return Err(required("its token ended"));
         }
         let settings = settings(records)?;

@@ -76,7 +76,7 @@ fn new_method(
 ) -> Result<NewUnsealMethod, Denial> {
     let secret =
         || secret.ok_or_else(|| unsuitable_secret("this method requires an unseal secret"));
-    let made = match method {
+    let created = match method {
         UnsealMethod::Secret => {
             let secret = secret()?;
             if !secret.is_random_key() {
@@ -97,7 +97,7 @@ fn new_method(
             return Err(Denial::malformed(format!("M of N custodians: 2 ≤ M ≤ N ≤ {max}")));
         }
     };
-    made.map_err(|error| Denial::internal(error.to_string()))
+    created.map_err(|error| Denial::internal(error.to_string()))
 }
 
 /// Accepts a share or the whole secret, and unseals this engine if that suffices.
@@ -143,7 +143,7 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     let record = record.ok_or_else(|| Denial::cluster_state("the cluster is not initialized"))?;
     let damaged = |error: UnsealError| Denial::internal(error.to_string());
     let wrapped = WrappedRing::read(&record).map_err(damaged)?;
-    engine.unsealing.note(Some(&wrapped));
+    engine.unsealing.update(Some(&wrapped));
     let opened = match (wrapped.split(), wrapped.method()) {
         (Some(split), UnsealMethod::Custodians { needed, of }) => {
             let share = Share::parse(SharePurpose::Unseal, part)

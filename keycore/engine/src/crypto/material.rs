@@ -192,12 +192,12 @@ mod tests {
             if algorithm == KeyAlgorithm::Rsa4096 {
                 continue;
             }
-            let made = Material::generate(algorithm).ok().unwrap();
-            let loaded = Material::load(algorithm, made.to_stored().unwrap()).ok().unwrap();
-            assert_eq!(loaded.check_value().unwrap(), made.check_value().unwrap());
+            let created = Material::generate(algorithm).ok().unwrap();
+            let loaded = Material::load(algorithm, created.to_stored().unwrap()).ok().unwrap();
+            assert_eq!(loaded.check_value().unwrap(), created.check_value().unwrap());
             assert_eq!(
                 (loaded.spki().unwrap(), loaded.algorithm()),
-                (made.spki().unwrap(), algorithm)
+                (created.spki().unwrap(), algorithm)
             );
         }
     }

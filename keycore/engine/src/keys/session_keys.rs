@@ -35,7 +35,7 @@ pub(crate) fn begin(records: &mut Transaction<'_>, session: &Session) -> Result<
 /// Stages a change: records a new key under its session. The key lasts as long as a token of the
 /// session may be valid on any replica, because a replica with a shorter session lifetime ends the
 /// session only for itself.
-pub(crate) fn note(
+pub(crate) fn register(
     records: &mut Transaction<'_>,
     session: &Session,
     key: KeyId,

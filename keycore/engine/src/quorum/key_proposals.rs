@@ -10,7 +10,7 @@ use super::{NewProposal, not_needed, too_many, user_name};
 use crate::approval::key::{
     MAX_USER_PROPOSALS, approving_users, may_use, proposer_group, required_approvals, service_of,
 };
-use crate::approval::{ApprovalQuery, approval_text, check_alive, operation_tag, settings};
+use crate::approval::{ApprovalQuery, approval_text, check_still_valid, operation_tag, settings};
 use crate::crypto::private_key::sha256;
 use crate::denial::Denial;
 use crate::keys;
@@ -58,19 +58,19 @@ pub(super) fn propose(
         let settings = settings(records)?;
         let tag = operation_tag(records.keys(), session, &digest);
         let clock = engine.clock.assess(now, records);
-        let alive = prune(records, clock, now)?;
+        let valid = prune(records, clock, now)?;
         if let Some(stored) =
             records.find(&tag, |found: &KeyProposal| found.proposal.operation == digest)?
         {
-            if alive.iter().any(|(id, _)| *id == stored.id) {
+            if valid.iter().any(|(id, _)| *id == stored.id) {
                 return token(records, stored.id, &stored.content, &settings);
             }
-            if !clock.covers(stored.version) {
+            if !clock.is_trusted_for(stored.version) {
                 records.delete::<KeyProposal>(stored.id, stored.version);
             }
         } else {
-            let own = alive.iter().filter(|(_, user)| *user == proposer).count();
-            if own >= MAX_USER_PROPOSALS || alive.len() >= MAX_PROPOSALS {
+            let own = valid.iter().filter(|(_, user)| *user == proposer).count();
+            if own >= MAX_USER_PROPOSALS || valid.len() >= MAX_PROPOSALS {
                 return Err(too_many());
             }
         }
@@ -98,7 +98,7 @@ pub(super) fn check(
     now: Now,
 ) -> Result<(), Denial> {
     check_key_user(records, user, stored)?;
-    check_alive(records, &stored.proposal, now)
+    check_still_valid(records, &stored.proposal, now)
 }
 
 /// Adds the signature of an approver, who must be a user of one of the keys.
@@ -132,7 +132,7 @@ pub(super) fn list(
     let settings = settings(records)?;
     let mut tokens = Vec::new();
     for found in records.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
-        if check_alive(records, &found.content.proposal, now).is_ok()
+        if check_still_valid(records, &found.content.proposal, now).is_ok()
             && is_key_user(records, user, &found.content)?
         {
             tokens.push(token(records, found.id, &found.content, &settings)?);
@@ -227,18 +227,18 @@ fn prune(
     clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<(RecordId, UserId)>, Denial> {
-    let mut alive = Vec::new();
+    let mut valid = Vec::new();
     let mut kept = 0;
     for found in records.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
-        match check_alive(records, &found.content.proposal, now) {
-            Ok(()) => alive.push((found.id, found.content.proposal.proposer)),
-            Err(_) if clock.covers(found.version) => {
+        match check_still_valid(records, &found.content.proposal, now) {
+            Ok(()) => valid.push((found.id, found.content.proposal.proposer)),
+            Err(_) if clock.is_trusted_for(found.version) => {
                 records.delete::<KeyProposal>(found.id, found.version);
             }
             Err(_) => kept += 1,
         }
     }
-    if alive.len() + kept >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(alive) }
+    if valid.len() + kept >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(valid) }
 }
 
 /// Refuses users who may not use any of the keys, as if there were no such proposal.

@@ -40,7 +40,7 @@ impl Freshness {
 
     /// Records that the engine has applied everything that the machine's copy had at the time
     /// `contact`. The caller must hold the `watch` lock.
-    pub(super) fn note(&self, is_shared: bool, contact: Option<Duration>, now: Now) {
+    pub(super) fn update(&self, is_shared: bool, contact: Option<Duration>, now: Now) {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(Self::NEVER);
         let complete_at = match self.complete_at.load(Ordering::Acquire) {
             _ if !is_shared => Self::ALWAYS,

@@ -79,7 +79,7 @@ impl Engine {
         let contact = self.sharing.as_ref().and_then(|sharing| sharing.link().contact());
         let is_shared = self.sharing.is_some() && watch.store.is_shared()?;
         let changed = self.apply_changes(&mut watch, is_shared, now)?;
-        self.freshness.note(is_shared, contact, now);
+        self.freshness.update(is_shared, contact, now);
         Ok(changed)
     }
 
@@ -125,7 +125,7 @@ impl Engine {
     pub(crate) fn load_cluster_view(&self, now: Now) -> Result<(), OpenError> {
         let mut watch = locked(&self.watch);
         if let Some(sharing) = &self.sharing {
-            self.freshness.note(watch.store.is_shared()?, sharing.link().contact(), now);
+            self.freshness.update(watch.store.is_shared()?, sharing.link().contact(), now);
         }
         let revision = watch.store.revision()?;
         match self.reload(&mut **locked(&self.store), now) {
@@ -210,7 +210,7 @@ impl Engine {
         self.snapshot_mut().revision = revision;
         self.clock.begin(now, revision, keys.ring().newest().number);
         let _ = self.sealing.set(keys);
-        self.unsealing.note(None);
+        self.unsealing.update(None);
         Ok(())
     }
 
@@ -232,7 +232,7 @@ impl Engine {
             if self.sealing.get().is_some() {
                 self.clear_cluster_state();
             }
-            self.unsealing.note(None);
+            self.unsealing.update(None);
             return Ok(None);
         };
         match self.sealing.get() {
@@ -247,7 +247,7 @@ impl Engine {
         let Some(record) = self.catch_up(store)? else { return Ok(()) };
         let wrapped = WrappedRing::read(&record)?;
         let Some(secret) = self.unsealing.secret_for(&wrapped) else {
-            self.unsealing.note(Some(&wrapped));
+            self.unsealing.update(Some(&wrapped));
             return Ok(());
         };
         let keys = current_keys::apply_session_epoch(store, wrapped.open(secret.expose())?)?;

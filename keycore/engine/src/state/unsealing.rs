@@ -68,7 +68,7 @@ impl Unsealing {
     }
 
     /// Records the cluster that has to be unsealed; `None` if there is none, or if it is unsealed.
-    pub(crate) fn note(&self, sealed: Option<&WrappedRing>) {
+    pub(crate) fn update(&self, sealed: Option<&WrappedRing>) {
         let mut state = locked(&self.state);
         let sealed = sealed
             .map(|wrapped| SealedCluster { cluster: wrapped.cluster(), split: wrapped.split() });

@@ -226,12 +226,12 @@ impl ClockTrust {
     /// Whether `end` has certainly passed: the clock must be trusted for the record that holds it,
     /// which is at `version`.
     pub(crate) fn is_over(&self, end: UnixMillis, version: Revision) -> bool {
-        self.wall >= end && self.covers(version)
+        self.wall >= end && self.is_trusted_for(version)
     }
 
     /// Whether the clock can be trusted for a record at `version`: it agrees with other machines,
     /// and is trusted in general, or has not jumped since the record was written.
-    pub(crate) fn covers(&self, version: Revision) -> bool {
+    pub(crate) fn is_trusted_for(&self, version: Revision) -> bool {
         self.agrees && (self.trusted || version > self.since)
     }
 }

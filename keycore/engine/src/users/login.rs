@@ -135,7 +135,8 @@ pub(crate) fn revoke(
         let clock = engine.clock.assess(now, records);
         // If the clock is wrong now, a token may be valid again when it is corrected, so its
         // revocation has to stay.
-        for &(old, version) in expired.iter().filter(|(_, version)| clock.covers(*version)) {
+        for &(old, version) in expired.iter().filter(|(_, version)| clock.is_trusted_for(*version))
+        {
             // Another replica may have deleted it already.
             if records.load::<Revocation>(old)?.is_some_and(|found| found.version == version) {
                 records.delete::<Revocation>(old, version);

@@ -40,7 +40,7 @@ fn open(world: &World, dir: &Path, losses: &[(u16, u64)]) -> Result<Engine, Open
 /// Writes `times` audit records by sending invalid requests.
 fn write_records(world: &World, engine: &Engine, times: usize) {
     for _ in 0..times {
-        world.pass(Duration::from_secs(2));
+        world.advance(Duration::from_secs(2));
         let mut connection = engine.connect(crate::harness::PEER);
         let _refused = engine.begin(
             &mut connection,
@@ -148,7 +148,7 @@ fn a_rewritten_log_does_not_match_its_anchor() {
     drop(engine);
     // The forged log is as long as the real one. It comes from a cluster that the forger controls.
     let (forged_world, _replica) = World::active();
-    forged_world.pass(Duration::from_secs(1));
+    forged_world.advance(Duration::from_secs(1));
     let engine = open(&forged_world, forged.path(), &[]).unwrap();
     write_records(&forged_world, &engine, 3);
     engine.checkpoint_audit(forged_world.now()).unwrap();
@@ -213,7 +213,7 @@ fn a_mismatched_log_accepts_no_records() {
     other.engine.checkpoint_audit(other.now()).unwrap();
     late.follow();
     let records = late.audit.map(&late.engine, |_| ()).len();
-    world.pass(Duration::from_secs(2));
+    world.advance(Duration::from_secs(2));
     let mut client = late.client();
     assert_eq!(client.login("root", PASSWORD).unwrap_err().code, RefusalCode::AuditUnavailable);
     assert_eq!(client.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::AuditUnavailable);
@@ -334,7 +334,7 @@ fn anchored_records_are_pruned_after_the_pruning_is_recorded() {
     };
     assert_eq!(*recorded.lock().unwrap(), expected(&by_size, now, last));
     recorded.lock().unwrap().clear();
-    world.pass(Duration::from_hours(1));
+    world.advance(Duration::from_hours(1));
     write_records(&world, &engine, 1);
     engine.checkpoint_audit(world.now()).unwrap();
     let anchors = replica.client_of("web").call(&AuditAnchors).unwrap().anchors;

@@ -225,10 +225,10 @@ fn unwrap_again_with_weaker_attributes() {
 /// A protection can't be turned off again, neither on the replica that set it nor on the other.
 #[test]
 fn change_attributes_back() {
-    let (world, here) = target_engine();
-    let there = world.replica(1);
-    let mut web = here.client_of("web");
-    let mut other = there.client_of("web");
+    let (world, local) = target_engine();
+    let remote = world.replica(1);
+    let mut web = local.client_of("web");
+    let mut other = remote.client_of("web");
     let mut request = generate(KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "target");
     request.template.attributes = request.template.attributes.set(Attribute::Sensitive, false);
     let target = web.call(&request).unwrap().id;
@@ -240,7 +240,7 @@ fn change_attributes_back() {
         (Attribute::Extractable, false),
     ] {
         set_attribute(&mut web, target, attribute, on).unwrap();
-        there.follow();
+        remote.follow();
         for client in [&mut web, &mut other] {
             assert_eq!(
                 code(set_attribute(client, target, attribute, !on)),
@@ -318,8 +318,10 @@ fn derive_keys_that_can_be_guessed_or_that_wrap() {
             "{usage}"
         );
     }
-    let made = derive(KeyAlgorithm::Aes256, Attributes::ENCRYPT).unwrap();
-    assert!(made.attributes.has(Attribute::Sensitive) && !made.attributes.has(Attribute::Local));
+    let created = derive(KeyAlgorithm::Aes256, Attributes::ENCRYPT).unwrap();
+    assert!(
+        created.attributes.has(Attribute::Sensitive) && !created.attributes.has(Attribute::Local)
+    );
 }
 
 /// Attributes of an RSA key that both signs and decrypts.
@@ -425,9 +427,9 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext() {
 #[test]
 fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let (world, allowing) = engine_allowing_sign_and_decrypt();
-    let mut there = allowing.client_of("web");
+    let mut remote = allowing.client_of("web");
     let mut web = world.limited(1, |_| {}).client_of("web");
-    let key = there.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
+    let key = remote.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
     let refusal = web.call(&generate(KeyAlgorithm::Rsa2048, BOTH, "more")).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::InvalidAttributes);
     assert!(refusal.detail.contains("rsa-sign-and-decrypt = true"), "{refusal}");

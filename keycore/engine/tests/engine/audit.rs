@@ -172,7 +172,7 @@ fn a_flood_of_bad_requests_makes_one_record_a_second() {
     }
     assert_eq!(client.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
     assert_eq!(replica.audit.map(&replica.engine, |_| ()).len(), before + 1);
-    world.pass(Duration::from_secs(1));
+    world.advance(Duration::from_secs(1));
     client.send(&[0xee]);
     client.send(&[0xee]);
     let now = replica.now();
@@ -206,7 +206,7 @@ fn a_flood_of_connections_makes_few_records_and_counts_the_rest() {
         assert_eq!(client.refused(&resume), RefusalCode::SessionEnded);
     }
     assert_eq!(replica.audit.map(&replica.engine, |_| ()).len(), before + 2 + 32);
-    world.pass(Duration::from_secs(1));
+    world.advance(Duration::from_secs(1));
     replica.raw_client().send(b"GET / HTTP/1.1");
     let last = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned()).pop().unwrap();
     assert!(last.contains(&format!("{} refused before it", 500 * 4 - 32)), "{last}");

@@ -460,14 +460,14 @@ fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
     };
     let mut first = run_schedule(0).unwrap().unwrap();
     assert_eq!(run_schedule(1).unwrap(), None, "the other one has made it");
-    world.pass(hour * 23);
+    world.advance(hour * 23);
     assert_eq!((run_schedule(0).unwrap(), run_schedule(1).unwrap()), (None, None));
     for day in 1..6 {
-        world.pass(hour * 24);
+        world.advance(hour * 24);
         let number = day % 2;
-        let made = run_schedule(number).unwrap().unwrap();
-        assert!(made.name > first.name);
-        first = made;
+        let created = run_schedule(number).unwrap().unwrap();
+        assert!(created.name > first.name);
+        first = created;
         assert_eq!(run_schedule(1 - number).unwrap(), None);
     }
     assert_eq!(backups.names().len(), 3);
@@ -476,17 +476,17 @@ fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
     assert_eq!((healthy.name, healthy.failures), (first.name.clone(), 0));
 
     backups.full.store(true, Ordering::SeqCst);
-    world.pass(hour * 24);
+    world.advance(hour * 24);
     assert_eq!(run_schedule(0).unwrap_err().code, RefusalCode::BackupsUnavailable);
     assert_eq!(run_schedule(1).unwrap(), None, "not tried again at once");
-    world.pass(hour / 4);
+    world.advance(hour / 4);
     run_schedule(1).unwrap_err();
     let failing = state(&replicas[0]).backups.unwrap();
     assert_eq!((failing.name, failing.failures), (first.name.clone(), 2));
     assert!(failing.failure.contains("no storage space"), "{}", failing.failure);
     assert_eq!(backups.names().len(), 3, "existing backups are kept");
     backups.full.store(false, Ordering::SeqCst);
-    world.pass(hour / 4);
+    world.advance(hour / 4);
     run_schedule(0).unwrap().unwrap();
     assert_eq!(state(&replicas[1]).backups.unwrap().failures, 0);
     let recorded = replicas[0].audit.map(&replicas[0].engine, |entry| {
@@ -566,14 +566,14 @@ fn a_backup_during_a_rotation_is_complete_and_the_rotation_resumes_after_restore
         let unseal = state(&new).unseal.unwrap();
         assert_eq!(unseal.generation, Some(2));
         if unseal.resealing.is_some() {
-            world.pass(Duration::from_secs(11));
+            world.advance(Duration::from_secs(11));
             finish_rotation(&new);
         }
         assert_eq!(state(&new).unseal.unwrap().resealing, None);
         for label in ["e0", "e99"] {
-            let mut here = old.client_of("web");
-            let mut there = new.client_of("web");
-            assert_eq!(public_key(&mut here, label), public_key(&mut there, label));
+            let mut old_client = old.client_of("web");
+            let mut new_client = new.client_of("web");
+            assert_eq!(public_key(&mut old_client, label), public_key(&mut new_client, label));
         }
         let again = world.open(world.store(), 1, 99).unwrap();
         assert_eq!(state(&again).keys, 100);
@@ -635,7 +635,7 @@ fn anchors_restored_during_a_rotation_are_marked_as_remote() {
     let (world, new) = fresh();
     restore(&mut new.client(), &file, 1).unwrap();
     new.engine.checkpoint_audit(new.now()).unwrap();
-    world.pass(Duration::from_secs(11));
+    world.advance(Duration::from_secs(11));
     finish_rotation(&new);
     check_logs(&world);
 }
@@ -688,15 +688,15 @@ fn a_restore_with_custodians_issues_new_shares() {
         client.refused(&BackupEndBy { method: UnsealMethod::Secret }),
         RefusalCode::UnsealSecretUnfit
     );
-    let made = client.call(&by(2, 3)).unwrap();
-    assert_eq!((made.status.state, made.shares.len()), (ClusterState::Sealed, 3));
-    assert_eq!(made.status.cluster, Some(info.content.cluster));
-    for share in &made.shares[1..] {
+    let created = client.call(&by(2, 3)).unwrap();
+    assert_eq!((created.status.state, created.shares.len()), (ClusterState::Sealed, 3));
+    assert_eq!(created.status.cluster, Some(info.content.cluster));
+    for share in &created.shares[1..] {
         client.call(&UnsealCluster { part: share.duplicate() }).unwrap();
     }
-    let mut here = old.client_of("web");
-    let mut there = new.client_of("web");
-    assert_eq!(public_key(&mut here, "www"), public_key(&mut there, "www"));
+    let mut old_client = old.client_of("web");
+    let mut new_client = new.client_of("web");
+    assert_eq!(public_key(&mut old_client, "www"), public_key(&mut new_client, "www"));
     let recorded =
         new.audit.map(&new.engine, |entry| format!("{} {}", entry.operation, entry.detail));
     let revision = info.content.revision;
@@ -749,10 +749,10 @@ fn a_restored_key_has_its_versions_and_an_overdue_deletion_can_be_cancelled() {
     let (_, file) = backup(&old, &backups);
 
     let (world, new) = fresh();
-    world.pass(Duration::from_hours(24));
+    world.advance(Duration::from_hours(24));
     restore(&mut new.client(), &file, 1).unwrap();
-    world.pass(Duration::from_mins(59));
-    tidy(&new);
+    world.advance(Duration::from_mins(59));
+    run_maintenance(&new);
     let mut web = new.client_of("web");
     assert_eq!(versions(&mut web, first), before);
     assert_eq!(web.refused(&decrypt(first, &sealed)), RefusalCode::KeyPendingDeletion);

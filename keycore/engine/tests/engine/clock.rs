@@ -22,7 +22,7 @@ fn rotate(web: &mut Client, label: &str, grace: Duration) -> KeyId {
 }
 
 fn keys_after_tidy(replica: &Replica, web: &mut Client) -> Vec<KeyId> {
-    replica.engine.tidy(replica.now()).unwrap();
+    replica.engine.run_maintenance(replica.now()).unwrap();
     web.call(&ListKeys { after: None, limit: 99 })
         .unwrap()
         .keys
@@ -41,15 +41,15 @@ fn a_clock_that_jumps_deletes_no_key() {
         request.template.attributes = request.template.attributes.set(Attribute::Token, false);
         web.call(&request).unwrap().id
     };
-    world.pass(2 * HOUR);
+    world.advance(2 * HOUR);
     assert!(keys_after_tidy(&replica, &mut web).contains(&old));
     // The wrong clock affects both a running engine and a newly started one.
     world.set_ahead(60 * DAY);
     let started = world.replica(1);
     for _ in 0..3 {
-        world.pass(Duration::from_secs(10));
+        world.advance(Duration::from_secs(10));
         for engine in [&replica, &started] {
-            engine.engine.tidy(engine.now()).unwrap();
+            engine.engine.run_maintenance(engine.now()).unwrap();
         }
     }
     world.set_ahead(Duration::ZERO);
@@ -57,7 +57,7 @@ fn a_clock_that_jumps_deletes_no_key() {
     assert_eq!(web.call(&ListSessionKeys).unwrap().keys[0].id, session_key);
 
     // When the old key is due, it is deleted at once, because the clock has been right since.
-    world.pass(30 * DAY);
+    world.advance(30 * DAY);
     let mut web = replica.client_of("web");
     assert!(!keys_after_tidy(&replica, &mut web).contains(&old));
 }
@@ -66,11 +66,11 @@ fn a_clock_that_jumps_deletes_no_key() {
 fn the_clock_is_trusted_after_an_hour() {
     let (world, replica) = World::active();
     let old = rotate(&mut replica.client_of("web"), "key", 30 * DAY);
-    world.pass(30 * DAY);
+    world.advance(30 * DAY);
     let started = world.replica(1);
     let mut web = started.client_of("web");
     assert!(keys_after_tidy(&started, &mut web).contains(&old));
-    world.pass(HOUR);
+    world.advance(HOUR);
     assert!(!keys_after_tidy(&started, &mut web).contains(&old));
     // If a key is rotated while the process runs, the old key is deleted when it is due, without
     // waiting for an hour.
@@ -78,7 +78,7 @@ fn the_clock_is_trusted_after_an_hour() {
     let mut web = fresh.client_of("web");
     let soon = rotate(&mut web, "other", Duration::from_secs(8));
     assert!(keys_after_tidy(&fresh, &mut web).contains(&soon));
-    world.pass(Duration::from_secs(8));
+    world.advance(Duration::from_secs(8));
     assert!(!keys_after_tidy(&fresh, &mut web).contains(&soon));
 }
 
@@ -114,10 +114,10 @@ fn correct_a_slow_clock(restarts_first: bool) {
         world.set_ahead(2 * DAY);
     }
     for _ in 0..23 {
-        world.pass(HOUR);
+        world.advance(HOUR);
         assert_eq!(count(&restarted), 2);
     }
-    world.pass(HOUR);
+    world.advance(HOUR);
     assert_eq!(count(&restarted), 0);
 }
 
@@ -129,7 +129,7 @@ fn a_rotated_key_that_is_not_destroyable_any_more_stays() {
     let destroyable =
         |on| SetAttribute { key: old, change: AttributeChange::Set(Attribute::Destroyable, on) };
     web.call(&destroyable(false)).unwrap();
-    world.pass(2 * HOUR);
+    world.advance(2 * HOUR);
     assert!(keys_after_tidy(&replica, &mut web).contains(&old));
     web.call(&destroyable(true)).unwrap();
     assert!(!keys_after_tidy(&replica, &mut web).contains(&old));
@@ -178,6 +178,6 @@ fn a_clock_that_jumps_locks_nobody_out() {
     world.set_ahead(Duration::ZERO);
     root.call(&Random { length: 1 }).unwrap();
     assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded);
-    replica.engine.tidy(replica.now()).unwrap();
+    replica.engine.run_maintenance(replica.now()).unwrap();
     root.call(&RotateClusterKey).unwrap();
 }

@@ -81,8 +81,8 @@ fn all_records_are_resealed_while_two_replicas_serve() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..200);
-    let mut here = first.client_of("web");
-    let mut there = second.client_of("web");
+    let mut first_client = first.client_of("web");
+    let mut second_client = second.client_of("web");
     assert_eq!(generations(&mut *world.store()), [1]);
 
     let mut root = first.client_of("root");
@@ -97,8 +97,8 @@ fn all_records_are_resealed_while_two_replicas_serve() {
     while reseal(&first) == Resealed::Batch {
         batches += 1;
         assert_eq!(reseal(&second), Resealed::Idle, "one at a time");
-        assert_eq!(sign_with_all(&mut here), 210 + batches - 1);
-        assert_eq!(sign_with_all(&mut there), 210 + batches - 1);
+        assert_eq!(sign_with_all(&mut first_client), 210 + batches - 1);
+        assert_eq!(sign_with_all(&mut second_client), 210 + batches - 1);
         make_keys(if batches % 2 == 0 { &first } else { &second }, 1000 + batches..1001 + batches);
         let reported =
             first.client().call(&ClusterInfo).unwrap().unseal.unwrap().resealing.unwrap();
@@ -169,7 +169,7 @@ fn another_replica_resumes_a_dead_replicas_rotation() {
     drop(first);
     let second = world.replica(1);
     assert_eq!(reseal(&second), Resealed::Idle, "the first one may still be resealing");
-    world.pass(Duration::from_secs(11));
+    world.advance(Duration::from_secs(11));
     finish(&second);
     assert_eq!(generations(&mut *world.store()), [2]);
     assert_eq!(sign_with_all(&mut second.client_of("web")), 100);
@@ -228,11 +228,11 @@ fn the_unseal_method_changes_while_replicas_serve() {
     // Both replicas keep running. The second one receives the new key, so it can follow a rotation.
     second.follow();
     make_keys(&second, 3..5);
-    let tidy = |replica: &Replica| replica.engine.tidy(replica.now()).unwrap();
-    tidy(&first);
+    let tidy = |replica: &Replica| replica.engine.run_maintenance(replica.now()).unwrap();
+    run_maintenance(&first);
     assert_eq!(world.store().scan(Kind(48), None, None, 9).unwrap().len(), 1);
-    world.pass(Duration::from_secs(10));
-    tidy(&first);
+    world.advance(Duration::from_secs(10));
+    run_maintenance(&first);
     assert!(world.store().scan(Kind(48), None, None, 9).unwrap().is_empty());
     let old = world.unsealed_by(2, Some(&[7; 32])).err().unwrap();
     assert!(matches!(old, OpenError::Unseal(UnsealError::WrongSecret)), "{old}");
@@ -269,8 +269,8 @@ fn an_unseal_change_waits_for_replicas_to_follow_a_rotation() {
     root.call(&RotateClusterKey).unwrap();
     finish(&first);
     second.follow();
-    world.pass(Duration::from_secs(10));
-    first.engine.tidy(first.now()).unwrap();
+    world.advance(Duration::from_secs(10));
+    first.engine.run_maintenance(first.now()).unwrap();
     root.call(&change()).unwrap();
     second.follow();
     assert_eq!(sign_with_all(&mut second.client_of("web")), 1);
@@ -307,27 +307,30 @@ fn a_replica_that_missed_the_handover_stops_serving() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..1);
-    let mut there = second.client_of("web");
-    assert_eq!(sign_with_all(&mut there), 1);
-    let key = there.call(&ListKeys { after: None, limit: 1 }).unwrap().keys[0].id;
-    there.call(&session_key("of-a-session")).unwrap();
+    let mut second_client = second.client_of("web");
+    assert_eq!(sign_with_all(&mut second_client), 1);
+    let key = second_client.call(&ListKeys { after: None, limit: 1 }).unwrap().keys[0].id;
+    second_client.call(&session_key("of-a-session")).unwrap();
     let passphrase = b"correct horse battery staple";
     let change = ChangeUnseal {
         method: UnsealMethod::Passphrase,
         secret: Some(Secret::new(passphrase.to_vec())),
     };
     first.client_of("root").call(&change).unwrap();
-    world.pass(Duration::from_secs(11));
-    first.engine.tidy(first.now()).unwrap();
+    world.advance(Duration::from_secs(11));
+    first.engine.run_maintenance(first.now()).unwrap();
     assert_eq!(second.engine.left_behind(), None);
     let error = second.engine.follow(second.now()).unwrap_err().to_string();
     assert!(error.contains("restart it"), "{error}");
     assert_eq!(second.engine.left_behind(), Some(&LeftBehind::MethodChanged));
     let sign = Sign { key, scheme: SignatureScheme::Ed25519, message: b"message" };
-    assert_eq!(there.refused(&sign), RefusalCode::ShuttingDown);
-    assert_eq!(there.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::ShuttingDown);
+    assert_eq!(second_client.refused(&sign), RefusalCode::ShuttingDown);
+    assert_eq!(
+        second_client.refused(&ListKeys { after: None, limit: 1 }),
+        RefusalCode::ShuttingDown
+    );
     assert_eq!(second.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ShuttingDown);
-    there.call(&Ping).unwrap();
+    second_client.call(&Ping).unwrap();
     let reported =
         second.audit.map(&second.engine, |entry| format!("{} {}", entry.operation, entry.detail));
     assert!(
@@ -335,11 +338,11 @@ fn a_replica_that_missed_the_handover_stops_serving() {
         "{reported:?}"
     );
     // It does not clean up the store either, because its state may be stale.
-    world.pass(Duration::from_hours(13));
+    world.advance(Duration::from_hours(13));
     let before = world.store().revision().unwrap();
-    second.engine.tidy(second.now()).unwrap();
+    second.engine.run_maintenance(second.now()).unwrap();
     assert_eq!(world.store().revision().unwrap(), before);
-    first.engine.tidy(first.now()).unwrap();
+    first.engine.run_maintenance(first.now()).unwrap();
     assert_ne!(world.store().revision().unwrap(), before);
 
     // Its process is restarted.
@@ -360,12 +363,12 @@ fn a_replica_that_was_left_behind_neither_reseals_nor_presents_a_certificate() {
     second.follow();
     assert!(second.engine.cluster_identity().is_some());
     finish(&first);
-    world.pass(Duration::from_secs(11));
-    first.engine.tidy(first.now()).unwrap();
+    world.advance(Duration::from_secs(11));
+    first.engine.run_maintenance(first.now()).unwrap();
     let secret = Some(Secret::new(b"correct horse battery staple".to_vec()));
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
-    world.pass(Duration::from_secs(11));
-    first.engine.tidy(first.now()).unwrap();
+    world.advance(Duration::from_secs(11));
+    first.engine.run_maintenance(first.now()).unwrap();
 
     // It still has two generations, so it assumes that the rotation is in progress and that no
     // replica is working on it.
@@ -389,12 +392,15 @@ fn a_stalled_replica_forgets_a_cluster_that_was_replaced() {
     let (world, first) = World::active();
     let second = world.replica(1);
     make_keys(&first, 0..1);
-    let mut there = second.client_of("web");
-    assert_eq!(sign_with_all(&mut there), 1);
+    let mut second_client = second.client_of("web");
+    assert_eq!(sign_with_all(&mut second_client), 1);
     let cluster = first.client().call(&ClusterInfo).unwrap().cluster.unwrap();
     first.client_of("root").call(&ZeroizeCluster { cluster }).unwrap();
     world.replica(0).client().call(&InitializeCluster).unwrap();
     second.engine.follow(second.now()).unwrap_err();
     assert!(second.engine.is_zeroized());
-    assert_eq!(there.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::ShuttingDown);
+    assert_eq!(
+        second_client.refused(&ListKeys { after: None, limit: 1 }),
+        RefusalCode::ShuttingDown
+    );
 }

@@ -47,7 +47,7 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
     let (queue, cuts) = mpsc::sync_channel(4 * workers);
     let cuts = Mutex::new(cuts);
     let failed = AtomicBool::new(false);
-    let made = std::thread::scope(|scope| {
+    let created = std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 let next = || cuts.lock().ok()?.recv().ok();
@@ -59,12 +59,12 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
                 }
             });
         }
-        let made = make_cuts(&events, seeds, &queue);
+        let created = make_cuts(&events, seeds, &queue);
         drop(queue);
-        made
+        created
     });
     assert!(!failed.into_inner(), "see above");
-    println!("{writes} writes and {syncs} syncs, {made} different disks after a power cut");
+    println!("{writes} writes and {syncs} syncs, {created} different disks after a power cut");
 }
 
 /// A disk image after a power cut, and its expected state.

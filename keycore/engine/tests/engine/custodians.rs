@@ -43,8 +43,8 @@ fn unsealed_by(world: &World, number: u16, shares: &[Secret]) -> (Replica, Optio
     (replica, status)
 }
 
-fn tidy(replica: &Replica) {
-    replica.engine.tidy(replica.now()).unwrap();
+fn run_maintenance(replica: &Replica) {
+    replica.engine.run_maintenance(replica.now()).unwrap();
 }
 
 #[test]
@@ -63,11 +63,11 @@ fn the_old_method_is_valid_until_the_shares_are_confirmed() {
     // cluster key.
     root.call(&RotateClusterKey).unwrap();
     while first.engine.reseal(first.now()).unwrap() != keycore_engine::Resealed::Complete {}
-    world.pass(Duration::from_secs(11));
-    tidy(&first);
+    world.advance(Duration::from_secs(11));
+    run_maintenance(&first);
     second.follow();
-    let mut there = second.client_of("root");
-    let status = there.call(&confirmation(&shares[1..])).unwrap();
+    let mut second_client = second.client_of("root");
+    let status = second_client.call(&confirmation(&shares[1..])).unwrap();
     assert_eq!(status.unseal.unwrap().method, TWO_OF_THREE);
     assert!(world.store().scan(PREPARED, None, None, 1).unwrap().is_empty());
     first.follow();
@@ -100,9 +100,9 @@ fn confirmation_is_idempotent() {
     let shares = prepare(&mut root);
     root.call(&confirmation(&shares)).unwrap();
     let before = world.store().revision().unwrap();
-    let mut there = unsealed_by(&world, 1, &shares[1..]).0.client_of("root");
+    let mut second_client = unsealed_by(&world, 1, &shares[1..]).0.client_of("root");
     let after_login = world.store().revision().unwrap();
-    for client in [&mut root, &mut there] {
+    for client in [&mut root, &mut second_client] {
         assert_eq!(client.call(&confirmation(&shares[..2])).unwrap().state, ClusterState::Active);
     }
     assert_eq!(world.store().revision().unwrap(), after_login);
@@ -159,19 +159,19 @@ fn a_preparation_that_nobody_confirms_ends_after_a_day_or_with_another_change() 
         secret: Some(Secret::new(passphrase.to_vec())),
     };
     root.call(&change).unwrap();
-    world.pass(Duration::from_secs(11));
-    tidy(&first);
+    world.advance(Duration::from_secs(11));
+    run_maintenance(&first);
     assert_eq!(root.refused(&confirmation(&shares)), RefusalCode::WrongClusterState);
 
     let shares = prepare(&mut root);
     let day = Duration::from_hours(24);
-    world.pass(day - Duration::from_secs(1));
+    world.advance(day - Duration::from_secs(1));
     let mut root = first.client_of("root");
-    tidy(&first);
+    run_maintenance(&first);
     assert_eq!(world.store().scan(PREPARED, None, None, 9).unwrap().len(), 1);
-    world.pass(Duration::from_secs(1));
+    world.advance(Duration::from_secs(1));
     assert_eq!(root.refused(&confirmation(&shares)), RefusalCode::WrongClusterState);
-    tidy(&first);
+    run_maintenance(&first);
     assert!(world.store().scan(PREPARED, None, None, 9).unwrap().is_empty());
     let old = world.unsealed_by(1, Some(&SECRET)).err().unwrap();
     assert!(matches!(old, OpenError::Unseal(UnsealError::WrongSecret)), "{old}");
@@ -186,8 +186,8 @@ fn a_confirmation_waits_until_replicas_know_of_the_change_before() {
     let shares = prepare(&mut root);
     root.call(&RotateClusterKey).unwrap();
     assert_eq!(root.refused(&confirmation(&shares)), RefusalCode::Overloaded);
-    world.pass(Duration::from_secs(11));
-    tidy(&first);
+    world.advance(Duration::from_secs(11));
+    run_maintenance(&first);
     root.call(&confirmation(&shares)).unwrap();
 }
 

@@ -54,11 +54,11 @@ fn a_full_store_disk_is_reported_until_space_is_freed() {
     let refusal = root.call(&UserDelete { name: name("web") }).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::StoreUnavailable);
     assert!(refusal.detail.contains("the disk of the engine's store is full"), "{refusal}");
-    replica.engine.tidy(replica.now()).unwrap();
+    replica.engine.run_maintenance(replica.now()).unwrap();
     assert_eq!(problems(&mut client), [(refusal.code, refusal.detail)]);
     hook.set_full(false);
     // The problem clears without another change.
-    replica.engine.tidy(replica.now()).unwrap();
+    replica.engine.run_maintenance(replica.now()).unwrap();
     assert_eq!(problems(&mut client), []);
 }
 

@@ -324,7 +324,7 @@ fn an_engine_that_stays_sealed_shows_no_certificate() {
             b"no hello",
             LoopLoad::Busy,
         );
-        world.pass(core::time::Duration::from_secs(2));
+        world.advance(core::time::Duration::from_secs(2));
     }
     let maker = world.unsealed_by(0, None).unwrap();
     let method = UnsealMethod::Custodians { needed: 2, of: 2 };

@@ -80,10 +80,10 @@ fn a_data_key_is_new_and_its_ciphertext_opens() {
     let key = aes(web, "k");
     let mut seen = std::collections::HashSet::new();
     for (length, with) in [(1, true), (32, true), (32, false), (MAX_DATA_KEY, true)] {
-        let made = recorded(web, &data_key(key, length, with)).unwrap();
-        let opened = web.call(&decrypt(key, &made.ciphertext)).unwrap().bytes.expose().to_vec();
+        let created = recorded(web, &data_key(key, length, with)).unwrap();
+        let opened = web.call(&decrypt(key, &created.ciphertext)).unwrap().bytes.expose().to_vec();
         assert_eq!(opened.len(), usize::from(length));
-        assert_eq!(made.plaintext.map(|plain| plain.expose() == opened), with.then_some(true));
+        assert_eq!(created.plaintext.map(|plain| plain.expose() == opened), with.then_some(true));
         assert!(seen.insert(opened));
     }
     for length in [0, MAX_DATA_KEY + 1] {

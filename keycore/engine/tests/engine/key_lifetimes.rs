@@ -43,9 +43,9 @@ fn keys_in_store(replica: &Replica) -> u64 {
 
 #[test]
 fn a_session_key_belongs_to_its_session_on_every_replica() {
-    let (world, here) = World::active();
-    let there = world.replica(1);
-    let mut web = here.client();
+    let (world, local) = World::active();
+    let remote = world.replica(1);
+    let mut web = local.client();
     let grant = web.login("web", PASSWORD).unwrap();
     let key = web.call(&session_key("k")).unwrap();
     web.call(&mac(key.id)).unwrap();
@@ -54,10 +54,10 @@ fn a_session_key_belongs_to_its_session_on_every_replica() {
     assert!(own(&mut web).is_empty(), "session keys are not listed with the user's keys");
 
     // The same session elsewhere, and another one of the same user.
-    let mut same = there.client();
+    let mut same = remote.client();
     same.call(&Resume { token: grant.token }).unwrap();
     same.call(&mac(key.id)).unwrap();
-    for mut other in [here.client_of("web"), there.client_of("web")] {
+    for mut other in [local.client_of("web"), remote.client_of("web")] {
         for _cached in 0..2 {
             assert_eq!(other.refused(&mac(key.id)), RefusalCode::NotFound);
         }
@@ -70,14 +70,14 @@ fn a_session_key_belongs_to_its_session_on_every_replica() {
     // A session key can also be deleted by a request.
     web.call(&DeleteKey { key: key.id }).unwrap();
     assert!(web.call(&ListSessionKeys).unwrap().keys.is_empty());
-    there.follow();
+    remote.follow();
     assert_eq!(same.refused(&mac(key.id)), RefusalCode::NotFound);
 }
 
 #[test]
 fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
     let (world, replica) = World::active();
-    let there = world.replica(1);
+    let remote = world.replica(1);
     let ends: [fn(&World, &Replica, &mut Client); 3] = [
         |_, _, web| {
             web.call(&Logout).unwrap();
@@ -85,25 +85,25 @@ fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
         |_, replica, _| {
             replica.client_of("root").call(&UserLogout { name: name("web") }).unwrap();
         },
-        |world, _, _| world.pass(Duration::from_hours(13)),
+        |world, _, _| world.advance(Duration::from_hours(13)),
     ];
     for (n, end) in ends.into_iter().enumerate() {
         let mut web = replica.client_of("web");
         for k in 0..3 {
             web.call(&session_key(&format!("k{k}"))).unwrap();
         }
-        replica.engine.tidy(replica.now()).unwrap();
+        replica.engine.run_maintenance(replica.now()).unwrap();
         assert_eq!(keys_in_store(&replica), 3, "{n}: the session is still valid");
         end(&world, &replica, &mut web);
-        there.follow();
+        remote.follow();
         // Either replica deletes them, and the other one has nothing left to do.
-        there.engine.tidy(there.now()).unwrap();
-        replica.engine.tidy(replica.now()).unwrap();
+        remote.engine.run_maintenance(remote.now()).unwrap();
+        replica.engine.run_maintenance(replica.now()).unwrap();
         assert_eq!(keys_in_store(&replica), 0, "{n}");
     }
-    let recorded = there
+    let recorded = remote
         .audit
-        .map(&there.engine, |entry| (entry.operation.to_owned(), entry.detail.to_owned()));
+        .map(&remote.engine, |entry| (entry.operation.to_owned(), entry.detail.to_owned()));
     let ended = ("DeleteKey".to_owned(), "3 keys of a session that ended".to_owned());
     assert_eq!(recorded.iter().filter(|entry| **entry == ended).count(), 3);
 }
@@ -117,20 +117,20 @@ fn a_session_key_lasts_as_long_as_its_sessions_token_wherever_it_was_made() {
     let short = world.limited(2, |options| options.session_lifetime = hour);
     let token = long.client().login("web", PASSWORD).unwrap().token;
     let duplicate = || keycore_wire::SessionToken(token.0.duplicate());
-    let mut there = short.client();
-    there.call(&Resume { token: duplicate() }).unwrap();
-    let key = there.call(&session_key("key")).unwrap();
-    world.pass(2 * hour);
-    assert_eq!(there.refused(&mac(key.id)), RefusalCode::SessionEnded);
+    let mut remote = short.client();
+    remote.call(&Resume { token: duplicate() }).unwrap();
+    let key = remote.call(&session_key("key")).unwrap();
+    world.advance(2 * hour);
+    assert_eq!(remote.refused(&mac(key.id)), RefusalCode::SessionEnded);
     for replica in [&long, &short] {
         replica.follow();
-        replica.engine.tidy(replica.now()).unwrap();
+        replica.engine.run_maintenance(replica.now()).unwrap();
     }
     let mut web = long.client();
     web.call(&Resume { token: duplicate() }).unwrap();
     web.call(&mac(key.id)).unwrap();
-    world.pass(30 * 24 * hour);
-    short.engine.tidy(short.now()).unwrap();
+    world.advance(30 * 24 * hour);
+    short.engine.run_maintenance(short.now()).unwrap();
     assert_eq!(keys_in_store(&short), 0);
 }
 
@@ -152,12 +152,12 @@ fn session_keys_are_limited_and_cannot_be_shared() {
 
 #[test]
 fn a_rotated_key_verifies_until_its_grace_period_ends() {
-    let (world, here) = World::active();
-    here.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let there = world.replica(1);
-    let mut web = here.client_of("web");
-    let mut other = there.client_of("web");
-    let mut app = there.client_of("app");
+    let (world, local) = World::active();
+    local.client_of("root").create_user("app", Role::CryptoUser).unwrap();
+    let remote = world.replica(1);
+    let mut web = local.client_of("web");
+    let mut other = remote.client_of("web");
+    let mut app = remote.client_of("app");
     let old = web.call(&generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k")).unwrap();
     web.call(&ShareKey { key: old.id, with: name("app") }).unwrap();
     let code = other.call(&mac(old.id)).unwrap().bytes;
@@ -175,7 +175,7 @@ fn a_rotated_key_verifies_until_its_grace_period_ends() {
     assert_eq!((new.predecessor, new.label.clone()), (Some(old.id), old.label.clone()));
     assert_eq!((new.attributes, new.algorithm), (old.attributes, old.algorithm));
     assert_ne!(new.check_value, old.check_value);
-    there.follow();
+    remote.follow();
     assert_eq!(other.call(&by_label("k")).unwrap(), new);
     let retired = other.call(&FindKey { key: KeySelector::Id(old.id) }).unwrap();
     assert!(retired.retired_until.is_some() && !retired.attributes.has(Attribute::Sign));
@@ -188,11 +188,11 @@ fn a_rotated_key_verifies_until_its_grace_period_ends() {
     let back = SetAttribute { key: old.id, change: AttributeChange::Set(Attribute::Sign, true) };
     assert_eq!(web.refused(&back), RefusalCode::AttributeFixed);
 
-    there.engine.tidy(there.now()).unwrap();
+    remote.engine.run_maintenance(remote.now()).unwrap();
     other.call(&verify).unwrap();
-    world.pass(Duration::from_secs(3600));
-    there.engine.tidy(there.now()).unwrap();
-    here.follow();
+    world.advance(Duration::from_secs(3600));
+    remote.engine.run_maintenance(remote.now()).unwrap();
+    local.follow();
     assert_eq!(other.refused(&verify), RefusalCode::NotFound);
     assert_eq!(web.refused(&verify), RefusalCode::NotFound);
     assert_eq!(own(&mut web), [new]);
@@ -214,20 +214,20 @@ fn a_rotated_tls_key_makes_handshakes_while_its_certificate_is_replaced() {
     };
     web.call(&sign(&old)).unwrap();
     web.call(&sign(&new)).unwrap();
-    world.pass(Duration::from_secs(60));
-    replica.engine.tidy(replica.now()).unwrap();
+    world.advance(Duration::from_secs(60));
+    replica.engine.run_maintenance(replica.now()).unwrap();
     assert_eq!(web.refused(&sign(&old)), RefusalCode::NotFound);
     web.call(&sign(&new)).unwrap();
 }
 
 #[test]
 fn an_admin_deletes_all_keys_of_a_user() {
-    let (world, here) = World::active();
-    let there = world.replica(1);
-    let mut root = here.client_of("root");
+    let (world, local) = World::active();
+    let remote = world.replica(1);
+    let mut root = local.client_of("root");
     root.create_user("app", Role::CryptoUser).unwrap();
-    let mut web = here.client_of("web");
-    let mut app = there.client_of("app");
+    let mut web = local.client_of("web");
+    let mut app = remote.client_of("app");
     for n in 0..150 {
         web.call(&generate(KeyAlgorithm::Aes128, Attributes::WRAP, &format!("k{n}"))).unwrap();
     }
@@ -242,7 +242,7 @@ fn an_admin_deletes_all_keys_of_a_user() {
     let session_key_id = web.call(&session_key("s")).unwrap().id;
     let others =
         app.call(&generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k0")).unwrap().id;
-    there.follow();
+    remote.follow();
     app.call(&mac(stays)).unwrap();
 
     let zeroize = ZeroizeKeys { user: name("web") };
@@ -250,7 +250,7 @@ fn an_admin_deletes_all_keys_of_a_user() {
     assert_eq!(root.refused(&ZeroizeKeys { user: name("nobody") }), RefusalCode::NotFound);
     assert_eq!(root.call(&zeroize).unwrap().keys, 152);
     assert_eq!(root.call(&zeroize).unwrap().keys, 0);
-    there.follow();
+    remote.follow();
     assert!(own(&mut web).is_empty());
     assert_eq!(web.refused(&mac(session_key_id)), RefusalCode::NotFound);
     assert_eq!(app.refused(&mac(stays)), RefusalCode::NotFound);
@@ -262,9 +262,9 @@ fn an_admin_deletes_all_keys_of_a_user() {
 #[test]
 fn session_keys_survive_an_unreadable_user_record() {
     const USER: Kind = Kind(2);
-    let (world, here) = World::active();
-    let there = world.replica(1);
-    let mut web = here.client_of("web");
+    let (world, local) = World::active();
+    let remote = world.replica(1);
+    let mut web = local.client_of("web");
     let key = web.call(&session_key("k")).unwrap().id;
     let mut store = world.store();
     let whole = store.scan(USER, None, None, 9).unwrap();
@@ -280,21 +280,21 @@ fn session_keys_survive_an_unreadable_user_record() {
         }
     };
     change_all(1);
-    there.engine.follow(there.now()).unwrap_err();
-    let recorded = there.engine.tidy(there.now()).unwrap_err();
+    remote.engine.follow(remote.now()).unwrap_err();
+    let recorded = remote.engine.run_maintenance(remote.now()).unwrap_err();
     assert!(recorded.contains("of kind 2 is damaged"), "{recorded}");
-    assert_eq!(keys_in_store(&here), 1);
-    here.engine.follow(here.now()).unwrap_err();
+    assert_eq!(keys_in_store(&local), 1);
+    local.engine.follow(local.now()).unwrap_err();
     assert_eq!(web.refused(&mac(key)), RefusalCode::SessionEnded);
 }
 
 #[test]
 fn the_revision_includes_a_deletion_that_came_just_after_the_commit_of_another_replica() {
-    let (world, here) = World::active();
-    let there = world.replica(1);
-    let mut web = here.client_of("web");
+    let (world, local) = World::active();
+    let remote = world.replica(1);
+    let mut web = local.client_of("web");
     let key = web.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "k")).unwrap().id;
-    there.client_of("web").call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "l")).unwrap();
+    remote.client_of("web").call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "l")).unwrap();
     web.call(&DeleteKey { key }).unwrap();
     let recorded = web.call(&keycore_wire::ClusterInfo).unwrap().revision;
     assert_eq!(recorded, world.store().revision().unwrap().0);

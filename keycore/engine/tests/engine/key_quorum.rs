@@ -411,10 +411,10 @@ fn one_token_holds_the_approvals_for_both_keys_of_a_wrap() {
     };
     let request = random_key();
     fixture.get_approval(&mut web, &unwrap(request, "again"));
-    let made = web.call(&unwrap(request, "again")).unwrap();
+    let created = web.call(&unwrap(request, "again")).unwrap();
     // If the reply was lost, the same request returns the same key, although the approvals are used
     // up.
-    assert_eq!(web.call(&unwrap(request, "again")).unwrap().id, made.id);
+    assert_eq!(web.call(&unwrap(request, "again")).unwrap().id, created.id);
     assert_eq!(web.refused(&unwrap(random_key(), "again")), REQUIRED);
     assert_eq!(web.refused(&unwrap(request, "another")), REQUIRED);
 }

@@ -25,8 +25,8 @@ pub(crate) fn set(key: KeyId, change: StateChange) -> SetKeyState {
     SetKeyState { key, change, seen: u64::MAX }
 }
 
-pub(crate) fn tidy(replica: &Replica) {
-    replica.engine.tidy(replica.now()).unwrap();
+pub(crate) fn run_maintenance(replica: &Replica) {
+    replica.engine.run_maintenance(replica.now()).unwrap();
 }
 
 fn set_attribute(key: KeyId, attribute: Attribute, on: bool) -> SetAttribute {
@@ -37,7 +37,7 @@ fn set_attribute(key: KeyId, attribute: Attribute, on: bool) -> SetAttribute {
 fn state_changes_are_idempotent() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let made = web.generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
+    let created = web.generate(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
     let pending = KeyState::PendingDeletion { at: world.now().wall.plus(DAY) };
     for (change, expected) in [
         (CancelDeletion, Ok(KeyState::Enabled)),
@@ -50,13 +50,13 @@ fn state_changes_are_idempotent() {
         (Enable, Ok(KeyState::Enabled)),
     ] {
         for _ in 0..2 {
-            let answer = web.call(&set(made.id, change)).map_err(|refusal| refusal.code);
+            let answer = web.call(&set(created.id, change)).map_err(|refusal| refusal.code);
             assert_eq!(answer.map(|key| key.state), expected, "{change}");
         }
-        let found = versions(&mut web, made.id);
-        assert_eq!((&found.current, found.state), (&made, expected.unwrap_or(pending)));
+        let found = versions(&mut web, created.id);
+        assert_eq!((&found.current, found.state), (&created, expected.unwrap_or(pending)));
     }
-    assert_eq!(web.call(&FindKey { key: KeySelector::Id(made.id) }).unwrap(), made);
+    assert_eq!(web.call(&FindKey { key: KeySelector::Id(created.id) }).unwrap(), created);
 }
 
 #[test]
@@ -146,13 +146,13 @@ fn a_state_applies_across_a_deleted_version() {
     let second = web.call(&with_grace(first, 60)).unwrap().id;
     let third = web.call(&with_grace(second, 0)).unwrap().id;
     assert_eq!(web.refused(&keep(third)), AttributeFixed, "a version that is due is kept");
-    tidy(&replica);
+    run_maintenance(&replica);
     assert_eq!(ids(&mut web, third), [first, third]);
     web.call(&set(third, Disable)).unwrap();
     assert_eq!(web.refused(&decrypt(first, &sealed)), KeyDisabled);
     assert_eq!(web.refused(&DeleteKey { key: third }), AttributeFixed);
-    world.pass(Duration::from_mins(1));
-    tidy(&replica);
+    world.advance(Duration::from_mins(1));
+    run_maintenance(&replica);
     web.call(&DeleteKey { key: third }).unwrap();
     assert_eq!(records_of_keys(&world), 0);
 }
@@ -210,14 +210,14 @@ fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
     let before = records_of_keys(&world);
     for ahead in [2 * DAY, Duration::ZERO] {
         world.set_ahead(ahead);
-        tidy(&replica);
-        tidy(&world.replica(1));
+        run_maintenance(&replica);
+        run_maintenance(&world.replica(1));
     }
-    world.pass(Duration::from_secs(86_399));
-    tidy(&replica);
+    world.advance(Duration::from_secs(86_399));
+    run_maintenance(&replica);
     assert_eq!(records_of_keys(&world), before);
-    world.pass(Duration::from_secs(1));
-    tidy(&replica);
+    world.advance(Duration::from_secs(1));
+    run_maintenance(&replica);
     assert_eq!(records_of_keys(&world), 0);
     let deletions = replica.audit.map(&replica.engine, |entry| entry.operation == "DeleteKey");
     assert_eq!(deletions.into_iter().filter(|is_one| *is_one).count(), 2);
@@ -240,7 +240,7 @@ fn a_sibling_changes_the_state_during_a_read() {
     assert_eq!(web.refused(&encrypt(key)), KeyDisabled);
     web.call(&set(key, ScheduleDeletion { after_secs: 0 })).unwrap();
     before_reading(4, CancelDeletion);
-    tidy(&second);
+    run_maintenance(&second);
     before_reading(22, Enable);
     assert!(versions(&mut web, key).current.attributes.has_all(Attributes::ENCRYPT));
     web.call(&encrypt(key)).unwrap();

@@ -60,13 +60,13 @@ fn old_ciphertexts_open_after_ten_rotations_and_two_centuries() {
     for at in 0..10 {
         sealed.push(web.call(&encrypt(all[at])).unwrap());
         let rotate = keep(all[at]);
-        let made = web.call(&rotate).unwrap();
-        assert_eq!(web.call(&rotate).unwrap(), made, "sent twice");
-        assert_eq!(versions(&mut web, all[0]).current, made);
-        all.push(made.id);
+        let created = web.call(&rotate).unwrap();
+        assert_eq!(web.call(&rotate).unwrap(), created, "sent twice");
+        assert_eq!(versions(&mut web, all[0]).current, created);
+        all.push(created.id);
     }
-    world.pass(Duration::from_hours(200 * 366 * 24));
-    tidy(&replica);
+    world.advance(Duration::from_hours(200 * 366 * 24));
+    run_maintenance(&replica);
     let mut web = world.replica(1).client_of("web");
     for (&key, sealed) in all.iter().zip(&sealed) {
         assert_eq!(ids(&mut web, key), all);
@@ -160,7 +160,7 @@ fn the_maximum_number_of_versions_change_state_in_one_commit_and_are_deleted() {
     let hook = Hook::default();
     let store = Box::new(Hooked { store: world.store(), hook: hook.clone() });
     let failing = world.open(store, 1, 7).unwrap();
-    world.pass(Duration::from_hours(1));
+    world.advance(Duration::from_hours(1));
     let disk = hook.clone();
     let mut store = world.store();
     hook.set(move |_| {
@@ -168,9 +168,9 @@ fn the_maximum_number_of_versions_change_state_in_one_commit_and_are_deleted() {
         disk.set_full(has_begun);
         Ok(if has_begun { Next::Remove } else { Next::Keep })
     });
-    failing.engine.tidy(failing.now()).unwrap_err();
+    failing.engine.run_maintenance(failing.now()).unwrap_err();
     let cancel = set(newest, StateChange::CancelDeletion);
     assert_eq!(replica.client_of("web").refused(&cancel), RefusalCode::KeyPendingDeletion);
-    tidy(&world.replica(2));
+    run_maintenance(&world.replica(2));
     assert_eq!(records_of_keys(&world), 0);
 }

@@ -88,23 +88,23 @@ fn the_same_request_makes_one_key() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
-    let made = web.call(&request).unwrap();
-    assert_eq!(web.call(&request).unwrap(), made);
+    let created = web.call(&request).unwrap();
+    assert_eq!(web.call(&request).unwrap(), created);
     let other = GenerateKey { algorithm: KeyAlgorithm::P384, ..request.clone() };
     assert_eq!(web.refused(&other), RefusalCode::AlreadyExists);
     let same_label = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
     assert_eq!(web.refused(&same_label), RefusalCode::AlreadyExists);
-    assert_eq!(web.call(&ListKeys { after: None, limit: 10 }).unwrap().keys, [made]);
+    assert_eq!(web.call(&ListKeys { after: None, limit: 10 }).unwrap().keys, [created]);
 }
 
 #[test]
 fn lists_come_in_pages() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let mut made: Vec<_> = (0..5)
+    let mut created: Vec<_> = (0..5)
         .map(|i| web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("k{i}")))
         .collect();
-    made.sort_by_key(|key| key.id);
+    created.sort_by_key(|key| key.id);
     let mut seen = Vec::new();
     let mut after = None;
     loop {
@@ -115,7 +115,7 @@ fn lists_come_in_pages() {
             break;
         }
     }
-    assert_eq!(seen, made);
+    assert_eq!(seen, created);
 }
 
 #[test]

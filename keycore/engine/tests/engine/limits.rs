@@ -31,16 +31,16 @@ fn per_user_and_total_key_limits_are_enforced() {
     let mut web = replica.client_of("web");
     let mut app = replica.client_of("app");
     let request = |label| generate(KeyAlgorithm::P256, Attributes::SIGN, label);
-    let made = web.call(&request("1")).unwrap();
+    let created = web.call(&request("1")).unwrap();
     web.call(&request("2")).unwrap();
     assert_eq!(web.refused(&request("3")), LIMIT);
     // A rotated key counts until it is deleted.
     let rotate =
-        keycore_wire::RotateKey { idempotency_key: random_key(), key: made.id, grace_secs: 60 };
+        keycore_wire::RotateKey { idempotency_key: random_key(), key: created.id, grace_secs: 60 };
     assert_eq!(web.refused(&rotate), LIMIT);
     app.call(&request("1")).unwrap();
     assert_eq!(app.refused(&request("2")), LIMIT, "there are three");
-    web.call(&keycore_wire::DeleteKey { key: made.id }).unwrap();
+    web.call(&keycore_wire::DeleteKey { key: created.id }).unwrap();
     app.call(&request("2")).unwrap();
 }
 
@@ -53,12 +53,12 @@ fn per_user_and_total_object_limits_are_enforced() {
     let mut web = replica.client_of("web");
     let mut app = replica.client_of("app");
     let request = || crate::objects::certificate(b"1", "c", b"der");
-    let made = web.call(&request()).unwrap();
+    let created = web.call(&request()).unwrap();
     web.call(&request()).unwrap();
     assert_eq!(web.refused(&request()), LIMIT);
     app.call(&request()).unwrap();
     assert_eq!(app.refused(&request()), LIMIT, "there are three");
-    web.call(&keycore_wire::DeleteObject { object: made.id }).unwrap();
+    web.call(&keycore_wire::DeleteObject { object: created.id }).unwrap();
     app.call(&request()).unwrap();
 }
 
@@ -85,7 +85,7 @@ fn session_keys_count_towards_the_users_limit() {
     other.call(&request("more", false)).unwrap();
     // Keys of an ended session stop counting once they are deleted.
     other.call(&keycore_wire::Logout).unwrap();
-    replica.engine.tidy(replica.now()).unwrap();
+    replica.engine.run_maintenance(replica.now()).unwrap();
     one.call(&request("1", true)).unwrap();
     one.call(&request("2", true)).unwrap();
     assert_eq!(one.refused(&request("3", true)), LIMIT);

@@ -119,10 +119,10 @@ fn a_peer_that_guesses_is_slowed_down_and_others_are_not() {
         RefusalCode::LoginThrottled
     );
     client_of_uid(&replica, 1235).login("web", PASSWORD).unwrap();
-    world.pass(Duration::from_secs(1));
+    world.advance(Duration::from_secs(1));
     assert_eq!(guesser.refused(&guess(33)), RefusalCode::BadCredentials);
     assert_eq!(guesser.refused(&guess(34)), RefusalCode::LoginThrottled);
-    world.pass(Duration::from_secs(40));
+    world.advance(Duration::from_secs(40));
     guesser.login("web", PASSWORD).unwrap();
 }
 
@@ -172,13 +172,13 @@ fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
     // One attempt is allowed after each pause, and each wrong one doubles the pause. These are the
     // minutes since the last wrong attempt, and whether the next one is wrong.
     for (pause, wrong) in [(15, true), (30, true), (60, true), (120, false)] {
-        world.pass(pause * MINUTE - Duration::from_millis(1));
+        world.advance(pause * MINUTE - Duration::from_millis(1));
         assert_eq!(
             client.login("root", PASSWORD).unwrap_err().code,
             RefusalCode::AccountLocked,
             "{pause}"
         );
-        world.pass(Duration::from_millis(1));
+        world.advance(Duration::from_millis(1));
         if wrong {
             assert_eq!(
                 client.login("root", "wrong one").unwrap_err().code,
@@ -188,7 +188,7 @@ fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
             client.login("root", PASSWORD).unwrap();
         }
     }
-    world.pass(Duration::from_hours(1000));
+    world.advance(Duration::from_hours(1000));
     assert_eq!(client.login("web", PASSWORD).unwrap_err().code, RefusalCode::AccountLocked);
 }
 
@@ -231,14 +231,14 @@ fn a_local_user_logs_in_by_its_uid_alone() {
 fn an_admin_logs_a_user_out_on_every_replica() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let mut here = first.client_of("web");
-    let mut there = second.client_of("web");
+    let mut first_client = first.client_of("web");
+    let mut second_client = second.client_of("web");
     first.follow();
     first.client_of("root").call(&UserLogout { name: name("web") }).unwrap();
-    assert_eq!(here.refused(&Random { length: 1 }), RefusalCode::SessionEnded);
+    assert_eq!(first_client.refused(&Random { length: 1 }), RefusalCode::SessionEnded);
     second.follow();
-    assert_eq!(there.refused(&Random { length: 1 }), RefusalCode::SessionEnded);
-    there.login("web", PASSWORD).unwrap();
+    assert_eq!(second_client.refused(&Random { length: 1 }), RefusalCode::SessionEnded);
+    second_client.login("web", PASSWORD).unwrap();
     let web = first.client_of("web").refused(&UserLogout { name: name("root") });
     assert_eq!(web, RefusalCode::PermissionDenied);
     assert_eq!(

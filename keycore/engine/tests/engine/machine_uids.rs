@@ -51,51 +51,51 @@ fn a_uid_logs_in_on_the_machine_that_it_was_set_on() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
     let third = world.replica(THIRD);
-    let [mut here, mut there, mut far] = [&first, &second, &third].map(|r| r.client_of("root"));
-    here.call(&create("proxy", Some(UID))).unwrap();
+    let [mut local, mut remote, mut far] = [&first, &second, &third].map(|r| r.client_of("root"));
+    local.call(&create("proxy", Some(UID))).unwrap();
     assert!(logs_in(&first, "proxy") && logs_in(&world.replica(1), "proxy"));
     assert!(!logs_in(&second, "proxy"), "the same uid is another program there");
 
     // Another user can have the uid there, and only one.
-    let made = there.call(&create("mail", Some(UID))).unwrap();
+    let made = remote.call(&create("mail", Some(UID))).unwrap();
     assert_eq!(made.peer_uid, Some(UID));
     assert!(logs_in(&second, "mail") && !logs_in(&first, "mail") && !logs_in(&third, "mail"));
-    assert_eq!(there.refused(&set("proxy", Some(UID))), RefusalCode::AlreadyExists);
-    assert_eq!(there.refused(&create("other", Some(UID))), RefusalCode::AlreadyExists);
+    assert_eq!(remote.refused(&set("proxy", Some(UID))), RefusalCode::AlreadyExists);
+    assert_eq!(remote.refused(&create("other", Some(UID))), RefusalCode::AlreadyExists);
     far.call(&set("proxy", Some(UID))).unwrap();
     assert!(logs_in(&third, "proxy"));
 
     // Each machine shows its own.
-    there.call(&set("proxy", Some(UID + 1))).unwrap();
-    let uids = [&mut here, &mut there, &mut far].map(|root| listed(root, "proxy").peer_uid);
+    remote.call(&set("proxy", Some(UID + 1))).unwrap();
+    let uids = [&mut local, &mut remote, &mut far].map(|root| listed(root, "proxy").peer_uid);
     assert_eq!(uids, [Some(UID), Some(UID + 1), Some(UID)]);
-    there.call(&set("proxy", Some(UID + 1))).unwrap();
-    there.call(&set("proxy", Some(UID + 2))).unwrap();
-    assert_eq!(listed(&mut there, "proxy").peer_uid, Some(UID + 2));
+    remote.call(&set("proxy", Some(UID + 1))).unwrap();
+    remote.call(&set("proxy", Some(UID + 2))).unwrap();
+    assert_eq!(listed(&mut remote, "proxy").peer_uid, Some(UID + 2));
 }
 
 #[test]
 fn the_last_uid_of_a_user_without_a_password_stays() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
-    let [mut here, mut there] = [&first, &second].map(|replica| replica.client_of("root"));
-    assert_eq!(there.refused(&create("proxy", None)), RefusalCode::NoCredential);
-    there.call(&create("proxy", Some(UID))).unwrap();
-    assert_eq!(there.refused(&set("proxy", None)), RefusalCode::NoCredential);
-    here.call(&set("proxy", Some(UID))).unwrap();
-    there.call(&set("proxy", None)).unwrap();
+    let [mut local, mut remote] = [&first, &second].map(|replica| replica.client_of("root"));
+    assert_eq!(remote.refused(&create("proxy", None)), RefusalCode::NoCredential);
+    remote.call(&create("proxy", Some(UID))).unwrap();
+    assert_eq!(remote.refused(&set("proxy", None)), RefusalCode::NoCredential);
+    local.call(&set("proxy", Some(UID))).unwrap();
+    remote.call(&set("proxy", None)).unwrap();
     assert!(logs_in(&first, "proxy") && !logs_in(&second, "proxy"));
-    assert_eq!(here.refused(&set("proxy", None)), RefusalCode::NoCredential);
+    assert_eq!(local.refused(&set("proxy", None)), RefusalCode::NoCredential);
 }
 
 #[test]
 fn a_deleted_user_leaves_no_uid_on_any_machine() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
-    let [mut here, mut there] = [&first, &second].map(|replica| replica.client_of("root"));
-    there.call(&create("proxy", Some(UID))).unwrap();
-    here.call(&UserDelete { name: name("proxy") }).unwrap();
-    there.call(&create("next", Some(UID))).unwrap();
+    let [mut local, mut remote] = [&first, &second].map(|replica| replica.client_of("root"));
+    remote.call(&create("proxy", Some(UID))).unwrap();
+    local.call(&UserDelete { name: name("proxy") }).unwrap();
+    remote.call(&create("next", Some(UID))).unwrap();
     assert!(logs_in(&second, "next"));
 }
 
@@ -103,11 +103,11 @@ fn a_deleted_user_leaves_no_uid_on_any_machine() {
 fn a_creation_that_is_repeated_on_another_machine_finds_its_user() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
-    let [mut here, mut there] = [&first, &second].map(|replica| replica.client_of("root"));
+    let [mut local, mut remote] = [&first, &second].map(|replica| replica.client_of("root"));
     let request = create("proxy", Some(UID));
-    let made = there.call(&request).unwrap();
-    assert_eq!(there.call(&request).unwrap(), made);
-    assert_eq!(here.call(&request).unwrap(), UserInfo { peer_uid: None, ..made });
+    let made = remote.call(&request).unwrap();
+    assert_eq!(remote.call(&request).unwrap(), made);
+    assert_eq!(local.call(&request).unwrap(), UserInfo { peer_uid: None, ..made });
     let differs = UserCreate { peer_uid: Some(UID + 1), ..request };
-    assert_eq!(here.refused(&differs), RefusalCode::AlreadyExists);
+    assert_eq!(local.refused(&differs), RefusalCode::AlreadyExists);
 }

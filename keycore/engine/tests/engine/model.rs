@@ -303,7 +303,7 @@ impl Replicas {
 
     /// Lets every replica catch up with its siblings. In production this takes up to 25 ms.
     fn follow(&self) {
-        self.world.pass(STEP);
+        self.world.advance(STEP);
         self.replicas.iter().for_each(|replica| {
             replica.follow();
         });

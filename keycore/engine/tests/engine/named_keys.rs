@@ -102,8 +102,8 @@ fn a_key_is_found_by_its_current_names_by_all_its_users() {
     // Only the owner names a key, and only as long as it is modifiable.
     let rename = SetGivenNames { key: one, names: given };
     assert_eq!(app.refused(&rename), RefusalCode::PermissionDenied);
-    let fix = AttributeChange::Set(Attribute::Modifiable, false);
-    web.call(&SetAttribute { key: one, change: fix }).unwrap();
+    let freeze = AttributeChange::Set(Attribute::Modifiable, false);
+    web.call(&SetAttribute { key: one, change: freeze }).unwrap();
     assert_eq!(web.refused(&rename), RefusalCode::AttributeFixed);
 
     web.call(&UnshareKey { key: one, with: name("app") }).unwrap();
@@ -241,8 +241,8 @@ fn a_session_key_is_private_to_its_session_until_made_permanent() {
     assert_eq!(web.refused(&keep(key, "another")), RefusalCode::AttributeFixed);
 
     web.call(&Logout).unwrap();
-    world.pass(Duration::from_secs(20));
-    replica.engine.tidy(replica.now()).unwrap();
+    world.advance(Duration::from_secs(20));
+    replica.engine.run_maintenance(replica.now()).unwrap();
     let mut elsewhere = world.replica(1).client_of("web");
     for which in [with_id(b"alias"), with_label("kept")] {
         assert_eq!(ids(&mut elsewhere, &which), [key], "{which:?}");
@@ -250,5 +250,5 @@ fn a_session_key_is_private_to_its_session_until_made_permanent() {
     let scheme = SignatureScheme::EcdsaP256Sha256;
     elsewhere.call(&Sign { key, scheme, message: b"m" }).unwrap();
     let left = NAMES.map(|kind| world.store().count(kind, None).unwrap());
-    assert_eq!(left, [1, 1], "those of the other key ended with its session");
+    assert_eq!(left, [1, 1], "the session key's names were deleted with its session");
 }

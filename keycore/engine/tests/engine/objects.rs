@@ -50,25 +50,26 @@ fn with_label(label: &str) -> ObjectsWanted {
 #[test]
 fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_replaced() {
     let (world, here) = World::active();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let mut web = here.client_of("web");
-    let mut elsewhere = there.client_of("web");
-    let mut made: Vec<_> =
+    let mut elsewhere = other_replica.client_of("web");
+    let mut created: Vec<_> =
         (0..40).map(|n| web.call(&certificate(&[n % 2], "CA", &[n; 100])).unwrap()).collect();
-    made.sort_by_key(|object| object.id);
+    created.sort_by_key(|object| object.id);
     for limit in [1, 7, 256] {
-        assert_eq!(listed(&mut elsewhere, &ObjectsWanted::All, limit), made);
-        assert_eq!(listed(&mut elsewhere, &with_label("CA"), limit), made);
-        let of_one = made.iter().filter(|object| object.content.id.as_bytes() == [1]);
+        assert_eq!(listed(&mut elsewhere, &ObjectsWanted::All, limit), created);
+        assert_eq!(listed(&mut elsewhere, &with_label("CA"), limit), created);
+        let of_one = created.iter().filter(|object| object.content.id.as_bytes() == [1]);
         assert!(listed(&mut elsewhere, &with_id(&[1]), limit).iter().eq(of_one));
     }
-    assert_eq!(listed(&mut web, &ObjectsWanted::One(made[3].id), 9), made[3..4]);
+    assert_eq!(listed(&mut web, &ObjectsWanted::One(created[3].id), 9), created[3..4]);
     assert!(listed(&mut web, &with_id(&[]), 9).is_empty());
 
     let new = certificate(b"new", "", b"renewed").content;
-    let replace = ReplaceObject { object: made[3].id, expected: made[3].version, content: new };
+    let replace =
+        ReplaceObject { object: created[3].id, expected: created[3].version, content: new };
     let replaced = elsewhere.call(&replace).unwrap();
-    assert_eq!((replaced.id, &replaced.content), (made[3].id, &replace.content));
+    assert_eq!((replaced.id, &replaced.content), (created[3].id, &replace.content));
     for by in [with_id(b"new"), with_label("")] {
         assert_eq!(listed(&mut web, &by, 9), core::slice::from_ref(&replaced));
     }
@@ -90,11 +91,11 @@ fn the_same_request_stores_one_object() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let mut request = certificate(b"1", "once", b"der");
-    let made = web.call(&request).unwrap();
-    assert_eq!(web.call(&request).unwrap(), made);
+    let created = web.call(&request).unwrap();
+    assert_eq!(web.call(&request).unwrap(), created);
     request.content.value = b"another".to_vec();
     assert_eq!(web.refused(&request), RefusalCode::AlreadyExists);
-    assert_eq!(listed(&mut web, &ObjectsWanted::All, 9), [made]);
+    assert_eq!(listed(&mut web, &ObjectsWanted::All, 9), [created]);
 }
 
 #[test]
@@ -102,32 +103,32 @@ fn other_users_objects_do_not_exist() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("mallory", Role::CryptoUser).unwrap();
     let request = certificate(b"1", "mine", b"der");
-    let made = replica.client_of("web").call(&request).unwrap();
+    let created = replica.client_of("web").call(&request).unwrap();
     let mut mallory = replica.client_of("mallory");
-    for which in [ObjectsWanted::All, ObjectsWanted::One(made.id), with_id(b"1")] {
+    for which in [ObjectsWanted::All, ObjectsWanted::One(created.id), with_id(b"1")] {
         let page = page(&mut mallory, which, None);
         assert_eq!((page.objects.len(), page.total), (0, 0));
     }
-    assert_eq!(mallory.refused(&DeleteObject { object: made.id }), RefusalCode::NotFound);
-    let content = made.content.clone();
-    let replace = ReplaceObject { object: made.id, expected: made.version, content };
+    assert_eq!(mallory.refused(&DeleteObject { object: created.id }), RefusalCode::NotFound);
+    let content = created.content.clone();
+    let replace = ReplaceObject { object: created.id, expected: created.version, content };
     assert_eq!(mallory.refused(&replace), RefusalCode::NotFound);
     // The same idempotency key of another user makes another object.
-    assert_ne!(mallory.call(&request).unwrap().id, made.id);
+    assert_ne!(mallory.call(&request).unwrap().id, created.id);
 }
 
 #[test]
 fn a_list_of_changes_continues_while_objects_change() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let mut made: Vec<_> =
+    let mut created: Vec<_> =
         (0..20).map(|n| web.call(&certificate(&[n], "", b"old")).unwrap()).collect();
     let start = page(&mut web, ObjectsWanted::All, None).revision;
     let mut change = |web: &mut Client, n: usize| {
         let content = certificate(&[0], "", b"new").content;
-        let expected = made[n].version;
-        made[n] = web.call(&ReplaceObject { object: made[n].id, expected, content }).unwrap();
-        made[n].id
+        let expected = created[n].version;
+        created[n] = web.call(&ReplaceObject { object: created[n].id, expected, content }).unwrap();
+        created[n].id
     };
     let mut expected: Vec<_> = [9, 3, 5, 4].map(|n| change(&mut web, n)).to_vec();
     let ask = |web: &mut Client, since, after| {

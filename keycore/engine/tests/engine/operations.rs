@@ -112,11 +112,11 @@ fn decrypting_with_a_successor_key_hints_at_the_old_key() {
     let mut web = replica.client_of("web");
     let old = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "data");
     let mechanism = CipherMechanism::AesGcm { aad: b"" };
-    let made = web.call(&Encrypt { key: old, mechanism, iv: b"", data: MESSAGE }).unwrap();
+    let output = web.call(&Encrypt { key: old, mechanism, iv: b"", data: MESSAGE }).unwrap();
     let rotate =
         keycore_wire::RotateKey { idempotency_key: random_key(), key: old, grace_secs: 60 };
     let new = web.call(&rotate).unwrap().id;
-    let decrypt = |key| Decrypt { key, mechanism, iv: &made.iv, data: &made.bytes };
+    let decrypt = |key| Decrypt { key, mechanism, iv: &output.iv, data: &output.bytes };
     let refusal = web.call(&decrypt(new)).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::DecryptionFailed);
     assert!(refusal.detail.contains(&format!("id:{old}")), "{refusal}");
@@ -250,8 +250,8 @@ fn macs_match_the_rfc_test_vectors() {
         ),
     ] {
         let data = &*data;
-        let made = web.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
-        assert_eq!(made, code);
+        let output = web.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
+        assert_eq!(output, code);
         let signer = Signer::Key(key);
         web.call(&VerifyData { signer, mechanism, prehashed: false, data, signature: &code })
             .unwrap();
@@ -321,8 +321,8 @@ fn a_gcm_nonce_is_never_the_callers_and_never_the_same() {
     let mut seen = std::collections::HashSet::new();
     for mut client in [web, sibling.client_of("web")] {
         for _ in 0..100 {
-            let made = client.call(&Encrypt { key, mechanism, iv: &[], data: b"m" }).unwrap();
-            assert!(seen.insert(made.iv), "two encryptions have one nonce");
+            let output = client.call(&Encrypt { key, mechanism, iv: &[], data: b"m" }).unwrap();
+            assert!(seen.insert(output.iv), "two encryptions have one nonce");
         }
     }
 }
@@ -475,8 +475,8 @@ fn every_operation_needs_its_attribute() {
     let data = &[0; 16][..];
     for key in [sign, encrypt, wrap, derive] {
         let mechanism = SignMechanism::AesCmac;
-        let made = web.call(&SignData { key, mechanism, prehashed: false, data });
-        assert_eq!(made.err().is_none_or(|refusal| suits(refusal.code)), key == sign);
+        let output = web.call(&SignData { key, mechanism, prehashed: false, data });
+        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == sign);
         let verify = VerifyData {
             signer: Signer::Key(key),
             mechanism,
@@ -486,12 +486,13 @@ fn every_operation_needs_its_attribute() {
         };
         assert_eq!(suits(web.refused(&verify)), key == sign);
         let mechanism = CipherMechanism::AesCtr;
-        let made = web.call(&Encrypt { key, mechanism, iv, data });
-        assert_eq!(made.err().is_none_or(|refusal| suits(refusal.code)), key == encrypt);
-        let made = web.call(&Decrypt { key, mechanism, iv, data });
-        assert_eq!(made.err().is_none_or(|refusal| suits(refusal.code)), key == encrypt);
-        let made = web.call(&WrapKey { wrapping: key, key: sign, mechanism: WrapMechanism::AesKw });
-        assert_eq!(made.err().is_none_or(|refusal| suits(refusal.code)), key == wrap);
+        let output = web.call(&Encrypt { key, mechanism, iv, data });
+        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == encrypt);
+        let output = web.call(&Decrypt { key, mechanism, iv, data });
+        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == encrypt);
+        let output =
+            web.call(&WrapKey { wrapping: key, key: sign, mechanism: WrapMechanism::AesKw });
+        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == wrap);
         let unwrap = UnwrapKey {
             idempotency_key: random_key(),
             unwrapping: key,
@@ -508,8 +509,8 @@ fn every_operation_needs_its_attribute() {
             algorithm: KeyAlgorithm::Aes128,
             template: template("derived", Attributes::SIGN),
         };
-        let made = web.call(&derived);
-        assert_eq!(made.err().is_none_or(|refusal| suits(refusal.code)), key == derive);
+        let output = web.call(&derived);
+        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == derive);
     }
     let kept = WrapKey { wrapping: wrap, key: encrypt, mechanism: WrapMechanism::AesKw };
     assert_eq!(web.refused(&kept), RefusalCode::KeyNotSuitable, "it is not extractable");

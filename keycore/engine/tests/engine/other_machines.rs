@@ -124,17 +124,17 @@ fn a_machine_that_is_ahead_keeps_the_new_wrapping_key_until_all_have_it() {
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
     let changed = world.store().revision().unwrap();
     let mut is_there = |why: &str| {
-        second.engine.tidy(ahead(second.now(), Duration::from_secs(20))).unwrap();
+        second.engine.run_maintenance(ahead(second.now(), Duration::from_secs(20))).unwrap();
         assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded, "{why}");
     };
     is_there("its clock is 20 s ahead, and no second has passed");
-    world.pass(Duration::from_secs(11));
+    world.advance(Duration::from_secs(11));
     is_there("machine 0 has not applied it");
     // Machine 0 catches up late, and keeps running without the new secret.
     first.follow();
     first.client_of("web").call(&Random { length: 1 }).unwrap();
     link.set(0, -20_000, changed, 0);
-    second.engine.tidy(second.now()).unwrap();
+    second.engine.run_maintenance(second.now()).unwrap();
     root.call(&RotateClusterKey).unwrap();
 }
 
@@ -145,9 +145,9 @@ fn a_machine_that_is_gone_does_not_keep_the_new_wrapping_key_in_the_store() {
     let mut root = second.client_of("root");
     let secret = Some(secret("correct horse battery staple"));
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
-    second.engine.tidy(second.now()).unwrap();
-    world.pass(Duration::from_secs(10));
-    second.engine.tidy(second.now()).unwrap();
+    second.engine.run_maintenance(second.now()).unwrap();
+    world.advance(Duration::from_secs(10));
+    second.engine.run_maintenance(second.now()).unwrap();
     root.call(&RotateClusterKey).unwrap();
 }
 
@@ -157,7 +157,7 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
     let mut web = second.client_of("web");
     let old = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
     web.call(&RotateKey { idempotency_key: random_key(), key: old, grace_secs: 8 }).unwrap();
-    world.pass(Duration::from_secs(8));
+    world.advance(Duration::from_secs(8));
     let mut is_there = |key: KeyId| {
         let keys = web.call(&ListKeys { after: None, limit: 9 }).unwrap().keys;
         keys.iter().any(|info| info.id == key)
@@ -171,13 +171,13 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
     link.set(3, 0, Revision(0), 60_000);
     link.set(0, -40_000, Revision(0), 0);
     link.set(2, -41_000, Revision(0), 0);
-    let error = second.engine.tidy(second.now()).unwrap_err();
+    let error = second.engine.run_maintenance(second.now()).unwrap_err();
     assert!(error.contains("clock is 40 s ahead of most others"), "{error}");
     assert!(is_there(old));
     assert_eq!(problems(), [RefusalCode::ClockOff]);
     // Only one of two others differs: that one is wrong.
     link.set(2, 29_000, Revision(0), 0);
-    second.engine.tidy(second.now()).unwrap();
+    second.engine.run_maintenance(second.now()).unwrap();
     assert!(!is_there(old));
     assert_eq!(problems(), []);
 }
@@ -208,8 +208,8 @@ fn a_date_from_a_machine_that_turns_out_to_be_behind_is_postponed() {
     link.set(2, 0, Revision(0), 0);
     let second = world.open(Box::new(Beside(world.store(), link.clone())), 64, 7).unwrap();
     let exists_after = |hours| {
-        world.pass(Duration::from_hours(hours));
-        second.engine.tidy(second.now()).unwrap();
+        world.advance(Duration::from_hours(hours));
+        second.engine.run_maintenance(second.now()).unwrap();
         let keys = second.client_of("web").call(&ListKeys { after: None, limit: 9 }).unwrap().keys;
         keys.iter().any(|info| info.id == key)
     };

@@ -232,8 +232,8 @@ fn proposals_show_the_unseal_method_but_not_the_secret() {
     let other = propose(&mut root, &custodians).unwrap();
     assert!(other.text.ends_with("operation: PrepareCustodians\nunseal: 2 of 3 custodians\n"));
     root.call(&change("correct horse battery staple")).unwrap();
-    committee.world.pass(Duration::from_secs(11));
-    committee.replica.engine.tidy(committee.replica.now()).unwrap();
+    committee.world.advance(Duration::from_secs(11));
+    committee.replica.engine.run_maintenance(committee.replica.now()).unwrap();
     assert_eq!(root.refused(&change("correct horse battery staple")), REQUIRED, "it is used up");
 
     assert_eq!(root.refused(&RotateClusterKey), REQUIRED);
@@ -336,8 +336,8 @@ fn a_retried_user_creation_needs_no_new_approvals() {
     for approver in ["alice", "bob"] {
         committee.approve(&mut root, approver, &token).unwrap();
     }
-    let made = root.call(&create("carol", key)).unwrap();
-    assert_eq!(root.call(&create("carol", key)).unwrap(), made);
+    let created = root.call(&create("carol", key)).unwrap();
+    assert_eq!(root.call(&create("carol", key)).unwrap(), created);
     // These requests made no user: another name, another idempotency key, another admin.
     assert_eq!(root.refused(&create("dave", key)), RefusalCode::AlreadyExists);
     assert_eq!(root.refused(&create("carol", random_key())), REQUIRED);
@@ -434,11 +434,11 @@ fn a_clock_jump_does_not_discard_approvals() {
     }
     committee.world.set_ahead(Duration::from_hours(24 * 60));
     let mut ahead = committee.replica.client_of("root");
-    let made = propose(&mut ahead, &create("carol", random_key())).unwrap();
+    let created = propose(&mut ahead, &create("carol", random_key())).unwrap();
     committee.world.set_ahead(Duration::ZERO);
     root.call(&delete("web")).unwrap();
     // A token that was proposed with the wrong clock does not last until that time, either.
-    assert!(root.call(&QuorumList).unwrap().tokens.iter().all(|token| token.id != made.id));
+    assert!(root.call(&QuorumList).unwrap().tokens.iter().all(|token| token.id != created.id));
 }
 
 #[test]
@@ -446,7 +446,7 @@ fn a_token_ends_with_its_time_its_session_and_its_approvers_keys() {
     let operation = || delete("web");
     type End = fn(&Committee, &mut Client);
     let ends: [(&str, End); 4] = [
-        ("its time", |committee, _| committee.world.pass(Duration::from_mins(10))),
+        ("its time", |committee, _| committee.world.advance(Duration::from_mins(10))),
         ("its session", |_, root| {
             root.call(&Logout).unwrap();
             root.login("root", PASSWORD).unwrap();
@@ -598,7 +598,7 @@ fn a_second_factor_is_required_and_single_use() {
         first.client().call(&signed(&challenge, &key)).unwrap();
         assert_eq!(client.refused(&signed(&challenge, &key)), RefusalCode::SessionEnded);
         let old = client.call(&ask(PASSWORD)).unwrap().text;
-        world.pass(Duration::from_mins(5));
+        world.advance(Duration::from_mins(5));
         assert_eq!(client.refused(&signed(&old, &key)), RefusalCode::SessionEnded);
         let fresh = client.call(&ask(PASSWORD)).unwrap().text;
         client.call(&signed(&fresh, &key)).unwrap();

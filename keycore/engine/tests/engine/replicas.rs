@@ -41,30 +41,30 @@ fn cluster_information_and_the_follower_do_not_wait_for_each_other() {
 fn key_creation_and_deletion_reach_the_other_replica() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let mut here = first.client_of("web");
-    let mut there = second.client_of("web");
-    let info = here.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
+    let mut first_client = first.client_of("web");
+    let mut second_client = second.client_of("web");
+    let info = first_client.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
     let message = handshake();
     let scheme = SignatureScheme::EcdsaP256Sha256;
     let sign = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message: &message };
-    there.call(&sign).unwrap();
-    let (signed, inline) = there.call_with_inline(&sign);
+    second_client.call(&sign).unwrap();
+    let (signed, inline) = second_client.call_with_inline(&sign);
     assert_eq!((signed.is_ok(), inline), (true, true));
 
-    here.call(&DeleteKey { key: info.id }).unwrap();
-    assert_eq!(here.refused(&sign), RefusalCode::NotFound);
+    first_client.call(&DeleteKey { key: info.id }).unwrap();
+    assert_eq!(first_client.refused(&sign), RefusalCode::NotFound);
     first.follow();
     assert!(second.engine.followed() < first.engine.followed());
     assert!(second.follow());
     assert_eq!(second.engine.followed(), first.engine.followed());
-    assert_eq!(there.refused(&sign), RefusalCode::NotFound);
+    assert_eq!(second_client.refused(&sign), RefusalCode::NotFound);
 }
 
 #[test]
-fn a_password_changed_here_ends_sessions_there() {
+fn a_password_change_ends_sessions_on_other_replicas() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let mut there = second.client_of("web");
+    let mut second_client = second.client_of("web");
     let change = UserChangePassword {
         name: Some(name("web")),
         current: None,
@@ -73,7 +73,7 @@ fn a_password_changed_here_ends_sessions_there() {
     first.client_of("root").call(&change).unwrap();
     second.follow();
     let key = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
-    assert_eq!(there.refused(&key), RefusalCode::SessionEnded);
+    assert_eq!(second_client.refused(&key), RefusalCode::SessionEnded);
     assert_eq!(
         second.client().login("web", PASSWORD).unwrap_err().code,
         RefusalCode::BadCredentials
@@ -107,8 +107,8 @@ fn concurrent_changes_on_two_replicas_all_succeed() {
 fn only_one_of_two_racing_replicas_gets_a_label() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let made: usize = std::thread::scope(|scope| {
-        let rivals = [&first, &second].map(|replica| {
+    let created: usize = std::thread::scope(|scope| {
+        let threads = [&first, &second].map(|replica| {
             scope.spawn(move || {
                 let mut web = replica.client_of("web");
                 let results = (0..5).map(|number| {
@@ -119,10 +119,10 @@ fn only_one_of_two_racing_replicas_gets_a_label() {
                     ))
                     .is_ok()
                 });
-                results.filter(|made| *made).count()
+                results.filter(|created| *created).count()
             })
         });
-        rivals.into_iter().map(|rival| rival.join().unwrap()).sum()
+        threads.into_iter().map(|rival| rival.join().unwrap()).sum()
     });
-    assert_eq!(made, 5);
+    assert_eq!(created, 5);
 }

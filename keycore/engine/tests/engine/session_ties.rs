@@ -73,36 +73,36 @@ fn disconnect(client: Client) {
     replica.engine.disconnect(connection, replica.now());
 }
 
-fn tidy(replica: &Replica) {
-    replica.engine.tidy(replica.now()).unwrap();
+fn run_maintenance(replica: &Replica) {
+    replica.engine.run_maintenance(replica.now()).unwrap();
 }
 
 /// Advances the clock, and runs the engines' cleanup every ten seconds.
-fn pass(world: &World, replicas: &[&Replica], time: Duration) {
+fn advance(world: &World, replicas: &[&Replica], time: Duration) {
     let step = Duration::from_secs(10);
     for _ in 0..time.as_secs() / step.as_secs() {
-        world.pass(step);
-        replicas.iter().for_each(|replica| tidy(replica));
+        world.advance(step);
+        replicas.iter().for_each(|replica| run_maintenance(replica));
     }
 }
 
 #[test]
 fn a_session_ends_a_minute_after_its_process_died() {
     let (world, here) = World::active();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let process = Process::start(&here);
-    let mut open = process.connect(&there);
-    pass(&world, &[&here, &there], 5 * MINUTE);
-    assert!(process.is_valid(&there), "its connection is open");
+    let mut open = process.connect(&other_replica);
+    advance(&world, &[&here, &other_replica], 5 * MINUTE);
+    assert!(process.is_valid(&other_replica), "its connection is open");
 
     let Process { client, token, key } = process;
     disconnect(client);
-    tidy(&here);
+    run_maintenance(&here);
     let process = Process { client: here.client(), token, key };
-    pass(&world, &[&here, &there], MINUTE - Duration::from_secs(10));
-    assert!(process.is_valid(&here) && process.is_valid(&there));
-    pass(&world, &[&here, &there], Duration::from_secs(10));
-    assert!(!process.is_valid(&here) && !process.is_valid(&there));
+    advance(&world, &[&here, &other_replica], MINUTE - Duration::from_secs(10));
+    assert!(process.is_valid(&here) && process.is_valid(&other_replica));
+    advance(&world, &[&here, &other_replica], Duration::from_secs(10));
+    assert!(!process.is_valid(&here) && !process.is_valid(&other_replica));
     assert_eq!(sign(&mut open, key), Err(RefusalCode::SessionEnded));
     for kind in [SESSION_KEYS, SESSION_TIES, Kind(4), Kind(5)] {
         assert_eq!(world.store().count(kind, None).unwrap(), 0, "{kind:?}");
@@ -117,45 +117,45 @@ fn a_session_ends_a_minute_after_its_process_died() {
 #[test]
 fn a_process_that_reconnects_within_a_minute_keeps_its_session() {
     let (world, here) = World::active();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let Process { client, token, key } = Process::start(&here);
-    let replicas = [&here, &there];
+    let replicas = [&here, &other_replica];
     disconnect(client);
-    pass(&world, &replicas, Duration::from_secs(50));
-    let mut second = there.client();
+    advance(&world, &replicas, Duration::from_secs(50));
+    let mut second = other_replica.client();
     second.call(&resume(&token)).unwrap();
     second.call(&process(1)).unwrap();
-    pass(&world, &replicas, 10 * MINUTE);
+    advance(&world, &replicas, 10 * MINUTE);
     sign(&mut second, key).unwrap();
     // Its other connections don't count.
     let mut other = here.client();
     other.call(&resume(&token)).unwrap();
     disconnect(other);
-    pass(&world, &replicas, 10 * MINUTE);
+    advance(&world, &replicas, 10 * MINUTE);
     sign(&mut second, key).unwrap();
     // The second connection counts now.
     disconnect(second);
-    pass(&world, &replicas, 2 * MINUTE);
+    advance(&world, &replicas, 2 * MINUTE);
     assert_eq!(world.store().count(SESSION_TIES, None).unwrap(), 0);
 }
 
 #[test]
 fn the_death_of_an_engine_ends_no_session() {
-    let (world, there) = World::active();
+    let (world, other_replica) = World::active();
     let killed = world.replica(1);
     let process = Process::start(&killed);
     // The engine dies and loses its in-memory state. The process idles for hours.
     let Process { client, token, key } = process;
     drop((client, killed));
-    pass(&world, &[&there], 11 * 60 * MINUTE);
-    let mut client = there.client();
+    advance(&world, &[&other_replica], 11 * 60 * MINUTE);
+    let mut client = other_replica.client();
     client.call(&resume(&token)).unwrap();
     sign(&mut client, key).unwrap();
     // From its next request on, the session ends with the process again.
     client.call(&self::process(1)).unwrap();
     disconnect(client);
-    pass(&world, &[&there], 2 * MINUTE);
-    assert_eq!(there.client().refused(&resume(&token)), RefusalCode::SessionEnded);
+    advance(&world, &[&other_replica], 2 * MINUTE);
+    assert_eq!(other_replica.client().refused(&resume(&token)), RefusalCode::SessionEnded);
 }
 
 #[test]
@@ -164,26 +164,26 @@ fn a_session_survives_when_the_engine_closes_the_connection() {
     let Process { mut client, token, key } = Process::start(&replica);
     client.connection.keep_session_on_close();
     disconnect(client);
-    pass(&world, &[&replica], 60 * MINUTE);
+    advance(&world, &[&replica], 60 * MINUTE);
     assert!(Process { client: replica.client(), token, key }.is_valid(&replica));
 }
 
 #[test]
 fn a_session_of_several_processes_ends_after_the_last() {
     let (world, here) = World::active();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let parent = Process::start(&here);
-    let mut child = parent.connect(&there);
+    let mut child = parent.connect(&other_replica);
     child.call(&process(2)).unwrap();
-    let replicas = [&here, &there];
+    let replicas = [&here, &other_replica];
     disconnect(child);
-    pass(&world, &replicas, 10 * MINUTE);
-    assert!(parent.is_valid(&there));
-    let mut child = parent.connect(&there);
+    advance(&world, &replicas, 10 * MINUTE);
+    assert!(parent.is_valid(&other_replica));
+    let mut child = parent.connect(&other_replica);
     child.call(&process(3)).unwrap();
     let Process { client, token, key } = parent;
     disconnect(client);
-    pass(&world, &replicas, 10 * MINUTE);
+    advance(&world, &replicas, 10 * MINUTE);
     sign(&mut child, key).unwrap();
     for number in 4..67 {
         child.call(&process(number)).unwrap();
@@ -192,7 +192,7 @@ fn a_session_of_several_processes_ends_after_the_last() {
     child.call(&process(66)).unwrap();
     // A new login on the connection also removes the last process from the old session.
     child.login("web", crate::harness::PASSWORD).unwrap();
-    pass(&world, &replicas, 2 * MINUTE);
+    advance(&world, &replicas, 2 * MINUTE);
     here.follow();
     assert_eq!(here.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     assert!(child.call(&ListSessionKeys).unwrap().keys.is_empty());
@@ -203,7 +203,7 @@ fn a_session_that_was_logged_out_leaves_nothing_behind() {
     let (world, replica) = World::active();
     let mut process = Process::start(&replica);
     process.client.call(&Logout).unwrap();
-    tidy(&replica);
+    run_maintenance(&replica);
     assert_eq!(world.store().count(SESSION_TIES, None).unwrap(), 0);
 }
 
@@ -213,7 +213,7 @@ fn a_session_that_has_deleted_its_keys_still_ends_with_its_process() {
     let Process { mut client, token, key } = Process::start(&replica);
     client.call(&DeleteKey { key }).unwrap();
     disconnect(client);
-    pass(&world, &[&replica], 2 * MINUTE);
+    advance(&world, &[&replica], 2 * MINUTE);
     assert_eq!(replica.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     for kind in [SESSION_KEYS, SESSION_TIES] {
         assert_eq!(world.store().count(kind, None).unwrap(), 0, "{kind:?}");

@@ -53,9 +53,9 @@ fn a_new_token_is_valid_before_the_replica_follows() {
     client.call(&InitializeCluster).unwrap();
     client.call(&ActivateCluster { admin: name("root"), password: secret(PASSWORD) }).unwrap();
     let grant = client.login("root", PASSWORD).unwrap();
-    let mut there = second.client();
-    there.call(&resume(&grant.token)).unwrap();
-    assert!(works(&mut there));
+    let mut second_client = second.client();
+    second_client.call(&resume(&grant.token)).unwrap();
+    assert!(works(&mut second_client));
     // A token that was logged out is not valid.
     client.call(&Logout).unwrap();
     second.follow();
@@ -67,12 +67,12 @@ fn resuming_never_makes_a_session_longer() {
     let (world, replica) = World::active();
     let mut client = replica.client();
     let grant = client.login("web", PASSWORD).unwrap();
-    world.pass(11 * HOUR);
+    world.advance(11 * HOUR);
     let resumed = client.call(&resume(&grant.token)).unwrap();
     assert_eq!((resumed.expires_at, resumed.lifetime_secs), (grant.expires_at, 3600));
-    world.pass(HOUR - Duration::from_millis(1));
+    world.advance(HOUR - Duration::from_millis(1));
     assert!(works(&mut client));
-    world.pass(Duration::from_millis(1));
+    world.advance(Duration::from_millis(1));
     assert!(!works(&mut client));
     assert_eq!(client.refused(&resume(&resumed.token)), RefusalCode::SessionEnded);
 }
@@ -105,16 +105,16 @@ fn a_modified_token_is_refused() {
 fn logout_ends_the_session_everywhere() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    let mut here = first.client();
-    let token = here.login("web", PASSWORD).unwrap().token;
-    let mut there = second.client();
-    there.call(&resume(&token)).unwrap();
+    let mut first_client = first.client();
+    let token = first_client.login("web", PASSWORD).unwrap().token;
+    let mut second_client = second.client();
+    second_client.call(&resume(&token)).unwrap();
 
-    here.call(&Logout).unwrap();
-    assert_eq!(here.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
+    first_client.call(&Logout).unwrap();
+    assert_eq!(first_client.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
     assert_eq!(first.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     assert!(second.follow());
-    assert!(!works(&mut there));
+    assert!(!works(&mut second_client));
     assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     // A replica that starts later refuses it, too.
     assert_eq!(world.replica(2).client().refused(&resume(&token)), RefusalCode::SessionEnded);
@@ -146,7 +146,7 @@ fn needless_revocations_are_forgotten() {
         replica.client_of("web").call(&Logout).unwrap();
     }
     assert_eq!(world.store().count(kind, None).unwrap(), 3);
-    world.pass(14 * HOUR);
+    world.advance(14 * HOUR);
     replica.client_of("web").call(&Logout).unwrap();
     assert_eq!(world.store().count(kind, None).unwrap(), 1);
 }
@@ -180,10 +180,10 @@ fn a_list_has_each_session_once_and_ends_with_its_connections() {
     let mut again = replica.client();
     again.call(&resume(&grant.token)).unwrap();
     let _other = replica.client_of("web");
-    world.pass(HOUR);
+    world.advance(HOUR);
     again.call(&Random { length: 1 }).unwrap();
     let used = replica.now().wall;
-    world.pass(HOUR);
+    world.advance(HOUR);
     web.call(&Ping).unwrap();
 
     let mut root = replica.client_of("root");
@@ -265,7 +265,7 @@ fn ended_sessions_are_not_listed_even_if_connected() {
     assert_eq!(web_sessions(&mut root), 0);
     assert!(!works(&mut web));
     drop(other);
-    world.pass(13 * HOUR);
+    world.advance(13 * HOUR);
     assert_eq!(list(&mut replica.client_of("root"), SessionsOf::All).unwrap().len(), 1);
 }
 
@@ -275,15 +275,15 @@ fn ending_a_session_applies_everywhere_and_spares_other_sessions() {
     let second = world.replica(1);
     let mut stolen = first.client();
     let token = stolen.login("web", PASSWORD).unwrap().token;
-    let mut there = second.client();
-    there.call(&resume(&token)).unwrap();
+    let mut second_client = second.client();
+    second_client.call(&resume(&token)).unwrap();
     let mut kept = first.client_of("web");
     let session = own(&mut stolen).handle;
 
     first.client_of("root").call(&SessionEnd { session }).unwrap();
     assert!(!works(&mut stolen));
     second.follow();
-    assert!(!works(&mut there));
+    assert!(!works(&mut second_client));
     assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     assert!(works(&mut kept));
     let expected = format!("session {session}");
@@ -362,7 +362,7 @@ fn idle_sessions_expire_and_active_ones_do_not() {
     let mut idle = replica.client_of("web");
     let just_under_idle = IDLE - Duration::from_millis(1);
     for _ in 0..5 {
-        world.pass(just_under_idle);
+        world.advance(just_under_idle);
         assert!(works(&mut used));
         // A ping does not count as use: it only shows that the connection is open.
         idle.call(&Ping).unwrap();
@@ -391,7 +391,7 @@ fn a_token_lasts_as_long_as_it_is_renewed_on_whichever_replica() {
     let grant = first.client().login("web", PASSWORD).unwrap();
     let mut token = SessionToken(grant.token.0.duplicate());
     for replica in [&second, &first, &second, &first] {
-        world.pass(IDLE - Duration::from_millis(1));
+        world.advance(IDLE - Duration::from_millis(1));
         let renewed = replica.client().call(&resume(&token)).unwrap();
         assert_ne!(renewed.token.0.expose(), token.0.expose());
         assert_eq!(renewed.expires_at, grant.expires_at, "never longer than its lifetime");
@@ -403,7 +403,7 @@ fn a_token_lasts_as_long_as_it_is_renewed_on_whichever_replica() {
         let (refused, _) = client.call_with_inline(&resume(&grant.token));
         assert_eq!(refused.unwrap_err().code, RefusalCode::SessionEnded);
     }
-    world.pass(IDLE);
+    world.advance(IDLE);
     assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     // On a replica without this limit the token is still valid, and is not replaced.
     let without_timeout = world.replica(3);
@@ -419,10 +419,10 @@ fn activity_does_not_extend_the_session_lifetime() {
     let grant = client.login("web", PASSWORD).unwrap();
     let mut token = grant.token;
     for _ in 0..47 {
-        world.pass(IDLE / 2);
+        world.advance(IDLE / 2);
         token = client.call(&resume(&token)).unwrap().token;
     }
-    world.pass(IDLE / 2);
+    world.advance(IDLE / 2);
     assert_eq!(client.refused(&resume(&token)), RefusalCode::SessionEnded);
 }
 
@@ -433,9 +433,9 @@ fn logging_out_an_idle_session_also_ends_its_renewed_token() {
     let second = with_idle_timeout(&world, 2);
     let owners = first.client().login("web", PASSWORD).unwrap().token;
     let mut thief = second.client();
-    world.pass(IDLE / 2);
+    world.advance(IDLE / 2);
     let copy = thief.call(&resume(&owners)).unwrap().token;
-    world.pass(IDLE / 2);
+    world.advance(IDLE / 2);
 
     let mut owner = first.client();
     assert_eq!(owner.refused(&resume(&owners)), RefusalCode::SessionEnded);
@@ -475,9 +475,9 @@ fn an_idle_connection_can_log_out() {
     let replica = with_idle_timeout(&world, 1);
     let mut client = replica.client();
     let token = client.login("web", PASSWORD).unwrap().token;
-    world.pass(IDLE / 2);
+    world.advance(IDLE / 2);
     let copy = replica.client().call(&resume(&token)).unwrap().token;
-    world.pass(IDLE / 2);
+    world.advance(IDLE / 2);
     assert!(!works(&mut client));
     client.call(&Logout).unwrap();
     assert_eq!(replica.client().refused(&resume(&copy)), RefusalCode::SessionEnded);
@@ -489,7 +489,7 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     let long = world.limited(1, |options| options.session_lifetime = 30 * 24 * HOUR);
     let short = world.limited(2, |options| options.session_lifetime = HOUR);
     let others = |token: &SessionToken| {
-        world.pass(3 * HOUR);
+        world.advance(3 * HOUR);
         // Each logout also deletes revocations that are no longer needed.
         short.client_of("root").call(&Logout).unwrap();
         long.follow();
@@ -526,10 +526,10 @@ fn a_token_is_of_version_1_until_it_is_renewed_for_a_later_use() {
         assert_eq!(shown(&token), (1, 89), "the format that replicas without session-idle know");
         let same = without_timeout.client().call(&resume(&token)).unwrap().token;
         assert_eq!(same.0.expose(), token.0.expose());
-        world.pass(IDLE / 2);
+        world.advance(IDLE / 2);
         let renewed = second.client().call(&resume(&token)).unwrap().token;
         assert_eq!(shown(&renewed), (2, 97));
-        world.pass(IDLE / 2);
+        world.advance(IDLE / 2);
         // The token counts as last used when it was issued.
         assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
         second.client().call(&resume(&renewed)).unwrap();

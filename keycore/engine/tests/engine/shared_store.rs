@@ -45,27 +45,27 @@ fn problems(engine: &Replica) -> Vec<RefusalCode> {
 #[test]
 fn changes_are_visible_on_other_machines_before_updates_arrive() {
     let cluster = Cluster::active(1);
-    let [mut here, mut there, _] = clients(&cluster);
-    let key = new_key(&mut here, "new");
-    there.call(&sign(key)).unwrap();
-    assert!(there.call_with_inline(&sign(key)).1, "a warm key needs no worker");
+    let [mut local, mut remote, _] = clients(&cluster);
+    let key = new_key(&mut local, "new");
+    remote.call(&sign(key)).unwrap();
+    assert!(remote.call_with_inline(&sign(key)).1, "a warm key needs no worker");
 
     cluster.engines[0].client_of("root").create_user("mail", Role::CryptoUser).unwrap();
     let token = cluster.engines[0].client().login("mail", PASSWORD).unwrap().token;
     cluster.engines[2].client().call(&Resume { token }).unwrap();
 
-    here.call(&DeleteKey { key }).unwrap();
-    cluster.pass(POLL_INTERVAL);
-    assert_eq!(there.refused(&sign(key)), RefusalCode::NotFound);
+    local.call(&DeleteKey { key }).unwrap();
+    cluster.advance(POLL_INTERVAL);
+    assert_eq!(remote.refused(&sign(key)), RefusalCode::NotFound);
 }
 
 #[test]
 fn a_session_ended_elsewhere_cannot_write_before_updates_arrive() {
     let cluster = Cluster::active(1);
-    let [_, mut there, _] = clients(&cluster);
-    let key = new_key(&mut there, "kept");
+    let [_, mut remote, _] = clients(&cluster);
+    let key = new_key(&mut remote, "kept");
     cluster.engines[0].client_of("root").call(&UserLogout { name: name("web") }).unwrap();
-    assert_eq!(there.refused(&DeleteKey { key }), RefusalCode::SessionEnded);
+    assert_eq!(remote.refused(&DeleteKey { key }), RefusalCode::SessionEnded);
 }
 
 #[test]
@@ -74,22 +74,22 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     let alone = &cluster.engines[1];
     let uid = UserSetPeerUid { name: name("web"), peer_uid: Some(1000) };
     alone.client_of("root").call(&uid).unwrap();
-    let [mut here, mut there, _] = clients(&cluster);
-    let deleted = new_key(&mut here, "deleted");
-    let kept = new_key(&mut here, "kept");
-    let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
-    cluster.pass(POLL_INTERVAL);
+    let [mut local, mut remote, _] = clients(&cluster);
+    let deleted = new_key(&mut local, "deleted");
+    let kept = new_key(&mut local, "kept");
+    let resume = Resume { token: local.login("web", PASSWORD).unwrap().token };
+    cluster.advance(POLL_INTERVAL);
     cluster.machines[1].cut(Cut::Everything);
-    here.call(&DeleteKey { key: deleted }).unwrap();
+    local.call(&DeleteKey { key: deleted }).unwrap();
 
-    cluster.pass(STALE_FOR - Duration::from_secs(1));
-    there.call(&sign(deleted)).unwrap();
+    cluster.advance(STALE_FOR - Duration::from_secs(1));
+    remote.call(&sign(deleted)).unwrap();
     alone.client().call(&resume).unwrap();
-    assert_eq!(there.refused(&DeleteKey { key: kept }), RefusalCode::ReadOnly);
-    assert_eq!(there.refused(&Logout), RefusalCode::ReadOnly);
+    assert_eq!(remote.refused(&DeleteKey { key: kept }), RefusalCode::ReadOnly);
+    assert_eq!(remote.refused(&Logout), RefusalCode::ReadOnly);
     assert_eq!(alone.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ReadOnly);
     assert_eq!(problems(alone), [RefusalCode::ReadOnly]);
-    let contact = there.call(&ListMachines).unwrap().contact;
+    let contact = remote.call(&ListMachines).unwrap().contact;
     assert_eq!(contact, Contact::CutOff { since_secs: 29, signs_for_secs: 1 });
 
     // An engine that starts now can be unsealed as usual, but has the same deadline.
@@ -99,35 +99,35 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     late.call(&PeerLogin { user: name("web") }).unwrap();
     late.call(&sign(kept)).unwrap();
 
-    cluster.pass(Duration::from_secs(1));
-    assert_eq!(there.refused(&sign(deleted)), RefusalCode::CutOff);
+    cluster.advance(Duration::from_secs(1));
+    assert_eq!(remote.refused(&sign(deleted)), RefusalCode::CutOff);
     assert_eq!(late.refused(&sign(kept)), RefusalCode::CutOff);
     assert_eq!(alone.client().refused(&resume), RefusalCode::CutOff);
     assert_eq!(problems(alone), [RefusalCode::CutOff]);
     alone.client().call(&ClusterInfo).unwrap();
-    here.call(&sign(kept)).unwrap();
+    local.call(&sign(kept)).unwrap();
 
     // The copy has caught up, but the engine still has the deleted key in its cache.
     cluster.machines[1].cut(Cut::Nothing);
     assert!(cluster.machines[1].follow());
-    assert_eq!(there.refused(&sign(deleted)), RefusalCode::NotFound);
-    there.call(&sign(kept)).unwrap();
+    assert_eq!(remote.refused(&sign(deleted)), RefusalCode::NotFound);
+    remote.call(&sign(kept)).unwrap();
     assert_eq!(problems(alone), []);
 }
 
 #[test]
 fn a_machine_that_is_cut_off_does_not_deny_what_it_cannot_know() {
     let cluster = Cluster::active(1);
-    let [mut here, mut there, mut gone] = clients(&cluster);
+    let [mut local, mut remote, mut gone] = clients(&cluster);
     let ended = Resume { token: gone.login("web", PASSWORD).unwrap().token };
     gone.call(&Logout).unwrap();
-    cluster.pass(POLL_INTERVAL);
+    cluster.advance(POLL_INTERVAL);
     cluster.machines[1].cut(Cut::Everything);
-    assert_eq!(there.refused(&sign(new_key(&mut here, "new"))), RefusalCode::ReadOnly);
+    assert_eq!(remote.refused(&sign(new_key(&mut local, "new"))), RefusalCode::ReadOnly);
     cluster.engines[0].client_of("root").call(&UserLogout { name: name("web") }).unwrap();
-    let newer = Resume { token: here.login("web", PASSWORD).unwrap().token };
-    assert_eq!(there.refused(&newer), RefusalCode::ReadOnly);
-    assert_eq!(there.refused(&ended), RefusalCode::SessionEnded);
+    let newer = Resume { token: local.login("web", PASSWORD).unwrap().token };
+    assert_eq!(remote.refused(&newer), RefusalCode::ReadOnly);
+    assert_eq!(remote.refused(&ended), RefusalCode::SessionEnded);
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_store_that_is_not_published_needs_no_contact() {
     let cluster = Cluster::unshared(1);
     cluster.engines[0].client().call(&InitializeCluster).unwrap();
     cluster.activate(0);
-    cluster.pass(2 * STALE_FOR);
+    cluster.advance(2 * STALE_FOR);
     let mut web = cluster.engines[0].client_of("web");
     let key = new_key(&mut web, "own");
     assert_eq!(web.call(&ListMachines).unwrap().contact, Contact::Alone);
@@ -143,8 +143,8 @@ fn a_store_that_is_not_published_needs_no_contact() {
     // A store that is still being published needs no contact either.
     let mut copy = SharedCopy::open(&cluster.file(0), Arc::clone(&cluster.links[0])).unwrap();
     copy.begin_publish(0, CommitId([0; 16])).unwrap();
-    cluster.pass(POLL_INTERVAL);
-    cluster.pass(2 * STALE_FOR);
+    cluster.advance(POLL_INTERVAL);
+    cluster.advance(2 * STALE_FOR);
     web.call(&sign(key)).unwrap();
     assert_eq!(web.refused(&DeleteKey { key }), RefusalCode::StoreUnavailable);
 }
@@ -165,7 +165,7 @@ fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
             });
             cluster.network.at_once(guesses.collect());
             cut.cut(Cut::Nothing);
-            cluster.pass(Duration::from_secs(5));
+            cluster.advance(Duration::from_secs(5));
         }
         cluster.network.settle();
         let refused = cluster.engines[2].client().login("web", PASSWORD).unwrap_err();
@@ -194,17 +194,17 @@ fn right_passwords_at_many_engines_at_once_lock_nobody_out() {
 fn one_request_makes_one_key_on_whichever_machines_it_is_repeated() {
     let cluster = Cluster::active(1);
     let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
-    let made = &Mutex::new(Vec::new());
+    let created = &Mutex::new(Vec::new());
     let request = &request;
     let tasks = clients(&cluster).map(|mut client| {
         Box::new(move || {
             let key = client.call(request).unwrap().id;
-            made.lock().unwrap().push(key);
+            created.lock().unwrap().push(key);
         }) as _
     });
     cluster.network.at_once(tasks.into());
-    let made = made.lock().unwrap();
-    assert_eq!(*made, [made[0]; 3]);
+    let created = created.lock().unwrap();
+    assert_eq!(*created, [created[0]; 3]);
 }
 
 #[test]
@@ -212,19 +212,19 @@ fn only_one_concurrent_initialization_succeeds() {
     for seed in 0..5 {
         let cluster = Cluster::unshared(seed);
         cluster.share();
-        let made = &Mutex::new(0);
+        let created = &Mutex::new(0);
         let tasks = cluster.engines.iter().map(|engine| {
             Box::new(move || {
                 let is_made = engine.client().call(&InitializeCluster).is_ok();
-                *made.lock().unwrap() += u8::from(is_made);
+                *created.lock().unwrap() += u8::from(is_made);
             }) as _
         });
         cluster.network.at_once(tasks.collect());
-        assert_eq!(*made.lock().unwrap(), 1);
-        cluster.pass(POLL_INTERVAL);
+        assert_eq!(*created.lock().unwrap(), 1);
+        cluster.advance(POLL_INTERVAL);
         cluster.activate(1);
-        let [mut here, _, mut there] = clients(&cluster);
-        there.call(&sign(new_key(&mut here, "first"))).unwrap();
+        let [mut local, _, mut remote] = clients(&cluster);
+        remote.call(&sign(new_key(&mut local, "first"))).unwrap();
     }
 }
 
@@ -236,8 +236,8 @@ fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
     let secret = Some(secret("correct horse battery staple"));
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
     for _ in 0..2 {
-        cluster.pass(Duration::from_secs(11));
-        cluster.engines[2].engine.tidy(cluster.engines[2].now()).unwrap();
+        cluster.advance(Duration::from_secs(11));
+        cluster.engines[2].engine.run_maintenance(cluster.engines[2].now()).unwrap();
     }
     // Machine 2 misses the whole rotation.
     cluster.machines[2].cut(Cut::Everything);
@@ -252,7 +252,7 @@ fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
     let mut root = cluster.engines[0].client_of("root");
     let id = root.call(&ClusterInfo).unwrap().cluster.unwrap();
     root.call(&ZeroizeCluster { cluster: id }).unwrap();
-    cluster.pass(POLL_INTERVAL);
+    cluster.advance(POLL_INTERVAL);
     assert!(cluster.engines.iter().all(|replica| replica.engine.is_zeroized()));
     assert!(cluster.machines.iter().all(|machine| machine.records().is_empty()));
 }
@@ -261,21 +261,21 @@ fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
 fn a_diverged_machine_adopts_a_history_of_any_length() {
     for theirs in 1..=3 {
         let cluster = Cluster::active(1);
-        let [mut here, mut there, _] = clients(&cluster);
-        cluster.pass(POLL_INTERVAL);
-        let lost = ["one", "two"].map(|label| new_key(&mut here, label))[0];
-        here.call(&sign(lost)).unwrap();
+        let [mut local, mut remote, _] = clients(&cluster);
+        cluster.advance(POLL_INTERVAL);
+        let lost = ["one", "two"].map(|label| new_key(&mut local, label))[0];
+        local.call(&sign(lost)).unwrap();
         cluster.network.forget_commits(2);
-        let keys: Vec<_> = (0..theirs).map(|n| new_key(&mut there, &format!("key-{n}"))).collect();
-        cluster.pass(POLL_INTERVAL);
-        assert!(matches!(here.call(&ListMachines).unwrap().contact, Contact::Parted { .. }));
-        assert_eq!(here.refused(&DeleteKey { key: lost }), RefusalCode::ReadOnly);
-        here.call(&sign(lost)).unwrap();
+        let keys: Vec<_> = (0..theirs).map(|n| new_key(&mut remote, &format!("key-{n}"))).collect();
+        cluster.advance(POLL_INTERVAL);
+        assert!(matches!(local.call(&ListMachines).unwrap().contact, Contact::Parted { .. }));
+        assert_eq!(local.refused(&DeleteKey { key: lost }), RefusalCode::ReadOnly);
+        local.call(&sign(lost)).unwrap();
 
         cluster.machines[0].join(&cluster.links[0]).unwrap();
-        cluster.pass(POLL_INTERVAL);
-        assert_eq!(here.refused(&sign(lost)), RefusalCode::NotFound, "{theirs}");
-        here.call(&DeleteKey { key: keys[0] }).unwrap();
+        cluster.advance(POLL_INTERVAL);
+        assert_eq!(local.refused(&sign(lost)), RefusalCode::NotFound, "{theirs}");
+        local.call(&DeleteKey { key: keys[0] }).unwrap();
     }
 }
 
@@ -289,8 +289,8 @@ fn forged(cluster: &Cluster, content: Content) -> Commit {
 #[test]
 fn a_forged_change_that_a_sealed_replica_has_taken_stops_its_machine() {
     let cluster = Cluster::active(1);
-    let [_, mut there, _] = clients(&cluster);
-    let key = new_key(&mut there, "key");
+    let [_, mut remote, _] = clients(&cluster);
+    let key = new_key(&mut remote, "key");
     let record = cluster.network.records().pop().unwrap();
     let delete = Change::Delete { kind: record.kind, id: record.id, expect: record.version };
     let commit = forged(&cluster, Content::Changes(vec![delete]));
@@ -300,7 +300,7 @@ fn a_forged_change_that_a_sealed_replica_has_taken_stops_its_machine() {
 
     let replica = &cluster.engines[1];
     assert!(matches!(replica.engine.follow(replica.now()), Err(FollowError::Forged)));
-    assert_eq!(there.refused(&sign(key)), RefusalCode::ShuttingDown);
+    assert_eq!(remote.refused(&sign(key)), RefusalCode::ShuttingDown);
     let refused = cluster.open(1, 1, &cluster.machines[1].sharing(), Some(UNSEAL)).err().unwrap();
     assert!(refused.to_string().contains("no engine of this cluster made"), "{refused}");
 }
@@ -360,7 +360,7 @@ fn an_outage_during_valid_logins_causes_no_permanent_lockout() {
     let replicas: Vec<_> = (1..=6).map(interrupted).collect();
     let log_in = || cluster.engines[0].client().login("web", PASSWORD);
     assert_eq!(log_in().unwrap_err().code, RefusalCode::AccountLocked);
-    replicas[0].engine.tidy(replicas[0].now()).unwrap();
+    replicas[0].engine.run_maintenance(replicas[0].now()).unwrap();
     log_in().unwrap();
 }
 
@@ -377,9 +377,9 @@ fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
     };
     let link = Sharing::new(Box::new(Intercepted(Arc::clone(&cluster.links[1]), hang)));
     let replica = cluster.open(1, 1, &link, Some(UNSEAL)).unwrap();
-    let mut here = cluster.engines[0].client();
-    let resume = Resume { token: here.login("web", PASSWORD).unwrap().token };
-    let key = new_key(&mut here, "cold");
+    let mut local = cluster.engines[0].client();
+    let resume = Resume { token: local.login("web", PASSWORD).unwrap().token };
+    let key = new_key(&mut local, "cold");
     let [mut writer, mut signer] = [replica.client(), replica.client()];
     writer.call(&resume).and_then(|_| signer.call(&resume)).unwrap();
     std::thread::scope(|scope| {
@@ -390,8 +390,8 @@ fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
         });
         let _release = hanging.recv_timeout(Duration::from_mins(1)).unwrap();
         signer.call(&sign(key)).unwrap();
-        here.call(&DeleteKey { key }).unwrap();
-        cluster.pass(POLL_INTERVAL);
+        local.call(&DeleteKey { key }).unwrap();
+        cluster.advance(POLL_INTERVAL);
         replica.follow();
         assert_eq!(signer.refused(&sign(key)), RefusalCode::NotFound);
     });

@@ -24,16 +24,16 @@ fn shared(client: &mut Client) -> Vec<KeyInfo> {
 fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
     let (world, here) = World::active();
     here.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let mut web = here.client_of("web");
-    let mut app = there.client_of("app");
+    let mut app = other_replica.client_of("app");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     assert_eq!(app.refused(&sign(&key)), RefusalCode::NotFound);
 
     let share = ShareKey { key: key.id, with: name("app") };
     web.call(&share).unwrap();
     web.call(&share).unwrap();
-    there.follow();
+    other_replica.follow();
     app.call(&sign(&key)).unwrap();
     assert_eq!(web.call(&ListShares { key: key.id }).unwrap().with, [name("app")]);
     let seen = shared(&mut app);
@@ -52,7 +52,7 @@ fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
 
     // The other replica has the key in its cache, and removes it when the key is no longer shared.
     web.call(&UnshareKey { key: key.id, with: name("app") }).unwrap();
-    there.follow();
+    other_replica.follow();
     assert_eq!(app.refused(&sign(&key)), RefusalCode::NotFound);
     assert_eq!(shared(&mut app), []);
     assert_eq!(web.refused(&UnshareKey { key: key.id, with: name("app") }), RefusalCode::NotFound);
@@ -95,14 +95,14 @@ fn keys_are_shared_with_other_crypto_users_only() {
 #[test]
 fn a_changed_attribute_holds_on_every_replica() {
     let (world, here) = World::active();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let mut web = here.client_of("web");
-    let mut other = there.client_of("web");
+    let mut other = other_replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     other.call(&sign(&key)).unwrap();
     let changed = web.call(&set(&key, Attribute::Sign, false)).unwrap();
     assert!(!changed.attributes.has(Attribute::Sign));
-    there.follow();
+    other_replica.follow();
     assert_eq!(other.refused(&sign(&key)), RefusalCode::KeyNotSuitable);
     assert_eq!(other.refused(&set(&key, Attribute::Sign, true)), RefusalCode::AttributeFixed);
 

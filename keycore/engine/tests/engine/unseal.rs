@@ -173,10 +173,10 @@ fn shares_are_kept_for_ten_minutes() {
     let replica = world.unsealed_by(1, None).unwrap();
     let mut client = replica.client();
     submit(&mut client, shares[0].expose()).unwrap();
-    world.pass(Duration::from_secs(599));
+    world.advance(Duration::from_secs(599));
     replica.follow();
     assert_eq!(progress(&client.call(&ClusterInfo).unwrap()).1, 1);
-    world.pass(Duration::from_secs(1));
+    world.advance(Duration::from_secs(1));
     replica.follow();
     assert_eq!(progress(&client.call(&ClusterInfo).unwrap()).1, 0);
     assert_eq!(
@@ -251,8 +251,8 @@ fn the_method_can_be_chosen_but_a_passphrase_is_never_used_as_a_key() {
         let custodians = UnsealMethod::Custodians { needed, of };
         assert_eq!(none.client().refused(&by(custodians)), RefusalCode::Malformed);
     }
-    let made = replica.client().call(&by(UnsealMethod::Passphrase)).unwrap();
-    assert!(made.shares.is_empty());
+    let created = replica.client().call(&by(UnsealMethod::Passphrase)).unwrap();
+    assert!(created.shares.is_empty());
     assert_eq!(
         replica.client().refused(&by(UnsealMethod::Passphrase)),
         RefusalCode::WrongClusterState
@@ -289,7 +289,7 @@ fn forged_shares_are_throttled_so_that_they_do_not_fill_the_audit_log() {
     let records = sealed.audit.map(&sealed.engine, |entry| entry.operation == "UnsealCluster");
     assert!(records.iter().filter(|unseal| **unseal).count() <= 80, "{}", records.len());
     // The limit ends by itself.
-    world.pass(Duration::from_secs(60));
+    world.advance(Duration::from_secs(60));
     submit(&mut client, shares[0].expose()).unwrap();
     assert_eq!(progress(&submit(&mut client, shares[2].expose()).unwrap()).0, ClusterState::Active);
 }

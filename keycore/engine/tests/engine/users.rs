@@ -45,8 +45,8 @@ fn users_are_created_once_and_listed_in_pages() {
         peer_uid: None,
     };
     let key = random_key();
-    let made = admin.call(&create("alice", key)).unwrap();
-    assert_eq!(admin.call(&create("alice", key)).unwrap(), made);
+    let created = admin.call(&create("alice", key)).unwrap();
+    assert_eq!(admin.call(&create("alice", key)).unwrap(), created);
     assert_eq!(admin.refused(&create("bob", key)), RefusalCode::AlreadyExists);
     assert_eq!(admin.refused(&create("alice", random_key())), RefusalCode::AlreadyExists);
     // Once alice has a password of her own, the request that created her does not reveal whether a
@@ -57,7 +57,7 @@ fn users_are_created_once_and_listed_in_pages() {
         .unwrap();
     for guess in ["a password of her own", "another password", PASSWORD] {
         let again = UserCreate { password: Some(secret(guess)), ..create("alice", key) };
-        assert_eq!(admin.call(&again).unwrap().id, made.id, "{guess}");
+        assert_eq!(admin.call(&again).unwrap().id, created.id, "{guess}");
     }
     let short = UserCreate { password: Some(secret("1234567")), ..create("carol", random_key()) };
     assert_eq!(admin.refused(&short), RefusalCode::InvalidPassword);

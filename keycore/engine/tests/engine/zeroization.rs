@@ -13,9 +13,9 @@ use crate::hooked::{Hook, Hooked};
 #[test]
 fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
     let (world, here) = World::active();
-    let there = world.replica(1);
+    let other_replica = world.replica(1);
     let mut root = here.client_of("root");
-    let mut web = there.client_of("web");
+    let mut web = other_replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").id;
     let sign = Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
     web.call(&sign).unwrap();
@@ -28,17 +28,17 @@ fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
 
     root.call(&ZeroizeCluster { cluster: old }).unwrap();
     // A sibling that has not noticed yet writes nothing into the store of the next cluster.
-    let stray = there.client().login("nobody", PASSWORD).err().unwrap();
+    let stray = other_replica.client().login("nobody", PASSWORD).err().unwrap();
     assert_eq!(stray.code, RefusalCode::ShuttingDown);
-    there.follow();
-    for replica in [&here, &there] {
+    other_replica.follow();
+    for replica in [&here, &other_replica] {
         assert!(replica.engine.is_zeroized());
         let mut client = replica.client();
         client.call(&Ping).unwrap();
         assert_eq!(client.refused(&ClusterInfo), RefusalCode::ShuttingDown);
         assert_eq!(client.refused(&InitializeCluster), RefusalCode::ShuttingDown);
         assert_eq!(client.login("root", PASSWORD).err().unwrap().code, RefusalCode::ShuttingDown);
-        replica.engine.tidy(replica.now()).unwrap();
+        replica.engine.run_maintenance(replica.now()).unwrap();
     }
     assert_eq!(web.refused(&sign), RefusalCode::ShuttingDown);
     let last = here.audit.map(&here.engine, |entry| entry.operation.to_owned());

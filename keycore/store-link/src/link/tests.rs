@@ -47,9 +47,9 @@ fn commits_reach_other_machines_in_order_and_are_fetched_once() {
         let mut writer = one.engine(0, Some(FIRST)).await;
         let mut readers = [other.engine(0, Some(FIRST)).await, other.engine(1, Some(FIRST)).await];
         for request in 0..20 {
-            let made = commit(&mut writer, request).await;
+            let committed = commit(&mut writer, request).await;
             assert_eq!(writer.answer(request).await, Answer::Done);
-            writer.copy = Some(made.head);
+            writer.copy = Some(committed.head);
             writer.send_have().await;
         }
         let head = memory.head().unwrap();
@@ -113,14 +113,14 @@ fn a_commit_is_applied_once_despite_lost_messages() {
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
         machine.network.lost_answers.set(2);
-        let made = commit(&mut engine, 1).await;
+        let committed = commit(&mut engine, 1).await;
         assert_eq!(engine.answer(1).await, Answer::Done);
-        assert_eq!(memory.head(), Some(made.head));
-        engine.catch_up_to(made.head).await;
+        assert_eq!(memory.head(), Some(committed.head));
+        engine.catch_up_to(committed.head).await;
         machine.network.lost_commits.set(1);
-        let made = commit(&mut engine, 2).await;
+        let committed = commit(&mut engine, 2).await;
         assert_eq!(engine.answer(2).await, Answer::Done);
-        assert_eq!(memory.head(), Some(made.head));
+        assert_eq!(memory.head(), Some(committed.head));
     });
 }
 
@@ -170,11 +170,11 @@ fn only_one_of_two_commits_on_the_same_base_wins() {
         let machines = [0, 1].map(|number| Machine::new(&memory, number));
         let mut one = machines[0].engine(0, Some(FIRST)).await;
         let mut other = machines[1].engine(0, Some(FIRST)).await;
-        let made = commit(&mut one, 1).await;
+        let committed = commit(&mut one, 1).await;
         assert_eq!(one.answer(1).await, Answer::Done);
         other.send(&FromEngine::Commit { request: 1, commit: commit_after(FIRST, 1) }).await;
-        assert_eq!(other.answer(1).await, Answer::Conflict(Some(made.head)));
-        other.catch_up_to(made.head).await;
+        assert_eq!(other.answer(1).await, Answer::Conflict(Some(committed.head)));
+        other.catch_up_to(committed.head).await;
         commit(&mut other, 2).await;
         assert_eq!(other.answer(2).await, Answer::Done);
     });
@@ -333,15 +333,15 @@ fn a_restarted_link_accepts_a_resent_commit() {
         let mut engine = machine.engine(0, Some(FIRST)).await;
         for request in 0..5 {
             // The commit may or may not have been applied when the link dies.
-            let made = commit(&mut engine, request).await;
+            let committed = commit(&mut engine, request).await;
             if request % 2 == 0 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             machine.restart_link();
             engine.reconnect().await;
-            engine.send(&FromEngine::Commit { request, commit: made.clone() }).await;
+            engine.send(&FromEngine::Commit { request, commit: committed.clone() }).await;
             assert_eq!(engine.answer(request).await, Answer::Done);
-            engine.catch_up_to(made.head).await;
+            engine.catch_up_to(committed.head).await;
         }
         assert_eq!(memory.head().unwrap().revision, Revision(6));
     });
@@ -488,9 +488,9 @@ fn twenty_eight_machines_commit_and_know_each_other() {
                 for _ in 0..5 {
                     loop {
                         request += 1;
-                        let made = commit(&mut engine, request).await;
+                        let committed = commit(&mut engine, request).await;
                         match engine.answer(request).await {
-                            Answer::Done => break engine.catch_up_to(made.head).await,
+                            Answer::Done => break engine.catch_up_to(committed.head).await,
                             Answer::Conflict(Some(head)) => engine.catch_up_to(head).await,
                             other => panic!("{other:?}"),
                         }

@@ -39,8 +39,9 @@ impl Banner<'_> {
     fn write(&self, text: &mut String) -> std::fmt::Result {
         let port = self.address.port();
         let root = display(self.state.root());
-        let made = if self.certificate.is_new { "Created a cluster" } else { "Using the cluster" };
-        writeln!(text, "{made} in {root}: the keys are in the engines and nowhere else.\n")?;
+        let headline =
+            if self.certificate.is_new { "Created a cluster" } else { "Using the cluster" };
+        writeln!(text, "{headline} in {root}: the keys are in the engines and nowhere else.\n")?;
         match &self.options.to {
             Some(to) => writeln!(text, "  https://localhost:{port}/   →  {to}\n")?,
             None => writeln!(

@@ -98,7 +98,7 @@ impl Writer {
         match self.destination.write(batch.text.as_bytes()) {
             Ok(()) => self.counts.add(LogLine::Written, batch.lines),
             Err(error) => {
-                if let Some(held_back) = self.log_throttle.pass() {
+                if let Some(held_back) = self.log_throttle.admit() {
                     tracing::error!(%error, held_back, "can't write the access log");
                 }
                 self.counts.add(LogLine::Dropped, batch.lines);
@@ -108,7 +108,7 @@ impl Writer {
 
     fn reopen(&mut self) {
         if let Err(error) = self.destination.reopen()
-            && let Some(held_back) = self.log_throttle.pass()
+            && let Some(held_back) = self.log_throttle.admit()
         {
             tracing::error!(
                 %error, held_back,

@@ -171,7 +171,7 @@ impl Sender {
             };
             // Log only once per outage.
             if !self.is_failing.get()
-                && let Some(held_back) = self.log_throttle.pass()
+                && let Some(held_back) = self.log_throttle.admit()
             {
                 self.is_failing.set(true);
                 tracing::warn!(

@@ -238,7 +238,7 @@ impl Engines {
                 worker.refused.update(|count| count + 1);
             }
         }
-        if let Some(held_back) = self.failures.pass() {
+        if let Some(held_back) = self.failures.admit() {
             tracing::warn!(site, %key, %error, held_back, "no signature for a handshake");
         }
     }

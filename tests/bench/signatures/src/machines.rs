@@ -46,9 +46,9 @@ pub(crate) fn revocations(engine: &Engine, others: &[PathBuf]) -> BenchResult<Va
     let mut lines = stdin().lines();
     while lines.next().transpose()?.is_some_and(|line| line != "end") {
         let (key, public) = new_key(&mut owner)?;
-        let made = Instant::now();
+        let created_at = Instant::now();
         signers.iter_mut().try_for_each(|client| sign(client, public))?;
-        println!("{}", json!({ "first_signature_ms": as_millis(made.elapsed()) }));
+        println!("{}", json!({ "first_signature_ms": as_millis(created_at.elapsed()) }));
         lines.next();
         let asked = Instant::now();
         let sign_on = |client: &mut Client| last_signature(client, public, asked);

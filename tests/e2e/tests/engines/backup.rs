@@ -31,8 +31,8 @@ fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
     keygen
         .current_dir(directory)
         .args(["--output", "json", "backup", "keygen", "--shares", "2/3", "--out", "key"]);
-    let made = run(&mut keygen).json();
-    let recipient = made["data"]["recipient"].as_str().unwrap();
+    let created = run(&mut keygen).json();
+    let recipient = created["data"]["recipient"].as_str().unwrap();
     let shares =
         (1..4).map(|n| directory.join(format!("key-{n}.share")).display().to_string()).collect();
     (
@@ -50,8 +50,8 @@ fn a_restore_names_the_uids_that_log_in_without_a_password() {
     let old = start("the unseal secret of the old engines\n", &backup);
     initialize(&old);
     old.as_user("alice", "user set-peer-uid web --peer-uid 4242").success();
-    let made = old.json("alice", "backup create");
-    let file = offsite.path().join("backups").join(made["name"].as_str().unwrap());
+    let created = old.json("alice", "backup create");
+    let file = offsite.path().join("backups").join(created["name"].as_str().unwrap());
     drop(old);
 
     let restore = format!(
@@ -87,11 +87,15 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     let public = old.as_user("web", "key public www").success();
     fs::write(offsite.path().join("public.pem"), &public).unwrap();
 
-    let made = old.json("alice", "backup create");
-    let file =
-        offsite.path().join("backups").join(made["name"].as_str().unwrap()).display().to_string();
+    let created = old.json("alice", "backup create");
+    let file = offsite
+        .path()
+        .join("backups")
+        .join(created["name"].as_str().unwrap())
+        .display()
+        .to_string();
     let listed = old.json("alice", "backup list");
-    assert_eq!((&listed["backups"][0], listed["backups"].as_array().unwrap().len()), (&made, 1));
+    assert_eq!((&listed["backups"][0], listed["backups"].as_array().unwrap().len()), (&created, 1));
     old.as_user("alice", &[&["backup", "verify", &file][..], &two].concat()).success();
     assert_eq!(old.as_user("web", "backup create").code, Some(77), "only admins make backups");
     old.stop_engines(Signal::TERM);
@@ -141,8 +145,8 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
             "{phase}: the same policies"
         );
         let info = new.json("alice", "cluster info");
-        assert_eq!(info["cluster"], made["cluster"]);
-        assert_eq!(info["engines"][0]["restored"]["revision"], made["revision"], "{info}");
+        assert_eq!(info["cluster"], created["cluster"]);
+        assert_eq!(info["engines"][0]["restored"]["revision"], created["revision"], "{info}");
         new.stop_engines(Signal::TERM);
         new.start_engines();
     }
@@ -179,8 +183,8 @@ fn no_secret_is_in_a_backup_or_left_behind_by_one() {
     initialize(&old);
     let pem = key.pem.display().to_string();
     old.as_user("web", &["key", "import", "--label", "self-made", "--file", &pem]).success();
-    let made = old.json("alice", "backup create");
-    let file = backups.join(made["name"].as_str().unwrap()).display().to_string();
+    let created = old.json("alice", "backup create");
+    let file = backups.join(created["name"].as_str().unwrap()).display().to_string();
     old.as_user("alice", &["backup", "verify", &file, "--identity", &identity]).success();
     let new = start("the unseal secret of the new engines\n", &backup_config(&new_backups));
     new.hsm(&["backup", "restore", &file, "--identity", &identity]).success();
@@ -267,12 +271,13 @@ fn scheduled_backups_are_made_automatically() {
     let (_, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let site = start("the unseal secret of these engines\n", &backup.replace("never", "24h"));
     initialize(&site);
-    let made = wait::until("a backup is there", TIMEOUT, || {
+    let created = wait::until("a backup is there", TIMEOUT, || {
         site.json("alice", "backup list")["backups"].as_array()?.first().cloned()
     });
     let health = wait::until("the engines report it", TIMEOUT, || {
         let info = site.json("alice", "cluster info");
-        Some(info["engines"][0]["backups"].clone()).filter(|health| health["name"] == made["name"])
+        Some(info["engines"][0]["backups"].clone())
+            .filter(|health| health["name"] == created["name"])
     });
     assert_eq!((&health["failures"], &health["failure"]), (&Value::from(0), &Value::from("")));
 }
@@ -303,11 +308,19 @@ fn what_a_backup_of_many_keys_costs() {
         |site: &Site| [0, 1].into_iter().map(|replica| peak_kib(site.pid(replica))).max().unwrap();
     let before = peak(&old);
     let begun = Instant::now();
-    let made = old.json("alice", "--timeout 3600 backup create");
-    println!("{keys} keys: {} bytes, made and verified in {:.2?}", made["bytes"], begun.elapsed());
+    let created = old.json("alice", "--timeout 3600 backup create");
+    println!(
+        "{keys} keys: {} bytes, made and verified in {:.2?}",
+        created["bytes"],
+        begun.elapsed()
+    );
     println!("peak of an engine's memory: {before} KiB before, {} KiB after", peak(&old));
-    let file =
-        offsite.path().join("backups").join(made["name"].as_str().unwrap()).display().to_string();
+    let file = offsite
+        .path()
+        .join("backups")
+        .join(created["name"].as_str().unwrap())
+        .display()
+        .to_string();
     let mut new = start("the unseal secret of the new engines\n", "");
     let before = peak(&new);
     let begun = Instant::now();

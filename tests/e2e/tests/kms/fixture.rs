@@ -53,8 +53,9 @@ impl Cluster {
     /// An access key for `kms`, `xks` or `transit`, whose principal may do everything.
     pub(crate) fn access_key(&self, principal: &str, api: &str) -> AccessKey {
         let create = "--output json kms access-key create --actions * --keys *";
-        let made = self.site.hsm(&format!("{create} --name {principal} --for {api}")).json();
-        let [id, secret] = ["id", "secret"].map(|it| made["data"][it].as_str().unwrap().to_owned());
+        let created = self.site.hsm(&format!("{create} --name {principal} --for {api}")).json();
+        let [id, secret] =
+            ["id", "secret"].map(|it| created["data"][it].as_str().unwrap().to_owned());
         AccessKey { id, secret }
     }
 

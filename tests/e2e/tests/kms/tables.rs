@@ -116,10 +116,10 @@ fn old_ciphertexts_open_after_rotations_and_a_restore() {
     let offsite = tempfile::tempdir().unwrap();
     let [identity, backups] = ["identity", "backups"].map(|name| offsite.path().join(name));
     let keygen = ["--output", "json", "backup", "keygen", "--out"];
-    let made = run(Command::new(binary("hsm")).args(keygen).arg(&identity)).json();
+    let created = run(Command::new(binary("hsm")).args(keygen).arg(&identity)).json();
     let configuration = &format!(
         "[backup]\ndirectory = {backups:?}\nrecipients = [{}]\nevery = 'never'\n",
-        made["data"]["recipient"]
+        created["data"]["recipient"]
     );
     let old = Cluster::start_with(SiteOptions { configuration, ..Default::default() });
     run_table_in(&old, &python, "old_ciphertexts.Rotated");

@@ -120,9 +120,9 @@ impl World {
         let victim = self.below(self.live.len());
         let victim = self.live.swap_remove(victim);
         self.nodes[deleter].delete(victim);
-        let made = self.nodes[maker].generate();
-        wait::eventually("all machines know", || self.nodes.iter().all(|node| node.signs(made)));
-        self.live.push(made);
+        let created = self.nodes[maker].generate();
+        wait::eventually("all machines know", || self.nodes.iter().all(|node| node.signs(created)));
+        self.live.push(created);
         self.deleted.push(victim);
     }
 
@@ -178,9 +178,9 @@ impl World {
     }
 
     fn commit_without(&mut self, stopped: usize) {
-        let made = self.nodes[(stopped + 1) % 3].generate();
-        wait::eventually("both know the key", || self.nodes[(stopped + 2) % 3].signs(made));
-        self.live.push(made);
+        let created = self.nodes[(stopped + 1) % 3].generate();
+        wait::eventually("both know the key", || self.nodes[(stopped + 2) % 3].signs(created));
+        self.live.push(created);
     }
 
     /// Starts a second machine from a snapshot, with the original's host name and boot id.

@@ -262,8 +262,8 @@ fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
 fn an_imported_key_and_its_certificate_are_found_together() {
     let openssl = tool::require("openssl");
     let token = Token::start();
-    let made = ExternalKey::generate(&openssl, &token.site().path(""));
-    let certificate = CertificateDer::from_pem_file(&made.certificate).unwrap();
+    let created = ExternalKey::generate(&openssl, &token.site().path(""));
+    let certificate = CertificateDer::from_pem_file(&created.certificate).unwrap();
     let library = token.open();
     let session = library.session();
     let key = session
@@ -274,7 +274,7 @@ fn an_imported_key_and_its_certificate_are_found_together() {
             Attribute::Sign(true),
             Attribute::Derive(true),
             Attribute::EcParams(P256.into()),
-            Attribute::Value(made.scalar.into()),
+            Attribute::Value(created.scalar.into()),
             Attribute::Id(vec![7]),
             label("imported"),
         ])

@@ -33,8 +33,8 @@ impl Issuer<'_> {
         let key = self.directory.join(format!("{host}.key"));
         let import = ["key", "import", "--label", &host, "--usage", "tls-server", "--file"];
         run(self.stack.hsm_as("web").args(import).arg(key)).success();
-        let made = self.directory.join(format!("{host}.crt"));
-        std::fs::copy(made, certificates.join(format!("{host}.pem"))).unwrap();
+        let created = self.directory.join(format!("{host}.crt"));
+        std::fs::copy(created, certificates.join(format!("{host}.pem"))).unwrap();
     }
 }
 

@@ -10,14 +10,20 @@ use crate::module::Module;
 impl Module {
     /// Logs the error of a function.
     pub fn log(&self, function: &'static str, fault: &Fault) {
-        self.note(fault.level(), format!("{function}: {fault}"));
+        self.log_message(fault.level(), format!("{function}: {fault}"));
     }
 
     /// Logs a message.
-    pub fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
+    pub fn log_message(&self, level: Level, text: impl Into<Cow<'static, str>>) {
         let text = text.into().into_owned();
         if let Some(line) = self.with_log(|log| log.admit(level, text, Instant::now())) {
             line.write(self.name);
         }
+    }
+
+    /// The former name of [`Self::log_message`].
+    #[deprecated(note = "renamed to `log_message`")]
+    pub fn note(&self, level: Level, text: impl Into<Cow<'static, str>>) {
+        self.log_message(level, text);
     }
 }

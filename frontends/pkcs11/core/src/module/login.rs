@@ -293,7 +293,7 @@ impl Module {
                  {other_uid}: the parent's session remains in use until it expires, and then the \
                  keys become unusable. {PEER_LOGIN_ADVICE}"
             );
-            self.note(Level::Warn, text);
+            self.log_message(Level::Warn, text);
         }
     }
 

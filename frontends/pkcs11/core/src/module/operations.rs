@@ -23,7 +23,7 @@ mod iv_policy;
 impl Module {
     /// `C_EncryptInit`, `C_SignInit` and so on. `key` is ignored for a digest.
     ///
-    /// An AES-GCM encryption requires a zero IV, and [`Module::made_iv`] returns the engine's
+    /// An AES-GCM encryption requires a zero IV, and [`Module::generated_iv`] returns the engine's
     /// afterwards. [`Module::begin_encryption`] determines the IV up front instead.
     ///
     /// # Errors
@@ -156,8 +156,18 @@ impl Module {
     /// # Errors
     ///
     /// `CKR_SESSION_HANDLE_INVALID`.
+    pub fn generated_iv(&self, session: CK_SESSION_HANDLE) -> Result<Option<Vec<u8>>> {
+        self.with(|library| Ok(library.session(session)?.active.generated_iv.clone()))
+    }
+
+    /// The former name of [`Self::generated_iv`].
+    ///
+    /// # Errors
+    ///
+    /// Those of that method.
+    #[deprecated(note = "renamed to `generated_iv`")]
     pub fn made_iv(&self, session: CK_SESSION_HANDLE) -> Result<Option<Vec<u8>>> {
-        self.with(|library| Ok(library.session(session)?.active.made_iv.clone()))
+        self.generated_iv(session)
     }
 
     /// `C_EncryptMessage` and `C_DecryptMessage`. Encryption fills in `parameter`.
@@ -316,7 +326,7 @@ impl Module {
         };
         if output.iv.is_some() {
             self.with(|library| {
-                library.session(session)?.active.made_iv = output.iv.take();
+                library.session(session)?.active.generated_iv = output.iv.take();
                 Ok(())
             })?;
         }

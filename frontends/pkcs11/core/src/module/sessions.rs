@@ -9,7 +9,7 @@ use cryptoki_sys::{
 use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::operations::ActiveOperations;
-use crate::state::session::{Remembered, Session};
+use crate::state::session::{Session, SessionData};
 
 /// `CK_SESSION_INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Module {
                 may_write,
                 search: None,
                 active: ActiveOperations::default(),
-                remembered: Remembered::default(),
+                data: SessionData::default(),
             };
             library.sessions.insert(library.last_session, session);
             Ok(library.last_session)
@@ -107,7 +107,7 @@ impl Module {
         })
     }
 
-    /// Runs `change` on the [`Remembered`] data of a session.
+    /// Runs `change` on the [`SessionData`] of a session.
     ///
     /// # Errors
     ///
@@ -115,8 +115,8 @@ impl Module {
     pub fn remember<T>(
         &self,
         session: CK_SESSION_HANDLE,
-        change: impl FnOnce(&mut Remembered) -> T,
+        change: impl FnOnce(&mut SessionData) -> T,
     ) -> Result<T> {
-        self.with(|library| Ok(change(&mut library.session(session)?.remembered)))
+        self.with(|library| Ok(change(&mut library.session(session)?.data)))
     }
 }

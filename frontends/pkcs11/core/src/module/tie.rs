@@ -94,7 +94,7 @@ impl Module {
         if exclusive && !self.leave_inherited_session(slot, deadline)? {
             let text = "this process continues in its parent's session, so session keys remain \
                  until that session expires";
-            self.note(Level::Info, text);
+            self.log_message(Level::Info, text);
             return Ok(SessionTie::Impossible(self.identity(slot)?.1));
         }
         let process = self.with(Library::process)?;

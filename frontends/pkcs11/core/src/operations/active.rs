@@ -11,7 +11,7 @@ pub(crate) struct ActiveOperations {
     entries: [Entry; Purpose::ALL.len()],
     last_ticket: u64,
     /// The IV that the engine generated for the last encryption.
-    pub(crate) made_iv: Option<Vec<u8>>,
+    pub(crate) generated_iv: Option<Vec<u8>>,
 }
 
 #[derive(Default)]

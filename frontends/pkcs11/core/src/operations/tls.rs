@@ -40,7 +40,7 @@ impl TlsSigner {
 
     /// Signs a message. An ECDSA signature is in DER.
     pub(crate) fn sign(&self, engine: &impl Engine, message: &[u8]) -> Result<Vec<u8>> {
-        let Signature { bytes } = if is_request(message) || message.len() > MAX_TLS_MESSAGE {
+        let Signature { bytes } = if is_csr_info(message) || message.len() > MAX_TLS_MESSAGE {
             engine.call(&Sign { key: self.key, scheme: self.scheme, message })?
         } else {
             engine.call(&TlsSign { key: self.spki, scheme: self.scheme, site: "", message })?
@@ -62,7 +62,7 @@ pub(crate) fn message_required(key: &KeyInfo) -> Fault {
 
 /// Whether `message` is a CertificationRequestInfo (RFC 2986, section 4.1): a SEQUENCE that starts
 /// with version 0. Handshake messages start with spaces or with random bytes.
-fn is_request(message: &[u8]) -> bool {
+fn is_csr_info(message: &[u8]) -> bool {
     let read = || {
         let mut outer = Reader::new(message);
         let mut info = Reader::new(outer.take(SEQUENCE)?);

@@ -13,7 +13,7 @@ pub(crate) struct Session {
     /// The search between `C_FindObjectsInit` and `C_FindObjectsFinal`.
     pub(crate) search: Option<Search>,
     pub(crate) active: ActiveOperations,
-    pub(crate) remembered: Remembered,
+    pub(crate) data: SessionData,
 }
 
 /// The remaining results of a search. They are a snapshot, except that deleted objects are skipped.
@@ -21,7 +21,7 @@ pub(crate) struct Search(pub(crate) std::vec::IntoIter<UniqueId>);
 
 /// Per-session data that the C interface keeps between two calls.
 #[derive(Default)]
-pub struct Remembered {
+pub struct SessionData {
     /// Unused, and kept for compatibility: the library stores no address of its caller.
     pub place_for_iv: Option<usize>,
     /// The signature that `C_VerifySignatureInit` was called with.

@@ -26,14 +26,14 @@ exported! {
         data[length]: Bytes,
         result[buffer_len]: Buffer<u8>,
     ) {
-        let mut made = parameter.read()?;
+        let mut updated = parameter.read()?;
         let is_done = result.fill(|buffer_len| {
             let additional = additional.read()?;
             let data = data.read()?;
             let purpose = Purpose::MessageEncrypt;
-            MODULE.process_message(session, purpose, &mut made, additional, data, buffer_len)
+            MODULE.process_message(session, purpose, &mut updated, additional, data, buffer_len)
         })?;
-        if is_done { parameter.write(&made) } else { Ok(()) }
+        if is_done { parameter.write(&updated) } else { Ok(()) }
     }
 
     /// Not supported.

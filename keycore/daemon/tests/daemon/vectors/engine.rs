@@ -96,11 +96,11 @@ impl Engine {
             Form::Secret => PlainKey::GenericSecret(secret),
         };
         let template = self.template(usage);
-        let made = self
+        let created = self
             .call(&ImportKey { idempotency_key: new_idempotency_key(), template, key })
             .map(|info| info.id);
-        self.keys.insert(name, made);
-        made
+        self.keys.insert(name, created);
+        created
     }
 
     /// Whether the engine accepts a signature.

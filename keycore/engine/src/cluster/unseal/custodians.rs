@@ -44,9 +44,9 @@ pub(crate) fn prepare(
 ) -> Result<PreparedCustodians, Denial> {
     engine.self_tests.check_rng_health()?;
     let PrepareCustodians { needed, of } = request;
-    let mut made =
+    let mut created =
         new_method(UnsealMethod::Custodians { needed, of }, None, engine.options.unseal_cost)?;
-    let method = made.prepared().map_err(|error| Denial::internal(error.to_string()))?;
+    let method = created.prepared().map_err(|error| Denial::internal(error.to_string()))?;
     let prepared = PreparedShares { made_at: now.wall, method };
     let admin = permission.actor()?;
     engine.transact_as(permission, |records| {
@@ -55,7 +55,7 @@ pub(crate) fn prepare(
         records.put(SINGLETON_ID, before, &prepared, Vec::new(), None)
     })?;
     Ok(PreparedCustodians {
-        shares: core::mem::take(&mut made.shares),
+        shares: core::mem::take(&mut created.shares),
         expires_at: prepared.expires_at(),
     })
 }

@@ -166,7 +166,7 @@ fn audit_and_approval_texts_are_stable() {
 fn a_rotation_begins_with_the_old_key_and_ends_with_the_new_one() {
     let body = sample("RotateKey");
     let request = Request::decode(&body).unwrap();
-    let made = KeyInfo {
+    let created = KeyInfo {
         id: KeyId([0xcc; 16]),
         owner: UserId([3; 16]),
         label: "tls/www".parse().unwrap(),
@@ -182,7 +182,7 @@ fn a_rotation_begins_with_the_old_key_and_ends_with_the_new_one() {
         retired_until: None,
         created_at: keycore_wire::UnixMillis(0),
     };
-    let reply = Reply::from(made);
+    let reply = Reply::from(created);
     for (reply, key) in [(None, [0xaa; 16]), (Some(&reply), [0xcc; 16])] {
         let target = request.about(reply).target;
         let empty = AuditFacts::default();

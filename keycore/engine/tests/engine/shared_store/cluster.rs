@@ -67,7 +67,7 @@ impl Cluster {
         for number in 1..3 {
             self.machines[number].join(&self.links[number]).unwrap();
         }
-        self.pass(Duration::ZERO);
+        self.advance(Duration::ZERO);
     }
 
     /// Starts another engine on a machine.
@@ -96,8 +96,8 @@ impl Cluster {
     }
 
     /// Advances the clock. Connected machines receive updates, and their engines follow.
-    pub(super) fn pass(&self, time: Duration) {
-        self.world.pass(time);
+    pub(super) fn advance(&self, time: Duration) {
+        self.world.advance(time);
         self.network.advance(time);
         for engine in &self.engines {
             engine.follow();

@@ -95,10 +95,10 @@ impl History<'_> {
         let newest = *self.newest.lock().unwrap();
         let (answer, change, about) = match (action, newest) {
             (Action::Make, _) | (Action::Delete, None) => {
-                let made =
+                let created =
                     client.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, &self.label));
                 (
-                    made.map(|key| Observation::Made(Some(key.id))),
+                    created.map(|key| Observation::Made(Some(key.id))),
                     Some(Observation::Made(None)),
                     None,
                 )
@@ -158,7 +158,7 @@ impl History<'_> {
                 is_cut = !is_cut;
                 cluster.machines[victim].cut(if is_cut { Cut::Everything } else { Cut::Nothing });
             }
-            cluster.pass([POLL_INTERVAL, STALE_FOR * 2 / 3][random.below(2)]);
+            cluster.advance([POLL_INTERVAL, STALE_FOR * 2 / 3][random.below(2)]);
             let tasks = clients.iter_mut().enumerate().map(|(machine, client)| {
                 let action =
                     [Action::Make, Action::Delete, Action::Sign, Action::Find][random.below(4)];
@@ -167,7 +167,7 @@ impl History<'_> {
             cluster.network.at_once(tasks.collect());
         }
         cluster.network.settle();
-        cluster.pass(POLL_INTERVAL);
+        cluster.advance(POLL_INTERVAL);
         clients.iter_mut().for_each(|client| self.send(client, Action::Find, false));
     }
 }

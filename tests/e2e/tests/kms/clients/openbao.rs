@@ -57,8 +57,8 @@ fn unseals_itself(kind: &str) {
     };
 
     let server = start_until("initialized");
-    let made = bao("operator init -recovery-shares=1 -recovery-threshold=1").json();
-    terminal.write(".vault-token", made["root_token"].as_str().unwrap());
+    let created = bao("operator init -recovery-shares=1 -recovery-threshold=1").json();
+    terminal.write(".vault-token", created["root_token"].as_str().unwrap());
     wait::eventually("OpenBao is unsealed", || status()["sealed"] == false);
     bao("write cubbyhole/kept value=@secret.txt").success();
     drop(server);

@@ -297,8 +297,8 @@ fn change_attributes_back(attacker: &Attacker<'_>) {
     }
 }
 
-/// Clulow 2.3: unwrap random data as keys, until one is weak. Every mechanism authenticates, so this
-/// fails.
+/// Clulow 2.3: unwrap random data as keys, until one is weak. Every mechanism authenticates, so
+/// this fails.
 fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
     let aes = attacker.generate(&WRAPS);
     let (_public, rsa) = attacker
@@ -324,8 +324,8 @@ fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
     }
 }
 
-/// Clulow 2.4: derive a key that is short enough to be guessed, then longer ones that begin with it;
-/// or derive a key that wraps.
+/// Clulow 2.4: derive a key that is short enough to be guessed, then longer ones that begin with
+/// it; or derive a key that wraps.
 fn derive_keys_that_can_be_guessed_or_that_wrap(attacker: &Attacker<'_>) {
     let length = |length: u64| Attribute::ValueLen(length.into());
     let base = attacker.template(&[Attribute::Derive(true), length(32)]);
@@ -345,7 +345,7 @@ fn derive_keys_that_can_be_guessed_or_that_wrap(attacker: &Attacker<'_>) {
     for usage in [Attribute::Wrap(true), Attribute::Derive(true)] {
         refused(derive(&[aes(), length(32), usage]), RvError::TemplateInconsistent);
     }
-    let made = derive(&[&[aes(), length(32)], &ENCRYPTS[..]].concat()).expect("a key");
-    assert!(attacker.has(made, AttributeType::Sensitive));
-    assert!(!attacker.has(made, AttributeType::Local));
+    let created = derive(&[&[aes(), length(32)], &ENCRYPTS[..]].concat()).expect("a key");
+    assert!(attacker.has(created, AttributeType::Sensitive));
+    assert!(!attacker.has(created, AttributeType::Local));
 }

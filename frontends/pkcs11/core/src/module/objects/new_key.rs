@@ -236,7 +236,7 @@ impl Module {
                 "an application requested a key with several purposes: it got {}, not {lacks}",
                 info.attributes.and(Attributes::USAGES)
             );
-            self.note(Level::Info, text);
+            self.log_message(Level::Info, text);
         }
         let is_match = if strict { new.check_mechanisms(&info) } else { Ok(()) };
         is_match

@@ -50,7 +50,7 @@ impl Module {
             library.session(session)?.active.begin(Purpose::Encrypt, Operation::Cipher(cipher))
         })?;
         if setting == GcmIv::Auto {
-            self.note(
+            self.log_message(
                 Level::Warn,
                 "C_EncryptInit: this token replaces a zero AES-GCM IV with a random one, which the \
                  program must store to decrypt. If it does, set gcm-iv = \"token\" in the [[slot]] \

@@ -145,14 +145,14 @@ impl FakeEngine {
         }
     }
 
-    fn sign(&self, key: KeyId, by: SignMechanism, prehashed: bool, data: &[u8]) -> Vec<u8> {
+    fn sign(&self, key: KeyId, mechanism: SignMechanism, prehashed: bool, data: &[u8]) -> Vec<u8> {
         let digest = |hash, data| Digest::import_less_safe(data, algorithm(hash)).unwrap();
         let rsa = |encoding: &'static dyn RsaEncoding, digest: &Digest| {
             let mut signature = vec![0; 256];
             self.rsa.sign_digest(encoding, digest, &mut signature).unwrap();
             signature
         };
-        match by {
+        match mechanism {
             SignMechanism::RsaPkcs1(Hash::Sha256) if prehashed => {
                 rsa(&signature::RSA_PKCS1_SHA256, &digest(Hash::Sha256, data))
             }
@@ -206,7 +206,7 @@ fn id(algorithm: KeyAlgorithm) -> KeyId {
     KeyId([u8::try_from(number).unwrap(); 16])
 }
 
-fn first_block(iv: &[u8]) -> [u8; 16] {
+fn iv_block(iv: &[u8]) -> [u8; 16] {
     iv.try_into().unwrap()
 }
 
@@ -220,7 +220,7 @@ fn gcm() -> LessSafeKey {
 
 fn encrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Ciphertext {
     let mut bytes = data.to_vec();
-    let start = || EncryptionContext::Iv128(FixedLength::from(first_block(iv)));
+    let start = || EncryptionContext::Iv128(FixedLength::from(iv_block(iv)));
     let mut output = iv.to_vec();
     match mechanism {
         CipherMechanism::AesEcb => {
@@ -249,7 +249,7 @@ fn encrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Ciphertext
 
 fn decrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = data.to_vec();
-    let start = || DecryptionContext::Iv128(FixedLength::from(first_block(iv)));
+    let start = || DecryptionContext::Iv128(FixedLength::from(iv_block(iv)));
     let length = match mechanism {
         CipherMechanism::AesEcb => {
             DecryptingKey::ecb(aes()).ok()?.decrypt(&mut bytes, DecryptionContext::None).ok()?.len()
