@@ -44,7 +44,7 @@ pub(crate) fn require_permitted(
                 .take(MAX_LISTED)
                 .map(|subtree| describe_subtree(subtree))
                 .collect();
-            return refused(format!("permitted is only {}", list.join(", ")));
+            return refused(format!("it permits only {}", list.join(", ")));
         }
     }
     Ok(())

@@ -121,7 +121,7 @@ fn read_key_text(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
         let path = path.to_owned();
         let advice = format!(
             "decrypt it in memory, not on a disk: (umask 077; age -d -o /dev/shm/identity {}), \
-             then name /dev/shm/identity",
+             then use /dev/shm/identity",
             shell_path(&path)
         );
         return Err(CliError::Content {
@@ -159,7 +159,7 @@ fn restore(
     let Some(method) = unseal.method() else {
         let content = send_backup(&mut client, file)?;
         let text = format!(
-            "restored {}\nSessions from before have ended: hsm login. Anything changed after {} \
+            "restored {}\nEarlier sessions have ended: run hsm login. Anything changed after {} \
              is lost.",
             describe(&content),
             timestamp(content.made_at)
@@ -175,7 +175,7 @@ fn restore(
         }
     })?;
     let header =
-        format!("restored {}\nSessions from before have ended: hsm login.", file.display());
+        format!("restored {}\nEarlier sessions have ended: run hsm login.", file.display());
     Ok(with_peer_logins(unseal.deliver_shares(header, &created, files, LOST_OUTPUT_ADVICE), client))
 }
 
@@ -214,17 +214,17 @@ fn with_peer_logins(output: Output, client: Client) -> Output {
 }
 
 /// Advice if the engine already has a cluster.
-const EXISTING_CLUSTER_ADVICE: &str = "a backup is restored into an engine without a cluster, \
-                                       before any hsm cluster init: stop this one, give it an \
-                                       empty state-dir, and start it again";
+const EXISTING_CLUSTER_ADVICE: &str = "a backup can only be restored into an uninitialized \
+                                       engine, before hsm cluster init: stop this engine, give it \
+                                       an empty state-dir, and start it again";
 
 /// Advice if the shares of a restored cluster could not be printed or written.
 const LOST_OUTPUT_ADVICE: &str = "the restored cluster is unsealed by shares, and some of them \
                                   are lost: stop its engines, remove the store, and restore again";
 
 /// Advice if the connection was lost, so that the outcome of the restore is unknown.
-const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may be restored, and need shares that nobody \
-                                        has: see hsm cluster info; if it is sealed, stop its \
+const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may have been restored, with shares that \
+                                        nobody has: see hsm cluster info; if it is sealed, stop its \
                                         engines, remove the store, and restore again";
 
 fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Output, CliError> {

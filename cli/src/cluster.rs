@@ -94,7 +94,7 @@ impl ClusterCommand {
                 let text = format!(
                     "generation {generation} of the cluster key seals from now on; all records \
                      are re-encrypted in the background; hsm cluster info shows the progress. \
-                     Sessions from before end with it."
+                     Earlier sessions end with it."
                 );
                 Ok(Output::new(text, view(&status)))
             }

@@ -67,7 +67,7 @@ impl SignatureSource {
             (Some(path), _) => read_public(path),
             (None, Some(path)) => SigningKey::read(path)?.spki(),
             (None, None) => {
-                Err(CliError::Usage("name the public key with --public-key".to_owned()))
+                Err(CliError::Usage("specify the public key with --public-key".to_owned()))
             }
         }
     }
@@ -89,7 +89,7 @@ impl SigningKey {
             .or_else(|_| RsaKeyPair::from_pkcs8(der).map(Self::Rsa))
             .map_err(|_| CliError::Content {
                 path: path.to_owned(),
-                problem: "an approver's key is RSA of 2,048 bits or more, P-256 or Ed25519"
+                problem: "an approver's key must be RSA (2,048 bits or more), P-256 or Ed25519"
                     .to_owned(),
                 advice: Some(
                     "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out FILE"

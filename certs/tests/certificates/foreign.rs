@@ -99,9 +99,9 @@ fn names_that_a_ca_may_not_certify_are_refused() {
     }
     for (requested, rule) in [
         (&["www.example.net", "www.example.org"][..], "www.example.org: by the name constraints"),
-        (&["badexample.net"], "permitted is only example.net"),
-        (&["192.168.0.1"], "permitted is only 10.0.0.0/8"),
-        (&["::1"], "permitted is only 10.0.0.0/8"),
+        (&["badexample.net"], "it permits only example.net"),
+        (&["192.168.0.1"], "it permits only 10.0.0.0/8"),
+        (&["::1"], "it permits only 10.0.0.0/8"),
         (&["a.secret.example.net"], "secret.example.net is excluded"),
         (&["*.example.net"], "secret.example.net is excluded"),
     ] {

@@ -228,7 +228,7 @@ const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and som
                                   new)";
 
 /// Advice if the connection was lost, so that the cluster may or may not be initialized.
-const UNCERTAIN_INIT_ADVICE: &str = "the cluster may be initialized, and need shares that nobody \
+const UNCERTAIN_INIT_ADVICE: &str = "the cluster may have been initialized, with shares that nobody \
                                    has: see hsm cluster info; if it is, stop its engines, remove \
                                    the store, and begin again";
 

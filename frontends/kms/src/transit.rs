@@ -197,8 +197,8 @@ impl<'a> Route<'a> {
             ("GET", ["v1", "auth", "token", "lookup-self"]) => route(Op::LookUpToken, ""),
             _ => {
                 return Err(Kind::UnknownOperation.because(format!(
-                    "{http_method} {} is not offered by hsm-kms. Below /v1/transit/ it has keys, \
-                     encrypt, decrypt, rewrap, datakey, sign, verify and hmac.",
+                    "{http_method} {} is not offered by hsm-kms. The endpoints under /v1/transit/ \
+                     are keys, encrypt, decrypt, rewrap, datakey, sign, verify and hmac.",
                     uri.path()
                 )));
             }

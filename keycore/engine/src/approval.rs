@@ -92,13 +92,13 @@ impl Approval {
     /// operation. Refuses if they no longer suffice.
     pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
         if self.is_dry_run {
-            return Err(required("it is only rehearsed"));
+            return Err(required("this is a dry run"));
         }
         let settings = settings(records)?;
         let Some(id) = self.proposal else {
             return match settings.value(self.service) {
                 ..=1 => Ok(()),
-                _ => Err(required("the value was raised meanwhile")),
+                _ => Err(required("the required number of approvals has increased")),
             };
         };
         let found =
@@ -221,7 +221,7 @@ pub(crate) fn check_approvals(
     now: Now,
 ) -> Result<Vec<UserName>, Denial> {
     if check_still_valid(records, &found.content, now).is_err() {
-        return Err(required("its token ended"));
+        return Err(required("its token is no longer valid"));
     }
     let names = approving_admins(records, &found.content, settings)?;
     if names.len() < usize::from(settings.value(found.content.service)) {
@@ -267,8 +267,7 @@ pub(crate) fn not_proposed_in_session(
     let Some((id, _)) = elsewhere else { return required("no token") };
     let detail = format!(
         "Quorum approval is required for this operation: its token {} belongs to another login of \
-         yours, and only that one can \
-         use it; propose the operation again in this one",
+         yours, and only that one can use it; propose the operation again in this one",
         QuorumTokenId(id.0)
     );
     Denial::new(RefusalCode::QuorumRequired, detail)

@@ -40,8 +40,8 @@ struct Stapled {
 /// A certificate would never be selected for any client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "every client that could verify this certificate gets another one of the site: its key is of \
-     the same kind"
+    "this certificate would never be served: another certificate of the site has the same key \
+     type"
 )]
 pub struct NeverChosen {
     /// Its zero-based index in the given list.

@@ -75,7 +75,7 @@ impl KeyApproval {
         key: &KeyInfo,
     ) -> Result<Self, Denial> {
         if query.is_dry_run {
-            return Err(required("it is only rehearsed"));
+            return Err(required("this is a dry run"));
         }
         let session = query.caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
         let operation = sha256(approval_text(query.request).as_bytes());
@@ -134,7 +134,7 @@ impl KeyApproval {
         query: &ApprovalQuery<'_>,
     ) -> Result<Vec<UserName>, Denial> {
         if check_still_valid(records, proposal, query.now).is_err() {
-            return Err(required("its token ended"));
+            return Err(required("its token is no longer valid"));
         }
         let settings = settings(records)?;
         let mut all = Vec::new();

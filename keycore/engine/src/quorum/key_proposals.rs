@@ -111,8 +111,8 @@ pub(super) fn approve(
     let settings = settings(records)?;
     let id = UserId(approver.id.0);
     if !is_key_user(records, id, &found.content)? {
-        let detail = "only who may use the key approves what is done with it: its owner, and whom \
-                      it is shared with";
+        let detail = "only the key's owner and the users it is shared with may approve operations \
+                      on it";
         return Err(Denial::new(RefusalCode::PermissionDenied, detail));
     }
     let proposal = &mut found.content.proposal;
@@ -250,7 +250,7 @@ pub(super) fn check_key_user(
     if is_key_user(records, user, stored)? {
         return Ok(());
     }
-    Err(Denial::new(RefusalCode::NotFound, "no such token").because("it is about others' keys"))
+    Err(Denial::new(RefusalCode::NotFound, "no such token").because("it concerns other users' keys"))
 }
 
 fn is_key_user(

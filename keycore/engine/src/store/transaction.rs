@@ -128,7 +128,7 @@ pub(crate) fn transact<T>(
         }
         if IN_DRY_RUN.get() {
             let denial = Denial::new(RefusalCode::QuorumRequired, "this needs approval");
-            return Err(denial.because("it is only rehearsed"));
+            return Err(denial.because("this is a dry run"));
         }
         // Changes of a destroyed cluster must not get into the store of the next one.
         if !has_cluster {

@@ -73,8 +73,9 @@ impl Resolvers {
             {
                 return Ok(name);
             }
-            let plain = alias.parse().ok().filter(|_| !alias.starts_with('*'));
-            name = plain.ok_or_else(|| AcmeError::Dns(format!("{name} leads to {alias:?}")))?;
+            let target = alias.parse().ok().filter(|_| !alias.starts_with('*'));
+            let invalid = || format!("{name} has the invalid CNAME target {alias:?}");
+ name = target.ok_or_else(|| AcmeError::Dns(invalid()))?;
         }
         Err(AcmeError::Dns(format!("more than {MAX_ALIASES} CNAME records lead to {name}")))
     }
@@ -143,7 +144,7 @@ impl Resolvers {
         kind: TYPE,
         pick: impl Fn(&Name<'_>, &RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>, AcmeError> {
-        let mut reason = "/etc/resolv.conf names none".to_owned();
+        let mut reason = "/etc/resolv.conf lists no name server".to_owned();
         for resolver in &self.0 {
             match query(*resolver, name, kind, &pick).await {
                 Ok(found) => return Ok(found),
@@ -322,10 +323,10 @@ mod tests {
     #[tokio::test]
     async fn cname_loops_and_invalid_targets_are_rejected() {
         for (alias, reason) in [
-            ("circle.example", "more than 8 CNAME records"),
-            ("$(reboot).example", "leads to"),
-            ("-rf.example", "leads to"),
-            ("*.example", "leads to"),
+            ("loop.example", "more than 8 CNAME records"),
+            ("$(reboot).example", "invalid CNAME target"),
+            ("-rf.example", "invalid CNAME target"),
+            ("*.example", "invalid CNAME target"),
         ] {
             let resolvers = resolver_with_alias(alias).await;
             let error = resolvers.canonical("a.example".parse().unwrap()).await.unwrap_err();
