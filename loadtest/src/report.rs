@@ -128,13 +128,13 @@ impl Report {
 
 impl Latency {
     fn new(tally: &Tally) -> Self {
-        let at = |quantile| millis(tally.latency_at(quantile));
+        let latency_at = |quantile| millis(tally.latency_at(quantile));
         Self {
             mean: (tally.latency.mean()).round() / 1e3,
-            p50: at(0.5),
-            p90: at(0.9),
-            p99: at(0.99),
-            p999: at(0.999),
+            p50: latency_at(0.5),
+            p90: latency_at(0.9),
+            p99: latency_at(0.99),
+            p999: latency_at(0.999),
             max: millis(tally.worst()),
         }
     }

@@ -167,8 +167,8 @@ mod tests {
         let issued = |change: fn(&mut CertificateParams)| {
             let mut parameters = CertificateParams::new(vec!["a.example".to_owned()]).unwrap();
             change(&mut parameters);
-            let made = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
-            CertificateDer::from(made.der().to_vec())
+            let signed = parameters.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
+            CertificateDer::from(signed.der().to_vec())
         };
         let good = issued(|_| ());
         let other = issued(|_| ());

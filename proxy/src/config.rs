@@ -68,7 +68,7 @@ pub use upstream::{
     Balance, CookieName, HashBy, HealthCheck, HealthStatus, ProxyProtocol, TlsName,
     UpstreamSettings,
 };
-pub use upstream_url::{InvalidUpstream, UpstreamPlace, UpstreamScheme, UpstreamUrl};
+pub use upstream_url::{InvalidUpstream, UpstreamAddress, UpstreamScheme, UpstreamUrl};
 use violation::Violation;
 
 /// A complete, validated configuration. The files, sockets and addresses that it refers to have not

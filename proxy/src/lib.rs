@@ -51,8 +51,8 @@ pub use config::{
     MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
     ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteSettings, Share, SiteDefaults,
     SiteSettings, TicketKeySource, Timeouts, TlsName, TlsPreset, TlsSettings, TraceSettings,
-    TsigAlgorithm, UpgradeProtocol, UpstreamName, UpstreamPlace, UpstreamScheme, UpstreamSettings,
-    UpstreamUrl,
+    TsigAlgorithm, UpgradeProtocol, UpstreamAddress, UpstreamName, UpstreamScheme,
+    UpstreamSettings, UpstreamUrl,
 };
 pub use generation::StartError;
 pub use observe::traces::TracesError;
@@ -69,8 +69,16 @@ pub use signing::keys::{
     KeyError, KeyFate, KeySource, LoginState, SignerStatus, SigningCounts, TicketFuture,
     TicketSecret, TicketSecretError,
 };
-pub use signing::{CertificateKeys, End, ProofError, SharedObjects};
+pub use signing::{CertificateKeys, ProofError, SharedObjects, Side};
 pub use sites::policy::TlsPolicy;
 pub use sites::routes::{Route, Routes};
 pub use sites::{Handler, Site, Sites, Upstream};
 pub use upstream::ServerGroup;
+
+/// The former name of [`Side`].
+#[deprecated(note = "renamed to `Side`")]
+pub type End = Side;
+
+/// The former name of [`UpstreamAddress`].
+#[deprecated(note = "renamed to `UpstreamAddress`")]
+pub type UpstreamPlace = UpstreamAddress;

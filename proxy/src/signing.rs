@@ -23,4 +23,4 @@ pub(crate) use objects::{Change, ChangeTracker};
 #[cfg(test)]
 pub(crate) use proof::verify;
 pub(crate) use proof::verify_by_key;
-pub use proof::{End, ProofError};
+pub use proof::{ProofError, Side};

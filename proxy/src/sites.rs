@@ -114,7 +114,7 @@ impl Upstream {
                 let redirect = redirect.clone();
                 Self::Handler(Handler::new(move |_, request| respond::redirect(&redirect, request)))
             }
-            Destination::Server(_) | Destination::Upstream(_) => Self::Http(upstreams.at(to)),
+            Destination::Server(_) | Destination::Upstream(_) => Self::Http(upstreams.get(to)),
         }
     }
 }

@@ -223,16 +223,16 @@ struct WorkerGeneration {
 }
 
 impl WorkerGeneration {
-    /// Keeps the upstream connections of `before` if the relevant settings are the same.
-    fn new(generation: Arc<Generation>, metrics: &Arc<Metrics>, before: Option<&Self>) -> Self {
-        let same = before.filter(|before| {
-            let before = &before.generation;
-            before.limits == generation.limits
-                && before.timeouts == generation.timeouts
-                && before.upstreams.keep_header_case() == generation.upstreams.keep_header_case()
+    /// Keeps the upstream connections of `previous` if the relevant settings are the same.
+    fn new(generation: Arc<Generation>, metrics: &Arc<Metrics>, previous: Option<&Self>) -> Self {
+        let same = previous.filter(|previous| {
+            let previous = &previous.generation;
+            previous.limits == generation.limits
+                && previous.timeouts == generation.timeouts
+                && previous.upstreams.keep_header_case() == generation.upstreams.keep_header_case()
         });
         let forwarder = match same {
-            Some(before) => Rc::clone(&before.forwarder),
+            Some(previous) => Rc::clone(&previous.forwarder),
             None => {
                 let forwarder =
                     Forwarder::new(&generation.limits, &generation.timeouts, &generation.clients);

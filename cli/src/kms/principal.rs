@@ -21,7 +21,7 @@ pub(crate) enum PrincipalCommand {
     Set {
         name: PrincipalName,
         #[command(flatten)]
-        rights: Permissions,
+        permissions: Permissions,
     },
     /// Delete a principal that has no access keys, and that no key policy names
     Delete { name: PrincipalName },
@@ -51,8 +51,8 @@ impl PrincipalCommand {
                 let all: Vec<_> = all.into_iter().map(|stored| stored.record).collect();
                 Ok(Output::new(describe(&all), json!({ "principals": all })))
             }
-            Self::Set { name, rights } => {
-                let principal = rights.apply(engine, name, true)?;
+            Self::Set { name, permissions } => {
+                let principal = permissions.apply(engine, name, true)?;
                 Ok(Output::new(describe(core::slice::from_ref(&principal)), principal))
             }
             Self::Delete { name } => delete(engine, name),
@@ -117,9 +117,9 @@ impl Permissions {
     }
 }
 
-fn replace_if_given<T: Clone>(old: &mut Vec<T>, named: &[T]) {
-    if !named.is_empty() {
-        named.clone_into(old);
+fn replace_if_given<T: Clone>(old: &mut Vec<T>, given: &[T]) {
+    if !given.is_empty() {
+        given.clone_into(old);
     }
 }
 

@@ -309,7 +309,7 @@ impl Log {
             &outlived.to_string(),
         ))?;
         self.sync()?;
-        self.space.note_pruned(keep, self.sink.size());
+        self.space.record_pruning(keep, self.sink.size());
         self.sink.remove_before(outlived.first_kept).map_err(AuditError::Sink)?;
         Ok(Some(outlived))
     }

@@ -92,7 +92,7 @@ pub(crate) struct SpaceMonitor {
 
 impl SpaceMonitor {
     /// Notes that records were deleted from a log of `size` bytes.
-    pub(crate) fn note_pruned(&mut self, keep: &Retention, size: Option<u64>) {
+    pub(crate) fn record_pruning(&mut self, keep: &Retention, size: Option<u64>) {
         self.is_pruning |= keep.bytes.zip(size).is_some_and(|(limit, size)| size > limit);
     }
 

@@ -55,6 +55,6 @@ impl TimeSpent {
     /// Writes the times into an answer that has fields for them.
     pub(crate) fn write_to(self, answer: &mut Answer, now: Duration) {
         let total = now.saturating_sub(self.arrived);
-        answer.note_time(total.saturating_sub(self.computing), self.computing);
+        answer.set_timing(total.saturating_sub(self.computing), self.computing);
     }
 }

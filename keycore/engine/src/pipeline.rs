@@ -505,9 +505,9 @@ fn end_backup_by(
     facts: &mut AuditFacts,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
-    let (content, made) = backup::end_by(engine, permission, caller.connection, by.method, now)?;
+    let (content, created) = backup::end_by(engine, permission, caller.connection, by.method, now)?;
     facts.note = format!("{}; {}", content.summary(), by.method);
-    facts.reply(&by, Ok(made))
+    facts.reply(&by, Ok(created))
 }
 
 /// Checks that an operation would succeed if it were approved, so that nobody is asked to approve

@@ -259,7 +259,7 @@ impl Engine {
                 let _followed = self.catch_up(handles.reader());
             }
             let _followed = self.refresh(handles.reader(), keys, &committed.records);
-            self.note_own_commit(committed.revision);
+            self.record_own_commit(committed.revision);
         }
         Ok(decided)
     }
@@ -279,7 +279,7 @@ impl Engine {
     }
 
     /// Records that this engine's own change brought the store to `revision`.
-    pub(crate) fn note_own_commit(&self, revision: Revision) {
+    pub(crate) fn record_own_commit(&self, revision: Revision) {
         self.own_commit.fetch_max(revision.0, Ordering::Relaxed);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.revision.next() == revision {

@@ -201,12 +201,11 @@ impl Etcd {
             RangeRequest { first: &self.keys.head, end: Some(&end), ..RangeRequest::default() }
                 .encode();
         let limit = self.quick.timeouts().scale(POLL_TIMEOUT);
-        let response =
-            timeout(limit, self.quick.call(Call::RangeRequest, &range, MEMBER_POLL_TIMEOUT))
-                .await
-                .map_err(|_| {
-                    Unreachable(format!("etcd did not answer within {} s", limit.as_secs()))
-                })??;
+        let response = timeout(limit, self.quick.call(Call::Range, &range, MEMBER_POLL_TIMEOUT))
+            .await
+            .map_err(|_| {
+                Unreachable(format!("etcd did not answer within {} s", limit.as_secs()))
+            })??;
         let mut result = PollResult { head: None, machines: Vec::new() };
         for entry in RangeResponse::decode(&response).map_err(CallError::from)?.entries {
             if entry.key == self.keys.head.as_bytes() {
@@ -244,7 +243,7 @@ impl Etcd {
                 // earlier attempt on another member may also have succeeded.
                 let key = self.keys.commit(head.revision);
                 let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
-                let response = self.bulk.call(Call::RangeRequest, &range, CALL_TIMEOUT).await?;
+                let response = self.bulk.call(Call::Range, &range, CALL_TIMEOUT).await?;
                 let stored =
                     RangeResponse::decode(&response)?.value().map(decode_commit).transpose()?;
                 let is_applied = stored.is_some_and(|commit| commit.head == head);
@@ -303,8 +302,7 @@ impl Etcd {
                 count_only: true,
                 ..RangeRequest::default()
             };
-            let response =
-                self.bulk.call(Call::RangeRequest, &range.encode(), BULK_TIMEOUT).await?;
+            let response = self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await?;
             let mut left = RangeResponse::decode(&response)?.count;
             let mut ids = 0..=u128::MAX;
             while left > 0 && outcome == WriteOutcome::Made {
@@ -414,8 +412,7 @@ impl Etcd {
                 revision,
                 ..RangeRequest::default()
             };
-            let response =
-                self.bulk.call(Call::RangeRequest, &range.encode(), BULK_TIMEOUT).await?;
+            let response = self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await?;
             let found = RangeResponse::decode(&response)?;
             let count = found.entries.len() as u64;
             let records = found.entries.iter().map(|entry| decode_record(entry.value));
@@ -454,7 +451,7 @@ impl SharedStore for Etcd {
     async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
         let key = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
         let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
-        let response = self.quick.call(Call::RangeRequest, &range, CALL_TIMEOUT).await?;
+        let response = self.quick.call(Call::Range, &range, CALL_TIMEOUT).await?;
         let found = RangeResponse::decode(&response).map_err(CallError::from)?;
         let record = found.value().map(decode_record).transpose().map_err(CallError::from)?;
         Ok(record.and_then(|record| cluster_id(&record.sealed)))
@@ -486,7 +483,7 @@ impl SharedStore for Etcd {
             let is_update = last.0 - after.0 <= limit;
             let (channel, time_limit) =
                 if is_update { (&self.quick, CALL_TIMEOUT) } else { (&self.bulk, BULK_TIMEOUT) };
-            let response = channel.call(Call::RangeRequest, &range, time_limit).await?;
+            let response = channel.call(Call::Range, &range, time_limit).await?;
             let found = RangeResponse::decode(&response).map_err(CallError::from)?;
             for entry in &found.entries {
                 let commit = decode_commit(entry.value).map_err(CallError::from)?;
@@ -559,13 +556,13 @@ impl SharedStore for Etcd {
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable> {
         let head = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
-        let response = self.bulk.call(Call::RangeRequest, &head, CALL_TIMEOUT).await?;
+        let response = self.bulk.call(Call::Range, &head, CALL_TIMEOUT).await?;
         let found = RangeResponse::decode(&response).map_err(CallError::from)?;
         let Some(head) = found.value() else { return Ok(None) };
         let last = self.keys.commit(decode_head(head).map_err(CallError::from)?.revision);
         let revision = found.revision;
         let last = RangeRequest { first: &last, revision, ..RangeRequest::default() }.encode();
-        let response = self.bulk.call(Call::RangeRequest, &last, BULK_TIMEOUT).await?;
+        let response = self.bulk.call(Call::Range, &last, BULK_TIMEOUT).await?;
         let found = RangeResponse::decode(&response).map_err(CallError::from)?;
         let last = found.value().map(decode_commit).transpose().map_err(CallError::from)?;
         let last = last.ok_or_else(|| Unreachable("etcd lacks the last commit".to_owned()))?;

@@ -3,7 +3,7 @@
 //! Each [`Machine`] has its own copy, and each of its replicas a [`Sharing`](crate::Sharing). The
 //! simulated link loses, delays and duplicates messages as configured by [`Faults`]. Nothing sleeps
 //! or reads a clock: the test advances time. The same seed gives the same order of events, even for
-//! the tasks of [`Simulation::at_once`].
+//! the tasks of [`Simulation::run_concurrently`].
 //!
 //! ```no_run
 //! # use std::path::Path;
@@ -214,7 +214,7 @@ impl Simulation {
     /// Runs tasks concurrently, each on its own thread. Only one runs at a time, and a switch may
     /// happen whenever a task calls the shared store. Tasks must not block on each other, so give
     /// each engine one task.
-    pub fn at_once<'a>(&self, tasks: Vec<Box<dyn FnOnce() + Send + 'a>>) {
+    pub fn run_concurrently<'a>(&self, tasks: Vec<Box<dyn FnOnce() + Send + 'a>>) {
         self.world.scheduler.run(tasks);
     }
 }

@@ -15,7 +15,7 @@ use crate::certs::health::{KeyState, KnownKeys, Validity};
 use crate::certs::kept::KeptChain;
 use crate::config::HostPattern;
 use crate::signing::keys::{KeyError, KeySource};
-use crate::signing::{BudgetedKey, End, ProofError};
+use crate::signing::{BudgetedKey, ProofError, Side};
 
 /// The certificates of one configuration, by file.
 #[derive(Default)]
@@ -181,7 +181,7 @@ impl LoadedCertificate {
         }
         let unproven = |source| HostCertificateError::Unproven { path: path.to_owned(), source };
         match self.spki() {
-            Some(spki) => keys.prove(End::Server, &spki, host.as_str()).map_err(unproven),
+            Some(spki) => keys.prove(Side::Server, &spki, host.as_str()).map_err(unproven),
             None => Ok(()),
         }
     }

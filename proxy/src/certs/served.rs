@@ -10,11 +10,11 @@ use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
 use crate::certs::kept::KeptChain;
 use crate::config::SiteSettings;
-use crate::signing::End;
+use crate::signing::Side;
 
 /// A site's certificates from files, or the client certificate for an upstream.
 pub(crate) struct SiteCertificates {
-    pub(crate) end: End,
+    pub(crate) end: Side,
     pub(crate) served: Vec<ServedCertificate>,
     /// Why there is no certificate yet, if it comes by ACME.
     pub(crate) pending: Option<Problem>,
@@ -55,7 +55,7 @@ type Impact = (u8, usize);
 const UNPROVEN: Impact = (1, 0);
 
 impl SiteCertificates {
-    pub(crate) fn new(end: End) -> Self {
+    pub(crate) fn new(end: Side) -> Self {
         Self { end, served: Vec::new(), pending: None }
     }
 

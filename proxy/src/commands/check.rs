@@ -17,7 +17,7 @@ use crate::certs::health::{KeyState, uncovered_site_hosts};
 use crate::certs::ocsp;
 use crate::config::{Config, HostPattern, SiteSettings, UpstreamSettings};
 use crate::observe::traces::Exporter;
-use crate::signing::End;
+use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::sites::policy::TlsPolicy;
@@ -122,7 +122,7 @@ fn check_client_cert(
     let mut report = SiteReport { hosts, file: Some(path.to_owned()), ..SiteReport::default() };
     match Chain::load(path) {
         Ok(chain) => {
-            check_chain(End::Client, &chain, upstream.name.as_str(), keys, now, &mut report);
+            check_chain(Side::Client, &chain, upstream.name.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),
     }
@@ -131,7 +131,7 @@ fn check_client_cert(
 
 /// Runs the checks common to server and client certificates.
 fn check_chain(
-    end: End,
+    end: Side,
     chain: &Chain,
     name: &str,
     keys: &EngineKeys,
@@ -186,7 +186,7 @@ fn check_certificate(
     };
     report.errors.extend(uncovered_site_hosts(chain.names(), site).iter().map(ToString::to_string));
     report.warnings.extend(ocsp::inspect(site, &chain, now));
-    check_chain(End::Server, &chain, site.name(), keys, now, &mut report);
+    check_chain(Side::Server, &chain, site.name(), keys, now, &mut report);
     report
 }
 

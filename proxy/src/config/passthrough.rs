@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use super::Config;
 use super::host::{self, HostPattern};
 use super::upstream::ProxyProtocol;
-use super::upstream_url::{UpstreamPlace, UpstreamUrl};
+use super::upstream_url::{UpstreamAddress, UpstreamUrl};
 use super::violation::Violation;
 
 /// `[[passthrough]]`: connections forwarded without TLS termination, selected by server name (SNI).
@@ -32,7 +32,7 @@ pub struct PassthroughSettings {
 /// A server that terminates TLS itself: `tcp://host:port` or `unix:/path`.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
-pub struct PassthroughTarget(UpstreamPlace);
+pub struct PassthroughTarget(UpstreamAddress);
 
 /// Error parsing a [`PassthroughTarget`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -50,8 +50,14 @@ impl PassthroughSettings {
 
 impl PassthroughTarget {
     /// Returns where the server listens.
-    pub fn place(&self) -> &UpstreamPlace {
+    pub fn address(&self) -> &UpstreamAddress {
         &self.0
+    }
+
+    /// The former name of [`Self::address`].
+    #[deprecated(note = "renamed to `address`")]
+    pub fn place(&self) -> &UpstreamAddress {
+        self.address()
     }
 }
 
@@ -59,22 +65,22 @@ impl FromStr for PassthroughTarget {
     type Err = InvalidPassthroughTarget;
 
     fn from_str(text: &str) -> Result<Self, InvalidPassthroughTarget> {
-        let place = match text.strip_prefix("unix:") {
+        let address = match text.strip_prefix("unix:") {
             Some(path) => UpstreamUrl::unix(path).ok(),
             None => {
                 let uri = text.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("tcp"));
                 uri.and_then(|uri| UpstreamUrl::tcp(&uri, 0).ok())
             }
         };
-        place.map(Self).ok_or_else(|| InvalidPassthroughTarget(text.to_owned()))
+        address.map(Self).ok_or_else(|| InvalidPassthroughTarget(text.to_owned()))
     }
 }
 
 impl fmt::Display for PassthroughTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            UpstreamPlace::Tcp { authority, .. } => write!(f, "tcp://{authority}"),
-            UpstreamPlace::Unix(path) => write!(f, "unix:{}", path.display()),
+            UpstreamAddress::Tcp { authority, .. } => write!(f, "tcp://{authority}"),
+            UpstreamAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 #[schemars(inline, with = "String")]
 pub struct UpstreamUrl {
     scheme: UpstreamScheme,
-    place: UpstreamPlace,
+    address: UpstreamAddress,
 }
 
 /// The protocol that an upstream's servers speak.
@@ -31,7 +31,7 @@ pub enum UpstreamScheme {
 
 /// Where an upstream listens.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum UpstreamPlace {
+pub enum UpstreamAddress {
     /// A TCP address.
     Tcp {
         /// Host and port as written.
@@ -69,21 +69,27 @@ impl UpstreamUrl {
     }
 
     /// Returns where the server listens.
-    pub fn place(&self) -> &UpstreamPlace {
-        &self.place
+    pub fn address(&self) -> &UpstreamAddress {
+        &self.address
     }
 
-    pub(super) fn unix(path: &str) -> Result<UpstreamPlace, &'static str> {
+    /// The former name of [`Self::address`].
+    #[deprecated(note = "renamed to `address`")]
+    pub fn place(&self) -> &UpstreamAddress {
+        self.address()
+    }
+
+    pub(super) fn unix(path: &str) -> Result<UpstreamAddress, &'static str> {
         if !Path::new(path).is_absolute() {
             return Err("the socket path must be absolute, as in unix:/run/app.sock");
         }
         if path.len() >= SUN_PATH_LEN {
             return Err("the socket path must be at most 107 bytes");
         }
-        Ok(UpstreamPlace::Unix(path.into()))
+        Ok(UpstreamAddress::Unix(path.into()))
     }
 
-    pub(super) fn tcp(uri: &Uri, default_port: u16) -> Result<UpstreamPlace, &'static str> {
+    pub(super) fn tcp(uri: &Uri, default_port: u16) -> Result<UpstreamAddress, &'static str> {
         let authority = uri.authority().ok_or("it names no host")?;
         if authority.as_str().contains('@') {
             return Err("it can't have a user name");
@@ -102,7 +108,7 @@ impl UpstreamUrl {
         if port == 0 {
             return Err("its port is not a number from 1 to 65535");
         }
-        Ok(UpstreamPlace::Tcp { authority: authority.clone(), port })
+        Ok(UpstreamAddress::Tcp { authority: authority.clone(), port })
     }
 }
 
@@ -114,7 +120,7 @@ impl FromStr for UpstreamUrl {
         if let Some(path) = text.strip_prefix("unix:") {
             return Ok(Self {
                 scheme: UpstreamScheme::Http,
-                place: Self::unix(path).map_err(invalid)?,
+                address: Self::unix(path).map_err(invalid)?,
             });
         }
         let uri: Uri = text.parse().map_err(|_| invalid(SYNTAX_HINT))?;
@@ -124,15 +130,15 @@ impl FromStr for UpstreamUrl {
             Some("h2c") => (UpstreamScheme::H2c, 80),
             _ => return Err(invalid(SYNTAX_HINT)),
         };
-        Ok(Self { scheme, place: Self::tcp(&uri, port).map_err(invalid)? })
+        Ok(Self { scheme, address: Self::tcp(&uri, port).map_err(invalid)? })
     }
 }
 
 impl fmt::Display for UpstreamUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.place {
-            UpstreamPlace::Tcp { authority, .. } => write!(f, "{}://{authority}", self.scheme),
-            UpstreamPlace::Unix(path) => write!(f, "unix:{}", path.display()),
+        match &self.address {
+            UpstreamAddress::Tcp { authority, .. } => write!(f, "{}://{authority}", self.scheme),
+            UpstreamAddress::Unix(path) => write!(f, "unix:{}", path.display()),
         }
     }
 }
@@ -159,7 +165,7 @@ mod tests {
 
     #[test]
     fn host_and_port_are_found() {
-        for (text, host, default) in [
+        for (text, host, expected_port) in [
             ("http://127.0.0.1:3000", "127.0.0.1:3000", 3000),
             ("http://backend/", "backend", 80),
             ("http://[::1]:8080", "[::1]:8080", 8080),
@@ -168,11 +174,11 @@ mod tests {
             ("h2c://backend:50051", "backend:50051", 50051),
         ] {
             let url: UpstreamUrl = text.parse().unwrap();
-            let UpstreamPlace::Tcp { authority, port } = url.place() else { panic!("{text}") };
-            assert_eq!((authority.as_str(), *port), (host, default), "{text}");
+            let UpstreamAddress::Tcp { authority, port } = url.address() else { panic!("{text}") };
+            assert_eq!((authority.as_str(), *port), (host, expected_port), "{text}");
         }
         let url: UpstreamUrl = "unix:/run/app.sock".parse().unwrap();
-        assert_eq!(url.place(), &UpstreamPlace::Unix("/run/app.sock".into()));
+        assert_eq!(url.address(), &UpstreamAddress::Unix("/run/app.sock".into()));
         assert_eq!(url.to_string(), "unix:/run/app.sock");
     }
 

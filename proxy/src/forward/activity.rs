@@ -100,15 +100,15 @@ impl Activity {
         let head = self.head_since.load(Relaxed);
         if self.in_flight.load(Relaxed) > 0 {
             Waiting::Exchange(
-                self.at(&self.last_transfer),
+                self.instant_of(&self.last_transfer),
                 Duration::from_nanos(self.stall.load(Relaxed)),
             )
         } else if !self.served.load(Relaxed) {
             Waiting::FirstRequest(self.start)
         } else if head > 0 {
-            Waiting::Head(self.at(&self.head_since))
+            Waiting::Head(self.instant_of(&self.head_since))
         } else {
-            Waiting::NextRequest(self.at(&self.waiting_since))
+            Waiting::NextRequest(self.instant_of(&self.waiting_since))
         }
     }
 
@@ -240,11 +240,11 @@ impl Activity {
     }
 
     /// Milliseconds from the start of the connection to the last transfer.
-    pub(super) fn millis(&self) -> u64 {
+    pub(super) fn last_transfer_millis(&self) -> u64 {
         self.last_transfer.load(Relaxed) / 1_000_000
     }
 
-    fn at(&self, mark: &AtomicU64) -> Instant {
+    fn instant_of(&self, mark: &AtomicU64) -> Instant {
         self.start + Duration::from_nanos(mark.load(Relaxed))
     }
 

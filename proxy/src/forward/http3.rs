@@ -186,7 +186,9 @@ impl Shared {
     /// budget is exhausted.
     fn charge(&self, abuse: Abuse) {
         let activity = &self.client.activity;
-        if self.quic.is_open() && !self.guard.borrow_mut().allows(abuse, activity.millis()) {
+        if self.quic.is_open()
+            && !self.guard.borrow_mut().allows(abuse, activity.last_transfer_millis())
+        {
             activity.record_abuse(abuse);
             self.fail(&Error::Connection(Code::ExcessiveLoad, abuse.label()));
         }

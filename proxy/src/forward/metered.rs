@@ -139,9 +139,9 @@ impl<IO> Metered<IO> {
         match &mut self.inspection {
             Inspection::Nothing => {}
             Inspection::Http2(inspection, _) => {
-                match inspection
-                    .received(read, self.activity.millis(), || self.activity.raw_paths())
-                {
+                match inspection.received(read, self.activity.last_transfer_millis(), || {
+                    self.activity.raw_paths()
+                }) {
                     Received::Unchanged => {}
                     Received::Changed(bytes) => self.replace(buffer, start, bytes),
                     Received::Flood(flood) => {

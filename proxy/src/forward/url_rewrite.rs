@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use http::header::{CONTENT_LOCATION, HeaderMap, HeaderName, HeaderValue, LOCATION, REFRESH};
 
-use crate::config::{HostHeader, UpstreamPlace, UpstreamUrl};
+use crate::config::{HostHeader, UpstreamAddress, UpstreamUrl};
 use crate::http::authority::host_and_port;
 use crate::sites::routes::Route;
 
@@ -80,9 +80,9 @@ impl UrlRewriter<'_> {
         let port = url.port()?;
         let (site, site_port) = host_and_port(self.site);
         let site_port: u16 = site_port.map_or(Some(443), |port| port.parse().ok())?;
-        let server = match server.place() {
-            UpstreamPlace::Tcp { authority, port } => Some((authority.host(), *port)),
-            UpstreamPlace::Unix(_) => None,
+        let server = match server.address() {
+            UpstreamAddress::Tcp { authority, port } => Some((authority.host(), *port)),
+            UpstreamAddress::Unix(_) => None,
         };
         // Another port on the same host may be another service.
         let has_port = |other: Option<u16>| {

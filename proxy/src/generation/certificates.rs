@@ -18,12 +18,12 @@ use crate::certs::health::{KeyState, Problem};
 use crate::certs::served::{Candidate, HeldBack, ServedCertificate, SiteCertificates};
 use crate::config::{Config, SiteSettings};
 use crate::outgoing::trust::TrustError;
-use crate::signing::{End, ProofError};
+use crate::signing::{ProofError, Side};
 
 /// The intended use of a certificate.
 #[derive(Clone, Copy)]
 struct Purpose<'a> {
-    end: End,
+    end: Side,
     name: &'a str,
     /// The site, or `None` for an upstream client certificate, whose names are not checked.
     site: Option<&'a SiteSettings>,
@@ -72,10 +72,10 @@ impl<'a> CertificateLoader<'a> {
             return Ok(Certificates::looked_up(directory));
         }
         let files = config.certificate_files(settings);
-        let purpose = Purpose { end: End::Server, name: settings.name(), site: Some(settings) };
+        let purpose = Purpose { end: Side::Server, name: settings.name(), site: Some(settings) };
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
-        let mut site = SiteCertificates::new(End::Server);
+        let mut site = SiteCertificates::new(Side::Server);
         for (at, path) in files.iter().enumerate() {
             let old = old.and_then(|old| old.previous_for(at, &files));
             match self.choose(path, purpose, old) {
@@ -83,7 +83,7 @@ impl<'a> CertificateLoader<'a> {
                 Err(error) if settings.cert.is_acme() => {
                     site = SiteCertificates {
                         pending: Some(pending_problem(path, &error)),
-                        ..SiteCertificates::new(End::Server)
+                        ..SiteCertificates::new(Side::Server)
                     };
                     self.sites.insert(settings.name().into(), site);
                     return Ok(Certificates::pending());
@@ -132,14 +132,14 @@ impl<'a> CertificateLoader<'a> {
         let old = self.previous.and_then(|previous| previous.client_certs.get(&name));
         let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
         let served =
-            self.choose(path, Purpose { end: End::Client, name: upstream, site: None }, old);
+            self.choose(path, Purpose { end: Side::Client, name: upstream, site: None }, old);
         let served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
         })?;
         let certified_key = Arc::clone(&served.certificate.certified_key);
         let certificates =
-            SiteCertificates { served: vec![served], ..SiteCertificates::new(End::Client) };
+            SiteCertificates { served: vec![served], ..SiteCertificates::new(Side::Client) };
         self.client_certs.insert(name, certificates);
         Ok(certified_key)
     }

@@ -23,7 +23,7 @@ use http::{Request, Version};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use crate::config::{UpstreamPlace, UpstreamUrl};
+use crate::config::{UpstreamAddress, UpstreamUrl};
 use crate::http::respond::ForwardError;
 use crate::metrics::EngineTime;
 use crate::observe::access_log::Entry;
@@ -281,12 +281,12 @@ impl RequestTrace {
                 known_method(request.method().as_str()).unwrap_or("_OTHER"),
             );
             attributes.text("url.full", upstream_url(server, request.uri().path()));
-            match server.place() {
-                UpstreamPlace::Tcp { authority, port } => {
+            match server.address() {
+                UpstreamAddress::Tcp { authority, port } => {
                     attributes.text("server.address", authority.host());
                     attributes.number("server.port", *port);
                 }
-                UpstreamPlace::Unix(path) => {
+                UpstreamAddress::Unix(path) => {
                     attributes.text("server.address", path.as_os_str().as_encoded_bytes());
                 }
             }
@@ -419,9 +419,9 @@ impl Drop for Attempt {
 
 /// Returns the upstream request's URL. A Unix socket appears as `localhost`, and `h2c` as `http`.
 fn upstream_url(server: &UpstreamUrl, path: &str) -> String {
-    match server.place() {
-        UpstreamPlace::Unix(_) => format!("http://localhost{path}"),
-        UpstreamPlace::Tcp { .. } => {
+    match server.address() {
+        UpstreamAddress::Unix(_) => format!("http://localhost{path}"),
+        UpstreamAddress::Tcp { .. } => {
             format!("{}{path}", server.to_string().replacen("h2c://", "http://", 1))
         }
     }

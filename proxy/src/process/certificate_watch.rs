@@ -15,7 +15,7 @@ use crate::certs::files::LoadedCertificate;
 use crate::certs::health::KeyState;
 use crate::generation::{Generation, SharedResources};
 use crate::process::reload::Reloader;
-use crate::signing::End;
+use crate::signing::Side;
 use crate::signing::keys::KeyFate;
 
 /// How often the thread wakes up to see whether a check is due.
@@ -138,7 +138,7 @@ impl Checker {
 /// whether the state of all of them is known.
 fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, bool) {
     let SharedResources { keys, known_keys, .. } = resources;
-    let mut certificates: HashMap<SpkiSha256, (End, &str, &LoadedCertificate)> = HashMap::new();
+    let mut certificates: HashMap<SpkiSha256, (Side, &str, &LoadedCertificate)> = HashMap::new();
     for (name, site) in generation.all_certificates() {
         certificates.extend(
             site.all().map(|certificate| (certificate.key, (site.end, &**name, &**certificate))),

@@ -32,7 +32,7 @@ use crate::signing::keys::{
     TicketSecret, spki_sha256,
 };
 use crate::signing::upstream_handshake::current_server;
-use crate::signing::{CertificateKeys, End, ProofError, SharedObjects, in_progress};
+use crate::signing::{CertificateKeys, ProofError, SharedObjects, Side, in_progress};
 
 /// The keys of one crypto user, in the engines.
 ///
@@ -110,7 +110,7 @@ impl KeySource for EngineKeys {
 
     fn prove(
         &self,
-        end: End,
+        end: Side,
         spki: &SubjectPublicKeyInfoDer<'_>,
         site: &str,
     ) -> Result<(), ProofError> {

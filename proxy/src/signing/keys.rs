@@ -11,7 +11,7 @@ use rustls::sign::SigningKey;
 use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
-use crate::signing::{CertificateKeys, End, ProofError, SharedObjects};
+use crate::signing::{CertificateKeys, ProofError, SharedObjects, Side};
 
 /// The length of a period of session tickets, in seconds. Period N begins at N times this value in
 /// Unix time.
@@ -78,7 +78,7 @@ pub trait KeySource: Send + Sync {
     /// [`ProofError`]: the key does not sign, or no engine could be asked.
     fn prove(
         &self,
-        _end: End,
+        _end: Side,
         _spki: &SubjectPublicKeyInfoDer<'_>,
         _site: &str,
     ) -> Result<(), ProofError> {

@@ -12,7 +12,7 @@ use crate::signing::engine_keys::SOCKET_ACCESS_HINT;
 
 /// The side of a connection for whose handshakes a key signs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum Side {
     /// A site of the proxy.
     Server,
     /// The proxy as a client of upstream servers.
@@ -49,7 +49,7 @@ pub enum ProofError {
     NobodyAsked(Arc<str>),
 }
 
-impl End {
+impl Side {
     /// Returns the usage that its keys have in the engines.
     fn usage(self) -> &'static str {
         match self {
@@ -61,7 +61,7 @@ impl End {
 
 impl ProofError {
     /// Classifies the error of a failed test signature for `end`.
-    pub(crate) fn from_client_error(end: End, error: &keycore_client::Error) -> Self {
+    pub(crate) fn from_client_error(end: Side, error: &keycore_client::Error) -> Self {
         use RefusalCode::{
             KeyDisabled, KeyExhausted, KeyNotSuitable, KeyPendingDeletion, MechanismNotOffered,
             NotATlsHandshake, NotFound, PermissionDenied, QuorumRequired,
@@ -122,14 +122,14 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
 /// # Errors
 ///
 /// [`ProofError::NobodyAsked`] if the system random number generator fails.
-pub(crate) fn certificate_verify(end: End) -> Result<Vec<u8>, ProofError> {
+pub(crate) fn certificate_verify(end: Side) -> Result<Vec<u8>, ProofError> {
     let mut transcript_hash = [0; 32];
     rand::fill(&mut transcript_hash)
         .map_err(|_| ProofError::NobodyAsked("the system random number generator failed".into()))?;
     let mut message = vec![b' '; 64];
     message.extend_from_slice(match end {
-        End::Server => b"TLS 1.3, server CertificateVerify\0",
-        End::Client => b"TLS 1.3, client CertificateVerify\0",
+        Side::Server => b"TLS 1.3, server CertificateVerify\0",
+        Side::Client => b"TLS 1.3, client CertificateVerify\0",
     });
     message.extend_from_slice(&transcript_hash);
     Ok(message)
@@ -185,7 +185,8 @@ mod tests {
 
     #[test]
     fn connection_and_login_errors_include_advice() {
-        let message = |error: &Error| ProofError::from_client_error(End::Server, error).to_string();
+        let message =
+            |error: &Error| ProofError::from_client_error(Side::Server, error).to_string();
         let login = |code| message(&Error::Login(Refusal::new(code, "no")));
         assert!(login(RefusalCode::BadCredentials).contains("`password-file` in [hsm]"));
         assert!(login(RefusalCode::AccountLocked).contains("correct `password-file`"));

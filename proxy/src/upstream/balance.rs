@@ -120,10 +120,10 @@ impl Balancer {
     fn draw(&self, candidates: &[Candidate]) -> Option<usize> {
         let total: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
         let mut rest = self.random.fraction() * total;
-        for (place, candidate) in candidates.iter().enumerate() {
+        for (index, candidate) in candidates.iter().enumerate() {
             rest -= candidate.weight;
             if rest < 0.0 {
-                return Some(place);
+                return Some(index);
             }
         }
         candidates.len().checked_sub(1)

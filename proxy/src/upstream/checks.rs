@@ -15,7 +15,7 @@ use super::group::Server;
 use super::groups::ServerGroups;
 use super::resolve::AddressCache;
 use super::send::adapt_request;
-use crate::config::{HealthCheck, Limits, Timeouts, UpstreamPlace};
+use crate::config::{HealthCheck, Limits, Timeouts, UpstreamAddress};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
 
@@ -110,9 +110,9 @@ async fn probe(
     let mut request = Request::new(RequestBody::empty());
     *request.uri_mut() = Uri::from(path.clone());
     let headers = request.headers_mut();
-    let of_url = || match server.url.place() {
-        UpstreamPlace::Tcp { authority, .. } => HeaderValue::try_from(authority.as_str()).ok(),
-        UpstreamPlace::Unix(_) => None,
+    let of_url = || match server.url.address() {
+        UpstreamAddress::Tcp { authority, .. } => HeaderValue::try_from(authority.as_str()).ok(),
+        UpstreamAddress::Unix(_) => None,
     };
     let host = server.options.host.as_ref().map(|host| host.0.clone()).or_else(of_url);
     headers.insert(HOST, host.unwrap_or(HeaderValue::from_static("localhost")));

@@ -23,7 +23,7 @@ use super::login::Login;
 use super::resolve::AddressCache;
 use super::send::Sent;
 use super::stream::{ExchangeTracker, Resettable, Stream};
-use crate::config::{UpstreamPlace, UpstreamScheme};
+use crate::config::{UpstreamAddress, UpstreamScheme};
 use crate::http::body::RequestBody;
 use crate::http::respond::ForwardError;
 use crate::outgoing::trust::with_advice;
@@ -284,9 +284,9 @@ async fn connect(
     header: &[u8],
     only_http1: bool,
 ) -> Result<(Stream, Option<SocketAddr>), ForwardError> {
-    let (stream, address) = connect_to(server.url.place(), addresses, header).await?;
-    let stream = match (stream, &server.tls, server.url.place()) {
-        (Stream::Tcp(stream), Some(tls), UpstreamPlace::Tcp { authority, .. }) => {
+    let (stream, address) = connect_to(server.url.address(), addresses, header).await?;
+    let stream = match (stream, &server.tls, server.url.address()) {
+        (Stream::Tcp(stream), Some(tls), UpstreamAddress::Tcp { authority, .. }) => {
             let tls = tls.connect(authority.host(), stream, only_http1).await;
             Stream::Tls(Box::new(tls.map_err(|error| match error {
                 // Lacking HTTP/1.1 must not count against the server's health.
@@ -299,19 +299,19 @@ async fn connect(
     Ok((stream, address))
 }
 
-/// Connects to the first address of `place` that accepts, and sends the PROXY `header`. It precedes
-/// TLS, because it is meant for the program that accepts the connection.
+/// Connects to the first address of `target` that accepts, and sends the PROXY `header`. It
+/// precedes TLS, because it is meant for the program that accepts the connection.
 pub(crate) async fn connect_to(
-    place: &UpstreamPlace,
+    target: &UpstreamAddress,
     addresses: &AddressCache,
     header: &[u8],
 ) -> Result<(Stream, Option<SocketAddr>), ForwardError> {
-    let (mut stream, address) = match place {
-        UpstreamPlace::Unix(path) => {
+    let (mut stream, address) = match target {
+        UpstreamAddress::Unix(path) => {
             let stream = UnixStream::connect(path).await.map_err(ForwardError::Unreachable)?;
             (Stream::Unix(stream), None)
         }
-        UpstreamPlace::Tcp { authority, port } => {
+        UpstreamAddress::Tcp { authority, port } => {
             let found = addresses.find(authority, *port).await?;
             let (stream, address) =
                 eyeballs::connect(&found).await.map_err(ForwardError::Unreachable)?;

@@ -17,7 +17,7 @@ pub(crate) struct ServerGroups(HashMap<Box<str>, Arc<ServerGroup>>);
 
 impl ServerGroups {
     /// Creates the groups for every `[[upstream]]` and for every server that sites name directly.
-    /// Sites with the same destination share a group. Servers that are in `before` with the same
+    /// Sites with the same destination share a group. Servers that are in `previous` with the same
     /// settings are kept, together with their connections.
     ///
     /// # Errors
@@ -26,7 +26,7 @@ impl ServerGroups {
     pub(crate) fn new(
         config: &Config,
         mut client_cert: Option<ClientCertLoader<'_, '_>>,
-        before: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Result<Self, (String, TrustError)> {
         let mut groups = HashMap::new();
         let standalone = config.destinations().filter_map(|to| match to {
@@ -35,10 +35,11 @@ impl ServerGroups {
         });
         for settings in config.upstreams.iter().cloned().chain(standalone) {
             let label: Box<str> = settings.label().into();
-            let before = before.and_then(|before| before.0.get(&label)).map(|group| &**group);
+            let previous =
+                previous.and_then(|previous| previous.0.get(&label)).map(|group| &**group);
             if let Entry::Vacant(vacant) = groups.entry(label) {
                 let group =
-                    ServerGroup::with_client_cert(&settings, client_cert.as_deref_mut(), before);
+                    ServerGroup::with_client_cert(&settings, client_cert.as_deref_mut(), previous);
                 vacant.insert(group.map_err(|error| (settings.label(), error))?);
             }
         }
@@ -63,7 +64,7 @@ impl ServerGroups {
 
     /// Returns the servers of a destination. It must come from the same configuration, otherwise
     /// the group is empty.
-    pub(crate) fn at(&self, destination: &Destination) -> Arc<ServerGroup> {
+    pub(crate) fn get(&self, destination: &Destination) -> Arc<ServerGroup> {
         let group = match destination {
             Destination::Server(url) => self.0.get(url.to_string().as_str()),
             Destination::Upstream(name) => self.0.get(name.as_str()),

@@ -288,7 +288,7 @@ impl Pool {
                 .await?;
         if for_login {
             // This must be done before the connection is shared.
-            self.sends_credentials(&connection, client);
+            self.record_credentials_sent(&connection, client);
         }
         if !only_http1 {
             self.speaks_http2.set(connection.is_http2());
@@ -426,7 +426,11 @@ impl Pool {
 
     /// Records that credentials of `client` are sent over the connection, which binds it to this
     /// client.
-    pub(super) fn sends_credentials(&self, connection: &Connection, client: &Rc<ClientConnection>) {
+    pub(super) fn record_credentials_sent(
+        &self,
+        connection: &Connection,
+        client: &Rc<ClientConnection>,
+    ) {
         self.has_bound_connections.set(true);
         self.logins.record_credentials(connection.login(), client);
     }

@@ -107,7 +107,7 @@ pub(super) async fn send(
             return Err(SendError { failure: failed(failure), retry: None });
         }
         if credentials.is_some() {
-            pool.sends_credentials(&connection, client);
+            pool.record_credentials_sent(&connection, client);
         }
         let is_http2 = connection.is_http2();
         let retry = if is_reused || can_fail_over || is_http2 {
@@ -148,10 +148,11 @@ pub(super) async fn send(
             if error.error().is_parse() { lease.connection().last_head() } else { Vec::new() };
         in_flight = lease.release();
         let wants_http1 = is_http2 && !only_http1 && wants_http1(error.error());
-        let may_repeat = wants_http1 || ((is_reused || can_fail_over) && is_lost(error.error()));
+        let may_retry =
+            wants_http1 || ((is_reused || can_fail_over) && closed_before_response(error.error()));
         let unsent = match (error.take_message(), retry) {
             (Some(unsent), _) => Some(unsent),
-            (None, Some(retry)) if may_repeat => Some(retry.request()),
+            (None, Some(retry)) if may_retry => Some(retry.request()),
             (None, _) => None,
         };
         let failure = failed(classify_error(error.into_error(), progress.as_deref(), &head));
@@ -248,7 +249,7 @@ async fn await_response<F: Future>(
 }
 
 /// Whether the connection ended before any part of a response arrived.
-fn is_lost(error: &hyper::Error) -> bool {
+fn closed_before_response(error: &hyper::Error) -> bool {
     !error.is_parse() && !error.is_user()
 }
 
@@ -276,14 +277,15 @@ fn apply_head(response: &Response<Incoming>, lease: &mut Lease, is_reused: bool)
         };
     }
     // Servers repeat this header in each response, so only the first one is read.
-    if let Some(rest) = headers.get("keep-alive").filter(|_| !is_reused).and_then(idle_limit_of) {
-        lease.connection().set_idle_limit(rest);
+    if let Some(limit) = headers.get("keep-alive").filter(|_| !is_reused).and_then(parse_idle_limit)
+    {
+        lease.connection().set_idle_limit(limit);
     }
 }
 
 /// Reads how long a connection may be idle from `Keep-Alive: timeout=5`. The result is a little
 /// less than the server's time, because a request is lost if it arrives while the server closes.
-fn idle_limit_of(value: &HeaderValue) -> Option<Duration> {
+fn parse_idle_limit(value: &HeaderValue) -> Option<Duration> {
     let mut parameters =
         value.to_str().ok()?.split([',', ';']).filter_map(|part| part.split_once('='));
     let (_, seconds) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("timeout"))?;
@@ -321,8 +323,8 @@ mod tests {
             ("max=100", None),
             ("timeout=soon", None),
         ] {
-            let rest = idle_limit_of(&HeaderValue::from_static(value));
-            assert_eq!(rest, millis.map(Duration::from_millis), "{value}");
+            let limit = parse_idle_limit(&HeaderValue::from_static(value));
+            assert_eq!(limit, millis.map(Duration::from_millis), "{value}");
         }
     }
 }

@@ -110,7 +110,7 @@ async fn connect(
         Vec::new()
     };
     let addresses = serving.addresses_of(to);
-    let (mut server, _) = connect_to(to.to.place(), &addresses, &header).await?;
+    let (mut server, _) = connect_to(to.to.address(), &addresses, &header).await?;
     server.write_all(first_bytes).await.map_err(ForwardError::Unreachable)?;
     Ok(server)
 }

@@ -14,7 +14,7 @@ use keycore_backup::{
 use keycore_wire::{ClusterId, Secret, UnixMillis};
 use mutation::{Random, mutate};
 
-fn small() -> Vec<u8> {
+fn sample_backup() -> Vec<u8> {
     let manifest = Manifest {
         cluster: ClusterId([0xcc; 16]),
         revision: 9,
@@ -46,14 +46,14 @@ fn small() -> Vec<u8> {
 
 #[test]
 fn mutated_backups_are_refused() {
-    let whole = small();
-    assert!(checks::backup(&whole, 1000) && checks::backup(&whole, 1));
+    let original = sample_backup();
+    assert!(checks::backup(&original, 1000) && checks::backup(&original, 1));
     let mut random = Random(5);
     for n in 0..600 {
-        let mut file = whole.clone();
+        let mut file = original.clone();
         mutate(&mut random, &mut file);
-        let piece = 1 + random.below(file.len() + 1);
-        assert!(!checks::backup(&file, piece) || file == whole, "change {n}: {file:02x?}");
+        let chunk_len = 1 + random.below(file.len() + 1);
+        assert!(!checks::backup(&file, chunk_len) || file == original, "change {n}: {file:02x?}");
     }
 }
 

@@ -141,7 +141,7 @@ impl Follower {
         // Another replica may have done it.
         let is_old = |last: u64| wall.abs_diff(last) >= millis(Self::SAVE_INTERVAL);
         if self.copy.last_contact()?.is_none_or(is_old) {
-            self.copy.note_contact(wall)
+            self.copy.record_contact(wall)
         } else {
             Ok(())
         }

@@ -251,9 +251,9 @@ fn back_up(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
     {
         match engine.backup_if_due(clock.now()) {
             Ok(None) => {}
-            Ok(Some(made)) => {
+            Ok(Some(backup)) => {
                 last_error = None;
-                tracing::info!(name = made.name, bytes = made.size, "backup made");
+                tracing::info!(name = backup.name, bytes = backup.size, "backup made");
             }
             Err(refusal) if last_error.as_ref() == Some(&refusal) => {}
             Err(refusal) => {

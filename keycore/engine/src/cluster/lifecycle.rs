@@ -123,7 +123,7 @@ pub(crate) fn initialize_by(
                 if engine.sealing.set(SealingKeys::new(ring)).is_err() {
                     return Err(Denial::internal("the store was emptied under a running engine"));
                 }
-                engine.note_own_commit(revision);
+                engine.record_own_commit(revision);
                 break;
             }
             Err(CommitError::Conflict) => {}

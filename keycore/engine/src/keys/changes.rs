@@ -6,7 +6,7 @@ use crate::approval::ApprovalQuery;
 use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
-use crate::keys::sharing::note_change;
+use crate::keys::sharing::record_change;
 use crate::keys::states::pending_deletion;
 use crate::keys::versions::Version;
 use crate::options::RsaPurposes;
@@ -59,7 +59,7 @@ pub(crate) fn set_attribute(
             return Ok(version.key.content.info);
         }
         KeyApproval::find_and_consume(records, query, &key.content.info)?;
-        note_change(records, &key.content)?;
+        record_change(records, &key.content)?;
         version.write(records)
     })
 }

@@ -56,7 +56,7 @@ impl<const KIND: u8> Countdown<KIND> {
         now: Now,
     ) -> Result<(), Denial> {
         engine.clock.problem().map_or(Ok(()), Err)?;
-        engine.clock.note_revision(records.revision(), now);
+        engine.clock.record_revision(records.revision(), now);
         Self::write(engine, records, id, period, now)
     }
 
@@ -157,7 +157,7 @@ impl Engine {
         if self.contact_problem(now).is_some() {
             return Ok(());
         }
-        self.clock.note_revision(self.transact(|records| Ok(records.revision()))?, now);
+        self.clock.record_revision(self.transact(|records| Ok(records.revision()))?, now);
         if self.clock.problem().is_some() {
             return Ok(());
         }

@@ -7,7 +7,7 @@ use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
 use crate::keys::changes::rewrite;
-use crate::keys::sharing::note_change;
+use crate::keys::sharing::record_change;
 use crate::keys::versions::load_lifecycle;
 use crate::policy::{Permission, attributes};
 use crate::state::Engine;
@@ -35,7 +35,7 @@ pub(crate) fn set(
         }
         KeyApproval::find_and_consume(records, query, &key.content.info)?;
         put(records, &key.content, &request.names)?;
-        note_change(records, &key.content)?;
+        record_change(records, &key.content)?;
         // Rewrite the unchanged record to give it a new version, so that it appears in lists of
         // changes.
         rewrite(records, &key)

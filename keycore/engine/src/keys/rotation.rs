@@ -14,7 +14,7 @@ use crate::approval::key::KeyApproval;
 use crate::crypto::material::Material;
 use crate::denial::Denial;
 use crate::keys::countdown::GraceCountdown;
-use crate::keys::sharing::{note_change, put_share};
+use crate::keys::sharing::{put_share, record_change};
 use crate::keys::versions::{Lineage, Version, load_lifecycle, put_lifecycle};
 use crate::keys::{self, NewKey, given_names, states};
 use crate::policy::Permission;
@@ -136,7 +136,7 @@ pub(crate) fn rotate(
         let names = given_names::load(records, request.key)?;
         given_names::put(records, &old.key.content, &GivenNames::default())?;
         given_names::put(records, &public, &names)?;
-        note_change(records, &old.key.content)?;
+        record_change(records, &old.key.content)?;
         let list = list_versions(records, &old, &public.info, request.grace.is_none())?;
         old.lifecycle.list = list.or(old.lifecycle.list);
         old.lifecycle.kept = request.grace.is_none();

@@ -248,7 +248,7 @@ pub(crate) fn put_share(
 
 /// Stages changes: rewrites the shares of a changed key, so that it also appears in its sharees'
 /// lists of changes.
-pub(crate) fn note_change(
+pub(crate) fn record_change(
     records: &mut Transaction<'_>,
     key: &PublicKeyPart,
 ) -> Result<(), Denial> {

@@ -12,7 +12,7 @@ use crate::approval::key::KeyApproval;
 use crate::denial::Denial;
 use crate::keys;
 use crate::keys::countdown::DeletionCountdown;
-use crate::keys::sharing::note_change;
+use crate::keys::sharing::record_change;
 use crate::keys::versions::{Lineage, Version};
 use crate::policy::Permission;
 use crate::state::Engine;
@@ -58,7 +58,7 @@ pub(crate) fn set(
                 // With very many versions, the shares don't all fit into one commit. They are
                 // rewritten only for the sharees' lists of changes; the state applies without them.
                 if !records.is_full() {
-                    note_change(records, &version.key.content)?;
+                    record_change(records, &version.key.content)?;
                 }
                 version.lifecycle.state = state;
                 version.write(records)?;

@@ -65,9 +65,9 @@ impl AuditFacts {
         let content: O::Reply = result?.into();
         let reply = content.into();
         match &reply {
-            Reply::KeyInfo(info) => self.note_key(info),
-            Reply::PublicKey(public) => self.note_key(&public.info),
-            Reply::KeyVersions(versions) => self.note_key(&versions.current),
+            Reply::KeyInfo(info) => self.record_key(info),
+            Reply::PublicKey(public) => self.record_key(&public.info),
+            Reply::KeyVersions(versions) => self.record_key(&versions.current),
             _ => {}
         }
         Ok(OperationOutcome::Replied(reply, SessionChange::Keep))
@@ -78,11 +78,11 @@ impl AuditFacts {
         &mut self,
         result: Result<KeyInfo, Denial>,
     ) -> Result<OperationOutcome, Denial> {
-        self.note_key(&result?);
+        self.record_key(&result?);
         Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Keep))
     }
 
-    fn note_key(&mut self, key: &KeyInfo) {
+    fn record_key(&mut self, key: &KeyInfo) {
         self.key = Some(key.id);
         self.label = Some(key.label.clone().into());
     }

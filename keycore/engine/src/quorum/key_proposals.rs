@@ -250,7 +250,8 @@ pub(super) fn check_key_user(
     if is_key_user(records, user, stored)? {
         return Ok(());
     }
-    Err(Denial::new(RefusalCode::NotFound, "no such token").because("it concerns other users' keys"))
+    Err(Denial::new(RefusalCode::NotFound, "no such token")
+        .because("it concerns other users' keys"))
 }
 
 fn is_key_user(

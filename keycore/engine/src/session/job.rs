@@ -36,11 +36,17 @@ impl Answer {
     }
 
     /// Sets the queueing and processing times, if the reply has fields for them.
-    pub fn note_time(&mut self, queued: Duration, computing: Duration) {
+    pub fn set_timing(&mut self, queued: Duration, computing: Duration) {
         let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
         if let Ok(Reply::TimedSignature(timed)) = &mut self.result {
             (timed.queued_us, timed.computing_us) = (micros(queued), micros(computing));
         }
+    }
+
+    /// The former name of [`Self::set_timing`].
+    #[deprecated(note = "renamed to `set_timing`")]
+    pub fn note_time(&mut self, queued: Duration, computing: Duration) {
+        self.set_timing(queued, computing);
     }
 
     pub(crate) fn closing(refusal: Refusal) -> Self {

@@ -131,8 +131,8 @@ impl Engine {
                 if before.as_ref().is_some_and(|before| !self.is_verified(&before.content)) {
                     return Ok(false);
                 }
-                let before = before.map(|opened| opened.version);
-                // It belongs to the anchor that is being replaced.
+                let before = before.map(|record| record.version);
+                // The restore marker applies only to the anchor that is being replaced.
                 if let Some(restored) = records.load::<RestoredAnchor>(id)? {
                     records.delete::<RestoredAnchor>(id, restored.version);
                 }
@@ -202,7 +202,7 @@ impl Engine {
         restored: Option<PlainRecord<RestoredAnchor>>,
         now: Now,
     ) -> Result<(), AuditError> {
-        let anchor = anchor.map(|opened| opened.content);
+        let anchor = anchor.map(|record| record.content);
         let Some(anchor) = anchor.filter(|anchor| !self.is_verified(anchor)) else { return Ok(()) };
         let replica = self.options.replica;
         if let Some(found) = self.describe_mismatch(&anchor)? {
@@ -217,7 +217,7 @@ impl Engine {
                 return Ok(());
             }
             let head = keycore_audit::Head(anchor.head);
-            let (operation, why) = match restored {
+            let (operation, cause) = match restored {
                 true => {
                     ("AuditRestored", "restored from a backup, without the log that goes with it")
                 }
@@ -225,8 +225,9 @@ impl Engine {
             };
             let found = rollback.found;
             let anchored = rollback.anchored;
-            let detail =
-                format!("{why}: the log {found}, and was anchored at {anchored} with head {head}");
+            let detail = format!(
+                "{cause}: the log {found}, and was anchored at {anchored} with head {head}"
+            );
             self.audit.append_engine_entry(&engine_entry(operation, &detail, now))?;
         }
         *locked(&self.notary.verified) = Some(anchor.head);
@@ -255,8 +256,8 @@ impl Engine {
             return Ok(key);
         }
         let seed = self.transact(|records| {
-            if let Some(made) = records.load::<AuditKey>(SINGLETON_ID)? {
-                return Ok(made.content.seed);
+            if let Some(stored) = records.load::<AuditKey>(SINGLETON_ID)? {
+                return Ok(stored.content.seed);
             }
             let mut seed = Zeroizing::new([0; 32]);
             rand::fill(&mut *seed)?;
@@ -303,7 +304,7 @@ fn anchors_after(engine: &Engine, after: Option<u16>, limit: usize) -> Result<An
         .transact(|records| records.scan::<AuditAnchor>(None, after.map(anchor_id), limit + 1))?;
     let more = found.len() > limit;
     found.truncate(limit);
-    let anchors = found.into_iter().map(|opened| opened.content).collect();
+    let anchors = found.into_iter().map(|record| record.content).collect();
     Ok(AnchorPage { list: AuditAnchorList { cluster, public_key, anchors }, more })
 }
 

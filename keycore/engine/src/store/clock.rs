@@ -129,7 +129,7 @@ impl WallClock {
             Some(SteadyPeriod { since: now.mono, last: now, revision, generation });
         // The copy of a shared store may be old.
         if self.others.is_none() {
-            self.note_revision(revision, now);
+            self.record_revision(revision, now);
             locked(&self.start).get_or_insert(now);
         }
     }
@@ -140,7 +140,7 @@ impl WallClock {
     }
 
     /// Records that `revision` is the cluster's newest now.
-    pub(crate) fn note_revision(&self, revision: Revision, now: Now) {
+    pub(crate) fn record_revision(&self, revision: Revision, now: Now) {
         let mut samples = locked(&self.samples);
         match samples.last_mut() {
             Some((newest, _, last)) if *newest == revision => *last = now.mono.max(*last),

@@ -20,7 +20,7 @@ use keycore_wire::{
 };
 
 use crate::harness::{Client, PASSWORD, Replica, World, name};
-use crate::key_states::{set, tidy};
+use crate::key_states::{run_maintenance, set};
 use crate::key_versions::{DATA, aes, decrypt, encrypt, keep, versions};
 use crate::quorum::{OwnKey, propose, register};
 use crate::{named_keys, objects};

@@ -228,7 +228,8 @@ fn the_unseal_method_changes_while_replicas_serve() {
     // Both replicas keep running. The second one receives the new key, so it can follow a rotation.
     second.follow();
     make_keys(&second, 3..5);
-    let tidy = |replica: &Replica| replica.engine.run_maintenance(replica.now()).unwrap();
+    let run_maintenance =
+        |replica: &Replica| replica.engine.run_maintenance(replica.now()).unwrap();
     run_maintenance(&first);
     assert_eq!(world.store().scan(Kind(48), None, None, 9).unwrap().len(), 1);
     world.advance(Duration::from_secs(10));

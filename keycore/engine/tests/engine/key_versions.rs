@@ -12,7 +12,7 @@ use keycore_wire::{
 
 use crate::harness::{Client, World, name, random_key};
 use crate::hooked::{Hook, Hooked, Next};
-use crate::key_states::{set, tidy};
+use crate::key_states::{run_maintenance, set};
 
 pub(crate) const GCM: CipherMechanism<'_> = CipherMechanism::AesGcm { aad: b"header" };
 pub(crate) const DATA: &[u8] = b"what is encrypted";

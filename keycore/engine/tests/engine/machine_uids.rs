@@ -57,8 +57,8 @@ fn a_uid_logs_in_on_the_machine_that_it_was_set_on() {
     assert!(!logs_in(&second, "proxy"), "the same uid is another program there");
 
     // Another user can have the uid there, and only one.
-    let made = remote.call(&create("mail", Some(UID))).unwrap();
-    assert_eq!(made.peer_uid, Some(UID));
+    let created = remote.call(&create("mail", Some(UID))).unwrap();
+    assert_eq!(created.peer_uid, Some(UID));
     assert!(logs_in(&second, "mail") && !logs_in(&first, "mail") && !logs_in(&third, "mail"));
     assert_eq!(remote.refused(&set("proxy", Some(UID))), RefusalCode::AlreadyExists);
     assert_eq!(remote.refused(&create("other", Some(UID))), RefusalCode::AlreadyExists);
@@ -105,9 +105,9 @@ fn a_creation_that_is_repeated_on_another_machine_finds_its_user() {
     let second = world.replica(SECOND);
     let [mut local, mut remote] = [&first, &second].map(|replica| replica.client_of("root"));
     let request = create("proxy", Some(UID));
-    let made = remote.call(&request).unwrap();
-    assert_eq!(remote.call(&request).unwrap(), made);
-    assert_eq!(local.call(&request).unwrap(), UserInfo { peer_uid: None, ..made });
+    let created = remote.call(&request).unwrap();
+    assert_eq!(remote.call(&request).unwrap(), created);
+    assert_eq!(local.call(&request).unwrap(), UserInfo { peer_uid: None, ..created });
     let differs = UserCreate { peer_uid: Some(UID + 1), ..request };
     assert_eq!(local.refused(&differs), RefusalCode::AlreadyExists);
 }

@@ -168,12 +168,12 @@ impl Model {
         Ok(self.credentials)
     }
 
-    /// Returns the expected result of a step. `made` is the id of the key, if the engine made one.
+    /// Returns the expected result of a step. `created` is the id of the key, if the engine made one.
     fn apply(
         &mut self,
         connection: usize,
         step: Step,
-        made: Option<KeyId>,
+        created: Option<KeyId>,
     ) -> Result<Response, RefusalCode> {
         const ADMIN: &[Role] = &[Role::Admin];
         const CRYPTO_USER: &[Role] = &[Role::CryptoUser];
@@ -228,7 +228,7 @@ impl Model {
                 if keys.contains_key(&label) {
                     return Err(RefusalCode::AlreadyExists);
                 }
-                keys.insert(label, made.ok_or(RefusalCode::Internal)?);
+                keys.insert(label, created.ok_or(RefusalCode::Internal)?);
             }
             Step::DeleteKey { owner, label } => {
                 let actor = self.actor(connection, CRYPTO_USER)?;
@@ -343,7 +343,7 @@ impl Replicas {
             }
             Step::MakeKey { label } => {
                 let request = generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &label_name(label));
-                map_response(client.call(&request), |made| Response::Key(made.id))
+                map_response(client.call(&request), |created| Response::Key(created.id))
             }
             Step::DeleteKey { owner, label } => {
                 done(client.call(&DeleteKey { key: model.key(owner, label) }))
@@ -430,11 +430,11 @@ proptest! {
         for (at, (connection, step)) in steps.into_iter().enumerate() {
             replicas.follow();
             let response = replicas.apply(&model, connection, step);
-            let (made, response) = match (step, response) {
+            let (created, response) = match (step, response) {
                 (Step::MakeKey { .. }, Response::Key(id)) => (Some(id), Response::Done),
                 (_, response) => (None, response),
             };
-            let expected = model.apply(connection, step, made).unwrap_or_else(Response::Refused);
+            let expected = model.apply(connection, step, created).unwrap_or_else(Response::Refused);
             prop_assert_eq!(
                 response,
                 expected,

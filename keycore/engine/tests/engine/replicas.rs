@@ -122,7 +122,7 @@ fn only_one_of_two_racing_replicas_gets_a_label() {
                 results.filter(|created| *created).count()
             })
         });
-        threads.into_iter().map(|rival| rival.join().unwrap()).sum()
+        threads.into_iter().map(|handle| handle.join().unwrap()).sum()
     });
     assert_eq!(created, 5);
 }

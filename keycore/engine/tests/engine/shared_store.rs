@@ -163,7 +163,7 @@ fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
             let guesses = cluster.engines.iter().map(|engine| {
                 Box::new(move || drop(engine.client().login("web", "a wrong password"))) as _
             });
-            cluster.network.at_once(guesses.collect());
+            cluster.network.run_concurrently(guesses.collect());
             cut.cut(Cut::Nothing);
             cluster.advance(Duration::from_secs(5));
         }
@@ -186,7 +186,7 @@ fn right_passwords_at_many_engines_at_once_lock_nobody_out() {
     let engines: Vec<_> = (1..=12).map(open).collect();
     for _ in 0..5 {
         let logins = engines.iter().map(|engine| Box::new(|| drop(engine.client_of("web"))) as _);
-        cluster.network.at_once(logins.collect());
+        cluster.network.run_concurrently(logins.collect());
     }
 }
 
@@ -202,7 +202,7 @@ fn one_request_makes_one_key_on_whichever_machines_it_is_repeated() {
             created.lock().unwrap().push(key);
         }) as _
     });
-    cluster.network.at_once(tasks.into());
+    cluster.network.run_concurrently(tasks.into());
     let created = created.lock().unwrap();
     assert_eq!(*created, [created[0]; 3]);
 }
@@ -219,7 +219,7 @@ fn only_one_concurrent_initialization_succeeds() {
                 *created.lock().unwrap() += u8::from(is_made);
             }) as _
         });
-        cluster.network.at_once(tasks.collect());
+        cluster.network.run_concurrently(tasks.collect());
         assert_eq!(*created.lock().unwrap(), 1);
         cluster.advance(POLL_INTERVAL);
         cluster.activate(1);

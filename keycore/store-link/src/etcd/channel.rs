@@ -45,7 +45,7 @@ const MAX_RESPONSE_SIZE: usize = 256 << 20;
 /// A gRPC method of etcd.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Call {
-    RangeRequest,
+    Range,
     Txn,
     Status,
 }
@@ -53,7 +53,7 @@ pub(super) enum Call {
 impl Call {
     fn path(self) -> &'static str {
         match self {
-            Self::RangeRequest => "etcdserverpb.KV/Range",
+            Self::Range => "etcdserverpb.KV/Range",
             Self::Txn => "etcdserverpb.KV/Txn",
             Self::Status => "etcdserverpb.Maintenance/Status",
         }
@@ -256,9 +256,9 @@ impl Channel {
                 let range =
                     RangeRequest { first: "/hsm/", serializable: true, ..RangeRequest::default() };
                 let range = frame(&range.encode()).unwrap_or_default();
-                // A role may not read this key. The answers to later calls are checked as well.
-                if let Ok(response) =
-                    exchange(sender.clone(), endpoint, Call::RangeRequest, range).await?
+                // This read can fail if the etcd role lacks permission for the key. Later responses
+                // are checked too.
+                if let Ok(response) = exchange(sender.clone(), endpoint, Call::Range, range).await?
                 {
                     self.check_cluster(&response)?;
                 }

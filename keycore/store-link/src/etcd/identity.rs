@@ -43,11 +43,10 @@ pub(super) async fn probe(
         probes.push(Probe { endpoint, result });
         let range = RangeRequest { first: head, ..RangeRequest::default() }.encode();
         tasks.spawn(async move {
-            let result =
-                channel.call(Call::RangeRequest, &range, time_limit).await.and_then(|response| {
-                    let has_head = RangeResponse::decode(&response)?.value().is_some();
-                    Ok(Member { cluster_id: cluster_id(&response)?, has_head })
-                });
+            let result = channel.call(Call::Range, &range, time_limit).await.and_then(|response| {
+                let has_head = RangeResponse::decode(&response)?.value().is_some();
+                Ok(Member { cluster_id: cluster_id(&response)?, has_head })
+            });
             (index, result)
         });
     }

@@ -83,7 +83,7 @@ impl Etcd {
         let read = async |revision| {
             let range =
                 RangeRequest { first: &self.keys.head, revision, ..RangeRequest::default() };
-            self.bulk.call(Call::RangeRequest, &range.encode(), BULK_TIMEOUT).await
+            self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await
         };
         let current = RangeResponse::decode(&read(0).await?)?.revision;
         Ok(current > MAX_RETAINED_REVISIONS && read(current - MAX_RETAINED_REVISIONS).await.is_ok())

@@ -25,7 +25,7 @@ struct State {
     /// Requests in flight, as (base commit, new commit).
     requests: BTreeSet<(u8, u8)>,
     writers: [Writer; 2],
-    made: BTreeSet<u8>,
+    committed: BTreeSet<u8>,
     not_made: BTreeSet<u8>,
 }
 
@@ -79,8 +79,11 @@ fn steps(state: &State, rule: Rule) -> Vec<State> {
         if let Some(writer) = waiting {
             arrived.writers[writer].pending = None;
             let already_made = rule != Rule::ConflictWithoutId && state.chain.contains(&new);
-            let reported =
-                if follows || already_made { &mut arrived.made } else { &mut arrived.not_made };
+            let reported = if follows || already_made {
+                &mut arrived.committed
+            } else {
+                &mut arrived.not_made
+            };
             reported.insert(new);
             next.push(arrived);
         }
@@ -91,7 +94,7 @@ fn steps(state: &State, rule: Rule) -> Vec<State> {
 fn is_invalid(state: &State) -> bool {
     let chain: BTreeSet<_> = state.chain.iter().copied().collect();
     chain.len() < state.chain.len()
-        || !state.made.is_subset(&chain)
+        || !state.committed.is_subset(&chain)
         || !state.not_made.is_disjoint(&chain)
 }
 
@@ -101,7 +104,7 @@ fn check(rule: Rule) -> Result<usize, State> {
         chain: vec![0],
         requests: BTreeSet::new(),
         writers: [writer; 2],
-        made: BTreeSet::new(),
+        committed: BTreeSet::new(),
         not_made: BTreeSet::new(),
     };
     explore(start, |state| steps(state, rule), is_invalid)

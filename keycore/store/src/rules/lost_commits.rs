@@ -14,7 +14,7 @@ struct State {
     store: Vec<u8>,
     copies: [Vec<u8>; 2],
     acknowledged: BTreeSet<u8>,
-    made: u8,
+    committed: u8,
     losses: u8,
 }
 
@@ -42,13 +42,13 @@ fn steps(state: &State, comparison: Comparison) -> Vec<State> {
     let store = &state.store;
     for (at, local) in state.copies.iter().enumerate() {
         if comparison.are_equal(local, store) {
-            if state.made < COMMITS {
+            if state.committed < COMMITS {
                 let mut unanswered = state.clone();
-                unanswered.made += 1;
-                unanswered.store.push(unanswered.made);
+                unanswered.committed += 1;
+                unanswered.store.push(unanswered.committed);
                 let mut answered = unanswered.clone();
-                answered.copies[at].push(answered.made);
-                answered.acknowledged.insert(answered.made);
+                answered.copies[at].push(answered.committed);
+                answered.acknowledged.insert(answered.committed);
                 next.extend([unanswered, answered]);
             }
         } else if comparison.continues(local, store) {
@@ -86,7 +86,7 @@ fn check(comparison: Comparison) -> Result<usize, State> {
         store: vec![0],
         copies: [vec![0], vec![0]],
         acknowledged: BTreeSet::new(),
-        made: 0,
+        committed: 0,
         losses: 0,
     };
     explore(start, |state| steps(state, comparison), |state| is_invalid(state, comparison))

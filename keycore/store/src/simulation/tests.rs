@@ -88,8 +88,8 @@ fn run_history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Outcome
 
     let reported = Mutex::new(BTreeMap::new());
     for round in 0..5 {
-        let cut = &machines[(round + usize::try_from(seed).unwrap()) % machines.len()];
-        cut.cut([Cut::Nothing, Cut::Everything, Cut::Answers][round % 3]);
+        let victim = &machines[(round + usize::try_from(seed).unwrap()) % machines.len()];
+        victim.cut([Cut::Nothing, Cut::Everything, Cut::Answers][round % 3]);
         // After a second, the link considers the shared store unreachable.
         cluster.advance(Duration::from_millis(if seed.is_multiple_of(2) { 1500 } else { 500 }));
         let tasks = stores.iter_mut().enumerate().map(|(number, store)| {
@@ -101,8 +101,8 @@ fn run_history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Outcome
             };
             Box::new(task) as Box<dyn FnOnce() + Send>
         });
-        cluster.at_once(tasks.collect());
-        cut.cut(Cut::Nothing);
+        cluster.run_concurrently(tasks.collect());
+        victim.cut(Cut::Nothing);
     }
     cluster.settle();
 
@@ -119,7 +119,7 @@ fn run_history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Outcome
     let exists = |id| records.iter().any(|record| record.id == id);
     for (&id, &outcome) in &reported {
         if exists(id) != (outcome == Outcome::Made) && outcome != Outcome::Unknown {
-            return Err(format!("{id:?} was told to be {outcome:?}"));
+            return Err(format!("{id:?} was reported as {outcome:?}"));
         }
     }
     let counted =

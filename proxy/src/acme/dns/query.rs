@@ -75,7 +75,7 @@ impl Resolvers {
             }
             let target = alias.parse().ok().filter(|_| !alias.starts_with('*'));
             let invalid = || format!("{name} has the invalid CNAME target {alias:?}");
- name = target.ok_or_else(|| AcmeError::Dns(invalid()))?;
+            name = target.ok_or_else(|| AcmeError::Dns(invalid()))?;
         }
         Err(AcmeError::Dns(format!("more than {MAX_ALIASES} CNAME records lead to {name}")))
     }

@@ -8,7 +8,7 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use time::OffsetDateTime;
 
 use crate::signing::keys::{KeyFate, KeySource};
-use crate::signing::{End, ProofError};
+use crate::signing::{ProofError, Side};
 
 /// The state of the certificates' keys. Survives reloads, so that a renewed certificate with the
 /// same key needs no new proof.
@@ -49,7 +49,7 @@ impl KnownKeys {
     pub(crate) fn prove(
         &self,
         keys: &dyn KeySource,
-        end: End,
+        end: Side,
         spki: &SubjectPublicKeyInfoDer<'_>,
         key: SpkiSha256,
         site: &str,

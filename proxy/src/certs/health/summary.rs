@@ -7,7 +7,7 @@ use time::OffsetDateTime;
 
 use super::{KnownKeys, Problem};
 use crate::certs::served::SiteCertificates;
-use crate::signing::End;
+use crate::signing::Side;
 
 /// Maximum number of problems and of expiries in a summary. There may be a million sites.
 const MAX_LISTED: usize = 1_000;
@@ -68,7 +68,7 @@ impl Health {
             let count_matching = |predicate: fn(&Problem) -> bool| {
                 problems.iter().filter(|entry| predicate(&entry.problem)).count()
             };
-            let is_site = certificates.end == End::Server;
+            let is_site = certificates.end == Side::Server;
             count += usize::from(is_site);
             without_key += usize::from(
                 is_site

@@ -7,10 +7,10 @@ use x509_parser::prelude::X509Certificate;
 use super::SiteReport;
 use crate::certs::chain::{Chain, parse};
 use crate::certs::health::KeyState;
-use crate::signing::End;
+use crate::signing::Side;
 
 pub(super) fn inspect(
-    end: End,
+    end: Side,
     chain: &Chain,
     key: &KeyState,
     now: OffsetDateTime,
@@ -85,13 +85,13 @@ fn check_signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
     }
 }
 
-fn check_key_usage(end: End, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
+fn check_key_usage(end: Side, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
     if let Ok(Some(usage)) = leaf.extended_key_usage()
         && !usage.value.any
     {
         let (is_allowed, purpose_name) = match end {
-            End::Server => (usage.value.server_auth, "servers (extended key usage serverAuth)"),
-            End::Client => (usage.value.client_auth, "clients (extended key usage clientAuth)"),
+            Side::Server => (usage.value.server_auth, "servers (extended key usage serverAuth)"),
+            Side::Client => (usage.value.client_auth, "clients (extended key usage clientAuth)"),
         };
         if !is_allowed {
             report.errors.push(format!("the certificate is not for TLS {purpose_name}"));

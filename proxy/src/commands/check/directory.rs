@@ -9,7 +9,7 @@ use crate::certs::chain::Chain;
 use crate::certs::directory::host_from_file_name;
 use crate::certs::health::uncovered_hosts;
 use crate::config::{Config, HostPattern, SiteSettings};
-use crate::signing::End;
+use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::sites::policy::TlsPolicy;
 
@@ -84,7 +84,7 @@ fn check_file(
             report
                 .errors
                 .extend(uncovered_hosts(chain.names(), hosts).iter().map(ToString::to_string));
-            check_chain(End::Server, &chain, host.as_str(), keys, now, &mut report);
+            check_chain(Side::Server, &chain, host.as_str(), keys, now, &mut report);
         }
         Err(error) => report.errors.push(error.to_string()),
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use keycore_client::eyeballs::connect_blocking;
 
-use crate::config::{Config, Destination, UpstreamPlace, UpstreamScheme, UpstreamSettings};
+use crate::config::{Config, Destination, UpstreamAddress, UpstreamScheme, UpstreamSettings};
 use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
 use crate::upstream::UpstreamProbe;
@@ -28,7 +28,7 @@ const MAX_PROBED_SERVERS: usize = 128;
 /// A server to probe.
 #[derive(Clone)]
 struct Server {
-    place: UpstreamPlace,
+    location: UpstreamAddress,
     scheme: UpstreamScheme,
     /// The upstream that it belongs to; `None` for a passthrough.
     upstream: Option<Arc<UpstreamSettings>>,
@@ -46,15 +46,15 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     for upstream in implicit.chain(config.upstreams.iter().cloned()) {
         let upstream = Arc::new(upstream);
         servers.extend(upstream.servers.iter().map(|url| {
-            let place = url.place().clone();
+            let location = url.address().clone();
             let scheme = url.scheme();
             let upstream = Some(Arc::clone(&upstream));
-            (url.to_string(), Server { place, scheme, upstream })
+            (url.to_string(), Server { location, scheme, upstream })
         }));
     }
     servers.extend(config.passthroughs.iter().map(|passthrough| {
         let server = Server {
-            place: passthrough.to.place().clone(),
+            location: passthrough.to.address().clone(),
             scheme: UpstreamScheme::Http,
             upstream: None,
         };
@@ -102,9 +102,9 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
 /// Connects to a server. One reachable address is enough.
 fn probe(server: &Server) -> Result<(), String> {
     let failed = |error: std::io::Error| error.to_string();
-    match &server.place {
-        UpstreamPlace::Unix(path) => UnixStream::connect(path).map(drop).map_err(failed),
-        UpstreamPlace::Tcp { authority, port } => {
+    match &server.location {
+        UpstreamAddress::Unix(path) => UnixStream::connect(path).map(drop).map_err(failed),
+        UpstreamAddress::Tcp { authority, port } => {
             let host = without_brackets(authority.host());
             let addresses: Vec<_> = (host, *port).to_socket_addrs().map_err(failed)?.collect();
             let stream = connect_blocking(&addresses, CONNECT_TIMEOUT).map_err(failed)?;

@@ -9,7 +9,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::SignatureScheme as TlsScheme;
 use time::OffsetDateTime;
 
-use super::{End, Report, SiteReport, certificate, check};
+use super::{Report, Side, SiteReport, certificate, check};
 use crate::certs::chain::Chain;
 use crate::certs::health::KeyState;
 use crate::config::{CertificateSource, Config, SiteSettings};
@@ -63,7 +63,7 @@ impl TestChain {
         let mut report = SiteReport::default();
         let now = OffsetDateTime::now_utc() + time::Duration::days(in_days);
         certificate::inspect(
-            End::Server,
+            Side::Server,
             &self.chain(certificates),
             &KeyState::Unknown,
             now,
@@ -169,11 +169,11 @@ fn wrong_usage_missing_key_and_overload_have_distinct_errors() {
         ProofError::from_client_error(end, &Error::Refused(Refusal { code, detail })).to_string()
     };
     for code in [RefusalCode::NotATlsHandshake, RefusalCode::KeyNotSuitable] {
-        assert!(message(End::Client, code).contains("is not of usage tls-client"), "{code:?}");
-        assert!(message(End::Server, code).contains("is not of usage tls-server"), "{code:?}");
+        assert!(message(Side::Client, code).contains("is not of usage tls-client"), "{code:?}");
+        assert!(message(Side::Server, code).contains("is not of usage tls-server"), "{code:?}");
     }
-    assert!(message(End::Client, RefusalCode::NotFound).contains("have no key of this user"));
-    assert!(message(End::Client, RefusalCode::Overloaded).starts_with("no engine signed"));
+    assert!(message(Side::Client, RefusalCode::NotFound).contains("have no key of this user"));
+    assert!(message(Side::Client, RefusalCode::Overloaded).starts_with("no engine signed"));
 }
 
 fn checked(cert: &[&Path], host: &str) -> Report {

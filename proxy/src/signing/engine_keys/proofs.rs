@@ -15,7 +15,7 @@ use super::engines::Engines;
 use super::{algorithm, truncate_site};
 use crate::signing::keys::{KeyFate, spki_sha256};
 use crate::signing::proof::{certificate_verify, verify};
-use crate::signing::{End, ProofError};
+use crate::signing::{ProofError, Side};
 
 /// The number of keys for which listing one page is cheaper than separate lookups, each of which
 /// adds an audit record.
@@ -24,7 +24,7 @@ const LOOKUPS_PER_PAGE: usize = 8;
 /// Has an engine sign a message like that of a TLS 1.3 handshake, and verifies the signature.
 pub(super) fn prove(
     engines: &Engines,
-    end: End,
+    end: Side,
     spki: &SubjectPublicKeyInfoDer<'_>,
     site: &str,
 ) -> Result<(), ProofError> {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use hsm_proxy::{End, KeyError, KeyFate, KeySource, ProofError};
+use hsm_proxy::{KeyError, KeyFate, KeySource, ProofError, Side};
 use keycore_wire::SpkiSha256;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer};
@@ -104,7 +104,12 @@ impl KeySource for TestKeys {
         Ok(Arc::clone(&key.1) as Arc<dyn SigningKey>)
     }
 
-    fn prove(&self, _: End, spki: &SubjectPublicKeyInfoDer<'_>, _: &str) -> Result<(), ProofError> {
+    fn prove(
+        &self,
+        _: Side,
+        spki: &SubjectPublicKeyInfoDer<'_>,
+        _: &str,
+    ) -> Result<(), ProofError> {
         if self.vault.unreachable.load(Relaxed) {
             return Err(ProofError::NobodyAsked("nobody is there".into()));
         }

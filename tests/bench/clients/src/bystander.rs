@@ -34,13 +34,13 @@ pub(crate) fn run(target: &Target, time: Duration, per_second: u32) -> Result<()
         }
     }
     latencies.sort_unstable();
-    let at = |percent: usize| {
+    let percentile = |percent: usize| {
         let index = (latencies.len() * percent / 100).min(latencies.len().saturating_sub(1));
         latencies.get(index).map_or(0.0, |latency| latency.as_secs_f64() * 1000.0)
     };
     let report = json!({
         "requests": latencies.len(), "failed": failed,
-        "p50-ms": at(50), "p99-ms": at(99), "most-ms": at(100),
+        "p50-ms": percentile(50), "p99-ms": percentile(99), "most-ms": percentile(100),
     });
     println!("{report}");
     Ok(())

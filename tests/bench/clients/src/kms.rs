@@ -125,12 +125,12 @@ fn report(mut outcomes: Vec<Outcome>) -> Value {
     for reason in outcomes.iter().filter_map(|(_, reason)| reason.as_ref()) {
         *reasons.entry(reason).or_default() += 1;
     }
-    let at = |per_mille: usize| {
+    let latency_at = |per_mille: usize| {
         let rank = (outcomes.len() * per_mille).div_ceil(1000);
         outcomes.get(rank.saturating_sub(1)).map(|(latency, _)| latency.as_secs_f64() * 1000.0)
     };
     json!({
         "requests": outcomes.len(), "failed": reasons.values().sum::<u64>(), "reasons": reasons,
-        "p50-ms": at(500), "p999-ms": at(999), "most-ms": at(1000),
+        "p50-ms": latency_at(500), "p999-ms": latency_at(999), "most-ms": latency_at(1000),
     })
 }

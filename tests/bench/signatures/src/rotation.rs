@@ -28,15 +28,15 @@ impl Latencies {
     fn summary(&mut self) -> Value {
         let [before, during] = self.0.each_mut().map(|times| {
             times.sort_unstable();
-            let at = |per_mille: usize| {
+            let latency_at = |per_mille: usize| {
                 let index = (times.len() * per_mille / 1000).min(times.len().saturating_sub(1));
                 times.get(index).map(|time| time.as_secs_f64() * 1e6)
             };
             json!({
                 "signatures": times.len(),
-                "p50_us": at(500),
-                "p99_us": at(990),
-                "most_us": at(1000),
+                "p50_us": latency_at(500),
+                "p99_us": latency_at(990),
+                "most_us": latency_at(1000),
             })
         });
         json!({ "before": before, "during": during })

@@ -59,7 +59,7 @@ impl Drop for StopOnDrop<'_> {
 }
 
 /// Makes signatures with a new key until it is stopped.
-fn sign_until(client: &mut Client, stop: &AtomicBool, made: &AtomicU64) {
+fn sign_until(client: &mut Client, stop: &AtomicBool, signature_count: &AtomicU64) {
     let template = KeyTemplate::new("key".parse().unwrap(), Attributes::SIGN);
     let idempotency_key = IdempotencyKey([7; 16]);
     let key =
@@ -67,7 +67,7 @@ fn sign_until(client: &mut Client, stop: &AtomicBool, made: &AtomicU64) {
     let key = key.unwrap().id;
     while !stop.load(Ordering::SeqCst) {
         client.call(&Sign { key, scheme: SignatureScheme::Ed25519, message: b"message" }).unwrap();
-        made.fetch_add(1, Ordering::SeqCst);
+        signature_count.fetch_add(1, Ordering::SeqCst);
     }
 }
 
@@ -111,17 +111,17 @@ fn custodians_unseal_each_replica_while_signing_continues() {
 
     // Each replica in turn is killed, starts sealed, and is unsealed. No signature fails.
     let stop = AtomicBool::new(false);
-    let made = AtomicU64::new(0);
+    let signature_count = AtomicU64::new(0);
     let mut client = site.client(&site.endpoints());
     std::thread::scope(|scope| {
-        let signing = scope.spawn(|| sign_until(&mut client, &stop, &made));
+        let signing = scope.spawn(|| sign_until(&mut client, &stop, &signature_count));
         let _stopper = StopOnDrop(&stop);
         for replica in [0, 1, 0] {
             let await_more = |what: &str| {
-                let before = made.load(Ordering::SeqCst);
+                let before = signature_count.load(Ordering::SeqCst);
                 wait::until(what, TIMEOUT, || {
                     assert!(!signing.is_finished(), "a signature failed");
-                    (made.load(Ordering::SeqCst) > before + 100).then_some(())
+                    (signature_count.load(Ordering::SeqCst) > before + 100).then_some(())
                 });
             };
             await_more("signatures before the kill");
@@ -148,13 +148,15 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
     site.initialize();
     site.make_keys(KEYS);
     let stop = AtomicBool::new(false);
-    let made = AtomicU64::new(0);
+    let signature_count = AtomicU64::new(0);
     let mut client = site.client(&site.endpoints());
     std::thread::scope(|scope| {
-        let signing = scope.spawn(|| sign_until(&mut client, &stop, &made));
+        let signing = scope.spawn(|| sign_until(&mut client, &stop, &signature_count));
         let _stopper = StopOnDrop(&stop);
         let assert_signing = || assert!(!signing.is_finished(), "a signature failed");
-        wait::until("signatures", TIMEOUT, || (made.load(Ordering::SeqCst) > 100).then_some(()));
+        wait::until("signatures", TIMEOUT, || {
+            (signature_count.load(Ordering::SeqCst) > 100).then_some(())
+        });
         site.as_user("alice", "cluster rotate-key").success();
         // Poll over a connection, because the rotation is too short to observe with `hsm`.
         let mut observer = Client::connect(&[Endpoint::Unix(site.socket(0))], TIMEOUT).unwrap();
@@ -175,9 +177,9 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
                 |engine: &Value| engine["generation"] == 2 && engine["resealing"].is_null();
             (engines.len() == 2 && engines.iter().all(complete)).then_some(())
         });
-        let after = made.load(Ordering::SeqCst);
+        let after = signature_count.load(Ordering::SeqCst);
         wait::until("signatures after it", TIMEOUT, || {
-            (made.load(Ordering::SeqCst) > after).then_some(())
+            (signature_count.load(Ordering::SeqCst) > after).then_some(())
         });
         stop.store(true, Ordering::SeqCst);
         signing.join().unwrap();

@@ -20,7 +20,7 @@ struct Issuer<'a> {
 impl Issuer<'_> {
     /// Makes the key and the certificate for the name with this number, and writes the certificate
     /// to `certificates`.
-    fn make(&self, number: usize, certificates: &Path) {
+    fn issue_for(&self, number: usize, certificates: &Path) {
         let host = format!("n{number}.example");
         let mut request = Command::new(self.openssl);
         request.current_dir(self.directory).args(["req", "-new", "-newkey", "ec", "-nodes"]);
@@ -50,7 +50,7 @@ fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
     std::fs::create_dir(&certificates).unwrap();
     let authority = OpensslAuthority::create(&openssl, scratch.path());
     let issuer = Issuer { openssl: &openssl, directory: scratch.path(), authority, stack: &stack };
-    (0..NAMES).for_each(|number| issuer.make(number, &certificates));
+    (0..NAMES).for_each(|number| issuer.issue_for(number, &certificates));
 
     let front = Front::start(&stack, front_directory.path(), &upstream.url());
     let settings = std::fs::read_to_string(&front.file).unwrap();
@@ -78,12 +78,12 @@ fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
         load(&[&drill[..], &["--kill", victim]].concat(), &all).success();
     }
 
-    issuer.make(NAMES, &certificates);
+    issuer.issue_for(NAMES, &certificates);
     let one = format!("{NAMES}..{}", NAMES + 1);
     load(&["handshakes", "--count", "1"], &one).success();
     // There is no certificate for this name.
-    let nobody = format!("{}..{}", NAMES + 1, NAMES + 2);
-    assert_ne!(load(&["handshakes", "--count", "1"], &nobody).code, Some(0));
+    let unknown = format!("{}..{}", NAMES + 1, NAMES + 2);
+    assert_ne!(load(&["handshakes", "--count", "1"], &unknown).code, Some(0));
 
     let checked =
         run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&front.file));

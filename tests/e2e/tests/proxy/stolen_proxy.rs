@@ -29,12 +29,12 @@ fn refusal<T>(answer: Result<T, Error>) -> RefusalCode {
     match answer {
         Err(Error::Refused(refusal)) => refusal.code,
         Err(other) => panic!("not a refusal: {other}"),
-        Ok(_) => panic!("the engine did it"),
+        Ok(_) => panic!("the request was not refused"),
     }
 }
 
 #[test]
-fn a_tls_bound_key_signs_no_certificate_no_token_no_client_authentication_no_digest() {
+fn a_tls_bound_key_signs_only_server_handshakes() {
     let stack = Stack::start();
     let mut thief = log_in(&stack, "web");
     let label: KeyLabel = "localhost".parse().unwrap();

@@ -205,7 +205,7 @@ mod tests {
         active.begin(Purpose::Digest, digest()).unwrap();
         let (_, newer) = active.check_out(Purpose::Digest).unwrap();
         active.check_in(Purpose::Digest, ticket, Some(operation));
-        assert!(active.find(Purpose::Digest).is_err(), "the newer one is away");
+        assert!(active.find(Purpose::Digest).is_err(), "the newer one is still checked out");
         active.check_in(Purpose::Digest, newer, None);
         assert!(active.begin(Purpose::Digest, digest()).is_ok());
     }

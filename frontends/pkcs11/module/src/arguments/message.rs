@@ -26,11 +26,11 @@ impl MessageArgument {
     /// Copies the parameter from the caller.
     pub(crate) fn read(&self) -> Result<MessageParameter> {
         let given = self.structure()?;
-        let bytes = |at: *const u8, length: usize| match length {
+        let bytes = |pointer: *const u8, length: usize| match length {
             0 => Vec::new(),
             // SAFETY: guaranteed by the caller of `from_raw`, and `structure` has checked the
             // lengths.
-            _ => unsafe { core::slice::from_raw_parts(at, length) }.to_vec(),
+            _ => unsafe { core::slice::from_raw_parts(pointer, length) }.to_vec(),
         };
         Ok(MessageParameter {
             iv: bytes(given.pIv, given.ulIvLen as usize),
@@ -41,31 +41,31 @@ impl MessageArgument {
     }
 
     /// Writes the tag, and the IV if the token has generated it.
-    pub(crate) fn write(&self, made: &MessageParameter) -> Result<()> {
+    pub(crate) fn write(&self, output: &MessageParameter) -> Result<()> {
         let given = self.structure()?;
-        let fits = made.iv.len() as CK_ULONG == given.ulIvLen
-            && made.tag.len() as CK_ULONG == tag_length(&given);
+        let fits = output.iv.len() as CK_ULONG == given.ulIvLen
+            && output.tag.len() as CK_ULONG == tag_length(&given);
         if !fits {
-            return Err(unreadable());
+            return Err(invalid_parameter());
         }
         // SAFETY: guaranteed by the caller of `from_raw`, and the lengths are the caller's.
         unsafe {
-            if made.generator != CKG_NO_GENERATE {
-                copy(&made.iv, given.pIv);
+            if output.generator != CKG_NO_GENERATE {
+                copy(&output.iv, given.pIv);
             }
-            copy(&made.tag, given.pTag);
+            copy(&output.tag, given.pTag);
         }
         Ok(())
     }
 
     /// Refuses a parameter, because message signatures have none.
     pub(crate) fn must_be_empty(&self) -> Result<()> {
-        if self.1 == 0 { Ok(()) } else { Err(unreadable()) }
+        if self.1 == 0 { Ok(()) } else { Err(invalid_parameter()) }
     }
 
     fn structure(&self) -> Result<CK_GCM_MESSAGE_PARAMS> {
         if self.1 != size_of::<CK_GCM_MESSAGE_PARAMS>() as CK_ULONG {
-            return Err(unreadable());
+            return Err(invalid_parameter());
         }
         In::<CK_GCM_MESSAGE_PARAMS>(self.0.cast())
             .read()
@@ -76,7 +76,7 @@ impl MessageArgument {
                     && (given.ulIvLen == 0 || !given.pIv.is_null())
                     && (tag == 0 || !given.pTag.is_null())
             })
-            .ok_or_else(unreadable)
+            .ok_or_else(invalid_parameter)
     }
 }
 
@@ -84,7 +84,7 @@ fn tag_length(given: &CK_GCM_MESSAGE_PARAMS) -> CK_ULONG {
     given.ulTagBits.div_ceil(8)
 }
 
-fn unreadable() -> Fault {
+fn invalid_parameter() -> Fault {
     let reason = "the message parameter is not a complete CK_GCM_MESSAGE_PARAMS";
     Fault::new(CKR_MECHANISM_PARAM_INVALID, reason)
 }

@@ -29,7 +29,7 @@ impl Dispatch {
         self.armed
     }
 
-    /// Registers a waker that is woken when the next tick is moved forward.
+    /// Registers a waker that is woken when the next tick is rescheduled to an earlier time.
     pub(in crate::pool) fn wake_when_armed(&mut self, waker: &Waker) {
         self.ticker = Some(waker.clone());
     }

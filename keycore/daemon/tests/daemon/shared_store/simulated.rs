@@ -198,7 +198,7 @@ impl Shared {
     }
 
     fn commit(&mut self, commit: &Commit) -> Answer {
-        if self.commits.iter().any(|made| made.head == commit.head) {
+        if self.commits.iter().any(|applied| applied.head == commit.head) {
             return Answer::Done;
         }
         if self.head != Some(commit.base()) {

@@ -123,8 +123,8 @@ fn digests(engine: &mut Engine, table: &mut Table, hash: Hash, (name, text): Fil
     let verdicts = records(text).into_iter().map(|record| {
         let length: usize = record.text("Len").parse().unwrap();
         let message = record.bytes("Msg");
-        let made = engine.call(&Digest { hash, data: &message[..length / 8] }).unwrap().bytes;
-        Verdict::pass_if(made == record.bytes("MD"), "another digest")
+        let computed = engine.call(&Digest { hash, data: &message[..length / 8] }).unwrap().bytes;
+        Verdict::pass_if(computed == record.bytes("MD"), "another digest")
     });
     count(table, "SHA-1, SHA-2", name, verdicts);
 }
@@ -184,13 +184,13 @@ fn key_unwrap(
             wrapped: &wrapped,
             template,
         };
-        let made = engine.call(&unwrap);
+        let computed = engine.call(&unwrap);
         match record.must_fail() {
-            true => compare(&true, false, made.map(|_| true)),
+            true => compare(&true, false, computed.map(|_| true)),
             false => compare(
                 &true,
                 true,
-                made.map(|made| engine.key_equals(made.id, &record.bytes("P"))),
+                computed.map(|computed| engine.key_equals(computed.id, &record.bytes("P"))),
             ),
         }
     });

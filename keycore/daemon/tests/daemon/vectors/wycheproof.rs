@@ -273,11 +273,11 @@ fn code(
         Ok(key) => key,
         Err(code) => return compare(&(), valid, Err(code)),
     };
-    let made = engine.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
-    if made.starts_with(tag) != valid {
+    let computed = engine.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
+    if computed.starts_with(tag) != valid {
         return Verdict::Failed("another code".to_owned());
     }
-    if made.len() != tag.len() {
+    if computed.len() != tag.len() {
         return Verdict::Passed;
     }
     compare(&(), valid, engine.verifies(Signer::Key(key), mechanism, data, tag))
@@ -365,8 +365,9 @@ fn key_wrap(engine: &mut Engine, table: &mut Table) {
                             wrapped: &test.ct,
                             template,
                         };
-                        let actual =
-                            engine.call(&unwrap).map(|made| engine.key_equals(made.id, &test.pt));
+                        let actual = engine
+                            .call(&unwrap)
+                            .map(|computed| engine.key_equals(computed.id, &test.pt));
                         let valid = match test.result {
                             TestResult::Acceptable => actual.is_ok(),
                             result => result == TestResult::Valid,
@@ -450,8 +451,8 @@ pub(super) fn derived(
     let algorithm = KeyAlgorithm::GenericSecret(u16::try_from(length).unwrap());
     let derive =
         DeriveKey { idempotency_key: new_idempotency_key(), key, mechanism, algorithm, template };
-    let made = engine.call(&derive)?;
-    Ok(engine.key_equals(made.id, expected))
+    let computed = engine.call(&derive)?;
+    Ok(engine.key_equals(computed.id, expected))
 }
 
 /// Pads a number to the length of its field. Wycheproof writes it shorter or with leading zeros.

@@ -164,7 +164,7 @@ impl History<'_> {
                     [Action::Make, Action::Delete, Action::Sign, Action::Find][random.below(4)];
                 Box::new(move || self.send(client, action, is_cut && machine == victim)) as _
             });
-            cluster.network.at_once(tasks.collect());
+            cluster.network.run_concurrently(tasks.collect());
         }
         cluster.network.settle();
         cluster.advance(POLL_INTERVAL);

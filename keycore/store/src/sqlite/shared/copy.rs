@@ -162,7 +162,7 @@ impl SharedCopy {
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be written.
-    pub fn note_contact(&mut self, wall: u64) -> Result<(), StoreError> {
+    pub fn record_contact(&mut self, wall: u64) -> Result<(), StoreError> {
         let db = &self.store.db;
         let write = || {
             if !schema::is_shared(db)? {
@@ -170,14 +170,24 @@ impl SharedCopy {
             }
             // Skip the fsync.
             db.pragma_update(None, "synchronous", "NORMAL")?;
-            let result = tables::note_contact(db, wall);
+            let result = tables::record_contact(db, wall);
             db.pragma_update(None, "synchronous", "FULL")?;
             result
         };
         write().map_err(|error| self.store.fail(error))
     }
 
-    /// Returns the time last recorded by [`SharedCopy::note_contact`].
+    /// The former name of [`Self::record_contact`].
+    ///
+    /// # Errors
+    ///
+    /// Those of that method.
+    #[deprecated(note = "renamed to `record_contact`")]
+    pub fn note_contact(&mut self, wall: u64) -> Result<(), StoreError> {
+        self.record_contact(wall)
+    }
+
+    /// Returns the time last recorded by [`SharedCopy::record_contact`].
     ///
     /// # Errors
     ///

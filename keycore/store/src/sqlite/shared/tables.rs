@@ -126,7 +126,7 @@ pub(super) fn remove(db: &Connection) -> Result<()> {
     db.pragma_update(None, "user_version", FORMAT)
 }
 
-pub(super) fn note_contact(db: &Connection, wall: u64) -> Result<()> {
+pub(super) fn record_contact(db: &Connection, wall: u64) -> Result<()> {
     db.prepare_cached("UPDATE copy SET contact = ?1")?.execute([wall]).map(drop)
 }
 

@@ -394,12 +394,12 @@ fn the_last_contact_is_kept_with_the_copy() {
     let cluster = Cluster::new();
     let mut copy = cluster.copy(1);
     assert_eq!(copy.last_contact().unwrap(), None);
-    copy.note_contact(1_790_000_000_000).unwrap();
+    copy.record_contact(1_790_000_000_000).unwrap();
     assert_eq!(cluster.copy(1).last_contact().unwrap(), Some(1_790_000_000_000));
     let synchronous: u8 =
         copy.store.db.query_row("PRAGMA synchronous", [], |row| row.get(0)).unwrap();
     assert_eq!(synchronous, 2, "commits wait for the disk as before");
     copy.leave(true).unwrap();
-    copy.note_contact(1).unwrap();
+    copy.record_contact(1).unwrap();
     assert_eq!(copy.last_contact().unwrap(), None);
 }
