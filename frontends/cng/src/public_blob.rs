@@ -18,7 +18,7 @@ impl KeyPair {
                 ecc(&self.spki, curve.magic)
             }
             ("RSAPUBLICBLOB" | "ECCPUBLICBLOB", algorithm) => {
-                let reason = format!("a key of {} has no {blob}", algorithm.name());
+                let reason = format!("an {} key can't be exported as {blob}", algorithm.name());
                 return Err(Error::new(NTE_BAD_TYPE, reason));
             }
             _ => {

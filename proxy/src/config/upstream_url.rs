@@ -90,12 +90,12 @@ impl UpstreamUrl {
     }
 
     pub(super) fn tcp(uri: &Uri, default_port: u16) -> Result<UpstreamAddress, &'static str> {
-        let authority = uri.authority().ok_or("it names no host")?;
+        let authority = uri.authority().ok_or("it has no host")?;
         if authority.as_str().contains('@') {
             return Err("it can't have a user name");
         }
         if authority.host().is_empty() {
-            return Err("it names no host");
+            return Err("it has no host");
         }
         if uri.path() != "/" || uri.query().is_some() {
             return Err("it can't have a path; requests keep theirs");

@@ -299,7 +299,7 @@ fn classify_error(error: hyper::Error, progress: Option<&Progress>, head: &[u8])
     }
     if error.is_parse_too_large() {
         return ForwardError::UpstreamProtocol(
-            "its response's head has more than 256 fields or 128 KiB",
+            "its response head has more than 256 headers or 128 KiB",
         );
     }
     if error.is_parse() {

@@ -49,7 +49,7 @@ impl Telemetry {
     pub(super) fn metrics(&self, pool: &Pool) -> String {
         let usable = pool.status().iter().filter(|engine| engine.state.is_usable()).count();
         let mut page = Page::default();
-        page.gauge("hsm_kms_usable_engines", "Engines that take requests.").value(usable);
+        page.gauge("hsm_kms_usable_engines", "Engines that accept requests.").value(usable);
         let mut durations = page.histogram(
             "hsm_kms_request_seconds",
             "Time from the head of a request to its response.",

@@ -131,7 +131,7 @@ impl Reader {
                 self.on_update(asked_at.min(self.link.0.clock.mono()), head, &commits);
                 if self.follower.identity_differs_from(self.announced_identity) {
                     return Err(io::Error::other(
-                        "the hello is repeated with the machine's number",
+                        "reconnecting to announce this machine's new number",
                     ));
                 }
             }

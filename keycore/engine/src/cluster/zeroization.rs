@@ -21,7 +21,7 @@ pub(crate) fn zeroize_cluster(
     request: ZeroizeCluster,
 ) -> Result<(), Denial> {
     if engine.sealing()?.cluster() != request.cluster {
-        return Err(Denial::new(RefusalCode::NotFound, "this is another cluster"));
+        return Err(Denial::new(RefusalCode::NotFound, "this engine belongs to a different cluster"));
     }
     let admin = permission.actor()?;
     engine.transact_as(permission, |records| user_index::check_exists(records, admin))?;
@@ -37,8 +37,8 @@ pub(crate) fn zeroize_cluster(
     }
     Err(Denial::new(
         RefusalCode::WrongClusterState,
-        "all records are deleted, but a program that reads the store keeps their bytes in \
-         its files: stop it (fuser store.db shows it), and the engines erase them within a \
+        "all records are deleted, but their bytes remain in the store's files while another program \
+         reads the store: stop it (fuser store.db shows it), and the engines erase them within a \
          minute",
     ))
 }

@@ -38,7 +38,7 @@ pub(crate) fn tie(
         ties.retain(|(process, _)| *process != request.process);
         if ties.len() >= MAX_PROCESSES {
             let detail = format!(
-                "a session ends with {MAX_PROCESSES} processes at most: log in for another session"
+                "a session can be tied to at most {MAX_PROCESSES} processes: start another session"
             );
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }

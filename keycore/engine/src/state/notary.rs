@@ -279,7 +279,7 @@ pub(crate) fn anchors(
 ) -> Result<AuditAnchorList, Denial> {
     let AnchorPage { list, more } = anchors_after(engine, None, MAX_ANCHORS)?;
     if more {
-        let detail = "the cluster has more audit logs than this reply can name; use the hsm of \
+        let detail = "the cluster has more audit logs than fit into one reply; upgrade hsm to \
                       this engine's version";
         return Err(Denial::new(RefusalCode::LimitReached, detail));
     }

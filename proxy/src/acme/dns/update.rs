@@ -30,7 +30,7 @@ pub(super) async fn send(record: &Record, action: Action) -> Result<(), AcmeErro
     let server = match (&record.settings.dns_server, &zone.primary) {
         (Some(server_name), _) => Server::resolve(server_name).await?,
         (None, Some(primary)) => record.resolvers.server(primary).await,
-        (None, None) => return Err(AcmeError::Dns("the zone names no primary server".to_owned())),
+        (None, None) => return Err(AcmeError::Dns("the zone has no primary server".to_owned())),
     };
     let update = build_update(&zone.name, record, action)
         .map_err(|error| AcmeError::Dns(error.to_string()))?;

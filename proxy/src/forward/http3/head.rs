@@ -28,7 +28,7 @@ pub(super) fn request(section: &[u8], max: usize) -> Result<Request<()>, Error> 
     let method = method.ok_or(Error::Malformed("it has no method"))?;
     if target.authority.is_none() {
         let host = fields.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-        target.authority = Some(host.ok_or(Error::Malformed("it names no host"))?);
+        target.authority = Some(host.ok_or(Error::Malformed("it has no host"))?);
     }
     if method != Method::CONNECT && target.scheme.is_none() {
         return Err(Error::Malformed("it has no scheme"));

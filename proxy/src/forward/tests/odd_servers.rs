@@ -49,8 +49,8 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
             (b"HTTP/1.1 200 OK\r\na: b\x01\r\n\r\n", "control byte"),
             (b"HTTP/1.1 200 OK\r\na\r\n\r\n", "without a colon"),
             (b"SSH-2.0-OpenSSH\r\n", "does not begin with HTTP/1"),
-            (many.as_bytes(), "256 fields or 128 KiB"),
-            (long.as_bytes(), "256 fields or 128 KiB"),
+            (many.as_bytes(), "256 headers or 128 KiB"),
+            (long.as_bytes(), "256 headers or 128 KiB"),
         ] {
             let server = closing_after(answer).await;
             let proxy = Proxy::to(server);
