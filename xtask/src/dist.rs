@@ -159,9 +159,9 @@ fn pack(contents: &Contents, formats: &[Format], out: &Path) -> Result<(), Error
     for format in formats {
         let mut packages = package::ALL.iter();
         match format {
-            Format::Deb => packages.try_for_each(|package| deb::make(contents, package, out))?,
-            Format::Rpm => packages.try_for_each(|package| rpm::make(contents, package, out))?,
-            Format::Tar => tarball::make(contents, out)?,
+            Format::Deb => packages.try_for_each(|package| deb::build(contents, package, out))?,
+            Format::Rpm => packages.try_for_each(|package| rpm::build(contents, package, out))?,
+            Format::Tar => tarball::build(contents, out)?,
         }
     }
     sbom::write(contents, out)

@@ -187,7 +187,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let trusted = TrustedAnchors { key: None, anchors: Vec::new(), logs: LogScope::All };
         let failure =
-            verify(directory.path(), &trusted).err().expect("an empty directory is no log");
+            verify(directory.path(), &trusted).err().expect("an empty directory is not a log");
         assert_eq!(failure.exit_code(), CliError::READ);
         assert!(failure.to_string().contains(&directory.path().display().to_string()));
     }

@@ -1,8 +1,8 @@
 //! The function table that ncrypt.dll calls.
 //!
-//! Functions of keys ignore the provider's handle, which may have been freed.
+//! Key functions ignore the provider's handle, which may have been freed.
 
-#![allow(unsafe_code, reason = "it takes the callers' pointers")]
+#![allow(unsafe_code, reason = "the functions receive raw pointers")]
 
 use core::ffi::c_void;
 use std::sync::Arc;

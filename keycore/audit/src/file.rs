@@ -263,7 +263,7 @@ impl Sink for FileSink {
         now_micros: u64,
         anchored: u64,
     ) -> io::Result<Option<ExpiredSegments>> {
-        retention::outlived(&self.directory, keep, now_micros, anchored)
+        retention::find_expired(&self.directory, keep, now_micros, anchored)
     }
 
     fn remove_before(&mut self, first: u64) -> io::Result<()> {

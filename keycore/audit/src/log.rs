@@ -300,18 +300,18 @@ impl Log {
         now_micros: u64,
         anchored: u64,
     ) -> Result<Option<ExpiredSegments>, AuditError> {
-        let outlived = self.sink.outlived(keep, now_micros, anchored).map_err(AuditError::Sink)?;
-        let Some(outlived) = outlived else { return Ok(None) };
+        let expired = self.sink.outlived(keep, now_micros, anchored).map_err(AuditError::Sink)?;
+        let Some(expired) = expired else { return Ok(None) };
         self.append(&Entry::by_engine(
             now_micros,
             PRUNE_OPERATION,
             Subject::None,
-            &outlived.to_string(),
+            &expired.to_string(),
         ))?;
         self.sync()?;
         self.space.record_pruning(keep, self.sink.size());
-        self.sink.remove_before(outlived.first_kept).map_err(AuditError::Sink)?;
-        Ok(Some(outlived))
+        self.sink.remove_before(expired.first_kept).map_err(AuditError::Sink)?;
+        Ok(Some(expired))
     }
 
     /// Measures the log and its disk, and returns the warnings that apply, the most urgent first.

@@ -63,7 +63,7 @@ impl Approval {
             let settings = settings(records)?;
             let mut approval =
                 Self { service, now, proposal: None, approvers: Vec::new(), is_dry_run };
-            if settings.value(service) > 1 && !is_dry_run {
+            if settings.required_approvals(service) > 1 && !is_dry_run {
                 let session = caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
                 if let Request::UserCreate(create) = request
                     && user_index::was_created(records, session.user, create)?
@@ -96,7 +96,7 @@ impl Approval {
         }
         let settings = settings(records)?;
         let Some(id) = self.proposal else {
-            return match settings.value(self.service) {
+            return match settings.required_approvals(self.service) {
                 ..=1 => Ok(()),
                 _ => Err(required("the required number of approvals has increased")),
             };
@@ -118,19 +118,23 @@ impl Approval {
 
 impl QuorumSettings {
     /// Returns how many approvals a service requires; 1 means none.
-    pub(crate) fn value(&self, service: QuorumService) -> u8 {
+    pub(crate) fn required_approvals(&self, service: QuorumService) -> u8 {
         match service {
             QuorumService::User => self.user,
             QuorumService::Cluster => self.cluster,
             QuorumService::Quorum => self.quorum,
-            // Each key has its own value.
+            // These thresholds are stored per key.
             QuorumService::KeyManagement | QuorumService::KeyUsage => 1,
         }
     }
 
     /// Returns the highest number of approvals that a service of the cluster requires.
-    pub(crate) fn highest(&self) -> u8 {
-        QuorumService::OF_CLUSTER.map(|service| self.value(service)).into_iter().max().unwrap_or(1)
+    pub(crate) fn max_required_approvals(&self) -> u8 {
+        QuorumService::OF_CLUSTER
+            .map(|service| self.required_approvals(service))
+            .into_iter()
+            .max()
+            .unwrap_or(1)
     }
 
     /// Returns these settings for a reply.
@@ -152,7 +156,7 @@ impl Default for QuorumSettings {
     }
 }
 
-/// Returns the cluster's current values.
+/// Returns the cluster's quorum settings.
 pub(crate) fn settings(records: &mut Transaction<'_>) -> Result<QuorumSettings, Denial> {
     Ok(records
         .load::<QuorumSettings>(SINGLETON_ID)?
@@ -224,7 +228,7 @@ pub(crate) fn check_approvals(
         return Err(required("its token is no longer valid"));
     }
     let names = approving_admins(records, &found.content, settings)?;
-    if names.len() < usize::from(settings.value(found.content.service)) {
+    if names.len() < usize::from(settings.required_approvals(found.content.service)) {
         return Err(required("too few approvals"));
     }
     Ok(names)

@@ -63,7 +63,7 @@ pub(crate) fn propose(
     let Some(service) = policy::authorize(action, requester)?.service() else {
         return key_proposals::propose(engine, query, permission, &operation, session, dry_run);
     };
-    engine.transact(|records| match settings(records)?.value(service) {
+    engine.transact(|records| match settings(records)?.required_approvals(service) {
         ..=1 => Err(not_needed()),
         _ => Ok(()),
     })?;
@@ -73,7 +73,7 @@ pub(crate) fn propose(
     engine.transact(|records| {
         check_exists(records, proposer)?;
         let settings = settings(records)?;
-        if settings.value(service) <= 1 {
+        if settings.required_approvals(service) <= 1 {
             return Err(not_needed());
         }
         let tag = operation_tag(records.keys(), session, &digest);
@@ -211,7 +211,7 @@ pub(crate) fn list_own(
         })
 }
 
-/// Returns the cluster's current values.
+/// Returns the cluster's quorum settings.
 pub(crate) fn rules(engine: &Engine, _permission: &Permission) -> Result<QuorumRules, Denial> {
     engine.transact(|records| {
         let approvers =
@@ -220,7 +220,7 @@ pub(crate) fn rules(engine: &Engine, _permission: &Permission) -> Result<QuorumR
     })
 }
 
-/// Sets a service's value.
+/// Sets how many approvals a service requires.
 pub(crate) fn set_value(
     engine: &Engine,
     permission: &Permission,
@@ -365,7 +365,7 @@ fn token(
         service: found.content.service,
         proposer: user_name(records, found.content.proposer)?,
         text: found.content.text.clone(),
-        needed: settings.value(found.content.service),
+        needed: settings.required_approvals(found.content.service),
         approvers: approving_admins(records, &found.content, settings)?,
         expires_at: found.content.expires_at,
     })

@@ -45,9 +45,9 @@ impl FakeEngine {
         let stop = Arc::new(AtomicBool::new(false));
         let mut child = spawn_with_pid_file(directory.path());
         let path = directory.path().to_owned();
-        let until = Arc::clone(&stop);
+        let should_stop = Arc::clone(&stop);
         let supervisor = std::thread::spawn(move || {
-            while !until.load(Ordering::SeqCst) {
+            while !should_stop.load(Ordering::SeqCst) {
                 if child.try_wait().unwrap().is_some() {
                     child = spawn_with_pid_file(&path);
                 }

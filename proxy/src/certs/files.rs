@@ -206,8 +206,8 @@ impl LoadedCertificate {
     }
 
     /// Returns when the certificate expires or its key is deleted, whichever is earlier.
-    pub(crate) fn end(&self, keys: &KnownKeys) -> OffsetDateTime {
-        self.validity.end(&self.key_state(keys))
+    pub(crate) fn usable_until(&self, keys: &KnownKeys) -> OffsetDateTime {
+        self.validity.usable_until(&self.key_state(keys))
     }
 
     /// Returns whether the certificate's key signs handshakes.

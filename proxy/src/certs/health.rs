@@ -150,7 +150,7 @@ impl Validity {
 
     /// Returns when clients begin to refuse the certificate: when it expires, or when its key is
     /// deleted.
-    pub(crate) fn end(self, key: &KeyState) -> OffsetDateTime {
+    pub(crate) fn usable_until(self, key: &KeyState) -> OffsetDateTime {
         match key {
             KeyState::Signs { until: Some(until) } => self.not_after.min(*until),
             _ => self.not_after,

@@ -14,7 +14,7 @@ use crate::signing::Side;
 
 /// A site's certificates from files, or the client certificate for an upstream.
 pub(crate) struct SiteCertificates {
-    pub(crate) end: Side,
+    pub(crate) side: Side,
     pub(crate) served: Vec<ServedCertificate>,
     /// Why there is no certificate yet, if it comes by ACME.
     pub(crate) pending: Option<Problem>,
@@ -55,8 +55,8 @@ type Impact = (u8, usize);
 const UNPROVEN: Impact = (1, 0);
 
 impl SiteCertificates {
-    pub(crate) fn new(end: Side) -> Self {
-        Self { end, served: Vec::new(), pending: None }
+    pub(crate) fn new(side: Side) -> Self {
+        Self { side, served: Vec::new(), pending: None }
     }
 
     /// Returns the current and upcoming problems of these certificates.
@@ -75,8 +75,8 @@ impl SiteCertificates {
     }
 
     /// Returns when the first of them expires, or when the key of one is deleted.
-    pub(crate) fn end(&self, keys: &KnownKeys) -> Option<OffsetDateTime> {
-        self.served.iter().map(|served| served.certificate.end(keys)).min()
+    pub(crate) fn usable_until(&self, keys: &KnownKeys) -> Option<OffsetDateTime> {
+        self.served.iter().map(|served| served.certificate.usable_until(keys)).min()
     }
 
     /// Returns the served and the held-back certificates, all of whose keys must be checked.

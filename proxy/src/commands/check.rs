@@ -131,7 +131,7 @@ fn check_client_cert(
 
 /// Runs the checks common to server and client certificates.
 fn check_chain(
-    end: Side,
+    side: Side,
     chain: &Chain,
     name: &str,
     keys: &EngineKeys,
@@ -145,7 +145,7 @@ fn check_chain(
     }
     let start = Instant::now();
     if !report.key.is_empty() {
-        match keys.prove(end, chain.spki(), name) {
+        match keys.prove(side, chain.spki(), name) {
             Ok(()) => {
                 report.proof = Some(start.elapsed());
                 let until = match keys.fates(&[chain.spki_sha256()])[..] {
@@ -157,8 +157,8 @@ fn check_chain(
             Err(error) => report.errors.push(error.to_string()),
         }
     }
-    report.days_left = Some((chain.validity().end(&state) - now).whole_days());
-    certificate::inspect(end, chain, &state, now, report);
+    report.days_left = Some((chain.validity().usable_until(&state) - now).whole_days());
+    certificate::inspect(side, chain, &state, now, report);
 }
 
 fn check_certificate(

@@ -120,8 +120,8 @@ impl<IO> Metered<IO> {
     }
 
     /// Sets the final message to send before the connection is closed.
-    pub(super) fn set_final_message(&mut self, answer: Vec<u8>) {
-        self.closing = Closing::Sending(answer, 0);
+    pub(super) fn set_final_message(&mut self, message: Vec<u8>) {
+        self.closing = Closing::Sending(message, 0);
     }
 
     /// Whether the pushed-back bytes keep a buffer alive.
@@ -156,7 +156,7 @@ impl<IO> Metered<IO> {
             Inspection::Http1(inspector) => {
                 let inspected = inspector.inspect(read);
                 let raw = inspector.take_raw();
-                let mut ends = Ok(());
+                let mut result = Ok(());
                 match inspected {
                     Ok(()) => {
                         self.activity.count_heads(inspector.heads(), inspector.is_within_request());
@@ -177,7 +177,7 @@ impl<IO> Metered<IO> {
                             // body is then truncated, which also results in a 400 response.
                             buffer.set_filled(at);
                             if at == start {
-                                ends = Err(refusal(violation.reason));
+                                result = Err(refusal(violation.reason));
                             }
                         }
                     }
@@ -187,7 +187,7 @@ impl<IO> Metered<IO> {
                     let bytes = percent_encode(read, raw.into_iter().filter(|&at| at < read.len()));
                     self.replace(buffer, start, bytes);
                 }
-                return ends;
+                return result;
             }
         }
         Ok(())
@@ -258,16 +258,16 @@ impl<IO> Metered<IO> {
         if !matches!(self.inspection, Inspection::Http1(_)) || !self.activity.hyper_may_respond() {
             return Withheld::Nothing;
         }
-        let all = slices.iter().map(|slice| slice.len()).sum::<usize>();
-        let own = hyper_error_response_len(slices);
-        if own == 0 {
+        let total_len = slices.iter().map(|slice| slice.len()).sum::<usize>();
+        let error_len = hyper_error_response_len(slices);
+        if error_len == 0 {
             return Withheld::Nothing;
         }
-        if own < all {
-            return Withheld::After(all - own);
+        if error_len < total_len {
+            return Withheld::After(total_len - error_len);
         }
         self.withheld = slices.iter().flat_map(|slice| slice.iter().copied()).collect();
-        Withheld::All(all)
+        Withheld::All(total_len)
     }
 }
 

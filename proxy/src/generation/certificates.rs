@@ -23,7 +23,7 @@ use crate::signing::{ProofError, Side};
 /// The intended use of a certificate.
 #[derive(Clone, Copy)]
 struct Purpose<'a> {
-    end: Side,
+    side: Side,
     name: &'a str,
     /// The site, or `None` for an upstream client certificate, whose names are not checked.
     site: Option<&'a SiteSettings>,
@@ -72,7 +72,7 @@ impl<'a> CertificateLoader<'a> {
             return Ok(Certificates::looked_up(directory));
         }
         let files = config.certificate_files(settings);
-        let purpose = Purpose { end: Side::Server, name: settings.name(), site: Some(settings) };
+        let purpose = Purpose { side: Side::Server, name: settings.name(), site: Some(settings) };
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
@@ -132,7 +132,7 @@ impl<'a> CertificateLoader<'a> {
         let old = self.previous.and_then(|previous| previous.client_certs.get(&name));
         let old = old.and_then(|old| old.previous_for(0, &[path.to_owned()]));
         let served =
-            self.choose(path, Purpose { end: Side::Client, name: upstream, site: None }, old);
+            self.choose(path, Purpose { side: Side::Client, name: upstream, site: None }, old);
         let served = served.map_err(|error| match error {
             CertificateError::Chain(source) => TrustError::from(source),
             CertificateError::Key(source) => source.into(),
@@ -200,7 +200,7 @@ impl<'a> CertificateLoader<'a> {
         if self.engine_error.is_none() {
             let proof = known_keys.prove(
                 &**keys,
-                purpose.end,
+                purpose.side,
                 &certificate.spki()?,
                 certificate.key,
                 purpose.name,

@@ -141,7 +141,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
     let mut certificates: HashMap<SpkiSha256, (Side, &str, &LoadedCertificate)> = HashMap::new();
     for (name, site) in generation.all_certificates() {
         certificates.extend(
-            site.all().map(|certificate| (certificate.key, (site.end, &**name, &**certificate))),
+            site.all().map(|certificate| (certificate.key, (site.side, &**name, &**certificate))),
         );
     }
     known_keys.retain(&certificates.keys().copied().collect::<HashSet<_>>());
@@ -156,7 +156,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
         .collect();
     known_keys.update(known.into_iter().zip(fates));
     let mut proven = Vec::new();
-    for (key, (end, site, certificate)) in &certificates {
+    for (key, (side, site, certificate)) in &certificates {
         let needs_proof = match known_keys.state(key) {
             KeyState::Signs { .. } => false,
             KeyState::Unknown => true,
@@ -167,7 +167,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
             continue;
         }
         let Some(spki) = certificate.spki() else { continue };
-        match known_keys.prove(&**keys, *end, &spki, *key, site) {
+        match known_keys.prove(&**keys, *side, &spki, *key, site) {
             Ok(KeyState::Signs { .. }) => proven.push(*key),
             Ok(_) => {}
             Err(error) => {

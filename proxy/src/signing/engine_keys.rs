@@ -110,11 +110,11 @@ impl KeySource for EngineKeys {
 
     fn prove(
         &self,
-        end: Side,
+        side: Side,
         spki: &SubjectPublicKeyInfoDer<'_>,
         site: &str,
     ) -> Result<(), ProofError> {
-        proofs::prove(&self.engines, end, spki, site)
+        proofs::prove(&self.engines, side, spki, site)
     }
 
     fn fates(&self, keys: &[SpkiSha256]) -> Vec<KeyFate> {

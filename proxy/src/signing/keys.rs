@@ -70,8 +70,8 @@ pub trait KeySource: Send + Sync {
     }
 
     /// Proves possession of the private key for `spki`: requests a signature as in a handshake of
-    /// `end`, and verifies it. `site` is recorded in the engines' audit log. Blocks, so it is never
-    /// called on a worker thread. The default does nothing, which suits in-process keys.
+    /// `side`, and verifies it. `site` is recorded in the engines' audit log. Blocks, so it is
+    /// never called on a worker thread. The default does nothing, which suits in-process keys.
     ///
     /// # Errors
     ///

@@ -60,8 +60,8 @@ impl Side {
 }
 
 impl ProofError {
-    /// Classifies the error of a failed test signature for `end`.
-    pub(crate) fn from_client_error(end: Side, error: &keycore_client::Error) -> Self {
+    /// Classifies the error of a failed test signature for `side`.
+    pub(crate) fn from_client_error(side: Side, error: &keycore_client::Error) -> Self {
         use RefusalCode::{
             KeyDisabled, KeyExhausted, KeyNotSuitable, KeyPendingDeletion, MechanismNotOffered,
             NotATlsHandshake, NotFound, PermissionDenied, QuorumRequired,
@@ -73,7 +73,7 @@ impl ProofError {
         match refusal.code {
             NotFound => Self::NoKey,
             // The message is a handshake and the scheme is the key's, so it can only be the usage.
-            KeyNotSuitable | NotATlsHandshake => Self::WrongUsage(end.usage()),
+            KeyNotSuitable | NotATlsHandshake => Self::WrongUsage(side.usage()),
             KeyDisabled | KeyPendingDeletion | KeyExhausted | MechanismNotOffered
             | PermissionDenied | QuorumRequired => Self::Refused(refusal.to_string().into()),
             _ => Self::NobodyAsked(error.to_string().into()),
@@ -122,12 +122,12 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
 /// # Errors
 ///
 /// [`ProofError::NobodyAsked`] if the system random number generator fails.
-pub(crate) fn certificate_verify(end: Side) -> Result<Vec<u8>, ProofError> {
+pub(crate) fn certificate_verify(side: Side) -> Result<Vec<u8>, ProofError> {
     let mut transcript_hash = [0; 32];
     rand::fill(&mut transcript_hash)
         .map_err(|_| ProofError::NobodyAsked("the system random number generator failed".into()))?;
     let mut message = vec![b' '; 64];
-    message.extend_from_slice(match end {
+    message.extend_from_slice(match side {
         Side::Server => b"TLS 1.3, server CertificateVerify\0",
         Side::Client => b"TLS 1.3, client CertificateVerify\0",
     });

@@ -53,7 +53,7 @@ fn client_address_comes_from_the_header() {
     let mut first = connect(&v1_header("192.0.2.1")).unwrap();
     assert!(
         is_closed(connect_with_prefix(proxy.address(), &v1_header("192.0.2.1"))),
-        "it has one already"
+        "this client already has a connection"
     );
     let _second = connect(&v1_header("192.0.2.2")).unwrap();
     let _the_load_balancer = connect(LOCAL).unwrap();
@@ -74,11 +74,14 @@ fn a_connection_without_a_header_is_closed() {
     config.proxy.redirect_listen = vec![SocketAddr::from(([127, 0, 0, 1], 0))];
     let mut proxy = TestProxy::start(config, Signing::Immediate);
     let plain = proxy.plain.unwrap();
-    assert!(Client::new(&proxy).connect(A).is_err(), "TLS at once");
+    assert!(Client::new(&proxy).connect(A).is_err(), "TLS without a PROXY header");
     assert!(is_closed(connect_with_prefix(plain, b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n")));
     assert!(is_closed(connect_with_prefix(proxy.address(), b"PROXY TCP4 nobody nowhere 1 2\r\n")));
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"proxy-header\"} 3\n");
-    assert!(is_closed(connect_with_prefix(proxy.address(), b"PROXY TCP4 192.")), "and no more");
+    assert!(
+        is_closed(connect_with_prefix(proxy.address(), b"PROXY TCP4 192.")),
+        "an incomplete header"
+    );
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"timed-out\"} 1\n");
 
     let request = [

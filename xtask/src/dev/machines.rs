@@ -72,7 +72,7 @@ fn shell_functions(cluster: &Cluster, programs: &Path) -> String {
     let root = cluster.path("");
     let programs = programs.display();
     let root = root.display();
-    let visitor =
+    let on_client_host =
         format!("nsenter --net --target {}", cluster.client_host().namespaces().init_pid());
     let proxies: Vec<_> =
         cluster.machines().iter().map(|machine| format!("{}:443", machine.address())).collect();
@@ -81,7 +81,7 @@ fn shell_functions(cluster: &Cluster, programs: &Path) -> String {
         r#"machine() {{ echo "$*" > '{root}control'; }}
 curl_at() (
     host=$1; shift
-    {visitor} curl --noproxy '*' --max-time 10 --cacert '{root}ca.crt' \
+    {on_client_host} curl --noproxy '*' --max-time 10 --cacert '{root}ca.crt' \
         --resolve "{SITE}:443:10.77.0.$host" "$@"
 )
 hsm_at() (
@@ -89,7 +89,7 @@ hsm_at() (
     '{programs}/hsm' --engine '{root}'"host-$host/run" --password-file '{root}password' "$@"
 )
 handshakes() {{
-    {visitor} '{programs}/hsm-loadtest' handshakes --ca '{root}ca.crt' \
+    {on_client_host} '{programs}/hsm-loadtest' handshakes --ca '{root}ca.crt' \
         --server-name {SITE} --connect {proxies} "$@"
 }}
 "#

@@ -18,7 +18,7 @@ const SCRIPTS: [(&str, &str, &str); 3] = [
     ("postrm", "after-removal.sh", r#"[ "$1" = remove ]"#),
 ];
 
-pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
+pub(super) fn build(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
     let revision = contents.revision;
     let scratch = revision.scratch()?;
     let root = scratch.path().join("root");
@@ -33,13 +33,13 @@ pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result
     let write =
         |name, text: String, mode| files::write(&root.join("DEBIAN").join(name), text, mode);
     write("control", control(contents, package, kibibytes)?, 0o644)?;
-    let (editable, fixed): (Vec<_>, Vec<_>) =
+    let (conffiles, other_files): (Vec<_>, Vec<_>) =
         installed.iter().partition(|file| file.starts_with("etc"));
     let mut md5sum = Command::new("md5sum");
-    md5sum.current_dir(&root).args(fixed);
+    md5sum.current_dir(&root).args(other_files);
     write("md5sums", output_of(md5sum)?, 0o644)?;
-    if !editable.is_empty() {
-        let lines = editable.iter().map(|file| format!("/{}\n", file.display()));
+    if !conffiles.is_empty() {
+        let lines = conffiles.iter().map(|file| format!("/{}\n", file.display()));
         write("conffiles", lines.collect(), 0o644)?;
     }
     if !package.units.is_empty() {

@@ -30,7 +30,7 @@ const MACROS: [&str; 8] = [
     "_rpmfilename package.rpm",
 ];
 
-pub(super) fn make(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
+pub(super) fn build(contents: &Contents, package: &Package, out: &Path) -> Result<(), Error> {
     // Not below the checkout: rpmbuild fails on paths with spaces.
     let scratch = tempfile::tempdir()?;
     let top = scratch.path();

@@ -12,7 +12,7 @@ use super::{Format, files, package};
 use crate::error::Error;
 use crate::process::run;
 
-pub(super) fn make(contents: &Contents, out: &Path) -> Result<(), Error> {
+pub(super) fn build(contents: &Contents, out: &Path) -> Result<(), Error> {
     let revision = contents.revision;
     let scratch = revision.scratch()?;
     let top = format!("hsm-{}", revision.version);

@@ -27,9 +27,10 @@ impl Packages {
         let entries = fs::read_dir(directory).map_err(|error| {
             Error::Images(format!("{}: {error}; {advice}", directory.display()))
         })?;
-        let ends = [format!("_{architecture}.deb"), "_all.deb".to_owned()];
+        let suffixes = [format!("_{architecture}.deb"), "_all.deb".to_owned()];
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        let files = names.filter(|name| ends.iter().any(|end| name.ends_with(end))).collect();
+        let files =
+            names.filter(|name| suffixes.iter().any(|suffix| name.ends_with(suffix))).collect();
         Ok(Self {
             directory: directory.to_owned(),
             architecture: architecture.to_owned(),
@@ -51,8 +52,8 @@ impl Packages {
     }
 
     fn find(&self, name: &str) -> Result<PathBuf, Error> {
-        let start = format!("{name}_");
-        let found: Vec<_> = self.files.iter().filter(|file| file.starts_with(&start)).collect();
+        let prefix = format!("{name}_");
+        let found: Vec<_> = self.files.iter().filter(|file| file.starts_with(&prefix)).collect();
         let problem = match found[..] {
             [file] => return Ok(self.directory.join(file)),
             [] => format!("no {name}_VERSION_{}.deb: {}", self.architecture, self.advice),
@@ -73,8 +74,9 @@ pub(super) struct Package {
 impl Package {
     /// Finds a file or directory below `usr/`. Older packages may lack that prefix.
     pub(super) fn find(&self, path: &str) -> Result<PathBuf, Error> {
-        let places = [path, path.trim_start_matches("usr/")].map(|it| self.files.path().join(it));
-        let found = places.into_iter().find(|place| place.exists());
+        let candidates =
+            [path, path.trim_start_matches("usr/")].map(|it| self.files.path().join(it));
+        let found = candidates.into_iter().find(|candidate| candidate.exists());
         found.ok_or_else(|| Error::Images(format!("the package {} has no /{path}", self.name)))
     }
 }

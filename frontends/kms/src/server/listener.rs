@@ -32,12 +32,13 @@ impl Listener {
                 fs::set_permissions(path, Permissions::from_mode(0o660))?;
                 Ok(Self { socket, address: address.clone() })
             }
-            Address::Tcp(at) => {
-                let socket = if at.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            Address::Tcp(requested) => {
+                let socket =
+                    if requested.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
                 socket.set_reuseaddr(true)?;
                 // Accepted connections inherit `TCP_NODELAY`.
                 socket.set_nodelay(true)?;
-                socket.bind(*at)?;
+                socket.bind(*requested)?;
                 let address = Address::Tcp(socket.local_addr()?);
                 Ok(Self { socket: Socket::Tcp(socket.listen(4096)?), address })
             }

@@ -13,7 +13,7 @@ use crate::retention::{ExpiredSegments, Retention};
 
 /// Finds the segments that may be deleted. They must end before a checkpoint, and the anchor, whose
 /// last record is `anchored`, must cover them.
-pub(super) fn outlived(
+pub(super) fn find_expired(
     directory: &Path,
     keep: &Retention,
     now_micros: u64,

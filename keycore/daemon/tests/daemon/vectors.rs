@@ -25,5 +25,5 @@ fn an_engine_gives_the_right_answer_to_every_applicable_vector() {
     let printed = table.to_string();
     println!("{printed}");
     assert_eq!(table.failures(), Vec::<String>::new());
-    assert!(DOCUMENT.contains(&printed), "docs/test-vectors.md has not the table above");
+    assert!(DOCUMENT.contains(&printed), "docs/test-vectors.md does not contain the table above");
 }

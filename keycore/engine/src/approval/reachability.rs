@@ -176,7 +176,7 @@ pub(crate) fn check_reachable_without(
 /// Checks that some admin can collect the highest number of approvals. `admins` has one entry per
 /// admin, which is true if the admin has registered an approval key.
 pub(crate) fn check_reachable(admins: &[bool], settings: &QuorumSettings) -> Result<(), Denial> {
-    let needed = usize::from(settings.highest());
+    let needed = usize::from(settings.max_required_approvals());
     let signers = admins.iter().filter(|can_approve| **can_approve).count();
     let can_propose = |can_approve: &bool| settings.self_approval || !can_approve;
     let reachable =

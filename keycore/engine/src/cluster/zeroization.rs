@@ -21,7 +21,10 @@ pub(crate) fn zeroize_cluster(
     request: ZeroizeCluster,
 ) -> Result<(), Denial> {
     if engine.sealing()?.cluster() != request.cluster {
-        return Err(Denial::new(RefusalCode::NotFound, "this engine belongs to a different cluster"));
+        return Err(Denial::new(
+            RefusalCode::NotFound,
+            "this engine belongs to a different cluster",
+        ));
     }
     let admin = permission.actor()?;
     engine.transact_as(permission, |records| user_index::check_exists(records, admin))?;

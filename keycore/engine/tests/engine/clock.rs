@@ -21,7 +21,7 @@ fn rotate(web: &mut Client, label: &str, grace: Duration) -> KeyId {
     old
 }
 
-fn keys_after_tidy(replica: &Replica, web: &mut Client) -> Vec<KeyId> {
+fn keys_after_maintenance(replica: &Replica, web: &mut Client) -> Vec<KeyId> {
     replica.engine.run_maintenance(replica.now()).unwrap();
     web.call(&ListKeys { after: None, limit: 99 })
         .unwrap()
@@ -42,7 +42,7 @@ fn a_clock_that_jumps_deletes_no_key() {
         web.call(&request).unwrap().id
     };
     world.advance(2 * HOUR);
-    assert!(keys_after_tidy(&replica, &mut web).contains(&old));
+    assert!(keys_after_maintenance(&replica, &mut web).contains(&old));
     // The wrong clock affects both a running engine and a newly started one.
     world.set_ahead(60 * DAY);
     let started = world.replica(1);
@@ -53,13 +53,13 @@ fn a_clock_that_jumps_deletes_no_key() {
         }
     }
     world.set_ahead(Duration::ZERO);
-    assert!(keys_after_tidy(&replica, &mut web).contains(&old));
+    assert!(keys_after_maintenance(&replica, &mut web).contains(&old));
     assert_eq!(web.call(&ListSessionKeys).unwrap().keys[0].id, session_key);
 
     // When the old key is due, it is deleted at once, because the clock has been right since.
     world.advance(30 * DAY);
     let mut web = replica.client_of("web");
-    assert!(!keys_after_tidy(&replica, &mut web).contains(&old));
+    assert!(!keys_after_maintenance(&replica, &mut web).contains(&old));
 }
 
 #[test]
@@ -69,17 +69,17 @@ fn the_clock_is_trusted_after_an_hour() {
     world.advance(30 * DAY);
     let started = world.replica(1);
     let mut web = started.client_of("web");
-    assert!(keys_after_tidy(&started, &mut web).contains(&old));
+    assert!(keys_after_maintenance(&started, &mut web).contains(&old));
     world.advance(HOUR);
-    assert!(!keys_after_tidy(&started, &mut web).contains(&old));
+    assert!(!keys_after_maintenance(&started, &mut web).contains(&old));
     // If a key is rotated while the process runs, the old key is deleted when it is due, without
     // waiting for an hour.
     let fresh = world.replica(2);
     let mut web = fresh.client_of("web");
     let soon = rotate(&mut web, "other", Duration::from_secs(8));
-    assert!(keys_after_tidy(&fresh, &mut web).contains(&soon));
+    assert!(keys_after_maintenance(&fresh, &mut web).contains(&soon));
     world.advance(Duration::from_secs(8));
-    assert!(!keys_after_tidy(&fresh, &mut web).contains(&soon));
+    assert!(!keys_after_maintenance(&fresh, &mut web).contains(&soon));
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn correct_a_slow_clock(restarts_first: bool) {
     let change = StateChange::ScheduleDeletion { after_secs: 86_400 };
     web.call(&SetKeyState { key, change, seen: 0 }).unwrap();
     let count = |replica: &Replica| {
-        let keys = keys_after_tidy(replica, &mut replica.client_of("web"));
+        let keys = keys_after_maintenance(replica, &mut replica.client_of("web"));
         [old, key].iter().filter(|key| keys.contains(key)).count()
     };
     // The clock was two days behind.
@@ -130,9 +130,9 @@ fn a_rotated_key_that_is_not_destroyable_any_more_stays() {
         |on| SetAttribute { key: old, change: AttributeChange::Set(Attribute::Destroyable, on) };
     web.call(&destroyable(false)).unwrap();
     world.advance(2 * HOUR);
-    assert!(keys_after_tidy(&replica, &mut web).contains(&old));
+    assert!(keys_after_maintenance(&replica, &mut web).contains(&old));
     web.call(&destroyable(true)).unwrap();
-    assert!(!keys_after_tidy(&replica, &mut web).contains(&old));
+    assert!(!keys_after_maintenance(&replica, &mut web).contains(&old));
 }
 
 #[test]

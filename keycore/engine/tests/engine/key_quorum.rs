@@ -100,7 +100,7 @@ fn documented() -> Vec<(String, Option<QuorumService>)> {
                 "management" => Some(QuorumService::KeyManagement),
                 "usage" => Some(QuorumService::KeyUsage),
                 "–" => None,
-                other => panic!("{operation}: {other:?} is no value"),
+                other => panic!("{operation}: {other:?} is not a value"),
             };
             (operation.to_owned(), value)
         })
@@ -240,7 +240,7 @@ impl Keys {
                 let request = VerifyData { signer, mechanism, prehashed, data, signature };
                 body(&VerifyInContext { context, request })
             }
-            other => panic!("{other} is no operation of keys"),
+            other => panic!("{other} is not a key operation"),
         }
     }
 }

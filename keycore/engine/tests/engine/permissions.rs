@@ -139,7 +139,7 @@ fn may(client: &mut Client, body: &[u8]) -> bool {
             assert_ne!(code, unknown, "opcode {:#04x} has no arm in `execute`", body[0]);
             !NO.contains(&code)
         }
-        ref other => panic!("{other:?} is no reply"),
+        ref other => panic!("{other:?} is not a reply"),
     }
 }
 
@@ -151,7 +151,7 @@ fn every_cell_is_what_a_live_engine_answers() {
     assert!(missing.is_empty(), "docs/permissions.md has no row for {missing:?}");
     let mut wrong = Vec::new();
     for (row, cells) in &documented {
-        let body = requests.get(row).unwrap_or_else(|| panic!("{row} is no operation"));
+        let body = requests.get(row).unwrap_or_else(|| panic!("{row} is not an operation"));
         let answers = answers(row, body);
         for ((column, documented_answer), answered) in COLUMNS.iter().zip(cells).zip(answers) {
             if *documented_answer != answered {

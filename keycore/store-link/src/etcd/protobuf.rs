@@ -7,7 +7,7 @@ pub(super) struct Message(Vec<u8>);
 /// The value of a field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Value<'a> {
-    /// A whole number of any type.
+    /// An integer of any type.
     Number(u64),
     /// Bytes, a string or a nested message.
     Bytes(&'a [u8]),

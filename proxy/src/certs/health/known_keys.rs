@@ -49,7 +49,7 @@ impl KnownKeys {
     pub(crate) fn prove(
         &self,
         keys: &dyn KeySource,
-        end: Side,
+        side: Side,
         spki: &SubjectPublicKeyInfoDer<'_>,
         key: SpkiSha256,
         site: &str,
@@ -58,7 +58,7 @@ impl KnownKeys {
         if let KeyState::Signs { .. } = known {
             return Ok(known);
         }
-        let state = match keys.prove(end, spki, site) {
+        let state = match keys.prove(side, spki, site) {
             Ok(()) => KeyState::Signs { until: None },
             Err(error) if error.is_about_the_key() => KeyState::Unusable(error.to_string().into()),
             Err(error) => return Err(error),

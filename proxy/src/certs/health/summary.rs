@@ -59,7 +59,7 @@ impl Health {
         let mut without_key = 0;
         for (site, certificates) in sites {
             let before = health.problems.len();
-            let ends = certificates.end(keys);
+            let ends = certificates.usable_until(keys);
             let problems = certificates.problems(keys, now);
             let problems =
                 problems.map(|problem| SiteProblem { site: site.clone(), problem, ends });
@@ -68,7 +68,7 @@ impl Health {
             let count_matching = |predicate: fn(&Problem) -> bool| {
                 problems.iter().filter(|entry| predicate(&entry.problem)).count()
             };
-            let is_site = certificates.end == Side::Server;
+            let is_site = certificates.side == Side::Server;
             count += usize::from(is_site);
             without_key += usize::from(
                 is_site

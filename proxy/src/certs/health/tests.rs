@@ -31,8 +31,8 @@ fn problems_and_expiry_depend_on_dates_and_key() {
     ] {
         assert_eq!(kinds(validity, &key), expected, "{validity:?} {key:?}");
     }
-    assert_eq!(valid(-1, 89).end(&signs(Some(30))), NOW + Duration::days(30));
-    assert_eq!(valid(-1, 89).end(&signs(Some(90))), NOW + Duration::days(89));
+    assert_eq!(valid(-1, 89).usable_until(&signs(Some(30))), NOW + Duration::days(30));
+    assert_eq!(valid(-1, 89).usable_until(&signs(Some(90))), NOW + Duration::days(89));
 }
 
 #[test]

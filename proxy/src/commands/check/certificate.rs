@@ -10,7 +10,7 @@ use crate::certs::health::KeyState;
 use crate::signing::Side;
 
 pub(super) fn inspect(
-    end: Side,
+    side: Side,
     chain: &Chain,
     key: &KeyState,
     now: OffsetDateTime,
@@ -36,7 +36,7 @@ pub(super) fn inspect(
         }
     }
     let Some((leaf, issuers)) = parsed.split_first() else { return };
-    check_key_usage(end, &leaf.certificate, report);
+    check_key_usage(side, &leaf.certificate, report);
     parsed.iter().for_each(|certificate| check_signature(certificate, report));
     check_path(leaf, issuers, now, report);
 }
@@ -85,11 +85,11 @@ fn check_signature(certificate: &Numbered<'_>, report: &mut SiteReport) {
     }
 }
 
-fn check_key_usage(end: Side, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
+fn check_key_usage(side: Side, leaf: &X509Certificate<'_>, report: &mut SiteReport) {
     if let Ok(Some(usage)) = leaf.extended_key_usage()
         && !usage.value.any
     {
-        let (is_allowed, purpose_name) = match end {
+        let (is_allowed, purpose_name) = match side {
             Side::Server => (usage.value.server_auth, "servers (extended key usage serverAuth)"),
             Side::Client => (usage.value.client_auth, "clients (extended key usage clientAuth)"),
         };

@@ -164,9 +164,9 @@ fn the_proof_accepts_the_right_key_only() {
 
 #[test]
 fn wrong_usage_missing_key_and_overload_have_distinct_errors() {
-    let message = |end, code| {
+    let message = |side, code| {
         let detail = "some detail".to_owned();
-        ProofError::from_client_error(end, &Error::Refused(Refusal { code, detail })).to_string()
+        ProofError::from_client_error(side, &Error::Refused(Refusal { code, detail })).to_string()
     };
     for code in [RefusalCode::NotATlsHandshake, RefusalCode::KeyNotSuitable] {
         assert!(message(Side::Client, code).contains("is not of usage tls-client"), "{code:?}");

@@ -24,19 +24,19 @@ const LOOKUPS_PER_PAGE: usize = 8;
 /// Has an engine sign a message like that of a TLS 1.3 handshake, and verifies the signature.
 pub(super) fn prove(
     engines: &Engines,
-    end: Side,
+    side: Side,
     spki: &SubjectPublicKeyInfoDer<'_>,
     site: &str,
 ) -> Result<(), ProofError> {
     let unusable = |error: &dyn std::fmt::Display| ProofError::Refused(error.to_string().into());
     let algorithm = algorithm::from_spki(spki).map_err(|error| unusable(&error))?;
     let &scheme = algorithm.schemes().first().ok_or_else(|| unusable(&"it signs nothing"))?;
-    let message = certificate_verify(end)?;
+    let message = certificate_verify(side)?;
     let request =
         TlsSign { key: spki_sha256(spki), scheme, site: truncate_site(site), message: &message };
     let signature = engines
         .call_blocking(&request)
-        .map_err(|error| ProofError::from_client_error(end, &error))?;
+        .map_err(|error| ProofError::from_client_error(side, &error))?;
     verify(spki, scheme, &message, &signature.bytes)
 }
 

@@ -41,7 +41,7 @@ pub fn unpack(reference: &str, folder: &Path) -> PathBuf {
         build_substitute(&root, &[crate::tool::require("etcd")]);
         return root;
     }
-    assert_eq!(tag, env!("CARGO_PKG_VERSION"), "{reference} is not of this version");
+    assert_eq!(tag, env!("CARGO_PKG_VERSION"), "{reference} has a different version");
     match std::env::var_os("HSM_E2E_IMAGES") {
         Some(layouts) => {
             let mut umoci = Command::new("sh");

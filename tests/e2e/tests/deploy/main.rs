@@ -1,4 +1,4 @@
-//! The documented ways to deploy lead from nothing to a served site.
+//! Follows each documented deployment method, and checks that it ends up serving a site.
 //!
 //! The tests of the Helm chart and the AWS template need the packages and images, so only
 //! `cargo xtask images --check` runs them.

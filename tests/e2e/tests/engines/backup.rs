@@ -126,7 +126,7 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     let again = restore(&[&[file.as_str()][..], &two].concat());
     assert_ne!(again.code, Some(0), "once");
 
-    for phase in ["restored", "started anew"] {
+    for phase in ["restored", "restarted"] {
         assert_eq!(new.as_user("web", "key public www").success(), public, "{phase}");
         fs::write(new.path("message"), phase).unwrap();
         let signature = new.path(&format!("{phase}.sig")).display().to_string();

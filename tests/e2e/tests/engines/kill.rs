@@ -45,7 +45,7 @@ fn killed_engines_lose_nothing_that_was_acknowledged() {
         writers.into_iter().map(|writer| writer.join().unwrap()).collect::<Vec<_>>()
     });
     let acknowledged: usize = histories.iter().map(History::acknowledged).sum();
-    assert!(acknowledged > kills, "{acknowledged} changes in {kills} kills are no load");
+    assert!(acknowledged > kills, "too little load: {acknowledged} changes in {kills} kills");
     let mut root = log_in("root", PASSWORD, &site.endpoints());
     for history in &histories {
         history.check(&mut root, &site.endpoints());

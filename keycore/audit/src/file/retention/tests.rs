@@ -42,15 +42,15 @@ fn old_segments_are_pruned_and_the_rest_verifies() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, anchors) = log(dir.path(), 6);
     let before = segments(dir.path());
-    assert_eq!(before.len(), 7, "each checkpoint began one");
+    assert_eq!(before.len(), 7, "each checkpoint starts a new segment");
     let keep = Retention { age: Some(Duration::from_secs(150)), bytes: None };
     let now = 6 * MINUTE;
     // The segments begin at 0, 1, …, 6 minutes. Those that ended before 3:30 are deleted.
-    let outlived = log.prune(&keep, now, anchors[5].sequence).unwrap().unwrap();
+    let expired = log.prune(&keep, now, anchors[5].sequence).unwrap().unwrap();
     assert_eq!(segments(dir.path()), before[3..]);
-    assert_eq!((outlived.segments, outlived.first_kept), (3, anchors[2].sequence + 1));
+    assert_eq!((expired.segments, expired.first_kept), (3, anchors[2].sequence + 1));
     let report = verify(dir.path(), Trust { key: None, anchors: &anchors[5..] }).unwrap();
-    assert_eq!(report.replicas[0].first, outlived.first_kept);
+    assert_eq!(report.replicas[0].first, expired.first_kept);
     let mut details = Vec::new();
     crate::read(dir.path(), None, 1, &mut |record| {
         if record.entry.operation == "AuditPrune" {
@@ -58,7 +58,7 @@ fn old_segments_are_pruned_and_the_rest_verifies() {
         }
     })
     .unwrap();
-    assert_eq!(details, [outlived.to_string()]);
+    assert_eq!(details, [expired.to_string()]);
     assert_eq!(log.prune(&keep, now, anchors[5].sequence).unwrap(), None, "once");
     // An engine that starts afterwards continues the log and finds its anchor.
     drop(log);

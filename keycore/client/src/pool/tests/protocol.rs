@@ -21,7 +21,7 @@ fn protocol_violation_closes_the_connection_without_failing_calls() {
     for (what, action) in [
         ("an answer to nothing", Action::Bytes(unknown_id)),
         ("a frame of 4 GiB", Action::Bytes(endless)),
-        ("a body that is no reply", Action::Body(vec![77, 1, 2])),
+        ("a body that is not a reply", Action::Body(vec![77, 1, 2])),
         ("a signature without its end", Action::Body(vec![0, 64, 1, 2])),
         ("an answer given twice", Action::Duplicate),
     ] {

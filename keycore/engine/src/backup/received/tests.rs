@@ -40,5 +40,5 @@ fn a_dry_run_that_replaced_a_restore_is_not_finished_as_a_restore() {
     let method = NewUnsealMethod::custodians(2, 2).unwrap();
     let refused = finish(&engine, CONNECTION, Some(&method), now).unwrap_err();
     assert_eq!(refused.refusal.code, RefusalCode::BadBackup);
-    assert!(engine.backups.uploads.has(CONNECTION), "it goes on");
+    assert!(engine.backups.uploads.has(CONNECTION), "the upload continues");
 }

@@ -24,7 +24,7 @@ const MAX_SUBJECT_LEN: usize = 128;
 /// Sizes of the modulus that a trust anchor may have, in bits.
 const RSA_BITS: [usize; 3] = [2048, 3072, 4096];
 
-/// Arcs of the signature algorithms that a trust anchor may be signed with (RFC 4055, RFC 5758).
+/// OIDs of the signature algorithms that a trust anchor may be signed with (RFC 4055, RFC 5758).
 const RSA_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0b];
 const RSA_SHA384: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0c];
 const RSA_SHA512: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0d];
@@ -101,18 +101,20 @@ fn check_trust_anchor(der: &[u8], now: Now) -> Result<(), Denial> {
             "the trust anchor is no CA's certificate: basicConstraints lack CA:TRUE",
         ));
     }
-    let Some(verification) = verification(&anchor) else {
+    let Some(verification_algorithm) = verification_algorithm(&anchor) else {
         return Err(invalid(
             "the trust anchor must use RSA of 2048, 3072 or 4096 bits, or EC P-256 or P-384, \
              and be signed with SHA-256 or stronger",
         ));
     };
-    UnparsedPublicKey::new(verification, &anchor.public_key().subject_public_key.data)
+    UnparsedPublicKey::new(verification_algorithm, &anchor.public_key().subject_public_key.data)
         .verify(anchor.tbs_certificate.as_ref(), &anchor.signature_value.data)
         .map_err(|_| invalid("the trust anchor's own signature is wrong"))
 }
 
-fn verification(anchor: &X509Certificate<'_>) -> Option<&'static dyn VerificationAlgorithm> {
+fn verification_algorithm(
+    anchor: &X509Certificate<'_>,
+) -> Option<&'static dyn VerificationAlgorithm> {
     let key = anchor.public_key();
     let curve = key.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
     let curve = curve.as_ref().map(x509_parser::asn1_rs::Oid::as_bytes);

@@ -78,6 +78,6 @@ mod tests {
         nonces.invocations.insert(KEY, MAX_INVOCATIONS - 1);
         assert!(nonces.next(KEY).is_ok());
         assert_eq!(nonces.next(KEY).unwrap_err().refusal.code, RefusalCode::KeyExhausted);
-        assert!(nonces.next(KeyId([2; 16])).is_ok(), "other keys go on");
+        assert!(nonces.next(KeyId([2; 16])).is_ok(), "other keys are unaffected");
     }
 }

@@ -127,7 +127,7 @@ impl Engine {
         self.send(&FromEngine::Have { copy: self.copy, applied }).await;
     }
 
-    /// The next message of the link.
+    /// The next message from the link.
     pub(super) async fn receive(&mut self) -> FromLink {
         let read = async {
             let length = self.stream.read_u32().await.unwrap();
@@ -135,7 +135,7 @@ impl Engine {
             self.stream.read_exact(&mut message).await.unwrap();
             decode(&message).unwrap()
         };
-        timeout(TIMEOUT, read).await.expect("a message of the link")
+        timeout(TIMEOUT, read).await.expect("a message from the link")
     }
 
     /// Applies updates, as an engine does, until `wanted` returns `Some` for a message.
