@@ -35,7 +35,7 @@ pub(crate) struct Derivation {
         required_if_eq_any = [("mechanism", "ecdh"), ("mechanism", "ecdh-x963")]
     )]
     peer_key: Option<PathBuf>,
-    /// File with the information (ecdh-x963, hkdf) or the fixed input (counter)
+    /// File with the info parameter (ecdh-x963, hkdf) or the fixed input (counter)
     #[arg(long, value_name = "FILE")]
     info_file: Option<PathBuf>,
     /// File with the salt (hkdf)

@@ -128,7 +128,7 @@ mod tests {
         drop(alive);
         fs::remove_file(&path).unwrap();
         fs::write(&path, "precious").unwrap();
-        assert!(Listener::bind(&path, 0o600).unwrap_err().to_string().contains("no socket"));
+        assert!(Listener::bind(&path, 0o600).unwrap_err().to_string().contains("not a socket"));
         assert_eq!(fs::read(&path).unwrap(), b"precious");
     }
 }

@@ -207,7 +207,7 @@ pub(crate) fn load(
             // If another replica has changed the key in between, the transaction runs again.
             if public.version != secret.version {
                 return Err(Denial::internal(
-                    "the halves of a stored key were not written together",
+                    "a key's public and secret records have different versions",
                 ));
             }
             Ok((public, secret))
@@ -529,7 +529,7 @@ pub(crate) fn find(
     let Some(key) = found else { return Err(Denial::no_key("the user has no such key")) };
     let PublicKeyPart { info, shares, session, .. } = &key.content;
     if info.owner != user && !shares.contains(&user) {
-        return Err(Denial::no_key(format!("the key is of user {}", info.owner)));
+        return Err(Denial::no_key(format!("the key belongs to user {}", info.owner)));
     }
     if session.is_some_and(|session| permission.session_id() != Some(session)) {
         return Err(Denial::no_key("the key belongs to another session"));

@@ -34,7 +34,7 @@ pub enum StaleSocketError {
     #[error("another process is listening on it")]
     InUse,
     /// The path names another kind of file.
-    #[error("a file that is no socket is in the way; move it")]
+    #[error("a file that is not a socket is in the way; move it")]
     NotASocket,
     /// The file's metadata can't be read.
     #[error(transparent)]

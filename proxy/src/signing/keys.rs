@@ -78,7 +78,7 @@ pub trait KeySource: Send + Sync {
     /// [`ProofError`]: the key does not sign, or no engine could be asked.
     fn prove(
         &self,
-        _end: Side,
+        _side: Side,
         _spki: &SubjectPublicKeyInfoDer<'_>,
         _site: &str,
     ) -> Result<(), ProofError> {

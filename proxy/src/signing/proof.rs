@@ -32,7 +32,7 @@ pub enum ProofError {
     NoKey,
     /// The key exists, but has a different usage.
     #[error(
-        "the certificate's key in the engines is not of usage {0}, and its usage can't be \
+        "the certificate's key in the engines does not have the usage {0}, which can't be \
          changed: generate one (`hsm key generate-asymmetric-pair ec --usage {0} …`) and a \
          certificate for it (`hsm cert csr`); if it was imported, delete it and import it again \
          with --usage {0}"

@@ -81,9 +81,8 @@ fn new_method(
             let secret = secret()?;
             if !secret.is_random_key() {
                 return Err(unsuitable_secret(
-                    "the unseal secret is no key: 32 random bytes in hexadecimal or padded base64; \
-                     or choose \
-                     the method passphrase",
+                    "the unseal secret is not a key: use 32 random bytes in hexadecimal or \
+                     padded base64, or choose the method passphrase",
                 ));
             }
             NewUnsealMethod::secret(secret)

@@ -111,7 +111,7 @@ impl SecretKey {
         }
         if algorithm.secret_len() != Some(length) {
             return Err(invalid(&format!(
-                "{length} bytes are no key of type {}",
+                "{length} bytes is not a valid length for a key of type {}",
                 algorithm.name()
             )));
         }

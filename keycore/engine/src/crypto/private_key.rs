@@ -272,8 +272,8 @@ fn algorithm_of(pkcs8: &[u8]) -> Result<KeyAlgorithm, Denial> {
     match (info.algorithm, info.curve) {
         (RSA_ENCRYPTION, _) => rsa_algorithm(&rsa_pair(info.key)?),
         (RSASSA_PSS, _) => Err(invalid(
-            "it is of the type RSA-PSS, which is for that padding alone; a key of the type RSA \
-             signs with it, too",
+            "RSA-PSS keys are not supported; use a plain RSA key, which can also sign with PSS \
+             padding",
         )),
         (EC_PUBLIC_KEY, Some(SECP256R1)) => Ok(KeyAlgorithm::P256),
         (EC_PUBLIC_KEY, Some(SECP384R1)) => Ok(KeyAlgorithm::P384),
@@ -325,7 +325,7 @@ fn rsa_pair(key: &[u8]) -> Result<RsaKeyPair, Denial> {
         numbers.take(INTEGER)?;
         numbers.take(INTEGER)
     };
-    rsa_size(modulus().map_err(|NotDer| invalid("what it has is no RSA key"))?)?;
+    rsa_size(modulus().map_err(|NotDer| invalid("it does not contain a valid RSA key"))?)?;
     RsaKeyPair::from_der(key)
         .map_err(|error| invalid(&format!("its numbers make no RSA key ({error})")))
 }

@@ -90,8 +90,8 @@ pub(crate) fn rewrite(
 ) -> Result<KeyInfo, Denial> {
     let secret = records.load::<SecretKeyPart>(key.id)?;
     let secret = secret.filter(|secret| secret.version == key.version);
-    let secret = secret
-        .ok_or_else(|| Denial::internal("the halves of a stored key were not written together"))?;
+    let secret =
+        secret.ok_or_else(|| Denial::internal("a key's public and secret records do not match"))?;
     keys::put(records, Some(key.version), &key.content, &secret.content)?;
     Ok(key.content.info.clone())
 }

@@ -77,7 +77,7 @@ fn other_users_keys_do_not_exist() {
         web.call(&sign).unwrap();
     }
     let details = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
-    let owner = format!("the key is of user {}", info.owner);
+    let owner = format!("the key belongs to user {}", info.owner);
     assert!(details.contains(&owner), "the audit log tells whose key it is");
     // Mallory can use the same label.
     mallory.generate(KeyAlgorithm::P256, Attributes::SIGN, "mine");

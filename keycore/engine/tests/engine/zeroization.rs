@@ -103,7 +103,7 @@ fn zeroization_reports_a_reader_that_blocks_the_purge() {
     reader.begin_export().unwrap();
     reader.export(None, 1).unwrap();
     let refusal = replica.client_of("root").call(&ZeroizeCluster { cluster }).unwrap_err();
-    assert!(refusal.detail.contains("all records are deleted, but a program"), "{refusal}");
+    assert!(refusal.detail.contains("all records are deleted, but their bytes"), "{refusal}");
     assert_eq!(world.store().total().unwrap(), 0);
     reader.end_export();
     assert!(world.store().purge(core::time::Duration::ZERO).unwrap());

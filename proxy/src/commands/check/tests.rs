@@ -169,8 +169,14 @@ fn wrong_usage_missing_key_and_overload_have_distinct_errors() {
         ProofError::from_client_error(side, &Error::Refused(Refusal { code, detail })).to_string()
     };
     for code in [RefusalCode::NotATlsHandshake, RefusalCode::KeyNotSuitable] {
-        assert!(message(Side::Client, code).contains("is not of usage tls-client"), "{code:?}");
-        assert!(message(Side::Server, code).contains("is not of usage tls-server"), "{code:?}");
+        assert!(
+            message(Side::Client, code).contains("does not have the usage tls-client"),
+            "{code:?}"
+        );
+        assert!(
+            message(Side::Server, code).contains("does not have the usage tls-server"),
+            "{code:?}"
+        );
     }
     assert!(message(Side::Client, RefusalCode::NotFound).contains("have no key of this user"));
     assert!(message(Side::Client, RefusalCode::Overloaded).starts_with("no engine signed"));

@@ -49,7 +49,7 @@ pub(super) async fn secret(
     match <[u8; 32]>::try_from(&tag[..]) {
         Ok(secret) => Ok(Some(TicketSecret::new(secret))),
         Err(_) => {
-            Err(TicketSecretError::Refused("the engine's code is not of 32 bytes".to_owned()))
+            Err(TicketSecretError::Refused("the engine's MAC is not 32 bytes long".to_owned()))
         }
     }
 }

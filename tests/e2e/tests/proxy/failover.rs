@@ -188,7 +188,7 @@ fn a_proxy_that_starts_before_its_engines_serves_when_they_come() {
     std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &shown).unwrap();
     let checked = run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&file));
     assert_ne!(checked.code, Some(0), "{}", checked.stdout);
-    assert!(checked.stdout.contains("is not of usage tls-client"), "{}", checked.stdout);
+    assert!(checked.stdout.contains("does not have the usage tls-client"), "{}", checked.stdout);
     engines.signal(Signal::TERM);
     engines.wait(Duration::from_secs(20));
 }

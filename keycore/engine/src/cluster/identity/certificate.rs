@@ -71,7 +71,8 @@ pub(super) fn validate(
 pub(super) fn key_mismatch() -> Denial {
     Denial::new(
         RefusalCode::CertificateOfAnotherKey,
-        "the certificate is not of this cluster's identity key; sign what hsm cluster csr gives",
+        "the certificate is not for this cluster's identity key; sign the request from hsm \
+         cluster csr",
     )
 }
 
@@ -98,7 +99,7 @@ fn check_trust_anchor(der: &[u8], now: Now) -> Result<(), Denial> {
     }
     if !ca {
         return Err(invalid(
-            "the trust anchor is no CA's certificate: basicConstraints lack CA:TRUE",
+            "the trust anchor is not a CA certificate: basicConstraints lacks CA:TRUE",
         ));
     }
     let Some(verification_algorithm) = verification_algorithm(&anchor) else {
@@ -212,7 +213,7 @@ fn check_validity(certificate: &X509Certificate<'_>, what: &str, now: Now) -> Re
 fn parse<'a>(der: &'a [u8], what: &str) -> Result<X509Certificate<'a>, Denial> {
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], certificate)) if certificate.version() == X509Version::V3 => Ok(certificate),
-        Ok(([], _)) => Err(invalid(format!("{what} is not of X.509 version 3"))),
+        Ok(([], _)) => Err(invalid(format!("{what} is not X.509 version 3"))),
         _ => Err(invalid(format!("{what} is not X.509 in DER"))),
     }
 }

@@ -47,8 +47,8 @@ pub(crate) fn change(
     };
     if matches!(request.method, UnsealMethod::Custodians { .. }) {
         return Err(Denial::malformed(
-            "custodians are prepared, and confirmed once their shares are kept: use the hsm of \
-             this engine's version",
+            "a change to custodians must be prepared, and confirmed once the shares are saved: \
+             upgrade hsm to this engine's version",
         ));
     }
     if secret.is_none() {
