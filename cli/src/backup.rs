@@ -224,8 +224,8 @@ const LOST_OUTPUT_ADVICE: &str = "the restored cluster is unsealed by shares, an
 
 /// Advice if the connection was lost, so that the outcome of the restore is unknown.
 const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may have been restored, with shares that \
-                                        nobody has: see hsm cluster info; if it is sealed, stop its \
-                                        engines, remove the store, and restore again";
+                                        nobody has: see hsm cluster info; if it is sealed, stop \
+                                        its engines, remove the store, and restore again";
 
 fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Output, CliError> {
     let mut client = connection.connect()?;

@@ -52,10 +52,20 @@ pub(crate) struct Bench {
     #[arg(value_enum, default_value_t = Work::Handshakes)]
     work: Work,
     /// Number of measurements of each server.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=100))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u16).range(1..=100)
+    )]
     rounds: u16,
     /// Duration of each measurement, in seconds.
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 5,
+        value_parser = clap::value_parser!(u16).range(1..=600)
+    )]
     seconds: u16,
     /// Concurrent handshakes, signatures or `kms` requests; 64 by default.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]

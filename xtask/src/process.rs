@@ -241,9 +241,10 @@ mod tests {
         };
         assert!(start("exit 0").stop("it").is_ok());
         let ended = start("exit 3").stop("it");
-        assert!(
-            matches!(ended, Err(Error::UncleanExit { name, status, .. }) if name == "it" && status.code() == Some(3))
-        );
+        assert!(matches!(
+            ended,
+            Err(Error::UncleanExit { name, status, .. }) if name == "it" && status.code() == Some(3)
+        ));
     }
 
     #[test]
@@ -255,9 +256,10 @@ mod tests {
         let mut server = Server::start(sleeper, &log).unwrap();
         assert!(server.await_ready("it", &"there", Duration::from_secs(1), || true).is_ok());
         let late = server.await_ready("it", &"there", Duration::ZERO, || false);
-        assert!(
-            matches!(late, Err(Error::NotReady { name, address, .. }) if name == "it" && address == "there")
-        );
+        assert!(matches!(
+            late,
+            Err(Error::NotReady { name, address, .. }) if name == "it" && address == "there"
+        ));
         let mut server = Server::start(Command::new("false"), &log).unwrap();
         let ended = server.await_ready("it", &"there", Duration::from_secs(60), || false);
         assert!(matches!(ended, Err(Error::Exited { name, .. }) if name == "it"));
@@ -265,9 +267,10 @@ mod tests {
 
     #[test]
     fn a_failed_command_is_reported_with_its_description() {
-        assert!(
-            matches!(run(Command::new("false"), "this"), Err(Error::Failed { what, .. }) if what == "this")
-        );
+        assert!(matches!(
+            run(Command::new("false"), "this"),
+            Err(Error::Failed { what, .. }) if what == "this"
+        ));
         assert!(matches!(run(Command::new("/no/such/program"), "this"), Err(Error::Start { .. })));
         assert!(find("sh").is_some() && find("no-such-program").is_none());
     }

@@ -212,9 +212,10 @@ mod tests {
             copy_programs(&from, &["hsm-cli"], &to).unwrap();
             assert_eq!(fs::read_to_string(to.join("hsm")).unwrap(), text);
         }
-        assert!(
-            matches!(copy_programs(&from, &["hsm-proxy"], &to), Err(Error::File { path, .. }) if path.ends_with("hsm-proxy"))
-        );
+        assert!(matches!(
+            copy_programs(&from, &["hsm-proxy"], &to),
+            Err(Error::File { path, .. }) if path.ends_with("hsm-proxy")
+        ));
     }
 
     #[test]

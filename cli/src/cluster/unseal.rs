@@ -228,9 +228,9 @@ const LOST_OUTPUT_ADVICE: &str = "the cluster is now unsealed by shares, and som
                                   new)";
 
 /// Advice if the connection was lost, so that the cluster may or may not be initialized.
-const UNCERTAIN_INIT_ADVICE: &str = "the cluster may have been initialized, with shares that nobody \
-                                   has: see hsm cluster info; if it is, stop its engines, remove \
-                                   the store, and begin again";
+const UNCERTAIN_INIT_ADVICE: &str = "the cluster may have been initialized, with shares that \
+                                     nobody has: see hsm cluster info; if it is, stop its \
+                                     engines, remove the store, and begin again";
 
 /// The size of a share file in bytes, including the newline.
 pub(super) const SHARE_FILE_LEN: usize = Share::MAX_TEXT + 1;

@@ -30,7 +30,8 @@ const WRK_SUMMARY: &str = r#"done = function(s, l, r)
   io.write(string.format(
     '{"requests":%d,"bytes":%d,"seconds":%f,"failed":%d,"p50":%f,"p90":%f,"p99":%f,"p999":%f}\n',
     s.requests, s.bytes, s.duration / 1e6, e.connect + e.read + e.write + e.status + e.timeout,
-    l:percentile(50) / 1e3, l:percentile(90) / 1e3, l:percentile(99) / 1e3, l:percentile(99.9) / 1e3))
+    l:percentile(50) / 1e3, l:percentile(90) / 1e3,
+    l:percentile(99) / 1e3, l:percentile(99.9) / 1e3))
 end
 "#;
 

@@ -11,7 +11,8 @@ color:#1b1f24;background:#fff}table{border-collapse:collapse;margin:1rem \
                      0;display:block;overflow-x:auto}td,th{padding:.25rem .75rem;\
 text-align:right;border-bottom:1px solid #d8dee4}td:first-child,th:first-child{text-align:left}\
 svg text{font:14px system-ui,sans-serif;fill:currentColor}.small{color:#57606a;font-size:.9rem}\
-@media(prefers-color-scheme:dark){body{color:#e6edf3;background:#0d1117}td,th{border-color:#30363d}.small{color:#8b949e}}";
+@media(prefers-color-scheme:dark){body{color:#e6edf3;background:#0d1117}td,th{border-color:#30363d}\
+.small{color:#8b949e}}";
 
 /// Length of the longest bar, in pixels.
 const BAR: f64 = 560.0;
@@ -270,8 +271,9 @@ fn ratios(ratios: &[Ratio]) -> String {
 }
 
 fn tail(tail: &Tail) -> String {
-    let mut text = "<h2>Slowest \
-                    handshakes</h2><table><tr><th>what</th><th>median</th><th>least</th><th>most</th><th>goal</th></tr>".to_owned();
+    let mut text = "<h2>Slowest handshakes</h2><table><tr><th>what</th><th>median</th>\
+                    <th>least</th><th>most</th><th>goal</th></tr>"
+        .to_owned();
     for ratio in tail.ratios() {
         let verdict = if ratio.median <= ratio.goal { "met" } else { "missed" };
         let _ = write!(

@@ -187,7 +187,8 @@ impl Rate {
 
 fn table(rows: &[Row]) -> String {
     let mut text = format!(
-        "| key | threads | ours, a second | SoftHSM | times SoftHSM | goal | per CPU-second |\n|{}\n",
+        "| key | threads | ours, a second | SoftHSM | times SoftHSM | goal | per CPU-second |\n\
+         |{}\n",
         "---|".repeat(7)
     );
     for Row { algorithm, threads, ours, softhsm, ratio } in rows {

@@ -28,8 +28,8 @@ const HOST: &str = "localhost";
 
 /// Headers that operators add for browsers, to check that they reach the scanner.
 const HEADERS: &str = r#"hsts = "max-age=31536000; includeSubDomains"
-add-headers = ["X-Content-Type-Options: nosniff", "X-Frame-Options: DENY", "Content-Security-Policy: default-src 'none'",
-  "Referrer-Policy: no-referrer"]
+add-headers = ["X-Content-Type-Options: nosniff", "X-Frame-Options: DENY",
+  "Content-Security-Policy: default-src 'none'", "Referrer-Policy: no-referrer"]
 "#;
 
 /// The proxies and the engines. When this is dropped, the proxies stop first.

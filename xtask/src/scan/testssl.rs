@@ -62,7 +62,8 @@ mod tests {
     fn a_complete_scan_is_parsed_and_a_partial_one_is_an_error() {
         let item = |id: &str, severity: &str, finding: &str| {
             serde_json::json!({
-                "id": id, "ip": "localhost/127.0.0.1", "port": "443", "severity": severity, "finding": finding,
+                "id": id, "ip": "localhost/127.0.0.1", "port": "443",
+                "severity": severity, "finding": finding,
             })
         };
         let suite = item("TLS1", "OK", "not offered");

@@ -40,8 +40,8 @@ pub(crate) fn zeroize_cluster(
     }
     Err(Denial::new(
         RefusalCode::WrongClusterState,
-        "all records are deleted, but their bytes remain in the store's files while another program \
-         reads the store: stop it (fuser store.db shows it), and the engines erase them within a \
-         minute",
+        "all records are deleted, but their bytes remain in the store's files while another \
+         program reads the store: stop it (fuser store.db shows it), and the engines erase them \
+         within a minute",
     ))
 }

@@ -168,7 +168,8 @@ impl Model {
         Ok(self.credentials)
     }
 
-    /// Returns the expected result of a step. `created` is the id of the key, if the engine made one.
+    /// Returns the expected result of a step. `created` is the id of the key, if the engine made
+    /// one.
     fn apply(
         &mut self,
         connection: usize,

@@ -1,3 +1,5 @@
+//! Tests of loading certificate chains.
+
 use std::io::Write;
 
 use super::{Chain, ChainError, abbreviate_names};

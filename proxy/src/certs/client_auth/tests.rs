@@ -1,3 +1,5 @@
+//! Tests of client certificate verification.
+
 use std::fs;
 
 use data_encoding::BASE64;

@@ -1,3 +1,5 @@
+//! Tests of certificate directories.
+
 use std::sync::Arc;
 
 use rustls::pki_types::SubjectPublicKeyInfoDer;

@@ -1,3 +1,5 @@
+//! Tests of certificate health checks.
+
 use time::{Duration, OffsetDateTime};
 
 use super::{KeyState, Problem, Validity, uncovered_hosts, uncovered_site_hosts};

@@ -1,3 +1,5 @@
+//! Tests of OCSP response validation.
+
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, IsCa, Issuer, KeyPair, SerialNumber,
 };

@@ -1,3 +1,5 @@
+//! Tests of pinned certificates.
+
 use keycore_wire::der::element;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,

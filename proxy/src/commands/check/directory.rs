@@ -50,8 +50,8 @@ pub(super) fn check(
         match host_from_file_name(name) {
             Some(host) => reports.push(check_file(&entry.path(), &host, keys, now)),
             None => directory_report.warnings.push(format!(
-                "{name} is never served: the file must be named after a lower-case host, or _.DOMAIN \
-                 for a wildcard"
+                "{name} is never served: the file must be named after a lower-case host, or \
+                 _.DOMAIN for a wildcard"
             )),
         }
         if reports.len() + directory_report.warnings.len() == MAX_SAMPLES {

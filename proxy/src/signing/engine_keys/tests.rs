@@ -1,3 +1,5 @@
+//! Tests of keys that the engines hold.
+
 use std::time::Duration;
 
 use keycore_client::Identity;

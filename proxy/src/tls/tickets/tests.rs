@@ -1,3 +1,5 @@
+//! Tests of session tickets.
+
 use super::ring::{Origin, Ring};
 use super::ticketer::Ticketer;
 use super::*;

@@ -29,7 +29,10 @@ $client ip link set lo up
 nginx -c "$1/nginx.conf"
 "$2" run --config proxy.toml &
 await 'listens 8443 hsm-proxy'
-ask() { $client curl -sSk --max-time 20 --resolve localhost:443:192.0.2.1 https://localhost/ 2>&1 || echo failed; }
+ask() {
+  $client curl -sSk --max-time 20 --resolve localhost:443:192.0.2.1 https://localhost/ 2>&1 ||
+    echo failed
+}
 while [ ! -e done ]; do ask; done >answers &
 asking=$!
 await 'grep -q nginx answers'

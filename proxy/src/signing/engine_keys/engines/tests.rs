@@ -1,3 +1,5 @@
+//! Tests of the connections to the engines.
+
 use handshake_fiber::{Fiber, StackPool};
 use hsm_hosts::fake_engine::{hello, next_request};
 use keycore_wire::{

@@ -1,3 +1,5 @@
+//! Tests of the handshake gate.
+
 use std::collections::VecDeque;
 use std::future::poll_fn;
 

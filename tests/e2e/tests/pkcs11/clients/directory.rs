@@ -5,13 +5,14 @@ use hsm_e2e::{Machine, tool};
 use super::{PAGES, certify, make_ca};
 
 /// Creates an instance in the way that Debian's package does.
-const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service /lib/systemd/system/dirsrv.target \
-                        /etc/systemd/system/ && install -d -o dirsrv /var/lib/dirsrv \
-                        /var/log/dirsrv /run/dirsrv && systemctl daemon-reload && printf \
-                        '[general]\\nfull_machine_name = localhost\\nstrict_host_checking = False\\n\
-                        [slapd]\\ninstance_name = main\\nroot_password = directory-manager\\n\
-                        self_sign_cert = False\\n[backend-userroot]\\nsuffix = dc=example,dc=org\\n\
-                        create_suffix_entry = True\\n' > main.inf && dscreate from-file main.inf";
+const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service \
+                        /lib/systemd/system/dirsrv.target /etc/systemd/system/ && install -d -o \
+                        dirsrv /var/lib/dirsrv /var/log/dirsrv /run/dirsrv && systemctl \
+                        daemon-reload && printf '[general]\\nfull_machine_name = localhost\\n\
+                        strict_host_checking = False\\n[slapd]\\ninstance_name = main\\n\
+                        root_password = directory-manager\\nself_sign_cert = False\\n\
+                        [backend-userroot]\\nsuffix = dc=example,dc=org\\ncreate_suffix_entry = \
+                        True\\n' > main.inf && dscreate from-file main.inf";
 
 const ENTRY: &str = "printf 'dn: cn=Ann,dc=example,dc=org\\nobjectClass: person\\nsn: Ann\\n\
                      description: written in the clear\\ntelephoneNumber: 555 0123456\\n' | \

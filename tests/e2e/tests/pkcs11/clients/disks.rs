@@ -9,8 +9,8 @@ use super::PAGES;
 fn a_volume_opens_with_the_engines_and_not_without() {
     tool::require_all(["systemd-cryptenroll", "cryptsetup"]);
     let machine = Machine::with_library();
-    // cryptsetup drops what is typed before it has turned off the terminal's echo, and stretches the
-    // passphrase for two seconds.
+    // cryptsetup drops what is typed before it has turned off the terminal's echo, and stretches
+    // the passphrase for two seconds.
     let quick = "printf 'correct horse battery staple' | cryptsetup luksFormat --pbkdf pbkdf2 \
                  --pbkdf-force-iterations 1000";
     let screen = machine.follow(&PAGES, "## Encrypted disks", &[("cryptsetup luksFormat", quick)]);

@@ -18,7 +18,8 @@ const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/s
 const ORDINARY: &str = "</Connector>
     <Connector port=\"8443\" SSLEnabled=\"true\">
       <SSLHostConfig>
-        <Certificate certificateKeystoreType=\"PKCS11\" certificateKeystoreProvider=\"SunPKCS11-hsm\"
+        <Certificate certificateKeystoreType=\"PKCS11\" \
+                     certificateKeystoreProvider=\"SunPKCS11-hsm\"
                      certificateKeystoreFile=\"NONE\" certificateKeyAlias=\"ordinary\" />
       </SSLHostConfig>
     </Connector>";
@@ -60,9 +61,9 @@ fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one
         assert_eq!(got.stdout, "404", "{port} {version}: {}\n{}", got.stderr, machine.log());
     }
     // The TLS key signs nothing else.
-    let sign = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label tomcat --login \
-                --sign --mechanism ECDSA-SHA256 --input-file docs/README.md --output-file /dev/null \
-                --label";
+    let sign = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label tomcat \
+                --login --sign --mechanism ECDSA-SHA256 --input-file docs/README.md \
+                --output-file /dev/null --label";
     let refused = machine.run(&format!("runuser -u tomcat -- {sign} tomcat"));
     assert!(
         refused.code != Some(0) && refused.stderr.contains("the engine refused"),
