@@ -217,10 +217,10 @@ fn rules_between_keys_are_checked() {
             acme("a.example", "challenge = \"dns-02\""),
             "expected one of `http-01`, `tls-alpn-01`, `dns-01`",
         ),
-        (acme("a.example", "directory = \"http://a\""), "is no https:// address"),
+        (acme("a.example", "directory = \"http://a\""), "is not an https:// URL"),
         (
             acme("a.example", &format!("directory = \"https://a/{}\"", "x".repeat(2048))),
-            "is no https:// address of at most 2048 characters",
+            "is not an https:// URL of at most 2048 characters",
         ),
         (acme("a.example", "contact = [\"ops@a.example\"]"), "\"mailto:operator@example.org\""),
         (acme("a.example", "eab-kid = \"k\""), "acme.eab-kid needs acme.eab-key-file"),

@@ -24,7 +24,7 @@ use crate::{ReplicationState, SharedCopy};
 fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     let recorded = "sqlite::tests::power_cut::recorded";
     let events = recording::record(recorded);
-    let (writes, syncs) = recording::census(&events);
+    let (writes, syncs) = recording::count_writes_and_syncs(&events);
     let mut disk = Disk::default();
     let mut seen = HashSet::new();
     let mut acknowledged = Revision(0);
