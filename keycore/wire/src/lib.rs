@@ -34,12 +34,20 @@ pub use ids::{
 pub use mechanism::{
     CipherMechanism, DeriveMechanism, EcdsaEncoding, Hash, SignMechanism, WrapMechanism,
 };
+pub use message::description::{Approved, AuditDescription, Described, Target, TextBuilder};
 pub use message::operations::{Action, Cost, Effect, Health, Recorded, Request, Row, Rule};
 pub use message::ops::*;
 pub use message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
 pub use message::request::{Done, Operation, Repeat, encode_request};
-pub use message::words::{About, Approved, Described, Target, Words};
 pub use names::{InvalidName, KeyLabel, UserName, ZoneName};
 pub use refusal::{Blame, Refusal, RefusalCode};
 pub use secret::Secret;
 pub use session::{Role, UnixMillis};
+
+/// The former name of [`AuditDescription`].
+#[deprecated(note = "renamed to `AuditDescription`")]
+pub type About<'a> = AuditDescription<'a>;
+
+/// The former name of [`TextBuilder`].
+#[deprecated(note = "renamed to `TextBuilder`")]
+pub type Words<'a> = TextBuilder<'a>;

@@ -102,7 +102,7 @@ impl Argument for Label {
 impl Label {
     pub(crate) fn read(&self) -> Result<String> {
         let bytes = self.0.read().ok_or_else(null)?;
-        let text = core::str::from_utf8(&bytes).map_err(|_| not_text())?;
+        let text = core::str::from_utf8(&bytes).map_err(|_| invalid_utf8())?;
         Ok(text.trim_end().to_owned())
     }
 }
@@ -312,7 +312,7 @@ fn null() -> Fault {
     Fault::arguments("a pointer is NULL")
 }
 
-fn not_text() -> Fault {
+fn invalid_utf8() -> Fault {
     Fault::arguments("a string is not valid UTF-8")
 }
 

@@ -85,7 +85,7 @@ fn the_page_lists_exactly_the_logged_messages() {
     let gone: Vec<_> = documented.difference(&logged).collect();
     assert!(
         missing.is_empty() && gone.is_empty(),
-        "docs/engine-log.md lacks {missing:#?}, and has what nothing logs: {gone:#?}"
+        "docs/engine-log.md lacks {missing:#?}, and lists unused messages: {gone:#?}"
     );
     assert!(logged.len() > 40, "{logged:#?}");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use keycore_audit::{Command, Entry, Outcome, Subject, User, detail_in_context};
 use keycore_wire::{
     AuditContext, ClusterState, Done, KeyId, KeyInfo, Operation, Recorded, Refusal, Reply, Request,
-    Target, UserId, UserName, Words,
+    Target, TextBuilder, UserId, UserName,
 };
 
 use super::{Executor, OperationOutcome};
@@ -88,7 +88,7 @@ impl AuditFacts {
     }
 
     /// Returns the record's detail: the operation's description, followed by the note.
-    fn details(&self, description: &Words<'_>) -> Cow<'_, str> {
+    fn details(&self, description: &TextBuilder<'_>) -> Cow<'_, str> {
         match (description.is_empty(), &*self.note) {
             (true, note) => Cow::Borrowed(note),
             (false, "") => Cow::Owned(description.print(sha256)),

@@ -57,7 +57,7 @@ fn the_old_method_is_valid_until_the_shares_are_confirmed() {
     assert_eq!(method(&mut root), UnsealMethod::Passphrase);
     world.unsealed_by(2, Some(&SECRET)).unwrap();
     let (_, status) = unsealed_by(&world, 2, &shares[..2]);
-    assert!(status.is_none(), "they open nothing yet");
+    assert!(status.is_none(), "unconfirmed shares don't unseal");
 
     // Any two shares confirm the change, also on another replica and after a rotation of the
     // cluster key.
@@ -180,7 +180,7 @@ fn a_preparation_that_nobody_confirms_ends_after_a_day_or_with_another_change() 
 
 /// Running replicas first have to learn of the previous change.
 #[test]
-fn a_confirmation_waits_until_replicas_know_of_the_change_before() {
+fn confirmation_waits_for_replicas_to_see_the_previous_change() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     let shares = prepare(&mut root);

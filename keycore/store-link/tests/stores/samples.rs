@@ -19,7 +19,7 @@ pub(crate) fn new_id() -> CommitId {
     CommitId(u128::from(LAST.fetch_add(1, Ordering::Relaxed) + 1).to_be_bytes())
 }
 
-/// A record id, spread over all ids as random ones are.
+/// Returns a deterministic record id. The ids are evenly distributed, like random ones.
 pub(crate) fn record_id(number: u64) -> RecordId {
     let spread = u128::from(number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835);
     RecordId(spread.to_be_bytes())

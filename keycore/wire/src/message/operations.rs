@@ -1,9 +1,9 @@
 //! The table of operations: all their properties except their fields and their descriptions.
 
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::ops::quorum::QuorumService;
 use crate::message::reply::{Reply, ReplyContent, ReplyError, decode_reply};
 use crate::message::request::{Operation, Repeat, decode_content, operations};
-use crate::message::words::{About, Approved, Described, Words};
 use crate::names::UserName;
 use crate::refusal::{Refusal, RefusalCode};
 

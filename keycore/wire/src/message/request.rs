@@ -169,7 +169,7 @@ macro_rules! operations {
 
             /// Returns the target and details for the audit record. Pass `reply` once the operation
             /// has succeeded.
-            pub fn about(&self, reply: Option<&Reply>) -> About<'_> {
+            pub fn about(&self, reply: Option<&Reply>) -> AuditDescription<'_> {
                 match self {
                     $(Self::$name(operation) => {
                         operation.about(reply.and_then(ReplyContent::of))
@@ -179,11 +179,11 @@ macro_rules! operations {
 
             /// Returns the text that approvers read and sign: the operation and, if it can require
             /// approvals, its arguments.
-            pub fn approval(&self) -> Words<'_> {
-                let words = Words::default().line("operation", self.row().name);
+            pub fn approval(&self) -> TextBuilder<'_> {
+                let builder = TextBuilder::default().line("operation", self.row().name);
                 match self {
                     $(Self::$name(_operation) => {
-                        operations!(@approval _operation words $approvals $($case_approvals)*)
+                        operations!(@approval _operation builder $approvals $($case_approvals)*)
                     })*
                 }
             }
@@ -240,12 +240,12 @@ macro_rules! operations {
     (@approvals use) => { Some(QuorumService::KeyUsage) };
 
     // An operation implements `Approved` if one of its cases can require approvals.
-    (@approval $operation:ident $words:ident) => { $words };
-    (@approval $operation:ident $words:ident - $($more:tt)*) => {
-        operations!(@approval $operation $words $($more)*)
+    (@approval $operation:ident $builder:ident) => { $builder };
+    (@approval $operation:ident $builder:ident - $($more:tt)*) => {
+        operations!(@approval $operation $builder $($more)*)
     };
-    (@approval $operation:ident $words:ident $service:tt $($more:tt)*) => {
-        Approved::approval($operation, $words)
+    (@approval $operation:ident $builder:ident $service:tt $($more:tt)*) => {
+        Approved::approval($operation, $builder)
     };
 
     // Must come last: a dash in a role column.

@@ -94,7 +94,7 @@ impl Browser {
     }
 
     /// Sends a request, and returns the status, the challenge and the body.
-    async fn ask(&self, credentials: Option<&str>) -> (u16, String, String) {
+    async fn send_request(&self, credentials: Option<&str>) -> (u16, String, String) {
         let mut request = get("https://example.org/");
         if let Some(credentials) = credentials {
             request.headers_mut().insert("authorization", credentials.parse().unwrap());
@@ -113,9 +113,9 @@ impl Browser {
     }
 
     async fn log_in(&self, user: &str) {
-        let (status, asked, _) = self.ask(Some(FIRST)).await;
+        let (status, asked, _) = self.send_request(Some(FIRST)).await;
         let number = asked.strip_prefix(CHALLENGE).unwrap_or_else(|| panic!("{status} {asked}"));
-        let (status, _, body) = self.ask(Some(&format!("{ANSWER}{number}{user}"))).await;
+        let (status, _, body) = self.send_request(Some(&format!("{ANSWER}{number}{user}"))).await;
         assert_eq!(
             (status, &*body),
             (200, user),
@@ -124,7 +124,7 @@ impl Browser {
     }
 
     async fn assert_user(&self, user: Option<&str>) {
-        let (status, _, body) = self.ask(None).await;
+        let (status, _, body) = self.send_request(None).await;
         assert_eq!((status, &*body), if let Some(user) = user { (200, user) } else { (401, "") });
     }
 }
@@ -192,7 +192,7 @@ fn a_kerberos_ticket_authenticates_in_one_step() {
         let proxy = proxy_of(&[iis.listen().await], "");
         let ticket = format!("Negotiate YII{}", "A".repeat(3001));
         for browser in Browser::both(&proxy).await {
-            assert_eq!(browser.ask(Some(&ticket)).await.2, "kerberos");
+            assert_eq!(browser.send_request(Some(&ticket)).await.2, "kerberos");
             for other_client in Browser::both(&proxy).await {
                 other_client.assert_user(None).await;
             }

@@ -52,7 +52,7 @@ async fn tcp(seen: &Connections) -> String {
     format!("http://{}", upstream_with(move |stream| serve(stream, Rc::clone(&seen))).await)
 }
 
-async fn ask(client: &mut http1::SendRequest<Full<Bytes>>) {
+async fn send_request(client: &mut http1::SendRequest<Full<Bytes>>) {
     client.ready().await.unwrap();
     assert_eq!(text(client.send_request(get("/")).await.unwrap()).await, "hi");
 }
@@ -69,15 +69,15 @@ fn each_connection_names_its_client_and_serves_only_that_client() {
         let mut first = proxy.http1().await;
         let mut second = proxy.http1().await;
         for _ in 0..3 {
-            ask(&mut first).await;
-            ask(&mut second).await;
+            send_request(&mut first).await;
+            send_request(&mut second).await;
         }
         assert_eq!(snapshot(&seen), [(3, false), (3, false)]);
         drop(first);
         while !seen.borrow()[&0].1 {
             tokio::task::yield_now().await;
         }
-        ask(&mut second).await;
+        send_request(&mut second).await;
         assert_eq!(
             snapshot(&seen),
             [(3, true), (4, false)],
@@ -93,7 +93,7 @@ fn idle_connections_of_other_clients_are_evicted_at_the_limit() {
         let proxy = proxy(&tcp(&seen).await, "max-connections = 2");
         let mut clients = [proxy.http1().await, proxy.http1().await, proxy.http1().await];
         for client in &mut clients {
-            ask(client).await;
+            send_request(client).await;
         }
         assert_eq!(seen.borrow().len(), 3);
     });
@@ -112,7 +112,7 @@ fn unix_sockets_get_the_header_too() {
             let (stream, _) = listener.accept().await.unwrap();
             serve(stream, recorded).await;
         });
-        ask(&mut proxy.http1().await).await;
+        send_request(&mut proxy.http1().await).await;
         assert_eq!(snapshot(&seen)[0].0, 1);
     });
 }

@@ -35,11 +35,11 @@ fn killed_engines_lose_nothing_that_was_acknowledged() {
                 scope.spawn(move || writer.write_until(stop))
             })
             .collect();
-        let mut chance = Rng::new();
+        let mut rng = Rng::new();
         for _ in 0..kills {
             // The moment is random on purpose; this waits for no event.
-            std::thread::sleep(Duration::from_millis(chance.below(60)));
-            kill_one(&mut site, chance.below(10));
+            std::thread::sleep(Duration::from_millis(rng.below(60)));
+            kill_one(&mut site, rng.below(10));
         }
         stop.store(true, Ordering::Relaxed);
         writers.into_iter().map(|writer| writer.join().unwrap()).collect::<Vec<_>>()

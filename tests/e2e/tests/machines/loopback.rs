@@ -120,7 +120,7 @@ impl Node {
     }
 
     /// Starts a machine with a new cluster in its own store.
-    pub(crate) fn found(etcd: &Etcd) -> Self {
+    pub(crate) fn bootstrap(etcd: &Etcd) -> Self {
         let mut node = Self::new(etcd);
         node.start_engines();
         node.await_engines();
@@ -134,7 +134,7 @@ impl Node {
     /// Starts a cluster of `COUNT` machines that are in contact.
     pub(crate) fn cluster<const COUNT: usize>(etcd: &Etcd) -> [Self; COUNT] {
         let nodes = std::array::from_fn(|index| {
-            let mut node = if index == 0 { Self::found(etcd) } else { Self::new(etcd) };
+            let mut node = if index == 0 { Self::bootstrap(etcd) } else { Self::new(etcd) };
             node.start();
             node.await_engines();
             node.retry_store(if index == 0 { "publish" } else { "join" });
@@ -228,13 +228,13 @@ impl Node {
 
     /// Starts the engines without waiting for them.
     pub(crate) fn start_engines(&mut self) {
-        if !self.engines_run() {
+        if !self.engines_are_running() {
             self.engines = Some(self.spawn("hsm-engine", "engine"));
         }
     }
 
     pub(crate) fn stop_engines(&mut self) {
-        if self.engines_run()
+        if self.engines_are_running()
             && let Some(mut engines) = self.engines.take()
         {
             engines.signal(Signal::TERM);
@@ -242,7 +242,7 @@ impl Node {
         }
     }
 
-    pub(crate) fn engines_run(&mut self) -> bool {
+    pub(crate) fn engines_are_running(&mut self) -> bool {
         self.engines.as_mut().is_some_and(|engines| engines.child().try_wait().unwrap().is_none())
     }
 
@@ -371,8 +371,8 @@ impl Drop for Node {
 
 /// 32 bytes in hexadecimal that the engine accepts as a random key.
 pub(crate) fn unseal_secret(seed: u64) -> String {
-    let mut chance = Rng::seeded(seed);
-    [(); 4].map(|()| format!("{:016x}", chance.below(u64::MAX))).concat()
+    let mut rng = Rng::seeded(seed);
+    [(); 4].map(|()| format!("{:016x}", rng.below(u64::MAX))).concat()
 }
 
 #[track_caller]

@@ -44,7 +44,7 @@ struct World {
     /// An etcd that the cluster must never write its records to.
     stray: Etcd,
     snapshots: TempDir,
-    chance: Rng,
+    rng: Rng,
     /// Acknowledged keys that must sign on all machines.
     live: Vec<KeyId>,
     /// Rotated keys whose grace period has not ended.
@@ -80,7 +80,7 @@ fn simulate(mut actions: Vec<Action>) {
         etcd,
         stray: Etcd::start(&[]),
         snapshots: tempfile::tempdir().unwrap(),
-        chance: Rng::seeded(seed),
+        rng: Rng::seeded(seed),
         live: Vec::new(),
         retired: Vec::new(),
         deleted: Vec::new(),
@@ -100,7 +100,7 @@ fn simulate(mut actions: Vec<Action>) {
 
 impl World {
     fn below(&mut self, bound: usize) -> usize {
-        usize::try_from(self.chance.below(bound as u64)).unwrap()
+        usize::try_from(self.rng.below(bound as u64)).unwrap()
     }
 
     fn snapshot(&self, name: &str) -> PathBuf {
@@ -205,14 +205,14 @@ impl World {
         node.clock = Some("-2d");
         node.start();
         let key = node.generate();
-        let idempotency_key = random_idempotency_key(&mut self.chance);
+        let idempotency_key = random_idempotency_key(&mut self.rng);
         let _refused = node.call(&RotateKey { idempotency_key, key, grace_secs: 86_400 });
         self.retired.push(key);
         // The others delete a key that is due, so they have also considered the first one.
         let other = &self.nodes[(machine + 1) % 3];
         let due = other.generate();
         let rotation = RotateKey {
-            idempotency_key: random_idempotency_key(&mut self.chance),
+            idempotency_key: random_idempotency_key(&mut self.rng),
             key: due,
             grace_secs: 1,
         };

@@ -99,7 +99,7 @@ fn a_machine_stays_out_of_another_cluster_and_keeps_its_records() {
     let etcd = Etcd::start(&[]);
     let [mut first, mut second] = Node::cluster(&etcd);
     let key = second.generate();
-    let mut foreign = Node::found(&etcd);
+    let mut foreign = Node::bootstrap(&etcd);
     foreign.configure_link("other", &[etcd.url()]);
     foreign.start_link();
     (0..60).for_each(|_| drop(foreign.try_generate()));

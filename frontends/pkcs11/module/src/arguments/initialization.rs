@@ -5,7 +5,7 @@ use core::ffi::{CStr, c_void};
 use cryptoki_sys::{CK_C_INITIALIZE_ARGS, CKF_OS_LOCKING_OK, CKR_CANT_LOCK};
 use hsm_pkcs11_core::{Fault, Result};
 
-use super::{Argument, In, not_text};
+use super::{Argument, In, invalid_utf8};
 
 /// The arguments of `C_Initialize`, or NULL.
 pub(crate) struct Initialization(In<CK_C_INITIALIZE_ARGS>);
@@ -47,7 +47,7 @@ impl Initialization {
         // SAFETY: the callers that set this field (OpenSSL's provider, NSS, p11-kit) pass C
         // strings.
         let text = unsafe { CStr::from_ptr(arguments.pReserved.cast()) };
-        text.to_str().map(Some).map_err(|_| not_text())
+        text.to_str().map(Some).map_err(|_| invalid_utf8())
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     };
 
     fn read(mut arguments: CK_C_INITIALIZE_ARGS) -> core::result::Result<Option<String>, CK_RV> {
-        // SAFETY: a structure of this test.
+        // SAFETY: the pointer refers to a local variable that outlives `argument`.
         let argument = unsafe { Initialization::from_raw((&raw mut arguments).cast(), ()) };
         argument.read().map(|text| text.map(str::to_owned)).map_err(|fault| fault.code)
     }

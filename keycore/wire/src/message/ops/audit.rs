@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
-use crate::message::words::plain;
+use crate::message::description::plain;
 
 /// Requests the cluster's audit key and the newest checkpoint of every replica's audit log.
 /// Requires a login. The reply contains no secret.

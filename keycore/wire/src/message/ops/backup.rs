@@ -3,10 +3,12 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+};
 use crate::message::ops::unseal::NewUnseal;
 use crate::message::ops::unseal::UnsealMethod;
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
@@ -26,14 +28,14 @@ pub struct BackupCreate;
 impl Described for BackupCreate {
     type Reply = BackupInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, BackupInfo::summary)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, BackupInfo::summary)
     }
 }
 
 impl Approved for BackupCreate {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line(
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line(
             "effect",
             "a backup of all users and keys is made, which whoever has the identity of a recipient \
              can open",
@@ -150,8 +152,8 @@ pub struct BackupEnd;
 impl Described for BackupEnd {
     type Reply = BackupContent;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, BackupContent::summary)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, BackupContent::summary)
     }
 }
 

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
+use crate::message::description::{AuditDescription, Described, plain};
 use crate::message::ops::identity::ClusterCertificateStatus;
 use crate::message::ops::unseal::UnsealStatus;
-use crate::message::words::{About, Described, plain};
 use crate::names::{UserName, ZoneName};
 use crate::refusal::Refusal;
 use crate::secret::Secret;
@@ -135,8 +135,8 @@ pub struct ActivateCluster {
 impl Described for ActivateCluster {
     type Reply = ClusterStatus;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.admin)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.admin)
     }
 }
 

@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::hex::Hex;
 use crate::ids::KeyId;
 use crate::mechanism::{CipherMechanism, Hash, SignMechanism};
+use crate::message::description::{Approved, AuditDescription, Described, Target, TextBuilder};
 use crate::message::ops::sign::Signature;
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Target, Words};
 use crate::secret::Secret;
 
 /// Maximum input length of a signature, digest or cipher, in bytes. The caller has to hash or split
@@ -35,25 +35,25 @@ pub struct SignData<'a> {
 impl Described for SignData<'_> {
     type Reply = Signature;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Signature {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Signature {
             key: Some(self.key),
             spki: None,
             site: "",
             scheme: None,
             message: self.data,
         })
-        .once_done(reply, |_| self.mechanism)
+        .with_reply_details(reply, |_| self.mechanism)
     }
 }
 
 impl Approved for SignData<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        let mut words = words.line("key", self.key).line("mechanism", self.mechanism);
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let mut builder = builder.line("key", self.key).line("mechanism", self.mechanism);
         if let SignMechanism::Ecdsa(_, encoding) = self.mechanism {
-            words = words.line("encoding", encoding.description());
+            builder = builder.line("encoding", encoding.description());
         }
-        words
+        builder
             .line("data-is", if self.prehashed { "the message's digest" } else { "the message" })
             .line_sha256("data", self.data)
     }
@@ -89,12 +89,12 @@ pub struct VerifyData<'a> {
 impl Described for VerifyData<'_> {
     type Reply = Done;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let about = match self.signer {
-            Signer::Key(id) => About::key(id),
-            Signer::PublicKey(_) => About::of(Target::Nothing),
+            Signer::Key(id) => AuditDescription::key(id),
+            Signer::PublicKey(_) => AuditDescription::new(Target::Nothing),
         };
-        about.once_done(reply, |_| self.mechanism)
+        about.with_reply_details(reply, |_| self.mechanism)
     }
 }
 
@@ -118,14 +118,14 @@ pub struct Encrypt<'a> {
 impl Described for Encrypt<'_> {
     type Reply = Ciphertext;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).once_done(reply, |_| self.mechanism)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_reply_details(reply, |_| self.mechanism)
     }
 }
 
 impl Approved for Encrypt<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        describe_cipher(words.line("key", self.key), &self.mechanism, self.iv)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        describe_cipher(builder.line("key", self.key), &self.mechanism, self.iv)
             .line_sha256("data", self.data)
     }
 }
@@ -161,14 +161,14 @@ pub struct Decrypt<'a> {
 impl Described for Decrypt<'_> {
     type Reply = Plaintext;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).once_done(reply, |_| self.mechanism)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_reply_details(reply, |_| self.mechanism)
     }
 }
 
 impl Approved for Decrypt<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        describe_cipher(words.line("key", self.key), &self.mechanism, self.iv)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        describe_cipher(builder.line("key", self.key), &self.mechanism, self.iv)
             .line_sha256("data", self.data)
     }
 }
@@ -193,8 +193,8 @@ pub struct Digest<'a> {
 impl Described for Digest<'_> {
     type Reply = DigestValue;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, |_| self.hash)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, |_| self.hash)
     }
 }
 
@@ -208,22 +208,22 @@ pub struct DigestValue {
 
 /// Adds the cipher and its parameters to an approval text.
 pub(crate) fn describe_cipher<'a>(
-    words: Words<'a>,
+    builder: TextBuilder<'a>,
     mechanism: &CipherMechanism<'a>,
     iv: &[u8],
-) -> Words<'a> {
-    let words = words.line("mechanism", mechanism);
-    let words = match iv {
-        [] => words.line("iv", "none given"),
-        iv => words.line("iv", Hex(iv)),
+) -> TextBuilder<'a> {
+    let builder = builder.line("mechanism", mechanism);
+    let builder = match iv {
+        [] => builder.line("iv", "none given"),
+        iv => builder.line("iv", Hex(iv)),
     };
     match mechanism {
-        CipherMechanism::AesGcm { aad } => words.line_sha256("aad", aad),
-        CipherMechanism::RsaOaep { label, .. } => words.line_sha256("label", label),
+        CipherMechanism::AesGcm { aad } => builder.line_sha256("aad", aad),
+        CipherMechanism::RsaOaep { label, .. } => builder.line_sha256("label", label),
         CipherMechanism::AesEcb
         | CipherMechanism::AesCtr
         | CipherMechanism::AesCbc
         | CipherMechanism::AesCbcPad
-        | CipherMechanism::RsaPkcs1 => words,
+        | CipherMechanism::RsaPkcs1 => builder,
     }
 }

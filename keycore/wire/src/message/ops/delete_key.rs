@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Words};
 
 /// Permanently deletes one of the user's keys on all replicas. Refused with `NotFound`, and with
 /// `AttributeFixed` for every version of a key that keeps its versions.
@@ -17,13 +17,13 @@ pub struct DeleteKey {
 impl Described for DeleteKey {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key)
     }
 }
 
 impl Approved for DeleteKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key)
     }
 }

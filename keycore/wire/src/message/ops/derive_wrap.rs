@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::algorithm::KeyAlgorithm;
 use crate::ids::{IdempotencyKey, KeyId};
 use crate::mechanism::{DeriveMechanism, WrapMechanism};
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::ops::generate_key::KeyTemplate;
-use crate::message::words::{About, Approved, Described, Words};
 
 /// Maximum length of a wrapped key, in bytes: the longest private key plus the wrapping overhead.
 pub const MAX_WRAPPED: usize = 12 * 1024;
@@ -34,16 +34,16 @@ pub struct DeriveKey<'a> {
 impl Described for DeriveKey<'_> {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::new_key(&self.template.label)
-            .once_done(reply, |_| format!("{} from key {}", self.mechanism, self.key))
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new_key(&self.template.label)
+            .with_reply_details(reply, |_| format!("{} from key {}", self.mechanism, self.key))
     }
 }
 
 impl Approved for DeriveKey<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        let words = describe_derivation(words.line("key", self.key), &self.mechanism);
-        self.template.approval(words.line("algorithm", self.algorithm))
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let builder = describe_derivation(builder.line("key", self.key), &self.mechanism);
+        self.template.approval(builder.line("algorithm", self.algorithm))
     }
 }
 
@@ -61,15 +61,16 @@ pub struct WrapKey {
 impl Described for WrapKey {
     type Reply = WrappedKey;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key)
-            .once_done(reply, |_| format!("{} under key {}", self.mechanism, self.wrapping))
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_reply_details(reply, |_| {
+            format!("{} under key {}", self.mechanism, self.wrapping)
+        })
     }
 }
 
 impl Approved for WrapKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("key", self.key)
             .line("wrapping-key", self.wrapping)
             .line("mechanism", self.mechanism)
@@ -130,36 +131,40 @@ pub struct UnwrapKey<'a> {
 impl Described for UnwrapKey<'_> {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::new_key(&self.template.label)
-            .once_done(reply, |_| format!("{} under key {}", self.mechanism, self.unwrapping))
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new_key(&self.template.label).with_reply_details(reply, |_| {
+            format!("{} under key {}", self.mechanism, self.unwrapping)
+        })
     }
 }
 
 impl Approved for UnwrapKey<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        let words = words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let builder = builder
             .line("unwrapping-key", self.unwrapping)
             .line("mechanism", self.mechanism)
             .line("form", self.form.description())
             .line_sha256("wrapped", self.wrapped);
-        self.template.approval(words)
+        self.template.approval(builder)
     }
 }
 
 /// Adds the derivation algorithm and its parameters to an approval text.
-fn describe_derivation<'a>(words: Words<'a>, mechanism: &DeriveMechanism<'a>) -> Words<'a> {
-    let words = words.line("mechanism", mechanism);
+fn describe_derivation<'a>(
+    builder: TextBuilder<'a>,
+    mechanism: &DeriveMechanism<'a>,
+) -> TextBuilder<'a> {
+    let builder = builder.line("mechanism", mechanism);
     match mechanism {
-        DeriveMechanism::Ecdh { peer } => words.line_sha256("peer", peer),
+        DeriveMechanism::Ecdh { peer } => builder.line_sha256("peer", peer),
         DeriveMechanism::EcdhX963 { peer, info, .. } => {
-            words.line_sha256("peer", peer).line_sha256("info", info)
+            builder.line_sha256("peer", peer).line_sha256("info", info)
         }
         DeriveMechanism::CounterKdf { fixed_input, .. } => {
-            words.line_sha256("fixed-input", fixed_input)
+            builder.line_sha256("fixed-input", fixed_input)
         }
         DeriveMechanism::Hkdf { salt, info, .. } => {
-            words.line_sha256("salt", salt).line_sha256("info", info)
+            builder.line_sha256("salt", salt).line_sha256("info", info)
         }
     }
 }

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{KeyId, SpkiSha256};
+use crate::message::description::{AuditDescription, Described};
 use crate::message::ops::generate_key::KeyInfo;
-use crate::message::words::{About, Described};
 use crate::names::KeyLabel;
 
 /// Selects one of the caller's keys.
@@ -29,7 +29,7 @@ pub struct FindKey {
 impl Described for FindKey {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::selected(&self.key)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::selected(&self.key)
     }
 }

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::algorithm::KeyAlgorithm;
 use crate::attribute::{Attribute, AttributeTemplate, Attributes};
 use crate::ids::{IdempotencyKey, KeyId, SpkiSha256, UserId};
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::ops::share_key::deserialize_sharees;
-use crate::message::words::{About, Approved, Described, Words};
 use crate::names::{KeyLabel, UserName};
 use crate::session::UnixMillis;
 
@@ -28,8 +28,8 @@ pub struct GenerateKey {
 impl Described for GenerateKey {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::new_key(&self.template.label)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new_key(&self.template.label)
     }
 }
 
@@ -57,12 +57,12 @@ pub struct KeyTemplate {
 }
 
 impl Approved for KeyTemplate {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let sharees: Vec<_> = self.share_with.iter().map(UserName::as_str).collect();
         let sharees = if sharees.is_empty() { "none".to_owned() } else { sharees.join(", ") };
         let change = self.quorum_management;
         let usage = self.quorum_usage;
-        words
+        builder
             .line("new-label", &self.label)
             .line("new-attributes", self.attributes)
             .line("new-quorum", format_args!("{change} to change, {usage} to use"))

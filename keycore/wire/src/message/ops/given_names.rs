@@ -5,9 +5,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::given_name::{GivenId, GivenLabel};
 use crate::ids::KeyId;
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Words, plain};
 use crate::names::KeyLabel;
 
 /// Sets the application-assigned id and label of one of the caller's keys.
@@ -24,14 +24,14 @@ pub struct SetGivenNames {
 impl Described for SetGivenNames {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).saying(&self.names)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_details(&self.names)
     }
 }
 
 impl Approved for SetGivenNames {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key).line("names", &self.names)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key).line("names", &self.names)
     }
 }
 
@@ -136,8 +136,8 @@ pub struct KeepKey {
 impl Described for KeepKey {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).saying(format_args!("label {}", self.label))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_details(format_args!("label {}", self.label))
     }
 }
 

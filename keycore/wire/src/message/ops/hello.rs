@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
+use crate::message::description::plain;
 use crate::message::ops::cluster::ClusterState;
-use crate::message::words::plain;
 
 /// The first bytes of a hello. They let the engine recognize clients of other protocols.
 pub const MAGIC: [u8; 4] = *b"HSMK";

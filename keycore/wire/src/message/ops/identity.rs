@@ -6,8 +6,10 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_bytes::ByteBuf;
 
 use crate::list::at_most;
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+};
 use crate::message::ops::cluster::ClusterStatus;
-use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::session::UnixMillis;
 
 /// Maximum number of names in a request for the cluster's certificate.
@@ -65,22 +67,22 @@ pub struct SetClusterCertificate {
 impl Described for SetClusterCertificate {
     type Reply = ClusterStatus;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let certificate = self.chain.first().map_or(&[][..], Vec::as_slice);
-        let details = Words::default()
+        let details = TextBuilder::default()
             .text("certificate sha256 ")
             .sha256(certificate)
             .text(", trust anchor sha256 ")
             .sha256(&self.trust_anchor);
-        About { target: Target::Nothing, details }
+        AuditDescription { target: Target::Nothing, details }
     }
 }
 
 impl Approved for SetClusterCertificate {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         self.chain
             .iter()
-            .fold(words, |words, certificate| words.line_sha256("certificate", certificate))
+            .fold(builder, |builder, certificate| builder.line_sha256("certificate", certificate))
             .line_sha256("trust-anchor", &self.trust_anchor)
     }
 }

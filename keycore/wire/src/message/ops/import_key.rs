@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::IdempotencyKey;
+use crate::message::description::{AuditDescription, Described};
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::ops::generate_key::KeyTemplate;
-use crate::message::words::{About, Described};
 use crate::secret::Secret;
 
 /// Maximum length of a private key that can be imported, in bytes of DER: RSA-4096 takes about
@@ -31,8 +31,8 @@ pub struct ImportKey {
 impl Described for ImportKey {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::new_key(&self.template.label)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new_key(&self.template.label)
     }
 }
 

@@ -4,13 +4,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
 use crate::mechanism::CipherMechanism;
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
 use crate::message::operations::Request;
 use crate::message::ops::crypto::{
     Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, describe_cipher,
 };
 use crate::message::ops::sign::Signature;
 use crate::message::request::{Done, Operation};
-use crate::message::words::{About, Approved, Described, Words, plain};
 use crate::secret::Secret;
 
 /// Maximum length of [`AuditContext`], all fields together, in bytes. A longer one is refused with
@@ -81,14 +81,14 @@ pub struct EncryptInContext<'a> {
 impl Described for EncryptInContext<'_> {
     type Reply = Ciphertext;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.request.about(reply)
     }
 }
 
 impl Approved for EncryptInContext<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        self.request.approval(words)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        self.request.approval(builder)
     }
 }
 
@@ -106,14 +106,14 @@ pub struct DecryptInContext<'a> {
 impl Described for DecryptInContext<'_> {
     type Reply = Plaintext;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.request.about(reply)
     }
 }
 
 impl Approved for DecryptInContext<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        self.request.approval(words)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        self.request.approval(builder)
     }
 }
 
@@ -131,14 +131,14 @@ pub struct SignInContext<'a> {
 impl Described for SignInContext<'_> {
     type Reply = Signature;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.request.about(reply)
     }
 }
 
 impl Approved for SignInContext<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        self.request.approval(words)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        self.request.approval(builder)
     }
 }
 
@@ -156,7 +156,7 @@ pub struct VerifyInContext<'a> {
 impl Described for VerifyInContext<'_> {
     type Reply = Done;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.request.about(reply)
     }
 }
@@ -181,15 +181,16 @@ pub struct GenerateDataKey<'a> {
 impl Described for GenerateDataKey<'_> {
     type Reply = DataKey;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let with = if self.with_plaintext { "with" } else { "without" };
-        About::key(self.key).saying(format_args!("{} bytes, {with} plaintext", self.length))
+        AuditDescription::key(self.key)
+            .with_details(format_args!("{} bytes, {with} plaintext", self.length))
     }
 }
 
 impl Approved for GenerateDataKey<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("key", self.key)
             .line_sha256("aad", self.aad)
             .line("length", format_args!("{} bytes", self.length))
@@ -226,15 +227,16 @@ pub struct ReEncrypt<'a> {
 impl Described for ReEncrypt<'_> {
     type Reply = Ciphertext;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let Self { from, to, mechanism, .. } = self;
-        About::key(from.key).saying(format_args!("{} to {mechanism} under {to}", from.mechanism))
+        AuditDescription::key(from.key)
+            .with_details(format_args!("{} to {mechanism} under {to}", from.mechanism))
     }
 }
 
 impl Approved for ReEncrypt<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        describe_cipher(self.from.approval(words).line("to-key", self.to), &self.mechanism, &[])
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        describe_cipher(self.from.approval(builder).line("to-key", self.to), &self.mechanism, &[])
     }
 }
 

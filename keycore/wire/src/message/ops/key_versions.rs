@@ -5,9 +5,9 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdempotencyKey, KeyId};
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::ops::find_key::KeySelector;
 use crate::message::ops::generate_key::KeyInfo;
-use crate::message::words::{About, Approved, Described, Words};
 use crate::session::UnixMillis;
 
 /// Maximum number of versions of a key. RSA-3072, RSA-4096 and ML-DSA keys have half as many,
@@ -80,14 +80,14 @@ pub struct SetKeyState {
 impl Described for SetKeyState {
     type Reply = KeyVersions;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).saying(self.change)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_details(self.change)
     }
 }
 
 impl Approved for SetKeyState {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key).line("change", self.change)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key).line("change", self.change)
     }
 }
 
@@ -107,15 +107,16 @@ pub struct RotateAndKeep {
 impl Described for RotateAndKeep {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let target = reply.map_or(self.key, |new| new.id);
-        About::key(target).saying(format_args!("replaces {}, which is kept", self.key))
+        AuditDescription::key(target)
+            .with_details(format_args!("replaces {}, which is kept", self.key))
     }
 }
 
 impl Approved for RotateAndKeep {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key)
     }
 }
 
@@ -129,8 +130,8 @@ pub struct ListKeyVersions {
 impl Described for ListKeyVersions {
     type Reply = KeyVersions;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::selected(&self.key)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::selected(&self.key)
     }
 }
 

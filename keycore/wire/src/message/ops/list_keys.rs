@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
+use crate::message::description::plain;
 use crate::message::ops::generate_key::KeyInfo;
-use crate::message::words::plain;
 
 /// Maximum number of entries in one page of a list.
 pub const MAX_PAGE: u16 = 256;

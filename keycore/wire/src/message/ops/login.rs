@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::UserId;
+use crate::message::description::{AuditDescription, Described, Target, plain};
 use crate::message::request::Done;
-use crate::message::words::{About, Described, Target, plain};
 use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::{Role, UnixMillis};
@@ -27,8 +27,8 @@ pub struct Login {
 impl Described for Login {
     type Reply = SessionGrant;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Login(&self.user))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Login(&self.user))
     }
 }
 
@@ -56,8 +56,8 @@ pub struct PeerLogin {
 impl Described for PeerLogin {
     type Reply = SessionGrant;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Login(&self.user))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Login(&self.user))
     }
 }
 
@@ -75,8 +75,8 @@ pub struct LoginChallenge {
 impl Described for LoginChallenge {
     type Reply = Challenge;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Login(&self.user))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Login(&self.user))
     }
 }
 

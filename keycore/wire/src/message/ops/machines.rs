@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+};
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::names::ZoneName;
 
 /// Maximum number of machines of a cluster.
@@ -113,14 +115,15 @@ pub struct ForgetMachine {
 impl Described for ForgetMachine {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).saying(format_args!("machine {}", self.machine))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing)
+            .with_details(format_args!("machine {}", self.machine))
     }
 }
 
 impl Approved for ForgetMachine {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("machine", self.machine).line(
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("machine", self.machine).line(
             "effect",
             "the machine is forgotten, and with it what its audit logs could be verified against",
         )

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::given_name::{GivenId, GivenLabel};
 use crate::ids::{IdempotencyKey, ObjectId, UserId};
 use crate::list::at_most;
+use crate::message::description::{AuditDescription, Described, Target, TextBuilder, plain};
 use crate::message::request::Done;
-use crate::message::words::{About, Described, Target, Words, plain};
 use crate::session::UnixMillis;
 
 /// Maximum size of an object's value plus its extra attributes, in bytes.
@@ -30,7 +30,7 @@ pub struct CreateObject {
 impl Described for CreateObject {
     type Reply = ObjectInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.content.about(reply.map(|created| created.id))
     }
 }
@@ -50,7 +50,7 @@ pub struct ReplaceObject {
 impl Described for ReplaceObject {
     type Reply = ObjectInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.content.about(Some(self.object))
     }
 }
@@ -65,8 +65,8 @@ pub struct DeleteObject {
 impl Described for DeleteObject {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).saying(format_args!("object {}", self.object))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_details(format_args!("object {}", self.object))
     }
 }
 
@@ -147,24 +147,24 @@ impl ObjectContent {
             + self.attributes.iter().map(|attribute| attribute.value.len()).sum::<usize>()
     }
 
-    fn about(&self, object: Option<ObjectId>) -> About<'_> {
-        let words = match object {
-            Some(object) => Words::default().text(format_args!("object {object}, ")),
-            None => Words::default(),
+    fn about(&self, object: Option<ObjectId>) -> AuditDescription<'_> {
+        let builder = match object {
+            Some(object) => TextBuilder::default().text(format_args!("object {object}, ")),
+            None => TextBuilder::default(),
         };
-        About { target: Target::Nothing, details: self.describe_after(words) }
+        AuditDescription { target: Target::Nothing, details: self.describe_after(builder) }
     }
 
     /// Describes it for the audit log: the SHA-256 of its value, its class, label and id.
-    pub fn describe(&self) -> Words<'_> {
-        self.describe_after(Words::default())
+    pub fn describe(&self) -> TextBuilder<'_> {
+        self.describe_after(TextBuilder::default())
     }
 
-    fn describe_after<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+    fn describe_after<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let Self { class, id, label, value, .. } = self;
         // The names come last, because the log truncates long details.
-        let words = words.text("sha256 ").sha256(value);
-        words.text(format_args!(", {} {label} with id {id}", class.name()))
+        let builder = builder.text("sha256 ").sha256(value);
+        builder.text(format_args!(", {} {label} with id {id}", class.name()))
     }
 }
 

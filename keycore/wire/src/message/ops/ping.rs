@@ -1,7 +1,7 @@
 //! The `Ping` operation.
 
+use crate::message::description::plain;
 use crate::message::request::Done;
-use crate::message::words::plain;
 use serde::{Deserialize, Serialize};
 
 /// Checks that the engine's event loop is running. Requires no login.

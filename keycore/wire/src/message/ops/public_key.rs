@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::message::description::{AuditDescription, Described};
 use crate::message::ops::find_key::KeySelector;
 use crate::message::ops::generate_key::KeyInfo;
-use crate::message::words::{About, Described};
 
 /// Returns the public key of one of the user's key pairs. Refused with `NotFound`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -16,8 +16,8 @@ pub struct PublicKey {
 impl Described for PublicKey {
     type Reply = PublicKeyReply;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::selected(&self.key)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::selected(&self.key)
     }
 }
 

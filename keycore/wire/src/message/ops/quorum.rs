@@ -6,9 +6,11 @@ use core::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, QuorumTokenId, SpkiSha256};
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+};
 use crate::message::ops::user::UserInfo;
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::UnixMillis;
@@ -29,9 +31,9 @@ pub enum QuorumService {
     /// Setting how many approvals are needed.
     Quorum,
     /// Changing, sharing, wrapping, rotating and deleting one key, and unwrapping with it; the key
-    /// has its own value.
+    /// has its own threshold.
     KeyManagement,
-    /// Using one key's secret; the key has its own value.
+    /// Using one key's secret; the key has its own threshold.
     KeyUsage,
 }
 
@@ -66,7 +68,7 @@ impl fmt::Display for QuorumService {
 impl FromStr for QuorumService {
     type Err = String;
 
-    /// Reads the name of a service whose value is set for the whole cluster.
+    /// Reads the name of a service whose threshold is set for the whole cluster.
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::OF_CLUSTER.into_iter().find(|service| service.name() == text);
         found.ok_or_else(|| "no such service; one of user, cluster, quorum".to_owned())
@@ -129,8 +131,8 @@ impl UserRegisterKey {
 impl Described for UserRegisterKey {
     type Reply = UserInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, |user| {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, |user| {
             let key = match self.purpose {
                 KeyPurpose::Approval => user.approval_key,
                 KeyPurpose::SecondFactor => user.second_factor,
@@ -153,14 +155,14 @@ pub struct UserRemoveKey {
 impl Described for UserRemoveKey {
     type Reply = UserInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.name)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.name)
     }
 }
 
 impl Approved for UserRemoveKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("name", &self.name).line("key", self.purpose.name())
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("name", &self.name).line("key", self.purpose.name())
     }
 }
 
@@ -177,8 +179,8 @@ pub struct QuorumPropose {
 impl Described for QuorumPropose {
     type Reply = QuorumToken;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, QuorumToken::summary)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, QuorumToken::summary)
     }
 }
 
@@ -199,9 +201,10 @@ pub struct QuorumApprove {
 impl Described for QuorumApprove {
     type Reply = QuorumToken;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.approver)
-            .once_done(reply, |token| format!("{} approves {}", self.approver, token.summary()))
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.approver).with_reply_details(reply, |token| {
+            format!("{} approves {}", self.approver, token.summary())
+        })
     }
 }
 
@@ -237,8 +240,8 @@ pub struct QuorumSetValue {
 }
 
 impl Approved for QuorumSetValue {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("service", self.service).line("approvals", self.value)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("service", self.service).line("approvals", self.value)
     }
 }
 
@@ -252,11 +255,11 @@ pub struct QuorumSetPolicy {
 }
 
 impl Approved for QuorumSetPolicy {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let unchanged = || "as it is".to_owned();
         let timeout = self.timeout_secs.map_or_else(unchanged, |secs| format!("{secs} seconds"));
         let self_approval = self.self_approval.map_or_else(unchanged, |on| on.to_string());
-        words.line("timeout", timeout).line("self-approval", self_approval)
+        builder.line("timeout", timeout).line("self-approval", self_approval)
     }
 }
 
@@ -282,7 +285,7 @@ pub struct QuorumRules {
 pub struct QuorumToken {
     /// The token.
     pub id: QuorumTokenId,
-    /// The service whose value says how many approvals are needed.
+    /// The service that determines how many approvals are needed.
     pub service: QuorumService,
     /// The user who proposed it. Only this user can use it, and only in the same session.
     pub proposer: UserName,
@@ -290,7 +293,7 @@ pub struct QuorumToken {
     /// bytes.
     pub text: String,
     /// Number of approvals that it needs. If it is about two keys, this is the higher of their
-    /// values.
+    /// thresholds.
     pub needed: u8,
     /// The users who approved it.
     pub approvers: Vec<UserName>,

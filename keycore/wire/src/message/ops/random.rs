@@ -1,6 +1,6 @@
 //! The `Random` operation.
 
-use crate::message::words::plain;
+use crate::message::description::plain;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of random bytes in one request.

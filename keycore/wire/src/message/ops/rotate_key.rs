@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdempotencyKey, KeyId};
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
 use crate::message::ops::generate_key::KeyInfo;
-use crate::message::words::{About, Approved, Described, Words, plain};
 
 /// Replaces one of the user's keys by a new one of the same type, attributes, label and shares.
 /// Retries are handled as in `GenerateKey`.
@@ -25,17 +25,17 @@ pub struct RotateKey {
 impl Described for RotateKey {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let old = self.key;
         let grace = self.grace_secs;
         let target = reply.map_or(old, |new| new.id);
-        About::key(target).saying(format_args!("replaces {old} for {grace} s"))
+        AuditDescription::key(target).with_details(format_args!("replaces {old} for {grace} s"))
     }
 }
 
 impl Approved for RotateKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key).line("grace", format_args!("{} seconds", self.grace_secs))
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key).line("grace", format_args!("{} seconds", self.grace_secs))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::message::words::plain;
+use crate::message::description::plain;
 use crate::session::UnixMillis;
 
 /// Runs the engine's self-tests again, and returns the results. Requires no login: an engine with a

@@ -5,8 +5,8 @@ use core::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClientProcess, SessionHandle};
+use crate::message::description::{AuditDescription, Described, Target, plain};
 use crate::message::request::Done;
-use crate::message::words::{About, Described, Target, plain};
 use crate::names::UserName;
 use crate::session::{Role, UnixMillis};
 
@@ -66,8 +66,9 @@ pub struct SessionEnd {
 impl Described for SessionEnd {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).saying(format_args!("session {}", self.session))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing)
+            .with_details(format_args!("session {}", self.session))
     }
 }
 

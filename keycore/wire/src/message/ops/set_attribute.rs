@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::attribute::Attribute;
 use crate::ids::KeyId;
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::ops::generate_key::KeyInfo;
-use crate::message::words::{About, Approved, Described, Words};
 use crate::names::KeyLabel;
 use crate::names::UserName;
 
@@ -32,25 +32,25 @@ impl SetAttribute {
 impl Described for SetAttribute {
     type Reply = KeyInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        let about = About::key(self.key);
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        let about = AuditDescription::key(self.key);
         match &self.change {
             AttributeChange::Set(attribute, on) => {
-                about.saying(format_args!("{attribute} {}", on_or_off(*on)))
+                about.with_details(format_args!("{attribute} {}", on_or_off(*on)))
             }
-            AttributeChange::Label(label) => about.saying(format_args!("label {label}")),
+            AttributeChange::Label(label) => about.with_details(format_args!("label {label}")),
         }
     }
 }
 
 impl Approved for SetAttribute {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        let words = words.line("key", self.key);
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        let builder = builder.line("key", self.key);
         match &self.change {
             AttributeChange::Set(attribute, on) => {
-                words.line("attribute", attribute).line("value", on_or_off(*on))
+                builder.line("attribute", attribute).line("value", on_or_off(*on))
             }
-            AttributeChange::Label(label) => words.line("label", label),
+            AttributeChange::Label(label) => builder.line("label", label),
         }
     }
 }

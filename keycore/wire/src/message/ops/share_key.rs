@@ -4,9 +4,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ids::KeyId;
 use crate::list::at_most;
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
 use crate::message::ops::list_keys::KeyPage;
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Words, plain};
 use crate::names::UserName;
 
 /// Maximum number of users that a key is shared with.
@@ -25,14 +25,14 @@ pub struct ShareKey {
 impl Described for ShareKey {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).saying(format_args!("with {}", self.with))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_details(format_args!("with {}", self.with))
     }
 }
 
 impl Approved for ShareKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key).line("with", &self.with)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key).line("with", &self.with)
     }
 }
 
@@ -48,14 +48,14 @@ pub struct UnshareKey {
 impl Described for UnshareKey {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key).saying(format_args!("with {}", self.with))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key).with_details(format_args!("with {}", self.with))
     }
 }
 
 impl Approved for UnshareKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("key", self.key).line("with", &self.with)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("key", self.key).line("with", &self.with)
     }
 }
 
@@ -69,8 +69,8 @@ pub struct ListShares {
 impl Described for ListShares {
     type Reply = KeyShares;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::key(self.key)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::key(self.key)
     }
 }
 

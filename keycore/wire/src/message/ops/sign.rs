@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::algorithm::SignatureScheme;
 use crate::ids::KeyId;
-use crate::message::words::{About, Approved, Described, Target, Words};
+use crate::message::description::{Approved, AuditDescription, Described, Target, TextBuilder};
 
 /// Maximum length of a message to sign, in bytes.
 pub const MAX_SIGN_MESSAGE: usize = 64 * 1024;
@@ -27,8 +27,8 @@ pub struct Sign<'a> {
 impl Described for Sign<'_> {
     type Reply = Signature;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Signature {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Signature {
             key: Some(self.key),
             spki: None,
             site: "",
@@ -39,8 +39,8 @@ impl Described for Sign<'_> {
 }
 
 impl Approved for Sign<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("key", self.key)
             .line("scheme", self.scheme.name())
             .line_sha256("message", self.message)

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::algorithm::SignatureScheme;
 use crate::ids::SpkiSha256;
+use crate::message::description::{Approved, AuditDescription, Described, Target, TextBuilder};
 use crate::message::ops::sign::Signature;
-use crate::message::words::{About, Approved, Described, Target, Words};
 
 /// Maximum length of a message of a handshake, in bytes. TLS 1.3 needs 98 + 48 bytes, TLS 1.2 with
 /// P-521 needs 64 + 4 + 133.
@@ -42,8 +42,8 @@ pub struct TlsSign<'a> {
 impl Described for TlsSign<'_> {
     type Reply = Signature;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Signature {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Signature {
             key: None,
             spki: Some(self.key),
             site: self.site,
@@ -54,8 +54,8 @@ impl Described for TlsSign<'_> {
 }
 
 impl Approved for TlsSign<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("public-key-sha256", self.key)
             .line("scheme", self.scheme.name())
             // Quoted and escaped, because the proposer can put any text here.
@@ -73,14 +73,14 @@ pub struct TlsSignTimed<'a>(#[serde(borrow)] pub TlsSign<'a>);
 impl Described for TlsSignTimed<'_> {
     type Reply = TimedSignature;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         self.0.about(None)
     }
 }
 
 impl Approved for TlsSignTimed<'_> {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        self.0.approval(words)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        self.0.approval(builder)
     }
 }
 

@@ -5,8 +5,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::list::at_most;
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+};
 use crate::message::ops::cluster::ClusterStatus;
-use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::secret::Secret;
 use crate::session::UnixMillis;
 
@@ -108,14 +110,14 @@ pub struct ChangeUnseal {
 impl Described for ChangeUnseal {
     type Reply = NewUnseal;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, |_| self.method)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, |_| self.method)
     }
 }
 
 impl Approved for ChangeUnseal {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("unseal", self.method)
             .line("secret", if self.secret.is_some() { "set by the proposer" } else { "none" })
     }
@@ -141,14 +143,14 @@ impl PrepareCustodians {
 impl Described for PrepareCustodians {
     type Reply = PreparedCustodians;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, |_| self.method())
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, |_| self.method())
     }
 }
 
 impl Approved for PrepareCustodians {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("unseal", self.method())
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("unseal", self.method())
     }
 }
 
@@ -175,9 +177,9 @@ pub struct ConfirmCustodians {
 impl Described for ConfirmCustodians {
     type Reply = ClusterStatus;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
         let method = reply.and_then(|status| status.unseal.as_ref()).map(|unseal| unseal.method);
-        About::of(Target::Nothing).once_done(method.as_ref(), |method| *method)
+        AuditDescription::new(Target::Nothing).with_reply_details(method.as_ref(), |method| *method)
     }
 }
 
@@ -188,8 +190,8 @@ impl Described for ConfirmCustodians {
 pub struct RotateClusterKey;
 
 impl Approved for RotateClusterKey {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line(
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line(
             "effect",
             "a new cluster key seals all users and keys anew; sessions that the old one vouches \
              for end",
@@ -209,8 +211,8 @@ pub struct UnsealCluster {
 impl Described for UnsealCluster {
     type Reply = ClusterStatus;
 
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(Target::Nothing).once_done(reply, describe_progress)
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(Target::Nothing).with_reply_details(reply, describe_progress)
     }
 }
 

@@ -5,8 +5,10 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdempotencyKey, SpkiSha256, UserId};
+use crate::message::description::{
+    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+};
 use crate::message::request::Done;
-use crate::message::words::{About, Approved, Described, Target, Words, plain};
 use crate::names::UserName;
 use crate::secret::Secret;
 use crate::session::{Role, UnixMillis};
@@ -38,14 +40,14 @@ pub struct UserCreate {
 impl Described for UserCreate {
     type Reply = UserInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.name)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.name)
     }
 }
 
 impl Approved for UserCreate {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("name", &self.name)
             .line("role", self.role)
             .line("password", if self.password.is_some() { "set by the proposer" } else { "none" })
@@ -72,14 +74,14 @@ pub struct UserDelete {
 impl Described for UserDelete {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.name)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.name)
     }
 }
 
 impl Approved for UserDelete {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("name", &self.name)
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("name", &self.name)
     }
 }
 
@@ -106,14 +108,14 @@ impl UserChangePassword {
 impl Described for UserChangePassword {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::of(self.name.as_ref().map_or(Target::Asker, Target::User))
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::new(self.name.as_ref().map_or(Target::Asker, Target::User))
     }
 }
 
 impl Approved for UserChangePassword {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("name", self.name.as_ref().map_or("the proposer", UserName::as_str))
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("name", self.name.as_ref().map_or("the proposer", UserName::as_str))
     }
 }
 
@@ -130,14 +132,14 @@ pub struct UserSetPeerUid {
 impl Described for UserSetPeerUid {
     type Reply = UserInfo;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.name)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.name)
     }
 }
 
 impl Approved for UserSetPeerUid {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words.line("name", &self.name).line("peer-uid", Uid(self.peer_uid))
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder.line("name", &self.name).line("peer-uid", Uid(self.peer_uid))
     }
 }
 
@@ -151,8 +153,8 @@ pub struct UserLogout {
 impl Described for UserLogout {
     type Reply = Done;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.name)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.name)
     }
 }
 

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
+use crate::message::description::{Approved, TextBuilder, plain};
 use crate::message::request::Done;
-use crate::message::words::{Approved, Words, plain};
 
 /// Destroys the cluster: its key, all users, all keys, everything in the store. Requires the admin
 /// role.
@@ -18,8 +18,8 @@ pub struct ZeroizeCluster {
 }
 
 impl Approved for ZeroizeCluster {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
-        words
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+        builder
             .line("cluster", self.cluster)
             .line("effect", "the cluster is destroyed for good, with all its users and keys")
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::message::words::{About, Approved, Described, Words};
+use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::names::UserName;
 
 /// Permanently deletes all of a user's objects and keys on all replicas, even keys that are not
@@ -16,15 +16,15 @@ pub struct ZeroizeKeys {
 impl Described for ZeroizeKeys {
     type Reply = Zeroized;
 
-    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> About<'a> {
-        About::user(&self.user)
+    fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
+        AuditDescription::user(&self.user)
     }
 }
 
 impl Approved for ZeroizeKeys {
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a> {
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let user = &self.user;
-        words.line("user", user).line(
+        builder.line("user", user).line(
             "effect",
             format_args!("all keys of {user} are deleted for good, destroyable or not"),
         )

@@ -82,9 +82,9 @@ impl Instance {
 
     /// Runs a shell script as root.
     pub(super) fn run(&self, lines: &str) -> Finished {
-        let first = self.namespaces.as_ref().unwrap().init_pid().to_string();
+        let target_pid = self.namespaces.as_ref().unwrap().init_pid().to_string();
         let mut shell = Command::new("timeout");
-        shell.args(["600", "nsenter", "--all", "--target", &first, "env", "-i", "HOME=/root"]);
+        shell.args(["600", "nsenter", "--all", "--target", &target_pid, "env", "-i", "HOME=/root"]);
         shell.arg("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin");
         run(shell.args(["sh", "-ec", lines]))
     }

@@ -18,13 +18,13 @@ impl Connection {
     pub(super) fn open(socket: &Path, token: SessionToken) -> Option<Self> {
         let mut connection = Self(UnixStream::connect(socket).ok()?);
         connection.0.set_read_timeout(Some(DEFAULT_TIMEOUT)).unwrap();
-        connection.ask(&Hello::new("a test"))?.ok()?;
-        connection.ask(&Resume { token })?.ok()?;
+        connection.call(&Hello::new("a test"))?.ok()?;
+        connection.call(&Resume { token })?.ok()?;
         Some(connection)
     }
 
     /// Sends a request and returns the reply, or `None` if the connection is lost.
-    pub(super) fn ask<T: Operation>(&mut self, request: &T) -> Option<Result<T::Reply, Refusal>> {
+    pub(super) fn call<T: Operation>(&mut self, request: &T) -> Option<Result<T::Reply, Refusal>> {
         let mut bytes = Vec::new();
         let mut buffer = [0; 4096];
         frame::append(&mut bytes, 1, |body| encode_request(request, body)).unwrap();

@@ -54,12 +54,12 @@ impl Contest {
 
     /// Runs the client of one engine until `stop` is set.
     pub(super) fn contend(&self, machine: &Machine, index: usize, stop: &AtomicBool) {
-        let mut chance = Rng::new();
+        let mut rng = Rng::new();
         let mut connection = None;
         let mut last_change = 0;
         while !stop.load(Ordering::Relaxed) {
             // The jitter lets the slower machines win sometimes.
-            let pause = TICK_MICROS - self.now() % TICK_MICROS + chance.below(20_000);
+            let pause = TICK_MICROS - self.now() % TICK_MICROS + rng.below(20_000);
             std::thread::sleep(Duration::from_micros(pause));
             let Some(engine) = &mut connection else {
                 let token = self.identity.token().unwrap();
@@ -69,10 +69,10 @@ impl Contest {
             let epoch = self.now() / EPOCH_MICROS;
             let known = self.newest_key(epoch);
             let began = self.now();
-            let outcome = match (chance.below(5), known) {
+            let outcome = match (rng.below(5), known) {
                 (0, _) => find(engine, epoch),
                 (1 | 2, Some(key)) => delete(engine, key),
-                _ => make(engine, epoch, &mut chance),
+                _ => make(engine, epoch, &mut rng),
             };
             let ended = Some(self.now());
             let event = match outcome {
@@ -155,11 +155,11 @@ impl Contest {
     }
 }
 
-fn make(engine: &mut Connection, epoch: u64, chance: &mut Rng) -> Outcome {
+fn make(engine: &mut Connection, epoch: u64, rng: &mut Rng) -> Outcome {
     let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
-    let idempotency_key = random_idempotency_key(chance);
+    let idempotency_key = random_idempotency_key(rng);
     let algorithm = KeyAlgorithm::Ed25519;
-    let answer = engine.ask(&GenerateKey { idempotency_key, algorithm, template });
+    let answer = engine.call(&GenerateKey { idempotency_key, algorithm, template });
     let no = (RefusalCode::AlreadyExists, Step::Taken);
     outcome(answer, |key| Step::Made(Some(key.id)), no, Some(Step::Made(None)))
 }
@@ -167,11 +167,11 @@ fn make(engine: &mut Connection, epoch: u64, chance: &mut Rng) -> Outcome {
 fn delete(engine: &mut Connection, key: KeyId) -> Outcome {
     let yes = Step::Deleted(key);
     let no = (RefusalCode::NotFound, Step::Gone(key));
-    outcome(engine.ask(&DeleteKey { key }), |_| yes, no, Some(yes))
+    outcome(engine.call(&DeleteKey { key }), |_| yes, no, Some(yes))
 }
 
 fn find(engine: &mut Connection, epoch: u64) -> Outcome {
-    let answer = engine.ask(&FindKey { key: KeySelector::Label(label_of(epoch)) });
+    let answer = engine.call(&FindKey { key: KeySelector::Label(label_of(epoch)) });
     outcome(
         answer,
         |key| Step::Found(Some(key.id)),

@@ -142,7 +142,8 @@ fn apache(machine: &Machine) {
     reload(machine, "apache2");
 
     let by_engine = "sed -i 's/hsm.cnf/hsm-engine.cnf/' /etc/apache2/envvars && sed -i -e \
-                     's/www.pem/site.pem/' -e 's|/etc/ssl/www.key|\"pkcs11:token=www;object=site\"|' \
+                     's/www.pem/site.pem/' \
+                     -e 's|/etc/ssl/www.key|\"pkcs11:token=www;object=site\"|' \
                      /etc/apache2/sites-available/www.conf && a2dismod mpm_event && a2enmod \
                      mpm_prefork && systemctl restart apache2";
     machine.run(by_engine).success();

@@ -16,8 +16,8 @@ const PART: usize = 256 << 10;
 
 fn run_with_timeout(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let timely = async { tokio::time::timeout(Duration::from_secs(240), test).await };
-    runtime.block_on(timely).expect("the test ends in time");
+    let limited = async { tokio::time::timeout(Duration::from_secs(240), test).await };
+    runtime.block_on(limited).expect("the test ends in time");
 }
 
 fn resident_kib(site: &mut Site) -> u64 {

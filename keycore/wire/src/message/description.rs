@@ -16,7 +16,7 @@ pub trait Described {
     /// Returns the target and details for the audit record. `reply` is `None` for the record
     /// written before a change. It is also `None` for a refusal, whose record has a reason instead
     /// of details.
-    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> About<'a>;
+    fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a>;
 }
 
 /// An operation that needs approvals according to the table of operations.
@@ -26,17 +26,17 @@ pub trait Approved {
     /// the text contains everything except secrets and idempotency keys.
     ///
     /// Never change the text of an operation: that would invalidate existing approvals.
-    fn approval<'a>(&'a self, words: Words<'a>) -> Words<'a>;
+    fn approval<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a>;
 }
 
 /// Implements [`Described`] for operations whose audit record has no target or details.
 macro_rules! plain {
     ($($operation:ty => $reply:ty;)*) => {
-        $(impl $crate::message::words::Described for $operation {
+        $(impl $crate::message::description::Described for $operation {
             type Reply = $reply;
 
-            fn about<'a>(&'a self, _reply: Option<&$reply>) -> $crate::message::words::About<'a> {
-                $crate::message::words::About::of($crate::message::words::Target::Nothing)
+            fn about<'a>(&'a self, _reply: Option<&$reply>) -> $crate::AuditDescription<'a> {
+                $crate::AuditDescription::new($crate::Target::Nothing)
             }
         })*
     };
@@ -46,32 +46,32 @@ pub(crate) use plain;
 
 /// The target and details of an audit record.
 #[derive(Debug)]
-pub struct About<'a> {
+pub struct AuditDescription<'a> {
     /// The target of the operation.
     pub target: Target<'a>,
     /// Details that the operation's name and target don't convey.
-    pub details: Words<'a>,
+    pub details: TextBuilder<'a>,
 }
 
-impl<'a> About<'a> {
+impl<'a> AuditDescription<'a> {
     /// Describes a target, without details.
-    pub fn of(target: Target<'a>) -> Self {
-        Self { target, details: Words::default() }
+    pub fn new(target: Target<'a>) -> Self {
+        Self { target, details: TextBuilder::default() }
     }
 
     /// Describes a user.
     pub fn user(name: &'a UserName) -> Self {
-        Self::of(Target::User(name))
+        Self::new(Target::User(name))
     }
 
     /// Describes an existing key.
     pub fn key(id: KeyId) -> Self {
-        Self::of(Target::Key { id: Some(id), label: "" })
+        Self::new(Target::Key { id: Some(id), label: "" })
     }
 
     /// Describes a new key.
     pub fn new_key(label: &'a KeyLabel) -> Self {
-        Self::of(Target::Key { id: None, label: label.as_str() })
+        Self::new(Target::Key { id: None, label: label.as_str() })
     }
 
     /// Describes the key that a request looks for.
@@ -79,24 +79,48 @@ impl<'a> About<'a> {
         match selector {
             KeySelector::Id(id) => Self::key(*id),
             KeySelector::Label(label) => Self::new_key(label),
-            KeySelector::SpkiSha256(_) => Self::of(Target::Key { id: None, label: "" }),
+            KeySelector::SpkiSha256(_) => Self::new(Target::Key { id: None, label: "" }),
         }
     }
 
     /// Adds to the details.
     #[must_use]
-    pub fn saying(mut self, text: impl Display) -> Self {
+    pub fn with_details(mut self, text: impl Display) -> Self {
         self.details = self.details.text(text);
         self
     }
 
     /// Adds details derived from the reply, if there is one.
     #[must_use]
-    pub fn once_done<R, T: Display>(self, reply: Option<&R>, text: impl FnOnce(&R) -> T) -> Self {
+    pub fn with_reply_details<R, T: Display>(
+        self,
+        reply: Option<&R>,
+        text: impl FnOnce(&R) -> T,
+    ) -> Self {
         match reply {
-            Some(reply) => self.saying(text(reply)),
+            Some(reply) => self.with_details(text(reply)),
             None => self,
         }
+    }
+
+    /// The former name of [`Self::new`].
+    #[deprecated(note = "renamed to `new`")]
+    pub fn of(target: Target<'a>) -> Self {
+        Self::new(target)
+    }
+
+    /// The former name of [`Self::with_details`].
+    #[deprecated(note = "renamed to `with_details`")]
+    #[must_use]
+    pub fn saying(self, text: impl Display) -> Self {
+        self.with_details(text)
+    }
+
+    /// The former name of [`Self::with_reply_details`].
+    #[deprecated(note = "renamed to `with_reply_details`")]
+    #[must_use]
+    pub fn once_done<R, T: Display>(self, reply: Option<&R>, text: impl FnOnce(&R) -> T) -> Self {
+        self.with_reply_details(reply, text)
     }
 }
 
@@ -134,9 +158,9 @@ pub enum Target<'a> {
 }
 
 /// A text that can contain hashes. This crate has no cryptography, so it keeps the bytes, and
-/// [`Words::print`] hashes them.
+/// [`TextBuilder::print`] hashes them.
 #[derive(Debug, Default)]
-pub struct Words<'a>(Vec<Piece<'a>>);
+pub struct TextBuilder<'a>(Vec<Piece<'a>>);
 
 #[derive(Debug)]
 enum Piece<'a> {
@@ -144,7 +168,7 @@ enum Piece<'a> {
     Sha256(&'a [u8]),
 }
 
-impl<'a> Words<'a> {
+impl<'a> TextBuilder<'a> {
     /// Adds text.
     #[must_use]
     pub fn text(mut self, text: impl Display) -> Self {
