@@ -49,7 +49,7 @@ pub(super) fn set_names(
     let mut data = json!({ "id": key.to_string() });
     add_to(&mut data, &names);
     let text = format!("PKCS#11 programs find key {key} by {names}");
-    let advice = "Repeat the command with id:ID for each that programs should find by these names.";
+    let advice = "Repeat the command with id:ID for each version that should have these names.";
     let older = OlderVersions::find(engine, &found);
     Ok(older.report(Output::new(text, data), "were not changed", advice))
 }

@@ -235,7 +235,7 @@ fn rules_between_keys_are_checked() {
         (site("\"a.example\"") + "min-tls = \"1.1\"", "expected `1.2` or `1.3`"),
         (
             "[tls]\ndefault-site = \"b.example\"\n".to_owned() + &site("\"a.example\""),
-            ":2:16: tls.default-site is b.example, which is no [[site]]'s host",
+            ":2:16: tls.default-site is b.example, which is not the host of any [[site]]",
         ),
         ("site = 3".to_owned(), "headed [[site]]"),
         ("[hsm]\nuser = \"no spaces\"".to_owned(), "user name"),

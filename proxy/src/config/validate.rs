@@ -149,7 +149,9 @@ fn default_site(config: &Config) -> Result<(), Violation> {
              certificate"
         }
         Some(_) => return Ok(()),
-        None => "which is no [[site]]'s host: use a host exactly as it is written in the site",
+        None => {
+            "which is not the host of any [[site]]: use a host exactly as it is written in the site"
+        }
     };
     let message = format!("tls.default-site is {name}, {reason}");
     Err(Violation::at_key("tls", "default-site", message))

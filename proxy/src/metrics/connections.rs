@@ -29,7 +29,7 @@ impl Connections {
 
 impl Collector for Connections {
     fn write(&self, page: &mut Page) {
-        page.gauge("hsm_proxy_connections", "Client connections now.").value(self.open());
+        page.gauge("hsm_proxy_connections", "Open client connections.").value(self.open());
         page.counter("hsm_proxy_connections_total", "Client connections accepted.")
             .value(self.accepted.load(Relaxed));
     }

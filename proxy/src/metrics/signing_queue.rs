@@ -26,7 +26,7 @@ impl Collector for SigningQueue {
     fn write(&self, page: &mut Page) {
         page.gauge(
             "hsm_proxy_signing_queue",
-            "Full handshakes that wait for limits.signatures now.",
+            "Full handshakes currently queued by limits.signatures.",
         )
         .value(self.waiting());
         page.counter(
