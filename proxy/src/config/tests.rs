@@ -325,16 +325,16 @@ fn rules_between_keys_are_checked() {
         (upstream("servers = [\"http://b\"]\nweights = [0]"), "from 1 to 1000"),
         (
             upstream("servers = [\"http://b\"]\nhash-by = \"cookie:c\""),
-            "goes with balance = \"hash\" only",
+            "hash-by requires balance = \"hash\"",
         ),
         (upstream("servers = [\"http://b\"]\nhash-by = \"path\""), "header:NAME"),
-        (upstream("servers = [\"http://b\"]\nsticky-cookie = \"a b\""), "not a cookie's name"),
+        (upstream("servers = [\"http://b\"]\nsticky-cookie = \"a b\""), "not a cookie name"),
         (
             upstream("servers = [\"http://b\"]\nhealth-check = \"/x\""),
             "write \"tcp\" or \"http:/path\"",
         ),
         (upstream("servers = [\"http://b\"]\nhealth-status = 600"), "from 100 to 599"),
-        (upstream("servers = [\"http://b\"]\nhealth-status = 200"), "goes with health-check"),
+        (upstream("servers = [\"http://b\"]\nhealth-status = 200"), "requires health-check"),
         (
             upstream("servers = [\"http://b\"]\nhealth-fall = 0"),
             ":5:15: expected a whole number from 1, got 0 (key `health-fall`)",
@@ -344,8 +344,8 @@ fn rules_between_keys_are_checked() {
             "expected a whole number from 1 to 10000000, got 0",
         ),
         (upstream("servers = [\"http://b\"]\nhealth-timeout = \"0s\""), "write \"1ms\" or more"),
-        (upstream("servers = [\"http://b\"]\ntls-ca = \"/c\""), "https:// servers only"),
-        (upstream("servers = [\"http://b\"]\nclient-cert = \"/c\""), "https:// servers only"),
+        (upstream("servers = [\"http://b\"]\ntls-ca = \"/c\""), "require https:// servers"),
+        (upstream("servers = [\"http://b\"]\nclient-cert = \"/c\""), "require https:// servers"),
         (upstream("servers = [\"http://b\"]\nblance = \"hash\""), "did you mean `balance`?"),
         (
             upstream("servers = [\"http://b\"]") + &upstream("servers = [\"http://c\"]"),

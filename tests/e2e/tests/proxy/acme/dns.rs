@@ -186,5 +186,5 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     });
     load.await_requests(500);
     load.end();
-    assert!(!front.log().contains("could not see"), "{}", front.log());
+    assert!(!front.log().contains("could not validate"), "{}", front.log());
 }
