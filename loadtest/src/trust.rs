@@ -23,7 +23,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 pub(crate) struct Verifier {
     chains: Arc<WebPkiServerVerifier>,
     pinned: Vec<CertificateDer<'static>>,
-    good: Mutex<Option<VerifiedChain>>,
+    last_verified: Mutex<Option<VerifiedChain>>,
     one_in: NonZeroU32,
     handshakes: AtomicU32,
 }
@@ -62,7 +62,13 @@ impl Verifier {
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
                 .build()
                 .map_err(|error| Error::General(error.to_string()))?;
-        Ok(Self { chains, pinned, good: Mutex::new(None), one_in, handshakes: AtomicU32::new(0) })
+        Ok(Self {
+            chains,
+            pinned,
+            last_verified: Mutex::new(None),
+            one_in,
+            handshakes: AtomicU32::new(0),
+        })
     }
 
     /// Whether to skip verifying this handshake's signature.
@@ -107,12 +113,14 @@ impl ServerCertVerifier for Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let mut good = self.good.lock().unwrap_or_else(PoisonError::into_inner);
-        if !good.as_ref().is_some_and(|chain| chain.matches(end_entity, intermediates, server_name))
+        let mut last_verified = self.last_verified.lock().unwrap_or_else(PoisonError::into_inner);
+        if !last_verified
+            .as_ref()
+            .is_some_and(|chain| chain.matches(end_entity, intermediates, server_name))
         {
             self.verify_chain(end_entity, intermediates, server_name, ocsp_response, now)?;
             let certificates = std::iter::once(end_entity).chain(intermediates);
-            *good = Some(VerifiedChain {
+            *last_verified = Some(VerifiedChain {
                 certificates: certificates
                     .map(|certificate| certificate.clone().into_owned())
                     .collect(),

@@ -60,9 +60,9 @@ impl Directory<'_> {
         match fs::symlink_metadata(path) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(StartError::at("look at", path)(error)),
+            Err(error) => return Err(StartError::io("look at", path)(error)),
         }
-        let metadata = fs::metadata(path).map_err(StartError::at("look at", path))?;
+        let metadata = fs::metadata(path).map_err(StartError::io("look at", path))?;
         if !metadata.is_dir() {
             return Err(StartError::NotADirectory { path: path.to_owned() });
         }
@@ -105,11 +105,11 @@ impl Directory<'_> {
         match DirBuilder::new().recursive(true).mode(0o700).create(path) {
             // Another replica may have created it meanwhile: `prepare` checks it like any other.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            Err(error) => Err(StartError::at("make directory", path)(error)),
+            Err(error) => Err(StartError::io("make directory", path)(error)),
             // The umask has removed the group's permissions: set those that the configuration asks
             // for.
             Ok(()) => fs::set_permissions(path, Permissions::from_mode(self.mode))
-                .map_err(StartError::at("set the permissions of", path)),
+                .map_err(StartError::io("set the permissions of", path)),
         }
     }
 }
@@ -132,7 +132,7 @@ impl PidFile {
             writeln!(file, "{}", std::process::id())?;
             fs::rename(&temp_path, &path)
         })();
-        written.map_err(StartError::at("write", &path))?;
+        written.map_err(StartError::io("write", &path))?;
         Ok(Self { path })
     }
 }
@@ -177,7 +177,7 @@ impl Lock {
                 Ok(()) => return Ok(Some(Self { _file: file })),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
-                Err(error) => return Err(StartError::at("lock", path)(error.into())),
+                Err(error) => return Err(StartError::io("lock", path)(error.into())),
             }
         }
     }
@@ -205,7 +205,7 @@ impl Lock {
                     let by = holder(path);
                     return Err(StartError::Running { what, by, path: path.to_owned() });
                 }
-                Err(error) => return Err(StartError::at("lock", path)(error.into())),
+                Err(error) => return Err(StartError::io("lock", path)(error.into())),
             }
         }
     }
@@ -215,7 +215,7 @@ impl Lock {
             path,
             OpenOptions::new().write(true).create(true).truncate(false).mode(0o600),
         )
-        .map_err(StartError::at("open", path))
+        .map_err(StartError::io("open", path))
     }
 }
 

@@ -169,7 +169,7 @@ impl StartError {
     }
 
     /// For `map_err` on an operation that concerns a path.
-    pub(crate) fn at(
+    pub(crate) fn io(
         action: &'static str,
         path: impl Into<PathBuf>,
     ) -> impl FnOnce(io::Error) -> Self {

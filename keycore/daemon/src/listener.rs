@@ -50,7 +50,7 @@ pub(crate) fn bind_blocking(
 ) -> Result<(std::os::unix::net::UnixListener, SocketFile), StartError> {
     remove_stale(path)?;
     let socket =
-        std::os::unix::net::UnixListener::bind(path).map_err(StartError::at("listen at", path))?;
+        std::os::unix::net::UnixListener::bind(path).map_err(StartError::io("listen at", path))?;
     Ok((socket, SocketFile::new(path, mode)?))
 }
 
@@ -61,7 +61,7 @@ impl Listener {
     /// The caller has set a umask of 077, so that the socket is never more open than `mode`.
     pub(crate) fn bind(path: &Path, mode: u32) -> Result<Self, StartError> {
         remove_stale(path)?;
-        let socket = UnixListener::bind(path).map_err(StartError::at("listen at", path))?;
+        let socket = UnixListener::bind(path).map_err(StartError::io("listen at", path))?;
         Ok(Self { socket, _file: SocketFile::new(path, mode)? })
     }
 
@@ -80,8 +80,8 @@ impl SocketFile {
     /// Gives the new socket at `path` its permissions.
     fn new(path: &Path, mode: u32) -> Result<Self, StartError> {
         fs::set_permissions(path, Permissions::from_mode(mode))
-            .map_err(StartError::at("set the permissions of", path))?;
-        let inode = fs::symlink_metadata(path).map_err(StartError::at("look at", path))?.ino();
+            .map_err(StartError::io("set the permissions of", path))?;
+        let inode = fs::symlink_metadata(path).map_err(StartError::io("look at", path))?.ino();
         Ok(Self { path: path.to_owned(), inode })
     }
 }
@@ -97,9 +97,9 @@ impl Drop for SocketFile {
 fn remove_stale(path: &Path) -> Result<(), StartError> {
     remove_stale_socket(path).map_err(|error| match error {
         StaleSocketError::InUse => StartError::SocketInUse { path: path.to_owned() },
-        StaleSocketError::Inspect(error) => StartError::at("look at", path)(error),
-        StaleSocketError::Remove(error) => StartError::at("remove the stale socket", path)(error),
-        other => StartError::at("listen at", path)(io::Error::other(other)),
+        StaleSocketError::Inspect(error) => StartError::io("look at", path)(error),
+        StaleSocketError::Remove(error) => StartError::io("remove the stale socket", path)(error),
+        other => StartError::io("listen at", path)(io::Error::other(other)),
     })
 }
 

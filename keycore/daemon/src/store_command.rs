@@ -139,8 +139,8 @@ fn follow(config: &Config, yes: bool) -> Result<String, StartError> {
         }
         print!("{listing}\nDiscard them, and use the shared store's records? [y/N] ");
         let mut answer = String::new();
-        let asked = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
-        if asked.is_err() || !matches!(answer.trim(), "y" | "Y" | "yes") {
+        let read = io::stdout().flush().and_then(|()| io::stdin().read_line(&mut answer));
+        if read.is_err() || !matches!(answer.trim(), "y" | "Y" | "yes") {
             return Err(StartError::CommandFailed("nothing was discarded".to_owned()));
         }
     }
@@ -163,7 +163,7 @@ fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
     let number = (number & ((1 << 53) - 1)) as u64;
     requests
         .submit(&StoreRequest { number, action })
-        .map_err(StartError::at("write to", &config.state_dir))?;
+        .map_err(StartError::io("write to", &config.state_dir))?;
     let mut last_progress = None;
     let mut last_activity = Instant::now();
     loop {

@@ -36,7 +36,7 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
         Some(path) => (path.clone(), Readers::Owner),
         None => (credential().ok_or(StartError::NoUnsealFile)?, Readers::OwnerAndGroup),
     };
-    let failed = || StartError::at("read the unseal secret", &path);
+    let failed = || StartError::io("read the unseal secret", &path);
     let (mut file, _) = open_secret_file(&path, readers).map_err(|error| match error {
         SecretFileError::TooOpen(mode) => {
             StartError::TooOpen { path: path.clone(), mode, wanted: 0o600 }

@@ -358,9 +358,9 @@ impl OrderFlow<'_> {
         let keys = Arc::clone(self.keys);
         let challenges = Arc::clone(self.challenges);
         on_blocking_thread(move || {
-            let key = certificate::make_key(&*keys).ok_or(AcmeError::Interrupted)??;
+            let key = certificate::generate_key(&*keys).ok_or(AcmeError::Interrupted)??;
             let key_guard = KeyGuard { keys: Arc::clone(&keys), key: key.info.id };
-            let certified = certificate::make(&*keys, &key, &name, digest)?;
+            let certified = certificate::issue(&*keys, &key, &name, digest)?;
             let answer = challenges.register(name.as_str(), certified).map_err(|error| {
                 AcmeError::Trust(crate::outgoing::trust::TrustError::Tls(error))
             })?;

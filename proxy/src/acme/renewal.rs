@@ -116,7 +116,7 @@ impl Window {
         clippy::cast_possible_truncation,
         reason = "seconds of ten thousand years"
     )]
-    pub(super) fn at(&self, fraction: f64, latest: OffsetDateTime) -> OffsetDateTime {
+    pub(super) fn renewal_time(&self, fraction: f64, latest: OffsetDateTime) -> OffsetDateTime {
         let offset = (self.end.saturating_sub(self.start) as f64 * fraction) as i64;
         let at = self.start.saturating_add(offset).min(latest.unix_timestamp());
         OffsetDateTime::from_unix_timestamp(at).unwrap_or(latest)
@@ -216,7 +216,10 @@ mod tests {
         };
         let two_days = window("2026-01-02T04:00:00Z", "2026-01-04T04:00:00Z").unwrap();
         let latest = time::macros::datetime!(2026-03-01 00:00 UTC);
-        assert_eq!(two_days.at(0.5, latest), time::macros::datetime!(2026-01-03 04:00 UTC));
+        assert_eq!(
+            two_days.renewal_time(0.5, latest),
+            time::macros::datetime!(2026-01-03 04:00 UTC)
+        );
         for (start, end) in [
             ("9000-01-01T00:00:00Z", "9001-01-01T00:00:00Z"),
             ("9999-12-31T23:59:58-23:59", "9999-12-31T23:59:59-23:59"),
@@ -224,11 +227,13 @@ mod tests {
         ] {
             // The window may be rejected or clamped, but must not cause a panic.
             if let Ok(far) = window(start, end) {
-                assert!(far.at(0.99, latest) <= latest, "{start}");
+                assert!(far.renewal_time(0.99, latest) <= latest, "{start}");
             }
         }
         assert_eq!(
-            window("9000-01-01T00:00:00Z", "9001-01-01T00:00:00Z").unwrap().at(0.0, latest),
+            window("9000-01-01T00:00:00Z", "9001-01-01T00:00:00Z")
+                .unwrap()
+                .renewal_time(0.0, latest),
             latest
         );
         assert!(window("2026-01-04T04:00:00Z", "2026-01-02T04:00:00Z").is_err());

@@ -197,7 +197,7 @@ impl AcmeClient {
             return None;
         }
         let at = match schedule.advice(self, site, &chain).await {
-            Some(window) => window.at(schedule.fraction, renewal::latest(&chain)),
+            Some(window) => window.renewal_time(schedule.fraction, renewal::latest(&chain)),
             None => renewal::default_renewal_time(&chain, schedule.fraction),
         };
         let wait = at - OffsetDateTime::now_utc();

@@ -48,8 +48,8 @@ async fn renewal_info_is_fetched_with_its_retry_after() {
         Window::fetch(&https, &found, "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE").await.unwrap();
     let Advice { window, ttl, explanation } = advice.unwrap();
     let latest = datetime!(2027-01-01 00:00 UTC);
-    assert_eq!(window.at(0.0, latest), datetime!(2026-01-02 04:00 UTC));
-    assert_eq!(window.at(0.5, latest), datetime!(2026-01-02 16:00 UTC));
+    assert_eq!(window.renewal_time(0.0, latest), datetime!(2026-01-02 04:00 UTC));
+    assert_eq!(window.renewal_time(0.5, latest), datetime!(2026-01-02 16:00 UTC));
     assert_eq!(ttl, Duration::from_secs(7200));
     assert_eq!(explanation.as_deref(), Some("https://x/why"));
 

@@ -11,7 +11,7 @@ use crate::signing::{CertificateKeys, SignerAdapter};
 
 /// Generates a session key, which is deleted when the proxy's session ends at the latest. Returns
 /// `None` if the random number generator fails.
-pub(crate) fn make_key(
+pub(crate) fn generate_key(
     keys: &dyn CertificateKeys,
 ) -> Option<Result<PublicKeyReply, keycore_client::Error>> {
     let mut random = [0; 8];
@@ -30,7 +30,7 @@ pub(crate) fn make_key(
 }
 
 /// Creates the challenge certificate. `digest` is the SHA-256 of the key authorization.
-pub(crate) fn make(
+pub(crate) fn issue(
     keys: &dyn CertificateKeys,
     key: &PublicKeyReply,
     name: &DnsName,

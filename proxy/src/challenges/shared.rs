@@ -74,15 +74,16 @@ impl SharedAnswers {
         let name = name.parse().ok()?;
         let keys = Arc::clone(&self.keys);
         let mut session_key = Arc::clone(&self.key).lock_owned().await;
-        let make = move || {
-            let certify = |key: &PublicKeyReply| certificate::make(&*keys, key, &name, digest).ok();
+        let issue_certificate = move || {
+            let certify =
+                |key: &PublicKeyReply| certificate::issue(&*keys, key, &name, digest).ok();
             // The key is gone if its session has ended.
             session_key
                 .as_ref()
                 .and_then(certify)
-                .or_else(|| certify(session_key.insert(certificate::make_key(&*keys)?.ok()?)))
+                .or_else(|| certify(session_key.insert(certificate::generate_key(&*keys)?.ok()?)))
         };
-        spawn_blocking(make).await.ok()?
+        spawn_blocking(issue_certificate).await.ok()?
     }
 }
 

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_numbers_and_times() {
+    fn rates_are_parsed_and_validated() {
         let rate: Rate = "600/m".parse().unwrap();
         assert_eq!(
             (rate.period(), rate.burst()),

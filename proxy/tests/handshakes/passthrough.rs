@@ -33,7 +33,7 @@ fn listening() -> (TcpListener, SocketAddr) {
 #[test]
 fn upstream_terminates_tls_and_receives_the_client_address() {
     let directory = tempfile::tempdir().unwrap();
-    let [front_log, backend_log] = ["front", "behind"].map(|name| directory.path().join(name));
+    let [front_log, backend_log] = ["front", "backend"].map(|name| directory.path().join(name));
     let logging = |to: &std::path::Path| LogSettings {
         access: Some(to.to_owned()),
         ..LogSettings::default()
@@ -113,7 +113,7 @@ fn unreachable_or_silent_upstream_closes_the_connection() {
     assert!(Client::new(&proxy).hello_and_read(LEGACY).is_empty(), "silent");
     proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"broken\"} 1\n");
     drop(listener);
-    assert!(Client::new(&proxy).connect(LEGACY).is_err(), "away");
+    assert!(Client::new(&proxy).connect(LEGACY).is_err(), "the upstream is down");
     proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"unreachable\"} 1\n");
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
 }

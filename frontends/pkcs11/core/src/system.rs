@@ -10,11 +10,11 @@ mod unix;
 mod windows;
 
 #[cfg(unix)]
-use unix as this;
+use unix as platform;
 #[cfg(windows)]
-use windows as this;
+use windows as platform;
 
-pub(crate) use this::{
+pub(crate) use platform::{
     DEFAULT_LOG, SYSTEM_LOG, open_log, remedy_if_world_writable, to_standard_error, to_system_log,
     uid,
 };

@@ -31,14 +31,14 @@ fn every_approval_text_is_human_readable() {
         let request = Request::decode(&body).unwrap();
         // As a user whose name is in none of the samples.
         let action = request.action(None);
-        let of_cluster =
+        let needs_admin_approvals =
             policy::authorize(action, admin).is_ok_and(|allowed| allowed.service().is_some());
         let description = approval_text(&request);
-        if !of_cluster && service_of(&request).is_none() {
+        if !needs_admin_approvals && service_of(&request).is_none() {
             continue;
         }
         approved += 1;
-        assert!(description.lines().count() > 1, "{operation}: approvers don't read what it does");
+        assert!(description.lines().count() > 1, "{operation}: the approval text lacks arguments");
         for line in description.lines() {
             let (_, value) = line.split_once(": ").unwrap_or_else(|| panic!("{operation}: {line}"));
             let is_debug =
@@ -47,7 +47,7 @@ fn every_approval_text_is_human_readable() {
         }
     }
     // All but the change of another user's password: the sample changes the user's own.
-    assert_eq!(approved, 36, "operations that take approvals");
+    assert_eq!(approved, 36, "operations that need approvals");
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn an_operation_that_needs_key_approvals_names_its_keys() {
     for (_, operation) in Request::TABLE {
         let body = sample(operation);
         let request = Request::decode(&body).unwrap().untimed();
-        let takes = service_of(&request).is_some();
-        assert_eq!(keys_of(&request) != (Vec::new(), None), takes, "{operation}");
+        let needs_key_approvals = service_of(&request).is_some();
+        assert_eq!(keys_of(&request) != (Vec::new(), None), needs_key_approvals, "{operation}");
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn ids(client: &mut Client, which: &KeysWanted) -> Vec<KeyId> {
     listed(client, which, 256).iter().map(|key| key.info.id).collect()
 }
 
-fn make(client: &mut Client, label: &str) -> KeyId {
+fn create_key(client: &mut Client, label: &str) -> KeyId {
     client.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, label).id
 }
 
@@ -67,8 +67,8 @@ fn two_users() -> (World, Replica, Client, Client) {
 #[test]
 fn a_key_is_found_by_its_current_names_by_all_its_users() {
     let (world, replica, mut web, mut app) = two_users();
-    let one = make(&mut web, "one");
-    let two = make(&mut web, "two");
+    let one = create_key(&mut web, "one");
+    let two = create_key(&mut web, "two");
     web.call(&ShareKey { key: one, with: name("app") }).unwrap();
     // Without given names, a key is found by its own id and label.
     for client in [&mut web, &mut app] {
@@ -124,7 +124,7 @@ fn a_key_is_found_by_its_current_names_by_all_its_users() {
 #[test]
 fn the_successor_of_a_rotated_key_has_its_names() {
     let (_world, _replica, mut web, mut app) = two_users();
-    let old = make(&mut web, "k");
+    let old = create_key(&mut web, "k");
     web.call(&ShareKey { key: old, with: name("app") }).unwrap();
     let given = names(Some(b"id"), None);
     web.call(&SetGivenNames { key: old, names: given.clone() }).unwrap();
@@ -144,8 +144,8 @@ fn the_successor_of_a_rotated_key_has_its_names() {
 #[test]
 fn lists_include_shared_keys_and_can_be_limited_to_changes() {
     let (_world, _replica, mut web, mut app) = two_users();
-    let mut all: Vec<_> = (0..12).map(|n| make(&mut web, &format!("w{n}"))).collect();
-    let own = make(&mut app, "a0");
+    let mut all: Vec<_> = (0..12).map(|n| create_key(&mut web, &format!("w{n}"))).collect();
+    let own = create_key(&mut app, "a0");
     let shared: Vec<_> = all.drain(3..).collect();
     for &key in &shared {
         web.call(&ShareKey { key, with: name("app") }).unwrap();
@@ -231,7 +231,7 @@ fn a_session_key_is_private_to_its_session_until_made_permanent() {
     assert!(ids(&mut web, &KeysWanted::All).is_empty());
 
     let keep = |key, label: &str| KeepKey { key, label: label.parse().unwrap() };
-    make(&mut other, "taken");
+    create_key(&mut other, "taken");
     assert_eq!(web.refused(&keep(key, "taken")), RefusalCode::AlreadyExists);
     assert_eq!(other.refused(&keep(key, "kept")), RefusalCode::NotFound);
     let kept = web.call(&keep(key, "kept")).unwrap();

@@ -22,7 +22,7 @@ fn template(label: &str, usage: Attributes) -> KeyTemplate {
     KeyTemplate::new(label.parse().unwrap(), usage)
 }
 
-fn make(web: &mut Client, algorithm: KeyAlgorithm, usage: Attributes, label: &str) -> KeyId {
+fn create_key(web: &mut Client, algorithm: KeyAlgorithm, usage: Attributes, label: &str) -> KeyId {
     let template = template(label, usage);
     web.call(&GenerateKey { idempotency_key: random_key(), algorithm, template }).unwrap().id
 }
@@ -110,7 +110,7 @@ fn rsa_pss_signatures_verify_whatever_the_length_of_their_salt() {
 fn decrypting_with_a_successor_key_hints_at_the_old_key() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let old = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "data");
+    let old = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "data");
     let mechanism = CipherMechanism::AesGcm { aad: b"" };
     let output = web.call(&Encrypt { key: old, mechanism, iv: b"", data: MESSAGE }).unwrap();
     let rotate =
@@ -122,7 +122,7 @@ fn decrypting_with_a_successor_key_hints_at_the_old_key() {
     assert!(refusal.detail.contains(&format!("id:{old}")), "{refusal}");
     assert_eq!(web.call(&decrypt(old)).unwrap().bytes.expose(), MESSAGE);
     // For a key that did not replace another there is no such hint.
-    let other = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "other");
+    let other = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "other");
     assert_eq!(web.call(&decrypt(other)).unwrap_err().detail, "it does not decrypt under this key");
 }
 
@@ -130,7 +130,7 @@ fn decrypting_with_a_successor_key_hints_at_the_old_key() {
 fn rsa_signatures_are_accepted_by_another_implementation() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let key = make(&mut web, KeyAlgorithm::Rsa2048, Attributes::SIGN, "rsa");
+    let key = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::SIGN, "rsa");
     let public = RsaPublicKey::from_public_key_der(&spki(&mut web, key)).unwrap();
     for (hash, pkcs1, pss) in [
         (Hash::Sha256, Pkcs1v15Sign::new::<Sha256>(), Pss::new::<Sha256>()),
@@ -175,10 +175,10 @@ fn rsa_signatures_are_accepted_by_another_implementation() {
 fn ecdsa_accepts_every_hash_on_every_curve() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let p256 = make(&mut web, KeyAlgorithm::P256, Attributes::SIGN, "p256");
-    let p384 = make(&mut web, KeyAlgorithm::P384, Attributes::SIGN, "p384");
-    let p521 = make(&mut web, KeyAlgorithm::P521, Attributes::SIGN, "p521");
-    let k256 = make(&mut web, KeyAlgorithm::Secp256k1, Attributes::SIGN, "k256");
+    let p256 = create_key(&mut web, KeyAlgorithm::P256, Attributes::SIGN, "p256");
+    let p384 = create_key(&mut web, KeyAlgorithm::P384, Attributes::SIGN, "p384");
+    let p521 = create_key(&mut web, KeyAlgorithm::P521, Attributes::SIGN, "p521");
+    let k256 = create_key(&mut web, KeyAlgorithm::Secp256k1, Attributes::SIGN, "k256");
     let public_256 = p256::ecdsa::VerifyingKey::from_public_key_der(&spki(&mut web, p256)).unwrap();
     let public_384 = p384::ecdsa::VerifyingKey::from_public_key_der(&spki(&mut web, p384)).unwrap();
     for hash in [Hash::Sha256, Hash::Sha384, Hash::Sha512] {
@@ -218,7 +218,7 @@ fn ed25519_and_ml_dsa_sign_messages_only() {
         (KeyAlgorithm::MlDsa65, SignMechanism::MlDsa),
         (KeyAlgorithm::MlDsa87, SignMechanism::MlDsa),
     ] {
-        let key = make(&mut web, algorithm, Attributes::SIGN, algorithm.name());
+        let key = create_key(&mut web, algorithm, Attributes::SIGN, algorithm.name());
         signs(&mut web, key, mechanism, None, &|_| {});
         let prehashed = SignData { key, mechanism, prehashed: true, data: &[1; 32] };
         assert_eq!(web.refused(&prehashed), RefusalCode::MechanismNotOffered);
@@ -275,10 +275,10 @@ fn macs_match_the_rfc_test_vectors() {
 fn ciphertexts_round_trip_and_tampering_is_detected() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let rsa = make(&mut web, KeyAlgorithm::Rsa2048, Attributes::ENCRYPT, "rsa");
+    let rsa = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::ENCRYPT, "rsa");
     let mut cases = vec![];
     for algorithm in KeyAlgorithm::AES {
-        let aes = make(&mut web, algorithm, Attributes::ENCRYPT, algorithm.name());
+        let aes = create_key(&mut web, algorithm, Attributes::ENCRYPT, algorithm.name());
         for mechanism in [
             CipherMechanism::AesEcb,
             CipherMechanism::AesCbc,
@@ -313,7 +313,7 @@ fn ciphertexts_round_trip_and_tampering_is_detected() {
 fn a_gcm_nonce_is_never_the_callers_and_never_the_same() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let key = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
+    let key = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
     let mechanism = CipherMechanism::AesGcm { aad: &[] };
     let given = Encrypt { key, mechanism, iv: &[0; 12], data: b"m" };
     assert_eq!(web.refused(&given), RefusalCode::WrongInput);
@@ -333,12 +333,12 @@ fn pkcs1_decryption_needs_its_attribute_and_hides_padding_errors() {
     let mut web = replica.client_of("web");
     let mechanism = CipherMechanism::RsaPkcs1;
     let iv = &[][..];
-    let without = make(&mut web, KeyAlgorithm::Rsa2048, Attributes::ENCRYPT, "without");
+    let without = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::ENCRYPT, "without");
     let refused = Decrypt { key: without, mechanism, iv, data: &[1; 256] };
     assert_eq!(web.refused(&refused), RefusalCode::KeyNotSuitable);
 
     let usage = Attributes::ENCRYPT.set(Attribute::Pkcs1Decrypt, true);
-    let key = make(&mut web, KeyAlgorithm::Rsa2048, usage, "with");
+    let key = create_key(&mut web, KeyAlgorithm::Rsa2048, usage, "with");
     let encrypted = web.call(&Encrypt { key, mechanism, iv, data: MESSAGE }).unwrap().bytes;
     let mut decrypt = |data: &[u8]| web.call(&Decrypt { key, mechanism, iv, data }).unwrap().bytes;
     assert_eq!(decrypt(&encrypted).expose(), MESSAGE);
@@ -366,8 +366,8 @@ fn both_sides_derive_the_same_key() {
     for (n, algorithm) in
         [KeyAlgorithm::P256, KeyAlgorithm::P384, KeyAlgorithm::P521].into_iter().enumerate()
     {
-        let ours = make(&mut web, algorithm, Attributes::DERIVE, &format!("ours-{n}"));
-        let theirs = make(&mut web, algorithm, Attributes::DERIVE, &format!("theirs-{n}"));
+        let ours = create_key(&mut web, algorithm, Attributes::DERIVE, &format!("ours-{n}"));
+        let theirs = create_key(&mut web, algorithm, Attributes::DERIVE, &format!("theirs-{n}"));
         let our_public = spki(&mut web, ours);
         let their_public = spki(&mut web, theirs);
         for (kdf, raw) in [("raw", true), ("x963", false)] {
@@ -395,7 +395,7 @@ fn both_sides_derive_the_same_key() {
             assert_eq!(codes[0], codes[1], "{algorithm} {kdf}");
         }
     }
-    let base = make(&mut web, KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base");
+    let base = create_key(&mut web, KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base");
     let mechanism = DeriveMechanism::Hkdf { hash: Hash::Sha256, salt: b"", info: b"" };
     let algorithm = KeyAlgorithm::GenericSecret(13);
     let template = template("short", Attributes::SIGN);
@@ -408,11 +408,11 @@ fn both_sides_derive_the_same_key() {
 fn wrapped_keys_round_trip() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let aes = make(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "aes");
-    let rsa = make(&mut web, KeyAlgorithm::Rsa2048, Attributes::WRAP, "rsa");
+    let aes = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "aes");
+    let rsa = create_key(&mut web, KeyAlgorithm::Rsa2048, Attributes::WRAP, "rsa");
     let usage = Attributes::SIGN.with(EXTRACTABLE);
-    let secret = make(&mut web, KeyAlgorithm::GenericSecret(32), usage, "secret");
-    let pair = make(&mut web, KeyAlgorithm::P256, usage, "pair");
+    let secret = create_key(&mut web, KeyAlgorithm::GenericSecret(32), usage, "secret");
+    let pair = create_key(&mut web, KeyAlgorithm::P256, usage, "pair");
     let hmac = SignMechanism::Hmac(Hash::Sha256);
     let code = |web: &mut Client, key| {
         web.call(&SignData { key, mechanism: hmac, prehashed: false, data: MESSAGE }).unwrap().bytes
@@ -466,10 +466,11 @@ fn wrapped_keys_round_trip() {
 fn every_operation_needs_its_attribute() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let sign = make(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "sign");
-    let encrypt = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "encrypt");
-    let wrap = make(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "wrap");
-    let derive = make(&mut web, KeyAlgorithm::Aes256, Attributes::DERIVE, "derive");
+    let sign =
+        create_key(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "sign");
+    let encrypt = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "encrypt");
+    let wrap = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "wrap");
+    let derive = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::DERIVE, "derive");
     let suits = |code| code != RefusalCode::KeyNotSuitable;
     let iv = &[0; 16][..];
     let data = &[0; 16][..];
@@ -532,7 +533,7 @@ fn an_attribute_does_not_allow_the_inverse_operation() {
     let iv = &[0; 16][..];
     let data = &[0; 16][..];
     let mut one = |usage: Attribute| {
-        make(&mut web, KeyAlgorithm::Aes256, Attributes::of(&[usage]), usage.name())
+        create_key(&mut web, KeyAlgorithm::Aes256, Attributes::of(&[usage]), usage.name())
     };
     let sign = one(Attribute::Sign);
     let verify = one(Attribute::Verify);
@@ -540,7 +541,8 @@ fn an_attribute_does_not_allow_the_inverse_operation() {
     let decrypt = one(Attribute::Decrypt);
     let wrap = one(Attribute::Wrap);
     let unwrap = one(Attribute::Unwrap);
-    let target = make(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "target");
+    let target =
+        create_key(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "target");
 
     let mechanism = SignMechanism::AesCmac;
     let signing = |key| SignData { key, mechanism, prehashed: false, data };
@@ -581,7 +583,7 @@ fn an_attribute_does_not_allow_the_inverse_operation() {
 fn the_audit_log_has_key_and_mechanism_of_each_use_and_no_data() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    let key = make(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
+    let key = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");
     let mechanism = CipherMechanism::AesGcm { aad: b"header" };
     web.call(&Encrypt { key, mechanism, iv: &[], data: b"top secret plaintext" }).unwrap();
     let last = replica.audit.map(&replica.engine, |entry| format!("{entry:?}")).pop().unwrap();

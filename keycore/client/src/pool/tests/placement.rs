@@ -94,7 +94,7 @@ fn engine_that_cannot_read_its_store_is_avoided_temporarily() {
             _ => Action::Reply,
         });
         assert_eq!(setup.sign_sequentially(40).await, [1, 40]);
-        assert!(setup.state(0).is_usable(), "it is asked if there is no other");
+        assert!(setup.state(0).is_usable(), "it remains a fallback");
         sleep(Duration::from_secs(6)).await;
         setup.engines[0].script(|_| Action::Reply);
         assert_eq!(setup.sign_sequentially(40).await, [20, 20]);

@@ -72,7 +72,7 @@ impl Contest {
             let outcome = match (rng.below(5), known) {
                 (0, _) => find(engine, epoch),
                 (1 | 2, Some(key)) => delete(engine, key),
-                _ => make(engine, epoch, &mut rng),
+                _ => create_key(engine, epoch, &mut rng),
             };
             let ended = Some(self.now());
             let event = match outcome {
@@ -155,7 +155,7 @@ impl Contest {
     }
 }
 
-fn make(engine: &mut Connection, epoch: u64, rng: &mut Rng) -> Outcome {
+fn create_key(engine: &mut Connection, epoch: u64, rng: &mut Rng) -> Outcome {
     let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
     let idempotency_key = random_idempotency_key(rng);
     let algorithm = KeyAlgorithm::Ed25519;

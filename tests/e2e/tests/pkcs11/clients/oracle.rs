@@ -23,15 +23,15 @@ fn master_key(session: &Session) -> ObjectHandle {
 fn a_table_key_is_encrypted_and_read_again_after_the_engines_were_restarted() {
     let token = Token::start();
     let library = token.open();
-    let encrypts = library.session();
-    let decrypts = {
+    let read_write = library.session();
+    let read_only = {
         let session = library.open_ro_session(library.slot()).unwrap();
         // Login state belongs to the token, so a second login is refused.
         let again = session.login(UserType::User, Some(&AuthPin::new(Token::PIN.into())));
         assert!(again.is_err());
         session
     };
-    encrypts
+    read_write
         .generate_key(
             &Mechanism::AesKeyGen,
             &[
@@ -48,17 +48,18 @@ fn a_table_key_is_encrypted_and_read_again_after_the_engines_were_restarted() {
         .unwrap();
     let table_key = [7; 32];
     for mechanism in [Mechanism::AesCbc(IV), Mechanism::AesCbcPad(IV)] {
-        let encrypted = encrypts.encrypt(&mechanism, master_key(&encrypts), &table_key).unwrap();
+        let encrypted =
+            read_write.encrypt(&mechanism, master_key(&read_write), &table_key).unwrap();
         assert_ne!(encrypted[..32], table_key);
         assert_eq!(
-            decrypts.decrypt(&mechanism, master_key(&decrypts), &encrypted).unwrap(),
+            read_only.decrypt(&mechanism, master_key(&read_only), &encrypted).unwrap(),
             table_key
         );
         // The sessions stay open across the restarts.
         token.restart(0);
         token.restart(1);
         assert_eq!(
-            decrypts.decrypt(&mechanism, master_key(&decrypts), &encrypted).unwrap(),
+            read_only.decrypt(&mechanism, master_key(&read_only), &encrypted).unwrap(),
             table_key
         );
     }
