@@ -254,7 +254,9 @@ impl<S: SharedStore + 'static> Link<S> {
     /// Removes the entry of a machine that is gone.
     async fn forget(&self, machine: u16) -> Answer {
         if self.own.borrow().identity().is_some_and(|(own, _)| own == machine) {
-            return Answer::Refused("this is the machine itself: it can leave".to_owned());
+            return Answer::Refused(
+                "a machine can't forget itself: use `hsm-engine store leave`".to_owned(),
+            );
         }
         self.remove(machine).await
     }
