@@ -122,9 +122,9 @@ impl Check {
             }
             return Ok(path.clone());
         }
-        let here = std::env::current_exe().ok();
-        let here = here.as_deref().and_then(Path::parent).map(Path::to_owned);
-        let directories = here.into_iter().chain(DIRECTORIES.iter().map(PathBuf::from));
+        let program_dir = std::env::current_exe().ok();
+        let program_dir = program_dir.as_deref().and_then(Path::parent).map(Path::to_owned);
+        let directories = program_dir.into_iter().chain(DIRECTORIES.iter().map(PathBuf::from));
         directories.map(|directory| directory.join(LIBRARY)).find(|path| path.is_file()).ok_or_else(
             || {
                 check_error(

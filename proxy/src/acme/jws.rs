@@ -201,8 +201,8 @@ mod tests {
 
     #[test]
     fn thumbprint_matches_the_reference_value() {
-        // The key of RFC 7517, appendix A.1; the value by `openssl dgst -sha256` of the text in RFC
-        // 7638's form.
+        // The key of RFC 7517, appendix A.1; the expected value is `openssl dgst -sha256` of its
+        // canonical JSON (RFC 7638).
         let jwk = Jwk {
             x: "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4".to_owned(),
             y: "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM".to_owned(),

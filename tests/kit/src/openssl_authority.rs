@@ -31,7 +31,7 @@ impl<'a> OpensslAuthority<'a> {
     }
 
     /// Opens the authority that was created in this directory.
-    pub fn at(openssl: &'a Path, directory: &'a Path) -> Self {
+    pub fn open(openssl: &'a Path, directory: &'a Path) -> Self {
         Self { openssl, directory }
     }
 

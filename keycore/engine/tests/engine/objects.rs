@@ -49,9 +49,9 @@ fn with_label(label: &str) -> ObjectsWanted {
 
 #[test]
 fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_replaced() {
-    let (world, here) = World::active();
+    let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
-    let mut web = here.client_of("web");
+    let mut web = this_replica.client_of("web");
     let mut elsewhere = other_replica.client_of("web");
     let mut created: Vec<_> =
         (0..40).map(|n| web.call(&certificate(&[n % 2], "CA", &[n; 100])).unwrap()).collect();

@@ -88,26 +88,26 @@ fn advance(world: &World, replicas: &[&Replica], time: Duration) {
 
 #[test]
 fn a_session_ends_a_minute_after_its_process_died() {
-    let (world, here) = World::active();
+    let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
-    let process = Process::start(&here);
+    let process = Process::start(&this_replica);
     let mut open = process.connect(&other_replica);
-    advance(&world, &[&here, &other_replica], 5 * MINUTE);
+    advance(&world, &[&this_replica, &other_replica], 5 * MINUTE);
     assert!(process.is_valid(&other_replica), "its connection is open");
 
     let Process { client, token, key } = process;
     disconnect(client);
-    run_maintenance(&here);
-    let process = Process { client: here.client(), token, key };
-    advance(&world, &[&here, &other_replica], MINUTE - Duration::from_secs(10));
-    assert!(process.is_valid(&here) && process.is_valid(&other_replica));
-    advance(&world, &[&here, &other_replica], Duration::from_secs(10));
-    assert!(!process.is_valid(&here) && !process.is_valid(&other_replica));
+    run_maintenance(&this_replica);
+    let process = Process { client: this_replica.client(), token, key };
+    advance(&world, &[&this_replica, &other_replica], MINUTE - Duration::from_secs(10));
+    assert!(process.is_valid(&this_replica) && process.is_valid(&other_replica));
+    advance(&world, &[&this_replica, &other_replica], Duration::from_secs(10));
+    assert!(!process.is_valid(&this_replica) && !process.is_valid(&other_replica));
     assert_eq!(sign(&mut open, key), Err(RefusalCode::SessionEnded));
     for kind in [SESSION_KEYS, SESSION_TIES, Kind(4), Kind(5)] {
         assert_eq!(world.store().count(kind, None).unwrap(), 0, "{kind:?}");
     }
-    let ended = here.audit.map(&here.engine, |entry| {
+    let ended = this_replica.audit.map(&this_replica.engine, |entry| {
         entry.operation == "SessionEnd"
             && entry.detail.ends_with("its client is gone; 1 keys deleted")
     });
@@ -116,10 +116,10 @@ fn a_session_ends_a_minute_after_its_process_died() {
 
 #[test]
 fn a_process_that_reconnects_within_a_minute_keeps_its_session() {
-    let (world, here) = World::active();
+    let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
-    let Process { client, token, key } = Process::start(&here);
-    let replicas = [&here, &other_replica];
+    let Process { client, token, key } = Process::start(&this_replica);
+    let replicas = [&this_replica, &other_replica];
     disconnect(client);
     advance(&world, &replicas, Duration::from_secs(50));
     let mut second = other_replica.client();
@@ -128,7 +128,7 @@ fn a_process_that_reconnects_within_a_minute_keeps_its_session() {
     advance(&world, &replicas, 10 * MINUTE);
     sign(&mut second, key).unwrap();
     // Its other connections don't count.
-    let mut other = here.client();
+    let mut other = this_replica.client();
     other.call(&resume(&token)).unwrap();
     disconnect(other);
     advance(&world, &replicas, 10 * MINUTE);
@@ -170,12 +170,12 @@ fn a_session_survives_when_the_engine_closes_the_connection() {
 
 #[test]
 fn a_session_of_several_processes_ends_after_the_last() {
-    let (world, here) = World::active();
+    let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
-    let parent = Process::start(&here);
+    let parent = Process::start(&this_replica);
     let mut child = parent.connect(&other_replica);
     child.call(&process(2)).unwrap();
-    let replicas = [&here, &other_replica];
+    let replicas = [&this_replica, &other_replica];
     disconnect(child);
     advance(&world, &replicas, 10 * MINUTE);
     assert!(parent.is_valid(&other_replica));
@@ -193,8 +193,8 @@ fn a_session_of_several_processes_ends_after_the_last() {
     // A new login on the connection also removes the last process from the old session.
     child.login("web", crate::harness::PASSWORD).unwrap();
     advance(&world, &replicas, 2 * MINUTE);
-    here.follow();
-    assert_eq!(here.client().refused(&resume(&token)), RefusalCode::SessionEnded);
+    this_replica.follow();
+    assert_eq!(this_replica.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     assert!(child.call(&ListSessionKeys).unwrap().keys.is_empty());
 }
 

@@ -22,10 +22,10 @@ fn shared(client: &mut Client) -> Vec<KeyInfo> {
 
 #[test]
 fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
-    let (world, here) = World::active();
-    here.client_of("root").create_user("app", Role::CryptoUser).unwrap();
+    let (world, this_replica) = World::active();
+    this_replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let other_replica = world.replica(1);
-    let mut web = here.client_of("web");
+    let mut web = this_replica.client_of("web");
     let mut app = other_replica.client_of("app");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     assert_eq!(app.refused(&sign(&key)), RefusalCode::NotFound);
@@ -94,9 +94,9 @@ fn keys_are_shared_with_other_crypto_users_only() {
 
 #[test]
 fn a_changed_attribute_holds_on_every_replica() {
-    let (world, here) = World::active();
+    let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
-    let mut web = here.client_of("web");
+    let mut web = this_replica.client_of("web");
     let mut other = other_replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     other.call(&sign(&key)).unwrap();

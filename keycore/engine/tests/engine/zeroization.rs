@@ -12,14 +12,14 @@ use crate::hooked::{Hook, Hooked};
 
 #[test]
 fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
-    let (world, here) = World::active();
+    let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
-    let mut root = here.client_of("root");
+    let mut root = this_replica.client_of("root");
     let mut web = other_replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").id;
     let sign = Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
     web.call(&sign).unwrap();
-    let old = here.client().call(&ClusterInfo).unwrap().cluster.unwrap();
+    let old = this_replica.client().call(&ClusterInfo).unwrap().cluster.unwrap();
 
     assert_eq!(web.refused(&ZeroizeCluster { cluster: old }), RefusalCode::PermissionDenied);
     let another = ZeroizeCluster { cluster: ClusterId([1; 16]) };
@@ -31,7 +31,7 @@ fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
     let stray = other_replica.client().login("nobody", PASSWORD).err().unwrap();
     assert_eq!(stray.code, RefusalCode::ShuttingDown);
     other_replica.follow();
-    for replica in [&here, &other_replica] {
+    for replica in [&this_replica, &other_replica] {
         assert!(replica.engine.is_zeroized());
         let mut client = replica.client();
         client.call(&Ping).unwrap();
@@ -41,7 +41,7 @@ fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
         replica.engine.run_maintenance(replica.now()).unwrap();
     }
     assert_eq!(web.refused(&sign), RefusalCode::ShuttingDown);
-    let last = here.audit.map(&here.engine, |entry| entry.operation.to_owned());
+    let last = this_replica.audit.map(&this_replica.engine, |entry| entry.operation.to_owned());
     assert!(last.contains(&"ZeroizeCluster".to_owned()), "{last:?}");
 
     // The processes exit and are restarted.
@@ -80,15 +80,15 @@ fn nothing_of_the_cluster_is_left_in_the_store() {
     replica.client_of("root").call(&ZeroizeCluster { cluster }).unwrap();
     assert!(sibling.join().unwrap());
     let after = world.bytes_on_disk();
-    let kept = |piece: &[u8]| after.windows(piece.len()).any(|window| window == piece);
+    let survives = |piece: &[u8]| after.windows(piece.len()).any(|window| window == piece);
     // Sealed records look random. So if a piece of 16 bytes is still there, it was not overwritten.
-    let noise = |piece: &&[u8]| {
+    let looks_random = |piece: &&[u8]| {
         let distinct: HashSet<_> = piece.iter().collect();
         // The schema is text, and stays.
         distinct.len() > 12 && piece.iter().filter(|byte| !byte.is_ascii()).count() > 3
     };
-    let left = before.chunks(16).filter(noise).filter(|piece| kept(piece)).count();
-    let pieces = before.chunks(16).filter(noise).count();
+    let left = before.chunks(16).filter(looks_random).filter(|piece| survives(piece)).count();
+    let pieces = before.chunks(16).filter(looks_random).count();
     assert!(pieces > 50, "{pieces}");
     assert_eq!(left, 0, "of {pieces} pieces");
 }

@@ -101,14 +101,14 @@ fn hop_by_hop_request_headers_are_removed() {
 
 #[test]
 fn a_request_says_how_its_body_is_framed() {
-    for (framing, fields_of_it) in [
+    for (framing, expected) in [
         (Framing::Chunked, &[("transfer-encoding", "chunked")][..]),
         (Framing::Empty, &[("content-length", "0")]),
         (Framing::AsSent, &[]),
     ] {
         let mut headers = map(&[]);
         prepare_request(&mut headers, framing, false);
-        assert_eq!(fields(&headers), fields_of_it, "{framing:?}");
+        assert_eq!(fields(&headers), expected, "{framing:?}");
     }
 }
 

@@ -45,7 +45,7 @@ fn site_changes_reach_the_proxy_of_the_other_machine() {
     configure(other, "");
     other.start_proxy();
     let directory = cluster.path("");
-    let authority = OpensslAuthority::at(Path::new("openssl"), &directory);
+    let authority = OpensslAuthority::open(Path::new("openssl"), &directory);
     let change = |line: &str, before: Option<String>| {
         assert_eq!(served(other, NAME, &root), before, "the proxy remembers this answer");
         one.hsm_as("web", line).success();

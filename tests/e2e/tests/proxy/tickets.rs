@@ -74,19 +74,19 @@ fn a_session_resumes_on_another_proxy_and_after_a_restart() {
     // Both start at the same time and find each other's keys.
     let first = start(&stack, directory.path(), "first", "");
     let second = start(&stack, directory.path(), "second", "");
-    let kept = directory.path().join("session");
+    let session_file = directory.path().join("session");
     // A proxy may still be loading the keys.
     wait::until("a session that another proxy resumes", TIMEOUT, || {
-        let _ = fs::remove_file(&kept);
-        assert!(!resumes(&openssl, &first, &kept));
-        resumes(&openssl, &second, &kept).then_some(())
+        let _ = fs::remove_file(&session_file);
+        assert!(!resumes(&openssl, &first, &session_file));
+        resumes(&openssl, &second, &session_file).then_some(())
     });
-    assert_eq!(ticket_keys(&stack), 2, "of this period and the next");
+    assert_eq!(ticket_keys(&stack), 2, "one key for this period, and one for the next");
     drop((first, second));
     let third = start(&stack, directory.path(), "third", "");
     wait::until("the session resumes after the restart", TIMEOUT, || {
         let copy = directory.path().join("copy");
-        fs::copy(&kept, &copy).unwrap();
+        fs::copy(&session_file, &copy).unwrap();
         resumes(&openssl, &third, &copy).then_some(())
     });
     assert_eq!(ticket_keys(&stack), 2, "no further keys");
@@ -100,10 +100,10 @@ fn sessions_with_per_process_ticket_keys_resume_nowhere_else() {
     let own = "ticket-keys = \"process\"";
     let first = start(&stack, directory.path(), "first", own);
     let second = start(&stack, directory.path(), "second", own);
-    let kept = directory.path().join("session");
-    assert!(!resumes(&openssl, &first, &kept));
-    assert!(resumes(&openssl, &first, &kept));
-    assert!(!resumes(&openssl, &second, &kept));
+    let session_file = directory.path().join("session");
+    assert!(!resumes(&openssl, &first, &session_file));
+    assert!(resumes(&openssl, &first, &session_file));
+    assert!(!resumes(&openssl, &second, &session_file));
 }
 
 #[test]
@@ -112,12 +112,12 @@ fn sessions_resume_while_no_engine_answers() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let proxy = start(&stack, directory.path(), "proxy", "");
-    let kept = directory.path().join("session");
-    assert!(!resumes(&openssl, &proxy, &kept));
+    let session_file = directory.path().join("session");
+    assert!(!resumes(&openssl, &proxy, &session_file));
     for replica in 0..2 {
         stack.signal_engine(replica, Signal::STOP);
     }
-    assert!(resumes(&openssl, &proxy, &kept));
+    assert!(resumes(&openssl, &proxy, &session_file));
     for replica in 0..2 {
         stack.signal_engine(replica, Signal::CONT);
     }
