@@ -71,7 +71,7 @@ impl Denial {
     pub(crate) fn sealed() -> Self {
         Self::new(
             RefusalCode::Sealed,
-            "this engine is sealed: hsm cluster unseal; or ask another one",
+            "this engine is sealed: run hsm cluster unseal, or use another engine",
         )
     }
 
@@ -83,7 +83,7 @@ impl Denial {
     /// Refuses because the engine can no longer follow its cluster.
     pub(crate) fn left_behind(why: &LeftBehind) -> Self {
         let detail = "this engine can't follow its cluster any more and does nothing until it is \
-                      started anew; ask another one";
+                      restarted; use another engine";
         Self::new(RefusalCode::ShuttingDown, detail).because(why.to_string())
     }
 
@@ -91,7 +91,8 @@ impl Denial {
     pub(crate) fn unreachable() -> Self {
         Self::new(
             RefusalCode::StoreUnavailable,
-            "this machine is cut off from the shared store, so nothing is changed; ask another one",
+            "this machine is cut off from the shared store, so changes are refused; use another \
+             machine",
         )
     }
 

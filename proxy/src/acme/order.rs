@@ -127,7 +127,7 @@ impl OrderFlow<'_> {
                         .iter()
                         .any(|kind| failure.is(kind)) =>
                 {
-                    tracing::debug!(error = %failure, "an order that replaces another");
+                    tracing::debug!(error = %failure, "retrying the order without `replaces`");
                     payload.as_object_mut().and_then(|payload| payload.remove("replaces"));
                 }
                 outcome => return location(&outcome?),
@@ -171,7 +171,7 @@ impl OrderFlow<'_> {
                 Ok(self.account.read(certificate).await?.body)
             }
             (OrderStatus::Valid, None) => {
-                Err(AcmeError::Malformed("the order is valid, and has no certificate"))
+                Err(AcmeError::Malformed("the order is valid but has no certificate"))
             }
             _ => Err(AcmeError::OrderInvalid(order.error.unwrap_or_default())),
         }
@@ -312,10 +312,11 @@ impl OrderFlow<'_> {
         };
         let challenge_url = challenge.url.as_ref().and_then(|url| url.parse::<AcmeUrl>().ok());
         let challenge_url =
-            challenge_url.ok_or(AcmeError::Malformed("a challenge has no https:// address"))?;
+            challenge_url.ok_or(AcmeError::Malformed("a challenge has no https:// URL"))?;
         let token = challenge.token.as_ref().filter(|token| is_token(token));
-        let token = token
-            .ok_or(AcmeError::Malformed("a challenge's token is not 22 to 128 of base64url"))?;
+        let token = token.ok_or(AcmeError::Malformed(
+            "a challenge's token is not 22 to 128 base64url characters",
+        ))?;
         let key_authorization = format!("{token}.{}", self.account.key.thumbprint);
         let hash =
             aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, key_authorization.as_bytes());

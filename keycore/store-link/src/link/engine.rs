@@ -149,7 +149,7 @@ impl<S: SharedStore + 'static> Link<S> {
                 "engine {replica} uses protocol version {version}, but this program uses \
                  {VERSION}: install both from the same release"
             );
-            return Err(io::Error::other("another version"));
+            return Err(io::Error::other("protocol version mismatch"));
         }
         if zone.iter().chain(&address).any(|text| text.len() > MAX_TEXT_LEN) {
             return Err(io::Error::other("the zone or address is too long"));

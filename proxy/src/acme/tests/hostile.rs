@@ -114,7 +114,7 @@ async fn valid_order_without_a_certificate_is_an_error() {
     });
     Fixture::new(respond)
         .await
-        .assert_fails_twice("the order is valid, and has no certificate")
+        .assert_fails_twice("the order is valid but has no certificate")
         .await;
 }
 

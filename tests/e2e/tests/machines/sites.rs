@@ -133,6 +133,9 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
     assert_eq!(served(survivor, "x.wild.hsm.test", &root).as_ref(), Some(&first));
     await_served(survivor, "x.wild.hsm.test", Some(&first));
     let log = survivor.log("proxy");
-    assert!(log.contains("resuming an earlier order") && !log.contains("given up"), "{log}");
+    assert!(
+        log.contains("resuming an earlier order") && !log.contains("abandoning the order"),
+        "{log}"
+    );
     assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "valid");
 }
