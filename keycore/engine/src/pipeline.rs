@@ -255,8 +255,8 @@ fn execute(
             facts.reply(list, notary::anchor_page(engine, permission, *list))
         }
 
-        Request::InitializeCluster(make) => {
-            facts.reply(make, lifecycle::initialize(engine, permission, now))
+        Request::InitializeCluster(initialize) => {
+            facts.reply(initialize, lifecycle::initialize(engine, permission, now))
         }
         Request::InitializeBy(by) => {
             facts.reply(by, unseal::initialize_by(engine, permission, *by, now))
@@ -439,7 +439,9 @@ fn execute(
         Request::DecryptInContext(decrypt) => {
             crypto::decrypt(context, permission, &decrypt.request, facts)
         }
-        Request::GenerateDataKey(make) => crypto::data_key(context, permission, make, facts),
+        Request::GenerateDataKey(generate) => {
+            crypto::data_key(context, permission, generate, facts)
+        }
         Request::ReEncrypt(re_encrypt) => {
             crypto::re_encrypt(context, permission, re_encrypt, facts)
         }

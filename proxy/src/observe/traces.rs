@@ -51,7 +51,7 @@ pub(crate) struct Tracer {
     ids: Ids,
     batch: RefCell<Vec<Span>>,
     /// Notified when a batch gets its first span.
-    first: Rc<Notify>,
+    batch_started: Rc<Notify>,
 }
 
 impl Tracer {
@@ -59,11 +59,11 @@ impl Tracer {
     pub(crate) fn new(exporter: Arc<Exporter>) -> Rc<Self> {
         let ids = Ids::default();
         let batch = RefCell::default();
-        let first = Rc::default();
-        let tracer = Rc::new(Self { exporter, ids, batch, first });
+        let batch_started = Rc::default();
+        let tracer = Rc::new(Self { exporter, ids, batch, batch_started });
         spawn_local(flush_after_first(
             Rc::downgrade(&tracer),
-            Rc::clone(&tracer.first),
+            Rc::clone(&tracer.batch_started),
             FLUSH_DELAY,
             Self::flush,
         ));
@@ -167,7 +167,7 @@ impl Tracer {
         let mut attributes = Attributes::default();
         let engine = record.outcome.ok().and_then(|(handshake, _)| handshake.signed_by.as_deref());
         attributes.optional_text("hsm_proxy.engine", engine);
-        let failed = record.outcome.is_err_and(|failure| failure.is_unsigned);
+        let failed = record.outcome.is_err_and(|failure| failure.signing_failed);
         if let Some(EngineTime { queued, computing }) = signature.engine {
             attributes.number("hsm_proxy.engine.queued_us", queued.as_micros());
             attributes.number("hsm_proxy.engine.computing_us", computing.as_micros());
@@ -203,7 +203,7 @@ impl Tracer {
             let full = std::mem::take(&mut *batch);
             self.exporter.enqueue(full);
         } else if batch.len() == 1 {
-            self.first.notify_one();
+            self.batch_started.notify_one();
         }
     }
 
@@ -218,7 +218,7 @@ impl Tracer {
 impl Drop for Tracer {
     fn drop(&mut self) {
         self.flush();
-        self.first.notify_one();
+        self.batch_started.notify_one();
     }
 }
 
@@ -238,7 +238,7 @@ pub(crate) struct HandshakeFailure<'a> {
     pub(crate) category: &'static str,
     pub(crate) reason: &'a dyn Display,
     /// Whether no engine signed.
-    pub(crate) is_unsigned: bool,
+    pub(crate) signing_failed: bool,
 }
 
 /// A request's trace context, which exists even if the trace is not sampled.

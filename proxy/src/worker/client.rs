@@ -303,7 +303,7 @@ fn facts<'a>(
     let outcome = outcome.map_err(|error| HandshakeFailure {
         category: error.category().label(),
         reason: error,
-        is_unsigned: matches!(error, HandshakeError::NoSignature(_)),
+        signing_failed: matches!(error, HandshakeError::NoSignature(_)),
     });
     HandshakeRecord {
         began: accepted.into_std(),

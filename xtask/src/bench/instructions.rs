@@ -137,15 +137,15 @@ impl Instrumented<'_> {
         self.work(operation, short, cores)?;
         self.counts()?;
         self.work(operation, short, cores)?;
-        let less = self.counts()?;
+        let short_counts = self.counts()?;
         self.work(operation, long, cores)?;
-        let more = self.counts()?;
+        let long_counts = self.counts()?;
         self.peer.check()?;
-        let each = |(program, less): (String, u64)| {
-            let more = more.get(&program).copied().unwrap_or_default();
-            (program, more.saturating_sub(less) / u64::from(long - short))
+        let each = |(program, short_counts): (String, u64)| {
+            let long_counts = long_counts.get(&program).copied().unwrap_or_default();
+            (program, long_counts.saturating_sub(short_counts) / u64::from(long - short))
         };
-        Ok(less.into_iter().map(each).collect())
+        Ok(short_counts.into_iter().map(each).collect())
     }
 
     fn work(&self, operation: &Operation, times: u32, cores: &Cores) -> Result<(), Error> {

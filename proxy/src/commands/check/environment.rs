@@ -166,12 +166,12 @@ fn is_root_only(path: &Path) -> bool {
     let Ok(path) = path.canonicalize() else { return false };
     path.ancestors().any(|part| {
         // Read permission on the path itself, search permission on its parents.
-        let right = if part == path { 0o4 } else { 0o1 };
+        let needed_bit = if part == path { 0o4 } else { 0o1 };
         part.metadata().is_ok_and(|metadata| {
-            let may = |shift: u32| metadata.mode() >> shift & right != 0;
-            let has_owner = metadata.uid() != 0 && may(6);
-            let has_group = metadata.gid() != 0 && may(3);
-            !may(0) && !has_owner && !has_group
+            let is_granted = |shift: u32| metadata.mode() >> shift & needed_bit != 0;
+            let has_owner = metadata.uid() != 0 && is_granted(6);
+            let has_group = metadata.gid() != 0 && is_granted(3);
+            !is_granted(0) && !has_owner && !has_group
         })
     })
 }

@@ -182,12 +182,12 @@ fn wrong_usage_missing_key_and_overload_have_distinct_errors() {
     assert!(message(Side::Client, RefusalCode::Overloaded).starts_with("no engine signed"));
 }
 
-fn checked(cert: &[&Path], host: &str) -> Report {
+fn check_files(cert: &[&Path], host: &str) -> Report {
     let cert = CertificateSource::Files(cert.iter().map(|&path| path.to_owned()).collect());
-    checked_from(cert, host)
+    check_source(cert, host)
 }
 
-fn checked_from(cert: CertificateSource, host: &str) -> Report {
+fn check_source(cert: CertificateSource, host: &str) -> Report {
     let to = "http://127.0.0.1:1".parse().unwrap();
     let site =
         SiteSettings { cert, ..SiteSettings::new(vec![host.parse().unwrap()], Vec::new(), to) };
@@ -206,7 +206,7 @@ fn no_engine() -> EngineKeys {
 fn all_errors_of_a_site_are_reported() {
     let generated = generate(&["www.example.org"]);
     generated.chain(&[&generated.leaf, &generated.intermediate]);
-    let report = checked(&[&generated.directory.path().join("chain.pem")], "shop.example.org");
+    let report = check_files(&[&generated.directory.path().join("chain.pem")], "shop.example.org");
     assert!(!report.is_good());
     let text = report.to_string();
     assert!(text.starts_with("FAILED  shop.example.org: p256, 59 days left\n"), "{text}");
@@ -218,11 +218,11 @@ fn all_errors_of_a_site_are_reported() {
     );
     assert!(text.contains("error: no engine signed with the certificate's key: "), "{text}");
 
-    let text = checked(&[Path::new("/nonexistent.pem")], "a.example").to_string();
+    let text = check_files(&[Path::new("/nonexistent.pem")], "a.example").to_string();
     assert!(text.contains("error: /nonexistent.pem: No such file"), "{text}");
     assert_eq!(text.matches("/nonexistent.pem").count(), 1, "{text}");
     // Each of several certificates has a report of its own.
-    let report = checked(
+    let report = check_files(
         &[&generated.directory.path().join("chain.pem"), Path::new("/none.pem")],
         "www.example.org",
     );
@@ -275,10 +275,10 @@ fn a_configuration_without_sites_causes_a_warning() {
 #[test]
 fn directory_files_are_checked_and_misnamed_ones_reported() {
     let generated = generate(&["a.example"]);
-    let checked =
-        |directory: &Path| checked_from(CertificateSource::Directory(directory.into()), "*");
+    let check_directory =
+        |directory: &Path| check_source(CertificateSource::Directory(directory.into()), "*");
     let directory = generated.directory.path();
-    let text = checked(directory).to_string();
+    let text = check_directory(directory).to_string();
     assert!(text.contains("there is no certificate in this directory"), "{text}");
 
     generated.chain(&[&generated.leaf, &generated.intermediate]);
@@ -287,7 +287,7 @@ fn directory_files_are_checked_and_misnamed_ones_reported() {
     }
     std::fs::remove_file(directory.join("chain.pem")).unwrap();
     std::fs::write(directory.join("a.example.pem.new"), "not read").unwrap();
-    let report = checked(directory);
+    let report = check_directory(directory);
     let text = report.to_string();
     assert!(text.contains("Upper.example.pem is never served"), "{text}");
     assert!(
@@ -298,6 +298,6 @@ fn directory_files_are_checked_and_misnamed_ones_reported() {
     assert_eq!((good.key.as_str(), good.errors.len()), ("p256", 1), "no engine is there: {good:?}");
     assert_eq!(report.sites.len(), 3, "{text}");
 
-    let text = checked(&directory.join("nothing")).to_string();
+    let text = check_directory(&directory.join("nothing")).to_string();
     assert!(text.contains("nothing: No such file"), "{text}");
 }

@@ -185,9 +185,9 @@ mod tests {
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         let sent =
             [(SETTINGS, 0, 0), (HEADERS, 1, 100), (DATA, 1, 0), (PING, 0, 8), (DATA, 3, 255)];
-        let mut begins = Vec::new();
+        let mut offsets = Vec::new();
         for (kind, stream, length) in sent {
-            begins.push(bytes.len());
+            offsets.push(bytes.len());
             bytes.extend(frame(kind, stream, &vec![7; length]));
         }
         for piece in 1..bytes.len() {
@@ -195,17 +195,17 @@ mod tests {
             let mut seen = Vec::new();
             let mut at = 0;
             for part in bytes.chunks(piece) {
-                let noted = frames.scan(part, |begin, head, payload| {
+                let result = frames.scan(part, |begin, head, payload| {
                     assert!(
                         payload.len() <= head.length as usize
                             && payload.iter().all(|&byte| byte == 7)
                     );
                     seen.push((head.kind, head.stream, head.length as usize));
-                    let shared = begin == 0 && at > begins[seen.len() - 1];
-                    assert!(shared || at + begin == begins[seen.len() - 1], "{piece}");
+                    let is_split = begin == 0 && at > offsets[seen.len() - 1];
+                    assert!(is_split || at + begin == offsets[seen.len() - 1], "{piece}");
                     Ok::<_, Infallible>(())
                 });
-                assert!(noted.is_ok());
+                assert!(result.is_ok());
                 at += part.len();
             }
             assert_eq!(
