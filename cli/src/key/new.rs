@@ -125,8 +125,8 @@ pub(crate) enum Usage {
     Sign,
     /// Encrypts and decrypts data
     Encrypt,
-    /// All four, with one RSA key; only where the engine's configuration allows it
-    /// (rsa-sign-and-decrypt)
+    /// Signs, verifies, encrypts and decrypts with one RSA key; only where the engine's
+    /// configuration allows it (rsa-sign-and-decrypt)
     SignAndDecrypt,
     /// Wraps and unwraps keys
     Wrap,
@@ -251,9 +251,9 @@ impl Form {
             _ => {
                 let warning = text.map(|command| {
                     format!(
-                        "{} holds text, and all {} characters of it, a line end included, are the \
-                         key now. If other programs use\n\
-                         the bytes that the text stands for, delete this key and import those: \
+                        "{} holds text, and all {} characters, including any line ending, were \
+                         imported as the key. If other programs use\n\
+                         the decoded bytes, delete this key and import those: \
                          {command}",
                         path.display(),
                         bytes.len()

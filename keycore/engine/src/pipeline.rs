@@ -423,7 +423,9 @@ fn execute(
         Request::KeepKey(keep) => facts.reply(keep, session_keys::keep(engine, permission, keep)),
 
         Request::TlsSign(sign) => signing::tls_sign(context, permission, sign, facts),
-        Request::TlsSignTimed(_) => Err(Denial::internal("it was not taken for a TlsSign")),
+        Request::TlsSignTimed(_) => {
+            Err(Denial::internal("TlsSignTimed was not converted to TlsSign"))
+        }
         Request::Sign(sign) => signing::sign_message(context, permission, sign, facts),
         Request::SignData(sign) => crypto::sign(context, permission, sign, facts),
         Request::VerifyData(verify) => crypto::verify(context, permission, verify, facts),

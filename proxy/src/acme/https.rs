@@ -133,7 +133,7 @@ impl Reply {
     /// Parses the body as JSON of this type.
     pub(super) fn json<T: serde::de::DeserializeOwned>(&self) -> Result<T, AcmeError> {
         serde_json::from_slice(&self.body).map_err(|error| {
-            tracing::debug!(%error, "the authority's JSON");
+            tracing::debug!(%error, "can't parse the CA's JSON");
             AcmeError::Malformed("its JSON does not conform to RFC 8555")
         })
     }

@@ -109,7 +109,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let before: Baseline = serde_json::from_str(&text).map_err(std::io::Error::from)?;
     print!("\n{}", table(&before.operations, &now.operations));
     if (&before.valgrind, &before.compiler) != (&now.valgrind, &now.compiler) {
-        println!("\nthe baseline is of {} and {}", before.valgrind, before.compiler);
+        println!("\nthe baseline was measured with {} and {}", before.valgrind, before.compiler);
     }
     let regressions = regressions(&before.operations, &now.operations);
     if regressions.is_empty() {
