@@ -172,8 +172,8 @@ impl Tracer {
             attributes.number("hsm_proxy.engine.queued_us", queued.as_micros());
             attributes.number("hsm_proxy.engine.computing_us", computing.as_micros());
         }
-        let start = began.wall_at(signature.asked);
-        let end = began.wall_at(signature.asked + signature.took);
+        let start = began.wall_at(signature.requested_at);
+        let end = began.wall_at(signature.requested_at + signature.took);
         let SpanRef { trace, span } = parent_span;
         let id = self.ids.span();
         let parent = Some(span);

@@ -16,7 +16,7 @@ impl EngineTime {
 /// When a handshake's signature was requested, and how long it took.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SignatureTime {
-    pub(crate) asked: Instant,
+    pub(crate) requested_at: Instant,
     pub(crate) took: Duration,
     /// The part of that time that the engine took, if the engine reports it.
     pub(crate) engine: Option<EngineTime>,

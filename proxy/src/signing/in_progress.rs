@@ -155,11 +155,11 @@ impl InProgress {
     }
 
     /// Records the duration of a signature request, whether or not it succeeded.
-    pub(super) fn record_signature_time(&self, asked: Instant) {
-        let took = asked.elapsed();
+    pub(super) fn record_signature_time(&self, requested_at: Instant) {
+        let took = requested_at.elapsed();
         let engine = self.engine_time.take();
         self.metrics.timings.answered(took, engine);
-        self.signature.set(Some(SignatureTime { asked, took, engine }));
+        self.signature.set(Some(SignatureTime { requested_at, took, engine }));
     }
 
     /// Records that signing failed. No further handshake messages may reach the client.

@@ -20,7 +20,7 @@ const LEASE_TIMEOUT: Duration = Duration::from_hours(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_mins(15);
 
 impl BackupState {
-    /// Whether the next backup is due, with one each `every`.
+    /// Whether the next backup is due. `every` is the interval between backups.
     fn is_due(&self, every: Duration, now: Now) -> bool {
         let within = |since: Option<UnixMillis>, span| {
             since.is_some_and(|since| !now.has_passed(since, span))
