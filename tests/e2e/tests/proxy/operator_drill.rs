@@ -131,7 +131,7 @@ fn a_drill_needs_confirmation_and_valid_arguments() {
         (
             &["--yes", "--kill", "0", "--site", "other.example"],
             64,
-            "no [[site]] of the configuration is for other.example",
+            "no [[site]] matches other.example",
         ),
         (&["--yes"], 64, "--kill"),
     ] {
