@@ -71,8 +71,12 @@ pub(super) enum Rejection {
     OverflowUid(Process),
     #[error("all {0} connections are in use; raise max-connections if they are yours")]
     Full(usize),
-    #[error("the kernel does not say who connected: {0}")]
-    Unknown(io::Error),
+    #[error("can't read the peer's credentials: {0}")]
+    Credentials(io::Error),
+    #[error("{address}: can't set the socket's options: {source}")]
+    SocketOptions { address: SocketAddr, source: io::Error },
+    #[error("{address}: can't register the socket with the event loop: {source}")]
+    Register { address: SocketAddr, source: io::Error },
     #[error("{0}: too many handshakes in progress, or all connections are in use")]
     Busy(SocketAddr),
     #[error("{network}: {limit} handshakes from this network are already in progress")]
@@ -154,7 +158,7 @@ pub(super) fn check_peer(
     limits: &Limits,
     connections: usize,
 ) -> Result<Process, Rejection> {
-    let peer = peer::credentials(stream).map_err(Rejection::Unknown)?;
+    let peer = peer::credentials(stream).map_err(Rejection::Credentials)?;
     if limits.peers.is_ambiguous(peer.uid) {
         return Err(Rejection::OverflowUid(peer));
     }

@@ -135,7 +135,7 @@ impl Handshakes {
             return Err(Rejection::BusyNetwork { network, limit: Self::MAX_PER_NETWORK });
         }
         let config = self.credentials.current(identity)?.ok_or(Rejection::NoIdentity)?;
-        configure_socket(&socket).map_err(Rejection::Unknown)?;
+        configure_socket(&socket).map_err(|source| Rejection::SocketOptions { address, source })?;
         let stream =
             TlsStream::new(socket, config).map_err(|error| Rejection::Identity(error.into()))?;
         *self.networks.entry(network).or_default() += 1;
@@ -152,8 +152,9 @@ impl Handshakes {
         let source = self.pending[slot].stream.source();
         if let Err(error) = registry.register(source, Token(FIRST_TOKEN + slot), Interest::READABLE)
         {
+            let address = self.pending[slot].address;
             self.remove(slot);
-            return Err(Rejection::Unknown(error));
+            return Err(Rejection::Register { address, source: error });
         }
         self.enqueue(slot);
         Ok(())

@@ -16,6 +16,7 @@ pub(super) struct LogThrottle {
     users: RateLimit,
     full: RateLimit,
     identity: RateLimit,
+    socket_setup: RateLimit,
     handshakes: RateLimit,
     accept: RateLimit,
     peers: RateLimit,
@@ -25,13 +26,14 @@ impl LogThrottle {
     /// A connection was closed before its first request.
     pub(super) fn rejected(&mut self, rejection: &Rejection, now: Duration) {
         let limit = match rejection {
-            Rejection::User(_) | Rejection::OverflowUid(_) | Rejection::Unknown(_) => {
+            Rejection::User(_) | Rejection::OverflowUid(_) | Rejection::Credentials(_) => {
                 &mut self.users
             }
             Rejection::Full(_) | Rejection::Busy(_) | Rejection::BusyNetwork { .. } => {
                 &mut self.full
             }
             Rejection::NoIdentity | Rejection::Identity(_) => &mut self.identity,
+            Rejection::SocketOptions { .. } | Rejection::Register { .. } => &mut self.socket_setup,
         };
         if let Some(more) = limit.admit(now) {
             tracing::warn!(more, "connection refused: {rejection}");
