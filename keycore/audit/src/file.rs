@@ -118,25 +118,29 @@ pub(crate) struct SegmentLimits {
 pub(crate) fn open_with(
     dir: &Path,
     replica: u16,
-    sizes: SegmentLimits,
+    limits: SegmentLimits,
 ) -> Result<(Chain, FileSink, Recovery), OpenError> {
     let directory = replica_directory(dir, replica);
-    let failed = |path: &Path| {
+    let io_error = |path: &Path| {
         let path = path.to_owned();
         move |source| OpenError::Io { path, source }
     };
-    DirBuilder::new().recursive(true).mode(0o700).create(&directory).map_err(failed(&directory))?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&directory)
+        .map_err(io_error(&directory))?;
     // A record is durable only once its directory entries are.
     for parent in directory.ancestors().skip(1).take(2) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
-        File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed(parent))?;
+        File::open(parent).and_then(|parent| parent.sync_all()).map_err(io_error(parent))?;
     }
     let lock_path = directory.join("lock");
     let lock = private_file_options()
         .create(true)
         .truncate(false)
         .open(&lock_path)
-        .map_err(failed(&lock_path))?;
+        .map_err(io_error(&lock_path))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match lock.try_lock() {
@@ -145,11 +149,11 @@ pub(crate) fn open_with(
                 thread::sleep(Duration::from_millis(5));
             }
             Err(TryLockError::WouldBlock) => return Err(OpenError::InUse(directory)),
-            Err(TryLockError::Error(source)) => return Err(failed(&lock_path)(source)),
+            Err(TryLockError::Error(source)) => return Err(io_error(&lock_path)(source)),
         }
     }
     let (chain, current, recovery) = recover::recover(&directory, replica)?;
-    let sink = FileSink { directory, replica, sizes, current, head: chain.head, lock };
+    let sink = FileSink { directory, replica, limits, current, head: chain.head, lock };
     Ok((chain, sink, recovery))
 }
 
@@ -157,7 +161,7 @@ pub(crate) fn open_with(
 pub struct FileSink {
     directory: PathBuf,
     replica: u16,
-    sizes: SegmentLimits,
+    limits: SegmentLimits,
     /// `None` before the first record.
     current: Option<OpenSegment>,
     /// Head after the last record that was written.
@@ -173,7 +177,7 @@ struct OpenSegment {
     /// overwritten.
     end: u64,
     /// When this process created or opened the segment.
-    since: Instant,
+    opened_at: Instant,
     /// Length up to which the segment is known to be durable, and the head there.
     synced: (u64, Head),
     /// Whether the last fdatasync failed. If so, the kernel may have dropped data that it could not
@@ -183,14 +187,14 @@ struct OpenSegment {
 
 impl Sink for FileSink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let full = match &self.current {
+        let needs_segment = match &self.current {
             Some(current) => {
                 current.end > HEADER_LEN
-                    && current.end + bytes.len() as u64 > self.sizes.max_segment
+                    && current.end + bytes.len() as u64 > self.limits.max_segment
             }
             None => true,
         };
-        if full {
+        if needs_segment {
             // All segments but the last must be complete and durable, because recovery reads only
             // the last one.
             self.sync()?;
@@ -198,7 +202,7 @@ impl Sink for FileSink {
             self.current = Some(self.begin_segment(first, boot)?);
         }
         let head = last_head(bytes)?;
-        let Some(current) = &mut self.current else { unreachable!("begun above") };
+        let Some(current) = &mut self.current else { unreachable!("the segment was opened above") };
         current.file.write_all_at(bytes, current.end)?;
         current.end += bytes.len() as u64;
         self.head = head;
@@ -222,11 +226,11 @@ impl Sink for FileSink {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let due = self.current.as_ref().is_some_and(|current| {
-            current.end >= self.sizes.rotate_at
-                || (current.end > HEADER_LEN && current.since.elapsed() >= ROTATE_AFTER)
+        let is_due = self.current.as_ref().is_some_and(|current| {
+            current.end >= self.limits.rotate_at
+                || (current.end > HEADER_LEN && current.opened_at.elapsed() >= ROTATE_AFTER)
         });
-        if due {
+        if is_due {
             self.sync()?;
             // The next write creates the new segment: its name is the number of its first record.
             self.current = None;
@@ -239,16 +243,20 @@ impl Sink for FileSink {
         let containing = segments.iter().rev().find(|(first, _)| *first <= sequence + 1);
         let Some((_, path)) = containing else { return Ok(HeadLookup::Unknown) };
         let bytes = read_segment(&open_regular(path)?)?;
-        let damaged = |what: String| io::Error::new(io::ErrorKind::InvalidData, what);
+        let damaged = |message: String| io::Error::new(io::ErrorKind::InvalidData, message);
         let header = Header::decode(&bytes)
             .map_err(|error| damaged(format!("{}: {error:?}", path.display())))?;
         let mut chain = header.chain();
-        let mut at = HEADER_LEN as usize;
-        while chain.next <= sequence && at < bytes.len() {
-            let (_, length) = chain.follow(&bytes[at..]).map_err(|broken| {
-                damaged(format!("{} at byte {at}, record {}: {broken}", path.display(), chain.next))
+        let mut offset = HEADER_LEN as usize;
+        while chain.next <= sequence && offset < bytes.len() {
+            let (_, length) = chain.follow(&bytes[offset..]).map_err(|error| {
+                damaged(format!(
+                    "{} at byte {offset}, record {}: {error}",
+                    path.display(),
+                    chain.next
+                ))
             })?;
-            at += length;
+            offset += length;
         }
         Ok(if chain.next == sequence + 1 {
             HeadLookup::Was(chain.head)
@@ -295,7 +303,7 @@ impl FileSink {
         Ok(OpenSegment {
             file,
             end: HEADER_LEN,
-            since: Instant::now(),
+            opened_at: Instant::now(),
             synced: (HEADER_LEN, self.head),
             sync_failed: false,
         })
@@ -307,19 +315,19 @@ impl OpenSegment {
     /// disk. So this reads back everything since the last successful sync, verifies it against the
     /// chain, and writes it again.
     fn rewrite_unsynced(&mut self, head: Head) -> io::Result<()> {
-        let (from, mut reached) = self.synced;
-        let mut bytes = vec![0; usize::try_from(self.end - from).map_err(io::Error::other)?];
-        self.file.read_exact_at(&mut bytes, from)?;
+        let (offset, mut computed_head) = self.synced;
+        let mut bytes = vec![0; usize::try_from(self.end - offset).map_err(io::Error::other)?];
+        self.file.read_exact_at(&mut bytes, offset)?;
         let mut rest = &bytes[..];
         while !rest.is_empty() {
             let (body, _) = chain::parse(rest).map_err(|_| records_lost())?;
-            reached = reached.after(body);
+            computed_head = computed_head.after(body);
             rest = &rest[body.len() + chain::OVERHEAD..];
         }
-        if reached != head {
+        if computed_head != head {
             return Err(records_lost());
         }
-        self.file.write_all_at(&bytes, from)
+        self.file.write_all_at(&bytes, offset)
     }
 }
 

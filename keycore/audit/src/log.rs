@@ -57,7 +57,7 @@ pub trait Sink: Send {
     /// Errors of the operating system.
     fn outlived(
         &mut self,
-        _keep: &Retention,
+        _retention: &Retention,
         _now_micros: u64,
         _anchored: u64,
     ) -> io::Result<Option<ExpiredSegments>> {
@@ -286,7 +286,7 @@ impl Log {
         Ok(anchor)
     }
 
-    /// Deletes old records beyond the retention limits `keep`, up to a checkpoint and no further
+    /// Deletes old records beyond the limits in `retention`, up to a checkpoint and no further
     /// than record `anchored`. The deletion is recorded durably first. Returns what was deleted, if
     /// anything.
     ///
@@ -296,11 +296,12 @@ impl Log {
     /// read or removed. The log remains usable then, and the next call tries again.
     pub fn prune(
         &mut self,
-        keep: &Retention,
+        retention: &Retention,
         now_micros: u64,
         anchored: u64,
     ) -> Result<Option<ExpiredSegments>, AuditError> {
-        let expired = self.sink.outlived(keep, now_micros, anchored).map_err(AuditError::Sink)?;
+        let expired =
+            self.sink.outlived(retention, now_micros, anchored).map_err(AuditError::Sink)?;
         let Some(expired) = expired else { return Ok(None) };
         self.append(&Entry::by_engine(
             now_micros,
@@ -309,15 +310,15 @@ impl Log {
             &expired.to_string(),
         ))?;
         self.sync()?;
-        self.space.record_pruning(keep, self.sink.size());
+        self.space.record_pruning(retention, self.sink.size());
         self.sink.remove_before(expired.first_kept).map_err(AuditError::Sink)?;
         Ok(Some(expired))
     }
 
     /// Measures the log and its disk, and returns the warnings that apply, the most urgent first.
-    pub fn space_warnings(&mut self, keep: &Retention) -> Vec<SpaceWarning> {
-        let size = keep.bytes.and_then(|_| self.sink.size());
-        self.space.warnings(keep, size, self.sink.disk_space())
+    pub fn space_warnings(&mut self, retention: &Retention) -> Vec<SpaceWarning> {
+        let size = retention.bytes.and_then(|_| self.sink.size());
+        self.space.warnings(retention, size, self.sink.disk_space())
     }
 
     fn sync_written(&mut self) -> Result<(), AuditError> {

@@ -102,13 +102,14 @@ impl Merged {
                     record.map_or(State::Ended, |record| State::Ready(record.entry.time_micros));
             }
         }
-        let ready = self.sources.iter().enumerate().filter_map(|(n, source)| match source.state {
-            State::Ready(at) => Some((at, n)),
-            State::Unknown | State::Ended => None,
-        });
+        let ready =
+            self.sources.iter().enumerate().filter_map(|(index, source)| match source.state {
+                State::Ready(time_micros) => Some((time_micros, index)),
+                State::Unknown | State::Ended => None,
+            });
         // If the times are equal, the replica with the lower number comes first.
-        if let Some((_, n)) = ready.min() {
-            let source = &mut self.sources[n];
+        if let Some((_, index)) = ready.min() {
+            let source = &mut self.sources[index];
             source.state = State::Unknown;
             return Ok(source.reader.last());
         }

@@ -45,8 +45,8 @@ impl Unfinished {
 pub(crate) struct Pairing {
     boot: u32,
     /// Pending changes of this boot, by connection, opcode and time.
-    open: HashMap<(u64, u8, u64), Vec<Unfinished>>,
-    waiting: usize,
+    pending: HashMap<(u64, u8, u64), Vec<Unfinished>>,
+    pending_count: usize,
     changes: Changes,
 }
 
@@ -62,25 +62,26 @@ impl Pairing {
         match entry.outcome {
             Outcome::Begun => {
                 self.changes.begun += 1;
-                let Some(kept) = KeptRecord::of(record).filter(|_| self.waiting < MAX_PENDING)
+                let Some(kept) =
+                    KeptRecord::of(record).filter(|_| self.pending_count < MAX_PENDING)
                 else {
                     self.changes.unfinished += 1;
                     return;
                 };
-                self.waiting += 1;
-                self.open.entry(key).or_default().push(Unfinished(kept));
+                self.pending_count += 1;
+                self.pending.entry(key).or_default().push(Unfinished(kept));
             }
             Outcome::Done | Outcome::Refused(_) => {
-                let Some(begun) = self.open.get_mut(&key) else { return };
-                let same = |begun: &Unfinished| {
-                    begun.record().is_some_and(|it| same_subject(&it.entry, entry))
+                let Some(begun) = self.pending.get_mut(&key) else { return };
+                let has_same_subject = |begun: &Unfinished| {
+                    begun.record().is_some_and(|record| same_subject(&record.entry, entry))
                 };
                 // If several began at the same time on one connection, pick the one with the same
                 // subject, or else the oldest.
-                begun.remove(begun.iter().position(same).unwrap_or(0));
-                self.waiting -= 1;
+                begun.remove(begun.iter().position(has_same_subject).unwrap_or(0));
+                self.pending_count -= 1;
                 if begun.is_empty() {
-                    self.open.remove(&key);
+                    self.pending.remove(&key);
                 }
             }
         }
@@ -90,7 +91,7 @@ impl Pairing {
     /// running.
     pub(crate) fn finish(mut self, live: bool) -> Changes {
         if live {
-            self.changes.in_progress = self.waiting as u64;
+            self.changes.in_progress = self.pending_count as u64;
         } else {
             self.mark_unfinished();
         }
@@ -98,9 +99,9 @@ impl Pairing {
     }
 
     fn mark_unfinished(&mut self) {
-        let mut pending: Vec<_> = self.open.drain().flat_map(|(_, begun)| begun).collect();
+        let mut pending: Vec<_> = self.pending.drain().flat_map(|(_, begun)| begun).collect();
         pending.sort_unstable_by_key(|begun| begun.0.sequence());
-        self.waiting = 0;
+        self.pending_count = 0;
         self.changes.unfinished += pending.len() as u64;
         let capacity = MAX_LISTED - self.changes.named.len();
         self.changes.named.extend(pending.into_iter().take(capacity));

@@ -138,12 +138,11 @@ impl<'a> Reader<'a> {
             if rest.is_empty() {
                 if segment.pruned && segment.window.offset() == HEADER_LEN {
                     let path = segment.path.clone();
-                    let wrong = Violation::NoCheckpoint;
                     return Err(VerifyError::Broken {
                         path,
                         offset: HEADER_LEN,
                         sequence: self.chain.next,
-                        wrong,
+                        wrong: Violation::NoCheckpoint,
                     });
                 }
                 if later.is_empty() || !self.open_next_segment()? {
@@ -195,9 +194,9 @@ impl<'a> Reader<'a> {
         let later = segments_after(&self.directory, current.or(self.skip_through))?;
         let Some(path) = later.first() else { return Ok(false) };
         let is_last = later.len() == 1;
-        let failed = |source| VerifyError::Io { path: path.clone(), source };
-        let mut window = Window::new(file::open_regular(path).map_err(failed)?);
-        window.fill().map_err(failed)?;
+        let io_error = |source| VerifyError::Io { path: path.clone(), source };
+        let mut window = Window::new(file::open_regular(path).map_err(io_error)?);
+        window.fill().map_err(io_error)?;
         let header = self.check_header(window.rest(), current.is_none(), is_last && live);
         let header = header.map_err(|(offset, wrong)| VerifyError::Broken {
             path: path.clone(),
@@ -269,7 +268,7 @@ impl<'a> Reader<'a> {
         let rest = segment.window.rest();
         record.clear();
         record.extend_from_slice(&rest[..rest.len().min(Window::MARGIN)]);
-        let (entry, length) = chain.follow(record).map_err(|wrong| broken(offset, wrong.into()))?;
+        let (entry, length) = chain.follow(record).map_err(|error| broken(offset, error.into()))?;
         let is_first = before.next == segment.header.first;
         let verified = if is_first && chain.boot != segment.header.boot {
             Err((12, Violation::Header))
@@ -324,16 +323,16 @@ fn parse_checkpoint(
     Some((*cluster, signed))
 }
 
-/// Whether the chain state `at` is consistent with the anchor.
-fn matches_anchor(anchor: &AuditAnchor, at: Chain) -> bool {
-    anchor.sequence != at.next - 1 || anchor.head == at.head.0
+/// Whether `chain` is consistent with the anchor.
+fn matches_anchor(anchor: &AuditAnchor, chain: Chain) -> bool {
+    anchor.sequence != chain.next - 1 || anchor.head == chain.head.0
 }
 
 /// Lists a replica's segments after the one that starts with record `first`, in order, or all if
 /// `first` is `None`.
 fn segments_after(directory: &Path, first: Option<u64>) -> Result<Vec<PathBuf>, VerifyError> {
-    let failed = |source: io::Error| VerifyError::Io { path: directory.to_owned(), source };
-    let segments = file::list(directory).map_err(failed)?;
+    let io_error = |source: io::Error| VerifyError::Io { path: directory.to_owned(), source };
+    let segments = file::list(directory).map_err(io_error)?;
     Ok(segments
         .into_iter()
         .filter(|(number, _)| Some(*number) > first)

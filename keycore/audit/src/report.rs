@@ -154,8 +154,8 @@ impl fmt::Display for Violation {
 }
 
 impl From<ChainError> for Violation {
-    fn from(broken: ChainError) -> Self {
-        match broken {
+    fn from(error: ChainError) -> Self {
+        match error {
             ChainError::Incomplete => Self::Truncated,
             ChainError::Length(length) => Self::Length(length),
             ChainError::Hash => Self::Hash,

@@ -91,20 +91,21 @@ pub(crate) struct SpaceMonitor {
 }
 
 impl SpaceMonitor {
-    /// Notes that records were deleted from a log of `size` bytes.
-    pub(crate) fn record_pruning(&mut self, keep: &Retention, size: Option<u64>) {
-        self.is_pruning |= keep.bytes.zip(size).is_some_and(|(limit, size)| size > limit);
+    /// Records that entries were deleted from a log of `size` bytes.
+    pub(crate) fn record_pruning(&mut self, retention: &Retention, size: Option<u64>) {
+        self.is_pruning |= retention.bytes.zip(size).is_some_and(|(limit, size)| size > limit);
     }
 
     /// Returns the warnings that apply, the most urgent first.
     pub(crate) fn warnings(
         &mut self,
-        keep: &Retention,
+        retention: &Retention,
         size: Option<u64>,
         disk: Option<DiskSpace>,
     ) -> Vec<SpaceWarning> {
         let low = disk.and_then(|disk| self.disk_warning(disk));
-        let large = keep.bytes.zip(size).and_then(|(limit, size)| self.size_warning(limit, size));
+        let large =
+            retention.bytes.zip(size).and_then(|(limit, size)| self.size_warning(limit, size));
         low.into_iter().chain(large).collect()
     }
 

@@ -40,9 +40,9 @@ pub fn verify_own(
     walk(dir, None, trust, own, &mut |_| {})
 }
 
-/// Calls `each` with every record from the sequence number `from` on, of one replica or of all, one
-/// replica after the other. The chain is verified as in [`verify`], so `each` gets a record only if
-/// everything before it is valid.
+/// Calls `on_record` with every record from the sequence number `from` on, of one replica or of
+/// all, one replica after the other. The chain is verified as in [`verify`], so `on_record` gets a
+/// record only if everything before it is valid.
 ///
 /// # Errors
 ///
@@ -51,11 +51,11 @@ pub fn read(
     dir: &Path,
     replica: Option<u16>,
     from: u64,
-    each: &mut dyn FnMut(&Record<'_>),
+    on_record: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Report, VerifyError> {
     walk(dir, replica, Trust::default(), &ALL_REPLICAS, &mut |record| {
         if record.sequence >= from {
-            each(record);
+            on_record(record);
         }
     })
 }
@@ -68,7 +68,7 @@ fn walk(
     only: Option<u16>,
     trust: Trust<'_>,
     own: &RangeInclusive<u16>,
-    each: &mut dyn FnMut(&Record<'_>),
+    on_record: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Report, VerifyError> {
     let mut replicas = Vec::new();
     for replica in replicas_in(dir)? {
@@ -78,7 +78,7 @@ fn walk(
             let mut pairing = Pairing::default();
             while let Some(record) = reader.next()? {
                 pairing.observe(&record);
-                each(&record);
+                on_record(&record);
             }
             let live = file::is_being_written(&file::replica_directory(dir, replica));
             replicas.push(ReplicaReport { changes: pairing.finish(live), ..reader.finish()? });
@@ -106,7 +106,7 @@ fn walk(
 ///
 /// [`VerifyError::Io`] if the directory can't be read.
 pub fn replicas_in(dir: &Path) -> Result<Vec<u16>, VerifyError> {
-    let found = file::replica_directories(dir)
+    let directories = file::replica_directories(dir)
         .map_err(|source| VerifyError::Io { path: dir.to_owned(), source })?;
-    Ok(found.into_iter().map(|(replica, _)| replica).collect())
+    Ok(directories.into_iter().map(|(replica, _)| replica).collect())
 }

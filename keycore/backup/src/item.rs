@@ -129,17 +129,17 @@ mod tests {
             Err(error) => refused += u32::from(error.to_string().contains("can't be decoded")),
         };
         for item in items {
-            let whole = item.encode().unwrap();
-            assert!(Item::decode(&whole[..whole.len() - 1]).unwrap().is_none(), "cut");
-            for at in 0..whole.len() {
+            let encoded = item.encode().unwrap();
+            assert!(Item::decode(&encoded[..encoded.len() - 1]).unwrap().is_none(), "truncated");
+            for offset in 0..encoded.len() {
                 for bit in 0..8 {
-                    let mut flipped = whole.to_vec();
-                    flipped[at] ^= 1 << bit;
+                    let mut flipped = encoded.to_vec();
+                    flipped[offset] ^= 1 << bit;
                     check(&flipped);
                 }
                 // Declare a list or string of length 2^32 - 1.
-                let mut oversized = whole.to_vec();
-                oversized.splice(at..at, [0xff, 0xff, 0xff, 0xff, 0x0f]);
+                let mut oversized = encoded.to_vec();
+                oversized.splice(offset..offset, [0xff, 0xff, 0xff, 0xff, 0x0f]);
                 let length = u32::try_from(oversized.len() - 4).unwrap();
                 oversized[..4].copy_from_slice(&length.to_be_bytes());
                 check(&oversized);

@@ -34,8 +34,8 @@ impl TryRng for AwsLcRandom {
         Ok(u64::from_ne_bytes(bytes))
     }
 
-    fn try_fill_bytes(&mut self, to: &mut [u8]) -> Result<(), Infallible> {
-        self.failed |= rand::fill(to).is_err();
+    fn try_fill_bytes(&mut self, dest: &mut [u8]) -> Result<(), Infallible> {
+        self.failed |= rand::fill(dest).is_err();
         Ok(())
     }
 }

@@ -78,15 +78,15 @@ impl BackupReader {
         }
     }
 
-    /// Processes the next piece of the file, and calls `each` with every complete item.
+    /// Processes the next piece of the file, and calls `on_item` with every complete item.
     ///
     /// # Errors
     ///
-    /// [`BackupError`], or the error of `each`. The reader can't be used after that.
+    /// [`BackupError`], or the error of `on_item`. The reader can't be used after that.
     pub fn push<E: From<BackupError>>(
         &mut self,
         piece: &[u8],
-        mut each: impl FnMut(Item) -> Result<(), E>,
+        mut on_item: impl FnMut(Item) -> Result<(), E>,
     ) -> Result<(), E> {
         let payload_start: Vec<u8>;
         let sealed = match &mut self.state {
@@ -112,7 +112,7 @@ impl BackupReader {
             if let State::Payload { stream, .. } = &mut self.state {
                 stream.push(part, &mut self.plain)?;
             }
-            drain_items(&mut self.plain, &mut each)?;
+            drain_items(&mut self.plain, &mut on_item)?;
         }
         Ok(())
     }
@@ -122,17 +122,17 @@ impl BackupReader {
     /// # Errors
     ///
     /// [`BackupError`] if the file is not complete or does not match the hash in its manifest, or
-    /// the error of `each`.
+    /// the error of `on_item`.
     pub fn finish<E: From<BackupError>>(
         mut self,
-        mut each: impl FnMut(Item) -> Result<(), E>,
+        mut on_item: impl FnMut(Item) -> Result<(), E>,
     ) -> Result<Manifest, E> {
         let state = core::mem::replace(&mut self.state, State::Header(Vec::new()));
         let State::Payload { manifest, stream } = state else {
             return Err(BackupError::Truncated("its header is not complete").into());
         };
         stream.finish(&mut self.plain)?;
-        drain_items(&mut self.plain, &mut each)?;
+        drain_items(&mut self.plain, &mut on_item)?;
         if !self.plain.is_empty() {
             return Err(BackupError::Damaged("its last item is not complete".to_owned()).into());
         }
@@ -146,18 +146,18 @@ impl BackupReader {
     }
 }
 
-/// Calls `each` with every complete item. Their bytes are overwritten, or wiped when the reader is
+/// Calls `on_item` with every complete item. Their bytes are overwritten, or wiped when the reader is
 /// dropped.
 fn drain_items<E: From<BackupError>>(
     plain: &mut Vec<u8>,
-    each: &mut impl FnMut(Item) -> Result<(), E>,
+    on_item: &mut impl FnMut(Item) -> Result<(), E>,
 ) -> Result<(), E> {
-    let mut taken = 0;
-    while let Some((item, length)) = Item::decode(&plain[taken..])? {
-        taken += length;
-        each(item)?;
+    let mut consumed = 0;
+    while let Some((item, length)) = Item::decode(&plain[consumed..])? {
+        consumed += length;
+        on_item(item)?;
     }
-    plain.drain(..taken);
+    plain.drain(..consumed);
     Ok(())
 }
 

@@ -123,8 +123,8 @@ impl Share {
         let shares = Sharks(threshold)
             .dealer_rng(secret, &mut random)
             .take(count.into())
-            .map(|dealt| {
-                let bytes = Zeroizing::new(Vec::from(&dealt));
+            .map(|share| {
+                let bytes = Zeroizing::new(Vec::from(&share));
                 let (&[index], part) = bytes.split_first_chunk::<1>().ok_or(Unspecified)?;
                 Ok(Self::new(
                     purpose,
@@ -205,10 +205,10 @@ impl Share {
         let Some(first) = shares.first() else {
             return Err(ShareError::TooFew { given: 0, needed: 2 });
         };
-        let same = |share: &Self| {
+        let is_same_split = |share: &Self| {
             (share.purpose, share.of, share.threshold) == (first.purpose, first.of, first.threshold)
         };
-        if !shares.iter().all(same) {
+        if !shares.iter().all(is_same_split) {
             return Err(ShareError::Mixed);
         }
         let mut given: Vec<&Self> = shares.iter().collect();
@@ -253,8 +253,8 @@ mod tests {
         let texts = Share::split(SharePurpose::Unseal, [9; 8], &[7; 32], 2, 3).unwrap();
         let share = Share::parse(SharePurpose::Unseal, texts[2].as_bytes()).unwrap();
         assert_eq!((share.of(), share.threshold(), share.index()), ([9; 8], 2, 3));
-        let as_another = Share::parse(SharePurpose::BackupIdentity, texts[2].as_bytes());
-        assert_eq!(as_another.err(), Some(ShareError::Unreadable(SharePurpose::BackupIdentity)));
+        let wrong_purpose = Share::parse(SharePurpose::BackupIdentity, texts[2].as_bytes());
+        assert_eq!(wrong_purpose.err(), Some(ShareError::Unreadable(SharePurpose::BackupIdentity)));
         let both = [texts[0].as_bytes(), texts[2].as_bytes()]
             .map(|text| Share::parse(SharePurpose::Unseal, text).unwrap());
         assert_eq!(*Share::combine(&both).unwrap(), [7; 32]);

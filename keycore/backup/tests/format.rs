@@ -46,18 +46,19 @@ fn write(recipients: &[Recipient]) -> (Vec<u8>, Written) {
     (file.into_inner(), written)
 }
 
-/// Reads a backup in pieces of `piece` bytes; returns the number of its records and its manifest.
-fn read(file: &[u8], piece: usize, opener: Opener) -> Result<(u64, Manifest), BackupError> {
+/// Reads a backup in chunks of `chunk_len` bytes; returns the number of its records and its
+/// manifest.
+fn read(file: &[u8], chunk_len: usize, opener: Opener) -> Result<(u64, Manifest), BackupError> {
     let mut reader = BackupReader::new(opener);
     let mut records = 0;
     let mut ends = 0;
-    let mut each = |item: Item| {
+    let mut on_item = |item: Item| {
         match item {
             Item::Cluster { keys, .. } => assert_eq!(keys[0].key.expose(), [0x77; 32]),
-            Item::Record(found) => {
+            Item::Record(actual) => {
                 let expected = record(records);
-                assert_eq!((found.id, found.version), (expected.id, expected.version));
-                assert_eq!((found.sealed, found.index), (expected.sealed, expected.index));
+                assert_eq!((actual.id, actual.version), (expected.id, expected.version));
+                assert_eq!((actual.sealed, actual.index), (expected.sealed, expected.index));
                 records += 1;
             }
             Item::End { records } => {
@@ -67,10 +68,10 @@ fn read(file: &[u8], piece: usize, opener: Opener) -> Result<(u64, Manifest), Ba
         }
         Ok::<_, BackupError>(())
     };
-    for piece in file.chunks(piece) {
-        reader.push(piece, &mut each)?;
+    for chunk in file.chunks(chunk_len) {
+        reader.push(chunk, &mut on_item)?;
     }
-    let manifest = reader.finish(&mut each)?;
+    let manifest = reader.finish(&mut on_item)?;
     assert_eq!(ends, 1);
     Ok((records, manifest))
 }
@@ -82,8 +83,8 @@ fn every_recipient_reads_it_in_pieces_of_any_size() {
     assert_eq!(written.size, file.len() as u64);
     assert_eq!(BackupReader::peek(&file[..]).unwrap(), written.manifest);
     assert_eq!(written.manifest.recipients, recipients.map(|recipient| recipient.fingerprint()));
-    for (fill, piece) in [(1, 1000), (2, 65_536), (1, file.len()), (2, 17)] {
-        let (records, manifest) = read(&file, piece, Opener::Identity(identity(fill))).unwrap();
+    for (fill, chunk_len) in [(1, 1000), (2, 65_536), (1, file.len()), (2, 17)] {
+        let (records, manifest) = read(&file, chunk_len, Opener::Identity(identity(fill))).unwrap();
         assert_eq!((records, &manifest), (RECORDS, &written.manifest));
     }
     assert_eq!(read(&file, 4096, Opener::FileKey(written.file_key)).unwrap().0, RECORDS);
@@ -108,15 +109,16 @@ fn truncation_and_bit_flips_are_detected() {
         let error = open(&file[..length]).unwrap_err();
         assert!(matches!(error, BackupError::Truncated(_)), "cut to {length}: {error}");
     }
-    for at in (0..header + 20).chain((header..file.len()).step_by(4999)).chain([file.len() - 1]) {
+    for offset in (0..header + 20).chain((header..file.len()).step_by(4999)).chain([file.len() - 1])
+    {
         let mut flipped = file.clone();
-        flipped[at] ^= 1;
+        flipped[offset] ^= 1;
         let error = open(&flipped).unwrap_err();
         let is_file_error = matches!(
             error,
             BackupError::Damaged(_) | BackupError::NotABackup(_) | BackupError::Truncated(_)
         );
-        assert!(is_file_error, "byte {at}: {error}");
+        assert!(is_file_error, "byte {offset}: {error}");
     }
     for junk in [&b""[..], b"age-encryption.org/v2\n-> x\n\n", b"SQLite format 3\0", &[0; 40_000]] {
         assert!(open(junk).is_err());

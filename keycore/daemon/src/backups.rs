@@ -108,8 +108,8 @@ impl Write for PartialBackup {
 }
 
 impl Seek for PartialBackup {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.file.seek(to)
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        self.file.seek(position)
     }
 }
 
@@ -136,36 +136,36 @@ mod tests {
     #[test]
     fn a_fifo_in_place_of_a_backup_is_an_error() {
         let root = tempfile::tempdir().unwrap();
-        let place = BackupDirectory { directory: root.path().to_owned(), replica: 0 };
+        let backups = BackupDirectory { directory: root.path().to_owned(), replica: 0 };
         rustix::fs::mkfifoat(rustix::fs::CWD, root.path().join("hsm-1.age"), 0o600.into()).unwrap();
-        let error = place.open("hsm-1.age").err().unwrap();
+        let error = backups.open("hsm-1.age").err().unwrap();
         assert_eq!(error.to_string(), "it is not a regular file");
     }
 
     #[test]
     fn a_backup_gets_its_name_only_when_complete() {
         let root = tempfile::tempdir().unwrap();
-        let place = BackupDirectory { directory: root.path().to_owned(), replica: 3 };
-        let mut file = place.create().unwrap();
+        let backups = BackupDirectory { directory: root.path().to_owned(), replica: 3 };
+        let mut file = backups.create().unwrap();
         file.write_all(b"half").unwrap();
         drop(file);
-        assert_eq!(place.names().unwrap(), [""; 0]);
+        assert_eq!(backups.names().unwrap(), [""; 0]);
         // A killed engine leaves such an incomplete file.
         fs::write(root.path().join(".unfinished-3"), b"much longer than what comes").unwrap();
-        let mut file = place.create().unwrap();
+        let mut file = backups.create().unwrap();
         file.write_all(b"whole").unwrap();
         file.sync().unwrap();
         file.publish("hsm-1.age").unwrap();
-        assert_eq!(place.names().unwrap(), ["hsm-1.age"]);
+        assert_eq!(backups.names().unwrap(), ["hsm-1.age"]);
         let path = root.path().join("hsm-1.age");
         assert_eq!(fs::read(&path).unwrap(), b"whole");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
 
-        let again = place.create().unwrap().publish("hsm-1.age").unwrap_err();
-        assert_eq!(again.kind(), io::ErrorKind::AlreadyExists);
-        assert!(place.create().unwrap().publish("../hsm-2.age").is_err());
-        assert_eq!(place.names().unwrap(), ["hsm-1.age"]);
-        place.remove("hsm-1.age").unwrap();
-        assert!(place.remove("../../etc/passwd").is_err());
+        let error = backups.create().unwrap().publish("hsm-1.age").unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert!(backups.create().unwrap().publish("../hsm-2.age").is_err());
+        assert_eq!(backups.names().unwrap(), ["hsm-1.age"]);
+        backups.remove("hsm-1.age").unwrap();
+        assert!(backups.remove("../../etc/passwd").is_err());
     }
 }

@@ -53,9 +53,9 @@ mod tests {
     /// `hsm-store-link` timestamps its polls of the shared store with the same clock.
     #[test]
     fn the_monotonic_clock_matches_system_uptime() {
-        let up = std::fs::read_to_string("/proc/uptime").unwrap();
-        let up: f64 = up.split(' ').next().unwrap().parse().unwrap();
+        let uptime = std::fs::read_to_string("/proc/uptime").unwrap();
+        let uptime: f64 = uptime.split(' ').next().unwrap().parse().unwrap();
         let mono = (Clock.mono() - Clock::from_boottime(Duration::ZERO)).as_secs_f64();
-        assert!(mono >= up - 0.01 && mono < up + 60.0, "{mono} and {up}");
+        assert!(mono >= uptime - 0.01 && mono < uptime + 60.0, "{mono} and {uptime}");
     }
 }

@@ -110,7 +110,7 @@ pub struct Config {
     /// refused.
     #[serde(deserialize_with = "keycore_files::whole_number::<1, 65_536, _, _>")]
     pub max_user_sessions: NonZeroUsize,
-    /// Whether a replica restricts its own process: `"best-effort"`, `"required"` or `"off"`.
+    /// Whether a replica sandboxes itself: `"best-effort"`, `"required"` or `"off"`.
     pub sandbox: Sandbox,
     /// Audit logs to continue although they end before their anchor in the store:
     /// `["REPLICA@RECORD"]`, as printed by the engine that refuses to start. Has no effect once the
@@ -273,8 +273,8 @@ impl Config {
         if addresses != 0 && addresses != usize::from(config.replicas) {
             return Err(ConfigError::ListenTcpCount { addresses, replicas: config.replicas });
         }
-        for (at, address) in config.listen_tcp.iter().enumerate() {
-            if address.port() == 0 || config.listen_tcp[..at].contains(address) {
+        for (index, address) in config.listen_tcp.iter().enumerate() {
+            if address.port() == 0 || config.listen_tcp[..index].contains(address) {
                 return Err(ConfigError::ListenTcpAddress { address: *address });
             }
         }
@@ -575,9 +575,10 @@ mod tests {
         );
         assert_eq!(advertised("listen-tcp = ['0.0.0.0:2223']\n[cluster]"), None);
         assert_eq!(parse("[cluster]").cluster, Some(ClusterConfig::default()));
-        for wrong in ["tcp://:1", "tcp://a", "tcp://a:0", "tcp://::1:5", "tcp://[a]:5", "/a.sock"] {
-            let text = format!("replicas = 1\n[cluster]\nadvertise = [{wrong:?}]");
-            assert!(Config::parse(&text).is_err(), "{wrong}");
+        for invalid in ["tcp://:1", "tcp://a", "tcp://a:0", "tcp://::1:5", "tcp://[a]:5", "/a.sock"]
+        {
+            let text = format!("replicas = 1\n[cluster]\nadvertise = [{invalid:?}]");
+            assert!(Config::parse(&text).is_err(), "{invalid}");
         }
     }
 

@@ -321,16 +321,16 @@ impl EventLoop {
     }
 
     fn collect_results(&mut self) {
-        for done in self.pool.collect() {
-            let slot = done.connection.slot;
+        for completed in self.pool.collect() {
+            let slot = completed.connection.slot;
             let Some(client) = self.clients.get_mut(slot) else { continue };
-            if client.connection.id() != done.connection {
+            if client.connection.id() != completed.connection {
                 continue; // The client has disconnected, and its slot was reused.
             }
             client.connection.on_job_completed(
                 &self.engine,
-                done.request,
-                done.result,
+                completed.request,
+                completed.result,
                 self.clock.now(),
             );
             self.enqueue(slot);
@@ -395,7 +395,7 @@ impl EventLoop {
 
     fn sweep(&mut self) {
         let now = self.clock.mono();
-        if self.sweep_at.is_none_or(|at| now < at) {
+        if self.sweep_at.is_none_or(|deadline| now < deadline) {
             return;
         }
         self.sweep_at = None;
@@ -459,12 +459,15 @@ impl Client {
     /// Registers for writability only while replies are pending. Otherwise each reply that the peer
     /// reads would wake the event loop.
     fn watch_writable(&mut self, poll: &Poll, slot: usize) -> io::Result<()> {
-        let wanted = self.connection.wants_to_write();
-        if wanted != self.watches_writable {
-            let interest =
-                if wanted { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+        let wants_write = self.connection.wants_to_write();
+        if wants_write != self.watches_writable {
+            let interest = if wants_write {
+                Interest::READABLE | Interest::WRITABLE
+            } else {
+                Interest::READABLE
+            };
             poll.registry().reregister(self.connection.source(), Token(slot), interest)?;
-            self.watches_writable = wanted;
+            self.watches_writable = wants_write;
         }
         Ok(())
     }

@@ -19,7 +19,7 @@
 //! * `replica`: startup and shutdown of one replica
 //! * `sandbox`: restricts a replica's files and system calls
 //! * `event_loop`, `connection`: the sockets; nothing in them waits for a disk or a slow key
-//! * `tls`: TLS for clients on other machines; `event_loop/handshakes.rs` has their connections
+//! * `tls`: TLS for clients on other machines; `event_loop/handshakes.rs` holds their connections
 //!   until the handshake is complete
 //! * `link`: replication through `hsm-store-link`, managed by `store_command`
 //! * `worker_pool`: threads for slow operations, fair between client groups (`client_group`);

@@ -105,7 +105,7 @@ struct ReplicaInfo {
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 struct State {
-    /// The engine is open, or has failed to open without the updates.
+    /// Whether updates may be applied: the engine is open, or needs them in order to open.
     accepts_updates: bool,
     connection: Option<Arc<Writer>>,
     /// The link's description of the shared store.
@@ -131,7 +131,7 @@ struct State {
     contact: Option<Duration>,
     /// The last contact of the previous process.
     saved_contact: Option<Duration>,
-    /// Why nothing can be changed although the shared store answers.
+    /// Why changes are refused although the shared store is reachable.
     problem: Option<String>,
     /// Whether the link excludes this machine from the shared store.
     is_excluded: bool,
@@ -145,6 +145,7 @@ struct State {
     record_counts: Option<(u64, u64)>,
     /// Work for the copier.
     task: Option<Task>,
+    /// The latest machine list, and when it was received.
     machines: (Vec<Seen>, Duration),
     /// The copy's last commit.
     copy: Option<Head>,
@@ -183,13 +184,12 @@ enum Reply {
 struct Unreachable;
 
 impl StoreLink {
-    /// Listens for the link of replica `index`, and starts the threads.
+    /// Listens for the link of replica `index`, and starts the threads. `overflow_uid` is the
+    /// result of [`peer::overflow_uid`](crate::peer::overflow_uid).
     ///
     /// # Errors
     ///
     /// If the store can't be read, or the socket can't be created.
-    ///
-    /// `overflow_uid` is the result of [`peer::overflow_uid`](crate::peer::overflow_uid).
     pub(crate) fn start(
         config: &Config,
         index: u16,
@@ -301,9 +301,9 @@ impl StoreLink {
         let Some(connection) = self.state().connection.clone() else { return };
         connection.send_latest(|| {
             let mut state = self.state();
-            let now = (state.copy, state.reported_revision());
-            let is_new = state.last_reported.replace(now) != Some(now);
-            is_new.then_some(FromEngine::Have { copy: now.0, applied: now.1 })
+            let position = (state.copy, state.reported_revision());
+            let is_new = state.last_reported.replace(position) != Some(position);
+            is_new.then_some(FromEngine::Have { copy: position.0, applied: position.1 })
         });
     }
 
@@ -346,10 +346,10 @@ impl StoreLink {
         let deadline = Instant::now() + timeout;
         let mut unreachable_since = None;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            match replies.recv_timeout(left.min(HEARTBEAT_TIMEOUT)) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match replies.recv_timeout(remaining.min(HEARTBEAT_TIMEOUT)) {
                 Ok(Reply::Answer(answer)) => return Some(answer),
-                Err(RecvTimeoutError::Timeout) if !left.is_zero() => {}
+                Err(RecvTimeoutError::Timeout) if !remaining.is_zero() => {}
                 _ => return None,
             }
             if self.state().reachable(self.0.clock.mono()).is_some() {
@@ -371,11 +371,11 @@ impl StoreLink {
             if (is_known || state.is_excluded) && state.reachable(self.0.clock.mono()).is_some() {
                 return state.shared;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return None;
             }
-            state = self.wait(state, left);
+            state = self.wait(state, remaining);
         }
     }
 
@@ -396,11 +396,11 @@ impl StoreLink {
         let mut state = self.state();
         loop {
             let is_complete = |heads: &Vec<Head>| heads.iter().any(|head| head.revision >= last);
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() || state.history.as_ref().is_none_or(is_complete) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() || state.history.as_ref().is_none_or(is_complete) {
                 break;
             }
-            state = self.wait(state, left);
+            state = self.wait(state, remaining);
         }
         let heads = state.history.take().unwrap_or_default();
         drop(state);
@@ -412,11 +412,11 @@ impl StoreLink {
     fn await_reachable(&self, deadline: Instant) -> bool {
         let mut state = self.state();
         while state.reachable(self.0.clock.mono()).is_none() {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return false;
             }
-            state = self.wait(state, left);
+            state = self.wait(state, remaining);
         }
         true
     }
@@ -453,8 +453,8 @@ impl Shared {
     /// clock.
     fn contact_from_wall_clock(&self, wall: u64) -> Option<Duration> {
         let now = self.clock.now();
-        let since = Duration::from_millis(now.wall.0.checked_sub(wall)?);
-        (since <= self.info.stale_for).then(|| now.mono.saturating_sub(since))
+        let age = Duration::from_millis(now.wall.0.checked_sub(wall)?);
+        (age <= self.info.stale_for).then(|| now.mono.saturating_sub(age))
     }
 }
 
@@ -541,23 +541,23 @@ impl Link for StoreLink {
     }
 
     fn refresh(&self) -> bool {
-        let since = self.0.clock.mono();
+        let requested_at = self.0.clock.mono();
         let deadline = Instant::now() + REFRESH_TIMEOUT;
         let mut state = self.state();
         loop {
-            if state.contact >= Some(since) {
+            if state.contact >= Some(requested_at) {
                 return true;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             let now = self.0.clock.mono();
             let connection = match state.reachable(now) {
-                Some(connection) if state.problem.is_none() && !left.is_zero() => connection,
+                Some(connection) if state.problem.is_none() && !remaining.is_zero() => connection,
                 _ => return false,
             };
             if state.refresh.is_some() || !state.condition.is_current() {
                 // The pending refresh may have begun too early. If so, the next one serves all
                 // callers that have arrived meanwhile.
-                state = self.wait(state, left);
+                state = self.wait(state, remaining);
                 continue;
             }
             let connection = Arc::clone(connection);
@@ -583,11 +583,11 @@ impl Link for StoreLink {
     }
 
     fn machines(&self) -> Vec<Seen> {
-        let (mut machines, at) = self.state().machines.clone();
-        let since = self.0.clock.mono().saturating_sub(at).as_millis();
-        let since = u64::try_from(since).unwrap_or(u64::MAX);
+        let (mut machines, received_at) = self.state().machines.clone();
+        let elapsed = self.0.clock.mono().saturating_sub(received_at).as_millis();
+        let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
         for seen in &mut machines {
-            seen.silent_millis = seen.silent_millis.saturating_add(since);
+            seen.silent_millis = seen.silent_millis.saturating_add(elapsed);
         }
         machines
     }

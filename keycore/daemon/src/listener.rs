@@ -88,7 +88,7 @@ impl SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|found| found.ino() == self.inode) {
+        if fs::symlink_metadata(&self.path).is_ok_and(|metadata| metadata.ino() == self.inode) {
             let _already_gone = fs::remove_file(&self.path);
         }
     }
@@ -123,9 +123,9 @@ mod tests {
     fn leaves_a_live_socket_and_a_foreign_file_alone() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("engine-0.sock");
-        let alive = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        let live_listener = std::os::unix::net::UnixListener::bind(&path).unwrap();
         assert!(matches!(Listener::bind(&path, 0o600), Err(StartError::SocketInUse { .. })));
-        drop(alive);
+        drop(live_listener);
         fs::remove_file(&path).unwrap();
         fs::write(&path, "precious").unwrap();
         assert!(Listener::bind(&path, 0o600).unwrap_err().to_string().contains("not a socket"));

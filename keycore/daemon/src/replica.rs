@@ -274,9 +274,9 @@ fn start_workers(
     clock: Clock,
     poll: &Poll,
 ) -> Result<WorkerPool<TimedJob, TimedResult>, StartError> {
-    let failed = "can't start the worker threads";
+    let context = "can't start the worker threads";
     let waker =
-        Waker::new(poll.registry(), event_loop::RESULTS).map_err(StartError::system(failed))?;
+        Waker::new(poll.registry(), event_loop::RESULTS).map_err(StartError::system(context))?;
     let engine = Arc::clone(engine);
     WorkerPool::start(
         config.worker_threads,
@@ -288,7 +288,7 @@ fn start_workers(
             }
         },
     )
-    .map_err(StartError::system(failed))
+    .map_err(StartError::system(context))
 }
 
 #[cfg(test)]

@@ -169,9 +169,9 @@ fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
     loop {
         match requests.outcome().filter(|outcome| outcome.number == number) {
             Some(outcome) => match outcome.progress {
-                Progress::Done(done) => {
+                Progress::Done(message) => {
                     requests.clear();
-                    return Ok(done);
+                    return Ok(message);
                 }
                 Progress::Failed(why) => {
                     requests.clear();

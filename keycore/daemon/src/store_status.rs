@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::exit::StartError;
 use crate::link::{self, StoreLink, status};
 
-/// The last contact is stored at least this often. An older one exposes a frozen replica, whose
+/// The last contact is stored at least this often. An older one indicates a frozen replica, whose
 /// status file still claims contact.
 const IN_CONTACT_SECS: u64 = 15;
 
@@ -59,14 +59,16 @@ impl StoreStatus {
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let now = u64::try_from(now).unwrap_or(u64::MAX);
-        let last_contact_secs = contact.map(|at| now.saturating_sub(at) / 1000);
+        let last_contact_secs =
+            contact.map(|contact_millis| now.saturating_sub(contact_millis) / 1000);
         let replicas = status::read_all(config);
         let all_stale = !replicas.is_empty() && replicas.iter().all(|replica| replica.is_stale);
         let cluster = config
             .cluster
             .as_ref()
             .filter(|_| matches!(replication, ReplicationState::Shared { .. }));
-        let warnings = replicas.iter().map(|it| &it.warnings).max_by_key(|it| it.len());
+        let warnings =
+            replicas.iter().map(|replica| &replica.warnings).max_by_key(|list| list.len());
         Ok(Self {
             replication,
             engines: replicas.len(),

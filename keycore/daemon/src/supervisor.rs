@@ -215,7 +215,7 @@ impl<'a> Supervisor<'a> {
 
     fn timeout(&self) -> Option<Duration> {
         let starts = self.replicas.iter().filter_map(|replica| match replica.state {
-            State::Waiting(at) => Some(at),
+            State::Waiting(start_at) => Some(start_at),
             State::Running(_) | State::Stopped => None,
         });
         let next = starts.chain(self.kill_at).chain(self.rolling_restart.kill_at()).min()?;
@@ -226,7 +226,7 @@ impl<'a> Supervisor<'a> {
         let now = Instant::now();
         let others_serving = self.replicas.iter().any(Replica::is_serving);
         for replica in &mut self.replicas {
-            if !matches!(replica.state, State::Waiting(at) if at <= now) {
+            if !matches!(replica.state, State::Waiting(start_at) if start_at <= now) {
                 continue;
             }
             let started = ReplicaProcess::start(

@@ -286,7 +286,7 @@ impl Read for TlsStream {
             match self.tls.reader().read(buffer) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(0),
-                done => return done,
+                result => return result,
             }
             self.read_socket()?;
         }

@@ -36,12 +36,12 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
         Some(path) => (path.clone(), Readers::Owner),
         None => (credential().ok_or(StartError::NoUnsealFile)?, Readers::OwnerAndGroup),
     };
-    let failed = || StartError::io("read the unseal secret", &path);
+    let read_error = || StartError::io("read the unseal secret", &path);
     let (mut file, _) = open_secret_file(&path, readers).map_err(|error| match error {
         SecretFileError::TooOpen(mode) => {
             StartError::TooOpen { path: path.clone(), mode, wanted: 0o600 }
         }
-        other => failed()(other.into()),
+        other => read_error()(other.into()),
     })?;
     // One byte more than allowed, to notice a file that is too long. Read directly into locked
     // memory, so that no buffer has a copy.
@@ -52,7 +52,7 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
             Ok(0) => break,
             Ok(count) => length += count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(failed()(error)),
+            Err(error) => return Err(read_error()(error)),
         }
     }
     while length > 0 && matches!(buffer.expose()[length - 1], b'\n' | b'\r') {

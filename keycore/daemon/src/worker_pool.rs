@@ -8,8 +8,8 @@
 //! are therefore announced in batches. A batch is at most a quarter of the queue length, which
 //! bounds the delay of each reply.
 //!
-//! Measured without a gain for RSA signatures: `SCHED_BATCH` for workers, one worker instead of
-//! two, and batches of up to half the queue length.
+//! These did not speed up RSA signatures in benchmarks: `SCHED_BATCH` for workers, one worker
+//! instead of two, and batches of up to half the queue length.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -198,11 +198,11 @@ impl<J, R> Shared<J, R> {
                 catch_unwind(AssertUnwindSafe(|| run(job))).map_err(|_logged_by_the_hook| Panicked);
             let mut results = lock(&self.results);
             results.completed.push(Completed { connection, request, result });
-            let done = results.completed.len();
+            let completed_count = results.completed.len();
             drop(results);
             let (upcoming, waiting) = self.finish_job(heavy);
             let is_batching =
-                upcoming.as_ref().is_some_and(|task| task.brief) && done < waiting / 4;
+                upcoming.as_ref().is_some_and(|task| task.brief) && completed_count < waiting / 4;
             if !is_batching {
                 self.announce(notify);
             }

@@ -50,7 +50,7 @@ impl Commit {
     /// First byte of an encoded commit.
     const FORMAT: u8 = 1;
 
-    /// Returns the head that this commit is based on. It can follow no other.
+    /// Returns the head that this commit is based on. It applies only on top of that head.
     pub fn base(&self) -> Head {
         Head { revision: Revision(self.head.revision.0.saturating_sub(1)), id: self.before }
     }

@@ -83,8 +83,9 @@ mod tests {
     #[test]
     fn burst_passes_after_idle_time_then_one_line_per_period() {
         let throttle = Throttle::bursts(3, Duration::from_millis(500));
-        let passed =
-            |at| (0..10).filter(|_| throttle.admit_at(Duration::from_millis(at)).is_some()).count();
+        let passed = |now_ms| {
+            (0..10).filter(|_| throttle.admit_at(Duration::from_millis(now_ms)).is_some()).count()
+        };
         assert_eq!(passed(0), 3);
         assert_eq!(passed(499), 0);
         assert_eq!(passed(500), 1);

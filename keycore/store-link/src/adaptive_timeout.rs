@@ -19,8 +19,8 @@ impl AdaptiveTimeout {
     }
 
     /// Records how a poll of the store has ended, and how long it took.
-    pub(crate) fn record(&self, is_answered: bool, took: Duration) {
-        let steps = match (is_answered, took < FAST) {
+    pub(crate) fn record(&self, is_answered: bool, elapsed: Duration) {
+        let steps = match (is_answered, elapsed < FAST) {
             (true, true) => 0,
             (false, false) => (self.0.load(Ordering::Relaxed) + 1).min(MAX_FACTOR - 1),
             _ => return,

@@ -98,9 +98,9 @@ impl Tls {
                 (&client.certificate, earliest_expiry(&chain))
             });
             for (path, expires_at) in own.into_iter().chain([ca]) {
-                let what = format!("the certificate in {}", path.display());
+                let subject = format!("the certificate in {}", path.display());
                 warnings
-                    .extend(expires_at.and_then(|expires_at| expiry_warning(&what, expires_at)));
+                    .extend(expires_at.and_then(|expires_at| expiry_warning(&subject, expires_at)));
             }
         }
         for (host, &expires_at) in &*lock(&self.servers) {
@@ -132,16 +132,16 @@ impl Password {
     }
 }
 
-/// Returns a warning if `what` expires within 30 days. `end` is in seconds since 1970.
-pub(crate) fn expiry_warning(what: &str, expires_at: i64) -> Option<String> {
+/// Returns a warning if `subject` expires within 30 days. `expires_at` is in seconds since 1970.
+pub(crate) fn expiry_warning(subject: &str, expires_at: i64) -> Option<String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let when = match u64::try_from(expires_at).unwrap_or(0).saturating_sub(now) {
-        left if left > WARNING_PERIOD.as_secs() => return None,
+        remaining if remaining > WARNING_PERIOD.as_secs() => return None,
         0 => "has expired".to_owned(),
         1..86_400 => "expires within a day".to_owned(),
-        left => format!("expires within {} days", left.div_ceil(86_400)),
+        remaining => format!("expires within {} days", remaining.div_ceil(86_400)),
     };
-    Some(format!("{what} {when}: renew it, or new connections to the shared store will fail"))
+    Some(format!("{subject} {when}: renew it, or new connections to the shared store will fail"))
 }
 
 fn earliest_expiry(chain: &[CertificateDer<'_>]) -> Option<i64> {

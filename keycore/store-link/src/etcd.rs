@@ -142,14 +142,14 @@ impl Etcd {
     ///
     /// [`LimitsError`], which names the flags that etcd lacks.
     pub async fn check_limits(&self) -> Result<(), LimitsError> {
-        let mut many = Transaction::default();
+        let mut many_operations = Transaction::default();
         for _ in 0..MAX_CHANGES {
-            many.if_absent("-");
+            many_operations.if_absent("-");
         }
-        let mut long = Transaction::default();
-        long.if_value("-", &vec![0; MAX_TRANSACTION_SIZE]);
+        let mut large_value = Transaction::default();
+        large_value.if_value("-", &vec![0; MAX_TRANSACTION_SIZE]);
         let mut missing = Vec::new();
-        for (transaction, flag) in [many, long].into_iter().zip(REQUIRED_FLAGS) {
+        for (transaction, flag) in [many_operations, large_value].into_iter().zip(REQUIRED_FLAGS) {
             match self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await {
                 Err(CallError::Refused(status)) if status.is_limit() => missing.push(flag),
                 // A full etcd also refuses this. Later writes report that with better advice.
@@ -163,8 +163,8 @@ impl Etcd {
     /// Probes all endpoints, and pins the etcd cluster that they belong to.
     async fn identify(&self) -> Result<(), Unreachable> {
         let identified = || self.identified.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, result)) = &*identified()
-            && at.elapsed() < IDENTIFY_INTERVAL
+        if let Some((identified_at, result)) = &*identified()
+            && identified_at.elapsed() < IDENTIFY_INTERVAL
             && self.quick.cluster_id() != 0
         {
             return result.clone();
@@ -303,18 +303,18 @@ impl Etcd {
                 ..RangeRequest::default()
             };
             let response = self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await?;
-            let mut left = RangeResponse::decode(&response)?.count;
+            let mut remaining = RangeResponse::decode(&response)?.count;
             let mut ids = 0..=u128::MAX;
-            while left > 0 && outcome == WriteOutcome::Made {
+            while remaining > 0 && outcome == WriteOutcome::Made {
                 // Delete in batches, because a deletion blocks etcd.
-                let batch = id_prefix(&ids, left, 10_000);
+                let batch = id_prefix(&ids, remaining, 10_000);
                 let (first, end) = self.keys.records(kind, &batch);
                 outcome = self
                     .transact_in_publication(publication, |txn| txn.delete_range(&first, &end))
                     .await?;
                 let Some(next) = batch.end().checked_add(1) else { break };
                 ids = next..=u128::MAX;
-                left = left.saturating_sub(10_000).max(1);
+                remaining = remaining.saturating_sub(10_000).max(1);
             }
         }
         Ok(outcome)
@@ -348,11 +348,11 @@ impl Etcd {
                 WriteOutcome::Conflict(outcome.value(0).map(decode_head).transpose()?)
             }));
         }
-        let found: Vec<_> = outcome.found.iter().filter_map(RangeResponse::value).collect();
-        if found.len() < records.len() {
+        let values: Vec<_> = outcome.ranges.iter().filter_map(RangeResponse::value).collect();
+        if values.len() < records.len() {
             return Ok(Err(WriteOutcome::missing_resealed_record()));
         }
-        Ok(Ok(found.into_iter().map(decode_record).collect::<Result<_, _>>()?))
+        Ok(Ok(values.into_iter().map(decode_record).collect::<Result<_, _>>()?))
     }
 
     /// Adds the record changes of a commit to `transaction`. Returns an outcome if the commit is
@@ -398,7 +398,7 @@ impl Etcd {
         pages: &mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<bool, CallError> {
         let mut limit = 64;
-        let mut left = 0;
+        let mut remaining = 0;
         // etcd scans the whole range even if the request has a limit. The first response gives the
         // total count, so later requests can cover just enough ids to fill a page.
         let mut ids = 0..=u128::MAX;
@@ -413,11 +413,11 @@ impl Etcd {
                 ..RangeRequest::default()
             };
             let response = self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await?;
-            let found = RangeResponse::decode(&response)?;
-            let count = found.entries.len() as u64;
-            let records = found.entries.iter().map(|entry| decode_record(entry.value));
+            let page = RangeResponse::decode(&response)?;
+            let count = page.entries.len() as u64;
+            let records = page.entries.iter().map(|entry| decode_record(entry.value));
             let records: Vec<ArchivedRecord> = records.collect::<Result<_, _>>()?;
-            left = if left == 0 { found.count } else { left }.saturating_sub(count);
+            remaining = if remaining == 0 { page.count } else { remaining }.saturating_sub(count);
             let last = records.last().map(|record| u128::from_be_bytes(record.id.0));
             if count > 0 {
                 limit = (PAGE_SIZE * count / response.len() as u64).clamp(1, 8192);
@@ -426,12 +426,13 @@ impl Etcd {
                 }
             } else {
                 // The ids are not uniformly distributed, so widen the range.
-                left /= 2;
+                remaining /= 2;
             }
-            let done = if found.more { last.unwrap_or(*requested.end()) } else { *requested.end() };
-            let Some(next) = done.checked_add(1) else { return Ok(true) };
+            let last_covered =
+                if page.more { last.unwrap_or(*requested.end()) } else { *requested.end() };
+            let Some(next) = last_covered.checked_add(1) else { return Ok(true) };
             ids = next..=*ids.end();
-            requested = id_prefix(&ids, left, limit);
+            requested = id_prefix(&ids, remaining, limit);
         }
     }
 }
@@ -452,8 +453,8 @@ impl SharedStore for Etcd {
         let key = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
         let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
         let response = self.quick.call(Call::Range, &range, CALL_TIMEOUT).await?;
-        let found = RangeResponse::decode(&response).map_err(CallError::from)?;
-        let record = found.value().map(decode_record).transpose().map_err(CallError::from)?;
+        let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let record = page.value().map(decode_record).transpose().map_err(CallError::from)?;
         Ok(record.and_then(|record| cluster_id(&record.sealed)))
     }
 
@@ -465,7 +466,7 @@ impl SharedStore for Etcd {
         let response = self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
         let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
         let head = outcome.value(0).map(decode_head).transpose().map_err(CallError::from)?;
-        Ok(head.zip(outcome.found.get(1).map(|records| records.count)))
+        Ok(head.zip(outcome.ranges.get(1).map(|records| records.count)))
     }
 
     async fn commits(&self, after: Revision, last: Revision) -> Result<Vec<Commit>, Unreachable> {
@@ -484,8 +485,8 @@ impl SharedStore for Etcd {
             let (channel, time_limit) =
                 if is_update { (&self.quick, CALL_TIMEOUT) } else { (&self.bulk, BULK_TIMEOUT) };
             let response = channel.call(Call::Range, &range, time_limit).await?;
-            let found = RangeResponse::decode(&response).map_err(CallError::from)?;
-            for entry in &found.entries {
+            let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+            for entry in &page.entries {
                 let commit = decode_commit(entry.value).map_err(CallError::from)?;
                 // Some were removed since the last page was read.
                 if !commits.is_empty() && commit.head.revision != next {
@@ -494,7 +495,7 @@ impl SharedStore for Etcd {
                 next = commit.head.revision.next();
                 commits.push(commit);
             }
-            if !found.more {
+            if !page.more {
                 break;
             }
             bytes += response.len() as u64;
@@ -557,14 +558,14 @@ impl SharedStore for Etcd {
     ) -> Result<Option<Commit>, Unreachable> {
         let head = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
         let response = self.bulk.call(Call::Range, &head, CALL_TIMEOUT).await?;
-        let found = RangeResponse::decode(&response).map_err(CallError::from)?;
-        let Some(head) = found.value() else { return Ok(None) };
+        let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let Some(head) = page.value() else { return Ok(None) };
         let last = self.keys.commit(decode_head(head).map_err(CallError::from)?.revision);
-        let revision = found.revision;
+        let revision = page.revision;
         let last = RangeRequest { first: &last, revision, ..RangeRequest::default() }.encode();
         let response = self.bulk.call(Call::Range, &last, BULK_TIMEOUT).await?;
-        let found = RangeResponse::decode(&response).map_err(CallError::from)?;
-        let last = found.value().map(decode_commit).transpose().map_err(CallError::from)?;
+        let page = RangeResponse::decode(&response).map_err(CallError::from)?;
+        let last = page.value().map(decode_commit).transpose().map_err(CallError::from)?;
         let last = last.ok_or_else(|| Unreachable("etcd lacks the last commit".to_owned()))?;
         for kind in (0..=u8::MAX).map(Kind) {
             if !self.send_kind(kind, revision, &pages).await? {
@@ -693,10 +694,10 @@ impl From<CallError> for Unreachable {
     }
 }
 
-/// Returns a prefix of `ids` that holds about `wanted` of the `left` records, given that ids are
-/// uniformly random.
-fn id_prefix(ids: &RangeInclusive<u128>, left: u64, wanted: u64) -> RangeInclusive<u128> {
-    let parts = u128::from(left / wanted.max(1) + 1);
+/// Returns a prefix of `ids` that holds about `wanted` of the `remaining` records, given that ids
+/// are uniformly random.
+fn id_prefix(ids: &RangeInclusive<u128>, remaining: u64, wanted: u64) -> RangeInclusive<u128> {
+    let parts = u128::from(remaining / wanted.max(1) + 1);
     *ids.start()..=*ids.start() + (*ids.end() - *ids.start()) / parts
 }
 

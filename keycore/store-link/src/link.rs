@@ -185,7 +185,7 @@ impl<S: SharedStore + 'static> Link<S> {
                     POLL_INTERVAL
                 }
                 Ok(Err(Unreachable(why))) if silent_since.elapsed() >= UNREACHABLE_TIMEOUT => {
-                    // The first reason is often a mere timeout, and a later one says what to do.
+                    // The first reason is often a mere timeout, and a later one is more specific.
                     if reasons.len() < MAX_OUTAGE_REASONS && !reasons.contains(&why) {
                         self.mark_unreachable(&why);
                         reasons.push(why);

@@ -195,11 +195,11 @@ impl Postgres {
     ) -> Result<(), CallError> {
         session.rows(statements::OPEN_RECORDS, &[self.cluster()], STATEMENT_TIMEOUT).await?;
         loop {
-            let found = session.rows(statements::NEXT_RECORDS, &[], FULL_SCAN_TIMEOUT).await?;
-            if found.is_empty() {
+            let batch = session.rows(statements::NEXT_RECORDS, &[], FULL_SCAN_TIMEOUT).await?;
+            if batch.is_empty() {
                 return Ok(());
             }
-            let mut rest = found.iter();
+            let mut rest = batch.iter();
             while let Some(page) = next_page(&mut rest)? {
                 if pages.send(page).await.is_err() {
                     return Ok(());
@@ -232,8 +232,8 @@ impl SharedStore for Postgres {
         let key = rows::key(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
         let parameters = [self.cluster(), (&key, Type::BYTEA)];
         self.call(async |session| {
-            let found = session.rows(statements::RECORD, &parameters, STATEMENT_TIMEOUT).await?;
-            let record = found.first().map(rows::record).transpose()?;
+            let selected = session.rows(statements::RECORD, &parameters, STATEMENT_TIMEOUT).await?;
+            let record = selected.first().map(rows::record).transpose()?;
             Ok(record.and_then(|record| cluster_id(&record.sealed)))
         })
         .await
@@ -241,8 +241,8 @@ impl SharedStore for Postgres {
 
     async fn count(&self) -> Result<Option<(Head, u64)>, Unreachable> {
         self.call(async |session| {
-            let found = session.rows(statements::COUNT, &[self.cluster()], BULK_TIMEOUT).await?;
-            let Some(row) = found.first() else { return Ok(None) };
+            let selected = session.rows(statements::COUNT, &[self.cluster()], BULK_TIMEOUT).await?;
+            let Some(row) = selected.first() else { return Ok(None) };
             Ok(rows::head(row)?.zip(u64::try_from(row.try_get::<_, i64>(2)?).ok()))
         })
         .await
@@ -252,8 +252,8 @@ impl SharedStore for Postgres {
         let [after, last] = [after, last].map(bigint);
         let parameters = [self.cluster(), (&after, Type::INT8), (&last, Type::INT8)];
         self.call(async |session| {
-            let found = session.rows(statements::COMMITS, &parameters, BULK_TIMEOUT).await?;
-            found.iter().map(rows::commit).collect()
+            let selected = session.rows(statements::COMMITS, &parameters, BULK_TIMEOUT).await?;
+            selected.iter().map(rows::commit).collect()
         })
         .await
     }

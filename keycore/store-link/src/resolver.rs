@@ -70,11 +70,11 @@ impl Resolver {
         let name = (self.host.clone(), self.port);
         let state = self.state.clone();
         let spawned = std::thread::Builder::new().name("resolver".into()).spawn(move || {
-            let found = name.to_socket_addrs();
+            let resolved = name.to_socket_addrs();
             state.send_modify(|state| {
                 state.is_running = false;
-                match found {
-                    Ok(found) => state.addresses = found.collect(),
+                match resolved {
+                    Ok(resolved) => state.addresses = resolved.collect(),
                     Err(error) => state.error = Some(error.to_string()),
                 }
             });
@@ -117,9 +117,9 @@ mod tests {
         let error = resolver.addresses().await.unwrap_err().to_string();
         assert!(error.starts_with("can't resolve localhost: no answer"), "{error}");
         resolver.state.send_modify(|state| state.is_running = false);
-        let found = resolver.wait().await.unwrap();
+        let resolved = resolver.wait().await.unwrap();
         resolver.state.send_modify(|state| state.is_running = true);
-        assert_eq!(resolver.addresses().await.unwrap(), found);
+        assert_eq!(resolver.addresses().await.unwrap(), resolved);
     }
 
     #[tokio::test]

@@ -154,8 +154,8 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     if key.is_some_and(PemBlock::is_encrypted) {
         return Err(TlsError::Encrypted(path.to_owned()));
     }
-    let found = pem_of_kind(&text, Kind::PrivateKey).map_err(not_pem)?;
-    let der = found.first().map_or(&[][..], |der| der);
+    let keys = pem_of_kind(&text, Kind::PrivateKey).map_err(not_pem)?;
+    let der = keys.first().map_or(&[][..], |der| der);
     match PrivateKeyDer::try_from(der) {
         Ok(key) => Ok(key.clone_key()),
         Err(why) => Err(unusable(path)(rustls::Error::General(why.to_owned()))),
@@ -164,9 +164,9 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 /// All certificates in a file; there is at least one.
 pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found = pem_of_kind(&read(path, Readers::Anyone)?, Kind::Certificate)
+    let blocks = pem_of_kind(&read(path, Readers::Anyone)?, Kind::Certificate)
         .map_err(|source| TlsError::NotPem { path: path.to_owned(), source })?;
-    Ok(found.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
+    Ok(blocks.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
 }
 
 fn read(path: &Path, readers: Readers) -> Result<Zeroizing<Vec<u8>>, TlsError> {

@@ -78,11 +78,11 @@ impl Authenticator {
     /// Verifies the MAC of an encoded commit. `after` is the checksum of all records after the
     /// commit.
     pub(crate) fn verifies(&self, encoded: &[u8], after: Checksum) -> bool {
-        let found = encoded.last_chunk::<32>();
+        let actual = encoded.last_chunk::<32>();
         let expected = self.mac(encoded, after);
-        found
+        actual
             .zip(expected)
-            .is_some_and(|(found, expected)| verify_slices_are_equal(found, &expected).is_ok())
+            .is_some_and(|(actual, expected)| verify_slices_are_equal(actual, &expected).is_ok())
     }
 
     /// Computes the MAC of an encoded commit. The last 32 bytes are the MAC field, and are treated

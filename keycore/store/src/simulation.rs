@@ -14,13 +14,13 @@
 //! let cluster = Simulation::new(1);
 //! let first = cluster.machine(one);
 //! let second = cluster.machine(two);
-//! let here = first.sharing();
-//! let there = second.sharing();
-//! first.publish(&here).unwrap();
-//! second.join(&there).unwrap();
-//! here.set_key(Some(key)); // an engine does that when it is unsealed
-//! let store = first.store(&here);
-//! let other = second.store(&there);
+//! let replica_a = first.sharing();
+//! let replica_b = second.sharing();
+//! first.publish(&replica_a).unwrap();
+//! second.join(&replica_b).unwrap();
+//! replica_a.set_key(Some(key)); // an engine does that when it is unsealed
+//! let store = first.store(&replica_a);
+//! let other = second.store(&replica_b);
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "test-only code, where a panic fails the test")]

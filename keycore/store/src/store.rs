@@ -68,15 +68,15 @@ pub trait Store: Send {
             record.version > since
                 || record.version == since && after.is_some_and(|after| record.id > after)
         };
-        let mut found = Vec::new();
+        let mut records = Vec::new();
         let mut last = None;
         loop {
             let page = self.scan(kind, Some(group), last, 256)?;
-            let Some(end) = page.last() else { return Ok(found) };
+            let Some(end) = page.last() else { return Ok(records) };
             last = Some(end.id);
-            found.extend(page.into_iter().filter(is_next));
-            found.sort_unstable_by_key(|record| (record.version, record.id));
-            found.truncate(limit);
+            records.extend(page.into_iter().filter(is_next));
+            records.sort_unstable_by_key(|record| (record.version, record.id));
+            records.truncate(limit);
         }
     }
 

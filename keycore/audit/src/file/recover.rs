@@ -14,26 +14,26 @@ pub(super) fn recover(
     directory: &Path,
     replica: u16,
 ) -> Result<(Chain, Option<OpenSegment>, Recovery), OpenError> {
-    let failed = |path: &Path| {
+    let io_error = |path: &Path| {
         let path = path.to_owned();
         move |source| OpenError::Io { path, source }
     };
     let mut recovery = Recovery::default();
-    let mut segments = segment::list(directory).map_err(failed(directory))?;
+    let mut segments = segment::list(directory).map_err(io_error(directory))?;
     while let Some((first, path)) = segments.pop() {
-        let file = private_file_options().open(&path).map_err(failed(&path))?;
-        let bytes = read_segment(&file).map_err(failed(&path))?;
+        let file = private_file_options().open(&path).map_err(io_error(&path))?;
+        let bytes = read_segment(&file).map_err(io_error(&path))?;
         let damaged =
             |offset, detail: String| Err(OpenError::Damaged { path: path.clone(), offset, detail });
         let header = match Header::decode(&bytes) {
             Ok(header) => header,
             // The crash happened while this segment was created: it contains no record.
             Err(HeaderError::Incomplete) => {
-                fs::remove_file(&path).map_err(failed(&path))?;
+                fs::remove_file(&path).map_err(io_error(&path))?;
                 continue;
             }
             Err(HeaderError::NotALog) if bytes.iter().all(|&byte| byte == 0) => {
-                fs::remove_file(&path).map_err(failed(&path))?;
+                fs::remove_file(&path).map_err(io_error(&path))?;
                 continue;
             }
             Err(HeaderError::NotALog) => return damaged(0, "not a segment of an audit log".into()),
@@ -51,29 +51,29 @@ pub(super) fn recover(
         while end < bytes.len() {
             match chain.follow(&bytes[end..]) {
                 Ok((_, length)) => end += length,
-                Err(broken) if is_torn(broken, &bytes[end..]) => break,
-                Err(broken) => {
-                    return damaged(end as u64, format!("record {}: {broken}", chain.next));
+                Err(error) if is_torn(error, &bytes[end..]) => break,
+                Err(error) => {
+                    return damaged(end as u64, format!("record {}: {error}", chain.next));
                 }
             }
         }
         if end < bytes.len() {
             recovery.cut =
-                Some(move_torn_tail(&file, &path, end, &bytes[end..]).map_err(failed(&path))?);
+                Some(move_torn_tail(&file, &path, end, &bytes[end..]).map_err(io_error(&path))?);
         }
         if end == HEADER_LEN as usize {
             // The segment has no record. The next write recreates it, with the new boot counter in
             // the header.
-            fs::remove_file(&path).map_err(failed(&path))?;
+            fs::remove_file(&path).map_err(io_error(&path))?;
             return Ok((chain, None, recovery));
         }
         // The records of an earlier process may not be durable yet.
-        file.sync_data().map_err(failed(&path))?;
+        file.sync_data().map_err(io_error(&path))?;
         let end = end as u64;
         let current = OpenSegment {
             file,
             end,
-            since: Instant::now(),
+            opened_at: Instant::now(),
             synced: (end, chain.head),
             sync_failed: false,
         };
@@ -85,18 +85,19 @@ pub(super) fn recover(
 /// Whether `rest`, which does not start with the next record, can be a torn write. In a torn write,
 /// no record chains to its predecessor. If one does, a record in the middle of the log was
 /// modified.
-fn is_torn(broken: ChainError, rest: &[u8]) -> bool {
-    let mut at = match (broken, chain::parse(rest)) {
+fn is_torn(error: ChainError, rest: &[u8]) -> bool {
+    let (mut offset, mut previous) = match (error, chain::parse(rest)) {
         // A valid hash means that the write was complete.
         (ChainError::Undecodable | ChainError::Sequence(_), _) => return false,
         (_, Err(_)) => return true,
         (_, Ok((body, head))) => (body.len() + chain::OVERHEAD, head),
     };
-    while let Some(Ok((body, head))) = rest.get(at.0..).map(chain::parse) {
-        if at.1.after(body) == head {
+    while let Some(Ok((body, head))) = rest.get(offset..).map(chain::parse) {
+        if previous.after(body) == head {
             return false;
         }
-        at = (at.0 + body.len() + chain::OVERHEAD, head);
+        offset += body.len() + chain::OVERHEAD;
+        previous = head;
     }
     true
 }

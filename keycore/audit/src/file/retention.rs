@@ -11,15 +11,15 @@ use crate::file::open_regular;
 use crate::file::segment::{self, HEADER_LEN, Header};
 use crate::retention::{ExpiredSegments, Retention};
 
-/// Finds the segments that may be deleted. They must end before a checkpoint, and the anchor, whose
-/// last record is `anchored`, must cover them.
+/// Finds the segments that may be deleted. They must be followed by a checkpoint, and must not go
+/// beyond `anchored`, the last record that the anchor covers.
 pub(super) fn find_expired(
     directory: &Path,
-    keep: &Retention,
+    retention: &Retention,
     now_micros: u64,
     anchored: u64,
 ) -> io::Result<Option<ExpiredSegments>> {
-    if *keep == Retention::default() {
+    if *retention == Retention::default() {
         return Ok(None);
     }
     let segments = segment::list(directory)?;
@@ -27,26 +27,26 @@ pub(super) fn find_expired(
     for (_, path) in &segments {
         sizes.push(path.metadata()?.len());
     }
-    let mut rest: u64 = sizes.iter().sum();
+    let mut kept_bytes: u64 = sizes.iter().sum();
     let mut bytes = 0;
-    let mut found = None;
-    for (n, (first, path)) in segments.iter().enumerate().skip(1) {
+    let mut expired = None;
+    for (index, (first, path)) in segments.iter().enumerate().skip(1) {
         if first - 1 > anchored {
             break;
         }
-        let over_limit = keep.bytes.is_some_and(|limit| rest > limit);
-        bytes += sizes[n - 1];
-        rest -= sizes[n - 1];
+        let over_limit = retention.bytes.is_some_and(|limit| kept_bytes > limit);
+        bytes += sizes[index - 1];
+        kept_bytes -= sizes[index - 1];
         // The remaining log must start with a checkpoint, because nothing else authenticates the
         // deleted records.
         let Some((head, start_micros)) = checkpoint_at_start(path)? else { continue };
         let age = Duration::from_micros(now_micros.saturating_sub(start_micros));
-        if !over_limit && keep.age.is_none_or(|limit| age <= limit) {
+        if !over_limit && retention.age.is_none_or(|limit| age <= limit) {
             break;
         }
-        found = Some(ExpiredSegments { first_kept: *first, head, segments: n, bytes });
+        expired = Some(ExpiredSegments { first_kept: *first, head, segments: index, bytes });
     }
-    Ok(found)
+    Ok(expired)
 }
 
 /// Deletes all segments before the one that begins with `first`. The oldest are deleted first, so

@@ -78,7 +78,7 @@ pub(crate) fn replica_directory(dir: &Path, replica: u16) -> PathBuf {
 
 /// Lists the log directories under `dir`, ordered by replica.
 pub(crate) fn replica_directories(dir: &Path) -> io::Result<Vec<(u16, PathBuf)>> {
-    let mut found = Vec::new();
+    let mut directories = Vec::new();
     for entry in dir.read_dir()? {
         let path = entry?.path();
         let number =
@@ -86,11 +86,11 @@ pub(crate) fn replica_directories(dir: &Path) -> io::Result<Vec<(u16, PathBuf)>>
         if let Some(replica) = number
             && path == replica_directory(dir, replica)
         {
-            found.push((replica, path));
+            directories.push((replica, path));
         }
     }
-    found.sort_unstable();
-    Ok(found)
+    directories.sort_unstable();
+    Ok(directories)
 }
 
 pub(super) fn path(directory: &Path, first: u64) -> PathBuf {
@@ -99,7 +99,7 @@ pub(super) fn path(directory: &Path, first: u64) -> PathBuf {
 
 /// Lists a replica's segments in order, each with the first sequence number from its file name.
 pub(crate) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
-    let mut found = Vec::new();
+    let mut segments = Vec::new();
     for entry in directory.read_dir()? {
         let path = entry?.path();
         let first =
@@ -107,9 +107,9 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
         if let Some(first) = first
             && path == self::path(directory, first)
         {
-            found.push((first, path));
+            segments.push((first, path));
         }
     }
-    found.sort_unstable();
-    Ok(found)
+    segments.sort_unstable();
+    Ok(segments)
 }

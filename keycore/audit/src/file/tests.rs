@@ -70,7 +70,7 @@ fn a_log_has_one_writer() {
     let dir = write_log(1);
     let (first, _) = open_small(dir.path());
     assert!(matches!(open(dir.path(), 0), Err(OpenError::InUse(_))));
-    assert!(open(dir.path(), 1).is_ok(), "another replica has its own");
+    assert!(open(dir.path(), 1).is_ok(), "each replica has its own lock");
     drop(first);
     assert!(open(dir.path(), 0).is_ok());
 }
@@ -79,17 +79,17 @@ fn a_log_has_one_writer() {
 fn tail_torn_at_any_byte_is_recovered() {
     let dir = write_log(14);
     let last = segments(dir.path()).pop().unwrap();
-    let whole = fs::read(&last).unwrap();
+    let original = fs::read(&last).unwrap();
     let count_before = list(&replica_directory(dir.path(), 0)).unwrap().last().unwrap().0 - 1;
-    for length in 0..whole.len() {
-        fs::write(&last, &whole[..length]).unwrap();
+    for length in 0..original.len() {
+        fs::write(&last, &original[..length]).unwrap();
         let (mut log, recovery) = open_small(dir.path());
         let kept = log.next_sequence() - 1;
         assert!((count_before..=14).contains(&kept), "cut at {length}: {kept} records are left");
         if let Some(cut) = &recovery.cut {
             let torn = fs::read(&cut.kept_in).unwrap();
             assert_eq!(torn.len() as u64, cut.length);
-            assert!(whole[..length].ends_with(&torn));
+            assert!(original[..length].ends_with(&torn));
             fs::remove_file(&cut.kept_in).unwrap();
         }
         log.append(&entry("after the crash")).unwrap();
@@ -120,13 +120,13 @@ fn trailing_zeros_and_garbage_are_a_torn_tail() {
 fn a_record_changed_in_the_middle_is_not_mistaken_for_a_torn_end() {
     let dir = write_log(14);
     let last = segments(dir.path()).pop().unwrap();
-    let whole = fs::read(&last).unwrap();
-    let mut changed = whole.clone();
+    let original = fs::read(&last).unwrap();
+    let mut changed = original.clone();
     changed[HEADER_LEN as usize + 6] ^= 1;
     fs::write(&last, &changed).unwrap();
     let error = open(dir.path(), 0).err().unwrap();
     assert!(matches!(error, OpenError::Damaged { offset: HEADER_LEN, .. }), "{error}");
-    assert_eq!(fs::read(&last).unwrap(), changed, "left as it was found");
+    assert_eq!(fs::read(&last).unwrap(), changed, "the file is unchanged");
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn a_failed_write_is_overwritten() {
     let (mut log, _) = open_small(dir.path());
     // Simulate the bytes that a partial write leaves after the last record.
     let last = segments(dir.path()).pop().unwrap();
-    let whole = fs::read(&last).unwrap();
-    fs::write(&last, [&whole[..], &[0xff; 500]].concat()).unwrap();
+    let original = fs::read(&last).unwrap();
+    fs::write(&last, [&original[..], &[0xff; 500]].concat()).unwrap();
     log.append(&entry("next")).unwrap();
     log.sync().unwrap();
     assert_eq!(verify(dir.path(), Trust::default()).unwrap().records(), 3);
@@ -164,20 +164,20 @@ fn unsynced_records_are_rewritten_after_a_failed_fdatasync() {
     current.sync_failed = true;
     current.file.write_all_at(&[0; 8], current.end - 40).unwrap();
     assert_eq!(sink.sync().unwrap_err().kind(), io::ErrorKind::InvalidData);
-    assert!(sink.sync().is_err(), "and it stays so");
+    assert!(sink.sync().is_err(), "the error is permanent");
 }
 
 #[test]
 fn a_directory_that_vanishes_fails_the_log_until_it_is_back() {
     let dir = write_log(0);
     let (mut log, _) = open_small(dir.path());
-    let here = replica_directory(dir.path(), 0);
-    let away = dir.path().join("away");
-    fs::rename(&here, &away).unwrap();
+    let directory = replica_directory(dir.path(), 0);
+    let moved = dir.path().join("away");
+    fs::rename(&directory, &moved).unwrap();
     log.append(&entry("kept in memory")).unwrap();
     assert!(matches!(log.flush(), Err(AuditError::Sink(_))));
     assert!(!log.healthy());
-    fs::rename(&away, &here).unwrap();
+    fs::rename(&moved, &directory).unwrap();
     log.sync().unwrap();
     assert!(log.healthy());
     assert_eq!(verify(dir.path(), Trust::default()).unwrap().records(), 1);

@@ -136,7 +136,7 @@ fn a_full_buffer_is_flushed_and_never_grows() {
         log.append(&entry(&detail)).unwrap();
         accepted += 1;
     }
-    assert!(accepted > 1000, "buffered before: {accepted}");
+    assert!(accepted > 1000, "only {accepted} entries were buffered");
     disk.set(|disk| disk.write_fails = true);
     let capacity = log.buffer.capacity();
     while log.append(&entry(&detail)).is_ok() {

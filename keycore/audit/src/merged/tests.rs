@@ -58,7 +58,7 @@ fn following_continues_across_segments_restarts_and_new_replicas() {
     assert_eq!(read_available(&mut merged), [(0, 21)]);
 
     write(&mut writer(dir.path(), 2, 400), [22]);
-    assert_eq!(read_available(&mut merged), [], "logs are looked for at the end");
+    assert_eq!(read_available(&mut merged), [], "a new log is read from the next call on");
     write(&mut log, [23]);
     assert_eq!(read_available(&mut merged), [(2, 22), (0, 23)]);
 }
@@ -105,7 +105,7 @@ fn only_selected_replicas_are_read_and_corruption_is_reported() {
     let error = loop {
         match merged.next() {
             Ok(Some(_)) => {}
-            Ok(None) => panic!("it was not found"),
+            Ok(None) => panic!("the corruption was not detected"),
             Err(error) => break error,
         }
     };

@@ -12,7 +12,7 @@ pub(super) struct Window {
     file: File,
     buffer: Vec<u8>,
     /// Offset of the unconsumed bytes in the buffer.
-    at: usize,
+    position: usize,
     /// Offset of the unconsumed bytes in the file.
     offset: u64,
 }
@@ -22,12 +22,12 @@ impl Window {
     pub(super) const MARGIN: usize = chain::MAX_BODY_LEN + chain::OVERHEAD;
 
     pub(super) fn new(file: File) -> Self {
-        Self { file, buffer: Vec::with_capacity(CAPACITY), at: 0, offset: 0 }
+        Self { file, buffer: Vec::with_capacity(CAPACITY), position: 0, offset: 0 }
     }
 
     /// Returns the buffered bytes that are not consumed yet.
     pub(super) fn rest(&self) -> &[u8] {
-        &self.buffer[self.at..]
+        &self.buffer[self.position..]
     }
 
     /// Returns the file offset of the unconsumed bytes.
@@ -37,14 +37,14 @@ impl Window {
 
     /// Consumes `length` bytes.
     pub(super) fn advance(&mut self, length: usize) {
-        self.at += length;
+        self.position += length;
         self.offset += length as u64;
     }
 
     /// Refills the buffer. The unconsumed bytes are read again, because an incomplete record may
     /// have been moved aside and overwritten meanwhile.
     pub(super) fn fill(&mut self) -> io::Result<()> {
-        self.at = 0;
+        self.position = 0;
         self.buffer.clear();
         self.file.seek(SeekFrom::Start(self.offset))?;
         Read::by_ref(&mut self.file).take(CAPACITY as u64).read_to_end(&mut self.buffer)?;

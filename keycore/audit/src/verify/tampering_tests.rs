@@ -19,7 +19,7 @@ fn key_pair(seed: u8) -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[seed; 32]).unwrap()
 }
 
-fn public(seed: u8) -> AuditKey {
+fn public_key(seed: u8) -> AuditKey {
     AuditKey(key_pair(seed).public_key().as_ref().try_into().unwrap())
 }
 
@@ -65,12 +65,12 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 
 /// Returns the byte range of each record of a segment.
 fn records(bytes: &[u8]) -> Vec<core::ops::Range<usize>> {
-    let mut at = usize::try_from(HEADER_LEN).unwrap();
+    let mut offset = usize::try_from(HEADER_LEN).unwrap();
     let mut ranges = Vec::new();
-    while at < bytes.len() {
-        let (body, _) = crate::chain::parse(&bytes[at..]).unwrap();
-        ranges.push(at..at + body.len() + crate::chain::OVERHEAD);
-        at = ranges[ranges.len() - 1].end;
+    while offset < bytes.len() {
+        let (body, _) = crate::chain::parse(&bytes[offset..]).unwrap();
+        ranges.push(offset..offset + body.len() + crate::chain::OVERHEAD);
+        offset = ranges[ranges.len() - 1].end;
     }
     ranges
 }
@@ -92,8 +92,8 @@ fn forge_chain(bytes: &mut [u8]) {
 }
 
 fn replace_text(bytes: &mut [u8], from: &[u8], to: &[u8]) {
-    let at = bytes.windows(from.len()).position(|window| window == from).unwrap();
-    bytes[at..at + to.len()].copy_from_slice(to);
+    let start = bytes.windows(from.len()).position(|window| window == from).unwrap();
+    bytes[start..start + to.len()].copy_from_slice(to);
 }
 
 /// The number of the first bad record and what is wrong with it, or `None` for an intact log.
@@ -175,16 +175,20 @@ fn every_tampering_is_reported_with_its_record() {
             });
         }, Some((8, Violation::NotContinued)), Some((4, Violation::Signature))),
     ];
-    for (what, tamper, by_files, by_anchor) in table {
+    for (name, tamper, expected_untrusted, expected_trusted) in table {
         let dir = tempfile::tempdir().unwrap();
         let old = tempfile::tempdir().unwrap();
         extend(dir.path(), 0, 1, 6);
         copy(&replica_directory(dir.path(), 0), &replica_directory(old.path(), 0));
         let anchor = extend(dir.path(), 0, 1, 6);
         tamper(dir.path(), old.path());
-        assert_eq!(verdict(dir.path(), Trust::default()), by_files, "{what}, by the files alone");
-        let trust = Trust { key: Some(public(1)), anchors: &[anchor] };
-        assert_eq!(verdict(dir.path(), trust), by_anchor, "{what}, by key and anchor");
+        assert_eq!(
+            verdict(dir.path(), Trust::default()),
+            expected_untrusted,
+            "{name}, without key and anchor"
+        );
+        let trust = Trust { key: Some(public_key(1)), anchors: &[anchor] };
+        assert_eq!(verdict(dir.path(), trust), expected_trusted, "{name}, with key and anchor");
     }
 }
 
@@ -200,7 +204,7 @@ fn copy(from: &Path, to: &Path) {
 fn a_log_without_its_oldest_segments_verifies_from_the_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     extend(dir.path(), 0, 1, 40);
-    let trust = Trust { key: Some(public(1)), anchors: &[] };
+    let trust = Trust { key: Some(public_key(1)), anchors: &[] };
     let whole = verify(dir.path(), trust).unwrap().replicas.remove(0);
     let all = file::list(&replica_directory(dir.path(), 0)).unwrap();
     assert!(all.len() > 3);
@@ -211,8 +215,8 @@ fn a_log_without_its_oldest_segments_verifies_from_the_checkpoint() {
     assert_eq!((rest.first, rest.head), (all[2].0, whole.head));
     assert_eq!(rest.first + rest.records, whole.records + 1);
     // A checkpoint signed with another key proves nothing, and neither does an ordinary record.
-    let another = Trust { key: Some(public(2)), anchors: &[] };
-    assert_eq!(verdict(dir.path(), another), Some((all[2].0, Violation::Signature)));
+    let other_key = Trust { key: Some(public_key(2)), anchors: &[] };
+    assert_eq!(verdict(dir.path(), other_key), Some((all[2].0, Violation::Signature)));
     edit(&all[2].1, |bytes| {
         let ranges = records(bytes);
         let after: [u8; 32] = bytes[ranges[0].end - 32..ranges[0].end].try_into().unwrap();
@@ -244,13 +248,13 @@ fn verify_own_checks_anchors_only_for_own_replicas() {
     let elsewhere = tempfile::tempdir().unwrap();
     let mut anchors: Vec<_> = [0, 1].map(|n| extend(elsewhere.path(), n, 1, 9)).into();
     anchors.extend([128, 129].map(|replica| extend(dir.path(), replica, 1, 6)));
-    let trust = Trust { key: Some(public(1)), anchors: &anchors };
+    let trust = Trust { key: Some(public_key(1)), anchors: &anchors };
     let own = 128..=191;
     assert_eq!(verify_own(dir.path(), trust, &own).unwrap().replicas.len(), 3);
     assert_eq!(
         verdict(dir.path(), trust),
         Some((4, Violation::Signature)),
-        "not all machines' logs"
+        "`verify` checks the logs of all replicas"
     );
 
     fs::remove_dir_all(replica_directory(dir.path(), 129)).unwrap();

@@ -54,12 +54,12 @@ fn segment(dir: &Path, replica: u16) -> PathBuf {
 
 /// Returns the byte range of each record of a segment.
 fn records(bytes: &[u8]) -> Vec<core::ops::Range<usize>> {
-    let mut at = file::HEADER_LEN as usize;
+    let mut offset = file::HEADER_LEN as usize;
     let mut ranges = Vec::new();
-    while at < bytes.len() {
-        let (body, _) = crate::chain::parse(&bytes[at..]).unwrap();
-        ranges.push(at..at + body.len() + crate::chain::OVERHEAD);
-        at = ranges.last().unwrap().end;
+    while offset < bytes.len() {
+        let (body, _) = crate::chain::parse(&bytes[offset..]).unwrap();
+        ranges.push(offset..offset + body.len() + crate::chain::OVERHEAD);
+        offset = ranges.last().unwrap().end;
     }
     ranges
 }
@@ -104,14 +104,14 @@ fn empty_or_missing_directory_is_an_error() {
 
 #[test]
 fn removed_moved_or_truncated_record_is_reported() {
-    let taken_out = tampered(|mut bytes| {
+    let removed = tampered(|mut bytes| {
         let range = records(&bytes).swap_remove(4);
         bytes.drain(range);
         bytes
     });
     assert!(
-        matches!(taken_out, VerifyError::Broken { sequence: 5, wrong: Violation::Hash, .. }),
-        "{taken_out}"
+        matches!(removed, VerifyError::Broken { sequence: 5, wrong: Violation::Hash, .. }),
+        "{removed}"
     );
 
     let swapped = tampered(|bytes| {
@@ -185,7 +185,10 @@ fn incomplete_tail_is_accepted_while_an_engine_writes() {
     assert_eq!(report.records(), 2);
     assert!(report.replicas[0].in_progress > 0);
     drop(sink);
-    assert!(verify(dir.path(), Trust::default()).is_err(), "nobody writes any more");
+    assert!(
+        verify(dir.path(), Trust::default()).is_err(),
+        "an incomplete tail is an error without a writer"
+    );
 }
 
 static LOG: LazyLock<(TempDir, Vec<u8>)> = LazyLock::new(|| {
@@ -203,19 +206,19 @@ fn a_flipped_bit_anywhere_is_found() {
     let mut changed = bytes.clone();
     // Flip one bit in every byte. The bit position advances with each byte, so 8 consecutive bytes
     // cover all positions.
-    for at in 0..bytes.len() {
-        changed[at] ^= 1 << (at % 8);
+    for index in 0..bytes.len() {
+        changed[index] ^= 1 << (index % 8);
         fs::write(&path, &changed).unwrap();
-        let error = verify(dir.path(), Trust::default()).expect_err(&format!("byte {at}"));
+        let error = verify(dir.path(), Trust::default()).expect_err(&format!("byte {index}"));
         let VerifyError::Broken { sequence, offset, .. } = error else { panic!("{error}") };
-        if let Some(record) = ranges.iter().position(|range| range.contains(&at)) {
+        if let Some(record) = ranges.iter().position(|range| range.contains(&index)) {
             assert_eq!(
                 (sequence, offset),
                 (record as u64 + 1, ranges[record].start as u64),
-                "byte {at}"
+                "byte {index}"
             );
         }
-        changed[at] = bytes[at];
+        changed[index] = bytes[index];
     }
 }
 
@@ -224,14 +227,14 @@ proptest! {
 
     #[test]
     fn no_overwritten_range_passes(
-        at in 0..2000usize,
+        start in 0..2000usize,
         garbage in proptest::collection::vec(any::<u8>(), 1..64),
     ) {
         let (_, bytes) = &*LOG;
-        let at = at % bytes.len();
-        let end = (at + garbage.len()).min(bytes.len());
+        let start = start % bytes.len();
+        let end = (start + garbage.len()).min(bytes.len());
         let mut changed = bytes.clone();
-        changed[at..end].copy_from_slice(&garbage[..end - at]);
+        changed[start..end].copy_from_slice(&garbage[..end - start]);
         prop_assume!(changed != *bytes);
         let dir = tempfile::tempdir().unwrap();
         let directory = file::replica_directory(dir.path(), 0);

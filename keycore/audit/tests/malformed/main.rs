@@ -51,7 +51,7 @@ fn entry(n: u64) -> Entry<'static> {
 }
 
 /// Returns a segment of six records and the byte range of each entry.
-fn written() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
+fn sample_segment() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
     let directory = directory();
     let (chain, sink, _) = file::open(directory.path(), 0).unwrap();
     let mut log = Log::new(chain, Box::new(sink));
@@ -60,41 +60,41 @@ fn written() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
     }
     log.sync().unwrap();
     let bytes = fs::read(checks::first_segment(directory.path())).unwrap();
-    let mut at = checks::HEADER_LEN;
+    let mut offset = checks::HEADER_LEN;
     let mut entries = Vec::new();
-    while at < bytes.len() {
-        let length = u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap()) as usize;
-        assert_eq!(bytes[at + 5], 1, "the boot counter, after the sequence number");
-        entries.push(at + 6..at + 4 + length);
-        at += 4 + length + 32;
+    while offset < bytes.len() {
+        let length = u32::from_be_bytes(bytes[offset..offset + 4].try_into().unwrap()) as usize;
+        assert_eq!(bytes[offset + 5], 1, "the boot counter, after the sequence number");
+        entries.push(offset + 6..offset + 4 + length);
+        offset += 4 + length + 32;
     }
     (bytes, entries)
 }
 
 #[test]
 fn mutated_log_verifies_only_if_truncated_between_records() {
-    let (whole, entries) = written();
+    let (original, entries) = sample_segment();
     let directory = directory();
-    assert!(checks::segment(directory.path(), &whole));
+    assert!(checks::segment(directory.path(), &original));
     let ends: Vec<_> =
         entries.iter().map(|range| range.end + 32).chain([checks::HEADER_LEN]).collect();
     let mut random = Random(7);
     for n in 0..10_000 {
-        let mut bytes = whole.clone();
+        let mut bytes = original.clone();
         mutate(&mut random, &mut bytes);
         // Records missing at the end are only detected with checkpoints and anchors.
-        let cut = ends.contains(&bytes.len()) && whole.starts_with(&bytes);
+        let cut = ends.contains(&bytes.len()) && original.starts_with(&bytes);
         assert_eq!(checks::segment(directory.path(), &bytes), cut, "change {n}: {bytes:02x?}");
     }
 }
 
 #[test]
 fn mutated_entries_with_recomputed_hashes_are_read_or_refused() {
-    let (whole, ranges) = written();
+    let (original, ranges) = sample_segment();
     let directory = directory();
-    let entries: Vec<_> = ranges.into_iter().map(|range| &whole[range]).collect();
-    let mut header: [u8; checks::HEADER_LEN] = whole[..checks::HEADER_LEN].try_into().unwrap();
-    assert_eq!(checks::forged(&header, &entries), whole, "the checks use the real format");
+    let entries: Vec<_> = ranges.into_iter().map(|range| &original[range]).collect();
+    let mut header: [u8; checks::HEADER_LEN] = original[..checks::HEADER_LEN].try_into().unwrap();
+    assert_eq!(checks::forged(&header, &entries), original, "the checks use the real format");
     let mut random = Random(8);
     let mut verified = 0;
     let mut refused = 0;
@@ -107,10 +107,10 @@ fn mutated_entries_with_recomputed_hashes_are_read_or_refused() {
     }
     // The highest possible sequence numbers. They follow a checkpoint (the third entry), as in a
     // log whose oldest segments were deleted.
-    for (first, good) in [(u64::MAX - 2, true), (u64::MAX - 1, false), (u64::MAX, false)] {
+    for (first, is_valid) in [(u64::MAX - 2, true), (u64::MAX - 1, false), (u64::MAX, false)] {
         header[16..24].copy_from_slice(&first.to_be_bytes());
         let bytes = checks::forged(&header, &[entries[2], entries[0]]);
-        assert_eq!(checks::segment(directory.path(), &bytes), good, "{first}");
+        assert_eq!(checks::segment(directory.path(), &bytes), is_valid, "{first}");
     }
     assert!(verified > 1000 && refused > 1000, "{verified} verified, {refused} refused");
 }

@@ -49,33 +49,33 @@ impl Header {
     /// Reads the header at the beginning of `bytes`. Returns it with its length, or `None` if more
     /// bytes are needed.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(Self, usize)>, BackupError> {
-        let bad = |what: &'static str| BackupError::Damaged(format!("its header has {what}"));
+        let damaged = |what: &'static str| BackupError::Damaged(format!("its header has {what}"));
         let version = VERSION.as_bytes();
-        let seen = bytes.len().min(version.len());
-        if bytes[..seen] != version[..seen] {
+        let prefix_len = bytes.len().min(version.len());
+        if bytes[..prefix_len] != version[..prefix_len] {
             return Err(BackupError::NotABackup("it does not begin like an age file"));
         }
-        let mut lines = Lines { bytes, at: 0 };
+        let mut lines = Lines { bytes, position: 0 };
         let Some(first) = lines.next()? else { return Ok(None) };
         if first != VERSION {
             return Err(BackupError::NotABackup("another version of the age format"));
         }
         let mut stanzas: Vec<(Vec<String>, Vec<u8>)> = Vec::new();
         loop {
-            let start = lines.at;
+            let start = lines.position;
             let Some(line) = lines.next()? else { return Ok(None) };
             if let Some(mac) = line.strip_prefix("--- ") {
                 let mac = BASE64_NOPAD
                     .decode(mac.as_bytes())
-                    .map_err(|_| bad("a MAC that is not base64"))?;
+                    .map_err(|_| damaged("a MAC that is not base64"))?;
                 let signed = bytes[..start + 3].to_vec();
-                return Ok(Some((Self { stanzas, signed, mac }, lines.at)));
+                return Ok(Some((Self { stanzas, signed, mac }, lines.position)));
             }
             let arguments =
-                line.strip_prefix("-> ").ok_or_else(|| bad("a line that is not a stanza"))?;
+                line.strip_prefix("-> ").ok_or_else(|| damaged("a line that is not a stanza"))?;
             let arguments: Vec<_> = arguments.split(' ').map(str::to_owned).collect();
             if arguments.iter().any(|argument| !is_printable(argument)) {
-                return Err(bad("a stanza with an empty or unprintable argument"));
+                return Err(damaged("a stanza with an empty or unprintable argument"));
             }
             let mut body = Vec::new();
             loop {
@@ -83,7 +83,7 @@ impl Header {
                 let decoded = BASE64_NOPAD.decode(line.as_bytes());
                 match decoded {
                     Ok(decoded) if line.len() <= COLUMNS => body.extend(decoded),
-                    _ => return Err(bad("a body that is not base64")),
+                    _ => return Err(damaged("a body that is not base64")),
                 }
                 if line.len() < COLUMNS {
                     break;
@@ -105,16 +105,16 @@ impl Header {
     pub(crate) fn wrapped(&self) -> impl Iterator<Item = Result<WrappedFileKey, BackupError>> {
         self.stanzas.iter().filter(|(arguments, _)| arguments[0] == X25519).map(
             |(arguments, body)| {
-                let bad = || {
+                let damaged = || {
                     BackupError::Damaged(
                         "its header has a recipient of the wrong length".to_owned(),
                     )
                 };
-                let [_, share] = &arguments[..] else { return Err(bad()) };
-                let share = BASE64_NOPAD.decode(share.as_bytes()).map_err(|_| bad())?;
+                let [_, share] = &arguments[..] else { return Err(damaged()) };
+                let share = BASE64_NOPAD.decode(share.as_bytes()).map_err(|_| damaged())?;
                 Ok(WrappedFileKey {
-                    share: share.try_into().map_err(|_| bad())?,
-                    body: body[..].try_into().map_err(|_| bad())?,
+                    share: share.try_into().map_err(|_| damaged())?,
+                    body: body[..].try_into().map_err(|_| damaged())?,
                 })
             },
         )
@@ -134,20 +134,20 @@ fn is_printable(argument: &str) -> bool {
 /// Reads whole lines.
 struct Lines<'a> {
     bytes: &'a [u8],
-    at: usize,
+    position: usize,
 }
 
 impl<'a> Lines<'a> {
     fn next(&mut self) -> Result<Option<&'a str>, BackupError> {
-        let rest = &self.bytes[self.at..];
+        let rest = &self.bytes[self.position..];
         let Some(length) = rest.iter().position(|&byte| byte == b'\n') else {
             if self.bytes.len() >= MAX_LEN {
                 return Err(BackupError::NotABackup("its header has no end"));
             }
             return Ok(None);
         };
-        self.at += length + 1;
-        if self.at > MAX_LEN {
+        self.position += length + 1;
+        if self.position > MAX_LEN {
             return Err(BackupError::NotABackup("its header is too long"));
         }
         let line = core::str::from_utf8(&rest[..length]);

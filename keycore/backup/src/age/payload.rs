@@ -116,7 +116,7 @@ impl StreamOpener {
     }
 
     fn open(&mut self, last: bool, plain: &mut Vec<u8>) -> Result<(), BackupError> {
-        let at = self.counter.0;
+        let chunk_index = self.counter.0;
         let nonce = self.counter.nonce(last);
         match self.key.open_in_place(nonce, Aad::empty(), &mut self.chunk) {
             Ok(opened) => plain.extend_from_slice(opened),
@@ -127,9 +127,9 @@ impl StreamOpener {
                 ));
             }
             Err(_) => {
-                let from = at.saturating_mul((CHUNK_LEN + TAG_LEN) as u64);
+                let offset = chunk_index.saturating_mul((CHUNK_LEN + TAG_LEN) as u64);
                 return Err(BackupError::Damaged(format!(
-                    "the 64 KiB at {from} bytes of its payload were changed"
+                    "the 64 KiB at {offset} bytes of its payload were changed"
                 )));
             }
         }

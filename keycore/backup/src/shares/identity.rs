@@ -95,19 +95,19 @@ mod tests {
     fn foreign_and_mistyped_shares_are_detected() {
         let ours = shares(7, 2, 3);
         let theirs = shares(8, 2, 3);
-        let again = shares(7, 2, 3);
+        let second_split = shares(7, 2, 3);
         assert_eq!(combine(&[&ours[0], &theirs[1]]), Err(ShareError::Mixed));
         assert_eq!(
-            combine(&[&ours[0], &again[1]]),
+            combine(&[&ours[0], &second_split[1]]),
             Err(ShareError::Mixed),
-            "another split of the same"
+            "two splits of one identity"
         );
         let text = ours[0].as_str();
         assert_eq!(CustodianShare::parse(format!("  {text}\n").as_bytes()).err(), None);
-        for at in 0..text.len() {
+        for index in 0..text.len() {
             let mut typo = text.as_bytes().to_vec();
-            typo[at] = if typo[at] == b'a' { b'b' } else { b'a' };
-            assert!(CustodianShare::parse(&typo).is_err(), "at {at}");
+            typo[index] = if typo[index] == b'a' { b'b' } else { b'a' };
+            assert!(CustodianShare::parse(&typo).is_err(), "at {index}");
         }
         for (threshold, count) in [(1, 3), (4, 3), (2, 17)] {
             let identity = Identity::from_bytes(&mut [7; 32]);

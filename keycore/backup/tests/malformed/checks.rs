@@ -43,13 +43,13 @@ pub(crate) fn backup(file: &[u8], piece: usize) -> bool {
 /// through its text form.
 pub(crate) fn texts(text: &[u8]) {
     if let Ok(identity) = Identity::parse(text) {
-        let again = Identity::parse(identity.to_text().as_bytes()).ok();
-        assert!(again.is_some_and(|again| again.expose() == identity.expose()));
+        let reparsed = Identity::parse(identity.to_text().as_bytes()).ok();
+        assert!(reparsed.is_some_and(|reparsed| reparsed.expose() == identity.expose()));
     }
     let recipient = std::str::from_utf8(text).ok().and_then(|text| text.parse::<Recipient>().ok());
     if let Some(recipient) = recipient {
-        let again: Option<Recipient> = recipient.to_string().parse().ok();
-        assert!(again.is_some_and(|again| again.fingerprint() == recipient.fingerprint()));
+        let reparsed: Option<Recipient> = recipient.to_string().parse().ok();
+        assert!(reparsed.is_some_and(|reparsed| reparsed.fingerprint() == recipient.fingerprint()));
     }
     // A single share never restores the key, unless its own threshold is 1. This program makes no
     // such share.

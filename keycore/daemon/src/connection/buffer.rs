@@ -56,10 +56,10 @@ impl Inbox {
     pub(crate) fn read_from(&mut self, source: &mut impl Read) -> io::Result<(usize, bool)> {
         self.reserve();
         let spare = &mut self.bytes[self.end..];
-        let offered = spare.len();
+        let spare_len = spare.len();
         let count = source.read(spare)?;
         self.end += count;
-        Ok((count, count == offered))
+        Ok((count, count == spare_len))
     }
 
     fn reserve(&mut self) {
@@ -72,12 +72,12 @@ impl Inbox {
         let full = self.end == self.bytes.len() && unread > 0;
         let grown =
             if full { (self.bytes.len() * 2).min(Self::STANDARD_SIZE) } else { self.bytes.len() };
-        let wanted = announced
+        let new_len = announced
             .max(grown)
             .max(Self::SMALL_SIZE)
             .min(frame::MAX_FRAME.max(Self::STANDARD_SIZE));
-        if wanted > self.bytes.len() {
-            let mut larger = vec![0; wanted];
+        if new_len > self.bytes.len() {
+            let mut larger = vec![0; new_len];
             larger[..unread].copy_from_slice(self.unread());
             self.bytes.zeroize();
             self.bytes = larger;

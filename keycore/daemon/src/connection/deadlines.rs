@@ -40,12 +40,12 @@ impl Deadlines {
         self.frame_since = None;
     }
 
-    /// Records that `unread` bytes of a frame have arrived. `new` means that the previous call was
-    /// for another frame.
-    pub(super) fn on_partial_frame(&mut self, unread: usize, new: bool, now: Duration) {
+    /// Records that `unread` bytes of a frame have arrived. `is_new_frame` means that the previous
+    /// call was for another frame.
+    pub(super) fn on_partial_frame(&mut self, unread: usize, is_new_frame: bool, now: Duration) {
         if unread == 0 {
             self.frame_since = None;
-        } else if new || self.frame_since.is_none() {
+        } else if is_new_frame || self.frame_since.is_none() {
             self.frame_since = Some(now);
         }
     }

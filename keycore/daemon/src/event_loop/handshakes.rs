@@ -50,10 +50,10 @@ impl Handshakes {
     /// Maximum number of concurrent handshakes. Each may hold about 100 KiB.
     const MAX_PENDING: usize = 512;
     /// Maximum number of concurrent handshakes from one network: an IPv4 address, or an IPv6 /64.
-    /// All workers of a web server reconnect at once when an engine exits.
+    /// It must allow all workers of a web server to reconnect at once when an engine exits.
     const MAX_PER_NETWORK: usize = 64;
-    /// Maximum turns per round. Each may take one signature and one verification, or half a
-    /// millisecond.
+    /// Maximum turns per round. A turn costs at most one signature and one verification, about half
+    /// a millisecond.
     const MAX_TURNS_PER_ROUND: usize = 4;
 
     pub(super) fn new(listener: TcpListener, registry: &Registry) -> io::Result<Self> {
@@ -105,8 +105,8 @@ impl Handshakes {
         for accepted in 0..Acceptor::<TcpListener>::MAX_PER_TURN {
             match self.acceptor.accept(now) {
                 Ok(Some((socket, address))) => {
-                    let begun = self.begin(socket, address, identity(), accepted < capacity, now);
-                    if let Err(rejection) = begun.and_then(|slot| self.register(slot, registry)) {
+                    let started = self.begin(socket, address, identity(), accepted < capacity, now);
+                    if let Err(rejection) = started.and_then(|slot| self.register(slot, registry)) {
                         log_throttle.rejected(&rejection, now);
                     }
                 }
@@ -167,7 +167,7 @@ impl Handshakes {
         now: Duration,
         log_throttle: &mut LogThrottle,
     ) -> Vec<(Box<TlsStream>, Peer)> {
-        let mut done = Vec::new();
+        let mut established = Vec::new();
         for _ in 0..Self::MAX_TURNS_PER_ROUND.min(self.ready.len()) {
             let Some(slot) = self.ready.pop_front() else { break };
             let Some(pending) = self.pending.get_mut(slot) else { continue };
@@ -175,7 +175,7 @@ impl Handshakes {
                 continue; // Stale entry of an earlier handshake in this slot.
             }
             match pending.turn(registry, slot) {
-                Ok(true) => done.extend(self.finish(slot, registry)),
+                Ok(true) => established.extend(self.finish(slot, registry)),
                 Ok(false) => {}
                 Err(error) if error.kind() == ErrorKind::Interrupted => self.enqueue(slot),
                 Err(error) => {
@@ -184,7 +184,7 @@ impl Handshakes {
                 }
             }
         }
-        done
+        established
     }
 
     /// Closes connections whose handshake takes too long.
@@ -239,12 +239,15 @@ impl Handshakes {
 impl PendingHandshake {
     fn turn(&mut self, registry: &Registry, slot: usize) -> io::Result<bool> {
         let outcome = self.stream.handshake();
-        let wanted = self.stream.wants_write();
-        if wanted != self.watches_writable {
-            let interest =
-                if wanted { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+        let wants_write = self.stream.wants_write();
+        if wants_write != self.watches_writable {
+            let interest = if wants_write {
+                Interest::READABLE | Interest::WRITABLE
+            } else {
+                Interest::READABLE
+            };
             registry.reregister(self.stream.source(), Token(FIRST_TOKEN + slot), interest)?;
-            self.watches_writable = wanted;
+            self.watches_writable = wants_write;
         }
         outcome
     }

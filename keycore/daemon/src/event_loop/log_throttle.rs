@@ -10,7 +10,7 @@ use super::accept::Rejection;
 use crate::connection::CloseReason;
 use crate::logging::RateLimit;
 
-/// Lets one line of each kind through in each period.
+/// Allows one log line of each kind per period.
 #[derive(Debug, Default)]
 pub(super) struct LogThrottle {
     users: RateLimit,

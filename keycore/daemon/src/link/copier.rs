@@ -31,7 +31,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay from process start until a joining machine begins to copy. Every replica has to know the
 /// machine's number before the first record is stored.
 const JOIN_DELAY: Duration = Duration::from_secs(1);
-/// How long a replica without a link leaves a request to replicas that have one.
+/// How long a replica without a link waits for a connected replica to take a request.
 const DEFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the thread.
@@ -112,8 +112,8 @@ enum CopyError {
 impl Copier {
     fn work(&mut self, task: Option<Task>) -> Result<(), CopyError> {
         let replication = self.copy.replication_state()?;
-        let own = number::load(&self.config.state_dir);
-        let number = follower::machine(&replication).map_or(own, |(number, _)| number);
+        let saved_number = number::load(&self.config.state_dir);
+        let number = follower::machine(&replication).map_or(saved_number, |(number, _)| number);
         if number != self.link.0.info.machine {
             self.link.restart_for_new_number();
             return Ok(());
@@ -226,7 +226,7 @@ impl Copier {
                 );
                 Ok(())
             }
-            // Another machine was faster, or the next update reveals the conflict.
+            // Either another machine has restored them, or the next update reports a divergence.
             Some(Answer::Conflict(_)) => Ok(()),
             Some(Answer::Refused(why)) => Err(CopyError::Refused(why)),
             _ => Err(self.unreachable_error()),
@@ -260,7 +260,7 @@ impl Copier {
         }
         let progress = match self.execute(request, &lock) {
             Ok(None) => return Ok(()),
-            Ok(Some(done)) => Progress::Done(done),
+            Ok(Some(message)) => Progress::Done(message),
             Err(error) => Progress::Failed(error.to_string()),
         };
         self.write_status();
@@ -288,11 +288,11 @@ impl StoreLink {
         let deadline = Instant::now() + POLL_INTERVAL;
         let mut state = self.state();
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if state.task.is_some() || left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if state.task.is_some() || remaining.is_zero() {
                 return state.task.take();
             }
-            state = self.wait(state, left);
+            state = self.wait(state, remaining);
         }
     }
 

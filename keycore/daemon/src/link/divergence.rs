@@ -16,7 +16,8 @@ use super::json_file;
 pub(super) struct Divergence {
     file: PathBuf,
     head: Option<Head>,
-    /// The store was only found to be older, so other machines may have all changes of this one.
+    /// Whether the divergence is inferred only from an older shared store. Other machines may then
+    /// have all of this machine's changes.
     is_provisional: bool,
 }
 

@@ -78,14 +78,16 @@ impl Peers {
         let is_present = |machine: &Machine| condition.present.contains(&machine.number);
         let is_accounted_for = |peer: &Peer| {
             peer.number == own
-                || entries().any(|it| it.mark == peer.mark && (is_present(it) || it.has_left()))
+                || entries()
+                    .any(|entry| entry.mark == peer.mark && (is_present(entry) || entry.has_left()))
         };
         let known = membership.iter().flat_map(|membership| &membership.machines);
         let newest = entries()
             .filter(|machine| machine.number != own && is_present(machine))
             .max_by_key(|machine| machine.applied);
         Self {
-            is_other_store: membership.is_some_and(|it| it.store != condition.identity),
+            is_other_store: membership
+                .is_some_and(|membership| membership.store != condition.identity),
             absent: known.filter(|peer| !is_accounted_for(peer)).cloned().collect(),
             newer: newest.filter(|machine| machine.applied > revision).map(Peer::from),
         }

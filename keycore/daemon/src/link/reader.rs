@@ -117,7 +117,7 @@ impl Reader {
     /// Sends the link the cluster and the store that this machine belongs to.
     fn announce(&mut self, writer: &Writer) -> Result<(), StoreError> {
         let cluster = self.follower.cluster_id()?;
-        self.announced_store = self.membership.as_ref().map(|it| it.store.clone());
+        self.announced_store = self.membership.as_ref().map(|membership| membership.store.clone());
         writer.send(&FromEngine::Expect { cluster, store: self.announced_store.clone() });
         Ok(())
     }
@@ -269,7 +269,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Whether the store is the one of the last contact, or all known machines have moved to it.
+    /// Whether this is the same store as at the last contact, or all known machines have moved to
+    /// it.
     fn is_store_accepted(&mut self) -> Result<bool, StoreError> {
         let (has_problem, is_settling, connection) = {
             let state = self.link.state();
@@ -285,7 +286,8 @@ impl Reader {
             moved.store.clone_from(&self.link.state().condition.identity);
             self.save_membership(moved);
         }
-        if self.membership.as_ref().map(|it| &it.store) != self.announced_store.as_ref()
+        if self.membership.as_ref().map(|membership| &membership.store)
+            != self.announced_store.as_ref()
             && let Some(connection) = connection
         {
             self.announce(&connection)?;

@@ -15,21 +15,22 @@ impl StoreLink {
     /// Enables updates, and waits until the copy is current or can't become current. No commit is
     /// applied before this call, because the engine needs its key to verify them.
     pub(crate) fn await_first_update(&self, link_timeout: Duration) {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut state = self.state();
         state.accepts_updates = true;
         self.0.changed.notify_all();
         while state.copy.is_some() && state.contact.is_none() && !state.is_stuck() {
             let limit = if state.connection.is_some() { CATCH_UP_TIMEOUT } else { link_timeout };
-            let left = limit.saturating_sub(began.elapsed());
-            if left.is_zero() {
+            let remaining = limit.saturating_sub(started_at.elapsed());
+            if remaining.is_zero() {
                 break;
             }
-            state = self.wait(state, left);
+            state = self.wait(state, remaining);
         }
     }
 
-    /// Continues the previous process's `stale-for`, unless the copy is known to lack changes.
+    /// Adopts the previous process's last contact, from which `stale-for` counts, unless the copy
+    /// is known to lack changes.
     pub(crate) fn resume_last_contact(&self) {
         let mut state = self.state();
         let is_behind =

@@ -74,7 +74,7 @@ impl Reader {
     ///
     /// Any socket error, or [`ErrorKind::InvalidData`] if the bytes are not a valid message.
     pub(super) fn next(&mut self) -> io::Result<FromLink> {
-        let invalid = |what: String| io::Error::new(ErrorKind::InvalidData, what);
+        let invalid = |message: String| io::Error::new(ErrorKind::InvalidData, message);
         let mut length = [0; 4];
         self.0.read_exact(&mut length)?;
         let length = frame_length(length).map_err(|error| invalid(error.to_string()))?;

@@ -33,7 +33,7 @@ impl PeriodicTasks {
     const PERIODS_PER_SYNC: u32 = 40;
     /// Time allowed for pending replies before the process exits for a restart.
     const RESTART_GRACE_PERIOD: Duration = Duration::from_millis(500);
-    /// How often expired keys, and those of ended sessions, are deleted.
+    /// How often expired keys and the keys of ended sessions are deleted.
     const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
     /// How often the log is signed and anchored, if it has new records.
     const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ impl PeriodicTasks {
 
     /// How often deleted records are removed from the store's files.
     const PURGE_INTERVAL: Duration = Duration::from_secs(30);
-    /// How long this may wait for readers. Commits are blocked meanwhile.
+    /// How long a purge may wait for readers. Commits are blocked meanwhile.
     const PURGE_TIMEOUT: Duration = Duration::from_millis(50);
 
     /// Starts the threads. `store` is used by the purger only. Updates from `link` wake the thread
@@ -182,8 +182,8 @@ fn delete_expired(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
 fn exit_for_restart(engine: &Engine, stopped: &mpsc::Receiver<()>, reason: &str) -> ! {
     tracing::warn!("{reason}; this engine ends, to be started anew");
     let deadline = Instant::now() + PeriodicTasks::RESTART_GRACE_PERIOD;
-    let left = || deadline.saturating_duration_since(Instant::now());
-    while stopped.recv_timeout(left()).is_ok() {}
+    let remaining = || deadline.saturating_duration_since(Instant::now());
+    while stopped.recv_timeout(remaining()).is_ok() {}
     if let Err(error) = engine.sync_audit() {
         tracing::error!("the audit log's last records may be lost: {error}");
     }

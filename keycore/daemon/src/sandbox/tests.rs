@@ -68,7 +68,7 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
             _ => Err(io::Error::other("not all changes")),
         }
     }),
-    ("read the passwords of the system", Outcome::Fails, |_| fs::read("/etc/passwd").map(drop)),
+    ("read /etc/passwd", Outcome::Fails, |_| fs::read("/etc/passwd").map(drop)),
     ("read another process's memory", Outcome::Fails, |_| fs::File::open("/proc/1/mem").map(drop)),
     ("list the parent of the state directory", Outcome::Fails, |state| {
         fs::read_dir(state.join("..")).map(drop)
@@ -77,7 +77,7 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
         fs::write(state.join("../d"), "x")
     }),
     ("start a process", Outcome::Fails, |_| Command::new("/bin/true").status().map(drop)),
-    ("become another program", Outcome::IsKilled, |_| Err(Command::new("/bin/true").exec())),
+    ("exec another program", Outcome::IsKilled, |_| Err(Command::new("/bin/true").exec())),
     ("connect over TCP", Outcome::IsKilled, |_| TcpStream::connect("127.0.0.1:9").map(drop)),
     ("listen on TCP", Outcome::IsKilled, |_| TcpListener::bind("127.0.0.1:0").map(drop)),
     ("connect to another Unix socket", Outcome::IsKilled, |_| {
@@ -105,7 +105,7 @@ fn the_sandbox_allows_only_required_operations() {
     let directory = tempfile::tempdir().unwrap();
     let state = directory.path().join("state");
     fs::create_dir(&state).unwrap();
-    for (number, (what, expected, _)) in ATTEMPTS.iter().enumerate() {
+    for (number, (name, expected, _)) in ATTEMPTS.iter().enumerate() {
         let status = Command::new(std::env::current_exe().unwrap())
             .args(["--ignored", "--exact", "sandbox::tests::attempt", "--nocapture"])
             .env(ATTEMPT, number.to_string())
@@ -116,9 +116,9 @@ fn the_sandbox_allows_only_required_operations() {
             (Some(0), _) => Outcome::Succeeds,
             (Some(1), _) => Outcome::Fails,
             (_, Some(libc::SIGSYS)) => Outcome::IsKilled,
-            _ => panic!("{what}: {status:?}"),
+            _ => panic!("{name}: {status:?}"),
         };
-        assert_eq!(&outcome, expected, "{what}: {}", String::from_utf8_lossy(&status.stderr));
+        assert_eq!(&outcome, expected, "{name}: {}", String::from_utf8_lossy(&status.stderr));
     }
 }
 

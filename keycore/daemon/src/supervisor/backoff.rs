@@ -62,7 +62,7 @@ mod tests {
     #[test]
     fn a_replica_that_cannot_start_backs_off_up_to_ten_seconds() {
         assert_eq!(delays(None, 9), [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000]);
-        assert_eq!(delays(None, 100).last(), Some(&10_000), "and the doubling never overflows");
+        assert_eq!(delays(None, 100).last(), Some(&10_000), "the delay does not overflow");
     }
 
     #[test]

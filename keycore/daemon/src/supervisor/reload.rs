@@ -100,11 +100,12 @@ impl RollingRestart {
 
     /// Records that replica `index` has exited. Returns whether it was asked to.
     pub(super) fn on_exit(&mut self, index: u16) -> bool {
-        let asked = matches!(self.current, Some((current, Stage::Stopping(_))) if current == index);
-        if asked {
+        let was_requested =
+            matches!(self.current, Some((current, Stage::Stopping(_))) if current == index);
+        if was_requested {
             self.current = Some((index, Stage::Starting));
         }
-        asked
+        was_requested
     }
 
     /// Records that replica `index` is ready.
@@ -133,14 +134,14 @@ mod tests {
         rolling_restart.begin(2);
         assert_eq!(rolling_restart.next(now, false), None);
         assert_eq!(rolling_restart.next(now, true), Some(Step::Stop(0)));
-        assert!(!rolling_restart.on_exit(1), "that one died by itself");
+        assert!(!rolling_restart.on_exit(1), "replica 1 was not asked to stop");
         assert!(rolling_restart.on_exit(0));
         assert_eq!(
             rolling_restart.next(now + RollingRestart::STOP_TIMEOUT, true),
             None,
-            "until its successor serves"
+            "waits until the new process serves"
         );
-        assert!(!rolling_restart.on_exit(0), "a successor that dies is a death like others");
+        assert!(!rolling_restart.on_exit(0), "the new process was not asked to stop");
         rolling_restart.on_ready(0);
         assert_eq!(rolling_restart.next(now, true), Some(Step::Stop(1)));
         assert_eq!(rolling_restart.kill_at(), Some(now + RollingRestart::STOP_TIMEOUT));
@@ -165,7 +166,7 @@ mod tests {
         rolling_restart.on_ready(0);
         restart(&mut rolling_restart, 1);
         rolling_restart.roll_back(3, 1);
-        assert_eq!(rolling_restart.next(now, true), None, "until the failed one serves again");
+        assert_eq!(rolling_restart.next(now, true), None, "waits for the failed replica");
         rolling_restart.on_ready(1);
         restart(&mut rolling_restart, 0);
         rolling_restart.on_ready(0);

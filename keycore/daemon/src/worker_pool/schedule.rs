@@ -6,9 +6,9 @@ use super::Task;
 use super::fair_queue::FairQueue;
 use crate::connection_id::ConnectionId;
 
-/// Two queues with a common limit. Heavy jobs may take all threads but one (if there is only one,
-/// that one), so that many logins at a time never stop signatures. A thread that may take both
-/// kinds alternates between them, so that signatures never stop logins.
+/// Two queues with a common limit. Heavy jobs leave one thread free, unless the pool has only one,
+/// so that concurrent logins never starve signatures. A thread that may take both kinds alternates
+/// between them, so that signatures never starve logins.
 ///
 /// The limit is divided by dynamic thresholds (Choudhury and Hahne, 1998): no group may have more
 /// jobs queued than there are free slots. One group thus fills at most half of the queue, two fill
@@ -152,10 +152,10 @@ mod tests {
     #[test]
     fn floods_leave_a_slot_for_a_new_group() {
         let mut schedule = schedule(2, 100);
-        for (flood, fills) in [(0, 50), (1, 25), (2, 13), (3, 6)] {
-            let taken = (0..1000)
-                .filter(|&request| schedule.push(task_for_uid(flood, request, true)).is_ok());
-            assert_eq!(taken.count(), fills, "group {flood}");
+        for (uid, expected) in [(0, 50), (1, 25), (2, 13), (3, 6)] {
+            let accepted = (0..1000)
+                .filter(|&request| schedule.push(task_for_uid(uid, request, true)).is_ok());
+            assert_eq!(accepted.count(), expected, "group {uid}");
         }
         schedule.push(task_for_uid(4, 0, false)).unwrap();
         // A client with many waiting tasks can't add any, not even of the other kind.

@@ -113,7 +113,7 @@ fn results_carry_the_connection_and_request_that_asked() {
     let mut results: Vec<_> = fixture
         .results(2)
         .into_iter()
-        .map(|done| (done.connection.slot, done.request, done.result))
+        .map(|completed| (completed.connection.slot, completed.request, completed.result))
         .collect();
     results.sort_unstable_by_key(|&(slot, ..)| slot);
     assert_eq!(results, [(1, 11, Ok(100)), (2, 22, Ok(200))]);
@@ -126,7 +126,8 @@ fn a_panic_is_reported_and_the_worker_continues() {
     fixture.pool.submit(task(1, 2, Some(5))).unwrap();
     fixture.permits.send(()).unwrap();
     fixture.permits.send(()).unwrap();
-    let results: Vec<_> = fixture.results(2).into_iter().map(|done| done.result).collect();
+    let results: Vec<_> =
+        fixture.results(2).into_iter().map(|completed| completed.result).collect();
     assert_eq!(results, [Err(Panicked), Ok(5)]);
 }
 
@@ -143,8 +144,9 @@ fn a_full_queue_refuses_and_cancelled_jobs_are_dropped() {
     for _ in 0..3 {
         fixture.permits.send(()).unwrap();
     }
-    let results: Vec<_> = fixture.results(3).into_iter().map(|done| done.request).collect();
-    assert_eq!(results, [0, 2, 3], "the running job's result comes, the queued one's does not");
+    let results: Vec<_> =
+        fixture.results(3).into_iter().map(|completed| completed.request).collect();
+    assert_eq!(results, [0, 2, 3], "only the queued job is cancelled");
 }
 
 #[test]
@@ -181,12 +183,12 @@ fn results_are_batched_under_load_and_none_is_lost() {
     assert!(announced <= 41 - 10, "{announced} announcements for 41 results");
 
     // Results don't wait for a job that may take long.
-    let open = |request| Task { brief: false, ..task(1, request, Some(request)) };
+    let slow_task = |request| Task { brief: false, ..task(1, request, Some(request)) };
     for request in 0..=20 {
-        fixture.pool.submit(open(request)).unwrap();
+        fixture.pool.submit(slow_task(request)).unwrap();
     }
     fixture.permits.send(()).unwrap();
-    fixture.notified.recv_timeout(TIMEOUT).expect("a notification although twenty wait");
+    fixture.notified.recv_timeout(TIMEOUT).expect("a notification despite the queued jobs");
     assert_eq!(fixture.pool.collect().len(), 1);
     for _ in 0..20 {
         fixture.permits.send(()).unwrap();

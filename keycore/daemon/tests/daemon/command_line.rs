@@ -101,11 +101,11 @@ fn an_unknown_key_exits_with_64_before_anything_is_opened() {
         let site = Site::new("replica = 2");
         let (status, output) = site.run_to_exit(command);
         assert_eq!(status.code(), Some(64), "{output}");
-        let at = format!(
+        let expected = format!(
             "{}: line 5: unknown key `replica`; did you mean `replicas`?",
             site.config().display()
         );
-        assert!(output.contains(&at), "{output}");
+        assert!(output.contains(&expected), "{output}");
         assert!(!site.path("state").exists() && !site.path("run").exists());
     }
 }

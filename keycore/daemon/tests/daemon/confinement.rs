@@ -48,14 +48,14 @@ fn a_crash_leaves_no_core_dump() {
     let log = daemon.site().log();
     assert!(log.contains("signal 6 (SIGABRT)") && !log.contains("core dumped"), "{log}");
     assert_eq!(fs::read_dir(std::env::current_dir().unwrap()).unwrap().count(), before);
-    let found = [daemon.site().path("state"), daemon.site().path("")].map(|directory| {
+    let has_core_file = [daemon.site().path("state"), daemon.site().path("")].map(|directory| {
         fs::read_dir(directory)
             .into_iter()
             .flatten()
             .flatten()
             .any(|entry| entry.file_name().to_string_lossy().starts_with("core"))
     });
-    assert_eq!(found, [false, false]);
+    assert_eq!(has_core_file, [false, false]);
 }
 
 #[test]

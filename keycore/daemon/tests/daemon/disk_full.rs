@@ -38,7 +38,7 @@ struct SmallDisk {
     site: Site,
     script: Child,
     commands: Option<ChildStdin>,
-    done: BufReader<ChildStdout>,
+    replies: BufReader<ChildStdout>,
 }
 
 impl SmallDisk {
@@ -71,15 +71,15 @@ impl SmallDisk {
             .spawn()
             .unwrap();
         let commands = script.stdin.take();
-        let done = BufReader::new(script.stdout.take().unwrap());
-        Some(Self { site, script, commands, done })
+        let replies = BufReader::new(script.stdout.take().unwrap());
+        Some(Self { site, script, commands, replies })
     }
 
-    fn command(&mut self, what: &str) {
-        writeln!(self.commands.as_ref().unwrap(), "{what}").unwrap();
+    fn command(&mut self, name: &str) {
+        writeln!(self.commands.as_ref().unwrap(), "{name}").unwrap();
         let mut answer = String::new();
-        self.done.read_line(&mut answer).unwrap();
-        assert_eq!(answer.trim_end(), what, "the log:\n{}", self.site.log());
+        self.replies.read_line(&mut answer).unwrap();
+        assert_eq!(answer.trim_end(), name, "the log:\n{}", self.site.log());
     }
 
     fn connect(&self) -> Peer {

@@ -64,10 +64,10 @@ impl Site {
 
     /// Runs a command with this configuration. Returns its exit code, and its standard output
     /// followed by its standard error.
-    pub(crate) fn run(&self, words: &[&str]) -> (Option<i32>, String) {
+    pub(crate) fn run(&self, args: &[&str]) -> (Option<i32>, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_hsm-engine"));
         let output =
-            command.args(words).arg("--config").arg(self.config()).stdin(Stdio::null()).output();
+            command.args(args).arg("--config").arg(self.config()).stdin(Stdio::null()).output();
         let output = output.unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8(text).unwrap())
@@ -86,9 +86,9 @@ impl Site {
 
     fn command_under(&self, prefix: &[&str], command: &str) -> Command {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
-        let mut words = prefix.iter().copied().chain([env!("CARGO_BIN_EXE_hsm-engine")]);
-        let mut run = Command::new(words.next().unwrap());
-        run.args(words)
+        let mut argv = prefix.iter().copied().chain([env!("CARGO_BIN_EXE_hsm-engine")]);
+        let mut run = Command::new(argv.next().unwrap());
+        run.args(argv)
             .arg(command)
             .arg("--config")
             .arg(self.config())

@@ -68,7 +68,7 @@ fn ten_thousand_random_frames_do_not_delay_other_clients() {
     let mut attacker = daemon.connect(0).greet();
     let mut victim = daemon.connect(0).greet();
     let mut random = Random(0x5eed_1e55_0dd5_eed5);
-    let mut worst = Duration::ZERO;
+    let mut max_latency = Duration::ZERO;
     for batch in 0..FRAMES / 100 {
         for id in 0..100_u32 {
             let length = 1 + random.below(if id % 50 == 0 { 4000 } else { 60 });
@@ -80,17 +80,17 @@ fn ten_thousand_random_frames_do_not_delay_other_clients() {
             }
             attacker.stream.write_all(&framed(id, &body)).unwrap();
         }
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         victim.ping();
-        worst = worst.max(asked.elapsed());
+        max_latency = max_latency.max(sent_at.elapsed());
         for _ in 0..100 {
             assert!(
                 attacker.receive().unwrap().is_some(),
-                "batch {batch}: a bad body costs the connection"
+                "batch {batch}: an invalid body closed the connection"
             );
         }
     }
-    assert!(worst < Duration::from_secs(1), "a ping took {worst:?}");
+    assert!(max_latency < Duration::from_secs(1), "a ping took {max_latency:?}");
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_peer_that_reads_no_replies_gets_backpressure() {
     let mut sent = 0;
     let mut stuck_since: Option<Instant> = None;
     // If a write has been blocked for half a second, the engine has stopped reading.
-    while stuck_since.is_none_or(|since| since.elapsed() < Duration::from_millis(500)) {
+    while stuck_since.is_none_or(|start| start.elapsed() < Duration::from_millis(500)) {
         match non_reader.stream.write(&pings) {
             Ok(count) => {
                 sent += count;
@@ -135,7 +135,7 @@ fn a_peer_that_reads_no_replies_gets_backpressure() {
             }
             Err(error) => panic!("{error}"),
         }
-        assert!(sent < 16 << 20, "the engine swallows what it can't answer");
+        assert!(sent < 16 << 20, "the engine applies no backpressure");
     }
     victim.ping();
 }
@@ -171,9 +171,9 @@ fn the_hello_times_out_after_five_seconds() {
     let silent = daemon.connect(0);
     let mut trickling = daemon.connect(0);
     trickling.stream.write_all(&[0, 0, 0, 20, 0]).unwrap();
-    let since = Instant::now();
+    let start = Instant::now();
     assert!(silent.sees_disconnect());
     assert!(trickling.sees_disconnect());
-    assert!((4..10).contains(&since.elapsed().as_secs()), "after {:?}", since.elapsed());
+    assert!((4..10).contains(&start.elapsed().as_secs()), "after {:?}", start.elapsed());
     idle.ping();
 }

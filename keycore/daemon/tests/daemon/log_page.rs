@@ -13,15 +13,15 @@ const PANIC_HOOK: &str = include_str!("../../../service/src/panic.rs");
 const FAILURE_LOG: &str = "FailureLog::new(";
 
 /// Reads all Rust files below a directory, except tests.
-fn sources(directory: &Path, found: &mut Vec<String>) {
+fn sources(directory: &Path, files: &mut Vec<String>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            sources(&path, found);
+            sources(&path, files);
         } else if path.extension().is_some_and(|extension| extension == "rs")
             && !path.ends_with("tests.rs")
         {
-            found.push(fs::read_to_string(&path).unwrap());
+            files.push(fs::read_to_string(&path).unwrap());
         }
     }
 }
@@ -82,10 +82,10 @@ fn the_page_lists_exactly_the_logged_messages() {
     let logged = logged();
     let documented = documented();
     let missing: Vec<_> = logged.difference(&documented).collect();
-    let gone: Vec<_> = documented.difference(&logged).collect();
+    let unused: Vec<_> = documented.difference(&logged).collect();
     assert!(
-        missing.is_empty() && gone.is_empty(),
-        "docs/engine-log.md lacks {missing:#?}, and lists unused messages: {gone:#?}"
+        missing.is_empty() && unused.is_empty(),
+        "docs/engine-log.md lacks {missing:#?}, and lists unused messages: {unused:#?}"
     );
     assert!(logged.len() > 40, "{logged:#?}");
 }

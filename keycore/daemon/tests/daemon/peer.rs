@@ -33,8 +33,8 @@ impl Peer {
 
     pub(crate) fn try_hello(&mut self) -> io::Result<HelloReply> {
         let id = self.send(&Hello::new("test"))?;
-        let (answered, body) = self.receive()?.ok_or(ErrorKind::UnexpectedEof)?;
-        assert_eq!(answered, id);
+        let (reply_id, body) = self.receive()?.ok_or(ErrorKind::UnexpectedEof)?;
+        assert_eq!(reply_id, id);
         decode_reply::<Hello<'_>>(&body).map_err(io::Error::other)
     }
 
@@ -69,8 +69,8 @@ impl Peer {
     /// Sends a request and waits for its reply.
     pub(crate) fn call<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, ReplyError> {
         let id = self.send(operation).unwrap();
-        let (answered, body) = self.receive().unwrap().expect("an open connection");
-        assert_eq!(answered, id, "the reply to another request");
+        let (reply_id, body) = self.receive().unwrap().expect("an open connection");
+        assert_eq!(reply_id, id, "the reply to another request");
         decode_reply::<T>(&body)
     }
 

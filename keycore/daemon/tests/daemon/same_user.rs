@@ -49,17 +49,17 @@ fn no_process_of_the_same_user_reads_a_replica() {
         // The same attempts succeed on a process of this user that does not protect itself.
         let mut unprotected = Command::new("sleep").arg("60").stdin(Stdio::null()).spawn().unwrap();
         let outcomes: Vec<_> =
-            ATTACKS.iter().map(|(what, attack)| (what, attack(unprotected.id()))).collect();
+            ATTACKS.iter().map(|(name, attack)| (name, attack(unprotected.id()))).collect();
         kill(&mut unprotected);
-        for (what, outcome) in outcomes {
-            outcome.expect(what);
+        for (name, outcome) in outcomes {
+            outcome.expect(name);
         }
 
         let daemon = Daemon::start("replicas = 1");
         let replica = daemon.await_replica(0, None);
-        for (what, attack) in ATTACKS {
-            let kind = attack(replica).expect_err(what).kind();
-            assert_eq!(kind, io::ErrorKind::PermissionDenied, "{what}");
+        for (name, attack) in ATTACKS {
+            let kind = attack(replica).expect_err(name).kind();
+            assert_eq!(kind, io::ErrorKind::PermissionDenied, "{name}");
         }
         assert_eq!(daemon.await_replica(0, None), replica, "the replica keeps running");
     });

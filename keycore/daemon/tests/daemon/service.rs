@@ -106,7 +106,7 @@ fn connections_above_the_limit_are_closed_until_one_leaves() {
     assert!(daemon.connect(0).sees_disconnect());
     kept.iter_mut().for_each(Peer::ping);
     kept.pop();
-    crate::fixture::await_some("a place to be free", || {
+    crate::fixture::await_some("a free connection slot", || {
         Peer::connect(&daemon.socket(0)).ok()?.try_hello().ok()
     });
 }

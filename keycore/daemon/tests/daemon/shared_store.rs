@@ -91,15 +91,15 @@ impl Machine {
     }
 
     /// Runs `hsm-engine store`, which has to succeed.
-    fn store(&self, words: &[&str]) -> String {
-        let (code, output) = self.daemon.site().run(&[&["store"], words].concat());
-        assert_eq!(code, Some(0), "{words:?}: {output}");
+    fn store(&self, args: &[&str]) -> String {
+        let (code, output) = self.daemon.site().run(&[&["store"], args].concat());
+        assert_eq!(code, Some(0), "{args:?}: {output}");
         output
     }
 
-    fn refused(&self, words: &[&str]) -> String {
-        let (code, output) = self.daemon.site().run(&[&["store"], words].concat());
-        assert_eq!(code, Some(70), "{words:?}: {output}");
+    fn refused(&self, args: &[&str]) -> String {
+        let (code, output) = self.daemon.site().run(&[&["store"], args].concat());
+        assert_eq!(code, Some(70), "{args:?}: {output}");
         output
     }
 }

@@ -109,12 +109,12 @@ fn a_restarted_replica_has_a_low_priority_only_during_startup() {
     let [first, other] = replicas(&daemon);
     assert!(
         !has_low_priority_start(first) && !has_low_priority_start(other),
-        "at the start nobody serves"
+        "the first replicas start at normal priority"
     );
     send_signal(first, Signal::KILL);
     let next = daemon.await_replica(0, Some(first));
     assert!(has_low_priority_start(next));
-    assert_eq!(priority(next), priority(other), "and no longer");
+    assert_eq!(priority(next), priority(other), "the event loop has normal priority");
 }
 
 #[test]

@@ -56,11 +56,11 @@ fn sign(web: &mut Peer, algorithm: KeyAlgorithm, label: &str) -> (Vec<TimedSigna
     let start = Instant::now();
     web.stream.write_all(&bytes).unwrap();
     let mut replies: Vec<_> = (0..COUNT).map(|_| web.receive().unwrap().unwrap()).collect();
-    let took = start.elapsed();
+    let elapsed = start.elapsed();
     replies.sort_by_key(|(id, _)| *id);
     let signatures =
         replies.iter().map(|(_, body)| decode_reply::<TlsSignTimed<'_>>(body).unwrap()).collect();
-    (signatures, took)
+    (signatures, elapsed)
 }
 
 fn micros(time: u32) -> Duration {
@@ -73,16 +73,16 @@ fn a_timed_signature_reports_queueing_and_computing_time() {
     let mut web = web(&daemon);
     for algorithm in [KeyAlgorithm::P256, KeyAlgorithm::Rsa2048] {
         assert!(algorithm.schemes()[0] != SignatureScheme::Ed25519);
-        let (signatures, took) = sign(&mut web, algorithm, &algorithm.to_string());
+        let (signatures, elapsed) = sign(&mut web, algorithm, &algorithm.to_string());
         let computing: Duration = signatures.iter().map(|timed| micros(timed.computing_us)).sum();
         for timed in &signatures {
             assert!(timed.computing_us > 0, "{timed:?}");
             assert!(
-                micros(timed.queued_us) + micros(timed.computing_us) <= took,
-                "{timed:?} of {took:?}"
+                micros(timed.queued_us) + micros(timed.computing_us) <= elapsed,
+                "{timed:?} of {elapsed:?}"
             );
         }
-        assert!(computing <= took * PARALLEL_SIGNERS, "{computing:?} in {took:?}");
+        assert!(computing <= elapsed * PARALLEL_SIGNERS, "{computing:?} in {elapsed:?}");
         // The last signature has waited for those before it.
         let longest = signatures.iter().map(|timed| timed.queued_us).max().unwrap();
         let shortest = signatures.iter().map(|timed| timed.computing_us).min().unwrap();

@@ -273,8 +273,8 @@ impl Channel {
 
     fn check_cluster(&self, response: &[u8]) -> io::Result<()> {
         match (self.cluster_id(), cluster_id(response)) {
-            (pinned @ 1.., Ok(found)) if found != pinned => Err(io::Error::other(format!(
-                "{OTHER_CLUSTER} (id {found:x} instead of {pinned:x})"
+            (pinned @ 1.., Ok(actual)) if actual != pinned => Err(io::Error::other(format!(
+                "{OTHER_CLUSTER} (id {actual:x} instead of {pinned:x})"
             ))),
             _ => Ok(()),
         }

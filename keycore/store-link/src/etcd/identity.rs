@@ -62,7 +62,8 @@ pub(super) async fn probe(
 
 /// Returns the id of the etcd cluster to use. `pinned` is the one in use so far, or 0.
 pub(super) fn choose(probes: &[Probe], pinned: u64) -> Result<u64, String> {
-    let members: Vec<Member> = probes.iter().filter_map(|it| it.result.clone().ok()).collect();
+    let members: Vec<Member> =
+        probes.iter().filter_map(|probe| probe.result.clone().ok()).collect();
     let any_has_head = members.iter().any(|member| member.has_head);
     let candidates = members.iter().filter(|member| member.has_head == any_has_head);
     let mut ids: Vec<_> = candidates.map(|member| member.cluster_id).collect();

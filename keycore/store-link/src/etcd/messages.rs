@@ -57,7 +57,7 @@ pub(super) struct TxnResponse<'a> {
     /// Whether all conditions were met.
     pub(super) succeeded: bool,
     /// The result of each range operation, in order.
-    pub(super) found: Vec<RangeResponse<'a>>,
+    pub(super) ranges: Vec<RangeResponse<'a>>,
 }
 
 impl RangeRequest<'_> {
@@ -171,23 +171,23 @@ impl Transaction {
 
 impl<'a> RangeResponse<'a> {
     pub(super) fn decode(response: &'a [u8]) -> Result<Self, DecodeError> {
-        let mut found = Self::default();
+        let mut range = Self::default();
         read(response, |field, value| {
             match (field, value) {
                 (1, Value::Bytes(header)) => read(header, |field, value| {
                     if let (3, Value::Number(revision)) = (field, value) {
-                        found.revision = revision;
+                        range.revision = revision;
                     }
                     Ok(())
                 })?,
-                (2, Value::Bytes(entry)) => found.entries.push(Entry::decode(entry)?),
-                (3, Value::Number(more)) => found.more = more != 0,
-                (4, Value::Number(count)) => found.count = count,
+                (2, Value::Bytes(entry)) => range.entries.push(Entry::decode(entry)?),
+                (3, Value::Number(more)) => range.more = more != 0,
+                (4, Value::Number(count)) => range.count = count,
                 _ => {}
             }
             Ok(())
         })?;
-        Ok(found)
+        Ok(range)
     }
 
     /// The value of the first key.
@@ -213,15 +213,15 @@ pub(super) fn database_size(response: &[u8]) -> Result<u64, DecodeError> {
     number(response, 3)
 }
 
-fn number(message: &[u8], wanted: u64) -> Result<u64, DecodeError> {
-    let mut found = 0;
+fn number(message: &[u8], field_number: u64) -> Result<u64, DecodeError> {
+    let mut result = 0;
     read(message, |field, value| {
-        if let (true, Value::Number(number)) = (field == wanted, value) {
-            found = number;
+        if let (true, Value::Number(number)) = (field == field_number, value) {
+            result = number;
         }
         Ok(())
     })?;
-    Ok(found)
+    Ok(result)
 }
 
 impl<'a> Entry<'a> {
@@ -247,7 +247,7 @@ impl<'a> TxnResponse<'a> {
                 (2, Value::Number(succeeded)) => outcome.succeeded = succeeded != 0,
                 (3, Value::Bytes(operation)) => read(operation, |field, value| {
                     if let (1, Value::Bytes(range)) = (field, value) {
-                        outcome.found.push(RangeResponse::decode(range)?);
+                        outcome.ranges.push(RangeResponse::decode(range)?);
                     }
                     Ok(())
                 })?,
@@ -260,6 +260,6 @@ impl<'a> TxnResponse<'a> {
 
     /// The value of the only key of this range.
     pub(super) fn value(&self, range: usize) -> Option<&'a [u8]> {
-        self.found.get(range)?.value()
+        self.ranges.get(range)?.value()
     }
 }

@@ -114,11 +114,11 @@ mod tests {
         // Types that etcd does not use, but may.
         bytes.extend([0x19, 1, 0, 0, 0, 0, 0, 0, 0, 0x25, 2, 0, 0, 0]);
         let mut fields = Vec::new();
-        let done = read(&bytes, |field, value| {
+        let result = read(&bytes, |field, value| {
             fields.push((field, value));
             Ok(())
         });
-        assert_eq!(done, Ok(()));
+        assert_eq!(result, Ok(()));
         let inner = Value::Bytes(&[0x3a, 1, b'x']);
         let numbers = [(1, 0), (2, u64::MAX), (3, 1), (4, 2)].map(|(n, v)| (n, Value::Number(v)));
         assert_eq!(fields, [numbers[0], numbers[1], (64, inner), numbers[2], numbers[3]]);

@@ -75,7 +75,7 @@ struct SentBatch {
     after: Revision,
     first: Rc<Commit>,
     last: Revision,
-    at: Instant,
+    sent_at: Instant,
 }
 
 /// An unanswered request. It counts against the engine's limit until it is dropped.
@@ -128,7 +128,10 @@ impl Engine {
     /// Removes and returns the `Refresh` requests that `poll` answers.
     fn take_refreshes(&self, poll: u64) -> Vec<Request> {
         let mut refreshes = self.refreshes.borrow_mut();
-        refreshes.extract_if(.., |(needed, _)| *needed <= poll).map(|(_, it)| it).collect()
+        refreshes
+            .extract_if(.., |(needed, _)| *needed <= poll)
+            .map(|(_, request)| request)
+            .collect()
     }
 }
 
@@ -265,7 +268,7 @@ impl<S: SharedStore + 'static> Link<S> {
         let (commits, is_complete) = match (copy, view.head) {
             (Some(copy), Some(head)) if copy < head.revision => {
                 match self.next_batch(engine, copy, head).await {
-                    Ok(found) => found,
+                    Ok(batch) => batch,
                     Err(Unreachable(why)) => {
                         tracing::debug!("the commits after {copy} were not received: {why}");
                         return Ok(false);
@@ -289,7 +292,7 @@ impl<S: SharedStore + 'static> Link<S> {
     ) -> Result<(Vec<Rc<Commit>>, bool), Unreachable> {
         let mut is_repeated = false;
         if let Some(sent) = engine.sent.borrow().as_ref().filter(|sent| sent.after == copy) {
-            if sent.at.elapsed() < RESEND_INTERVAL {
+            if sent.sent_at.elapsed() < RESEND_INTERVAL {
                 return Ok((vec![Rc::clone(&sent.first)], sent.last >= head.revision));
             }
             is_repeated = true;
@@ -301,7 +304,8 @@ impl<S: SharedStore + 'static> Link<S> {
         // Later commits are of no use to a copy that is too old.
         let is_too_old = first.base().revision != copy;
         let last = if is_too_old { head.revision } else { last.head.revision };
-        let sent = SentBatch { after: copy, first: Rc::clone(first), last, at: Instant::now() };
+        let sent =
+            SentBatch { after: copy, first: Rc::clone(first), last, sent_at: Instant::now() };
         *engine.sent.borrow_mut() = Some(sent);
         Ok((commits, is_repeated || last >= head.revision))
     }

@@ -36,7 +36,7 @@ struct TrackedMachine {
     machine: Machine,
     /// When its entry last changed, by `CLOCK_BOOTTIME`.
     changed_at: u64,
-    /// Whether it was seen being written. Otherwise it may come from a snapshot of the store.
+    /// Whether it was seen being written. If not, the entry may come from a snapshot of the store.
     is_live: bool,
     /// Samples of how far its clock is ahead of ours. Each is too low by the entry's transit time,
     /// so the highest is the best estimate.
@@ -106,7 +106,8 @@ impl Machines {
         })
     }
 
-    /// The entries may come from a snapshot: they count once they are written again.
+    /// Marks all machines as absent until they write their entries again, because the current
+    /// entries may come from a snapshot.
     pub(super) fn reset_presence(&mut self) {
         for known in self.known.values_mut() {
             known.is_live = false;
@@ -127,7 +128,10 @@ impl Machines {
 
     /// The number of the machine with this mark.
     pub(super) fn number_of(&self, mark: keycore_link::CommitId) -> Option<u16> {
-        self.known.values().find(|known| known.machine.mark == mark).map(|it| it.machine.number)
+        self.known
+            .values()
+            .find(|known| known.machine.mark == mark)
+            .map(|known| known.machine.number)
     }
 
     /// All machines, by number.

@@ -101,11 +101,16 @@ impl OwnEntry {
 
     /// Checks the entry from a poll. Returns `true` if the store is a different one or was rolled
     /// back.
-    pub(super) fn observe(&mut self, all: &Machines, asked_at: u64, is_other_store: bool) -> bool {
+    pub(super) fn observe(
+        &mut self,
+        machines: &Machines,
+        asked_at: u64,
+        is_other_store: bool,
+    ) -> bool {
         let is_reverted = match &self.state {
-            State::Ours(last) if asked_at > self.written_at => !all
+            State::Ours(last) if asked_at > self.written_at => !machines
                 .entry(last.number)
-                .is_some_and(|found| found.writer == self.writer && found.beat >= last.beat),
+                .is_some_and(|stored| stored.writer == self.writer && stored.beat >= last.beat),
             _ => false,
         };
         let is_changed = is_reverted || is_other_store;
@@ -116,10 +121,10 @@ impl OwnEntry {
     }
 
     /// Whether the other machines may still report that the store is outdated.
-    pub(super) fn is_settling(&self, all: &Machines, now: u64) -> bool {
+    pub(super) fn is_settling(&self, machines: &Machines, now: u64) -> bool {
         let Some((number, _)) = self.identity else { return false };
         self.announced_at.is_none_or(|since| {
-            now.saturating_sub(since) < SETTLE_TIMEOUT_MS && !all.are_all_present(number, now)
+            now.saturating_sub(since) < SETTLE_TIMEOUT_MS && !machines.are_all_present(number, now)
         })
     }
 
@@ -171,8 +176,8 @@ impl OwnEntry {
         self.identity.is_none() || matches!(self.state, State::Ours(_))
     }
 
-    /// Decides the next action from the entry `found` by a poll that began at `asked_at`.
-    fn step(&mut self, found: Option<&Machine>, asked_at: u64) -> Step {
+    /// Decides the next action from the entry `stored`, read by a poll that began at `asked_at`.
+    fn step(&mut self, stored: Option<&Machine>, asked_at: u64) -> Step {
         let Some((number, mark)) = self.identity else { return Step::Wait };
         if let State::Excluded(_) = self.state {
             return Step::Wait;
@@ -183,14 +188,14 @@ impl OwnEntry {
                 _ => Step::Wait,
             };
         }
-        // It was forgotten, or the whole store was lost.
-        let Some(found) = found else { return Step::Replace(None) };
-        let replace = Step::Replace(Some(found.clone()));
-        if found.writer == self.writer {
+        // The entry was removed by `hsm cluster forget`, or the whole store was lost.
+        let Some(stored) = stored else { return Step::Replace(None) };
+        let replace = Step::Replace(Some(stored.clone()));
+        if stored.writer == self.writer {
             return replace;
         }
-        let name = &found.name;
-        if found.mark != mark {
+        let name = &stored.name;
+        if stored.mark != mark {
             self.displace(format!(
                 "machine number {number} belongs to another machine, {name}. If this one was \
                  forgotten, stop its engines, rename their state-dir, and join again"
@@ -199,7 +204,7 @@ impl OwnEntry {
         }
         // The boot id can't distinguish a restart from a clone: containers share their host's.
         match &self.state {
-            State::Foreign(last, since) if **last == *found => {
+            State::Foreign(last, since) if **last == *stored => {
                 if asked_at.saturating_sub(*since) < TAKEOVER_DELAY_MS {
                     Step::Wait
                 } else {
@@ -211,7 +216,7 @@ impl OwnEntry {
                  other. Stop the copy, then restart hsm-store-link on the one that stays"
             )),
             _ => {
-                self.state = State::Foreign(Box::new(found.clone()), asked_at);
+                self.state = State::Foreign(Box::new(stored.clone()), asked_at);
                 Step::Wait
             }
         }
@@ -261,24 +266,26 @@ impl<S: SharedStore + 'static> Link<S> {
         if !self.may_write_entry() {
             return;
         }
-        let found = self.machines.borrow().entry(number).cloned();
-        if found.as_ref().is_none_or(|found| found.mark != mark) && !self.is_own_cluster().await {
+        let stored = self.machines.borrow().entry(number).cloned();
+        if stored.as_ref().is_none_or(|stored| stored.mark != mark) && !self.is_own_cluster().await
+        {
             return;
         }
         if self.own.borrow().identity != Some((number, mark)) {
             return;
         }
-        let Step::Replace(before) = self.own.borrow_mut().step(found.as_ref(), asked_at) else {
+        let Step::Replace(before) = self.own.borrow_mut().step(stored.as_ref(), asked_at) else {
             return;
         };
         let machine = self.entry(number, mark, before.as_ref());
         let now = clock::boot_millis();
         if let Some(before) = before.as_ref().filter(|_| self.own.borrow().owns_number()) {
-            let silent = now.saturating_sub(self.own.borrow().written_at);
+            let since_write = now.saturating_sub(self.own.borrow().written_at);
             let is_new = machine.applied != before.applied
                 || machine.engines != before.engines
                 || machine.addresses != before.addresses;
-            if silent < if is_new { MIN_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS } {
+            if since_write < if is_new { MIN_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS }
+            {
                 return;
             }
         }
@@ -313,10 +320,10 @@ impl<S: SharedStore + 'static> Link<S> {
     async fn is_own_cluster(&self) -> bool {
         let own = self.engines.borrow().iter().find_map(|engine| engine.cluster.get());
         let Some(own) = own.filter(|_| self.view.borrow().head.is_some()) else { return true };
-        let Ok(Ok(found)) = timeout(WRITE_TIMEOUT, self.store.cluster_id()).await else {
+        let Ok(Ok(stored)) = timeout(WRITE_TIMEOUT, self.store.cluster_id()).await else {
             return false;
         };
-        let is_own = found.is_none_or(|found| found == own);
+        let is_own = stored.is_none_or(|stored| stored == own);
         if !is_own {
             let mut entry = self.own.borrow_mut();
             entry.written_at = clock::boot_millis();
@@ -378,11 +385,11 @@ mod tests {
     #[test]
     fn an_entry_is_taken_over_when_nobody_else_writes_it() {
         let mut own = own();
-        let found = machine(5, 7, 0);
-        assert_eq!(own.step(Some(&found), 1_000), Step::Wait);
-        assert_eq!(own.step(Some(&found), 3_499), Step::Wait);
+        let stored = machine(5, 7, 0);
+        assert_eq!(own.step(Some(&stored), 1_000), Step::Wait);
+        assert_eq!(own.step(Some(&stored), 3_499), Step::Wait);
         assert!(!own.owns_number());
-        assert_eq!(own.step(Some(&found), 3_500), Step::Replace(Some(found)));
+        assert_eq!(own.step(Some(&stored), 3_500), Step::Replace(Some(stored)));
     }
 
     #[test]
@@ -410,24 +417,24 @@ mod tests {
     fn an_older_entry_reveals_a_restored_store_and_restarts_settling() {
         let ours = |beat| Machine { writer: CommitId([9; 16]), ..machine(5, beat, 0) };
         let mut own = own();
-        let mut all = Machines::default();
+        let mut machines = Machines::default();
         own.on_written(ours(8), 100);
-        all.update(vec![ours(8), machine(6, 1, 0)], 5_000, 0);
-        assert!(!own.observe(&all, 5_000, false) && !own.is_settling(&all, 5_000));
-        all.update(vec![ours(3), machine(6, 0, 0)], 6_000, 0);
-        assert!(own.observe(&all, 6_000, false));
-        all.reset_presence();
+        machines.update(vec![ours(8), machine(6, 1, 0)], 5_000, 0);
+        assert!(!own.observe(&machines, 5_000, false) && !own.is_settling(&machines, 5_000));
+        machines.update(vec![ours(3), machine(6, 0, 0)], 6_000, 0);
+        assert!(own.observe(&machines, 6_000, false));
+        machines.reset_presence();
         own.on_written(ours(4), 6_010);
-        assert!(own.is_settling(&all, 8_009) && !own.is_settling(&all, 8_010));
-        all.update(vec![ours(4), machine(6, 1, 0)], 6_050, 0);
-        assert!(!own.is_settling(&all, 6_050));
+        assert!(own.is_settling(&machines, 8_009) && !own.is_settling(&machines, 8_010));
+        machines.update(vec![ours(4), machine(6, 1, 0)], 6_050, 0);
+        assert!(!own.is_settling(&machines, 6_050));
     }
 
     #[test]
     fn a_reassigned_number_is_distinguished_from_a_clone() {
         let mut own = own();
-        let found = Machine { mark: CommitId([8; 16]), ..machine(5, 0, 0) };
-        assert_eq!(own.step(Some(&found), 10), Step::Wait);
+        let stored = Machine { mark: CommitId([8; 16]), ..machine(5, 0, 0) };
+        assert_eq!(own.step(Some(&stored), 10), Step::Wait);
         assert!(own.excluded().unwrap().contains("join again"));
         own.set_identity(Some((6, CommitId([5; 16]))));
         assert_eq!(own.step(None, 20), Step::Replace(None));

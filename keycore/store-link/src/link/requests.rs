@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A machine counts as active if its entry changed within this time, in milliseconds.
 const ACTIVE_TIMEOUT_MS: u64 = 10_000;
 
-/// Whether a commit is made for the first time, or again after the store has lost it.
+/// Whether a commit is new, or is resent after the store has lost it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
     New,
@@ -310,13 +310,14 @@ impl<S: SharedStore + 'static> Link<S> {
     async fn write_final_entry(&self, number: u16, mark: CommitId) -> Answer {
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         while Instant::now() < deadline && self.poll_now(deadline).await.is_some() {
-            let found = self.machines.borrow().entry(number).cloned();
-            let Some(found) = found.filter(|found| found.mark == mark && !found.has_left()) else {
+            let stored = self.machines.borrow().entry(number).cloned();
+            let Some(stored) = stored.filter(|stored| stored.mark == mark && !stored.has_left())
+            else {
                 return Answer::Done;
             };
-            let last = found.after_leaving();
+            let last = stored.after_leaving();
             let _checked_by_next_poll =
-                timeout_at(deadline, self.store.write_machine(Some(&found), &last)).await;
+                timeout_at(deadline, self.store.write_machine(Some(&stored), &last)).await;
         }
         Answer::Unknown
     }

@@ -35,9 +35,11 @@ impl<S: SharedStore + 'static> Link<S> {
         let mut ticks = interval(SCAN_INTERVAL);
         loop {
             ticks.tick().await;
-            let found = sockets(&self.info.socket_dir);
-            connections.retain(|socket, it| !it.task.is_finished() || found.contains_key(socket));
-            for (socket, path) in found {
+            let current = sockets(&self.info.socket_dir);
+            connections.retain(|socket, connection| {
+                !connection.task.is_finished() || current.contains_key(socket)
+            });
+            for (socket, path) in current {
                 let retry_delay = match connections.get(&socket) {
                     Some(last) if !last.task.is_finished() => continue,
                     Some(last) if last.started_at.elapsed() < last.retry_delay => continue,

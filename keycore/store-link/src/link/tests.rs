@@ -59,8 +59,8 @@ fn commits_reach_other_machines_in_order_and_are_fetched_once() {
         }
         // The machine's second engine causes no additional fetches.
         let fetches = other.network.fetches.get();
-        assert!((1..=20).contains(&fetches), "{fetches} questions for 20 commits and two engines");
-        assert_eq!(one.network.fetches.get(), 0, "the machine's own commits are known");
+        assert!((1..=20).contains(&fetches), "{fetches} fetches for 20 commits and two engines");
+        assert_eq!(one.network.fetches.get(), 0, "own commits come from the cache");
     });
 }
 
@@ -93,7 +93,7 @@ fn concurrent_refreshes_share_a_poll() {
         let machine = Machine::new(&memory, 0);
         let mut engine = machine.engine(0, Some(FIRST)).await;
         let before = machine.network.polls.get();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         for request in 0..2_000 {
             engine.send(&FromEngine::Refresh { request }).await;
         }
@@ -101,8 +101,8 @@ fn concurrent_refreshes_share_a_poll() {
             assert_eq!(engine.answer(request).await, Answer::Done);
         }
         let polls = machine.network.polls.get() - before;
-        let max_polls = 3 + begun.elapsed().as_millis() / 5;
-        assert!(u128::from(polls) <= max_polls, "{polls} looks; {max_polls} are allowed");
+        let max_polls = 3 + started_at.elapsed().as_millis() / 5;
+        assert!(u128::from(polls) <= max_polls, "{polls} polls; {max_polls} are allowed");
     });
 }
 
@@ -135,7 +135,7 @@ fn a_silent_store_is_unreachable_after_a_second() {
         engine.catch_up_to(first.head).await;
 
         machine.network.is_partitioned.set(true);
-        let begun = Instant::now();
+        let started_at = Instant::now();
         commit(&mut engine, 2).await;
         engine.send(&FromEngine::Refresh { request: 3 }).await;
         let unreachable = |message: &FromLink| match message {
@@ -143,7 +143,7 @@ fn a_silent_store_is_unreachable_after_a_second() {
             _ => None,
         };
         engine.wait_for(unreachable).await;
-        let silent = begun.elapsed().as_millis();
+        let silent = started_at.elapsed().as_millis();
         assert!(silent >= 500, "out of reach after {silent} ms");
         assert!(matches!(engine.answer(3).await, Answer::Refused(_)));
         // New requests are refused immediately. A request in flight may still reach the store.
@@ -152,7 +152,7 @@ fn a_silent_store_is_unreachable_after_a_second() {
         engine.send(&FromEngine::Refresh { request: 5 }).await;
         assert!(matches!(engine.answer(5).await, Answer::Refused(_)));
         assert_eq!(engine.answer(2).await, Answer::Unknown);
-        let deadline = begun.elapsed().as_millis();
+        let deadline = started_at.elapsed().as_millis();
         assert!(deadline >= 4_500, "given up after {deadline} ms");
 
         machine.network.is_partitioned.set(false);

@@ -50,7 +50,8 @@ impl CallError {
         let Self::RolledBack { code, .. } = self else { return false };
         // Transient classes: connection errors (08), conflicts (40), lock timeouts (55) and
         // shutdowns (57).
-        let is_transient = ["08", "40", "55", "57"].iter().any(|it| code.code().starts_with(it));
+        let is_transient =
+            ["08", "40", "55", "57"].iter().any(|class| code.code().starts_with(class));
         // Missing tables are created, and a read-only server is replaced by the primary.
         !is_transient
             && ![SqlState::UNDEFINED_TABLE, SqlState::READ_ONLY_SQL_TRANSACTION].contains(code)

@@ -37,9 +37,9 @@ impl Inspect for Postgres {
             let host = &server.host;
             let login = &self.primary.login;
             let mut probed = Session::is_multiplexed(server, login).await;
-            if let Err(CallError::TimedOut(took)) = probed {
+            if let Err(CallError::TimedOut(elapsed)) = probed {
                 // Once more, with longer timeouts.
-                login.timeouts.record(false, took);
+                login.timeouts.record(false, elapsed);
                 probed = Session::is_multiplexed(server, login).await;
             }
             match probed {
@@ -88,12 +88,12 @@ impl Inspect for Postgres {
         let mut warnings = login.tls.as_ref().map(Tls::warnings).unwrap_or_default();
         let Some(password) = &login.password else { return warnings };
         warnings.extend(password.warning());
-        let end = self.call(async |session| {
+        let expires_at = self.call(async |session| {
             let rows = session.rows(PASSWORD_EXPIRY, &[], STATEMENT_TIMEOUT).await?;
             Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
         });
-        if let Ok(Some(end)) = end.await {
-            warnings.extend(expiry_warning(&format!("the password of {}", login.user), end));
+        if let Ok(Some(expires_at)) = expires_at.await {
+            warnings.extend(expiry_warning(&format!("the password of {}", login.user), expires_at));
         }
         warnings
     }
@@ -107,20 +107,21 @@ impl Postgres {
     ) -> Result<(), CallError> {
         let user = &self.primary.login.user;
         let settings = primary.row(SETTINGS, &[], STATEMENT_TIMEOUT).await?;
-        let mut lost = |when: &str| inspection.warnings.push(format!("commits can be lost {when}"));
+        let mut warn_of_loss =
+            |when: &str| inspection.warnings.push(format!("commits can be lost {when}"));
         if !settings.try_get::<_, bool>(0)? {
-            lost("in a power cut, because fsync is off: turn it on");
+            warn_of_loss("in a power cut, because fsync is off: turn it on");
         }
         let level: &str = settings.try_get(1)?;
         if !matches!(level, "on" | "remote_apply") {
-            lost(&format!(
+            warn_of_loss(&format!(
                 "in a crash or failover, because synchronous_commit is {}: ALTER ROLE \"{user}\" \
                  SET synchronous_commit = on",
                 printable(level)
             ));
         }
         if !settings.try_get::<_, bool>(2)? {
-            lost(
+            warn_of_loss(
                 "with the primary, because it has no synchronous standby: set \
                  synchronous_standby_names, unless its storage is replicated",
             );

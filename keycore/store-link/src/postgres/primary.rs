@@ -98,8 +98,8 @@ impl Primary {
 
     fn take_idle(&self) -> Option<Session> {
         let mut idle = self.idle.borrow_mut();
-        idle.retain(|(session, since)| {
-            since.elapsed() < IDLE_TIMEOUT
+        idle.retain(|(session, last_used)| {
+            last_used.elapsed() < IDLE_TIMEOUT
                 && !session.is_closed()
                 && self.check_not_old(session).is_ok()
         });
@@ -114,24 +114,24 @@ impl Primary {
             let login = Arc::clone(&self.login);
             attempts.spawn(async move { (index, Session::open(&server, &login).await) });
         }
-        let mut found = Vec::new();
+        let mut primaries = Vec::new();
         loop {
             // Each attempt has its own time limit.
-            let time_limit = if found.is_empty() { Duration::MAX } else { GRACE_PERIOD };
+            let time_limit = if primaries.is_empty() { Duration::MAX } else { GRACE_PERIOD };
             let Ok(Some(joined)) = timeout(time_limit, attempts.join_next()).await else { break };
             // A panic has been logged.
             let Ok((index, opened)) = joined else { continue };
             match opened.and_then(|session| self.check_not_old(&session).map(|()| session)) {
                 Ok(session) => {
                     self.newest.set(session.timeline.or(self.newest.get()));
-                    found.push((index, session));
+                    primaries.push((index, session));
                 }
                 Err(error) => reasons.push(format!("{}: {error}", servers[index].host)),
             }
         }
         reasons.sort();
         reasons.dedup();
-        let best = found.into_iter().max_by_key(|(index, session)| {
+        let best = primaries.into_iter().max_by_key(|(index, session)| {
             (session.timeline.map(|timeline| timeline.number), Reverse(*index))
         });
         best.map(|(_, session)| session).ok_or_else(|| Unreachable(reasons.join("; ")))

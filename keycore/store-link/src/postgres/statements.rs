@@ -138,7 +138,7 @@ pub(super) const END_PUBLICATION: &str = "
     )
     INSERT INTO hsm_commits SELECT cluster, $3, $4, $5 FROM moved RETURNING true";
 
-/// Returns a row if the head had the revision `$2` and id `$3`. The machines go with it.
+/// Returns a row if the head had the revision `$2` and id `$3`. Also deletes the machines.
 pub(super) const REMOVE_HEAD: &str = "
     WITH removed AS (
         DELETE FROM hsm_head WHERE cluster = $1 AND revision = $2 AND id = $3 RETURNING true

@@ -37,14 +37,14 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
     ("connect to another port", Outcome::Fails, |_, [_, other]| {
         TcpStream::connect(("127.0.0.1", other)).map(drop)
     }),
-    ("read the users of the system", Outcome::Fails, |_, _| std::fs::read("/etc/passwd").map(drop)),
-    ("read a file beside one that is needed and missing", Outcome::Fails, |sockets, _| {
+    ("read /etc/passwd", Outcome::Fails, |_, _| std::fs::read("/etc/passwd").map(drop)),
+    ("read a sibling of an allowed but missing file", Outcome::Fails, |sockets, _| {
         std::fs::read(sockets.join("other")).map(drop)
     }),
     ("write into the engines' directory", Outcome::Fails, |sockets, _| {
         std::fs::write(sockets.join("link-1.sock"), "")
     }),
-    ("become another program", Outcome::IsKilled, |_, _| Err(Command::new("/bin/true").exec())),
+    ("exec another program", Outcome::IsKilled, |_, _| Err(Command::new("/bin/true").exec())),
     ("listen", Outcome::Fails, |_, _| TcpListener::bind("127.0.0.1:0").map(drop)),
 ];
 
@@ -74,7 +74,7 @@ fn the_sandbox_allows_only_required_operations() {
     std::fs::write(directory.path().join("other"), "").unwrap();
     let servers = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let [etcd, other] = servers.each_ref().map(|server| server.local_addr().unwrap().port());
-    for (number, (what, expected, _)) in ATTEMPTS.iter().enumerate() {
+    for (number, (name, expected, _)) in ATTEMPTS.iter().enumerate() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--ignored", "--exact", "sandbox::tests::attempt", "--nocapture"])
             .env(ATTEMPT, number.to_string())
@@ -86,9 +86,9 @@ fn the_sandbox_allows_only_required_operations() {
             (Some(0), _) => Outcome::Succeeds,
             (Some(1), _) => Outcome::Fails,
             (_, Some(libc::SIGSYS)) => Outcome::IsKilled,
-            _ => panic!("{what}: {output:?}"),
+            _ => panic!("{name}: {output:?}"),
         };
-        assert_eq!(&outcome, expected, "{what}: {}", String::from_utf8_lossy(&output.stderr));
+        assert_eq!(&outcome, expected, "{name}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
 

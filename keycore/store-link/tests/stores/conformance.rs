@@ -98,8 +98,9 @@ async fn changes(store: &impl SharedStore) {
     }
     let stale = commit_on(commits[0].head, vec![reseal(7)]);
     assert_eq!(store.commit(&stale).await, Ok(WriteOutcome::Conflict(Some(head))));
-    let of_deleted = store.commit(&commit_on(head, vec![reseal(0), delete(&records[8])])).await;
-    assert!(matches!(of_deleted, Ok(WriteOutcome::Refused(_))), "{of_deleted:?}");
+    let reseal_of_deleted =
+        store.commit(&commit_on(head, vec![reseal(0), delete(&records[8])])).await;
+    assert!(matches!(reseal_of_deleted, Ok(WriteOutcome::Refused(_))), "{reseal_of_deleted:?}");
     // After a failover, another commit may have the same number.
     let diverged = commit_on(Head { id: new_id(), ..head }, vec![delete(&records[8]), put(&moved)]);
     assert_eq!(store.commit(&diverged).await, Ok(WriteOutcome::Conflict(Some(head))));
@@ -116,13 +117,13 @@ async fn changes(store: &impl SharedStore) {
 async fn one_of_two_writers_wins(a: &impl SharedStore, b: &impl SharedStore) {
     let mut head = publish(a, &[]).await;
     for number in 0..50 {
-        let of_a = record(number, Revision(0));
-        let of_b = record(number + 100, Revision(0));
-        let of_a = commit_on(head, vec![put(&of_a)]);
-        let of_b = commit_on(head, vec![put(&of_b)]);
-        let (won, lost) = match tokio::join!(a.commit(&of_a), b.commit(&of_b)) {
-            (Ok(WriteOutcome::Made), Ok(lost)) => (of_a, lost),
-            (Ok(lost), Ok(WriteOutcome::Made)) => (of_b, lost),
+        let from_a = record(number, Revision(0));
+        let from_b = record(number + 100, Revision(0));
+        let from_a = commit_on(head, vec![put(&from_a)]);
+        let from_b = commit_on(head, vec![put(&from_b)]);
+        let (won, lost) = match tokio::join!(a.commit(&from_a), b.commit(&from_b)) {
+            (Ok(WriteOutcome::Made), Ok(lost)) => (from_a, lost),
+            (Ok(lost), Ok(WriteOutcome::Made)) => (from_b, lost),
             neither => panic!("{neither:?}"),
         };
         assert_eq!(lost, WriteOutcome::Conflict(Some(won.head)));
@@ -189,10 +190,10 @@ async fn copies_are_consistent_snapshots(store: &impl SharedStore, writer: &impl
     // The store reads at most two pages ahead, so these commits change records that it has not read
     // yet.
     let take_and_change = async {
-        let mut doomed = records.chunks(20);
+        let mut to_delete = records.chunks(20);
         while let Some(page) = pages.recv().await {
             copied.extend(page);
-            let mut changes: Vec<_> = doomed.next().unwrap().iter().map(delete).collect();
+            let mut changes: Vec<_> = to_delete.next().unwrap().iter().map(delete).collect();
             changes.push(put(&record(20_000 + head.revision.0, Revision(0))));
             let commit = commit_on(head, changes);
             assert_eq!(writer.commit(&commit).await, Ok(WriteOutcome::Made));

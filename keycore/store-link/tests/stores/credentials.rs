@@ -47,7 +47,7 @@ impl Files {
     }
 
     fn table(&self, server: SocketAddr) -> String {
-        let [ca, certificate, key] = ["ca.pem", "link.pem", "link.key"].map(|it| self.path(it));
+        let [ca, certificate, key] = ["ca.pem", "link.pem", "link.key"].map(|name| self.path(name));
         format!(
             "[etcd]\nendpoints = ['https://{server}']\nca = {ca:?}\ncertificate = {certificate:?}\n\
              key = {key:?}"
@@ -87,8 +87,9 @@ fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     files.issue("link", &format!("-subj /CN=link -days 10 {LEAF}"));
     machine.link.signal(Signal::HUP);
     while !matches!(engine.receive(), FromLink::Condition(condition)
-        if condition.warnings.iter().any(|it| it.contains("expires within 10 days")))
-    {}
+        if condition.warnings.iter().any(|warning| warning.contains("expires within 10 days")))
+    {
+    }
 }
 
 #[test]
@@ -115,7 +116,9 @@ fn a_role_that_may_only_read_is_refused_at_once_with_the_reason() {
     check(&table, 70, "permission denied: grant");
     let machine = Machine::start(&table);
     let mut engine = machine.engine(Some(0), None);
-    while !matches!(engine.receive(), FromLink::Condition(it) if it.write_error.is_some()) {}
+    while !matches!(engine.receive(), FromLink::Condition(condition)
+        if condition.write_error.is_some())
+    {}
     engine.send(&FromEngine::Publish { request: 1, first: true, records: Vec::new() });
     let answer = engine.answer(1);
     assert!(matches!(&answer, Answer::Refused(why) if why.contains("permission")), "{answer:?}");
@@ -132,13 +135,13 @@ fn unusable_certificates_are_explained() {
         let text = run(show.args(["x509", "-text", "-in"]).arg(files.path(&format!("{name}.pem"))));
         if text.stdout.contains("Version: 1") { "X.509 version 1" } else { "" }
     };
-    let fails_with = |words: &str| {
+    let fails_with = |expected: &str| {
         let [server] = address::free();
         let line = format!("s_server -quiet -accept {server} -cert server.pem -key server.key");
         let mut openssl = Command::new(tool::require("openssl"));
         openssl.current_dir(files.path("")).args(line.split(' ')).stdin(Stdio::piped());
         let _server = Program::start(openssl.stdout(Stdio::null()).stderr(Stdio::null()));
-        check(&files.table(server), 70, words);
+        check(&files.table(server), 70, expected);
     };
     files.issue("server", &format!("-subj /CN=127.0.0.1 {ADDRESS}"));
     fails_with("a CA certificate, such as a self-signed one");
@@ -185,7 +188,8 @@ fn check_rejects_a_pooler_in_transaction_mode() {
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let [users, config] = ["users", "pgbouncer.ini"].map(|name| directory.path().join(name));
     fs::write(&users, "\"hsm\" \"\"\n").unwrap();
-    for (mode, code, words) in [("transaction", 70, "transaction mode"), ("session", 0, ": ok")] {
+    for (mode, code, expected) in [("transaction", 70, "transaction mode"), ("session", 0, ": ok")]
+    {
         let [pooler] = address::free();
         let text = format!(
             "[databases]\nhsm = host=127.0.0.1 port={}\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
@@ -201,6 +205,6 @@ fn check_rejects_a_pooler_in_transaction_mode() {
         command.args(rustix::process::geteuid().is_root().then_some("--user=nobody"));
         let _pooler = Program::start(command.arg(&config).stderr(Stdio::null()));
         wait::eventually("PgBouncer listens", || std::net::TcpStream::connect(pooler).is_ok());
-        check(&postgres_table(&[pooler.to_string()]), code, words);
+        check(&postgres_table(&[pooler.to_string()]), code, expected);
     }
 }

@@ -33,10 +33,10 @@ impl Members {
     fn start<const COUNT: usize>(flags: &[&str]) -> Self {
         let program = tool::require("etcd");
         // Use memory if there is enough, so that thousands of commits need not wait for a disk.
-        let has_room =
-            rustix::fs::statvfs("/dev/shm").is_ok_and(|it| it.f_bavail * it.f_frsize > 1 << 30);
+        let has_space = rustix::fs::statvfs("/dev/shm")
+            .is_ok_and(|stat| stat.f_bavail * stat.f_frsize > 1 << 30);
         let directory =
-            if has_room { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() };
+            if has_space { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() };
         let directory = directory.unwrap();
         let mut addresses = Vec::new();
         address::free::<6>().chunks_exact(2).take(COUNT).for_each(|pair| {
@@ -130,8 +130,8 @@ async fn etcd_is_killed_and_comes_back() {
     fails_with(&store, "refused").await;
     let next = commit_on(commit.head, vec![]);
     store.0.commit(&next).await.unwrap_err();
-    let again = members.run(0);
-    members.running.push(again);
+    let restarted = members.run(0);
+    members.running.push(restarted);
     assert_eq!(store.look().await.unwrap().head, Some(commit.head));
     assert_eq!(store.commit(&next).await, Ok(WriteOutcome::Made));
 }
@@ -273,8 +273,9 @@ async fn etcd_requires_a_client_certificate() {
         .arg(path("server.key"))
         .stderr(Stdio::null());
     let _etcd = Program::start(&mut command);
-    let open = |with: Option<hsm_store_link::ClientFiles>| {
-        let tls = hsm_store_link::TlsFiles { ca: path("ca.pem"), client: with }.load().unwrap();
+    let open = |client_files: Option<hsm_store_link::ClientFiles>| {
+        let tls =
+            hsm_store_link::TlsFiles { ca: path("ca.pem"), client: client_files }.load().unwrap();
         Retrying(Etcd::new(&"web".parse().unwrap(), &[client.parse().unwrap()], Some(tls)).unwrap())
     };
     let files =

@@ -66,7 +66,7 @@ async fn a_lost_postgres_response_is_recovered_by_a_retry() {
 
 #[tokio::test]
 #[ignore = "needs postgresql"]
-async fn postgres_crashes_and_comes_back_with_fewer_rights() {
+async fn postgres_restarts_with_fewer_privileges() {
     let mut server = PostgresServer::primary();
     let store = open(&[server.socket()]);
     let head = add(&store, publish(&store, &[]).await).await.head;

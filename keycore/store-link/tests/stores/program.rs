@@ -148,7 +148,7 @@ impl Engine {
     }
 
     pub(crate) fn receive(&mut self) -> FromLink {
-        assert!(Instant::now() < self.deadline, "the awaited message does not come");
+        assert!(Instant::now() < self.deadline, "timed out waiting for a message");
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).unwrap();
         let mut message = vec![0; u32::from_be_bytes(length) as usize];
@@ -156,10 +156,10 @@ impl Engine {
         decode(&message).unwrap()
     }
 
-    pub(crate) fn answer(&mut self, wanted: u64) -> Answer {
+    pub(crate) fn answer(&mut self, id: u64) -> Answer {
         loop {
             match self.receive() {
-                FromLink::Answer { request, answer } if request == wanted => return answer,
+                FromLink::Answer { request, answer } if request == id => return answer,
                 _ => {}
             }
         }
@@ -293,7 +293,7 @@ fn check_says_when_postgres_can_lose_commits() {
     );
     primary.sql("ALTER ROLE hsm SET synchronous_commit = local");
     check(&both, 0, "because synchronous_commit is local");
-    assert_eq!(primary.sql("SELECT to_regclass('hsm_head')"), "", "check has made tables");
+    assert_eq!(primary.sql("SELECT to_regclass('hsm_head')"), "", "check must not create tables");
     standby.promote();
     check(&both, 70, "stop the old primary");
     primary.stop();

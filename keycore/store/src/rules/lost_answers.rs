@@ -37,16 +37,16 @@ struct Writer {
 
 fn steps(state: &State, rule: Rule) -> Vec<State> {
     let mut next = Vec::new();
-    for (at, &Writer { tried, pending }) in state.writers.iter().enumerate() {
+    for (index, &Writer { tried, pending }) in state.writers.iter().enumerate() {
         let with = |pending, tried| {
             let mut state = state.clone();
-            state.writers[at] = Writer { tried, pending };
+            state.writers[index] = Writer { tried, pending };
             state
         };
         match pending {
             // The writer's copy may end at any commit.
             None if tried < TRIES => {
-                let new = 1 + tried + TRIES * u8::from(at == 1);
+                let new = 1 + tried + TRIES * u8::from(index == 1);
                 for &base in &state.chain {
                     let mut sent = with(Some((base, new)), tried + 1);
                     sent.requests.insert((base, new));
@@ -75,7 +75,7 @@ fn steps(state: &State, rule: Rule) -> Vec<State> {
         }
         // The reply is either lost or delivered.
         next.push(arrived.clone());
-        let waiting = arrived.writers.iter().position(|one| one.pending == Some((base, new)));
+        let waiting = arrived.writers.iter().position(|writer| writer.pending == Some((base, new)));
         if let Some(writer) = waiting {
             arrived.writers[writer].pending = None;
             let already_made = rule != Rule::ConflictWithoutId && state.chain.contains(&new);

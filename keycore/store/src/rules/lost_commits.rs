@@ -40,20 +40,20 @@ impl Comparison {
 fn steps(state: &State, comparison: Comparison) -> Vec<State> {
     let mut next = Vec::new();
     let store = &state.store;
-    for (at, local) in state.copies.iter().enumerate() {
+    for (index, local) in state.copies.iter().enumerate() {
         if comparison.are_equal(local, store) {
             if state.committed < COMMITS {
                 let mut unanswered = state.clone();
                 unanswered.committed += 1;
                 unanswered.store.push(unanswered.committed);
                 let mut answered = unanswered.clone();
-                answered.copies[at].push(answered.committed);
+                answered.copies[index].push(answered.committed);
                 answered.acknowledged.insert(answered.committed);
                 next.extend([unanswered, answered]);
             }
         } else if comparison.continues(local, store) {
             let mut follows = state.clone();
-            follows.copies[at].extend(&store[local.len()..]);
+            follows.copies[index].extend(&store[local.len()..]);
             next.push(follows);
         } else if comparison.continues(store, local) {
             let mut restores = state.clone();

@@ -17,7 +17,7 @@ impl Random {
         usize::try_from(mixed % limit as u64).unwrap()
     }
 
-    pub fn percent(&mut self, chance: u8) -> bool {
-        self.below(100) < usize::from(chance)
+    pub fn percent(&mut self, probability: u8) -> bool {
+        self.below(100) < usize::from(probability)
     }
 }

@@ -51,8 +51,8 @@ impl Server {
 
     /// Drops the latest commits, but never the first retained one.
     pub(super) fn forget(&mut self, number: usize) {
-        let left = self.commits.len().saturating_sub(number).max(1);
-        self.commits.truncate(left);
+        let kept = self.commits.len().saturating_sub(number).max(1);
+        self.commits.truncate(kept);
     }
 
     pub(super) fn keep(&mut self, max_commits: usize) {
@@ -78,16 +78,16 @@ fn apply(records: &mut Records, commit: &Commit) {
     let Content::Changes(changes) = &commit.content else { return records.clear() };
     let version = commit.head.revision;
     for change in changes.clone() {
-        let at = change.record();
+        let key = change.record();
         match change {
             Change::Put { kind, id, sealed, index, group, .. } => {
-                records.insert(at, ArchivedRecord { kind, id, version, index, group, sealed });
+                records.insert(key, ArchivedRecord { kind, id, version, index, group, sealed });
             }
             Change::Reseal { sealed, .. } => {
-                let record = records.get_mut(&at).unwrap();
+                let record = records.get_mut(&key).unwrap();
                 (record.version, record.sealed) = (version, sealed);
             }
-            Change::Delete { .. } => drop(records.remove(&at)),
+            Change::Delete { .. } => drop(records.remove(&key)),
         }
     }
 }

@@ -24,18 +24,18 @@ const JOURNAL_SIZE_LIMIT: i64 = 8 << 20;
 /// Opens the file, and creates the tables if it is new.
 pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     secure(path)?;
-    let failed = |error| store_error(path, error);
+    let map_error = |error| store_error(path, error);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
         | OpenFlags::SQLITE_OPEN_NO_MUTEX
         | OpenFlags::SQLITE_OPEN_EXRESCODE;
-    let mut db = Connection::open_with_flags(path, flags).map_err(failed)?;
-    db.busy_timeout(BUSY_TIMEOUT).map_err(failed)?;
+    let mut db = Connection::open_with_flags(path, flags).map_err(map_error)?;
+    db.busy_timeout(BUSY_TIMEOUT).map_err(map_error)?;
     // The file is checked before anything is written: WAL mode would change another program's file.
-    let snapshot = db.transaction().map_err(failed)?;
+    let snapshot = db.transaction().map_err(map_error)?;
     let is_empty = inspect(&snapshot, path)?;
     drop(snapshot);
-    enter_wal(&db).map_err(failed)?;
-    db.pragma_update(None, "journal_size_limit", JOURNAL_SIZE_LIMIT).map_err(failed)?;
+    enter_wal(&db).map_err(map_error)?;
+    db.pragma_update(None, "journal_size_limit", JOURNAL_SIZE_LIMIT).map_err(map_error)?;
     for (pragma, value) in [
         // A sandboxed engine can't write temporary files, and everything that it sorts fits in
         // memory.
@@ -45,27 +45,27 @@ pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
         ("trusted_schema", "OFF"),
         ("cell_size_check", "ON"),
     ] {
-        db.pragma_update(None, pragma, value).map_err(failed)?;
+        db.pragma_update(None, pragma, value).map_err(map_error)?;
     }
     // Otherwise SQLite plans a statement again whenever its parameters change, which is half of the
     // cost of a lookup.
-    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(failed)?;
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map_err(map_error)?;
     db.set_prepared_statement_cache_capacity(32);
     if is_empty {
         create(&mut db, path)?;
     }
-    index_changes(&mut db).map_err(failed)?;
+    index_changes(&mut db).map_err(map_error)?;
     Ok(db)
 }
 
 /// Runs those checks of [`open`] that change nothing: the permissions, the owner, and the format in
 /// the header.
 pub(super) fn check(path: &Path) -> Result<(), StoreError> {
-    let failed = |source| StoreError::Open { path: path.to_owned(), source };
+    let map_error = |source| StoreError::Open { path: path.to_owned(), source };
     match fs::symlink_metadata(path) {
         Ok(_) => check_directory(path)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(map_error(error)),
     }
     check_file(path)?;
     // Parse the database header (SQLite file format, section 1.3) directly, because opening a
@@ -73,10 +73,10 @@ pub(super) fn check(path: &Path) -> Result<(), StoreError> {
     let mut header = [0; 100];
     match fs::File::open(path).and_then(|mut file| file.read_exact(&mut header)) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
-        read => read.map_err(failed)?,
+        read => read.map_err(map_error)?,
     }
-    let number = |at: usize| {
-        header[at..].first_chunk().map_or(0, |bytes| i64::from(i32::from_be_bytes(*bytes)))
+    let number = |offset: usize| {
+        header[offset..].first_chunk().map_or(0, |bytes| i64::from(i32::from_be_bytes(*bytes)))
     };
     let schema = number(40);
     let format = number(60);

@@ -11,15 +11,15 @@ use crate::error::StoreError;
 /// could access it.
 pub(super) fn secure(path: &Path) -> Result<(), StoreError> {
     check_directory(path)?;
-    let failed = |source| StoreError::Open { path: path.to_owned(), source };
+    let map_error = |source| StoreError::Open { path: path.to_owned(), source };
     match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path) {
         Ok(_) => {
             let synced =
                 fs::File::open(directory_of(path)).and_then(|directory| directory.sync_all());
-            synced.map_err(failed)?;
+            synced.map_err(map_error)?;
         }
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(map_error(error)),
     }
     check_file(path)
 }

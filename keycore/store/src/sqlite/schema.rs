@@ -102,15 +102,15 @@ pub(super) fn is_store(application: i64, format: i64, path: &Path) -> Result<boo
 
 /// Creates the tables, unless another process has done it meanwhile.
 pub(super) fn create(db: &mut Connection, path: &Path) -> Result<(), StoreError> {
-    let failed = |error| store_error(path, error);
+    let map_error = |error| store_error(path, error);
     let transaction =
-        db.transaction_with_behavior(TransactionBehavior::Immediate).map_err(failed)?;
+        db.transaction_with_behavior(TransactionBehavior::Immediate).map_err(map_error)?;
     if inspect(&transaction, path)? {
-        transaction.execute_batch(SCHEMA).map_err(failed)?;
-        transaction.pragma_update(None, "application_id", APPLICATION_ID).map_err(failed)?;
-        transaction.pragma_update(None, "user_version", FORMAT).map_err(failed)?;
+        transaction.execute_batch(SCHEMA).map_err(map_error)?;
+        transaction.pragma_update(None, "application_id", APPLICATION_ID).map_err(map_error)?;
+        transaction.pragma_update(None, "user_version", FORMAT).map_err(map_error)?;
     }
-    transaction.commit().map_err(failed)
+    transaction.commit().map_err(map_error)
 }
 
 /// Creates the index of changes, which stores of older versions lack.

@@ -150,7 +150,7 @@ fn a_tag_is_unique_until_it_is_released() {
     store.commit(Revision(0), &[put(1, None, b"one", &[1])]).unwrap();
     let taken = store.commit(Revision(1), &[put(2, None, b"two", &[2, 1])]);
     assert!(matches!(taken, Err(CommitError::Taken(KEYS))), "{taken:?}");
-    assert_eq!(store.find(KEYS, &tag(2)).unwrap(), None, "nothing of the failed commit stays");
+    assert_eq!(store.find(KEYS, &tag(2)).unwrap(), None, "the failed commit is rolled back");
 
     // The same tag may belong to a record of another kind.
     let user = Change::Put {
@@ -250,9 +250,9 @@ fn scan_changed_uses_an_index_that_is_added_to_older_stores() {
     let mut store = file.open();
     store.commit(Revision(2), &[of_group(2, Some(1)), of_group(5, None)]).unwrap();
     let mut changed = |since, after: Option<u8>, limit| {
-        let found =
+        let records =
             store.scan_changed(KEYS, &group(1), Revision(since), after.map(id), limit).unwrap();
-        found.into_iter().map(|record| record.id.0[0]).collect::<Vec<_>>()
+        records.into_iter().map(|record| record.id.0[0]).collect::<Vec<_>>()
     };
     assert_eq!(changed(0, None, 9), [1, 3, 4, 2, 5]);
     assert_eq!(changed(0, None, 2), [1, 3]);
@@ -261,7 +261,11 @@ fn scan_changed_uses_an_index_that_is_added_to_older_stores() {
     assert_eq!(changed(3, None, 9), [] as [u8; 0]);
     assert_eq!(changed(u64::MAX, None, 9), [] as [u8; 0]);
     let statement = store.db.prepare_cached(read::SCAN_CHANGED).unwrap();
-    assert_eq!(statement.get_status(StatementStatus::Sort), 0, "the index has the order");
+    assert_eq!(
+        statement.get_status(StatementStatus::Sort),
+        0,
+        "the index makes sorting unnecessary"
+    );
 }
 
 #[test]
@@ -273,11 +277,11 @@ fn change_feed_is_deduplicated_and_pruned() {
     writer.commit(Revision(1), &[put(1, Some(Revision(1)), b"c", &[])]).unwrap();
     writer.commit(Revision(2), &[delete(2, 1)]).unwrap();
 
-    let (now, Changes::These(mut these)) = follower.changes_since(Revision(0)).unwrap() else {
+    let (now, Changes::These(mut changed)) = follower.changes_since(Revision(0)).unwrap() else {
         panic!()
     };
-    these.sort_unstable();
-    assert_eq!((now, these), (Revision(3), vec![(KEYS, id(1)), (KEYS, id(2))]));
+    changed.sort_unstable();
+    assert_eq!((now, changed), (Revision(3), vec![(KEYS, id(1)), (KEYS, id(2))]));
     let last = follower.changes_since(Revision(2)).unwrap();
     assert_eq!(last, (Revision(3), Changes::These(vec![(KEYS, id(2))])));
     assert_eq!(follower.changes_since(now).unwrap(), (now, Changes::These(vec![])));

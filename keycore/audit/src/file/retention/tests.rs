@@ -43,10 +43,10 @@ fn old_segments_are_pruned_and_the_rest_verifies() {
     let (mut log, anchors) = log(dir.path(), 6);
     let before = segments(dir.path());
     assert_eq!(before.len(), 7, "each checkpoint starts a new segment");
-    let keep = Retention { age: Some(Duration::from_secs(150)), bytes: None };
+    let retention = Retention { age: Some(Duration::from_secs(150)), bytes: None };
     let now = 6 * MINUTE;
     // The segments begin at 0, 1, …, 6 minutes. Those that ended before 3:30 are deleted.
-    let expired = log.prune(&keep, now, anchors[5].sequence).unwrap().unwrap();
+    let expired = log.prune(&retention, now, anchors[5].sequence).unwrap().unwrap();
     assert_eq!(segments(dir.path()), before[3..]);
     assert_eq!((expired.segments, expired.first_kept), (3, anchors[2].sequence + 1));
     let report = verify(dir.path(), Trust { key: None, anchors: &anchors[5..] }).unwrap();
@@ -59,7 +59,7 @@ fn old_segments_are_pruned_and_the_rest_verifies() {
     })
     .unwrap();
     assert_eq!(details, [expired.to_string()]);
-    assert_eq!(log.prune(&keep, now, anchors[5].sequence).unwrap(), None, "once");
+    assert_eq!(log.prune(&retention, now, anchors[5].sequence).unwrap(), None, "already pruned");
     // An engine that starts afterwards continues the log and finds its anchor.
     drop(log);
     let (chain, sink, _) = crate::file::open(dir.path(), 0).unwrap();
@@ -77,8 +77,8 @@ fn segments_over_the_size_limit_are_pruned() {
     let (mut log, anchors) = log(dir.path(), 6);
     let before = segments(dir.path());
     let last: u64 = before[4..].iter().map(|path| path.metadata().unwrap().len()).sum();
-    let keep = Retention { age: None, bytes: Some(last) };
-    log.prune(&keep, 0, anchors[5].sequence).unwrap().unwrap();
+    let retention = Retention { age: None, bytes: Some(last) };
+    log.prune(&retention, 0, anchors[5].sequence).unwrap().unwrap();
     assert_eq!(segments(dir.path()), before[4..]);
     verify(dir.path(), Trust { key: None, anchors: &anchors[5..] }).unwrap();
 }
@@ -89,7 +89,7 @@ fn only_anchored_segments_ending_at_a_checkpoint_are_pruned() {
     let (mut log, anchors) = log(dir.path(), 4);
     let before = segments(dir.path());
     let all = Retention { age: Some(Duration::ZERO), bytes: Some(0) };
-    assert_eq!(log.prune(&Retention::default(), u64::MAX, u64::MAX).unwrap(), None, "off");
+    assert_eq!(log.prune(&Retention::default(), u64::MAX, u64::MAX).unwrap(), None, "no limits");
     assert_eq!(log.prune(&all, u64::MAX, anchors[0].sequence - 1).unwrap(), None);
     assert_eq!(segments(dir.path()), before);
     log.prune(&all, u64::MAX, anchors[1].sequence).unwrap().unwrap();
@@ -108,19 +108,19 @@ fn a_warning_precedes_the_first_deletion() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, anchors) = log(dir.path(), 20);
     let size: u64 = segments(dir.path()).iter().map(|path| path.metadata().unwrap().len()).sum();
-    let keep = |limit| Retention { age: None, bytes: Some(limit) };
+    let retention = |limit| Retention { age: None, bytes: Some(limit) };
     // Ignore `DiskLow`, because the test machine's disk may be nearly full.
     let warning = |log: &mut Log, limit| {
-        let last = log.space_warnings(&keep(limit)).pop();
+        let last = log.space_warnings(&retention(limit)).pop();
         last.filter(|warning| !matches!(warning, SpaceWarning::DiskLow { .. }))
     };
     assert_eq!(warning(&mut log, size * 100 / 75), None);
     let limit = size * 100 / 85;
     assert_eq!(warning(&mut log, limit), Some(SpaceWarning::NearLimit { limit }));
-    assert_eq!(log.prune(&keep(limit), 0, anchors[19].sequence).unwrap(), None);
+    assert_eq!(log.prune(&retention(limit), 0, anchors[19].sequence).unwrap(), None);
 
     let limit = size - 1;
-    log.prune(&keep(limit), 0, anchors[19].sequence).unwrap().unwrap();
+    log.prune(&retention(limit), 0, anchors[19].sequence).unwrap().unwrap();
     assert_eq!(warning(&mut log, limit), Some(SpaceWarning::Pruning { limit }));
     // Once the log has been well below its limit, the warning is given again.
     assert_eq!(warning(&mut log, 2 * limit), None);

@@ -38,10 +38,10 @@ fn frames_of_any_length_are_reassembled_from_partial_reads() {
     for step in [1_009, 4_096, usize::MAX] {
         let mut source = SlowReader { bytes: &sent, step };
         let mut inbox = Inbox::default();
-        let mut got = Vec::new();
+        let mut received = Vec::new();
         loop {
             while let Some((frame, frame_len)) = inbox.first(frame::MAX_FRAME).unwrap() {
-                got.push((frame.id, frame.body.to_vec()));
+                received.push((frame.id, frame.body.to_vec()));
                 inbox.consume(frame_len);
             }
             if inbox.read_from(&mut source).is_err() {
@@ -49,10 +49,10 @@ fn frames_of_any_length_are_reassembled_from_partial_reads() {
             }
         }
         assert!(inbox.unread().is_empty());
-        assert!(inbox.bytes.len() <= Inbox::STANDARD_SIZE, "a large buffer is given back");
+        assert!(inbox.bytes.len() <= Inbox::STANDARD_SIZE, "a large buffer is freed");
         let expected: Vec<_> =
             (0..).zip(lengths).map(|(id, length)| (id, vec![id as u8; length])).collect();
-        assert!(got == expected, "step {step}");
+        assert!(received == expected, "step {step}");
     }
 }
 
@@ -78,20 +78,21 @@ fn consumed_bytes_are_wiped() {
     assert!(inbox.bytes.iter().all(|&byte| byte == 0));
 }
 
-/// A writer that accepts at most `step` bytes at a time and `left` in total, and then would block.
+/// A writer that accepts at most `step` bytes at a time and `remaining` in total, and then would
+/// block.
 struct SlowWriter {
     written: Vec<u8>,
     step: usize,
-    left: usize,
+    remaining: usize,
 }
 
 impl Write for SlowWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Err(ErrorKind::WouldBlock.into());
         }
-        let count = bytes.len().min(self.step).min(self.left);
-        self.left -= count;
+        let count = bytes.len().min(self.step).min(self.remaining);
+        self.remaining -= count;
         self.written.extend_from_slice(&bytes[..count]);
         Ok(count)
     }
@@ -104,7 +105,7 @@ impl Write for SlowWriter {
 #[test]
 fn replies_stay_in_order_across_partial_writes() {
     let mut outbox = Outbox::default();
-    let mut peer = SlowWriter { written: Vec::new(), step: 3, left: 100 };
+    let mut peer = SlowWriter { written: Vec::new(), step: 3, remaining: 100 };
     outbox.push(1, &Ok(Reply::Done(Done)));
     assert!(outbox.write_to(&mut peer).unwrap());
     outbox.push(2, &Err(Refusal::new(RefusalCode::NotFound, "no such key")));
@@ -128,7 +129,7 @@ fn replies_stay_in_order_across_partial_writes() {
 fn a_blocked_write_is_neither_progress_nor_an_error() {
     let mut outbox = Outbox::default();
     outbox.push(1, &Ok(Reply::Done(Done)));
-    let mut peer = SlowWriter { written: Vec::new(), step: 1, left: 0 };
+    let mut peer = SlowWriter { written: Vec::new(), step: 1, remaining: 0 };
     assert!(!outbox.write_to(&mut peer).unwrap());
     assert!(outbox.unsent() > 0);
 }

@@ -248,25 +248,25 @@ fn clients_without_a_valid_certificate_are_refused() {
         Arc::new(config)
     };
     let server_auth = authority.client(Some(vec![ExtendedKeyUsagePurpose::ServerAuth]), tls13).0;
-    let unmarked = authority.client(Some(Vec::new()), tls13).0;
-    let none = authority.client(None, tls13).0;
-    for (what, config) in [
+    let no_usage = authority.client(Some(Vec::new()), tls13).0;
+    let no_certificate = authority.client(None, tls13).0;
+    for (name, config) in [
         ("another CA", foreign),
-        ("for servers", server_auth),
-        ("for nothing", unmarked),
-        ("none", none),
+        ("serverAuth only", server_auth),
+        ("no extended key usage", no_usage),
+        ("no certificate", no_certificate),
     ] {
         // In TLS 1.3 the client finishes its handshake before the engine checks the certificate.
         // The client learns of the refusal when it first reads.
         let refused = listener.serve(move |address| {
             handshake(connect(address), config).and_then(|mut client| client.read(&mut [0; 1]))
         });
-        assert!(refused.is_err(), "{what}: {refused:?}");
-        assert!(listener.established.is_empty(), "{what}");
+        assert!(refused.is_err(), "{name}: {refused:?}");
+        assert!(listener.established.is_empty(), "{name}");
     }
-    let (old, _) =
+    let (tls12, _) =
         authority.client(Some(vec![ExtendedKeyUsagePurpose::ClientAuth]), &rustls::version::TLS12);
-    assert!(listener.serve_handshake(&old).is_err());
+    assert!(listener.serve_handshake(&tls12).is_err());
     let garbage = listener.serve(|address| {
         let mut socket = connect(address);
         socket.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();

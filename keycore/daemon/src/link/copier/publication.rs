@@ -164,7 +164,7 @@ impl Copier {
             .call_with_timeout(BULK_TIMEOUT, |request| FromEngine::EndPublish { request, commit })
         {
             Some(Answer::Done) => Ok(self.copy.end_publish(&last)?),
-            // The commit may have been applied. The shared store's next head will show.
+            // The commit may have been applied. The next update reveals whether it was.
             None | Some(Answer::Unknown) => Err(refused(
                 "the shared store did not confirm that its head was written; the engines \
                  will check again, and `hsm-engine store status` shows the result",

@@ -291,12 +291,12 @@ fn describe_fork(own: &[Commit], theirs: &[Head]) -> String {
             .iter()
             .filter(|change| matches!(change, keycore_link::Change::Delete { .. }))
             .count();
-        let at = commit.head.revision;
+        let revision = commit.head.revision;
         let machine = commit.machine;
         let written = changes.len() - deleted;
         let _ = write!(
             text,
-            "\n  {at}, by machine {machine}: {written} records written, {deleted} deleted"
+            "\n  {revision}, by machine {machine}: {written} records written, {deleted} deleted"
         );
     }
     if local_only.len() > MAX_LISTED_COMMITS {

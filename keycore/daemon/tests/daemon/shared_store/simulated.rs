@@ -191,7 +191,7 @@ impl Shared {
                 let count = self.head.map(|head| Answer::Count(head, self.records.len() as u64));
                 ("count", request, count.unwrap_or(Answer::Conflict(None)))
             }
-            other => panic!("nobody asked for {other:?}"),
+            other => panic!("unexpected request {other:?}"),
         };
         self.requests.push(name);
         (request, answer)

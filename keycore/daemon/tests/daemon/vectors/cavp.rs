@@ -124,7 +124,7 @@ fn digests(engine: &mut Engine, table: &mut Table, hash: Hash, (name, text): Fil
         let length: usize = record.text("Len").parse().unwrap();
         let message = record.bytes("Msg");
         let computed = engine.call(&Digest { hash, data: &message[..length / 8] }).unwrap().bytes;
-        Verdict::pass_if(computed == record.bytes("MD"), "another digest")
+        Verdict::pass_if(computed == record.bytes("MD"), "wrong digest")
     });
     count(table, "SHA-1, SHA-2", name, verdicts);
 }
@@ -143,7 +143,7 @@ fn blocks(
         let encrypted =
             engine.call(&Encrypt { key, mechanism, iv: &iv, data: &plain }).unwrap().bytes;
         let decrypted = engine.decrypt(key, mechanism, &iv, &cipher).unwrap();
-        Verdict::pass_if(encrypted == cipher && decrypted == plain, "another result")
+        Verdict::pass_if(encrypted == cipher && decrypted == plain, "wrong result")
     });
     count(table, "AES-ECB, AES-CBC", name, verdicts);
 }

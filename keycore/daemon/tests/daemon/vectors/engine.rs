@@ -148,7 +148,7 @@ pub(super) fn compare<T: PartialEq>(
     actual: Result<T, RefusalCode>,
 ) -> Verdict {
     match actual {
-        Ok(actual) if valid => Verdict::pass_if(actual == *expected, "another result"),
+        Ok(actual) if valid => Verdict::pass_if(actual == *expected, "wrong result"),
         Ok(_) => Verdict::Failed("an invalid vector was accepted".to_owned()),
         Err(code) if valid => Verdict::Failed(format!("a valid vector was refused: {code:?}")),
         Err(code) => Verdict::pass_if(

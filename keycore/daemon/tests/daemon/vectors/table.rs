@@ -12,7 +12,7 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Passed if `holds`; otherwise failed, with the reason `otherwise`.
+    /// Passed if `condition` is true; otherwise failed, with the reason `otherwise`.
     pub(super) fn pass_if(condition: bool, otherwise: &str) -> Self {
         if condition { Self::Passed } else { Self::Failed(otherwise.to_owned()) }
     }

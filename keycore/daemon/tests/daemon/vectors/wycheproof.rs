@@ -250,7 +250,7 @@ fn mac(engine: &mut Engine, table: &mut Table) {
                 let verdict = match mechanism {
                     None => Verdict::NotApplicable(NO_CIPHER),
                     Some(mechanism) => {
-                        code(engine, mechanism, (&test.key, &test.msg, &test.tag), test.result)
+                        check_mac(engine, mechanism, (&test.key, &test.msg, &test.tag), test.result)
                     }
                 };
                 table.count("HMAC, CMAC", &format!("{name:?}"), test.tc_id, verdict);
@@ -261,7 +261,7 @@ fn mac(engine: &mut Engine, table: &mut Table) {
 
 /// Computes an authentication code and compares its beginning with the vector's. A code of full
 /// length is also verified by the engine.
-fn code(
+fn check_mac(
     engine: &mut Engine,
     mechanism: SignMechanism,
     (key, data, tag): (&[u8], &[u8], &[u8]),
@@ -275,7 +275,7 @@ fn code(
     };
     let computed = engine.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
     if computed.starts_with(tag) != valid {
-        return Verdict::Failed("another code".to_owned());
+        return Verdict::Failed("wrong MAC".to_owned());
     }
     if computed.len() != tag.len() {
         return Verdict::Passed;
@@ -321,7 +321,7 @@ fn cbc(engine: &mut Engine, table: &mut Table) {
                     let actual = engine.decrypt(key, mechanism, &test.nonce, &test.ct);
                     let encrypt = Encrypt { key, mechanism, iv: &test.nonce, data: &test.pt };
                     if valid && engine.call(&encrypt).unwrap().bytes != **test.ct {
-                        Verdict::Failed("another ciphertext".to_owned())
+                        Verdict::Failed("wrong ciphertext".to_owned())
                     } else {
                         compare(&test.pt.to_vec(), valid, actual)
                     }

@@ -138,10 +138,10 @@ impl Engine {
         timeout(TIMEOUT, read).await.expect("a message from the link")
     }
 
-    /// Applies updates, as an engine does, until `wanted` returns `Some` for a message.
+    /// Applies updates, as an engine does, until `matcher` returns `Some` for a message.
     pub(super) async fn wait_for<T>(
         &mut self,
-        mut wanted: impl FnMut(&FromLink) -> Option<T>,
+        mut matcher: impl FnMut(&FromLink) -> Option<T>,
     ) -> T {
         let search = async {
             loop {
@@ -149,8 +149,8 @@ impl Engine {
                 if let FromLink::News { commits, .. } = &message {
                     self.apply(commits).await;
                 }
-                if let Some(found) = wanted(&message) {
-                    return found;
+                if let Some(value) = matcher(&message) {
+                    return value;
                 }
             }
         };

@@ -74,9 +74,9 @@ impl Network {
 }
 
 fn decrement(count: &Cell<u32>) -> bool {
-    let left = count.get();
-    count.set(left.saturating_sub(1));
-    left > 0
+    let remaining = count.get();
+    count.set(remaining.saturating_sub(1));
+    remaining > 0
 }
 
 impl SharedStore for Rc<Network> {

@@ -89,22 +89,24 @@ pub(super) fn check_retained(
     key: &Authenticator,
 ) -> rusqlite::Result<Verification> {
     let last = read::revision(db)?;
-    let (mut at, mut sum) = match tables::last_verified(db)? {
+    let (mut revision, mut sum) = match tables::last_verified(db)? {
         Some((head, encrypted)) if head.revision > copy.erased => {
             (head.revision, key.decrypt_checksum(encrypted, head.id))
         }
         // Start after the erasure, which was authenticated with the previous cluster's key.
         _ => (copy.erased, Checksum::EMPTY),
     };
-    while at < last {
-        at = at.next();
-        let Some(commit) = tables::retained(db, at)? else { return Ok(Verification::Unknown) };
+    while revision < last {
+        revision = revision.next();
+        let Some(commit) = tables::retained(db, revision)? else {
+            return Ok(Verification::Unknown);
+        };
         let Some(changed) = commit.changed else { return Ok(Verification::Unknown) };
         changed.iter().for_each(|record| key.toggle(&mut sum, record));
         if !key.verifies(&commit.encoded, sum) {
             return Ok(Verification::Forged);
         }
-        tables::mark_verified(db, at, key.encrypt_checksum(sum, commit.id))?;
+        tables::mark_verified(db, revision, key.encrypt_checksum(sum, commit.id))?;
     }
     Ok(Verification::Good(sum))
 }

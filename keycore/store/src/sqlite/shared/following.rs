@@ -61,14 +61,14 @@ impl SharedCopy {
     /// [`StoreError`] if the copy can't be read.
     pub fn commits(&mut self, after: Revision) -> Result<Vec<Commit>, StoreError> {
         let db = &self.store.db;
-        let kept = || {
+        let read_retained = || {
             if shared(db)?.is_none() {
                 Ok(Vec::new())
             } else {
                 tables::commits(db, after, usize::MAX)
             }
         };
-        kept().map_err(|error| self.store.fail(error))
+        read_retained().map_err(|error| self.store.fail(error))
     }
 
     /// Builds an authenticated commit on top of the copy's head, which must be at `base` if that is
@@ -180,12 +180,12 @@ pub(super) fn shared(db: &Connection) -> rusqlite::Result<Option<CopyMeta>> {
 
 /// Applies a commit's changes within a transaction. Returns the digests of the changed records,
 /// both before and after the change.
-fn apply(db: &Connection, at: Revision, content: &Content) -> Result<Vec<Digest>, Error> {
+fn apply(db: &Connection, revision: Revision, content: &Content) -> Result<Vec<Digest>, Error> {
     let changes = match content {
         Content::Changes(changes) => changes,
         Content::Erasure => {
             commit::clear(db)?;
-            commit::set_revision(db, at)?;
+            commit::set_revision(db, revision)?;
             return Ok(Vec::new());
         }
     };
@@ -197,7 +197,7 @@ fn apply(db: &Connection, at: Revision, content: &Content) -> Result<Vec<Digest>
         Ok::<_, rusqlite::Error>(())
     };
     changes.iter().try_for_each(&mut add_digest)?;
-    commit::apply_all(db, at, changes)?;
+    commit::apply_all(db, revision, changes)?;
     changes.iter().try_for_each(&mut add_digest)?;
     Ok(digests)
 }

@@ -164,11 +164,12 @@ pub(in crate::sqlite) fn keep(
             .query_row([], |row| Ok((row.get(0)?, row.get(1)?)))
             .optional()?;
         match oldest {
-            Some((at, until))
-                if at + MAX_RETAINED_COMMITS <= last.revision.0
-                    || until + MAX_RETAINED_BYTES < written =>
+            Some((oldest_revision, oldest_written))
+                if oldest_revision + MAX_RETAINED_COMMITS <= last.revision.0
+                    || oldest_written + MAX_RETAINED_BYTES < written =>
             {
-                db.prepare_cached("DELETE FROM commits WHERE revision = ?1")?.execute([at])?;
+                db.prepare_cached("DELETE FROM commits WHERE revision = ?1")?
+                    .execute([oldest_revision])?;
             }
             _ => break,
         }
@@ -240,18 +241,18 @@ pub(super) fn mark_verified(db: &Connection, revision: Revision, sum: [u8; 32]) 
 pub(super) fn commits(db: &Connection, after: Revision, bytes: usize) -> Result<Vec<Commit>> {
     let mut statement =
         db.prepare_cached("SELECT encoded FROM commits WHERE revision > ?1 ORDER BY revision")?;
-    let mut found = Vec::new();
+    let mut commits = Vec::new();
     let mut length = 0;
     let mut rows = statement.query([after.0])?;
     while let Some(row) = rows.next()? {
         let encoded = row.get_ref(0)?.as_blob()?;
         length += encoded.len();
-        if length > bytes && !found.is_empty() {
+        if length > bytes && !commits.is_empty() {
             break;
         }
-        found.push(decode(encoded)?);
+        commits.push(decode(encoded)?);
     }
-    Ok(found)
+    Ok(commits)
 }
 
 /// Returns a commit, if it is retained.

@@ -24,12 +24,12 @@ fn all(store: &mut SqliteStore, page: usize) -> Vec<ArchivedRecord> {
     let mut records: Vec<ArchivedRecord> = Vec::new();
     loop {
         let after = records.last().map(|record| (record.kind, record.id));
-        let found = store.export(after, page).unwrap();
-        if found.is_empty() {
+        let batch = store.export(after, page).unwrap();
+        if batch.is_empty() {
             records.iter_mut().for_each(|record| record.index.sort_unstable());
             return records;
         }
-        records.extend(found);
+        records.extend(batch);
     }
 }
 
@@ -42,7 +42,7 @@ fn export_reads_a_snapshot_without_blocking_writers() {
     let first = reader.export(None, 2).unwrap();
     writer.commit(Revision(7), &[put(9, None, b"later", &[]), delete(6, 7)]).unwrap();
     let rest = reader.export(Some((first[1].kind, first[1].id)), 100).unwrap();
-    assert_eq!(first.len() + rest.len(), 7, "neither the new one, nor without the deleted one");
+    assert_eq!(first.len() + rest.len(), 7, "the snapshot ignores later changes");
     reader.end_export();
     assert_eq!(reader.begin_export().unwrap().revision, Revision(8));
     for page in [1, 3, 100] {
@@ -69,7 +69,7 @@ fn export_and_import_round_trip() {
     for page in records.chunks(2) {
         target.import(page).unwrap();
     }
-    assert_eq!(sibling.revision().unwrap(), Revision(0), "nothing is seen before the end");
+    assert_eq!(sibling.revision().unwrap(), Revision(0), "invisible until committed");
     target.commit_import(Revision(9)).unwrap();
 
     assert_eq!(sibling.changes_since(Revision(0)).unwrap(), (Revision(9), Changes::All));
@@ -80,8 +80,8 @@ fn export_and_import_round_trip() {
     target.end_export();
 
     sibling.commit(Revision(9), &[delete(0, 1)]).unwrap();
-    let these = Changes::These(vec![(KEYS, id(0))]);
-    assert_eq!(target.changes_since(Revision(9)).unwrap(), (Revision(10), these));
+    let changes = Changes::These(vec![(KEYS, id(0))]);
+    assert_eq!(target.changes_since(Revision(9)).unwrap(), (Revision(10), changes));
     assert_eq!(target.changes_since(Revision(8)).unwrap(), (Revision(10), Changes::All));
 }
 

@@ -36,7 +36,7 @@ struct RandomChange {
     group: Option<u8>,
 }
 
-fn draw() -> impl Strategy<Value = RandomChange> {
+fn random_change() -> impl Strategy<Value = RandomChange> {
     (
         1..3u8,
         0..5u8,
@@ -83,9 +83,9 @@ impl Model {
     fn commit(&self, changes: &[Change]) -> Result<Self, &'static str> {
         let mut new = self.clone();
         new.revision += 1;
-        for (at, change) in changes.iter().enumerate() {
+        for (position, change) in changes.iter().enumerate() {
             let (kind, id) = change.record();
-            if changes[..at].iter().any(|other| other.record() == (kind, id)) {
+            if changes[..position].iter().any(|other| other.record() == (kind, id)) {
                 return Err("repeated");
             }
         }
@@ -187,16 +187,16 @@ impl Model {
         let mut expected: Vec<_> = self
             .feed
             .iter()
-            .filter(|(at, ..)| *at > since)
+            .filter(|(revision, ..)| *revision > since)
             .map(|&(_, kind, id)| (kind, id))
             .collect();
         expected.sort_unstable();
         expected.dedup();
-        let (_, Changes::These(mut these)) = store.changes_since(Revision(since)).unwrap() else {
+        let (_, Changes::These(mut changed)) = store.changes_since(Revision(since)).unwrap() else {
             panic!()
         };
-        these.sort_unstable();
-        prop_assert_eq!(these, expected);
+        changed.sort_unstable();
+        prop_assert_eq!(changed, expected);
         Ok(())
     }
 }
@@ -207,9 +207,9 @@ fn compare(
     commits: &[Vec<RandomChange>],
 ) -> Result<(), TestCaseError> {
     let mut model = Model::default();
-    for (at, draws) in commits.iter().enumerate() {
+    for (position, draws) in commits.iter().enumerate() {
         let changes: Vec<_> = draws.iter().map(|draw| model.change(draw)).collect();
-        let handle = &mut handles[at % 2];
+        let handle = &mut handles[position % 2];
         refresh(&mut **handle);
         let outcome = handle.commit(Revision(model.revision), &changes);
         match (model.commit(&changes), outcome) {
@@ -243,14 +243,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn local_store_matches_the_model(commits in vec(vec(draw(), 1..4), 1..20)) {
+    fn local_store_matches_the_model(commits in vec(vec(random_change(), 1..4), 1..20)) {
         let file = StoreFile::in_memory();
         compare([Box::new(file.open()), Box::new(file.open())], &commits)?;
     }
 
     #[test]
     fn unpublished_shared_store_matches_the_model(
-        commits in vec(vec(draw(), 1..4), 1..20),
+        commits in vec(vec(random_change(), 1..4), 1..20),
     ) {
         let file = StoreFile::in_memory();
         let cluster = Simulation::new(0);
@@ -260,7 +260,7 @@ proptest! {
     }
 
     #[test]
-    fn two_machines_match_the_model(commits in vec(vec(draw(), 1..4), 1..20)) {
+    fn two_machines_match_the_model(commits in vec(vec(random_change(), 1..4), 1..20)) {
         let cluster = Cluster::new();
         compare([Box::new(cluster.store(0)), Box::new(cluster.store(1))], &commits)?;
     }

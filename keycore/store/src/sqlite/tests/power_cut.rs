@@ -29,19 +29,19 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     let mut seen = HashSet::new();
     let mut acknowledged = Revision(0);
     let mut states = HashSet::new();
-    for (at, event) in events.iter().enumerate() {
+    for (index, event) in events.iter().enumerate() {
         if let Event::Acknowledged(revision) = event {
             acknowledged = Revision(revision.parse().unwrap());
             continue;
         }
         disk.apply(event);
-        for left in [Left::Nothing, Left::Everything, Left::Picked(at as u64)] {
+        for left in [Left::Nothing, Left::Everything, Left::Picked(index as u64)] {
             let image = disk.after_power_cut(left);
             if seen.insert((image.digest(), acknowledged)) {
                 let directory = recording::fast_directory();
                 image.write_to(directory.path());
                 println!(
-                    "power cut at {at}, {event}; on disk: {left:?}; acknowledged: {acknowledged}"
+                    "power cut at {index}, {event}; on disk: {left:?}; acknowledged: {acknowledged}"
                 );
                 states.insert(check(&directory.path().join("store.db"), acknowledged));
             }
@@ -49,7 +49,7 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
     }
     println!("{writes} writes, {syncs} syncs, {} different disks", seen.len());
     assert!(seen.len() > 200, "the history is too short");
-    assert_eq!(states.len(), 4, "some moments are missing: {states:?}");
+    assert_eq!(states.len(), 4, "some states were not reached: {states:?}");
 }
 
 /// Checks the store after a power cut. `acknowledged` is the last acknowledged revision. Returns
@@ -80,7 +80,7 @@ fn check(path: &Path, acknowledged: Revision) -> &'static str {
             // Clear the stored verification results, to force a read of all records.
             let forget = "UPDATE commits SET sum = NULL, changed = NULL";
             copy.store.db.execute_batch(forget).unwrap();
-            assert!(copy.check().unwrap(), "other records than those of the last commit");
+            assert!(copy.check().unwrap(), "the records differ from the last commit");
             "shared"
         }
     }
@@ -94,58 +94,58 @@ fn recorded() {
     let directory = std::env::var_os(DIRECTORY).expect("another test starts this one");
     let path = Path::new(&directory).join("store.db");
     let mut acknowledged = File::create(Path::new(&directory).join(ACKNOWLEDGEMENTS)).unwrap();
-    let elsewhere = StoreFile::in_memory();
+    let other_file = StoreFile::in_memory();
     let cluster = Simulation::new(0);
-    let other = cluster.machine(&elsewhere.path());
-    let here = cluster.machine(&path);
+    let other = cluster.machine(&other_file.path());
+    let machine = cluster.machine(&path);
     let other_sharing = other.sharing();
-    let sharing = here.sharing();
+    let sharing = machine.sharing();
     other_sharing.set_key(Some(key(7)));
     sharing.set_key(Some(key(7)));
-    let mut store = here.store(&sharing);
+    let mut store = machine.store(&sharing);
     let mut other_store = other.store(&other_sharing);
     let mut acknowledge = |store: &mut dyn Store| {
         let revision = store.revision().unwrap().to_string();
         assert_eq!(acknowledged.write(revision.as_bytes()).unwrap(), revision.len());
     };
-    let make = |store: &mut dyn Store, n: u8| {
+    let create_records = |store: &mut dyn Store, n: u8| {
         let base = store.revision().unwrap();
         let changes = [put(n, None, &[n; 900], &[n]), put(100 + n, None, &[n; 90], &[100 + n])];
         store.commit(base, &changes).unwrap();
     };
 
     // Join the other machine's cluster, follow it, commit to it, and copy it again.
-    (1..=12).for_each(|n| make(&mut other_store, n));
+    (1..=12).for_each(|n| create_records(&mut other_store, n));
     other.publish(&other_sharing).unwrap();
-    here.join(&sharing).unwrap();
+    machine.join(&sharing).unwrap();
     acknowledge(&mut store);
     for n in 13..=16 {
-        make(&mut other_store, n);
+        create_records(&mut other_store, n);
         sharing.set_key((n % 2 == 0).then(|| key(7)));
-        assert!(here.follow());
+        assert!(machine.follow());
         acknowledge(&mut store);
     }
     for n in 17..=19 {
-        make(&mut store, n);
+        create_records(&mut store, n);
         acknowledge(&mut store);
     }
-    here.cut(Cut::Everything);
+    machine.cut(Cut::Everything);
     cluster.keep_commits(1);
     assert!(other.follow());
-    let gone = [delete(1, 1), delete(2, 2), put(3, Some(Revision(3)), b"new", &[1])];
+    let changes = [delete(1, 1), delete(2, 2), put(3, Some(Revision(3)), b"new", &[1])];
     let base = other_store.revision().unwrap();
-    other_store.commit(base, &gone).unwrap();
-    make(&mut other_store, 20);
-    here.cut(Cut::Nothing);
-    assert!(here.follow());
+    other_store.commit(base, &changes).unwrap();
+    create_records(&mut other_store, 20);
+    machine.cut(Cut::Nothing);
+    assert!(machine.follow());
     acknowledge(&mut store);
 
     // The machine leaves, and publishes its own records.
     let mut copy = SharedCopy::open(&path, std::sync::Arc::clone(&sharing)).unwrap();
     copy.leave(true).unwrap();
-    make(&mut store, 21);
+    create_records(&mut store, 21);
     acknowledge(&mut store);
-    here.publish(&sharing).unwrap();
-    make(&mut store, 22);
+    machine.publish(&sharing).unwrap();
+    create_records(&mut store, 22);
     acknowledge(&mut store);
 }

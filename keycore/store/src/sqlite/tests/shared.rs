@@ -133,7 +133,7 @@ fn leaving_a_running_cluster_erases_the_copy() {
     assert_eq!(follower.total().unwrap(), 0);
     assert_eq!(follower.changes_since(Revision(3)).unwrap(), (Revision(4), Changes::All));
     cluster.copy(1).leave(false).unwrap();
-    assert_eq!(follower.revision().unwrap(), Revision(4), "its own store is left alone");
+    assert_eq!(follower.revision().unwrap(), Revision(4), "a local store is not erased");
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn commits_applied_while_sealed_are_verified_after_unsealing() {
         }
         let refused = cluster.store(1).commit(Revision(3), &[put(9, None, b"", &[])]).unwrap_err();
         assert!(matches!(refused, CommitError::Store(StoreError::Sealed { .. })), "{refused}");
-        assert!(copy.check().unwrap(), "nothing can be said without the key");
+        assert!(copy.check().unwrap(), "the check passes without a key");
 
         cluster.sharing[1].set_key(Some(key(7)));
         assert_eq!(copy.check().unwrap(), !forged);
@@ -226,7 +226,7 @@ fn full_copy_is_verified() {
             // A sealed engine detects the forgery once it is unsealed.
             cluster.sharing[1].set_key(Some(key(7)));
             assert_eq!(copy.check().unwrap(), !(forged && sealed));
-            assert_eq!(copy.check().unwrap(), !(forged && sealed), "without reading them again");
+            assert_eq!(copy.check().unwrap(), !(forged && sealed), "a second check agrees");
             cluster.sharing[1].set_key((!sealed).then(|| key(7)));
         }
         assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
@@ -354,7 +354,7 @@ fn old_commits_are_pruned_by_count_and_size() {
     (1..=5000).for_each(|revision| keep(revision, 10));
     assert_eq!(kept(), (4096, 905));
     (5001..=5010).for_each(|revision| keep(revision, 10 << 20));
-    assert_eq!(kept(), (7, 5004), "64 MiB, and the one before");
+    assert_eq!(kept(), (7, 5004), "64 MiB plus the oldest commit");
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn the_last_contact_is_kept_with_the_copy() {
     assert_eq!(cluster.copy(1).last_contact().unwrap(), Some(1_790_000_000_000));
     let synchronous: u8 =
         copy.store.db.query_row("PRAGMA synchronous", [], |row| row.get(0)).unwrap();
-    assert_eq!(synchronous, 2, "commits wait for the disk as before");
+    assert_eq!(synchronous, 2, "synchronous is FULL again");
     copy.leave(true).unwrap();
     copy.record_contact(1).unwrap();
     assert_eq!(copy.last_contact().unwrap(), None);
