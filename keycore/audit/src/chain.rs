@@ -180,7 +180,7 @@ impl fmt::Display for ChainError {
         match self {
             Self::Incomplete => f.write_str("incomplete"),
             Self::Length(length) => {
-                write!(f, "a length of {length} bytes, {MAX_BODY_LEN} at most are possible")
+                write!(f, "invalid length of {length} bytes; the maximum is {MAX_BODY_LEN}")
             }
             Self::Hash => f.write_str("the hash does not match the record and the one before it"),
             Self::Undecodable => f.write_str("the content is not a record of this format"),

@@ -64,8 +64,7 @@ pub enum OpenError {
     /// The last segment is corrupted in the middle, not merely truncated.
     #[error(
         "the audit log {} is damaged at byte {offset}: {detail}; move its directory away to keep \
-         it as evidence, \
-         and start again",
+         it as evidence, and start again",
         path.display()
     )]
     Damaged {

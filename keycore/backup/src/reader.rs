@@ -138,7 +138,7 @@ impl BackupReader {
         }
         if self.hash.finish().as_ref() != manifest.payload_sha256 {
             return Err(BackupError::Damaged(
-                "its payload is not the one of its manifest".to_owned(),
+                "its payload does not match the hash in its manifest".to_owned(),
             )
             .into());
         }
@@ -146,8 +146,8 @@ impl BackupReader {
     }
 }
 
-/// Calls `on_item` with every complete item. Their bytes are overwritten, or wiped when the reader is
-/// dropped.
+/// Calls `on_item` with every complete item. Their bytes are overwritten, or wiped when the reader
+/// is dropped.
 fn drain_items<E: From<BackupError>>(
     plain: &mut Vec<u8>,
     on_item: &mut impl FnMut(Item) -> Result<(), E>,

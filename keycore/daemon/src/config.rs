@@ -484,8 +484,7 @@ mod tests {
             ("[backup]\nkeep = \"90\"", "line 2: write it without quotes: 90 (key `keep`)"),
             (
                 "allow-uids = ['hsm-proxy']",
-                "line 1: expected a number: id -u hsm-proxy prints that of the user hsm-proxy (key \
-                 `allow-uids`)",
+                "line 1: expected a number: run id -u hsm-proxy to get the uid (key `allow-uids`)",
             ),
             (
                 "allow-uids = ['990']",
@@ -502,8 +501,8 @@ mod tests {
             ),
             (
                 "[cluster]\nlink-uid = 'hsm-store-link'",
-                "line 2: expected a number: id -u hsm-store-link prints that of the user \
-                 hsm-store-link (key `link-uid`)",
+                "line 2: expected a number: run id -u hsm-store-link to get the uid (key \
+                 `link-uid`)",
             ),
             (
                 "[cluster]\nadvertise = ['10.0.0.1:2223']",
@@ -512,11 +511,11 @@ mod tests {
             ),
             (
                 "[cluster]\nadvertise = ['tcp://a:1']",
-                "[cluster] advertise: 1 addresses for 2 replicas; name one for each, replica n is \
-                 reached at the n-th",
+                "[cluster] advertise: 1 addresses for 2 replicas; list one per replica, in \
+                 replica order",
             ),
             ("log = 'inof'", "line 1: \"inof\" is not a log level: write \"info\" (key `log`)"),
-            ("state-dir = ''", "line 1: expected a path, got an empty text (key `state-dir`)"),
+            ("state-dir = ''", "line 1: expected a path, got an empty string (key `state-dir`)"),
         ] {
             assert_eq!(Config::parse(text).unwrap_err().to_string(), expected, "{text}");
         }
@@ -555,7 +554,7 @@ mod tests {
         assert_eq!(parse("[]").unwrap().tcp_address(0), None);
         for (addresses, expected) in [
             ("['127.0.0.1:2223']", "1 addresses for 2 replicas"),
-            ("['127.0.0.1:2223', '127.0.0.1:2223']", "is there twice"),
+            ("['127.0.0.1:2223', '127.0.0.1:2223']", "is listed twice"),
             ("['127.0.0.1:2223', '127.0.0.1:0']", "127.0.0.1:0 has no port"),
             ("['localhost:2223', '127.0.0.1:2223']", "line 2: "),
         ] {

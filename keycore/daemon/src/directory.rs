@@ -60,9 +60,9 @@ impl Directory<'_> {
         match fs::symlink_metadata(path) {
             Ok(_) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(StartError::io("look at", path)(error)),
+            Err(error) => return Err(StartError::io("inspect", path)(error)),
         }
-        let metadata = fs::metadata(path).map_err(StartError::io("look at", path))?;
+        let metadata = fs::metadata(path).map_err(StartError::io("inspect", path))?;
         if !metadata.is_dir() {
             return Err(StartError::NotADirectory { path: path.to_owned() });
         }
@@ -105,7 +105,7 @@ impl Directory<'_> {
         match DirBuilder::new().recursive(true).mode(0o700).create(path) {
             // Another replica may have created it meanwhile: `prepare` checks it like any other.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            Err(error) => Err(StartError::io("make directory", path)(error)),
+            Err(error) => Err(StartError::io("create the directory", path)(error)),
             // The umask has removed the group's permissions: set those that the configuration asks
             // for.
             Ok(()) => fs::set_permissions(path, Permissions::from_mode(self.mode))

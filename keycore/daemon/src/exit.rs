@@ -59,7 +59,7 @@ pub(crate) enum StartError {
     SharedWithoutCluster { path: PathBuf },
 
     // Errors of the machine.
-    #[error("{path} is open to others (mode {mode:04o}); run: chmod {wanted:04o} \
+    #[error("{path} is accessible to other users (mode {mode:04o}); run: chmod {wanted:04o} \
              {quoted}", path = path.display(), quoted = keycore_files::shell_path(path))]
     TooOpen { path: PathBuf, mode: u32, wanted: u32 },
     #[error(
@@ -72,7 +72,7 @@ pub(crate) enum StartError {
     NotADirectory { path: PathBuf },
     #[error("can't {action} {path}: {source}", path = path.display())]
     Path { action: &'static str, path: PathBuf, source: io::Error },
-    #[error("{path} is in use by another process (its socket answers)", path = path.display())]
+    #[error("{path} is in use by another process, which is listening on it", path = path.display())]
     SocketInUse { path: PathBuf },
     #[error("can't listen at {address}: {source}; see listen-tcp")]
     Listen { address: SocketAddr, source: io::Error },

@@ -81,7 +81,7 @@ impl SocketFile {
     fn new(path: &Path, mode: u32) -> Result<Self, StartError> {
         fs::set_permissions(path, Permissions::from_mode(mode))
             .map_err(StartError::io("set the permissions of", path))?;
-        let inode = fs::symlink_metadata(path).map_err(StartError::io("look at", path))?.ino();
+        let inode = fs::symlink_metadata(path).map_err(StartError::io("inspect", path))?.ino();
         Ok(Self { path: path.to_owned(), inode })
     }
 }
@@ -97,7 +97,7 @@ impl Drop for SocketFile {
 fn remove_stale(path: &Path) -> Result<(), StartError> {
     remove_stale_socket(path).map_err(|error| match error {
         StaleSocketError::InUse => StartError::SocketInUse { path: path.to_owned() },
-        StaleSocketError::Inspect(error) => StartError::io("look at", path)(error),
+        StaleSocketError::Inspect(error) => StartError::io("inspect", path)(error),
         StaleSocketError::Remove(error) => StartError::io("remove the stale socket", path)(error),
         other => StartError::io("listen at", path)(io::Error::other(other)),
     })

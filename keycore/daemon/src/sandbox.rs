@@ -123,15 +123,14 @@ pub(crate) struct SandboxError {
 /// The reason why a sandbox mechanism is not in effect.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConfineError {
-    #[error("the kernel does not have it, or only a part")]
+    #[error("the kernel does not fully support it")]
     Unsupported,
     #[error(
-        "the kernel does not have it: `cat /sys/kernel/security/lsm` has to name landlock, which \
-         the boot parameter lsm= can leave out, and \
-         a container's seccomp profile can deny"
+        "the kernel does not support it: /sys/kernel/security/lsm must list landlock; check the \
+         boot parameter lsm= and, in a container, the seccomp profile"
     )]
     NoLandlock,
-    #[error("it is on, and {0} is still possible")]
+    #[error("it is enabled, but {0} is still possible")]
     Ineffective(&'static str),
     #[error(transparent)]
     Landlock(#[from] landlock::RulesetError),

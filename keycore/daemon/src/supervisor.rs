@@ -426,11 +426,8 @@ fn describe(status: ExitStatus) -> String {
             let name = signal_hook::low_level::signal_name(signal).map(|name| format!(" ({name})"));
             let dumped = if status.core_dumped() { ", core dumped" } else { "" };
             // Seccomp filters kill a process with this signal.
-            let cause = if signal == SIGSYS {
-                ", its sandbox: it asked for what no engine asks for"
-            } else {
-                ""
-            };
+            let cause =
+                if signal == SIGSYS { ", the sandbox blocked a forbidden system call" } else { "" };
             format!("signal {signal}{}{dumped}{cause}", name.unwrap_or_default())
         }
         _ => status.to_string(),
@@ -448,7 +445,7 @@ mod tests {
         assert_eq!(describe(ExitStatus::from_raw(70 << 8)), "exit status 70");
         assert_eq!(describe(ExitStatus::from_raw(9)), "signal 9 (SIGKILL)");
         assert_eq!(describe(ExitStatus::from_raw(0x80 | 11)), "signal 11 (SIGSEGV), core dumped");
-        let denied = "signal 31 (SIGSYS), its sandbox: it asked for what no engine asks for";
+        let denied = "signal 31 (SIGSYS), the sandbox blocked a forbidden system call";
         assert_eq!(describe(ExitStatus::from_raw(SIGSYS)), denied);
     }
 }

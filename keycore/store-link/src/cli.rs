@@ -160,7 +160,8 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
     // Before the first thread, so that all are confined.
     sandbox::confine(config);
     LocalSet::new().block_on(&runtime()?, async {
-        let signal = |kind| signal(kind).map_err(StartError::system("can't await signals"));
+        let signal =
+            |kind| signal(kind).map_err(StartError::system("can't install signal handlers"));
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let hangup = signal(SignalKind::hangup())?;

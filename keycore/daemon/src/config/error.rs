@@ -51,8 +51,8 @@ pub enum ConfigError {
     },
     /// The numbers of addresses and of replicas differ.
     #[error(
-        "listen-tcp: {addresses} addresses for {replicas} replicas; name one for each, replica n \
-         listens at the n-th"
+        "listen-tcp: {addresses} addresses for {replicas} replicas; list one per replica, in \
+         replica order"
     )]
     ListenTcpCount {
         /// Number of addresses.
@@ -62,15 +62,17 @@ pub enum ConfigError {
     },
     /// An address whose port is 0, so that clients couldn't know it, or that two replicas would
     /// share.
-    #[error("listen-tcp: {address} has no port, or is there twice; 2223, 2224 and 2225 are usual")]
+    #[error(
+        "listen-tcp: {address} has no port or is listed twice; the usual ports are 2223 to 2225"
+    )]
     ListenTcpAddress {
         /// The address.
         address: std::net::SocketAddr,
     },
     /// The numbers of advertised addresses and of replicas differ.
     #[error(
-        "[cluster] advertise: {addresses} addresses for {replicas} replicas; name one for each, \
-         replica n is reached at the n-th"
+        "[cluster] advertise: {addresses} addresses for {replicas} replicas; list one per \
+         replica, in replica order"
     )]
     AdvertiseCount {
         /// Number of addresses.

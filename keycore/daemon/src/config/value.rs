@@ -10,10 +10,10 @@ use serde::de::{Deserialize, Deserializer, Error, Unexpected, Visitor};
 pub(super) fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
     let text = String::deserialize(deserializer)?;
     if text.is_empty() {
-        return Err(D::Error::custom("expected a path, got an empty text"));
+        return Err(D::Error::custom("expected a path, got an empty string"));
     }
     if text.contains('\0') {
-        return Err(D::Error::custom("expected a path, got a text with a zero byte"));
+        return Err(D::Error::custom("expected a path, got a string with a NUL byte"));
     }
     Ok(text.into())
 }
@@ -56,7 +56,7 @@ impl<'de> Deserialize<'de> for Uid {
             type Value = Uid;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("the number of a user, as id -u NAME prints it")
+                f.write_str("a uid, as printed by id -u NAME")
             }
 
             fn visit_i64<E: Error>(self, number: i64) -> Result<Uid, E> {
@@ -71,9 +71,7 @@ impl<'de> Deserialize<'de> for Uid {
                     return Err(E::custom(format_args!("write the number without quotes: {text}")));
                 }
                 let name = text.trim();
-                Err(E::custom(format_args!(
-                    "expected a number: id -u {name} prints that of the user {name}"
-                )))
+                Err(E::custom(format_args!("expected a number: run id -u {name} to get the uid")))
             }
         }
         deserializer.deserialize_any(Number)

@@ -69,7 +69,7 @@ pub(super) enum Rejection {
         keycore_audit::Peer::from(*.0)
     )]
     OverflowUid(Process),
-    #[error("all {0} connections are in use; raise max-connections if they are yours")]
+    #[error("all {0} connections are in use; raise max-connections if this load is expected")]
     Full(usize),
     #[error("can't read the peer's credentials: {0}")]
     Credentials(io::Error),

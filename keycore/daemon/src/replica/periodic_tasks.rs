@@ -154,8 +154,8 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
             Some(LeftBehind::MethodChanged) => exit_for_restart(
                 engine,
                 stopped,
-                "what unseals the cluster was changed while this engine did not follow; it needs \
-                 the new secret, or shares",
+                "the unseal method or secret changed while this engine was not following the \
+                 store; it needs the new secret or shares",
             ),
             Some(LeftBehind::PutBack(reason)) if !has_logged_halt => {
                 tracing::error!("this engine does nothing more until it is started anew: {reason}");

@@ -18,7 +18,7 @@ pub(super) fn check(program: &Program, config: &Config, path: &Path) -> Result<(
         ("replicas", new.replicas != config.replicas),
     ];
     if let Some((key, _)) = needs_full_restart.iter().find(|(_, changed)| *changed) {
-        return Err(format!("a new `{key}` takes a restart of the service"));
+        return Err(format!("changing `{key}` requires a restart of the service"));
     }
     if new.unseal == Unseal::Custodians {
         return Err(

@@ -112,7 +112,7 @@ fn an_empty_store_is_published_and_joined_and_left() {
     assert!(other.refused(&["follow"]).contains("is not shared"));
     assert!(one.store(&["status"]).contains("machine's own"));
     assert!(one.store(&["publish"]).contains("this is machine 0"));
-    assert!(one.store(&["publish"]).contains("has this store already"));
+    assert!(one.store(&["publish"]).contains("already has these records"));
     assert!(other.refused(&["publish"]).contains("exists already"));
 
     let before = other.daemon.replica_pid(0);

@@ -54,7 +54,7 @@ fn sighup_reloads_the_replicas_one_at_a_time() {
     let good = std::fs::read_to_string(daemon.site().config()).unwrap();
     for (text, reason) in [
         ("replicas = 'many'", "expected a whole number"),
-        ("replicas = 3", "takes a restart"),
+        ("replicas = 3", "requires a restart"),
         ("unseal-file = '/no/unseal'", "/no/unseal"),
     ] {
         let others = good.lines().filter(|line| !line.starts_with(text.split(' ').next().unwrap()));

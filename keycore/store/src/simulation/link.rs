@@ -212,7 +212,7 @@ impl State {
     }
 
     fn bring_up_to_date(&mut self, copy: &mut SharedCopy) -> Result<Option<Head>, &'static str> {
-        const DIVERGED: &str = "this machine and the shared store have gone different ways";
+        const DIVERGED: &str = "this machine and the shared store have diverged";
         const FORGED: &str = "the shared store was not written by this cluster's engines";
         loop {
             let replication = copy.replication_state().unwrap();

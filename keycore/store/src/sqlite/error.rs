@@ -52,7 +52,7 @@ pub(super) fn into_store_error(path: &Path, error: Error) -> StoreError {
             StoreError::Forged { path }
         }
         Error::Random => {
-            let source = io::Error::other("the system gives no random numbers");
+            let source = io::Error::other("the random number generator failed");
             StoreError::Open { path, source }
         }
         Error::Sqlite(error) => store_error(&path, error),

@@ -26,7 +26,8 @@ impl Copier {
         match (&replication, shared) {
             (ReplicationState::Joining { .. }, _) => {
                 return Err(refused(
-                    "this machine is about to join a cluster: wait, or have it leave",
+                    "this machine is about to join a cluster: wait, or run `hsm-engine store \
+                     leave`",
                 ));
             }
             (ReplicationState::Shared { machine, head, .. }, Some(shared)) => {
@@ -35,7 +36,7 @@ impl Copier {
                 }
                 if !replace && self.compare_counts()? {
                     return Ok(format!(
-                        "{store} has this store already; this is machine {machine}"
+                        "{store} already has these records; this is machine {machine}"
                     ));
                 }
                 self.check_may_overwrite(*head, shared)?;
@@ -44,9 +45,9 @@ impl Copier {
             (ReplicationState::Own { .. }, None) => Membership::remove(&self.config.state_dir)?,
             (ReplicationState::Own { .. }, Some(_)) => {
                 return Err(CopyError::Refused(format!(
-                    "{store} exists already. If this machine is to be one of its machines, give it \
-                     an empty store, then `hsm-engine store join`. If this is to be another \
-                     cluster, name it in the configuration of hsm-store-link"
+                    "{store} exists already. To add this machine to that cluster, empty its \
+                     store and run `hsm-engine store join`. To create another cluster, set a \
+                     different name in the configuration of hsm-store-link"
                 )));
             }
             (ReplicationState::Publishing { .. }, Some(_)) => {

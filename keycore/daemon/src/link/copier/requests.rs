@@ -260,7 +260,9 @@ impl Copier {
     pub(super) fn answer_error(&self, answer: Option<Answer>) -> CopyError {
         match answer {
             Some(Answer::Refused(why)) => CopyError::Refused(why),
-            Some(Answer::Conflict(_)) => refused("another machine was faster: check the status"),
+            Some(Answer::Conflict(_)) => {
+                refused("another machine changed the shared store first: check the status")
+            }
             _ => self.unreachable_error(),
         }
     }
@@ -268,7 +270,7 @@ impl Copier {
 
 pub(super) fn random_id() -> Result<CommitId, CopyError> {
     let mut id = [0; 16];
-    rand::fill(&mut id).map_err(|_| refused("the system gives no random numbers"))?;
+    rand::fill(&mut id).map_err(|_| refused("the random number generator failed"))?;
     Ok(CommitId(id))
 }
 
