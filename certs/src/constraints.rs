@@ -54,7 +54,8 @@ pub(crate) fn require_permitted(
 /// is no DNS name, also the common name, because OpenSSL then treats it as one.
 fn names<'a>(certificate: &'a X509Certificate<'_>) -> Vec<GeneralName<'a>> {
     let alternative = certificate.subject_alternative_name().ok().flatten();
-    let mut names = alternative.map(|found| found.value.general_names.clone()).unwrap_or_default();
+    let mut names =
+        alternative.map(|extension| extension.value.general_names.clone()).unwrap_or_default();
     let has_dns = names.iter().any(|name| matches!(name, GeneralName::DNSName(_)));
     if !has_dns && !certificate.is_ca() {
         let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());

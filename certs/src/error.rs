@@ -52,7 +52,7 @@ pub enum Error {
         /// The label of the block that is needed.
         expected: &'static str,
     },
-    /// The file contains something else, or damaged PEM.
+    /// The file is in another format, or its PEM is malformed.
     #[error(transparent)]
     File(PemError),
     /// The DER in the PEM block can't be read.

@@ -2,9 +2,9 @@
 //!
 //! The keys of roots, intermediates and servers all stay in the engine: rcgen writes the content,
 //! the engine signs it, and this crate verifies the result before returning it. There are three
-//! kinds of certificates (RFC 5280): a [`CaProfile`] makes one for a CA, a [`ServerProfile`] one
-//! for a TLS server, and a [`ClientProfile`] one for a TLS client, whose key is in a file or in the
-//! engine.
+//! kinds of certificates (RFC 5280): a [`CaProfile`] describes one for a CA, a [`ServerProfile`]
+//! one for a TLS server, and a [`ClientProfile`] one for a TLS client, whose key is in a file or in
+//! the engine.
 //!
 //! ```no_run
 //! # use std::{cell::RefCell, time::Duration};

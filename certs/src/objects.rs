@@ -85,7 +85,7 @@ pub trait ObjectStore {
 
     /// Stores an object with a new label. Returns `None` if an earlier call has taken the label.
     fn add(&self, content: &ObjectContent) -> Result<Option<ObjectInfo>, Error> {
-        // Engines make one object for each idempotency key, so labels are unique without a lock.
+        // Engines create one object per idempotency key, so labels are unique without a lock.
         let label = content.label.as_str().as_bytes();
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, label);
         let mut idempotency_key = IdempotencyKey([0; 16]);

@@ -41,7 +41,7 @@ mod tests {
         let validity = Validity::starting(OffsetDateTime::now_utc(), Days::new(1).unwrap());
         let certificate = placeholder(key.as_ref().unwrap(), &subject, validity).unwrap();
         assert_eq!(certificate.public_key().unwrap(), key.unwrap());
-        let (_, read) = x509_parser::parse_x509_certificate(certificate.der()).unwrap();
-        assert_eq!(read.subject().to_string(), "CN=disk");
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate.der()).unwrap();
+        assert_eq!(parsed.subject().to_string(), "CN=disk");
     }
 }

@@ -114,7 +114,7 @@ pub struct ServerProfile {
     pub subject: Subject,
     /// The names of the server.
     pub names: ServerNames,
-    /// When it is valid.
+    /// The validity period.
     pub validity: Validity,
 }
 
@@ -151,9 +151,9 @@ pub(crate) fn server_params(
 pub struct ClientProfile {
     /// The name of the client, for people and logs. Never empty, because there is no other name.
     pub common_name: SubjectText,
-    /// The organization that runs it.
+    /// The organization (O).
     pub organization: Option<SubjectText>,
-    /// When it is valid.
+    /// The validity period.
     pub validity: Validity,
 }
 
@@ -178,11 +178,11 @@ impl ClientProfile {
 pub struct CaProfile {
     /// The CA's name; never empty (RFC 5280, section 4.1.2.6).
     pub common_name: SubjectText,
-    /// The organization that runs it.
+    /// The organization (O).
     pub organization: Option<SubjectText>,
-    /// How many CAs may follow below it; `None` for no limit.
+    /// Maximum number of subordinate CAs in a chain; `None` for no limit.
     pub path_length: Option<u8>,
-    /// When it is valid.
+    /// The validity period.
     pub validity: Validity,
 }
 

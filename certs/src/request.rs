@@ -114,8 +114,8 @@ impl CertificateRequest {
         let mut other_name = None;
         for extension in request.requested_extensions().into_iter().flatten() {
             match extension {
-                ParsedExtension::SubjectAlternativeName(found) => {
-                    for name in &found.general_names {
+                ParsedExtension::SubjectAlternativeName(alt_names) => {
+                    for name in &alt_names.general_names {
                         match alternative_name(name) {
                             Ok(name) => names.push(name),
                             Err(what) => other_name = other_name.or(Some(what)),

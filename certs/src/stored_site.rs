@@ -47,10 +47,10 @@ pub struct Renewal {
 /// A site exceeds the size limits of an object.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SiteTooLarge {
-    /// Its name is too long.
+    /// The name is too long.
     #[error("the cluster holds names of at most {} characters", MAX_GIVEN_NAME - PREFIX.len())]
     Name,
-    /// Its certificates are too long.
+    /// The chain is too large. Contains the size of the object in bytes.
     #[error("the site takes {0} bytes, and the cluster holds {MAX_OBJECT}: use a shorter chain")]
     Chain(usize),
 }
@@ -108,8 +108,8 @@ impl StoredSite {
             rest = tail;
         }
         let attribute = |code| {
-            let found = content.attributes.iter().find(|attribute| attribute.code == code);
-            found.map(|attribute| &attribute.value[..])
+            let matching = content.attributes.iter().find(|attribute| attribute.code == code);
+            matching.map(|attribute| &attribute.value[..])
         };
         let renewal = match attribute(DUE) {
             None => None,
@@ -195,22 +195,22 @@ mod tests {
 
     #[test]
     fn site_round_trips_through_an_object() {
-        let given = site("a.example", "a.example");
+        let manual = site("a.example", "a.example");
         let renewal = Renewal {
             due: 3 * Renewal::WEEK + 1,
             is_forced: true,
             failure: Some("no".to_owned()),
             progress: b"{}".to_vec(),
         };
-        let ordered = StoredSite { renewal: Some(renewal), ..given.clone() };
-        let new = StoredSite { chain: vec![], renewal: Some(Renewal::default()), ..given.clone() };
-        for (site, id) in [(&given, ""), (&ordered, "site-due:3"), (&new, "site-due:0")] {
+        let ordered = StoredSite { renewal: Some(renewal), ..manual.clone() };
+        let new = StoredSite { chain: vec![], renewal: Some(Renewal::default()), ..manual.clone() };
+        for (site, id) in [(&manual, ""), (&ordered, "site-due:3"), (&new, "site-due:0")] {
             let content = site.content().unwrap();
             assert_eq!(content.label.as_str(), "site:a.example");
             assert_eq!(content.id.as_bytes(), id.as_bytes());
             assert_eq!(StoredSite::from_content(&content).as_ref(), Some(site));
         }
-        let mut truncated = given.content().unwrap();
+        let mut truncated = manual.content().unwrap();
         truncated.value.pop();
         assert_eq!(
             (
@@ -219,7 +219,7 @@ mod tests {
             ),
             (None, None)
         );
-        let long = StoredSite { chain: vec![given.chain[0].clone(); 100], ..given };
+        let long = StoredSite { chain: vec![manual.chain[0].clone(); 100], ..manual };
         assert!(matches!(long.content(), Err(SiteTooLarge::Chain(_))));
     }
 

@@ -54,7 +54,7 @@ pub(crate) async fn handshake(
             Ok(Err(Failure::Connect(_) | Failure::Closed | Failure::Io(_))) | Err(_) => {
                 used_fallback = true;
             }
-            Ok(Err(answer)) => return Err(answer),
+            Ok(Err(failure)) => return Err(failure),
         }
     }
     Err(Failure::Timeout)

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn threads_add_up() {
+    fn tallies_of_threads_are_merged() {
         let started = Instant::now();
         let mut all = Tally::new(started);
         for thread in 1..=2u64 {

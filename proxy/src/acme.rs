@@ -47,8 +47,8 @@ const MAX_CONCURRENT_ORDERS: usize = 4;
 /// Maximum number of concurrent requests for renewal information (RFC 9773), over all sites.
 const MAX_CONCURRENT_ARI_REQUESTS: usize = 4;
 
-/// The first orders start at random times within this much time per new site, because CAs limit the
-/// number of requests per second.
+/// First orders start at random times within a window of this length per new site, because CAs
+/// limit the number of requests per second.
 const STARTUP_JITTER_PER_SITE: Duration = Duration::from_millis(100);
 
 /// The ACME part of a configuration: the CA's settings and the sites that need certificates.
@@ -61,7 +61,7 @@ pub(crate) struct AcmePlan {
 }
 
 impl AcmePlan {
-    /// `None` if no certificate comes by ACME.
+    /// Returns `None` if no site uses ACME.
     pub(crate) fn from_config(config: &Config) -> Option<Self> {
         let sites: Vec<_> = config
             .sites
@@ -143,7 +143,7 @@ pub(crate) async fn run<T>(
                     Ok(()) => break,
                     Err(_) => return std::future::pending().await,
                 },
-                Some(ended) = tasks.join_next() => if let Err(error) = ended && error.is_panic() {
+                Some(joined) = tasks.join_next() => if let Err(error) = joined && error.is_panic() {
                     tracing::error!("a certificate's task panicked, see above: it is not renewed \
                                      until a restart");
                 },
@@ -194,7 +194,7 @@ async fn on_blocking_thread<T: Send + 'static>(
 /// Returns a random number in `[0, 1)`, for jitter.
 fn random_fraction() -> f64 {
     let mut random = [0; 4];
-    // A failure leaves 0. Without random numbers there is no TLS either.
+    // On failure the result is 0. TLS would fail without random numbers anyway.
     let _ = aws_lc_rs::rand::fill(&mut random);
     f64::from(u32::from_le_bytes(random)) / (f64::from(u32::MAX) + 1.0)
 }

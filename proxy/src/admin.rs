@@ -152,25 +152,26 @@ async fn handle_request(
     match path {
         "/healthz" => respond(StatusCode::OK, TEXT, "ok\n".to_owned()),
         "/readyz" => {
-            let view = sources.engine_status.all().await;
+            let engine_status = sources.engine_status.all().await;
             let draining = shutdown.is_requested();
             let generation = Arc::clone(&sources.generation.borrow());
             // One failing site must not take the proxy out of rotation for all the others.
-            let ready = view.ready && generation.has_working_site() && !draining;
+            let ready = engine_status.ready && generation.has_working_site() && !draining;
             let status = if ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             // `/readyz` accepts any `Host`, because probes send arbitrary ones. That exposes it to
             // DNS rebinding, so untrusted hosts get only the number of problems.
             let max_problems =
                 if is_trusted_host(request, &generation.admin_hosts) { MAX_PROBLEMS } else { 0 };
-            let text = readiness(ready, draining, &view, &generation.health(), max_problems);
+            let text =
+                readiness(ready, draining, &engine_status, &generation.health(), max_problems);
             respond(status, "application/json", text)
         }
         "/metrics" => {
-            let view = sources.engine_status.all().await;
+            let engine_status = sources.engine_status.all().await;
             let generation = Arc::clone(&sources.generation.borrow());
             let mut page = Page::default();
             sources.metrics.write(&mut page);
-            view.write(&mut page);
+            engine_status.write(&mut page);
             generation.health().write(&mut page);
             generation.earliest_expiries(certs::metrics::MAX_LISTED).write(&mut page);
             generation.staples.write(&mut page);
@@ -242,27 +243,28 @@ fn since(uri: &Uri) -> u64 {
 fn readiness(
     ready: bool,
     draining: bool,
-    view: &EngineStatus,
+    engine_status: &EngineStatus,
     health: &Health,
     max_problems: usize,
 ) -> String {
-    let engines: Vec<String> = view
+    let engines: Vec<String> = engine_status
         .signers
         .iter()
         .map(|signer| {
             let name = quoted(&signer.name);
             let state = quoted(&signer.state);
-            let store = view.stores.iter().find(|(engine, _)| *engine == signer.name);
-            let left = store.and_then(|(_, status)| status.signs_for_secs);
-            let left = left.map(|secs| format!(",\"signs-for-secs\":{secs}")).unwrap_or_default();
-            format!("{{\"engine\":{name},\"up\":{},\"state\":{state}{left}}}", signer.up)
+            let store = engine_status.stores.iter().find(|(engine, _)| *engine == signer.name);
+            let signs_for = store.and_then(|(_, status)| status.signs_for_secs);
+            let signs_for =
+                signs_for.map(|secs| format!(",\"signs-for-secs\":{secs}")).unwrap_or_default();
+            format!("{{\"engine\":{name},\"up\":{},\"state\":{state}{signs_for}}}", signer.up)
         })
         .collect();
     // Engine problems affect all sites.
-    let engine_problems = view.engine_problems().into_iter().map(|it| {
-        let engine = quoted(it.engine);
-        let kind = it.problem;
-        let text = quoted(&it.text);
+    let engine_problems = engine_status.engine_problems().into_iter().map(|problem| {
+        let engine = quoted(problem.engine);
+        let kind = problem.problem;
+        let text = quoted(&problem.text);
         format!("{{\"site\":\"*\",\"engine\":{engine},\"problem\":\"{kind}\",\"text\":{text}}}")
     });
     let problems: Vec<String> = health
@@ -279,7 +281,7 @@ fn readiness(
         "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\
          \"failing-sites\":{},\
          \"stale-certificates\":{},\"problems\":[{}]}}\n",
-        view.silent,
+        engine_status.silent,
         engines.join(","),
         health.failing,
         health.stale,
@@ -298,19 +300,19 @@ mod tests {
         let name = "/run/e.sock".to_owned();
         let state = "a \"b\"\n".to_owned();
         let signers = vec![SignerStatus { name, up: true, state, ..SignerStatus::default() }];
-        let view = EngineStatus { ready: true, signers, ..EngineStatus::default() };
+        let engine_status = EngineStatus { ready: true, signers, ..EngineStatus::default() };
         let site = "a.example".into();
         let reason = "\"no\" key".into();
-        let problems = vec![SiteProblem { site, problem: Problem::Key(reason), ends: None }];
+        let problems = vec![SiteProblem { site, problem: Problem::Key(reason), expires_at: None }];
         let health = Health { problems, failing: 1, ..Health::default() };
         assert_eq!(
-            readiness(true, false, &view, &health, 1),
+            readiness(true, false, &engine_status, &health, 1),
             "{\"ready\":true,\"draining\":false,\"silent-workers\":0,\
              \"engines\":[{\"engine\":\"/run/e.sock\",\"up\":true,\
              \"state\":\"a \\\"b\\\" \"}],\"failing-sites\":1,\"stale-certificates\":0,\
              \"problems\":[{\"site\":\"a.example\",\
              \"problem\":\"no-key\",\"text\":\"\\\"no\\\" key\"}]}\n"
         );
-        assert!(readiness(true, false, &view, &health, 0).ends_with("\"problems\":[]}\n"));
+        assert!(readiness(true, false, &engine_status, &health, 0).ends_with("\"problems\":[]}\n"));
     }
 }

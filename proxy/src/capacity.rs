@@ -50,14 +50,14 @@ impl Capacity {
         // The lock protects only a number, so poisoning is harmless.
         let mut size = self.size.lock().unwrap_or_else(PoisonError::into_inner);
         if new_size >= *size {
-            let more = new_size - *size;
-            let owed = self
+            let added = new_size - *size;
+            let previous_surplus = self
                 .surplus
-                .fetch_update(AcqRel, Acquire, |surplus| Some(surplus.saturating_sub(more)));
-            self.semaphore.add_permits(more.saturating_sub(owed.unwrap_or_default()));
+                .fetch_update(AcqRel, Acquire, |surplus| Some(surplus.saturating_sub(added)));
+            self.semaphore.add_permits(added.saturating_sub(previous_surplus.unwrap_or_default()));
         } else {
-            let less = *size - new_size;
-            self.surplus.fetch_add(less - self.semaphore.forget_permits(less), AcqRel);
+            let removed = *size - new_size;
+            self.surplus.fetch_add(removed - self.semaphore.forget_permits(removed), AcqRel);
         }
         *size = new_size;
     }
@@ -84,7 +84,7 @@ mod tests {
         capacity.resize(2);
         for left in [3, 2] {
             taken.pop();
-            assert!(capacity.try_acquire().is_err(), "{left} are still there");
+            assert!(capacity.try_acquire().is_err(), "{left} permits are still held");
         }
         taken.pop();
         assert!(capacity.try_acquire().is_ok());
@@ -99,7 +99,7 @@ mod tests {
         capacity.resize(1);
         capacity.resize(4);
         let more = capacity.acquire().await.unwrap();
-        assert!(capacity.try_acquire().is_err(), "three from before, and one");
+        assert!(capacity.try_acquire().is_err(), "all four permits are held");
         drop((taken, more));
         assert_eq!(take_all(&capacity).len(), 4);
     }

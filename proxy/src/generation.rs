@@ -117,13 +117,13 @@ impl Generation {
 
     /// Whether a reload would improve anything, because a held-back certificate or an OCSP response
     /// has become usable.
-    pub(crate) fn can_be_renewed(
+    pub(crate) fn needs_reload(
         &self,
         keys: &KnownKeys,
         now: OffsetDateTime,
         clock_was_set: bool,
     ) -> bool {
-        self.all_certificates().any(|(_, site)| site.can_be_renewed(keys, now))
+        self.all_certificates().any(|(_, site)| site.has_usable_replacement(keys, now))
             || self.staples.iter().any(|staple| staple.needs_recheck(now, clock_was_set))
     }
 

@@ -33,16 +33,16 @@ pub(crate) enum SwitchUserError {
 /// Must be called before other threads are started: on Linux, credentials are per thread and are
 /// inherited by new threads.
 pub(crate) fn become_user(name: &str) -> Result<(), SwitchUserError> {
-    let numbers = |what: &str| -> Result<Vec<u32>, SwitchUserError> {
+    let query_ids = |flag: &str| -> Result<Vec<u32>, SwitchUserError> {
         // id(1) also consults directory services, if the system is configured to use them.
         let output =
-            Command::new("id").args([what, "--", name]).output().map_err(SwitchUserError::Id)?;
+            Command::new("id").args([flag, "--", name]).output().map_err(SwitchUserError::Id)?;
         let output = String::from_utf8_lossy(&output.stdout);
         Ok(output.split_whitespace().filter_map(|number| number.parse().ok()).collect())
     };
-    let user = numbers("-u")?;
-    let group = numbers("-g")?;
-    let groups = numbers("-G")?;
+    let user = query_ids("-u")?;
+    let group = query_ids("-g")?;
+    let groups = query_ids("-G")?;
     let ([user], [group]) = (&user[..], &group[..]) else {
         return Err(SwitchUserError::Unknown(name.to_owned()));
     };
@@ -132,8 +132,8 @@ mod tests {
     #[test]
     fn the_soft_limit_is_raised_to_the_hard_one() {
         let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-        let few = Some(maximum.unwrap_or(4096).min(4096) - 1);
-        setrlimit(Resource::Nofile, Rlimit { current: few, maximum }).unwrap();
+        let lowered = Some(maximum.unwrap_or(4096).min(4096) - 1);
+        setrlimit(Resource::Nofile, Rlimit { current: lowered, maximum }).unwrap();
         raise_file_limit(20_000);
         assert_eq!(getrlimit(Resource::Nofile).current, maximum);
     }

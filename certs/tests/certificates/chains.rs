@@ -90,7 +90,7 @@ fn wrong_name_time_or_root_fails_verification() {
         .unwrap()
         .issue(&other_key.subject(), &site())
         .unwrap();
-    assert!(webpki(&site, &root, "www.example.com", NOW).is_err(), "another name");
+    assert!(webpki(&site, &root, "www.example.com", NOW).is_err(), "wrong name");
     assert!(webpki(&site, &root, "a.b.example.org", NOW).is_err(), "two labels below a wildcard");
     assert!(webpki(&site, &root, "localhost", 91 * DAY).is_err(), "expired");
     assert!(
@@ -199,8 +199,8 @@ fn client_certificates_are_valid_only_for_client_auth() {
     };
     let client = issuer.issue_client(request.subject_key(), &profile).unwrap();
     assert_eq!(webpki_client(&client, &root), Ok(()));
-    assert!(webpki(&client, &root, "proxy-1", NOW).is_err(), "no server");
-    let outlives = ClientProfile { validity: validity(31), ..profile };
-    let refused = issuer.issue_client(request.subject_key(), &outlives).unwrap_err();
+    assert!(webpki(&client, &root, "proxy-1", NOW).is_err(), "it is not a server certificate");
+    let too_long = ClientProfile { validity: validity(31), ..profile };
+    let refused = issuer.issue_client(request.subject_key(), &too_long).unwrap_err();
     assert!(matches!(refused, Error::OutlivesIssuer { .. }), "{refused}");
 }

@@ -59,7 +59,7 @@ fn issuer_name_is_copied_byte_for_byte() {
 fn version_1_ca_is_rejected() {
     let engine = FakeEngine::with(&[("ca", KeyAlgorithm::P256)]);
     let key = engine.key("ca");
-    // `openssl x509 -req` makes such a certificate if it gets no file of extensions.
+    // `openssl x509 -req` creates such a certificate if no extension file is given.
     let mut ca = rcgen::CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "Old CA");
     let certificate = ca.self_signed(&key).unwrap();
@@ -222,7 +222,7 @@ fn invalid_requested_names_fail_only_when_used() {
     assert_eq!(
         bare.only_names().unwrap(),
         names(&["a.example"]).as_slice(),
-        "as `openssl req` asks"
+        "the common name is the fallback"
     );
     assert_eq!(bare.organization().unwrap().unwrap().as_str(), "Müller");
     let person = read("/CN=Alice", None);

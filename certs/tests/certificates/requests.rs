@@ -30,10 +30,10 @@ fn requests_round_trip_for_every_algorithm() {
         engine.generate("site", algorithm, Attributes::TLS_SERVER);
         let key = engine.key("site");
         let pem = request(&key, &subject(), &names(&["a.example.org", "::1"])).unwrap();
-        let read = CertificateRequest::from_pem(pem.as_bytes()).unwrap();
-        assert_eq!(read.subject_key(), &key.subject());
-        assert_eq!(read.subject(), &subject());
-        assert_eq!(read.names(), names(&["a.example.org", "::1"]).as_slice());
+        let parsed = CertificateRequest::from_pem(pem.as_bytes()).unwrap();
+        assert_eq!(parsed.subject_key(), &key.subject());
+        assert_eq!(parsed.subject(), &subject());
+        assert_eq!(parsed.names(), names(&["a.example.org", "::1"]).as_slice());
     }
 }
 
@@ -59,9 +59,9 @@ fn a_changed_request_is_refused() {
     let pem = request(&engine.key("site"), &subject(), &names(&["a.example.org"])).unwrap();
     let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
     let der = data_encoding::BASE64.decode(base64.as_bytes()).unwrap();
-    let at = der.windows(13).position(|part| part == b"a.example.org").unwrap();
+    let offset = der.windows(13).position(|part| part == b"a.example.org").unwrap();
     let mut changed = der.clone();
-    changed[at] = b'b';
+    changed[offset] = b'b';
     assert!(matches!(CertificateRequest::from_der(&changed), Err(Error::RequestSignature)));
     let mut longer = der.clone();
     longer.push(0);
@@ -76,7 +76,7 @@ fn a_changed_request_is_refused() {
 #[test]
 fn openssl_requests_are_accepted_except_for_ca_certificates() {
     let dir = tempfile::tempdir().unwrap();
-    let make = |algorithm: &[&str], digest: &str, extension: &str| {
+    let openssl_request = |algorithm: &[&str], digest: &str, extension: &str| {
         let output = Command::new("openssl")
             .args(["req", "-new", "-nodes", "-keyout", "key.pem", "-out", "csr.pem", digest])
             .args(["-subj", "/O=Foreign/CN=b.example.org", "-addext", extension])
@@ -90,33 +90,36 @@ fn openssl_requests_are_accepted_except_for_ca_certificates() {
     let p384 = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-384"];
     // The request is signed with SHA-256, the usual digest of a smaller curve. So the curve must be
     // read from the key, not from the signature's algorithm.
-    let read = make(&p384, "-sha256", "subjectAltName=DNS:b.example.org,IP:10.0.0.1").unwrap();
-    assert_eq!(read.names(), names(&["b.example.org", "10.0.0.1"]).as_slice());
+    let parsed =
+        openssl_request(&p384, "-sha256", "subjectAltName=DNS:b.example.org,IP:10.0.0.1").unwrap();
+    assert_eq!(parsed.names(), names(&["b.example.org", "10.0.0.1"]).as_slice());
 
     let engine = FakeEngine::with(&[("root", KeyAlgorithm::Rsa2048)]);
     let key = engine.key("root");
     let root = root_ca(&key, &CaProfile::new("Root".parse().unwrap(), validity(30))).unwrap();
     let profile = ServerProfile {
-        subject: read.subject().clone(),
-        names: ServerNames::new(read.names().to_vec()).unwrap(),
+        subject: parsed.subject().clone(),
+        names: ServerNames::new(parsed.names().to_vec()).unwrap(),
         validity: validity(10),
     };
     let site = Issuer::new(root.pem().as_bytes(), &key)
         .unwrap()
-        .issue(read.subject_key(), &profile)
+        .issue(parsed.subject_key(), &profile)
         .unwrap();
-    assert_eq!(site.public_key().unwrap(), *read.subject_key());
+    assert_eq!(site.public_key().unwrap(), *parsed.subject_key());
     assert_eq!(webpki(&site, &root, "b.example.org", Duration::ZERO), Ok(()));
     assert!(openssl(&site, &root, "10.0.0.1"));
 
-    let refused = make(&p384, "-sha384", "basicConstraints=critical,CA:TRUE").unwrap_err();
+    let refused =
+        openssl_request(&p384, "-sha384", "basicConstraints=critical,CA:TRUE").unwrap_err();
     assert!(matches!(refused, Error::RequestRefused { .. }), "{refused}");
     for (algorithm, digest, reason) in [
         ("rsa:1024", "-sha256", "the RSA key, of less than 2048 bits, is of an algorithm or size"),
         ("rsa:2048", "-sha1", "the signature, by SHA-1, is of an algorithm"),
     ] {
         let refused =
-            make(&["-newkey", algorithm], digest, "subjectAltName=DNS:b.example.org").unwrap_err();
+            openssl_request(&["-newkey", algorithm], digest, "subjectAltName=DNS:b.example.org")
+                .unwrap_err();
         assert!(refused.to_string().contains(reason), "{refused}");
     }
     for (parameter, reason) in [
@@ -127,7 +130,8 @@ fn openssl_requests_are_accepted_except_for_ca_certificates() {
         ),
     ] {
         let key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-pkeyopt", parameter];
-        let refused = make(&key, "-sha256", "subjectAltName=DNS:b.example.org").unwrap_err();
+        let refused =
+            openssl_request(&key, "-sha256", "subjectAltName=DNS:b.example.org").unwrap_err();
         assert!(refused.to_string().contains(reason), "{refused}");
     }
 }

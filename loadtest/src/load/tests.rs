@@ -75,7 +75,7 @@ fn numbered_names_are_asked_for_in_turn() {
 }
 
 #[test]
-fn a_duration_ends() {
+fn a_timed_load_ends_after_its_duration() {
     let server = TestServer::start(Behaviour::Good(200));
     let started = Instant::now();
     let tally = run(server.load(Extent::Duration(Duration::from_millis(200))));
@@ -119,12 +119,12 @@ fn failures_are_categorized() {
         tally.failures
     );
 
-    let mut nobody = closes.options();
-    nobody.connect = {
+    let mut closed_port = closes.options();
+    closed_port.connect = {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap().to_string()
     };
-    let tally = run(crate::test_server::load(&nobody, Extent::Count(3)));
+    let tally = run(crate::test_server::load(&closed_port, Extent::Count(3)));
     assert_eq!(categories(&tally), [("connect: connection refused", 3)]);
     assert_eq!(tally.handshakes(), 0);
 }
@@ -146,14 +146,14 @@ fn a_self_signed_certificate_can_be_trusted_by_itself() {
 fn wrong_signatures_are_detected_when_verified() {
     let server = TestServer::start(Behaviour::WrongKey);
     for version in [TlsVersion::V12, TlsVersion::V13] {
-        for (one_in, found) in [(1, 8), (4, 2)] {
+        for (one_in, detected) in [(1, 8), (4, 2)] {
             let verify_one_in = NonZeroU32::new(one_in).unwrap();
             let options =
                 crate::TargetOptions { verify_one_in, version: Some(version), ..server.options() };
             let tally = run(load(&options, Extent::Count(8)));
             assert_eq!(
                 (tally.handshakes(), categories(&tally)),
-                (8 - found, vec![("certificate", found)])
+                (8 - detected, vec![("certificate", detected)])
             );
         }
     }
@@ -173,7 +173,7 @@ fn unexpected_resumption_is_a_failure() {
 }
 
 #[test]
-fn a_client_that_resumes_handshakes_in_full_once() {
+fn a_resuming_client_makes_one_full_handshake() {
     for version in [TlsVersion::V12, TlsVersion::V13] {
         let server = TestServer::start(Behaviour::Good(200));
         let options =
@@ -186,7 +186,7 @@ fn a_client_that_resumes_handshakes_in_full_once() {
 }
 
 #[test]
-fn a_server_that_does_not_resume_fails_clients_that_do() {
+fn missing_resumption_is_a_failure() {
     let server = TestServer::start(Behaviour::NoResumption);
     let options = crate::TargetOptions { resume: true, ..server.options() };
     let tally = run(Load { concurrency: 1, ..load(&options, Extent::Count(5)) });

@@ -105,9 +105,9 @@ impl Numbered {
 /// Returns a step that is coprime to `count`, so that every number is reached. It is near `count`
 /// divided by the golden ratio, so that consecutive numbers are far apart.
 fn stride(count: u64) -> u64 {
-    let section = u128::from(count) * 618 / 1000;
-    let section = u64::try_from(section).unwrap_or_default().max(1);
-    (section..).find(|stride| greatest_common_divisor(*stride, count) == 1).unwrap_or(1)
+    let golden_step = u128::from(count) * 618 / 1000;
+    let golden_step = u64::try_from(golden_step).unwrap_or_default().max(1);
+    (golden_step..).find(|stride| greatest_common_divisor(*stride, count) == 1).unwrap_or(1)
 }
 
 fn greatest_common_divisor(a: u64, b: u64) -> u64 {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn each_number_comes_once_before_any_comes_again() {
+    fn every_number_is_used_before_any_repeats() {
         for (from, all) in [(0, 1), (7, 2), (0, 10), (3, 997), (0, 1000)] {
             let names = names("site-{}.example", &format!("{from}..{}", from + all), 0).unwrap();
             let first: Vec<_> = (0..all).map(|_| names.next()).collect();

@@ -131,7 +131,7 @@ impl Account {
             return self.post(url, Some(&payload)).await;
         };
         // Looks for an existing account first, which needs no external binding (RFC 8555, section
-        // 7.3.1). The binding's MAC key may be good for one account only, or may have expired or
+        // 7.3.1). The binding's MAC key may be valid for only one account, or may have expired or
         // been deleted.
         match self.post(url, Some(&json!({ "onlyReturnExisting": true }))).await {
             Err(failure)
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mac_key_is_read_however_it_was_shown_and_saved() {
+    fn mac_key_is_read_in_any_base64_variant_and_text_encoding() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
         let read = |content: &[u8]| {

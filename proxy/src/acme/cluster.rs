@@ -67,7 +67,7 @@ pub(super) async fn run(
             );
         }
         tokio::select! {
-            Some(ended) = orders.join_next() => if let Ok((Err(error), name)) = ended {
+            Some(joined) = orders.join_next() => if let Ok((Err(error), name)) = joined {
                 tracing::warn!(site = &*name, %error, "postponed a site of the cluster");
                 due_sites.add(unix_time::now() + LEASE_DURATION.as_secs(), &name);
             },
@@ -108,7 +108,7 @@ async fn process_site(
         }
     };
     let (wait, failure) = tokio::select! {
-        lost = heartbeat => return Err(lost),
+        error = heartbeat => return Err(error),
         outcome = renew(client, &site, is_forced) => outcome,
     };
     postpone(wait.min(max_wait), failure).await

@@ -47,7 +47,7 @@ pub(super) struct DirectoryCache {
 }
 
 struct CacheEntry {
-    at: Instant,
+    fetched_at: Instant,
     outcome: Result<Arc<Directory>, Arc<AcmeError>>,
 }
 
@@ -66,7 +66,7 @@ impl DirectoryCache {
             return entry.outcome();
         }
         let outcome = Directory::fetch(https, url).await.map(Arc::new).map_err(Arc::new);
-        last.insert(CacheEntry { at: Instant::now(), outcome }).outcome()
+        last.insert(CacheEntry { fetched_at: Instant::now(), outcome }).outcome()
     }
 }
 
@@ -77,13 +77,13 @@ impl CacheEntry {
             Ok(_) => CACHE_TTL,
             Err(failure) => failure.retry_after().unwrap_or_default(),
         };
-        self.at >= requested_at || self.at.elapsed() < ttl
+        self.fetched_at >= requested_at || self.fetched_at.elapsed() < ttl
     }
 
     fn outcome(&self) -> Result<Arc<Directory>, AcmeError> {
         let failed = |failure: &Arc<AcmeError>| AcmeError::Directory {
             failure: Arc::clone(failure),
-            at: self.at,
+            fetched_at: self.fetched_at,
         };
         self.outcome.as_ref().map(Arc::clone).map_err(failed)
     }

@@ -82,20 +82,20 @@ impl Published {
         }
         let total = servers.len();
         loop {
-            let mut lacking = Vec::new();
+            let mut pending = Vec::new();
             for server in std::mem::take(&mut servers) {
                 match server.has_txt(name, value).await {
                     Ok(true) => {}
-                    answer => lacking.push((server, answer.err())),
+                    answer => pending.push((server, answer.err())),
                 }
             }
             // Servers that responded come first.
-            lacking.sort_by_key(|(_, io_error)| io_error.is_some());
-            let Some((server, io_error)) = lacking.first() else { return Ok(()) };
+            pending.sort_by_key(|(_, io_error)| io_error.is_some());
+            let Some((server, io_error)) = pending.first() else { return Ok(()) };
             if Instant::now() >= deadline {
                 let reason = match io_error {
                     // The CA also falls back to another server if this one does not respond.
-                    Some(error) if lacking.len() < total => {
+                    Some(error) if pending.len() < total => {
                         tracing::warn!(
                             record = %name, %server, %error,
                             "a name server is not responding"
@@ -107,7 +107,7 @@ impl Published {
                 };
                 return Err(AcmeError::Dns(format!("after acme.dns-timeout, {reason} for {name}")));
             }
-            servers = lacking.into_iter().map(|(server, _)| server).collect();
+            servers = pending.into_iter().map(|(server, _)| server).collect();
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -134,8 +134,8 @@ impl Record {
             Some(path) => {
                 let name = self.name.clone();
                 let value = self.value.clone();
-                let (_guard, is_wanted) = program::cancel_on_drop();
-                on_blocking_thread(move || program::run(&path, action, &name, &value, is_wanted))
+                let (_guard, is_active) = program::cancel_on_drop();
+                on_blocking_thread(move || program::run(&path, action, &name, &value, is_active))
                     .await
             }
             None => update::send(self, action).await,

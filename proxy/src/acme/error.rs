@@ -67,9 +67,9 @@ pub(super) enum AcmeError {
     ForeignOrigin { host: String, port: u16 },
     #[error("the order did not complete within {0:?}")]
     AttemptTimeout(Duration),
-    /// The directory could not be fetched at this time. All tasks that need it share the failure.
+    /// Fetching the directory failed. All tasks that need it share the failure.
     #[error("{failure}")]
-    Directory { failure: Arc<Self>, at: Instant },
+    Directory { failure: Arc<Self>, fetched_at: Instant },
     #[error("the CA responded: {problem}")]
     Refused { status: StatusCode, problem: Problem, retry_after: Option<Duration> },
     /// An error response without a problem document. It may come from a load balancer in front of
@@ -115,8 +115,8 @@ impl AcmeError {
             Self::Refused { retry_after, .. } | Self::HttpStatus { retry_after, .. } => {
                 *retry_after
             }
-            Self::Directory { failure, at } => {
-                Some(failure.retry_after()?.saturating_sub(at.elapsed()))
+            Self::Directory { failure, fetched_at } => {
+                Some(failure.retry_after()?.saturating_sub(fetched_at.elapsed()))
             }
             _ => None,
         }

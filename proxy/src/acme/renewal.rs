@@ -114,12 +114,12 @@ impl Window {
     #[allow(
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
-        reason = "seconds of ten thousand years"
+        reason = "ten thousand years in seconds fit in an f64"
     )]
     pub(super) fn renewal_time(&self, fraction: f64, latest: OffsetDateTime) -> OffsetDateTime {
         let offset = (self.end.saturating_sub(self.start) as f64 * fraction) as i64;
-        let at = self.start.saturating_add(offset).min(latest.unix_timestamp());
-        OffsetDateTime::from_unix_timestamp(at).unwrap_or(latest)
+        let timestamp = self.start.saturating_add(offset).min(latest.unix_timestamp());
+        OffsetDateTime::from_unix_timestamp(timestamp).unwrap_or(latest)
     }
 }
 

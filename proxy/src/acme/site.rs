@@ -52,7 +52,7 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 const MAX_CHAIN_SIZE: usize = 64 * 1024;
 const MAX_CHAIN_LEN: usize = 10;
 
-/// A site whose certificate comes by ACME.
+/// A site whose certificate is obtained through ACME.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcmeSite {
     pub(super) name: Box<str>,
@@ -62,8 +62,8 @@ pub(crate) struct AcmeSite {
 }
 
 impl AcmeSite {
-    /// Returns `None` if the hosts are not valid certificate names, which the configuration rules
-    /// out.
+    /// Returns `None` if the hosts are not valid certificate names. Configuration validation
+    /// prevents that.
     pub(crate) fn new(hosts: &[HostPattern], certificate: &Path) -> Option<Self> {
         Self::with_storage(hosts, Storage::Files(SiteFiles { certificate: certificate.to_owned() }))
     }
@@ -196,11 +196,11 @@ impl AcmeClient {
             }
             return None;
         }
-        let at = match schedule.advice(self, site, &chain).await {
+        let renew_at = match schedule.advice(self, site, &chain).await {
             Some(window) => window.renewal_time(schedule.fraction, renewal::latest(&chain)),
             None => renewal::default_renewal_time(&chain, schedule.fraction),
         };
-        let wait = at - OffsetDateTime::now_utc();
+        let wait = renew_at - OffsetDateTime::now_utc();
         Some(Duration::try_from(wait).unwrap_or_default())
     }
 
@@ -400,7 +400,7 @@ impl AcmeClient {
     /// Returns the key for the next certificate, which is the site's newest key. Rotates it first
     /// if key renewal is enabled and the current certificate already uses it.
     ///
-    /// So a key that got no certificate is reused, and several proxies agree on the key.
+    /// A key whose order failed is therefore reused, and all proxies choose the same key.
     async fn site_key(
         &self,
         site: &AcmeSite,
@@ -412,8 +412,8 @@ impl AcmeClient {
         let certified = current.map(|chain| (chain.spki().clone(), renewal::lifetime(chain)));
         let renew = self.settings.renew_key;
         on_blocking_thread(move || {
-            let (label, found) = site_key::find(&*keys, label, algorithm, renew)?;
-            let key = match found {
+            let (label, existing) = site_key::find(&*keys, label, algorithm, renew)?;
+            let key = match existing {
                 Some(key) => key,
                 None => {
                     keys.make(algorithm, KeyTemplate::new(label.clone(), Attributes::TLS_SERVER))?

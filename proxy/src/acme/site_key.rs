@@ -16,7 +16,7 @@ pub(super) fn find(
     algorithm: KeyAlgorithm,
     needs_rotation: bool,
 ) -> Result<(KeyLabel, Option<PublicKeyReply>), AcmeError> {
-    let is_obstacle = |key: &KeyInfo| {
+    let must_skip = |key: &KeyInfo| {
         !key.attributes.has(Attribute::Modifiable)
             && !key.attributes.has(Attribute::Destroyable)
             && (needs_rotation || !key.is_confined() || !has_type(key, algorithm))
@@ -24,12 +24,12 @@ pub(super) fn find(
     // Terminates because each key has one label, and the first is not derived from an id.
     loop {
         match keys.find(&label)? {
-            Some(key) if is_obstacle(&key.info) => {
+            Some(key) if must_skip(&key.info) => {
                 tracing::warn!(%label, "skipping an unusable key that can't be renamed or deleted");
                 let next = format!("hsm-proxy-acme-after-{}", key.info.id);
                 label = next.parse().map_err(|_| AcmeError::WrongKey(next))?;
             }
-            found => return Ok((label, found)),
+            key => return Ok((label, key)),
         }
     }
 }

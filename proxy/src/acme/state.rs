@@ -163,7 +163,7 @@ fn replace(path: &Path, content: &[u8], mode: u32) -> Result<(), AcmeError> {
             &new,
             OpenOptions::new().create(true).truncate(true).write(true).mode(mode),
         )?;
-        // Set explicitly, since the umask and a file that was left over may say otherwise.
+        // Set the mode explicitly, since the umask or a leftover file could give another one.
         file.set_permissions(fs::Permissions::from_mode(mode))?;
         file.write_all(content)?;
         file.sync_all()

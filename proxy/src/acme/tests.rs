@@ -43,9 +43,9 @@ async fn renewal_info_is_fetched_with_its_retry_after() {
     })
     .await;
     let https = authority.https();
-    let found = Directory::fetch(&https, &authority.directory()).await.unwrap();
+    let fetched = Directory::fetch(&https, &authority.directory()).await.unwrap();
     let advice =
-        Window::fetch(&https, &found, "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE").await.unwrap();
+        Window::fetch(&https, &fetched, "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE").await.unwrap();
     let Advice { window, ttl, explanation } = advice.unwrap();
     let latest = datetime!(2027-01-01 00:00 UTC);
     assert_eq!(window.renewal_time(0.0, latest), datetime!(2026-01-02 04:00 UTC));
@@ -53,7 +53,7 @@ async fn renewal_info_is_fetched_with_its_retry_after() {
     assert_eq!(ttl, Duration::from_secs(7200));
     assert_eq!(explanation.as_deref(), Some("https://x/why"));
 
-    let refused = Window::fetch(&https, &found, "unknown").await.unwrap_err();
+    let refused = Window::fetch(&https, &fetched, "unknown").await.unwrap_err();
     assert!(refused.is("rateLimited") && !refused.is_fatal_for_order(), "{refused}");
     assert_eq!(refused.retry_after(), Some(Duration::from_secs(90)));
 }

@@ -137,8 +137,8 @@ fn is_public(host: &str) -> bool {
 /// Returns why files can't be written in this directory. If it does not exist yet, checks its
 /// nearest existing ancestor.
 fn unwritable(directory: &Path) -> Option<String> {
-    let here = Path::new(".");
-    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(here);
+    let current_dir = Path::new(".");
+    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(current_dir);
     let needed = Access::WRITE_OK | Access::EXEC_OK;
     let error = if existing.is_dir() {
         access(existing, needed).err()?.into()

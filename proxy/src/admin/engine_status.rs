@@ -70,14 +70,14 @@ impl StatusCollector {
             .workers
             .iter()
             .filter_map(|worker| {
-                let (answer, view) = oneshot::channel();
-                worker.send(answer).ok().map(|()| view)
+                let (sender, reply) = oneshot::channel();
+                worker.send(sender).ok().map(|()| reply)
             })
             .collect();
         let deadline = Instant::now() + REPLY_TIMEOUT;
         let mut all = EngineStatus { ready: true, ..EngineStatus::default() };
-        for view in pending {
-            match timeout_at(deadline, view).await {
+        for reply in pending {
+            match timeout_at(deadline, reply).await {
                 Ok(Ok((signers, counts, stores))) => {
                     all.stores = stores;
                     all.add(signers);
@@ -108,13 +108,13 @@ impl EngineStatus {
     pub(crate) fn engine_problems(&self) -> Vec<EngineProblem<'_>> {
         let mut problems = Vec::new();
         for (engine, status) in &self.stores {
-            problems.extend(status.problem.as_ref().map(|why| {
+            problems.extend(status.problem.as_ref().map(|reason| {
                 let text = match status.signs_for_secs {
-                    Some(0) => format!("signing has stopped: {why}"),
+                    Some(0) => format!("signing has stopped: {reason}"),
                     Some(secs) if !status.is_in_contact => {
-                        format!("signing stops in {secs} s: {why}")
+                        format!("signing stops in {secs} s: {reason}")
                     }
-                    _ => why.clone(),
+                    _ => reason.clone(),
                 };
                 EngineProblem { engine, problem: "store", text }
             }));
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn one_engine_is_enough_and_none_is_not() {
+    fn readiness_requires_one_engine_that_is_up() {
         assert!(is_ready(&[]), "a key source without engines is always ready");
         assert!(is_ready(&[engine("0", false), engine("1", true)]));
         assert!(!is_ready(&[engine("0", false), engine("1", false)]));
@@ -177,20 +177,20 @@ mod tests {
 
     #[test]
     fn each_worker_needs_an_engine_and_counts_are_added() {
-        let mut view = EngineStatus { ready: true, ..EngineStatus::default() };
-        view.add(vec![engine("0", true), engine("1", true)]);
-        view.add(vec![engine("0", true), engine("1", false)]);
-        assert!(view.ready);
+        let mut status = EngineStatus { ready: true, ..EngineStatus::default() };
+        status.add(vec![engine("0", true), engine("1", true)]);
+        status.add(vec![engine("0", true), engine("1", false)]);
+        assert!(status.ready);
         assert_eq!(
-            (view.signers[0].up, view.signers[0].answers, view.signers[0].losses),
+            (status.signers[0].up, status.signers[0].answers, status.signers[0].losses),
             (true, 6, 2)
         );
-        let SignerStatus { silences, timed_answers, answer_time, outages, .. } = view.signers[0];
+        let SignerStatus { silences, timed_answers, answer_time, outages, .. } = status.signers[0];
         assert_eq!((silences, timed_answers, answer_time), (2, 4, Duration::from_millis(2)));
         assert_eq!(outages, 1, "both workers lost the same engine");
-        assert_eq!((view.signers[1].up, view.signers[1].state.as_str()), (false, "false"));
-        view.add(vec![engine("0", false), engine("1", false)]);
-        assert!(!view.ready, "the third worker can't have anything signed");
+        assert_eq!((status.signers[1].up, status.signers[1].state.as_str()), (false, "false"));
+        status.add(vec![engine("0", false), engine("1", false)]);
+        assert!(!status.ready, "the third worker has no engine");
     }
 
     #[tokio::test(start_paused = true)]
@@ -213,10 +213,10 @@ mod tests {
                 ))
                 .unwrap();
         };
-        let (view, ()) = tokio::join!(engine_status.all(), answer);
+        let (status, ()) = tokio::join!(engine_status.all(), answer);
         let counts = SigningCounts { hedges: 2, ..SigningCounts::default() };
         assert_eq!(
-            view,
+            status,
             EngineStatus {
                 ready: false,
                 silent: 1,

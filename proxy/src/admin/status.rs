@@ -51,13 +51,13 @@ impl Status {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let view = self.sources.engine_status.all().await;
+            let engine_status = self.sources.engine_status.all().await;
             let generation = Arc::clone(&self.sources.generation.borrow());
             let now = OffsetDateTime::now_utc();
             sampler.sample(
                 now,
                 &self.sources.metrics,
-                &view,
+                &engine_status,
                 &generation,
                 &mut self.history.borrow_mut(),
             );
@@ -67,14 +67,14 @@ impl Status {
     /// Returns the body of `/status.json`: the current state, plus the samples and events after
     /// `since` (Unix time in milliseconds).
     pub(crate) async fn json(&self, shutdown: &Shutdown, since: u64) -> String {
-        let view = self.sources.engine_status.all().await;
+        let engine_status = self.sources.engine_status.all().await;
         let generation = Arc::clone(&self.sources.generation.borrow());
         let now = OffsetDateTime::now_utc();
         let history = self.history.borrow();
         let report = report::Report::new(
             &report::Sources {
                 metrics: &self.sources.metrics,
-                view: &view,
+                engine_status: &engine_status,
                 generation: &generation,
                 history: &history,
                 workers: self.sources.engine_status.workers(),

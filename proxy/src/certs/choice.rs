@@ -86,7 +86,7 @@ impl Certificates {
             certificate.key.algorithm() == rustls::SignatureAlgorithm::RSA
         });
         let mut verifiable = Vec::new();
-        for (at, certificate) in &ordered {
+        for (index, certificate) in &ordered {
             let added: Vec<_> = all_schemes()
                 .filter(|scheme| {
                     !verifiable.contains(scheme) && supports_any(certificate, &[*scheme])
@@ -95,7 +95,7 @@ impl Certificates {
             // If a key supports no scheme at all, that is reported elsewhere.
             if added.is_empty() && all_schemes().any(|scheme| supports_any(certificate, &[scheme]))
             {
-                return Err(NeverChosen { at: *at });
+                return Err(NeverChosen { at: *index });
             }
             verifiable.extend(added);
         }

@@ -240,9 +240,9 @@ impl CertificateDirectory {
             (Arc::clone(shard.pending.entry(host.clone()).or_default()), previous)
         };
         let guard = PendingGuard { directory: self, host, result: &result };
-        let found = result.get_or_init(|| self.fetch(host, previous)).await.clone();
+        let outcome = result.get_or_init(|| self.fetch(host, previous)).await.clone();
         drop(guard);
-        found
+        outcome
     }
 
     /// Queries the source, and caches the result.
@@ -251,20 +251,20 @@ impl CertificateDirectory {
         host: &HostPattern,
         previous: Option<Arc<LoadedCertificate>>,
     ) -> LookupResult<Arc<LoadedCertificate>> {
-        let (found, revision) = match &self.source {
+        let (outcome, revision) = match &self.source {
             _ if host.as_str().len() > MAX_NAME_LEN => (Ok(None), None),
             _ if self.rate_limit.take().is_err() => (Err(LookupError::Busy), None),
             Source::Files(path) => (self.read(path, host, previous.clone()).await, None),
             Source::Cluster(cluster) => cluster.fetch(host, &self.keys, previous.clone()).await,
         };
-        let is_usable = found.is_ok();
-        self.lookups.count(match &found {
+        let is_usable = outcome.is_ok();
+        self.lookups.count(match &outcome {
             Ok(Some(_)) => Lookup::Read,
             Ok(None) => Lookup::Absent,
             Err(LookupError::Unusable(_)) => Lookup::Unusable,
             Err(LookupError::Busy) => Lookup::Busy,
         });
-        let found = match (found, previous) {
+        let outcome = match (outcome, previous) {
             // The last good certificate stays in use, as at a reload.
             (Err(error), Some(previous)) => {
                 if error != LookupError::Busy
@@ -277,7 +277,7 @@ impl CertificateDirectory {
                 }
                 Ok(Some(previous))
             }
-            (found, _) => found,
+            (outcome, _) => outcome,
         };
         let mut shard = self.shard(host);
         let ttl = match &self.source {
@@ -285,7 +285,7 @@ impl CertificateDirectory {
             Source::Cluster(cluster) => cluster.ttl(revision, is_usable),
         };
         let expires = self.start.elapsed() + ttl;
-        match &found {
+        match &outcome {
             Ok(Some(certificate)) => {
                 let certificate = Arc::clone(certificate);
                 shard.negative.pop(host);
@@ -297,10 +297,10 @@ impl CertificateDirectory {
                 shard.cached.pop(host);
                 shard
                     .negative
-                    .put(host.clone(), NegativeEntry { reason: found.clone().err(), expires });
+                    .put(host.clone(), NegativeEntry { reason: outcome.clone().err(), expires });
             }
         }
-        found
+        outcome
     }
 
     async fn read(
@@ -336,8 +336,8 @@ impl CertificateLookup for CertificateDirectory {
         name: &'a str,
     ) -> Pin<Box<dyn Future<Output = LookupResult<Arc<CertifiedKey>>> + 'a>> {
         Box::pin(async move {
-            let found = Self::find(self, name).await?;
-            Ok(found.map(|loaded| Arc::clone(&loaded.certified_key)))
+            let outcome = Self::find(self, name).await?;
+            Ok(outcome.map(|loaded| Arc::clone(&loaded.certified_key)))
         })
     }
 }

@@ -95,7 +95,7 @@ impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Key(reason) => f.write_str(reason),
-            Self::Expired(at) => write!(f, "the certificate expired on {}", at.date()),
+            Self::Expired(time) => write!(f, "the certificate expired on {}", time.date()),
             Self::NotYetValid(from) => {
                 write!(f, "the certificate is not valid before {}", format_time(*from))
             }
@@ -106,19 +106,19 @@ impl fmt::Display for Problem {
             Self::Stale { reason, .. } => {
                 write!(f, "the previous certificate is served, not the one in the file: {reason}")
             }
-            Self::KeyExpires(at) => write!(
+            Self::KeyExpires(time) => write!(
                 f,
                 "the certificate's key was rotated and is deleted on {}, before the certificate \
                  expires: get a certificate for the new key before that",
-                format_time(*at)
+                format_time(*time)
             ),
-            Self::ExpiresSoon(at) => write!(f, "the certificate expires on {}", at.date()),
+            Self::ExpiresSoon(time) => write!(f, "the certificate expires on {}", time.date()),
         }
     }
 }
 
-fn format_time(at: OffsetDateTime) -> String {
-    format!("{} at {:02}:{:02} UTC", at.date(), at.hour(), at.minute())
+fn format_time(time: OffsetDateTime) -> String {
+    format!("{} at {:02}:{:02} UTC", time.date(), time.hour(), time.minute())
 }
 
 impl Validity {

@@ -28,13 +28,13 @@ impl Collector for Health {
         let mut problems = page.gauge("hsm_proxy_site_problem", &help);
         // A site with several certificates may have the same problem twice, but a series must be
         // unique.
-        let found: BTreeSet<_> = self
+        let unique: BTreeSet<_> = self
             .problems
             .iter()
             .take(MAX_LISTED)
-            .map(|found| (&*found.site, found.problem.kind()))
+            .map(|entry| (&*entry.site, entry.problem.kind()))
             .collect();
-        for (site, problem) in found {
+        for (site, problem) in unique {
             problems.series(&[("site", site), ("problem", problem)], 1);
         }
     }

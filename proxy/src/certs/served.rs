@@ -16,7 +16,7 @@ use crate::signing::Side;
 pub(crate) struct SiteCertificates {
     pub(crate) side: Side,
     pub(crate) served: Vec<ServedCertificate>,
-    /// Why there is no certificate yet, if it comes by ACME.
+    /// Why there is no certificate yet, if it is obtained through ACME.
     pub(crate) pending: Option<Problem>,
 }
 
@@ -99,8 +99,8 @@ impl SiteCertificates {
         })
     }
 
-    /// Whether a certificate that is held back could be served by now.
-    pub(crate) fn can_be_renewed(&self, keys: &KnownKeys, now: OffsetDateTime) -> bool {
+    /// Whether a certificate that is held back has become usable.
+    pub(crate) fn has_usable_replacement(&self, keys: &KnownKeys, now: OffsetDateTime) -> bool {
         self.served.iter().any(|served| {
             let candidate =
                 served.held_back.as_ref().and_then(|held_back| held_back.candidate.as_ref());
@@ -117,8 +117,8 @@ impl SiteCertificates {
         files: &[PathBuf],
     ) -> Option<&ServedCertificate> {
         let same = self.served.iter().find(|served| served.path == files[index]);
-        let gone = self.served.get(index).filter(|served| !files.contains(&served.path));
-        same.or(gone)
+        let replaced = self.served.get(index).filter(|served| !files.contains(&served.path));
+        same.or(replaced)
     }
 }
 
@@ -143,7 +143,7 @@ impl Candidate {
         ServedCertificate { path: path.to_owned(), certificate, name_problems, held_back }
     }
 
-    /// Whether clients are no worse off with this certificate than with `before`.
+    /// Whether clients are no worse off with this certificate than with `current`.
     pub(crate) fn may_replace(
         &self,
         current: &Self,

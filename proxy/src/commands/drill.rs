@@ -184,7 +184,7 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
                 reasons: reasons.join("; "),
             });
         }
-        let between = SignatureCounts::fetch(admin);
+        let after_baseline = SignatureCounts::fetch(admin);
         let drill = Drill {
             replica: engine.replica.clone(),
             number: engine.number,
@@ -202,7 +202,7 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         };
         let mut outcome = drill.run(|_| ()).await?;
         let Some(round) = outcome.rounds.pop() else { return Err(DrillError::Interrupted.into()) };
-        let then = SignatureCounts::fetch(admin);
+        let after_drill = SignatureCounts::fetch(admin);
         let after = run_load(&load).await?;
         let end = SignatureCounts::fetch(admin);
         let mut problems = round.problems.clone();
@@ -214,9 +214,9 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
             engine: EngineReport::new(&engine, process, options.kill.is_some(), &round),
             address: address.to_string(),
             site: host(site).unwrap_or_default().to_owned(),
-            before: Phase::new(&before, start.delta_to(&between)),
-            during: Phase::new(&round.load, between.delta_to(&then)),
-            after: Phase::new(&after, then.delta_to(&end)),
+            before: Phase::new(&before, start.delta_to(&after_baseline)),
+            during: Phase::new(&round.load, after_baseline.delta_to(&after_drill)),
+            after: Phase::new(&after, after_drill.delta_to(&end)),
             problems,
         })
     })
@@ -259,9 +259,9 @@ fn site<'a>(wanted: Option<&str>, sites: &'a [SiteSettings]) -> Result<&'a SiteS
     match wanted {
         Some(wanted) => {
             let wanted = wanted.to_ascii_lowercase();
-            let found =
+            let matching =
                 sites.iter().find(|site| site.host.iter().any(|host| host.as_str() == wanted));
-            found.filter(|site| host(site).is_some()).ok_or(Error::NoSite(wanted))
+            matching.filter(|site| host(site).is_some()).ok_or(Error::NoSite(wanted))
         }
         None => sites.iter().find(|site| host(site).is_some()).ok_or(Error::OnlyWildcards),
     }
@@ -296,7 +296,7 @@ fn confirm(
     if !io::stdin().is_terminal() {
         return Err(Error::NoTerminal);
     }
-    let what = match options.kill {
+    let action = match options.kill {
         Some(_) => "killed".to_owned(),
         None => format!("frozen for {}", human(options.time)),
     };
@@ -304,7 +304,7 @@ fn confirm(
     // Write errors are ignored: nothing happens without a confirmation.
     let _ = writeln!(
         out,
-        "Engine {} ({}, process {process}) will be {what}.",
+        "Engine {} ({}, process {process}) will be {action}.",
         engine.number, engine.name
     );
     let _ = writeln!(

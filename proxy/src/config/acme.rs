@@ -324,8 +324,9 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     if let Some((key, message)) = settings.dns_violation() {
         return acme_error(key, message);
     }
-    for (at, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site)) {
-        let site_error = |reason: String| Err(Violation::at_table("site", at, reason));
+    for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site))
+    {
+        let site_error = |reason: String| Err(Violation::at_table("site", index, reason));
         if !settings.terms_agreed {
             return site_error(format!(
                 "cert = \"acme\" needs `terms-agreed = true` in [acme]: read the terms of service \

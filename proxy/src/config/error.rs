@@ -50,7 +50,7 @@ impl ConfigError {
 
     pub(super) fn at(text: &str, span: Option<Range<usize>>, message: impl Into<String>) -> Self {
         let position = span.and_then(|span| text.get(..span.start)).map(|before| {
-            let line_start = before.rfind('\n').map_or(0, |at| at + 1);
+            let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
             (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
         });
         Self { file: None, position, message: message.into() }
@@ -136,7 +136,7 @@ fn table_with(key: &str) -> Option<&'static str> {
 
 /// Returns a hint if an array of tables (`[[site]]`) was written as a single table or a value.
 fn array_of_tables_hint(text: &str, value: &Range<usize>, message: &str) -> Option<String> {
-    let line = text.get(..value.start)?.rfind('\n').map_or(0, |at| at + 1);
+    let line = text.get(..value.start)?.rfind('\n').map_or(0, |newline| newline + 1);
     let key = text[line..].trim_start_matches(['[', ' ']).split([']', ' ', '=', '.']).next()?;
     let is_array_of_tables = message.ends_with("expected a sequence")
         && ["site", "route", "upstream", "passthrough"].contains(&key);

@@ -96,14 +96,14 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut seen = HashMap::new();
     let from_sites = config.sites.iter().flat_map(|site| &site.host);
     seen.extend(from_sites.map(|host| (host, "a [[site]]".to_owned())));
-    for (at, passthrough) in config.passthroughs.iter().enumerate() {
+    for (index, passthrough) in config.passthroughs.iter().enumerate() {
         for host in &passthrough.host {
-            if let Some(owner) = seen.insert(host, format!("passthrough {}", at + 1)) {
+            if let Some(owner) = seen.insert(host, format!("passthrough {}", index + 1)) {
                 let message = format!(
                     "host {host} belongs to {owner} already: a host can be passed through or \
                          served, not both"
                 );
-                return Err(Violation::at_table("passthrough", at, message));
+                return Err(Violation::at_table("passthrough", index, message));
             }
         }
     }

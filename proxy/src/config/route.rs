@@ -77,7 +77,7 @@ impl<'de> Deserialize<'de> for RoutePath {
 /// Checks constraints between routes and sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut seen = HashSet::new();
-    for (at, route) in config.routes.iter().enumerate() {
+    for (index, route) in config.routes.iter().enumerate() {
         let RouteSettings { site, path, .. } = route;
         let reason = match config.sites.iter().position(|settings| settings.host.contains(site)) {
             None => "no [[site]] has this host",
@@ -90,7 +90,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
             Some(_) => continue,
         };
         let message = format!("route {} of {site}: {reason}", path.0);
-        return Err(Violation::at_table("route", at, message));
+        return Err(Violation::at_table("route", index, message));
     }
     Ok(())
 }

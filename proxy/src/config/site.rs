@@ -80,7 +80,7 @@ pub struct SiteSettings {
     pub remove_request_headers: Vec<RemovedField>,
     /// Whether to rewrite references to the upstream's address, or to the site without HTTPS, in
     /// response headers so that they point to the site.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub rewrite_location: bool,
     /// Whether to rewrite WebDAV's `Destination` header to the upstream's scheme.
     #[serde(default)]
@@ -128,7 +128,7 @@ pub(super) fn hsts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
     }
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 

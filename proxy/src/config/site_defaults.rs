@@ -49,8 +49,9 @@ impl SiteDefaults {
         }
         // The parsed values can't distinguish an absent key from one set to its default.
         let written = ExplicitKeys::parse(text);
-        for (at, site) in sites.iter_mut().enumerate() {
-            let is_set = |key: &str| written.site.get(at).is_some_and(|keys| keys.0.contains(key));
+        for (index, site) in sites.iter_mut().enumerate() {
+            let is_set =
+                |key: &str| written.site.get(index).is_some_and(|keys| keys.0.contains(key));
             add(&mut site.add_headers, &self.add_headers);
             add(&mut site.add_request_headers, &self.add_request_headers);
             site.remove_headers.extend(self.remove_headers.iter().cloned());
@@ -124,8 +125,8 @@ mod tests {
                    rewrite-location = true\nerror-pages = \"/own\"\ncompress-min-size = \"1KiB\"";
         let text = defaults.to_owned() + &site("a.example", "") + &site("b.example", own);
         let config = Config::parse(&text).unwrap();
-        let fields = |at: usize| {
-            let fields = config.sites[at].add_headers.iter();
+        let fields = |index: usize| {
+            let fields = config.sites[index].add_headers.iter();
             let mut fields: Vec<_> = fields
                 .map(|field| format!("{}={}", field.name, field.value.to_str().unwrap()))
                 .collect();

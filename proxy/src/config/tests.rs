@@ -349,11 +349,11 @@ fn rules_between_keys_are_checked() {
         (upstream("servers = [\"http://b\"]\nblance = \"hash\""), "did you mean `balance`?"),
         (
             upstream("servers = [\"http://b\"]") + &upstream("servers = [\"http://c\"]"),
-            "two upstreams a",
+            "two upstreams are named a",
         ),
     ] {
-        let found = error(&text);
-        assert!(found.contains(expected), "{text}\ngave: {found}\nnot: {expected}");
+        let message = error(&text);
+        assert!(message.contains(expected), "{text}\ngave: {message}\nnot: {expected}");
     }
 }
 

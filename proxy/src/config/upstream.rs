@@ -205,8 +205,8 @@ impl UpstreamSettings {
     }
 
     /// Returns the weight of the server at this position.
-    pub(crate) fn weight(&self, at: usize) -> u32 {
-        self.weights.get(at).copied().unwrap_or(1)
+    pub(crate) fn weight(&self, index: usize) -> u32 {
+        self.weights.get(index).copied().unwrap_or(1)
     }
 
     fn violation(&self) -> Option<String> {
@@ -218,9 +218,9 @@ impl UpstreamSettings {
             return Some(format!("upstream {name} has more than {MAX_SERVERS} servers"));
         }
         let mut seen = HashSet::new();
-        if let Some(twice) = self.servers.iter().find(|server| !seen.insert(*server)) {
+        if let Some(duplicate) = self.servers.iter().find(|server| !seen.insert(*server)) {
             return Some(format!(
-                "upstream {name} has {twice} twice; use weights to give a server \
+                "upstream {name} has {duplicate} twice; use weights to give a server \
                 more requests"
             ));
         }
@@ -260,17 +260,17 @@ fn max_connections<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<
 /// Checks constraints between the keys of upstreams, and that every referenced upstream exists.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut names = HashSet::new();
-    for (at, upstream) in config.upstreams.iter().enumerate() {
-        let twice = (!names.insert(&upstream.name))
+    for (index, upstream) in config.upstreams.iter().enumerate() {
+        let duplicate = (!names.insert(&upstream.name))
             .then(|| format!("two upstreams are named {}", upstream.name));
-        if let Some(message) = twice.or_else(|| upstream.violation()) {
-            return Err(Violation::at_table("upstream", at, message));
+        if let Some(message) = duplicate.or_else(|| upstream.violation()) {
+            return Err(Violation::at_table("upstream", index, message));
         }
     }
     let from_sites = config.sites.iter().map(|site| &site.to).enumerate();
     let from_routes = config.routes.iter().map(|route| &route.to).enumerate();
     let all = from_sites.map(|to| ("site", to)).chain(from_routes.map(|to| ("route", to)));
-    for (table, (at, to)) in all {
+    for (table, (index, to)) in all {
         if let Destination::Upstream(name) = to
             && !names.contains(name)
         {
@@ -278,7 +278,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
                 "there is no [[upstream]] named {name}; `to` is such a name, or a server like \
                  http://127.0.0.1:3000"
             );
-            return Err(Violation::at_table(table, at, message));
+            return Err(Violation::at_table(table, index, message));
         }
     }
     Ok(())
@@ -353,7 +353,7 @@ impl<'de> Deserialize<'de> for CookieName {
 impl<'de> Deserialize<'de> for HashBy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let by = match text.split_once(':') {
+        let hash_by = match text.split_once(':') {
             None if text == "client-address" => Some(Self::ClientAddress),
             Some(("header", name)) => {
                 HeaderName::from_bytes(name.as_bytes()).ok().map(Self::Header)
@@ -361,7 +361,7 @@ impl<'de> Deserialize<'de> for HashBy {
             Some(("cookie", name)) => CookieName::parse(name).map(Self::Cookie),
             _ => None,
         };
-        by.ok_or_else(|| {
+        hash_by.ok_or_else(|| {
             serde::de::Error::custom(format_args!(
                 "{text:?} can't be hashed: write \"client-address\", \"header:NAME\" \
                  or \"cookie:NAME\""

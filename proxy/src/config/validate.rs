@@ -16,7 +16,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
 }
 
 fn client_certificates(config: &Config) -> Result<(), Violation> {
-    for (at, site) in config.sites.iter().enumerate() {
+    for (index, site) in config.sites.iter().enumerate() {
         let reason = match (site.client_auth, &site.client_ca) {
             (Some(_), None) => {
                 "client-auth needs client-ca: the CAs whose certificates are accepted"
@@ -30,7 +30,7 @@ fn client_certificates(config: &Config) -> Result<(), Violation> {
             }
             _ => continue,
         };
-        return Err(Violation::at_table("site", at, reason));
+        return Err(Violation::at_table("site", index, reason));
     }
     Ok(())
 }
@@ -70,16 +70,16 @@ fn listeners(config: &Config) -> Result<(), Violation> {
 
 fn hosts(config: &Config) -> Result<(), Violation> {
     let mut seen = HashMap::new();
-    for (at, site) in config.sites.iter().enumerate() {
+    for (index, site) in config.sites.iter().enumerate() {
         for host in &site.host {
-            if let Some(before) = seen.insert(host, at) {
-                let owner = if before == at {
+            if let Some(before) = seen.insert(host, index) {
+                let owner = if before == index {
                     "this site".to_owned()
                 } else {
                     format!("site {}", before + 1)
                 };
                 let message = format!("host {host} belongs to {owner} already");
-                return Err(Violation::at_table("site", at, message));
+                return Err(Violation::at_table("site", index, message));
             }
         }
     }
@@ -90,7 +90,7 @@ fn hosts(config: &Config) -> Result<(), Violation> {
 /// handle it.
 fn redirects(config: &Config) -> Result<(), Violation> {
     let ports: Vec<u16> = config.proxy.listen.iter().map(SocketAddr::port).collect();
-    for (at, site) in config.sites.iter().enumerate() {
+    for (index, site) in config.sites.iter().enumerate() {
         let routes: Vec<_> =
             config.routes.iter().filter(|route| site.host.contains(&route.site)).collect();
         let is_this_site = |(host, port): (String, u16)| {
@@ -106,7 +106,7 @@ fn redirects(config: &Config) -> Result<(), Violation> {
                 let message = format!(
                     "{redirect} leads to this site again, which would cause a redirect loop"
                 );
-                return Err(Violation::at_table("site", at, message));
+                return Err(Violation::at_table("site", index, message));
             }
         }
     }
@@ -114,7 +114,7 @@ fn redirects(config: &Config) -> Result<(), Violation> {
 }
 
 fn directories(config: &Config) -> Result<(), Violation> {
-    for (at, site) in config.sites.iter().enumerate() {
+    for (index, site) in config.sites.iter().enumerate() {
         let any = site.host.iter().any(HostPattern::is_any);
         let reason = match site.cert.is_looked_up() {
             false if any => {
@@ -128,12 +128,14 @@ fn directories(config: &Config) -> Result<(), Violation> {
             }
             _ => continue,
         };
-        return Err(Violation::at_table("site", at, reason));
+        return Err(Violation::at_table("site", index, reason));
     }
     let is_any = |hosts: &[HostPattern]| hosts.iter().any(HostPattern::is_any);
     let message = "host \"*\" is for a [[site]] with a directory of certificates only";
-    if let Some(at) = config.passthroughs.iter().position(|passthrough| is_any(&passthrough.host)) {
-        return Err(Violation::at_table("passthrough", at, message));
+    if let Some(index) =
+        config.passthroughs.iter().position(|passthrough| is_any(&passthrough.host))
+    {
+        return Err(Violation::at_table("passthrough", index, message));
     }
     if is_any(&config.proxy.admin_hosts) {
         return Err(Violation::at_key("proxy", "admin-hosts", message));

@@ -34,9 +34,9 @@ impl Violation {
         Self { table, location: Location::Key(key), message: message.into() }
     }
 
-    /// Reports the `[[table]]` at index `at`.
-    pub(super) fn at_table(table: &'static str, at: usize, message: impl Into<String>) -> Self {
-        Self { table, location: Location::Table(at), message: message.into() }
+    /// Reports the `[[table]]` at `index`.
+    pub(super) fn at_table(table: &'static str, index: usize, message: impl Into<String>) -> Self {
+        Self { table, location: Location::Table(index), message: message.into() }
     }
 
     /// Converts to a [`ConfigError`], looking up the position in the configuration's source `text`.
@@ -50,7 +50,7 @@ impl Violation {
         let table = file.get_ref().get(self.table)?.get_ref();
         match self.location {
             Location::Key(key) => table.get(key),
-            Location::Table(at) => table.get(at),
+            Location::Table(index) => table.get(index),
         }
         .map(Spanned::span)
     }

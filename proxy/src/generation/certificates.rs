@@ -76,8 +76,8 @@ impl<'a> CertificateLoader<'a> {
         let old =
             self.previous.and_then(|previous| previous.site_certificates.get(settings.name()));
         let mut site = SiteCertificates::new(Side::Server);
-        for (at, path) in files.iter().enumerate() {
-            let old = old.and_then(|old| old.previous_for(at, &files));
+        for (index, path) in files.iter().enumerate() {
+            let old = old.and_then(|old| old.previous_for(index, &files));
             match self.choose(path, purpose, old) {
                 Ok(served) => site.served.push(served),
                 Err(error) if settings.cert.is_acme() => {

@@ -24,15 +24,15 @@ struct Orders {
 }
 
 impl AcmeMetrics {
-    pub(crate) fn attempted(&self, site: &str, began: SystemTime, succeeded: bool) {
+    pub(crate) fn attempted(&self, site: &str, started: SystemTime, succeeded: bool) {
         let mut sites = self.sites();
         let orders = sites.entry(site.into()).or_default();
-        orders.last = Some((began, succeeded));
+        orders.last = Some((started, succeeded));
         *(if succeeded { &mut orders.succeeded } else { &mut orders.failed }) += 1;
     }
 
-    pub(crate) fn next(&self, site: &str, at: SystemTime) {
-        self.sites().entry(site.into()).or_default().next = Some(at);
+    pub(crate) fn next(&self, site: &str, time: SystemTime) {
+        self.sites().entry(site.into()).or_default().next = Some(time);
     }
 
     /// Keeps only the sites for which `is_configured` returns true.
@@ -67,7 +67,7 @@ impl Collector for AcmeMetrics {
         gauge(
             "hsm_proxy_acme_last_attempt_timestamp_seconds",
             "When the last attempt began, in Unix time.",
-            |orders| orders.last.map(|(at, _)| unix_time::seconds(at)),
+            |orders| orders.last.map(|(time, _)| unix_time::seconds(time)),
         );
         gauge(
             "hsm_proxy_acme_last_attempt_success",
@@ -91,11 +91,11 @@ mod tests {
     #[test]
     fn removed_sites_are_not_exported() {
         let metrics = AcmeMetrics::default();
-        let at = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        metrics.attempted("a.example", at(10), false);
-        metrics.attempted("a.example", at(20), true);
-        metrics.attempted("gone.example", at(30), true);
-        metrics.next("a.example", at(40));
+        let time = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
+        metrics.attempted("a.example", time(10), false);
+        metrics.attempted("a.example", time(20), true);
+        metrics.attempted("gone.example", time(30), true);
+        metrics.next("a.example", time(40));
         metrics.retain(|site| site == "a.example");
         let mut page = Page::default();
         metrics.write(&mut page);

@@ -30,7 +30,7 @@ impl<L: Label, const N: usize> Counters<L, N> {
 
     /// Returns all counts in variant order.
     pub(crate) fn all(&self) -> [u64; N] {
-        std::array::from_fn(|at| self.0[at].load(Relaxed))
+        std::array::from_fn(|index| self.0[index].load(Relaxed))
     }
 
     /// Writes one series per variant, with the variant as the value of the label `name`.

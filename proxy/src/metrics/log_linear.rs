@@ -28,14 +28,14 @@ impl LogLinearHistogram {
     }
 
     pub(crate) fn snapshot(&self) -> HistogramSnapshot {
-        HistogramSnapshot(std::array::from_fn(|at| self.0[at].load(Relaxed)))
+        HistogramSnapshot(std::array::from_fn(|index| self.0[index].load(Relaxed)))
     }
 }
 
 impl HistogramSnapshot {
     /// Returns the counts added since `before`.
     pub(crate) fn since(&self, before: &Self) -> Self {
-        Self(std::array::from_fn(|at| self.0[at].saturating_sub(before.0[at])))
+        Self(std::array::from_fn(|index| self.0[index].saturating_sub(before.0[index])))
     }
 
     /// Returns the `per_mille`/1000 quantile, or `None` if the histogram is empty.
@@ -43,12 +43,12 @@ impl HistogramSnapshot {
         let all: u64 = self.0.iter().sum();
         // The 1-based rank of the quantile.
         let rank = (all * per_mille).div_ceil(1000).max(1);
-        let mut below = 0;
+        let mut cumulative = 0;
         self.0
             .iter()
             .position(|&count| {
-                below += count;
-                below >= rank
+                cumulative += count;
+                cumulative >= rank
             })
             .map(midpoint)
     }
@@ -91,8 +91,8 @@ mod tests {
         for (per_mille, microseconds) in
             [(10, 100.0), (500, 5_000.0), (990, 9_900.0), (1000, 10_000.0)]
         {
-            let found = snapshot.quantile(per_mille).unwrap().as_secs_f64() * 1e6;
-            assert!((found / microseconds - 1.0).abs() <= 0.125, "{per_mille}: {found}");
+            let actual = snapshot.quantile(per_mille).unwrap().as_secs_f64() * 1e6;
+            assert!((actual / microseconds - 1.0).abs() <= 0.125, "{per_mille}: {actual}");
         }
     }
 
@@ -101,9 +101,9 @@ mod tests {
         for microseconds in [0, 1, 2, 3, 7, 8, 9, 15, 16, 1_000_000, u64::MAX] {
             assert!(bucket(microseconds) < BUCKETS, "{microseconds}");
         }
-        for at in 8 * 3..BUCKETS - 1 {
-            let micros = u64::try_from(midpoint(at).as_nanos().div_ceil(1000)).unwrap();
-            assert!(bucket(micros) == at || bucket(micros) == at + 1, "{at}: {micros}");
+        for index in 8 * 3..BUCKETS - 1 {
+            let micros = u64::try_from(midpoint(index).as_nanos().div_ceil(1000)).unwrap();
+            assert!(bucket(micros) == index || bucket(micros) == index + 1, "{index}: {micros}");
         }
     }
 }

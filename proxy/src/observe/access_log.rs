@@ -133,16 +133,16 @@ pub(crate) struct WorkerLog {
     log: Arc<AccessLog>,
     batch: RefCell<Batch>,
     /// Notified when a batch gets its first line.
-    first: Rc<Notify>,
+    batch_started: Rc<Notify>,
 }
 
 impl WorkerLog {
     /// Must be called inside a `LocalSet`.
     pub(crate) fn new(log: Arc<AccessLog>) -> Rc<Self> {
-        let lines = Rc::new(Self { log, batch: RefCell::default(), first: Rc::default() });
+        let lines = Rc::new(Self { log, batch: RefCell::default(), batch_started: Rc::default() });
         spawn_local(flush_after_first(
             Rc::downgrade(&lines),
-            Rc::clone(&lines.first),
+            Rc::clone(&lines.batch_started),
             FLUSH_DELAY,
             Self::flush,
         ));
@@ -194,7 +194,7 @@ impl WorkerLog {
             let full = std::mem::take(&mut *batch);
             self.log.enqueue(full);
         } else if is_first {
-            self.first.notify_one();
+            self.batch_started.notify_one();
         }
     }
 
@@ -209,7 +209,7 @@ impl WorkerLog {
 impl Drop for WorkerLog {
     fn drop(&mut self) {
         self.flush();
-        self.first.notify_one();
+        self.batch_started.notify_one();
     }
 }
 

@@ -7,16 +7,16 @@ use tokio::sync::Notify;
 
 /// Calls `flush` on `buffer` when `delay` has passed since its first item was added.
 ///
-/// The buffer must notify `first` when a batch gets its first item, and when it is dropped, which
-/// ends this task. Must be spawned inside a `LocalSet`.
+/// The buffer must notify `batch_started` when a batch gets its first item, and when it is dropped,
+/// which ends this task. Must be spawned inside a `LocalSet`.
 pub(crate) async fn flush_after_first<T>(
     buffer: Weak<T>,
-    first: Rc<Notify>,
+    batch_started: Rc<Notify>,
     delay: Duration,
     flush: impl Fn(&T),
 ) {
     loop {
-        first.notified().await;
+        batch_started.notified().await;
         tokio::time::sleep(delay).await;
         let Some(buffer) = buffer.upgrade() else { return };
         flush(&buffer);

@@ -53,9 +53,9 @@ impl UpstreamRecord {
         if self.is_recording {
             let url = url.clone();
             let since = Instant::now();
-            let asked =
+            let attempt =
                 UpstreamAttempt { url, since, status: None, head: None, total: Duration::ZERO };
-            self.server.replace(Some(asked));
+            self.server.replace(Some(attempt));
         }
     }
 

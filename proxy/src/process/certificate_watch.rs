@@ -101,7 +101,7 @@ impl Checker {
         generation.update_health(&resources.known_keys, now);
         let health = generation.health();
         resources.logged_problems.log_changes(&health);
-        if generation.can_be_renewed(&resources.known_keys, now, was_set) {
+        if generation.needs_reload(&resources.known_keys, now, was_set) {
             match reloader.renew().map_err(|error| error.to_string()) {
                 Ok(()) => {
                     tracing::info!("reloaded: a certificate that was held back is now served");

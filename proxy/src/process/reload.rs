@@ -200,8 +200,8 @@ impl Inner {
         let mut opened: Vec<(TcpListener, ListenerKind)> = Vec::new();
         for (configured, kind) in config.proxy.listeners() {
             let is_same = |known: &Listening| known.configured == configured && known.kind == kind;
-            if let Some(at) = closed.iter().position(is_same) {
-                listening.push(closed.swap_remove(at));
+            if let Some(index) = closed.iter().position(is_same) {
+                listening.push(closed.swap_remove(index));
                 continue;
             }
             let failed = |source| StartError::Listen { address: configured, source };
@@ -227,8 +227,8 @@ impl Inner {
         self.fibers.resize(generation.limits.handshakes);
         self.resources.logged_problems.log_changes(&generation.health());
         self.generation.send_replace(Arc::new(generation));
-        for (at, (listener, kind)) in opened.into_iter().enumerate() {
-            self.command(at % self.workers.len(), WorkerCommand::Listen(listener, kind));
+        for (index, (listener, kind)) in opened.into_iter().enumerate() {
+            self.command(index % self.workers.len(), WorkerCommand::Listen(listener, kind));
         }
         self.replace_ports(&mut state.ports, ports);
         let (all_closed, closing) = std::sync::mpsc::channel();
@@ -248,9 +248,9 @@ impl Inner {
     fn replace_ports(&self, ports: &mut Vec<Arc<Port>>, next: Vec<Arc<Port>>) {
         let is_in = |all: &[Arc<Port>], port| all.iter().any(|other| Arc::ptr_eq(other, port));
         next.iter().filter(|port| !is_in(ports, port)).for_each(|port| self.serve(port));
-        for gone in ports.iter().filter(|port| !is_in(&next, port)) {
+        for removed in ports.iter().filter(|port| !is_in(&next, port)) {
             for worker in 0..self.workers.len() {
-                self.command(worker, WorkerCommand::CloseUdp(gone.address()));
+                self.command(worker, WorkerCommand::CloseUdp(removed.address()));
             }
         }
         *ports = next;

@@ -79,8 +79,8 @@ impl Inherited {
         }
         let mut descriptors = ListenFd::from_env();
         let mut listeners = Vec::new();
-        for at in 0..descriptors.len() {
-            let Some(listener) = descriptors.take_tcp_listener(at)? else { continue };
+        for index in 0..descriptors.len() {
+            let Some(listener) = descriptors.take_tcp_listener(index)? else { continue };
             listener.set_nonblocking(true)?;
             listeners.push(listener);
         }
@@ -100,16 +100,17 @@ impl Inherited {
     ) -> io::Result<Vec<TcpListener>> {
         let matches_address =
             |listener: &TcpListener| listener.local_addr().is_ok_and(|local| local == address);
-        let (here, elsewhere) =
+        let (matching, others) =
             std::mem::take(&mut self.listeners).into_iter().partition(matches_address);
-        self.listeners = elsewhere;
-        listener::share(here, workers)
+        self.listeners = others;
+        listener::share(matching, workers)
     }
 
     /// Takes the inherited HTTP/3 sockets for `address`, if any.
     pub(crate) fn take_port(&mut self, address: SocketAddr) -> Option<io::Result<Port>> {
-        let matches_address =
-            |(_, socket): &mut (u8, UdpSocket)| socket.local_addr().is_ok_and(|at| at == address);
+        let matches_address = |(_, socket): &mut (u8, UdpSocket)| {
+            socket.local_addr().is_ok_and(|local| local == address)
+        };
         let (banks, sockets): (Vec<_>, Vec<_>) = self.udp.extract_if(.., matches_address).unzip();
         Some(Port::inherit(address, sockets, *banks.first()?))
     }

@@ -28,7 +28,7 @@ impl Bucket {
     pub(crate) fn take(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
         let paid = self.paid.max(now) + rate.period();
         match paid.checked_sub(now + rate.burst()) {
-            Some(early) if !early.is_zero() => Err(early),
+            Some(wait) if !wait.is_zero() => Err(wait),
             _ => {
                 self.paid = paid;
                 Ok(())
@@ -65,16 +65,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_lets_a_burst_pass_and_then_one_in_each_period() {
+    fn bucket_allows_a_burst_and_then_one_event_per_period() {
         let rate: Rate = "10/s".parse().unwrap();
         let mut bucket = Bucket::default();
-        let mut at = |millis| bucket.take(rate, Duration::from_millis(millis));
-        assert_eq!((0..20).filter(|_| at(5000).is_ok()).count(), 10);
-        assert_eq!(at(5000), Err(Duration::from_millis(100)));
-        assert_eq!(at(5099), Err(Duration::from_millis(1)));
-        assert_eq!((at(5100), at(5100)), (Ok(()), Err(Duration::from_millis(100))));
+        let mut take_at = |millis| bucket.take(rate, Duration::from_millis(millis));
+        assert_eq!((0..20).filter(|_| take_at(5000).is_ok()).count(), 10);
+        assert_eq!(take_at(5000), Err(Duration::from_millis(100)));
+        assert_eq!(take_at(5099), Err(Duration::from_millis(1)));
+        assert_eq!((take_at(5100), take_at(5100)), (Ok(()), Err(Duration::from_millis(100))));
         assert_eq!(
-            (0..20).filter(|_| at(90_000).is_ok()).count(),
+            (0..20).filter(|_| take_at(90_000).is_ok()).count(),
             10,
             "idle time does not increase the burst"
         );

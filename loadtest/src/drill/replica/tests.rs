@@ -67,15 +67,15 @@ fn a_frozen_engine_is_resumed_on_drop() {
 }
 
 #[tokio::test]
-async fn a_replica_is_back_when_another_process_accepts() {
+async fn restart_is_detected_when_a_new_process_accepts() {
     let engine = FakeEngine::start();
     let replica = engine.replica();
     let pid = replica.process().unwrap().pid();
     let soon = || Instant::now() + Duration::from_millis(30);
-    assert_eq!(replica.wait_for_restart(pid, soon()).await, None, "it is still the old one");
+    assert_eq!(replica.wait_for_restart(pid, soon()).await, None, "the PID is unchanged");
     assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, Some(pid));
     std::fs::remove_file(engine.socket()).unwrap();
-    assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, None, "its socket is not there");
+    assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, None, "the socket is missing");
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn a_listener_that_is_not_an_engine_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("engine-0.sock");
     let replica = Replica::listening_at(&socket, 0);
-    let nobody = replica.process();
-    assert!(matches!(nobody, Err(ReplicaError::Socket { .. })), "{nobody:?}");
+    let no_listener = replica.process();
+    assert!(matches!(no_listener, Err(ReplicaError::Socket { .. })), "{no_listener:?}");
     // This test listens at the socket, but is not an engine.
     let _listening = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     let refused = replica.process();
@@ -101,7 +101,7 @@ const SOCKET_OUTSIDE: &str = "HSM_TEST_SOCKET_OF_ANOTHER_CONTAINER";
 /// Looks for the engine from inside another container.
 #[test]
 #[ignore = "helper"]
-fn look_from_another_container() {
+fn find_engine_from_another_container() {
     let socket = std::env::var_os(SOCKET_OUTSIDE).expect("another test starts this one");
     let refused = Replica::listening_at(Path::new(&socket), 0).process();
     assert!(matches!(refused, Err(ReplicaError::Elsewhere { .. })), "{refused:?}");
@@ -113,25 +113,25 @@ fn an_engine_in_another_container_is_reported() {
     let directory = tempfile::tempdir().unwrap();
     let socket = directory.path().join("engine-0.sock");
     let _listening = std::os::unix::net::UnixListener::bind(&socket).unwrap();
-    let run = |more: &[&str], program: &Path, arguments: &[&str]| {
+    let run = |flags: &[&str], program: &Path, arguments: &[&str]| {
         let mut command = std::process::Command::new("unshare");
-        command.args(more).args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
+        command.args(flags).args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
         command.arg(program).args(arguments).env(SOCKET_OUTSIDE, &socket).output()
     };
-    let ways: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
-    let allowed = ways
-        .into_iter()
-        .find(|more| run(more, Path::new("true"), &[]).is_ok_and(|output| output.status.success()));
-    let more = allowed.expect("permission to create a PID namespace");
-    let test = "drill::replica::tests::look_from_another_container";
+    let flag_sets: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
+    let allowed = flag_sets.into_iter().find(|flags| {
+        run(flags, Path::new("true"), &[]).is_ok_and(|output| output.status.success())
+    });
+    let flags = allowed.expect("permission to create a PID namespace");
+    let test = "drill::replica::tests::find_engine_from_another_container";
     let output =
-        run(more, &std::env::current_exe().unwrap(), &["--ignored", "--exact", test]).unwrap();
+        run(flags, &std::env::current_exe().unwrap(), &["--ignored", "--exact", test]).unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
 }
 
 #[test]
-fn a_replica_is_recognized_by_the_name_that_every_user_can_read() {
+fn a_replica_is_recognized_by_its_comm() {
     for comm in ["hsm-engine", "hsm-engine-0", "hsm-engine-63"] {
         assert_eq!(program_in_comm(comm), PROGRAM);
     }

@@ -67,13 +67,13 @@ impl DueSites {
         u32::try_from(self.total.max(self.due.len() as u64)).unwrap_or(u32::MAX)
     }
 
-    pub(super) fn add(&mut self, at: u64, name: &str) {
-        self.due.insert((at, name.into()));
+    pub(super) fn add(&mut self, due_at: u64, name: &str) {
+        self.due.insert((due_at, name.into()));
     }
 
     /// Removes and returns the most overdue site.
     pub(super) fn take_due(&mut self, now: u64) -> Option<Box<str>> {
-        self.due.first().filter(|(at, _)| *at <= now)?;
+        self.due.first().filter(|(due_at, _)| *due_at <= now)?;
         self.due.pop_first().map(|(_, name)| name)
     }
 }

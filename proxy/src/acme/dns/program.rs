@@ -30,26 +30,26 @@ pub(super) fn cancel_on_drop() -> (Arc<()>, impl Fn() -> bool + Send) {
 }
 
 /// Runs the program with the arguments of lego's `exec` provider. Blocks. The program is killed
-/// once `is_wanted` returns false, so that it does not delay the proxy's shutdown.
+/// once `is_active` returns false, so that it does not delay the proxy's shutdown.
 pub(super) fn run(
     path: &Path,
     action: Action,
     name: &DnsName,
     value: &str,
-    is_wanted: impl Fn() -> bool,
+    is_active: impl Fn() -> bool,
 ) -> Result<(), AcmeError> {
     let started = Instant::now();
     let verb = if action == Action::Add { "present" } else { "cleanup" };
     let mut command = Command::new(path);
     command.args([verb, &format!("{name}."), value]).env_remove("NOTIFY_SOCKET");
-    run_to_completion(command, || is_wanted() && started.elapsed() < TIMEOUT)
+    run_to_completion(command, || is_active() && started.elapsed() < TIMEOUT)
         .map_err(|error| AcmeError::Dns(format!("dns-program {verb}: {error}")))
 }
 
 fn run_to_completion(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
     // Not a pipe, because a background process that the program starts would keep it open.
-    let errors = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(errors.try_clone()?);
+    let stderr_file = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr_file.try_clone()?);
     let mut child = command.process_group(0).spawn()?;
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -67,10 +67,10 @@ fn run_to_completion(mut command: Command, may_run: impl Fn() -> bool) -> io::Re
     if status.success() {
         return Ok(());
     }
-    let mut last = [0; STDERR_TAIL_LEN];
-    let length = errors
-        .read_at(&mut last, errors.metadata()?.len().saturating_sub(STDERR_TAIL_LEN as u64))?;
-    let stderr = String::from_utf8_lossy(&last[..length]);
+    let mut tail = [0; STDERR_TAIL_LEN];
+    let length = stderr_file
+        .read_at(&mut tail, stderr_file.metadata()?.len().saturating_sub(STDERR_TAIL_LEN as u64))?;
+    let stderr = String::from_utf8_lossy(&tail[..length]);
     Err(io::Error::other(format!("{status}: {}", stderr.trim())))
 }
 

@@ -99,8 +99,8 @@ impl Resolvers {
         };
         let mut next = Some(name.clone());
         while let Some(candidate) = next {
-            if let Some(found) = self.query(&candidate, TYPE::SOA, zone).await?.pop() {
-                return Ok(found);
+            if let Some(zone) = self.query(&candidate, TYPE::SOA, zone).await?.pop() {
+                return Ok(zone);
             }
             next = parent(&candidate);
         }
@@ -137,17 +137,17 @@ impl Resolvers {
         Server { name: host.to_string(), addresses }
     }
 
-    /// Queries the resolvers in turn, and maps the records of the first response with `pick`.
+    /// Queries the resolvers in turn, and maps the records of the first response with `extract`.
     async fn query<T>(
         &self,
         name: &DnsName,
         kind: TYPE,
-        pick: impl Fn(&Name<'_>, &RData<'_>) -> Option<T>,
+        extract: impl Fn(&Name<'_>, &RData<'_>) -> Option<T>,
     ) -> Result<Vec<T>, AcmeError> {
         let mut reason = "/etc/resolv.conf lists no name server".to_owned();
         for resolver in &self.0 {
-            match query(*resolver, name, kind, &pick).await {
-                Ok(found) => return Ok(found),
+            match query(*resolver, name, kind, &extract).await {
+                Ok(records) => return Ok(records),
                 Err(error) => reason = format!("{resolver}: {error}"),
             }
         }
@@ -178,7 +178,7 @@ impl Server {
         let mut outcome = Err(io::Error::other("it has no address"));
         for address in &self.addresses {
             match query(*address, name, TYPE::TXT, &matching_txt).await {
-                Ok(found) if found.is_empty() => return Ok(false),
+                Ok(records) if records.is_empty() => return Ok(false),
                 Ok(_) => outcome = Ok(true),
                 Err(error) => outcome = outcome.or(Err(error)),
             }
@@ -236,7 +236,7 @@ async fn query<T>(
     server: SocketAddr,
     name: &DnsName,
     kind: TYPE,
-    pick: &impl Fn(&Name<'_>, &RData<'_>) -> Option<T>,
+    extract: &impl Fn(&Name<'_>, &RData<'_>) -> Option<T>,
 ) -> io::Result<Vec<T>> {
     let mut packet = question(name, kind);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -246,7 +246,7 @@ async fn query<T>(
         return Err(io::Error::other(format!("{:?}", response.rcode())));
     }
     let records = response.answers.iter().chain(&response.name_servers);
-    Ok(records.filter_map(|record| pick(&record.name, &record.rdata)).collect())
+    Ok(records.filter_map(|record| extract(&record.name, &record.rdata)).collect())
 }
 
 /// Sends a message and returns the response, which has at least a full header. Falls back to TCP if

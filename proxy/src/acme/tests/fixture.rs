@@ -143,7 +143,7 @@ impl Fixture {
             .finish();
         let guard = tracing::subscriber::set_default(subscriber);
         let attempt = self.client.attempt(&self.site, &mut self.progress, &mut self.schedule);
-        timeout(TEST_TIMEOUT, attempt).await.expect("an attempt ends");
+        timeout(TEST_TIMEOUT, attempt).await.expect("the attempt timed out");
         drop(guard);
         let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
         text.lines().map(str::to_owned).collect()
@@ -164,12 +164,12 @@ impl Fixture {
         let lines = self.attempt().await;
         let errors: Vec<_> =
             lines.iter().filter(|line| line.split_whitespace().nth(1) == Some("ERROR")).collect();
-        let [line] = errors[..] else { panic!("not one error: {lines:#?}") };
+        let [line] = errors[..] else { panic!("expected exactly one error: {lines:#?}") };
         assert!(line.contains(reason), "{reason} is not in {line}");
         for line in &lines {
             // Every line comes from the proxy, and is short.
-            let begins = line.get(..2) == Some("20") && line.contains("hsm_proxy::acme");
-            assert!(begins && line.len() < 2000, "{line}");
+            let has_prefix = line.get(..2) == Some("20") && line.contains("hsm_proxy::acme");
+            assert!(has_prefix && line.len() < 2000, "{line}");
             assert!(!line.contains(['\u{2028}', '\u{202e}', '\r', '\u{1b}']), "{line:?}");
         }
         let pause = self.progress.pause(SystemTime::now());
@@ -178,21 +178,21 @@ impl Fixture {
         assert!(
             self.authority.requests() - requests <= 60 && self.keys.signatures() - signatures <= 60
         );
-        // After a restart, the proxy would know the same.
-        let kept = self.client.progress(&self.site).await;
-        assert_eq!(kept, self.progress);
+        // The progress was persisted.
+        let stored = self.client.progress(&self.site).await;
+        assert_eq!(stored, self.progress);
     }
 
     /// Waits until only three keys remain: the account key, the site's key and its predecessor.
     /// None of them is a session key.
     pub(super) async fn assert_no_leaks(&self) {
-        let gone = async {
+        let deleted = async {
             while self.keys.labels().len() > 3 {
                 tokio::task::yield_now().await;
             }
         };
-        assert!(timeout(TEST_TIMEOUT, gone).await.is_ok(), "{:?}", self.keys.labels());
-        assert!(self.keys.made() <= 3 + 8, "{}", self.keys.made());
+        assert!(timeout(TEST_TIMEOUT, deleted).await.is_ok(), "{:?}", self.keys.labels());
+        assert!(self.keys.generated() <= 3 + 8, "{}", self.keys.generated());
         let left: Vec<_> = std::fs::read_dir(self.files.path()).unwrap().collect();
         assert!(left.len() <= 3, "{left:?}");
     }
@@ -208,6 +208,6 @@ pub(super) fn on_path(
 
 /// Responds with this JSON after replacing the value at `pointer`.
 pub(super) fn patched(mut json: Value, pointer: &str, value: impl Into<Value>) -> CaResponse {
-    *json.pointer_mut(pointer).expect("a place") = value.into();
+    *json.pointer_mut(pointer).expect("the JSON pointer exists") = value.into();
     CaResponse::json(&json)
 }

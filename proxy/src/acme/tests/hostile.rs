@@ -52,7 +52,7 @@ async fn stalled_order_times_out_and_is_abandoned() {
         });
         let mut fixture = Fixture::new(respond).await.with_attempt_timeout(short);
         fixture.assert_fails_twice("the order did not complete within 1.5s").await;
-        assert_eq!(fixture.authority.times("POST /order"), 1, "the same order is followed");
+        assert_eq!(fixture.authority.times("POST /order"), 1, "the order is resumed");
         assert!(fixture.authority.times("POST /order/1") <= 8, "there are pauses between polls");
         fixture.assert_fails("the order did not complete within").await;
         assert_eq!(fixture.progress.order, None, "the order is abandoned");
@@ -431,30 +431,30 @@ async fn only_ordered_identifiers_are_validated() {
     type Change = fn(&mut Value);
     let changes: [(Change, &str); 10] = [
         (
-            |it| it["identifier"]["value"] = "victim.example".into(),
+            |json| json["identifier"]["value"] = "victim.example".into(),
             "not ordered: dns victim.example",
         ),
-        (|it| it["identifier"]["value"] = "*.a.example".into(), "not ordered: dns *.a.example"),
-        (|it| it["wildcard"] = true.into(), "not ordered: dns *.a.example"),
-        (|it| it["identifier"]["type"] = "ip".into(), "not ordered: ip a.example"),
+        (|json| json["identifier"]["value"] = "*.a.example".into(), "not ordered: dns *.a.example"),
+        (|json| json["wildcard"] = true.into(), "not ordered: dns *.a.example"),
+        (|json| json["identifier"]["type"] = "ip".into(), "not ordered: ip a.example"),
         (
-            |it| it["challenges"] = json!([{ "type": "x-01" }, {"type": ""}]),
+            |json| json["challenges"] = json!([{ "type": "x-01" }, {"type": ""}]),
             "no tls-alpn-01 challenge for a.example",
         ),
-        (|it| it["challenges"] = json!([]), "no tls-alpn-01 challenge for a.example"),
+        (|json| json["challenges"] = json!([]), "no tls-alpn-01 challenge for a.example"),
         (
-            |it| it["challenges"][2]["token"] = "../../../../etc/passwd".into(),
+            |json| json["challenges"][2]["token"] = "../../../../etc/passwd".into(),
             "a challenge's token",
         ),
-        (|it| it["challenges"][2]["token"] = "x".repeat(900_000).into(), "a challenge's token"),
-        (|it| it["challenges"][2]["token"] = "short".into(), "a challenge's token"),
-        (|it| it["challenges"][2]["token"] = Value::Null, "a challenge's token"),
+        (|json| json["challenges"][2]["token"] = "x".repeat(900_000).into(), "a challenge's token"),
+        (|json| json["challenges"][2]["token"] = "short".into(), "a challenge's token"),
+        (|json| json["challenges"][2]["token"] = Value::Null, "a challenge's token"),
     ];
     for (change, reason) in changes {
         let mut fixture = Fixture::new(authorization(change)).await;
         fixture.assert_fails_twice(reason).await;
         assert_eq!(fixture.authority.times("POST /challenge"), 0);
-        assert_eq!(fixture.keys.made(), 3, "no key was made for it");
+        assert_eq!(fixture.keys.generated(), 3, "no challenge key was generated");
     }
     let respond = on_path("/order/1", |good_ca, request| {
         let one = format!("{}/authorization/0", request.base);
@@ -522,7 +522,8 @@ async fn absurd_renewal_windows_neither_rush_nor_block_renewal() {
             ),
             _ => None,
         };
-        // The certificate is over nine tenths of its life, so it is renewed whatever is advised.
+        // The certificate is past nine tenths of its lifetime, so it is renewed regardless of the
+        // window.
         let mut fixture = Fixture::new(respond).await;
         let key = fixture
             .client
@@ -539,7 +540,7 @@ async fn absurd_renewal_windows_neither_rush_nor_block_renewal() {
         );
         std::fs::write(fixture.files.path().join("a.example.pem"), &old).unwrap();
         let lines = fixture.attempt().await;
-        // The log says once that the advice makes no sense.
+        // An invalid window is logged only once.
         assert!(lines.len() <= 2 && !lines[0].contains("javascript"), "{start}: {lines:#?}");
         assert!(
             lines.last().unwrap().contains("obtained a new certificate"),
@@ -575,7 +576,7 @@ async fn failed_attempts_back_off() {
     let second = next().await;
     let third = next().await;
     task.abort();
-    // 1.5 seconds, less the part of a second that the file doesn't keep; then twice that.
+    // The backoff is at least 1.5 s, then 3 s. Storing it in whole seconds loses up to 1 s.
     assert!(second - first >= Duration::from_millis(500), "{:?}", second - first);
     assert!(third - second >= Duration::from_millis(2000), "{:?}", third - second);
     assert_eq!(keys.labels().len(), 3);

@@ -25,7 +25,7 @@ const CONFINED: Attributes = Attributes::of(&[Attribute::Local, Attribute::Never
 pub(super) struct MemoryKeys {
     keys: Mutex<Vec<(KeyPair, PublicKeyReply)>>,
     signatures: AtomicUsize,
-    made: AtomicUsize,
+    generated: AtomicUsize,
     /// Whether rotations are refused, as by an engine whose clock is off.
     pub(super) clock_off: AtomicBool,
 }
@@ -57,9 +57,9 @@ impl MemoryKeys {
         self.signatures.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of keys made so far.
-    pub(super) fn made(&self) -> usize {
-        self.made.load(Ordering::Relaxed)
+    /// Returns the number of keys generated so far.
+    pub(super) fn generated(&self) -> usize {
+        self.generated.load(Ordering::Relaxed)
     }
 }
 
@@ -84,7 +84,7 @@ impl CertificateKeys for MemoryKeys {
         template: KeyTemplate,
     ) -> Result<PublicKeyReply, Error> {
         assert_eq!(algorithm, KeyAlgorithm::P256);
-        let number = self.made.fetch_add(1, Ordering::Relaxed);
+        let number = self.generated.fetch_add(1, Ordering::Relaxed);
         let pair = KeyPair::generate().unwrap();
         let spki = pair.subject_public_key_info();
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &spki);
@@ -125,12 +125,12 @@ impl CertificateKeys for MemoryKeys {
 
     fn delete(&self, key: KeyId) -> Result<(), Error> {
         self.keys().retain(|(_, reply)| {
-            let stays = reply.info.id != key;
+            let keep = reply.info.id != key;
             assert!(
-                stays || !reply.info.attributes.has(Attribute::Token),
+                keep || !reply.info.attributes.has(Attribute::Token),
                 "only keys of a session are deleted"
             );
-            stays
+            keep
         });
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Quirks of real CAs, each of which follows RFC 8555 in its own way, or nearly.
+//! Quirks of real CAs, which differ in how they interpret RFC 8555.
 
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ async fn invalid_order_is_replaced_whatever_its_error() {
         };
         let mut fixture = Fixture::new(fail_order).await;
         fixture.assert_fails("the CA ended the order: oh").await;
-        assert_eq!(fixture.progress.order, None, "a final state is final");
+        assert_eq!(fixture.progress.order, None, "an invalid order is not resumed");
         assert!(obtained_certificate(&fixture.attempt().await));
         assert_eq!(fixture.authority.times("POST /order"), 2);
     }
@@ -89,11 +89,11 @@ async fn external_binding_is_needed_only_for_registration() {
     // Google's CA behaves like this: a binding is valid for one account, and an account needs a
     // contact.
     let respond = on_path("/account", move |_, request| {
-        let found =
+        let account_response =
             || CaResponse::new(200, "{}").with("location", format!("{}/account/1", request.base));
         let is_bound = counts.load(Ordering::Relaxed) > 0;
         match &request.payload {
-            payload if payload["onlyReturnExisting"] == true && is_bound => found(),
+            payload if payload["onlyReturnExisting"] == true && is_bound => account_response(),
             payload if payload["onlyReturnExisting"] == true => CaResponse::problem(
                 400,
                 "accountDoesNotExist",
@@ -105,7 +105,7 @@ async fn external_binding_is_needed_only_for_registration() {
             payload if payload["contact"][0] != "mailto:ops@a.example" => {
                 CaResponse::problem(400, "malformed", "Accounts must have at least one contact.")
             }
-            _ if counts.fetch_add(1, Ordering::Relaxed) == 0 => found(),
+            _ if counts.fetch_add(1, Ordering::Relaxed) == 0 => account_response(),
             _ => CaResponse::problem(
                 403,
                 "unauthorized",
@@ -158,11 +158,11 @@ fn revokes(orders: usize) -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> 
         }
         path if path.starts_with("/renewal/") => {
             let days = if good_ca.orders() <= orders { -2 } else { 60 };
-            let at = |days| {
+            let timestamp = |days| {
                 (OffsetDateTime::now_utc() + time::Duration::days(days)).format(&Rfc3339).unwrap()
             };
             Some(CaResponse::json(&json!({
-                "suggestedWindow": { "start": at(days), "end": at(days + 1) },
+                "suggestedWindow": { "start": timestamp(days), "end": timestamp(days + 1) },
                 "explanationURL": "https://ca.example/incident",
             })))
         }
@@ -182,7 +182,11 @@ async fn certificate_revoked_right_after_issuance_is_renewed_immediately() {
     let due = fixture.client.until_due(&fixture.site, &mut fixture.schedule).await.unwrap();
     assert_eq!(due, Duration::ZERO);
     let lines = fixture.attempt().await;
-    assert!(obtained_certificate(&lines) && !explained(&lines), "a page is shown once: {lines:#?}");
+    assert!(
+        obtained_certificate(&lines) && !explained(&lines),
+        "the URL is logged once: \
+        {lines:#?}"
+    );
     let due = fixture.client.until_due(&fixture.site, &mut fixture.schedule).await.unwrap();
     assert!(due > Duration::from_secs(59 * 24 * 3600), "{due:?}");
 }
@@ -202,8 +206,8 @@ async fn chains_are_sorted() {
             format!(
                 "{site}{}{intermediate}{root}",
                 GoodCa::new()
-                    .chain(&KeyPair::generate().unwrap(), |it| {
-                        it.distinguished_name.push(DnType::CommonName, "else");
+                    .chain(&KeyPair::generate().unwrap(), |params| {
+                        params.distinguished_name.push(DnType::CommonName, "else");
                     })
                     .split_inclusive("-----END CERTIFICATE-----\n")
                     .next()
@@ -294,7 +298,7 @@ async fn sites_share_one_directory_fetch_even_if_it_fails() {
     assert!(directories(&Arc::new(client)).await.iter().all(Result::is_ok));
     assert_eq!(authority.times("GET /directory"), 1);
 
-    for (retry_after, asked_again) in [("3600", false), ("0", true)] {
+    for (retry_after, is_refetched) in [("3600", false), ("0", true)] {
         let respond = on_path("/directory", move |_, _| {
             CaResponse::new(503, "").with("retry-after", retry_after)
         });
@@ -303,12 +307,12 @@ async fn sites_share_one_directory_fetch_even_if_it_fails() {
         let failed = |one: &Result<_, AcmeError>| {
             one.as_ref().is_err_and(|failure| {
                 let pause = failure.retry_after().unwrap().as_secs();
-                pause <= 3600 && (asked_again || pause > 3500)
+                pause <= 3600 && (is_refetched || pause > 3500)
             })
         };
         assert!(directories(&client).await.iter().all(failed));
         assert_eq!(authority.times("GET /directory"), 1);
         assert!(directories(&client).await.iter().all(failed));
-        assert_eq!(authority.times("GET /directory"), 1 + usize::from(asked_again));
+        assert_eq!(authority.times("GET /directory"), 1 + usize::from(is_refetched));
     }
 }

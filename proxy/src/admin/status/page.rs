@@ -57,7 +57,7 @@ mod tests {
         assert_eq!(handlers.count(), 0, "no handlers in attributes");
         let foreign =
             PAGE.matches("://").count() - PAGE.matches("http://www.w3.org/2000/svg").count();
-        assert_eq!(foreign, 0, "nothing comes from elsewhere");
+        assert_eq!(foreign, 0, "the page loads no external resources");
         assert!(
             !between("<script>", "</script>").is_empty()
                 && !between("<style>", "</style>").is_empty()

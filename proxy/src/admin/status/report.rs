@@ -27,7 +27,7 @@ const MAX_HOSTS: usize = 10;
 /// The sources of a report.
 pub(super) struct Sources<'a> {
     pub(super) metrics: &'a Metrics,
-    pub(super) view: &'a EngineStatus,
+    pub(super) engine_status: &'a EngineStatus,
     pub(super) generation: &'a Generation,
     pub(super) history: &'a History,
     pub(super) workers: usize,
@@ -136,7 +136,7 @@ struct Server<'a> {
 
 impl<'a> Report<'a> {
     pub(super) fn new(sources: &Sources<'a>, times: Times) -> Self {
-        let &Sources { metrics, view, generation, history, workers } = sources;
+        let &Sources { metrics, engine_status, generation, history, workers } = sources;
         let Times { started, now, since, draining } = times;
         let (server_count, servers) = servers(generation);
         let health = generation.health();
@@ -145,18 +145,18 @@ impl<'a> Report<'a> {
             pid: std::process::id(),
             started: millis(started),
             now: millis(now),
-            ready: view.ready && generation.has_working_site() && !draining,
+            ready: engine_status.ready && generation.has_working_site() && !draining,
             draining,
             workers,
-            silent_workers: view.silent,
+            silent_workers: engine_status.silent,
             generation: generation.number,
             config_behind: metrics.reloads.is_behind(),
             stale_certificates: health.stale,
             failing_sites: health.failing,
             connections: metrics.connections.open(),
-            totals: Totals::new(metrics, view),
-            engines: view.signers.iter().map(Engine::new).collect(),
-            engine_problems: view.engine_problems(),
+            totals: Totals::new(metrics, engine_status),
+            engines: engine_status.signers.iter().map(Engine::new).collect(),
+            engine_problems: engine_status.engine_problems(),
             site_count: generation.site_count(),
             sites: sites(generation, &health, now),
             server_count,
@@ -171,18 +171,18 @@ impl<'a> Report<'a> {
 }
 
 impl Totals {
-    fn new(metrics: &Metrics, view: &EngineStatus) -> Self {
+    fn new(metrics: &Metrics, engine_status: &EngineStatus) -> Self {
         let (requests, server_errors) = metrics.requests.totals();
         let handshakes = HandshakeResult::ALL.into_iter().map(HandshakeResult::label);
         Self {
             handshakes: handshakes.zip(metrics.handshakes.all()).collect(),
             requests,
             server_errors,
-            signatures: view.counts.calls,
-            signature_failures: view.counts.failures,
-            failovers: view.counts.failovers,
-            hedges: view.counts.hedges,
-            hedge_wins: view.counts.hedge_wins,
+            signatures: engine_status.counts.calls,
+            signature_failures: engine_status.counts.failures,
+            failovers: engine_status.counts.failovers,
+            hedges: engine_status.counts.hedges,
+            hedge_wins: engine_status.counts.hedge_wins,
         }
     }
 }
@@ -207,11 +207,11 @@ impl<'a> Engine<'a> {
 fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -> Vec<SiteRow<'a>> {
     let mut worst: HashMap<&str, &Problem> = HashMap::new();
     let mut listed: Vec<(&str, Option<OffsetDateTime>)> = Vec::new();
-    for SiteProblem { site, problem, ends } in &health.problems {
+    for SiteProblem { site, problem, expires_at } in &health.problems {
         if let Entry::Vacant(vacant) = worst.entry(site) {
             vacant.insert(problem);
             if problem.is_error() {
-                listed.push((site, *ends));
+                listed.push((site, *expires_at));
             }
         }
     }
@@ -222,11 +222,11 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
     listed
         .into_iter()
         .take(MAX_ROWS)
-        .filter_map(|(name, ends)| {
+        .filter_map(|(name, expires_at)| {
             let problem = worst.get(name);
             let row = SiteRow {
-                not_after: ends.map_or(0, OffsetDateTime::unix_timestamp),
-                days_left: ends.map_or(0, |ends| (ends - now).whole_days()),
+                not_after: expires_at.map_or(0, OffsetDateTime::unix_timestamp),
+                days_left: expires_at.map_or(0, |expires_at| (expires_at - now).whole_days()),
                 problem: problem.map(|problem| problem.kind()),
                 text: problem.map(ToString::to_string),
                 ..SiteRow::default()

@@ -43,7 +43,7 @@ impl Sampler {
         &mut self,
         moment: OffsetDateTime,
         metrics: &Metrics,
-        view: &EngineStatus,
+        engine_status: &EngineStatus,
         generation: &Generation,
         history: &mut History,
     ) {
@@ -52,21 +52,21 @@ impl Sampler {
             handshakes: metrics.handshakes.all(),
             requests: metrics.requests.totals(),
             signatures: metrics.timings.signature.snapshot(),
-            counts: view.counts,
+            counts: engine_status.counts,
             reloads: metrics.reloads.counts(),
         };
         let Some(last) = &self.last else {
-            self.signers.clone_from(&view.signers);
+            self.signers.clone_from(&engine_status.signers);
             self.servers = states(&generation.upstreams);
             self.last = Some(now);
             return;
         };
-        let sample = difference(last, &now, metrics.connections.open(), view);
+        let sample = difference(last, &now, metrics.connections.open(), engine_status);
         let reloads = |get: fn(&Snapshot) -> u64| get(&now).saturating_sub(get(last));
         let succeeded = reloads(|snapshot| snapshot.reloads.0);
         let failed = reloads(|snapshot| snapshot.reloads.1);
         let mut events = Events { at: sample.at, history };
-        self.engines(view, &mut events);
+        self.engines(engine_status, &mut events);
         events.add_counted(EventKind::Failover, sample.failovers);
         events.add_counted(EventKind::NoSignature, sample.unsigned);
         events.add_counted(EventKind::Reload, succeeded);
@@ -76,8 +76,8 @@ impl Sampler {
         self.last = Some(now);
     }
 
-    fn engines(&mut self, view: &EngineStatus, events: &mut Events<'_>) {
-        for signer in &view.signers {
+    fn engines(&mut self, engine_status: &EngineStatus, events: &mut Events<'_>) {
+        for signer in &engine_status.signers {
             let before = self.signers.iter().find(|before| before.name == signer.name);
             let was_up = before.is_none_or(|before| before.up);
             let lost = before.is_some_and(|before| signer.losses > before.losses);
@@ -92,7 +92,7 @@ impl Sampler {
                 _ => {}
             }
         }
-        self.signers.clone_from(&view.signers);
+        self.signers.clone_from(&engine_status.signers);
     }
 
     fn upstreams(&mut self, upstreams: &ServerGroups, events: &mut Events<'_>) {
@@ -140,7 +140,12 @@ impl Events<'_> {
 
 /// Returns the sample between two snapshots. Subtraction saturates, because counters reset when a
 /// worker replaces its engine connections after engines are added.
-fn difference(last: &Snapshot, now: &Snapshot, connections: u64, view: &EngineStatus) -> Sample {
+fn difference(
+    last: &Snapshot,
+    now: &Snapshot,
+    connections: u64,
+    engine_status: &EngineStatus,
+) -> Sample {
     let handshakes: Vec<u64> = now
         .handshakes
         .iter()
@@ -165,7 +170,7 @@ fn difference(last: &Snapshot, now: &Snapshot, connections: u64, view: &EngineSt
         signature_p99: signatures.quantile(990),
         failovers: now.counts.failovers.saturating_sub(last.counts.failovers),
         hedges: now.counts.hedges.saturating_sub(last.counts.hedges),
-        engines_up: view.signers.iter().filter(|signer| signer.up).count() as u64,
+        engines_up: engine_status.signers.iter().filter(|signer| signer.up).count() as u64,
     }
 }
 
@@ -184,7 +189,7 @@ fn states(upstreams: &ServerGroups) -> HashMap<(String, String), bool> {
 mod tests {
     use super::*;
 
-    fn view(engines: &[(&str, bool, u64)]) -> EngineStatus {
+    fn engine_status(engines: &[(&str, bool, u64)]) -> EngineStatus {
         let signer = |&(name, up, losses): &(&str, bool, u64)| SignerStatus {
             name: name.to_owned(),
             up,
@@ -199,14 +204,14 @@ mod tests {
     fn engine_state_changes_are_recorded_once() {
         let mut sampler = Sampler::new();
         let mut history = History::new(10);
-        sampler.signers = view(&[("0", true, 0), ("1", true, 0)]).signers;
+        sampler.signers = engine_status(&[("0", true, 0), ("1", true, 0)]).signers;
         for (at, engines) in [
             (1, [("0", true, 0), ("1", true, 0)]),
             (2, [("0", false, 1), ("1", true, 1)]),
             (3, [("0", false, 1), ("1", true, 1)]),
             (4, [("0", true, 1), ("1", true, 1)]),
         ] {
-            sampler.engines(&view(&engines), &mut Events { at, history: &mut history });
+            sampler.engines(&engine_status(&engines), &mut Events { at, history: &mut history });
         }
         let seen: Vec<_> =
             history.events(0).map(|event| (event.at, event.kind, event.subject.as_str())).collect();
@@ -240,8 +245,12 @@ mod tests {
         metrics.requests.no_site.count(Some(502), 0);
         metrics.timings.signature.observe(std::time::Duration::from_millis(2));
         // The failover count decreases, as if the engine connections had been replaced.
-        let sample =
-            difference(&before, &snapshot(7, 3), 4, &view(&[("0", true, 0), ("1", false, 0)]));
+        let sample = difference(
+            &before,
+            &snapshot(7, 3),
+            4,
+            &engine_status(&[("0", true, 0), ("1", false, 0)]),
+        );
         assert_eq!((sample.at, sample.span.as_secs()), (7_000, 2));
         assert_eq!((sample.full, sample.resumed, sample.failed, sample.unsigned), (1, 0, 2, 1));
         assert_eq!((sample.requests, sample.errors), (1, 1));

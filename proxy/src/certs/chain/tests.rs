@@ -68,14 +68,14 @@ fn whole_chain_is_read_in_any_text_encoding() {
     let utf16: Vec<u8> =
         format!("\u{feff}{pem}").encode_utf16().flat_map(u16::to_le_bytes).collect();
     for (case, content) in [
-        ("as it is", pem.clone().into_bytes()),
+        ("unchanged", pem.clone().into_bytes()),
         (
             "without the newline between them",
             (leaf.pem().trim_end().to_owned() + &issuer.pem()).into_bytes(),
         ),
         ("with a byte order mark", format!("\u{feff}{pem}").into_bytes()),
         ("in UTF-16", utf16),
-        ("with the lines of Windows", pem.replace('\n', "\r\n").into_bytes()),
+        ("with CRLF line endings", pem.replace('\n', "\r\n").into_bytes()),
         ("in one line", pem.replace('\n', "").into_bytes()),
         ("under an old label", pem.replace(" CERTIFICATE", " X509 CERTIFICATE").into_bytes()),
     ] {
@@ -94,10 +94,13 @@ fn private_key_is_rejected_in_any_format_and_position() {
     for (case, content) in [
         ("after the certificate, in its last line", certificate.trim_end().to_owned() + &key),
         ("first, after a byte order mark", format!("\u{feff}{key}{certificate}")),
-        ("after a blank", format!("{certificate} {key}")),
+        ("after a space", format!("{certificate} {key}")),
         ("encrypted", certificate.clone() + &key.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")),
-        ("of OpenSSH", certificate.clone() + &key.replace("PRIVATE KEY", "OPENSSH PRIVATE KEY")),
-        ("cut off", certificate.clone() + &key[..60]),
+        (
+            "in OpenSSH format",
+            certificate.clone() + &key.replace("PRIVATE KEY", "OPENSSH PRIVATE KEY"),
+        ),
+        ("truncated", certificate.clone() + &key[..60]),
         ("alone", key.clone()),
     ] {
         let error = load(&content).unwrap_err();

@@ -97,12 +97,12 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
     // in two bytes here.
     let list = crl_revoking(7);
     let der = list.der();
-    let at = der.windows(3).position(|bytes| bytes == [2, 1, 1]).unwrap();
-    let shorter = |at: usize| der[at].checked_sub(3).unwrap();
+    let offset = der.windows(3).position(|bytes| bytes == [2, 1, 1]).unwrap();
+    let shorter = |offset: usize| der[offset].checked_sub(3).unwrap();
     let mut old = der.to_vec();
     let outer = if der[1] == 0x82 { 3 } else { 2 };
-    (old[outer], old[at - 1]) = (shorter(outer), shorter(at - 1));
-    old.drain(at..at + 3);
+    (old[outer], old[offset - 1]) = (shorter(outer), shorter(offset - 1));
+    old.drain(offset..offset + 3);
     let error = accepted(&file, Some(&pem("X509 CRL", &old)), &[]).unwrap_err();
     assert!(error.contains("version 1: set `crlnumber`"), "{error}");
 }

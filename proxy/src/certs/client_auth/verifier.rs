@@ -45,7 +45,7 @@ impl Verifier {
         let alt_names =
             parsed.subject_alternative_name().map_err(|_| CertificateError::BadEncoding)?;
         let alt_names = alt_names.map_or(&[][..], |alt_names| &alt_names.value.general_names);
-        let has = |name: &String| {
+        let has_name = |name: &String| {
             parsed.subject().iter_common_name().any(|common_name| {
                 common_name.as_str().is_ok_and(|common_name| common_name == name)
             }) || alt_names.iter().any(|alt_name| match alt_name {
@@ -53,7 +53,11 @@ impl Verifier {
                 _ => false,
             })
         };
-        if self.names.iter().any(has) { Ok(()) } else { Err(CertificateError::NotValidForName) }
+        if self.names.iter().any(has_name) {
+            Ok(())
+        } else {
+            Err(CertificateError::NotValidForName)
+        }
     }
 }
 

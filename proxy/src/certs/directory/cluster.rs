@@ -130,7 +130,7 @@ async fn load(
     if previous.as_ref().is_some_and(|cached| cached.certified_key.cert == certificates) {
         return Ok(previous);
     }
-    let blocks = previous.is_some();
+    let may_block = previous.is_some();
     let host = host.clone();
     let keys = Arc::clone(keys);
     let load = move || {
@@ -140,7 +140,7 @@ async fn load(
     };
     // A replacement key must pass a test signature first, which blocks.
     let loaded =
-        if blocks { tokio::task::spawn_blocking(load).await.map_err(unusable)? } else { load() };
+        if may_block { tokio::task::spawn_blocking(load).await.map_err(unusable)? } else { load() };
     loaded.map(|loaded| Some(Arc::new(loaded))).map_err(unusable)
 }
 

@@ -80,7 +80,7 @@ async fn exact_name_takes_precedence_over_wildcard() {
     let own = fixture.find("www.example.org").await.unwrap().unwrap();
     let wildcard = fixture.find("shop.example.org").await.unwrap().unwrap();
     let other = fixture.find("mail.example.org").await.unwrap().unwrap();
-    assert!(Arc::ptr_eq(&wildcard, &other), "one certificate, however many names");
+    assert!(Arc::ptr_eq(&wildcard, &other), "names under a wildcard share one certificate");
     assert!(!Arc::ptr_eq(&own, &wildcard));
     for unknown in ["a.b.example.org", "example.org", "org"] {
         assert!(fixture.find(unknown).await.unwrap().is_none(), "{unknown}");
@@ -121,7 +121,7 @@ async fn files_are_read_once_and_noticed_when_they_change() {
     let fixture = Fixture::new();
     assert!(fixture.find("a.example").await.unwrap().is_none());
     fixture.write("a.example.pem", "a.example");
-    assert!(fixture.find("a.example").await.unwrap().is_none(), "remembered that there is none");
+    assert!(fixture.find("a.example").await.unwrap().is_none(), "the miss is cached");
     fixture.invalidate();
     let first = fixture.find("a.example").await.unwrap().unwrap();
     assert!(Arc::ptr_eq(&first, &fixture.find("a.example").await.unwrap().unwrap()));
@@ -139,7 +139,7 @@ async fn files_are_read_once_and_noticed_when_they_change() {
     fixture.invalidate();
     assert!(
         Arc::ptr_eq(&second, &fixture.find("a.example").await.unwrap().unwrap()),
-        "the last good one"
+        "the last good certificate is served"
     );
     assert_eq!(fixture.counts.get(Lookup::Unusable), 1);
 
@@ -231,7 +231,7 @@ async fn unknown_names_are_rate_limited_and_evict_no_certificate() {
         (cached, negative) = (cached + shard.cached.len(), negative + shard.negative.len());
     }
     assert!(negative <= NEGATIVE_CACHE_CAPACITY, "{negative}");
-    assert_eq!(cached, 1, "the certificate is remembered");
+    assert_eq!(cached, 1, "the certificate is still cached");
 }
 
 #[tokio::test]
@@ -248,7 +248,7 @@ async fn errors_about_broken_files_are_throttled() {
         assert!(fixture.find(host).await.unwrap().is_some());
     }
     for host in &hosts {
-        std::fs::write(fixture.files.path().join(format!("{host}.pem")), "spoilt by a rollout")
+        std::fs::write(fixture.files.path().join(format!("{host}.pem")), "not a certificate")
             .unwrap();
     }
     fixture.invalidate();
@@ -257,7 +257,7 @@ async fn errors_about_broken_files_are_throttled() {
     }
     let logged =
         std::fs::read_to_string(&log).unwrap().matches("keeping the previous certificate").count();
-    // A slow machine has time for some lines more.
+    // On a slow machine, the throttle admits a few more lines.
     assert!((16..40).contains(&logged), "{logged} lines");
 }
 

@@ -36,7 +36,7 @@ pub(crate) struct SiteProblem {
     pub(crate) site: Box<str>,
     pub(crate) problem: Problem,
     /// The earliest expiry of the site's certificates; `None` if it has none yet.
-    pub(crate) ends: Option<OffsetDateTime>,
+    pub(crate) expires_at: Option<OffsetDateTime>,
 }
 
 /// When clients begin to refuse the certificate of a site.
@@ -59,10 +59,10 @@ impl Health {
         let mut without_key = 0;
         for (site, certificates) in sites {
             let before = health.problems.len();
-            let ends = certificates.usable_until(keys);
+            let expires_at = certificates.usable_until(keys);
             let problems = certificates.problems(keys, now);
             let problems =
-                problems.map(|problem| SiteProblem { site: site.clone(), problem, ends });
+                problems.map(|problem| SiteProblem { site: site.clone(), problem, expires_at });
             health.problems.extend(problems);
             let problems = &health.problems[before..];
             let count_matching = |predicate: fn(&Problem) -> bool| {
@@ -78,7 +78,9 @@ impl Health {
             );
             health.failing += usize::from(count_matching(|problem| problem.severity() > 0) > 0);
             health.stale += count_matching(|problem| matches!(problem, Problem::Stale { .. }));
-            health.soonest.extend(ends.map(|not_after| Expiry { site: site.clone(), not_after }));
+            health
+                .soonest
+                .extend(expires_at.map(|not_after| Expiry { site: site.clone(), not_after }));
         }
         health.no_site_signs = count > 0 && without_key == count;
         health.soonest.sort_by_key(|expiry| expiry.not_after);

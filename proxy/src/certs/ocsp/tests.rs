@@ -112,10 +112,10 @@ fn response_is_valid_only_for_its_certificate_and_period() {
 fn truncated_or_corrupted_response_does_not_panic() {
     let issued = test_chain(7, Vec::new());
     let good = response(&issued, 7, GOOD, Some("20260103000000Z"));
-    for at in 0..good.len() {
-        assert_eq!(parse_responses(&good[..at]).unwrap_err(), Malformed, "{at}");
+    for offset in 0..good.len() {
+        assert_eq!(parse_responses(&good[..offset]).unwrap_err(), Malformed, "{offset}");
         let mut flipped = good.clone();
-        flipped[at] ^= 0xff;
+        flipped[offset] ^= 0xff;
         let _read = parse_responses(&flipped);
     }
     assert_eq!(parse_responses(&[&good[..], &[0]].concat()).unwrap_err(), Malformed);
@@ -162,7 +162,7 @@ fn future_response_is_rechecked_once_valid() {
     assert!(staple(Some(recheck_at)).needs_recheck(late, false));
     assert!(!staple(Some(recheck_at)).needs_recheck(recheck_at - time::Duration::SECOND, false));
     assert!(!staple(None).needs_recheck(late, false));
-    assert!(staple(None).needs_recheck(late, true), "the clock was wrong when it was judged");
+    assert!(staple(None).needs_recheck(late, true), "a clock step forces a recheck");
     let until = Some(SystemTime::now());
     assert!(!Staple { until, ..staple(None) }.needs_recheck(late, true), "it is stapled");
 }

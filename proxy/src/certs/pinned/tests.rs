@@ -45,29 +45,29 @@ fn only_the_exact_certificate_is_accepted_while_valid() {
     let key = KeyPair::generate().unwrap();
     let [one, other] = [version_1(&key, "a.test"), self_signed_ca(&key, "a.test", &["a.test"])];
     let pinned = PinnedCertificates::new([&one]);
-    let at =
+    let in_year =
         |year: u64| UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
-    pinned.accept(&one, at(2030), refusal()).unwrap();
+    pinned.accept(&one, in_year(2030), refusal()).unwrap();
     assert_eq!(
-        pinned.accept(&other, at(2030), refusal()),
+        pinned.accept(&other, in_year(2030), refusal()),
         Err(refusal()),
-        "of the same key and name"
+        "the same key and name are not enough"
     );
-    let expired = pinned.accept(&one, at(2051), refusal());
+    let expired = pinned.accept(&one, in_year(2051), refusal());
     assert!(matches!(
         expired,
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. }))
     ));
-    let early = pinned.accept(&one, at(2019), refusal());
+    let early = pinned.accept(&one, in_year(2019), refusal());
     assert!(matches!(
         early,
         Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. }))
     ));
     let revoked = Error::from(CertificateError::Revoked);
     assert_eq!(
-        pinned.accept(&one, at(2030), revoked.clone()),
+        pinned.accept(&one, in_year(2030), revoked.clone()),
         Err(revoked),
-        "that is not about its form"
+        "pinning does not override a revocation"
     );
 }
 
@@ -86,9 +86,9 @@ fn a_certificate_for_another_purpose_is_not_accepted() {
         params.extended_key_usages.clone_from(&usages);
         let certificate = params.self_signed(&key).unwrap().der().clone();
         let is_for = |purpose| verify_purpose(&certificate, purpose).is_ok();
-        let found =
+        let actual =
             (is_for(ExtendedKeyPurpose::ClientAuth), is_for(ExtendedKeyPurpose::ServerAuth));
-        assert_eq!(found, (for_clients, for_servers), "{usages:?}");
+        assert_eq!(actual, (for_clients, for_servers), "{usages:?}");
     }
 }
 

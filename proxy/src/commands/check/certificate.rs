@@ -17,8 +17,8 @@ pub(super) fn inspect(
     report: &mut SiteReport,
 ) {
     for problem in chain.validity().problems(key, now) {
-        let to = if problem.is_error() { &mut report.errors } else { &mut report.warnings };
-        to.push(problem.to_string());
+        let messages = if problem.is_error() { &mut report.errors } else { &mut report.warnings };
+        messages.push(problem.to_string());
     }
     let mut parsed: Vec<Numbered<'_>> = Vec::new();
     for (number, der) in (1..).zip(chain.certificates()) {

@@ -65,18 +65,18 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
         tracing::info!(server = name, "checking that it accepts connections");
     }
     let (sender, results) = mpsc::channel();
-    let mut waiting = BTreeMap::new();
+    let mut failures = BTreeMap::new();
     for (name, server) in servers.iter().take(MAX_PROBED_SERVERS) {
         let server = server.clone();
         let sender = sender.clone();
-        let sent = name.clone();
+        let server_name = name.clone();
         // The thread is detached, because name resolution may block indefinitely.
         let started = thread::Builder::new().name("reach".to_owned()).spawn(move || {
-            let _ = sender.send((sent, probe(&server)));
+            let _ = sender.send((server_name, probe(&server)));
         });
         match started {
-            Ok(_detached) => drop(waiting.insert(name.clone(), "no answer within 5 s".to_owned())),
-            Err(error) => drop(waiting.insert(name.clone(), error.to_string())),
+            Ok(_detached) => drop(failures.insert(name.clone(), "no answer within 5 s".to_owned())),
+            Err(error) => drop(failures.insert(name.clone(), error.to_string())),
         }
     }
     drop(sender);
@@ -85,11 +85,11 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
         results.recv_timeout(deadline.saturating_duration_since(Instant::now()))
     {
         match result {
-            Ok(()) => drop(waiting.remove(&name)),
-            Err(reason) => drop(waiting.insert(name, reason)),
+            Ok(()) => drop(failures.remove(&name)),
+            Err(reason) => drop(failures.insert(name, reason)),
         }
     }
-    let mut warnings: Vec<_> = waiting
+    let mut warnings: Vec<_> = failures
         .into_iter()
         .map(|(name, reason)| format!("upstream {name} can't be reached: {reason}"))
         .collect();
@@ -274,8 +274,8 @@ mod tests {
             unreachable_upstreams(&Config::parse(&text).unwrap())
         };
         assert!(warnings("tls-name = \"upstream.test\"").is_empty());
-        let found = warnings("");
-        assert!(found.len() == 1 && found[0].contains("upstream.test"), "{found:?}");
+        let messages = warnings("");
+        assert!(messages.len() == 1 && messages[0].contains("upstream.test"), "{messages:?}");
     }
 
     #[test]

@@ -86,10 +86,10 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
     let listeners = config.proxy.listeners().map(|(address, _)| address);
     let all: Vec<SocketAddr> = listeners.chain(config.proxy.admin_listen).collect();
     let mut in_use = Vec::new();
-    for (at, &address) in all.iter().enumerate() {
+    for (index, &address) in all.iter().enumerate() {
         let failed = |source| StartError::Listen { address, source }.to_string();
-        if let Some(before) = all[..at].iter().find(|before| overlap(**before, address)) {
-            errors.push(format!("can't listen on {address}: {before} already uses this port"));
+        if let Some(earlier) = all[..index].iter().find(|earlier| overlap(**earlier, address)) {
+            errors.push(format!("can't listen on {address}: {earlier} already uses this port"));
             continue;
         }
         // Bind to port 0 first, to check that the IP address is local.
@@ -112,7 +112,9 @@ fn addresses(config: &Config, errors: &mut Vec<String>, warnings: &mut Vec<Strin
         let is_in_use = |address: &&SocketAddr| {
             Port::probe(**address).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
         };
-        in_use.extend(config.proxy.listen.iter().filter(is_in_use).map(|at| format!("{at} (UDP)")));
+        in_use.extend(
+            config.proxy.listen.iter().filter(is_in_use).map(|address| format!("{address} (UDP)")),
+        );
         warnings.extend(small_udp_buffer());
     }
     if !in_use.is_empty() {

@@ -74,7 +74,7 @@ impl TestChain {
 }
 
 #[test]
-fn a_good_chain_has_no_problem_and_wrong_orders_are_named() {
+fn incomplete_and_misordered_chains_are_reported() {
     let generated = generate(&["www.example.org"]);
     let good = generated.inspect(&[&generated.leaf, &generated.intermediate], 0);
     assert!(good.errors.is_empty() && good.warnings.is_empty(), "{good:?}");
@@ -295,7 +295,12 @@ fn directory_files_are_checked_and_misnamed_ones_reported() {
         "{text}"
     );
     let good = report.sites.iter().find(|site| site.hosts == "a.example").unwrap();
-    assert_eq!((good.key.as_str(), good.errors.len()), ("p256", 1), "no engine is there: {good:?}");
+    assert_eq!(
+        (good.key.as_str(), good.errors.len()),
+        ("p256", 1),
+        "only the test signature \
+        fails: {good:?}"
+    );
     assert_eq!(report.sites.len(), 3, "{text}");
 
     let text = check_directory(&directory.join("nothing")).to_string();

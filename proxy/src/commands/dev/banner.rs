@@ -108,23 +108,23 @@ impl Banner<'_> {
 
 /// Returns the command that runs a program: its name if `PATH` resolves to it, otherwise its path.
 fn program(name: &str) -> String {
-    let on_path = |found: &Path| {
+    let on_path = |program_path: &Path| {
         let directories = std::env::var_os("PATH").unwrap_or_default();
         std::env::split_paths(&directories).find_map(|directory| {
             let candidate = directory.join(name);
             candidate.is_file().then_some(candidate)
-        }) == Some(found.to_owned())
+        }) == Some(program_path.to_owned())
     };
     match find_program(name) {
-        Ok(found) if !on_path(&found) => display(&found),
+        Ok(program_path) if !on_path(&program_path) => display(&program_path),
         _ => name.to_owned(),
     }
 }
 
 /// Formats a path relative to the working directory, if it is inside it.
 fn display(path: &Path) -> String {
-    let here = std::env::current_dir().unwrap_or_default();
-    match path.strip_prefix(&here) {
+    let current_dir = std::env::current_dir().unwrap_or_default();
+    match path.strip_prefix(&current_dir) {
         Ok(relative) if !relative.as_os_str().is_empty() => shell_path(relative),
         _ => shell_path(path),
     }

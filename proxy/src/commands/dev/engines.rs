@@ -114,8 +114,8 @@ impl Drop for Engines {
 /// Looks for a program next to the current executable, then on `PATH`. On failure, returns the
 /// executable's directory.
 pub(super) fn find_program(name: &str) -> Result<PathBuf, PathBuf> {
-    let own = std::env::current_exe().unwrap_or_default();
-    let exe_dir = own.parent().unwrap_or(Path::new("")).to_owned();
+    let current_exe = std::env::current_exe().unwrap_or_default();
+    let exe_dir = current_exe.parent().unwrap_or(Path::new("")).to_owned();
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::iter::once(exe_dir.clone())
         .chain(std::env::split_paths(&path))

@@ -120,8 +120,8 @@ impl StateDir {
 fn create_private_dir(path: &Path) -> Result<(), DevError> {
     let failed = |source| DevError::StateDir { path: path.to_owned(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
-    let found = fs::metadata(path).map_err(failed)?;
-    if found.uid() != rustix::process::geteuid().as_raw() || found.mode() & 0o022 != 0 {
+    let metadata = fs::metadata(path).map_err(failed)?;
+    if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
         return Err(failed(io::Error::other(
             "it belongs to another user, or others may write to it",
         )));

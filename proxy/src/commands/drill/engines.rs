@@ -30,7 +30,7 @@ impl ChosenEngine {
                 Path::new(crate::signing::engine_keys::DEFAULT_ENGINES).to_owned(),
             ));
         }
-        let named = |(at, address): (usize, &EngineAddress)| format!("{at}: {address}");
+        let describe = |(index, address): (usize, &EngineAddress)| format!("{index}: {address}");
         match all.get(usize::from(number)) {
             Some(EngineAddress::Unix(socket)) => Ok(Self {
                 number,
@@ -41,7 +41,7 @@ impl ChosenEngine {
             Some(remote) => Err(Error::RemoteEngine(number, remote.to_string())),
             None => Err(Error::NoEngine {
                 wanted: number,
-                known: all.iter().enumerate().map(named).collect(),
+                known: all.iter().enumerate().map(describe).collect(),
             }),
         }
     }

@@ -40,11 +40,11 @@ impl SignatureCounts {
     pub(super) fn delta_to(&self, later: &Self) -> Option<BTreeMap<String, u64>> {
         let before = self.0.as_ref()?;
         let now = later.0.as_ref()?;
-        let more = |(name, answers): (&String, &u64)| {
+        let delta = |(name, answers): (&String, &u64)| {
             let before = before.get(name).copied().unwrap_or(0);
             (name.clone(), answers.saturating_sub(before))
         };
-        Some(now.iter().map(more).collect())
+        Some(now.iter().map(delta).collect())
     }
 }
 
@@ -54,9 +54,9 @@ fn report(admin: SocketAddr) -> Option<StatusReport> {
     stream.set_read_timeout(Some(ADMIN_TIMEOUT)).ok()?;
     stream.set_write_timeout(Some(ADMIN_TIMEOUT)).ok()?;
     write!(stream, "GET /status.json?since={} HTTP/1.0\r\nHost: {admin}\r\n\r\n", u64::MAX).ok()?;
-    let mut answer = Vec::new();
-    stream.take(MAX_RESPONSE_LEN).read_to_end(&mut answer).ok()?;
-    let (head, body) = std::str::from_utf8(&answer).ok()?.split_once("\r\n\r\n")?;
+    let mut response = Vec::new();
+    stream.take(MAX_RESPONSE_LEN).read_to_end(&mut response).ok()?;
+    let (head, body) = std::str::from_utf8(&response).ok()?.split_once("\r\n\r\n")?;
     if head.split(' ').nth(1) != Some("200") {
         return None;
     }
@@ -74,11 +74,11 @@ mod tests {
                 counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
             ))
         };
-        let more = answers(&[("0", 5), ("1", 7)])
+        let delta = answers(&[("0", 5), ("1", 7)])
             .delta_to(&answers(&[("0", 5), ("1", 9), ("2", 3)]))
             .unwrap();
         assert_eq!(
-            more.into_iter().collect::<Vec<_>>(),
+            delta.into_iter().collect::<Vec<_>>(),
             [("0".into(), 0), ("1".into(), 2), ("2".into(), 3)]
         );
         assert!(SignatureCounts(None).delta_to(&answers(&[])).is_none());

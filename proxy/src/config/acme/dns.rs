@@ -75,7 +75,8 @@ impl FromStr for NameServer {
             Some((host.to_string(), port.parse().ok()?)).filter(|_| !text.starts_with('*'))
         };
         let address = text.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53)).or(text.parse());
-        match address.ok().map(|at| (at.ip().to_string(), at.port())).or_else(named) {
+        match address.ok().map(|address| (address.ip().to_string(), address.port())).or_else(named)
+        {
             Some((host, port @ 1..)) => Ok(Self { host, port }),
             _ => Err(InvalidNameServer(text.to_owned())),
         }

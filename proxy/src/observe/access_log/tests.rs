@@ -59,11 +59,11 @@ fn json_common_and_combined_formats() {
 
 #[test]
 fn the_upstream_and_its_timings_are_logged() {
-    let asked = UpstreamRecord::recording();
-    asked.begin(&"http://127.0.0.1:3000".parse().unwrap());
-    let unanswered = asked.server().unwrap().clone();
-    asked.answered(http::StatusCode::NOT_FOUND);
-    let answered = asked.server().unwrap().clone();
+    let record = UpstreamRecord::recording();
+    record.begin(&"http://127.0.0.1:3000".parse().unwrap());
+    let unanswered = record.server().unwrap().clone();
+    record.answered(http::StatusCode::NOT_FOUND);
+    let answered = record.server().unwrap().clone();
     let json =
         |upstream| Entry { upstream: Some(upstream), ..entry("/", None, None) }.json().to_string();
     let text = json(&unanswered);
@@ -151,7 +151,7 @@ async fn lines_are_flushed_after_a_delay_and_overflow_is_counted() {
             let lines = WorkerLog::new(log);
             lines.write(&entry("/", None, None));
             lines.write(&entry("/", None, None));
-            assert!(messages.try_recv().is_err(), "not yet");
+            assert!(messages.try_recv().is_err(), "the lines are still buffered");
             let Some(Message::Lines(batch)) = messages.recv().await else { panic!("no batch") };
             assert_eq!((batch.lines, batch.text.lines().count()), (2, 2));
 
@@ -159,7 +159,7 @@ async fn lines_are_flushed_after_a_delay_and_overflow_is_counted() {
             for _ in 0..3 {
                 lines.write(&entry(&long, None, None));
             }
-            assert_eq!(counts.get(LogLine::Dropped), 2, "one batch has room");
+            assert_eq!(counts.get(LogLine::Dropped), 2, "the queue holds one batch");
         })
         .await;
 }

@@ -47,8 +47,8 @@ impl Destination {
     /// Whether the open file has been renamed or deleted.
     fn was_moved(&self) -> bool {
         let Self::File { path, file } = self else { return false };
-        let (Ok(open), found) = (file.metadata(), std::fs::metadata(path)) else { return false };
-        found.map_or(true, |found| (found.dev(), found.ino()) != (open.dev(), open.ino()))
+        let (Ok(open), on_disk) = (file.metadata(), std::fs::metadata(path)) else { return false };
+        on_disk.map_or(true, |on_disk| (on_disk.dev(), on_disk.ino()) != (open.dev(), open.ino()))
     }
 
     fn write(&mut self, text: &[u8]) -> io::Result<()> {

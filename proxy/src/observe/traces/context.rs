@@ -41,9 +41,10 @@ fn parse(text: &[u8]) -> Option<(TraceId, SpanId, bool)> {
     const LENGTH: usize = 55;
     let (known, rest) = text.split_at_checked(LENGTH)?;
     let [version] = hex(&known[..2])?;
-    let ends = if version == 0 { rest.is_empty() } else { rest.is_empty() || rest[0] == b'-' };
-    let separated = [2, 35, 52].iter().all(|&at| known[at] == b'-');
-    if version == 0xff || !ends || !separated {
+    let is_terminated =
+        if version == 0 { rest.is_empty() } else { rest.is_empty() || rest[0] == b'-' };
+    let separated = [2, 35, 52].iter().all(|&index| known[index] == b'-');
+    if version == 0xff || !is_terminated || !separated {
         return None;
     }
     let trace = hex(&known[3..35])?;
@@ -140,7 +141,11 @@ mod tests {
             let parent = Parent::from_headers(&headers(&[&text], &[]));
             assert_eq!(parent.map(|parent| parent.sampled), sampled, "{text}");
         }
-        assert_eq!(Parent::from_headers(&headers(&[&good, &good], &[])), None, "which one?");
+        assert_eq!(
+            Parent::from_headers(&headers(&[&good, &good], &[])),
+            None,
+            "two parents are ambiguous"
+        );
         assert_eq!(Parent::from_headers(&headers(&[], &["a=1"])), None);
         let long = format!("a={}", "x".repeat(511));
         assert_eq!(Parent::from_headers(&headers(&[&good], &[&long])).unwrap().state, None);

@@ -16,11 +16,11 @@ pub(super) fn request(service: &str, spans: &[Span]) -> Vec<u8> {
     let mut request = Message::default();
     request.message(1, |resource_spans| {
         resource_spans.message(1, |resource| {
-            let mut about = Attributes::default();
-            about.text("service.name", service);
-            about.text("service.version", env!("CARGO_PKG_VERSION"));
-            about.number("process.pid", std::process::id());
-            attributes(resource, 1, &about);
+            let mut resource_attributes = Attributes::default();
+            resource_attributes.text("service.name", service);
+            resource_attributes.text("service.version", env!("CARGO_PKG_VERSION"));
+            resource_attributes.number("process.pid", std::process::id());
+            attributes(resource, 1, &resource_attributes);
         });
         resource_spans.message(2, |scope_spans| {
             scope_spans.message(1, |scope| {
@@ -145,7 +145,7 @@ enum Field<'a> {
 fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
     loop {
         let key = number(&mut message)?;
-        let found = match key & 7 {
+        let value = match key & 7 {
             0 => Field::Number(number(&mut message)?),
             2 => {
                 let length = usize::try_from(number(&mut message)?).ok()?;
@@ -156,7 +156,7 @@ fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
             _ => return None,
         };
         if key >> 3 == wanted {
-            return Some(found);
+            return Some(value);
         }
     }
 }

@@ -234,7 +234,7 @@ mod tests {
         let exporters = Exporters::default();
         let exporter = Exporter::open(&settings, &exporters, None).unwrap().unwrap();
         let again = Exporter::open(&settings, &exporters, Some(&exporter)).unwrap().unwrap();
-        assert!(Arc::ptr_eq(&exporter, &again), "a reload that changes nothing");
+        assert!(Arc::ptr_eq(&exporter, &again), "unchanged settings reuse the exporter");
         (exporter, exporters)
     }
 
@@ -247,13 +247,13 @@ mod tests {
         for _ in 0..10 * QUEUE_CAPACITY {
             exporter.enqueue(vec![span(), span()]);
         }
-        assert!(began.elapsed() < REQUEST_TIMEOUT, "nobody waited");
+        assert!(began.elapsed() < REQUEST_TIMEOUT, "enqueueing does not block");
         let dropped = exporters.counts.get(SpanResult::Dropped);
         // The thread has dequeued at most one request's worth of spans.
         let kept = (QUEUE_CAPACITY + MAX_REQUEST_SPANS / 2 + 1) as u64;
-        let handed = 10 * QUEUE_CAPACITY as u64;
+        let enqueued = 10 * QUEUE_CAPACITY as u64;
         assert!(
-            dropped >= 2 * (handed - kept) && dropped <= 2 * (handed - QUEUE_CAPACITY as u64),
+            dropped >= 2 * (enqueued - kept) && dropped <= 2 * (enqueued - QUEUE_CAPACITY as u64),
             "{dropped}"
         );
     }
@@ -285,7 +285,7 @@ mod tests {
         let exporters = Exporters::default();
         let exporter = Exporter::open(&settings, &exporters, None).unwrap().unwrap();
         let serving = thread::spawn(move || {
-            let mut asked = Vec::new();
+            let mut request_lines = Vec::new();
             for _ in 0..3 {
                 let (mut stream, _) = listener.accept().unwrap();
                 let mut head = [0; 65536];
@@ -294,17 +294,17 @@ mod tests {
                     String::from_utf8_lossy(&head[..length]).lines().next().unwrap().to_owned();
                 let status = if line.contains("/v1/traces") { "404 Not Found" } else { "200 OK" };
                 write!(stream, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").unwrap();
-                asked.push(line);
+                request_lines.push(line);
             }
-            asked
+            request_lines
         });
         exporter.enqueue(vec![span()]);
         while exporters.counts.get(SpanResult::Exported) == 0 {
             thread::yield_now();
         }
         exporter.enqueue(vec![span()]);
-        let [first, then] = ["POST /all/spans/v1/traces HTTP/1.1", "POST /all/spans HTTP/1.1"];
-        assert_eq!(serving.join().unwrap(), [first, then, then]);
+        let [first, fallback] = ["POST /all/spans/v1/traces HTTP/1.1", "POST /all/spans HTTP/1.1"];
+        assert_eq!(serving.join().unwrap(), [first, fallback, fallback]);
     }
 
     #[test]
@@ -315,25 +315,25 @@ mod tests {
         (0..2 * QUEUE_CAPACITY).for_each(|_| exporter.enqueue(vec![span()]));
         let began = Instant::now();
         exporters.finish();
-        assert!(began.elapsed() < FLUSH_TIMEOUT, "refused at once, and not asked again");
+        assert!(began.elapsed() < FLUSH_TIMEOUT, "a refused connection is not retried");
         let [exported, dropped, failed] = exporters.counts.all();
         assert_eq!((exported, dropped + failed), (0, 2 * QUEUE_CAPACITY as u64));
     }
 
     #[test]
     fn unencrypted_headers_cause_a_warning_except_on_loopback() {
-        let warning = |endpoint: &str, has_fields: bool| {
-            let headers_file = has_fields.then(|| "fields".into());
+        let warning = |endpoint: &str, has_headers: bool| {
+            let headers_file = has_headers.then(|| "fields".into());
             let endpoint = Some(endpoint.parse().unwrap());
             Exporter::warning(&TraceSettings { endpoint, headers_file, ..TraceSettings::default() })
         };
-        for here in [
+        for endpoint in [
             "http://127.0.0.1:4318",
             "http://localhost:4318",
             "http://[::1]:4318",
             "https://collector",
         ] {
-            assert_eq!(warning(here, true), None, "{here}");
+            assert_eq!(warning(endpoint, true), None, "{endpoint}");
         }
         assert_eq!(warning("http://collector:4318", false), None);
         assert!(warning("http://collector:4318", true).unwrap().contains("collector"));

@@ -33,7 +33,7 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
     let text = keycore_files::read_secret(path, MAX_FILE_LEN).map_err(unreadable)?;
     let text = keycore_files::text(&text).map_err(|error| unreadable(io::Error::other(error)))?;
     let mut headers = HeaderMap::new();
-    for (at, line) in text.lines().enumerate() {
+    for (index, line) in text.lines().enumerate() {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
@@ -43,7 +43,7 @@ pub(super) fn read(path: &Path) -> Result<HeaderMap, TracesError> {
             Some((name.trim().parse::<HeaderName>().ok()?, value))
         });
         let (name, value) =
-            field.ok_or_else(|| TracesError::NoField { path: path.to_owned(), line: at + 1 })?;
+            field.ok_or_else(|| TracesError::NoField { path: path.to_owned(), line: index + 1 })?;
         headers.append(name, value);
     }
     Ok(headers)
@@ -56,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    fn private(path: &Path, text: &str) {
+    fn write_private(path: &Path, text: &str) {
         std::fs::write(path, text).unwrap();
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
@@ -65,7 +65,7 @@ mod tests {
     fn headers_are_parsed_and_malformed_lines_are_not_echoed() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("headers");
-        private(&path, "# token\n\nX-Key:  a:b \nx-key: c\n");
+        write_private(&path, "# token\n\nX-Key:  a:b \nx-key: c\n");
         let headers = read(&path).unwrap();
         let values: Vec<_> = headers.get_all("x-key").iter().collect();
         assert_eq!(values, ["a:b", "c"]);
@@ -73,7 +73,7 @@ mod tests {
         for (text, line) in
             [("a: b\nhush\n", "line 2"), ("hu sh: x", "line 1"), ("a: \u{1}", "line 1")]
         {
-            private(&path, text);
+            write_private(&path, text);
             let error = read(&path).unwrap_err().to_string();
             assert!(error.contains(line) && !error.contains("hu"), "{error}");
         }

@@ -83,7 +83,8 @@ impl ExportError {
                 );
                 // Wait at least `backoff`: if the collector's clock is behind, its `Retry-After`
                 // date is in the past.
-                is_retryable.then(|| retry_after.map_or(backoff, |asked| asked.max(backoff)))
+                is_retryable
+                    .then(|| retry_after.map_or(backoff, |requested| requested.max(backoff)))
             }
         }
     }
@@ -210,9 +211,9 @@ impl Sender {
         let path = endpoint.path();
         let configured = endpoint.configured_path();
         if !self.uses_configured_path.get() {
-            let answer = self.send_to(endpoint, &path, body.clone()).await;
+            let outcome = self.send_to(endpoint, &path, body.clone()).await;
             let is_not_found = matches!(
-                &answer,
+                &outcome,
                 Err(ExportError::Status {
                     status: StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED,
                     ..
@@ -220,12 +221,12 @@ impl Sender {
             );
             // Fall back to the configured path, for collectors that don't use `/v1/traces`.
             if !is_not_found || configured == "/" || path == configured {
-                return answer;
+                return outcome;
             }
         }
-        let answer = self.send_to(endpoint, configured, body).await;
-        self.uses_configured_path.set(answer.is_ok());
-        answer
+        let outcome = self.send_to(endpoint, configured, body).await;
+        self.uses_configured_path.set(outcome.is_ok());
+        outcome
     }
 
     async fn send_to(
@@ -244,14 +245,15 @@ impl Sender {
             .body(Full::new(body))
             .map_err(invalid)?;
         request.headers_mut().extend(self.headers.clone());
-        let answer = exchange(
+        let pending = exchange(
             self.tls.as_ref(),
             endpoint.host(),
             endpoint.port(),
             request,
             MAX_RESPONSE_LEN,
         );
-        let response = timeout(REQUEST_TIMEOUT, answer).await.map_err(|_| ExportError::TimedOut)?;
+        let response =
+            timeout(REQUEST_TIMEOUT, pending).await.map_err(|_| ExportError::TimedOut)?;
         let response = response.map_err(ExportError::Unreachable)?;
         if response.status().is_success() {
             return Ok(encode::rejected(response.body()).unwrap_or_default());

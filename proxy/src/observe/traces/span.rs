@@ -78,7 +78,7 @@ impl Attributes {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Start {
     wall: u64,
-    at: Instant,
+    instant: Instant,
 }
 
 impl Start {
@@ -87,9 +87,9 @@ impl Start {
     }
 
     /// Computes the wall-clock time of a past instant.
-    pub(crate) fn from_instant(at: Instant) -> Self {
+    pub(crate) fn from_instant(instant: Instant) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { wall: nanos(now.saturating_sub(at.elapsed())), at }
+        Self { wall: nanos(now.saturating_sub(instant.elapsed())), instant }
     }
 
     /// Returns the time in nanoseconds since 1970.
@@ -100,7 +100,7 @@ impl Start {
     /// Returns the time of a later instant in nanoseconds since 1970. Durations stay correct even
     /// if the system clock is stepped.
     pub(super) fn wall_at(self, later: Instant) -> u64 {
-        self.wall.saturating_add(nanos(later.saturating_duration_since(self.at)))
+        self.wall.saturating_add(nanos(later.saturating_duration_since(self.instant)))
     }
 }
 

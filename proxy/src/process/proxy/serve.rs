@@ -148,8 +148,8 @@ impl Background {
         let reloads =
             reload::watch_config(proxy.reloader(), watched, signal(SignalKind::hangup())?);
         let program = Program::current()?;
-        let asked = signal(SignalKind::user_defined2())?;
-        let successor = hand_over(program, proxy.reloader(), asked, Arc::clone(&attempt));
+        let upgrade_signal = signal(SignalKind::user_defined2())?;
+        let successor = hand_over(program, proxy.reloader(), upgrade_signal, Arc::clone(&attempt));
         let maintenance = Box::pin(async move { tokio::join!(maintenance, reloads).0 });
         Ok(Self { maintenance, successor: Box::pin(successor), attempt })
     }
@@ -262,12 +262,12 @@ impl MainThread {
 async fn feed_watchdog(shared: Arc<Shared>) {
     let Some(interval) = watchdog_interval() else { return };
     loop {
-        let all_answer = shared.engine_status.all().await.silent == 0;
-        if all_answer {
+        let all_responded = shared.engine_status.all().await.silent == 0;
+        if all_responded {
             notify("WATCHDOG=1");
         }
         // Retry soon, so that one late reply doesn't get the process killed.
-        sleep(if all_answer { interval } else { interval.min(POLL_INTERVAL) }).await;
+        sleep(if all_responded { interval } else { interval.min(POLL_INTERVAL) }).await;
     }
 }
 
@@ -319,11 +319,11 @@ async fn reopen_log(
 async fn hand_over(
     program: Program,
     reloader: Reloader,
-    mut asked: Signal,
+    mut upgrade_signal: Signal,
     attempt: Arc<Attempt>,
 ) -> u32 {
     loop {
-        asked.recv().await;
+        upgrade_signal.recv().await;
         tracing::info!("SIGUSR2: starting a new process");
         let Ok(sockets) = timeout(SHARE_TIMEOUT, reloader.sockets()).await else {
             tracing::error!("upgrade failed: a worker is not responding");

@@ -41,7 +41,7 @@ impl Sockets {
             let actual = opened.first().and_then(|listener| listener.local_addr().ok());
             listening.push(Listening { configured, actual: actual.unwrap_or(configured), kind });
             let opened = opened.into_iter().enumerate();
-            listeners.extend(opened.map(|(at, listener)| (at % workers, listener, kind)));
+            listeners.extend(opened.map(|(index, listener)| (index % workers, listener, kind)));
         }
         let admin = match settings.admin_listen {
             Some(address) => open(address, 1)?.pop(),

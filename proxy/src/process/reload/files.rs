@@ -85,11 +85,11 @@ mod tests {
         std::fs::remove_file(&link).unwrap();
         std::os::unix::fs::symlink(&other, &link).unwrap();
         assert!(!files.poll());
-        assert!(files.poll(), "the link leads elsewhere");
+        assert!(files.poll(), "the link was retargeted");
 
         let mut files = WatchedFiles::new(vec![link.clone()]);
         std::fs::rename(&file, &other).unwrap();
         assert!(!files.poll());
-        assert!(files.poll(), "another file came under the name");
+        assert!(files.poll(), "the file was replaced by a rename");
     }
 }

@@ -30,8 +30,8 @@ pub(crate) async fn watch_config(
             Some(()) = hangup.recv() => "SIGHUP",
             () = sleep(watched.referenced.interval) => {
                 let polled = tokio::task::spawn_blocking(move || (watched.poll(), watched)).await;
-                let Ok((changed, back)) = polled else { return std::future::pending().await };
-                watched = back;
+                let Ok((changed, returned)) = polled else { return std::future::pending().await };
+                watched = returned;
                 let is_due = backoff.as_ref().is_some_and(Backoff::is_due);
                 match (changed, is_due) {
                     (true, _) => "a file has changed",
@@ -49,12 +49,12 @@ pub(crate) async fn watch_config(
             let outcome = reload(&reloading, &mut watched, why);
             (outcome, watched)
         };
-        let Ok((outcome, back)) = tokio::task::spawn_blocking(reload).await else {
+        let Ok((outcome, returned)) = tokio::task::spawn_blocking(reload).await else {
             tracing::error!("a reload panicked, see above: reloading is disabled");
             notify("READY=1\nSTATUS=can't reload any more");
             return std::future::pending().await;
         };
-        watched = back;
+        watched = returned;
         let before = backoff.take();
         backoff = outcome.is_temporary.then(|| before.map_or_else(Backoff::new, Backoff::doubled));
         if why != RETRY || !outcome.is_temporary {
