@@ -108,7 +108,8 @@ pub enum Error {
     },
     /// The issuer's path length doesn't allow a CA below it, or not one with this path length.
     #[error(
-        "the issuer's path length of {issuer} allows no CA below it with the path length asked for"
+        "the issuer's path length of {issuer} does not allow a subordinate CA with the requested \
+         path length"
     )]
     PathLength {
         /// The path length in the issuer's certificate.
@@ -127,7 +128,7 @@ pub enum Error {
         reason: &'static str,
     },
     /// The request asks for a name of a kind that this crate doesn't certify.
-    #[error("the request asks for {what}, which is not certified here")]
+    #[error("the request asks for {what}, which is not supported in certificates")]
     RequestedName {
         /// A description of the name.
         what: String,
@@ -135,7 +136,7 @@ pub enum Error {
     /// An algorithm that is not accepted: SHA-1, DSA, RSA below 2048 bits, curves other than
     /// NIST's, …
     #[error(
-        "{what} is of an algorithm or size that is not supported: use P-256, P-384, P-521, \
+        "{what} has an unsupported algorithm or size: use P-256, P-384, P-521, \
          Ed25519, or RSA of 2048 bits or more with PKCS#1 v1.5, and SHA-256 or longer"
     )]
     UnsupportedAlgorithm {

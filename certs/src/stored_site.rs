@@ -48,10 +48,10 @@ pub struct Renewal {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SiteTooLarge {
     /// The name is too long.
-    #[error("the cluster holds names of at most {} characters", MAX_GIVEN_NAME - PREFIX.len())]
+    #[error("site names are limited to {} characters", MAX_GIVEN_NAME - PREFIX.len())]
     Name,
     /// The chain is too large. Contains the size of the object in bytes.
-    #[error("the site takes {0} bytes, and the cluster holds {MAX_OBJECT}: use a shorter chain")]
+    #[error("the site needs {0} bytes, but the limit is {MAX_OBJECT}: use a shorter chain")]
     Chain(usize),
 }
 

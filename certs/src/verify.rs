@@ -35,7 +35,7 @@ pub(crate) fn verify(
     if let Ok(PublicKey::RSA(key)) = key.parsed()
         && key.key_size() < MIN_RSA_BITS
     {
-        return unsupported("the RSA key, of less than 2048 bits,");
+        return unsupported("the RSA key (less than 2048 bits)");
     }
     let Some(verification) = verification_algorithm(key, algorithm) else {
         let curve = key
@@ -45,13 +45,11 @@ pub(crate) fn verify(
             .filter(|_| key.algorithm.algorithm.to_id_string() == EC);
         return unsupported(match algorithm.algorithm.to_id_string().as_str() {
             _ if curve.is_some_and(|curve| curve.tag() != Tag::Oid) => {
-                "the key, which has the parameters of its curve instead of the name,"
+                "the key (explicit curve parameters)"
             }
-            _ if curve.is_some_and(|curve| !is_nist_curve(curve)) => {
-                "the key, whose curve is not one of NIST's,"
-            }
-            "1.2.840.113549.1.1.5" | "1.2.840.10045.4.1" => "the signature, by SHA-1,",
-            "1.2.840.113549.1.1.10" => "the signature, by RSASSA-PSS,",
+            _ if curve.is_some_and(|curve| !is_nist_curve(curve)) => "the key (not a NIST curve)",
+            "1.2.840.113549.1.1.5" | "1.2.840.10045.4.1" => "the signature (SHA-1)",
+            "1.2.840.113549.1.1.10" => "the signature (RSASSA-PSS)",
             _ => "the signature",
         });
     };

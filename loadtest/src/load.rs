@@ -61,7 +61,7 @@ pub enum LoadError {
     #[error("can't start a load thread: {0}")]
     Thread(#[from] io::Error),
     /// A load thread panicked.
-    #[error("a thread of the load died; its result is lost")]
+    #[error("a load thread panicked; its results are lost")]
     Died,
 }
 

@@ -144,8 +144,8 @@ pub(crate) async fn run<T>(
                     Err(_) => return std::future::pending().await,
                 },
                 Some(joined) = tasks.join_next() => if let Err(error) = joined && error.is_panic() {
-                    tracing::error!("a certificate's task panicked, see above: it is not renewed \
-                                     until a restart");
+                    tracing::error!("a renewal task panicked, see above: its certificate is not \
+                        renewed until a restart");
                 },
             }
         }
@@ -165,7 +165,7 @@ fn start(
     let https = match HttpsClient::new(settings.ca.as_deref(), &settings.directory) {
         Ok(https) => Arc::new(https),
         Err(error) => {
-            tracing::error!(%error, "no certificates by ACME");
+            tracing::error!(%error, "ACME is disabled: can't create the HTTPS client");
             return None;
         }
     };

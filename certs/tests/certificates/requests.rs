@@ -114,8 +114,8 @@ fn openssl_requests_are_accepted_except_for_ca_certificates() {
         openssl_request(&p384, "-sha384", "basicConstraints=critical,CA:TRUE").unwrap_err();
     assert!(matches!(refused, Error::RequestRefused { .. }), "{refused}");
     for (algorithm, digest, reason) in [
-        ("rsa:1024", "-sha256", "the RSA key, of less than 2048 bits, is of an algorithm or size"),
-        ("rsa:2048", "-sha1", "the signature, by SHA-1, is of an algorithm"),
+        ("rsa:1024", "-sha256", "the RSA key (less than 2048 bits) has an unsupported algorithm"),
+        ("rsa:2048", "-sha1", "the signature (SHA-1) has an unsupported algorithm"),
     ] {
         let refused =
             openssl_request(&["-newkey", algorithm], digest, "subjectAltName=DNS:b.example.org")
@@ -123,11 +123,8 @@ fn openssl_requests_are_accepted_except_for_ca_certificates() {
         assert!(refused.to_string().contains(reason), "{refused}");
     }
     for (parameter, reason) in [
-        ("ec_paramgen_curve:secp256k1", "the key, whose curve is not one of NIST's, is"),
-        (
-            "ec_param_enc:explicit",
-            "the key, which has the parameters of its curve instead of the name, is",
-        ),
+        ("ec_paramgen_curve:secp256k1", "the key (not a NIST curve) has"),
+        ("ec_param_enc:explicit", "the key (explicit curve parameters) has"),
     ] {
         let key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-pkeyopt", parameter];
         let refused =

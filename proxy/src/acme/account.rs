@@ -171,7 +171,7 @@ impl Account {
                 outcome => return outcome,
             }
         }
-        Err(last.unwrap_or(AcmeError::Malformed("no nonce is good")))
+        Err(last.unwrap_or(AcmeError::Malformed("every nonce was rejected")))
     }
 
     async fn nonce(&self) -> Result<String, AcmeError> {

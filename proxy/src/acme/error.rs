@@ -77,7 +77,7 @@ pub(super) enum AcmeError {
     #[error("the CA responded: status {status}")]
     HttpStatus { status: StatusCode, retry_after: Option<Duration> },
     /// The order reached a final state without a certificate (RFC 8555, section 7.1.6).
-    #[error("the CA ended the order: {0}")]
+    #[error("the CA marked the order as invalid: {0}")]
     OrderInvalid(Problem),
     #[error("the CA could not validate {name}: {problem}", name = sanitize(name))]
     ValidationFailed { name: String, problem: Problem },
@@ -97,7 +97,7 @@ pub(super) enum AcmeError {
     #[error("the issued certificate is not for {0}")]
     NameMismatch(String),
     #[error(
-        "the issued certificate is not valid now, but from {from} to {until}: check this \
+        "the issued certificate is not valid now (valid from {from} to {until}): check this \
          machine's clock"
     )]
     NotValidNow { from: OffsetDateTime, until: OffsetDateTime },
@@ -177,7 +177,9 @@ fn trust_hint(error: &io::Error) -> &'static str {
 }
 
 fn other_challenge(other: Option<&str>) -> String {
-    other.map(|kind| format!(", but {kind}: set acme.challenge = \"{kind}\"")).unwrap_or_default()
+    other
+        .map(|kind| format!("; it offers {kind}: set acme.challenge = \"{kind}\""))
+        .unwrap_or_default()
 }
 
 /// A problem document, which explains why the CA rejected a request (RFC 8555, section 6.7; RFC

@@ -228,7 +228,7 @@ impl AcmeClient {
                 self.order_with_timeout(site, progress).await
             }
             Ok(None) => {
-                tracing::debug!(site = &*site.name, "another process orders the certificate");
+                tracing::debug!(site = &*site.name, "another process is ordering the certificate");
                 return sleep(RECHECK_INTERVAL).await;
             }
             // The files can't be written. `renew_loop` keeps the failure in memory.

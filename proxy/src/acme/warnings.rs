@@ -53,7 +53,7 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
     if config.sites.iter().any(|site| site.cert.is_acme())
         && let Some(reason) = unwritable(&settings.state_dir)
     {
-        warnings.push(format!("acme.state-dir: nothing can be ordered: {reason}"));
+        warnings.push(format!("acme.state-dir: certificates can't be stored: {reason}"));
     }
     match probe(settings) {
         Ok(directory) if directory.meta.external_account_required && settings.eab_kid.is_none() => {

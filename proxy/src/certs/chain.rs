@@ -209,7 +209,7 @@ pub(crate) fn parse<'a>(
 ) -> Result<X509Certificate<'a>, String> {
     match X509Certificate::from_der(certificate) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok((rest, _)) => Err(format!("{} bytes follow it", rest.len())),
+        Ok((rest, _)) => Err(format!("{} trailing bytes after the DER data", rest.len())),
         Err(error) => Err(error.to_string()),
     }
 }

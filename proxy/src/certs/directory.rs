@@ -45,7 +45,7 @@ pub(crate) enum LookupError {
     #[error("{0}")]
     Unusable(Arc<str>),
     /// The rate limit for cache misses was exceeded.
-    #[error("too many certificates are looked up")]
+    #[error("too many certificate lookups")]
     Busy,
 }
 

@@ -29,9 +29,7 @@ pub struct UpstreamName(Box<str>);
 
 /// Error parsing an [`UpstreamName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "{0:?} is not a name of an upstream: it has 1 to 64 lower-case letters, digits, '-' and '_'"
-)]
+#[error("{0:?} is not a valid upstream name: use 1 to 64 lower-case letters, digits, '-' and '_'")]
 pub struct InvalidUpstreamName(String);
 
 impl UpstreamName {

@@ -53,8 +53,7 @@ impl FromStr for RoutePath {
         let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(&byte);
         if !text.bytes().all(plain) {
             return invalid(
-                "write letters, digits and -._~!$&'()*+,=:@ as they are; other characters are \
-                 not allowed",
+                "only letters, digits and -._~!$&'()*+,=:@ are allowed, without percent-encoding",
             );
         }
         let mut segments = text[1..].split('/').peekable();

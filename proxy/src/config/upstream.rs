@@ -363,7 +363,7 @@ impl<'de> Deserialize<'de> for HashBy {
         };
         hash_by.ok_or_else(|| {
             serde::de::Error::custom(format_args!(
-                "{text:?} can't be hashed: write \"client-address\", \"header:NAME\" \
+                "{text:?} is not a valid hash key: write \"client-address\", \"header:NAME\" \
                  or \"cookie:NAME\""
             ))
         })

@@ -251,7 +251,7 @@ impl<'a> CertificateLoader<'a> {
 
 fn pending_problem(path: &Path, error: &CertificateError) -> Problem {
     Problem::Pending(if path.exists() {
-        format!("ordering another one because of: {error}").into()
+        format!("ordering a replacement for an unusable certificate: {error}").into()
     } else {
         "it is being ordered".into()
     })

@@ -13,11 +13,11 @@ labels! {
         TooMany = "connections-per-ip",
         #[error("limits.new-connections-per-ip")]
         TooFast = "new-connections-per-ip",
-        #[error("connections that were ended for floods")]
+        #[error("connections closed for HTTP/2 floods")]
         Abuse = "http2-abuse",
         /// Too many connections from a load balancer are waiting for their PROXY headers. This is
         /// not the client's fault.
-        #[error("connections that wait for their PROXY headers")]
+        #[error("connections waiting for their PROXY headers")]
         NoHeaders = "proxy-headers",
     }
 }

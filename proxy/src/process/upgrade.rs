@@ -120,7 +120,7 @@ impl Inherited {
         self.udp.clear();
         for listener in self.listeners.drain(..) {
             if let Ok(address) = listener.local_addr() {
-                tracing::warn!(%address, "an inherited socket is closed: its address is not \
+                tracing::warn!(%address, "closing an inherited socket: its address is not \
                                           configured");
             }
         }

@@ -41,7 +41,7 @@ pub(super) async fn send(record: &Record, action: Action) -> Result<(), AcmeErro
         },
         Err(error) => format!("{error}; is acme.dns-server right?"),
     };
-    Err(AcmeError::Dns(format!("{server} did not change {}: {reason}", record.name)))
+    Err(AcmeError::Dns(format!("{server} did not update {}: {reason}", record.name)))
 }
 
 /// Adds or deletes this one value, so that other orders for the same name keep theirs.
@@ -103,12 +103,14 @@ fn refusal(response: &[u8]) -> Option<&'static str> {
         (0, _) => return None,
         (9, [.., 0, 16, 0, 0]) => "BADSIG: the server's secret differs from acme.dns-tsig-key",
         (9, [.., 0, 17, 0, 0]) => {
-            "BADKEY: it allows this to no key of acme.dns-tsig-name and dns-tsig-algorithm"
+            "BADKEY: the server accepts no key with this acme.dns-tsig-name and dns-tsig-algorithm"
         }
-        (9, [.., 0, 18, 0, 6, _, _, _, _, _, _]) => "BADTIME: its clock differs from this one",
+        (9, [.., 0, 18, 0, 6, _, _, _, _, _, _]) => {
+            "BADTIME: the server's clock differs from this machine's"
+        }
         (9 | 10, _) => "NOTAUTH: it does not have the zone, or the key may not change the name",
         (5, _) => "REFUSED: allow the key to update TXT records of this name",
         (4, _) => "NOTIMP: it does not accept updates; set acme.dns-server to the zone's primary",
-        _ => "it has failed; see its log",
+        _ => "the server returned an error; see its log",
     })
 }

@@ -37,7 +37,7 @@ async fn invalid_order_is_replaced_whatever_its_error() {
             })
         };
         let mut fixture = Fixture::new(fail_order).await;
-        fixture.assert_fails("the CA ended the order: oh").await;
+        fixture.assert_fails("the CA marked the order as invalid: oh").await;
         assert_eq!(fixture.progress.order, None, "an invalid order is not resumed");
         assert!(obtained_certificate(&fixture.attempt().await));
         assert_eq!(fixture.authority.times("POST /order"), 2);
@@ -184,8 +184,7 @@ async fn certificate_revoked_right_after_issuance_is_renewed_immediately() {
     let lines = fixture.attempt().await;
     assert!(
         obtained_certificate(&lines) && !explained(&lines),
-        "the URL is logged once: \
-        {lines:#?}"
+        "the URL is logged once: {lines:#?}"
     );
     let due = fixture.client.until_due(&fixture.site, &mut fixture.schedule).await.unwrap();
     assert!(due > Duration::from_secs(59 * 24 * 3600), "{due:?}");
@@ -275,8 +274,8 @@ async fn error_suggests_an_offered_challenge_type() {
         let two: Vec<Value> = authorization["challenges"].as_array().unwrap()[..2].to_vec();
         patched(authorization, "/challenges", two)
     });
-    let reason =
-        r#"no tls-alpn-01 challenge for a.example, but http-01: set acme.challenge = "http-01""#;
+    let reason = "no tls-alpn-01 challenge for a.example; it offers http-01: \
+                  set acme.challenge = \"http-01\"";
     Fixture::new(respond).await.assert_fails_twice(reason).await;
 }
 

@@ -93,7 +93,8 @@ impl Cluster {
             }
         };
         if let Err(error) = std::thread::Builder::new().name("sites".to_owned()).spawn(watch) {
-            tracing::warn!(%error, "no thread follows the cluster's sites, so they are not cached");
+            tracing::warn!(%error, "can't start the thread that watches the cluster's sites, so \
+                they are not cached");
         }
     }
 }

@@ -130,7 +130,13 @@ impl LoggedProblems {
                         "the certificate is unusable: handshakes fail"
                     );
                 }
-                problem => tracing::warn!(site, reason = %problem, "the certificate will not last"),
+                problem => {
+                    tracing::warn!(
+                        site,
+                        reason = %problem,
+                        "the certificate or its key is about to expire"
+                    );
+                }
             }
         }
         if let Some(more) = new.len().checked_sub(MAX_LOG_LINES).filter(|more| *more > 0) {
@@ -144,7 +150,7 @@ impl LoggedProblems {
             .filter(|site| !unhealthy.contains(site))
             .collect();
         for site in recovered.iter().take(MAX_LOG_LINES) {
-            tracing::info!(site, "the certificate is good again");
+            tracing::info!(site, "the certificate has no more problems");
         }
         *logged = now;
     }

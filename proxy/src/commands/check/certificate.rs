@@ -26,7 +26,7 @@ pub(super) fn inspect(
             chain.certificates().iter().take(number - 1).position(|before| before == der);
         match (parse(der), duplicate) {
             (_, Some(duplicate)) => report.warnings.push(format!(
-                "certificate {number} is the same as certificate {}: leave it out",
+                "certificate {number} is the same as certificate {}: remove the duplicate",
                 duplicate + 1
             )),
             (Ok(certificate), None) => parsed.push(Numbered { number, certificate }),
@@ -106,7 +106,9 @@ fn check_key_usage(side: Side, leaf: &X509Certificate<'_>, report: &mut SiteRepo
     }
     if leaf.is_ca() {
         report.warnings.push(
-            "the first certificate is a CA certificate: it should be the site's own".to_owned(),
+            "the first certificate is a CA certificate: the file should start with the leaf \
+             certificate"
+                .to_owned(),
         );
     }
 }
@@ -135,7 +137,7 @@ fn check_path(
     for other in others {
         let Some(problem) = other.validity_error(now) else { continue };
         if leaf.is_issued_by(other) && !is_usable {
-            report.errors.push(format!("{problem}, and issued certificate 1"));
+            report.errors.push(format!("{problem}; it is the issuer of certificate 1"));
         } else {
             report.warnings.push(format!(
                 "{problem}: clients with another path to their CA are unaffected; remove it if \
@@ -148,20 +150,26 @@ fn check_path(
     if !issuers.is_empty() && !all.windows(2).all(in_order) {
         report.warnings.push(
             "the certificates are not in order (each must precede its issuer): some old clients \
-             require that"
+             reject such a chain"
                 .to_owned(),
         );
     }
     if others.is_empty() {
         report.warnings.push(if is_self_signed {
-            "self-signed: clients trust it only if configured to".to_owned()
+            "the certificate is self-signed: clients reject it unless it is in their trust store"
+                .to_owned()
         } else {
             let issuer = leaf.certificate.issuer();
-            format!("no chain follows; clients must already know the issuer, \"{issuer}\"")
+            format!(
+                "the file contains no intermediate certificates: append the certificate of \
+                 the issuer, \"{issuer}\", unless clients trust it directly"
+            )
         });
     } else if others.iter().any(|other| other.is_issued_by(other)) {
-        report
-            .warnings
-            .push("the root need not be sent: clients have it or don't trust it".to_owned());
+        report.warnings.push(
+            "the file contains a root certificate, which can be removed: clients use only \
+             the roots in their own trust store"
+                .to_owned(),
+        );
     }
 }

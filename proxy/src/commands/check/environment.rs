@@ -62,7 +62,7 @@ pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     }));
     // Log each probe: a copied configuration may point at someone else's servers.
     for name in servers.keys().take(MAX_PROBED_SERVERS) {
-        tracing::info!(server = name, "checking that it accepts connections");
+        tracing::info!(server = name, "checking that the upstream server accepts connections");
     }
     let (sender, results) = mpsc::channel();
     let mut failures = BTreeMap::new();
@@ -152,9 +152,8 @@ pub(super) fn root_only_files(config: &Config, file: &Path) -> Option<String> {
     };
     (!all.is_empty()).then(|| {
         format!(
-            "only root may read {}{more}: this check could, but the service's user can't. Check \
-             as that user: \
-             hsm-proxy check --as USER --config {}",
+            "only root may read {}{more}: the service's user has no access. Run the check as \
+             that user: hsm-proxy check --as USER --config {}",
             shown.join(", "),
             file.display()
         )
@@ -295,7 +294,7 @@ mod tests {
         }
         mode(directory.path(), 0o700);
         let warning = root_only_files(&Config::default(), &file);
-        assert_eq!(warning.is_some_and(|text| text.contains("a.pem: this check could")), is_root);
+        assert_eq!(warning.is_some_and(|text| text.contains("a.pem: the service's user")), is_root);
     }
 
     #[test]

@@ -82,7 +82,7 @@ fn incomplete_and_misordered_chains_are_reported() {
         generated.inspect(&[&generated.leaf, &generated.intermediate, &generated.root], 0);
     assert!(with_root.errors.is_empty() && with_root.warnings[0].contains("root"), "{with_root:?}");
     let alone = generated.inspect(&[&generated.leaf], 0);
-    assert!(alone.warnings[0].contains("intermediate"), "{alone:?}");
+    assert!(alone.warnings[0].contains("CN=intermediate"), "{alone:?}");
     let skipping = generated.inspect(&[&generated.leaf, &generated.root], 0);
     assert!(skipping.errors[0].contains("certificate 1 was issued by"), "{skipping:?}");
     let reversed = generated.inspect(&[&generated.intermediate, &generated.leaf], 0);
@@ -298,8 +298,7 @@ fn directory_files_are_checked_and_misnamed_ones_reported() {
     assert_eq!(
         (good.key.as_str(), good.errors.len()),
         ("p256", 1),
-        "only the test signature \
-        fails: {good:?}"
+        "only the test signature fails: {good:?}"
     );
     assert_eq!(report.sites.len(), 3, "{text}");
 

@@ -21,8 +21,8 @@ pub(crate) enum DevError {
         limit: usize,
     },
     /// Another `hsm-proxy dev` runs in this directory.
-    #[error("process {pid} already runs here ({} is locked): stop it, or choose another \
-             --state-dir", .lock.display())]
+    #[error("process {pid} is already using this directory ({} is locked): stop it, or choose \
+             another --state-dir", .lock.display())]
     InUse {
         /// The lock file.
         lock: PathBuf,
@@ -65,7 +65,7 @@ pub(crate) enum DevError {
     )]
     UnconfinedKey(keycore_wire::KeyLabel),
     /// A certificate could not be issued.
-    #[error("making the certificate: {0}")]
+    #[error("can't issue the certificate: {0}")]
     Certificate(#[from] hsm_certs::Error),
     /// The proxy itself could not start.
     #[error("{0}")]

@@ -63,7 +63,7 @@ enum ExportError {
     Unreachable(io::Error),
     #[error("it did not answer within {REQUEST_TIMEOUT:?}")]
     TimedOut,
-    #[error("it answered {status}")]
+    #[error("it responded with {status}")]
     Status { status: StatusCode, retry_after: Option<Duration> },
 }
 

@@ -179,8 +179,7 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
                 // Renewed certificates must not have to wait for the configuration to be fixed.
                 watched.referenced.add(others);
                 if let Err(error) = reloader.renew() {
-                    tracing::error!(%error, "the files that the previous configuration names can't \
-                        be read again");
+                    tracing::error!(%error, "can't reload the files of the previous configuration");
                 }
             }
             if is_temporary && why != RETRY {
