@@ -88,11 +88,11 @@ impl Dist {
         } else if let Some(key) = &self.sign {
             sums::sign(&revision, &out, key, &self.login)
         } else {
-            self.make(&revision, &out)
+            self.build_packages(&revision, &out)
         }
     }
 
-    fn make(&self, revision: &Revision, out: &Path) -> Result<(), Error> {
+    fn build_packages(&self, revision: &Revision, out: &Path) -> Result<(), Error> {
         if revision.has_changes()? {
             println!(
                 "xtask: the packages will name {}, but have uncommitted changes",
@@ -100,19 +100,19 @@ impl Dist {
             );
         }
         // Build in a scratch directory, so that a failure keeps the previous packages.
-        let made = revision.scratch()?;
+        let staging = revision.scratch()?;
         if let Some(programs) = &self.programs {
             provide_tools(&self.formats)?;
             let stripped = revision.scratch()?;
             elf::strip(programs, stripped.path())?;
             let host = Architecture::HOST;
             let programs = stripped.path();
-            pack(&Contents::new(revision, host, programs, programs)?, &self.formats, made.path())?;
+            pack(&Contents::new(revision, host, programs, programs)?, &self.formats, staging.path())?;
         } else {
             let profile = self.profile.as_deref();
-            build_and_pack(revision, profile, self.arm64, &self.formats, made.path())?;
+            build_and_pack(revision, profile, self.arm64, &self.formats, staging.path())?;
         }
-        print!("{}", sums::publish(made.path(), out)?);
+        print!("{}", sums::publish(staging.path(), out)?);
         println!("made: {}", out.display());
         Ok(())
     }
@@ -171,13 +171,13 @@ fn pack(contents: &Contents, formats: &[Format], out: &Path) -> Result<(), Error
 fn reproduce(revision: &Revision, out: &Path) -> Result<(), Error> {
     let first = sums::verify(out)?;
     let scratch = tempfile::tempdir()?;
-    let again = revision.clone_to(scratch.path())?;
-    let made = again.scratch()?;
+    let clone = revision.clone_to(scratch.path())?;
+    let staging = clone.scratch()?;
     let profile = out.join(revision.profile());
     let arm64 = first.contains("_arm64.");
-    build_and_pack(&again, Some(&profile), arm64, Format::value_variants(), made.path())?;
+    build_and_pack(&clone, Some(&profile), arm64, Format::value_variants(), staging.path())?;
     let kept = revision.work.join("second");
-    let second = sums::publish(made.path(), &kept)?;
+    let second = sums::publish(staging.path(), &kept)?;
     let names = sums::differences(&first, &second).join(", ");
     if !names.is_empty() {
         return Err(Error::NotReproduced { names, kept });

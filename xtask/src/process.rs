@@ -236,14 +236,14 @@ mod tests {
             let mut server = Server::start(command, &directory.path().join("log")).unwrap();
             let up =
                 || std::fs::read(directory.path().join("log")).is_ok_and(|text| text == b"up\n");
-            server.await_ready("it", &"there", Duration::from_secs(60), up).unwrap();
+            server.await_ready("server", &"address", Duration::from_secs(60), up).unwrap();
             server
         };
-        assert!(start("exit 0").stop("it").is_ok());
-        let ended = start("exit 3").stop("it");
+        assert!(start("exit 0").stop("server").is_ok());
+        let ended = start("exit 3").stop("server");
         assert!(matches!(
             ended,
-            Err(Error::UncleanExit { name, status, .. }) if name == "it" && status.code() == Some(3)
+            Err(Error::UncleanExit { name, status, .. }) if name == "server" && status.code() == Some(3)
         ));
     }
 
@@ -254,15 +254,15 @@ mod tests {
         let mut sleeper = Command::new("sleep");
         sleeper.arg("60");
         let mut server = Server::start(sleeper, &log).unwrap();
-        assert!(server.await_ready("it", &"there", Duration::from_secs(1), || true).is_ok());
-        let late = server.await_ready("it", &"there", Duration::ZERO, || false);
+        assert!(server.await_ready("server", &"address", Duration::from_secs(1), || true).is_ok());
+        let late = server.await_ready("server", &"address", Duration::ZERO, || false);
         assert!(matches!(
             late,
-            Err(Error::NotReady { name, address, .. }) if name == "it" && address == "there"
+            Err(Error::NotReady { name, address, .. }) if name == "server" && address == "address"
         ));
         let mut server = Server::start(Command::new("false"), &log).unwrap();
-        let ended = server.await_ready("it", &"there", Duration::from_secs(60), || false);
-        assert!(matches!(ended, Err(Error::Exited { name, .. }) if name == "it"));
+        let ended = server.await_ready("server", &"address", Duration::from_secs(60), || false);
+        assert!(matches!(ended, Err(Error::Exited { name, .. }) if name == "server"));
     }
 
     #[test]

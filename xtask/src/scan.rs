@@ -155,8 +155,8 @@ fn evaluate(reports: &[Report]) -> Result<(), Error> {
             let scanner = report.scanner.name();
             let allowed = allowed(report.scanner, id);
             unexplained += usize::from(*severity >= Severity::Medium && allowed.is_none());
-            let why = allowed.map(|why| format!(" [allowed: {why}]")).unwrap_or_default();
-            println!("{target} {scanner} {severity:?} {id}: {finding}{why}");
+            let reason = allowed.map(|reason| format!(" [allowed: {reason}]")).unwrap_or_default();
+            println!("{target} {scanner} {severity:?} {id}: {finding}{reason}");
         }
     }
     if unexplained == 0 { Ok(()) } else { Err(Error::Findings(unexplained)) }
@@ -176,7 +176,7 @@ fn report_file(directory: &Path, name: &str) -> Result<PathBuf, Error> {
 fn allowed(scanner: Scanner, id: &str) -> Option<&'static str> {
     let line =
         ALLOWED.iter().find(|(source, prefix, _)| *source == scanner && id.starts_with(prefix));
-    line.map(|(_, _, why)| *why)
+    line.map(|(_, _, reason)| *reason)
 }
 
 impl Report {

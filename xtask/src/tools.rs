@@ -21,8 +21,8 @@ pub(crate) const SYSTEM_PYTHON: &str = "/usr/bin/python3";
 
 /// testssl.sh. Only `cargo xtask scan` needs it.
 pub(crate) fn testssl() -> Result<PathBuf, Error> {
-    let found = || find("testssl").or_else(|| find("testssl.sh"));
-    find_or_install(found, "testssl.sh")
+    let locate = || find("testssl").or_else(|| find("testssl.sh"));
+    find_or_install(locate, "testssl.sh")
 }
 
 /// valgrind. Only `cargo xtask bench instructions` needs it.
@@ -84,13 +84,13 @@ fn require(programs: &[(&str, &'static str)]) -> Result<(), Error> {
 
 /// Finds a program, or installs it if permitted.
 fn find_or_install(
-    found: impl Fn() -> Option<PathBuf>,
+    locate: impl Fn() -> Option<PathBuf>,
     package: &'static str,
 ) -> Result<PathBuf, Error> {
-    if found().is_none() && may_install() {
+    if locate().is_none() && may_install() {
         install(&[package])?;
     }
-    found().ok_or(Error::MissingTool(package))
+    locate().ok_or(Error::MissingTool(package))
 }
 
 /// Whether missing programs may be installed without asking.

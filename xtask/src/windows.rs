@@ -135,12 +135,12 @@ impl Architecture {
     fn build_host(&self, workspace: &Workspace, built: &Path, to: &Path) -> Result<(), Error> {
         copy(&built.join(DLL), to)?;
         copy(&built.join("examples/panics.dll"), to)?;
-        for (source, made, flags) in [
+        for (source, output, flags) in [
             ("host.c", "host.exe", &[][..]),
             ("random.c", "bcryptprimitives.dll", &["-shared", "-Wl,--kill-at"]),
         ] {
             let mut command = Command::new(self.compiler);
-            command.args(["-Wall", "-Werror"]).args(flags).arg("-o").arg(to.join(made));
+            command.args(["-Wall", "-Werror"]).args(flags).arg("-o").arg(to.join(output));
             command
                 .arg(workspace.root().join("frontends/cng/tests/provider").join(source))
                 .arg("-lbcrypt");

@@ -27,7 +27,7 @@ pub(crate) unsafe fn optional_text(text: *const u16) -> Result<Option<String>> {
         return Ok(None);
     }
     // SAFETY: all code units up to the terminator are readable.
-    let units = (0..=MAX_LEN).map(|at| unsafe { text.add(at).read_unaligned() });
+    let units = (0..=MAX_LEN).map(|index| unsafe { text.add(index).read_unaligned() });
     let units: Vec<_> = units.take_while(|unit| *unit != 0).collect();
     if units.len() > MAX_LEN {
         return Err(Error::parameter(format!("a name has at most {MAX_LEN} characters")));

@@ -55,8 +55,8 @@ impl Error {
         Self::new(NTE_NOT_SUPPORTED, reason)
     }
 
-    pub(crate) fn log(&self, what: &str) {
-        MODULE.log_message(self.level, format!("{what}: {} ({:#010x})", self.reason, self.status));
+    pub(crate) fn log(&self, context: &str) {
+        MODULE.log_message(self.level, format!("{context}: {} ({:#010x})", self.reason, self.status));
     }
 }
 

@@ -98,7 +98,7 @@ impl KeyPair {
         let certificates = |session| {
             self.certificates(session)?
                 .into_iter()
-                .try_for_each(|it| MODULE.destroy_object(session, it))
+                .try_for_each(|certificate| MODULE.destroy_object(session, certificate))
         };
         // The caller must learn that the key is gone, so a failure here is only logged.
         if !self.is_ephemeral
@@ -140,7 +140,7 @@ impl KeyPair {
             .with(CKA_LABEL, self.name.as_str().into())
             .with(CKA_VALUE, der.to_vec());
         let [spki] = in_session(|session| {
-            with_object(session, &template, |it| values(session, it, [CKA_PUBLIC_KEY_INFO]))
+            with_object(session, &template, |object| values(session, object, [CKA_PUBLIC_KEY_INFO]))
         })?;
         if spki != self.spki {
             let reason = format!("the certificate is not for the key {:?}", self.name);

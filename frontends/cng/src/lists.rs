@@ -29,13 +29,13 @@ struct Buffer {
 
 /// `NCryptEnumAlgorithms`: the algorithms that support any operation in `wanted`, or all for 0.
 pub(crate) fn algorithms(wanted: u32) -> (u32, *mut NCryptAlgorithmName) {
-    let has_operation = |it: &Algorithm| wanted == 0 || it.class_and_operations().1 & wanted != 0;
+    let has_operation = |algorithm: &Algorithm| wanted == 0 || algorithm.class_and_operations().1 & wanted != 0;
     let all: Vec<_> = Algorithm::all().filter(has_operation).collect();
     let names: Vec<_> = all.iter().map(|algorithm| algorithm.name()).collect();
-    let list = allocate(all.len(), &names, None, |at, texts| {
-        let (class, operations) = all[at].class_and_operations();
+    let list = allocate(all.len(), &names, None, |index, texts| {
+        let (class, operations) = all[index].class_and_operations();
         NCryptAlgorithmName {
-            pszName: texts[at],
+            pszName: texts[index],
             dwClass: class,
             dwAlgOperations: operations,
             dwFlags: 0,
@@ -53,7 +53,7 @@ pub(crate) fn keys() -> Result<*mut c_void> {
 /// Returns the next key of `NCryptEnumKeys`.
 pub(crate) fn next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
     let next =
-        lock(&BUFFERS).get_mut(&state.addr()).and_then(|it| Some(it.remaining.as_mut()?.next()));
+        lock(&BUFFERS).get_mut(&state.addr()).and_then(|buffer| Some(buffer.remaining.as_mut()?.next()));
     let key = next
         .ok_or_else(|| Error::parameter("invalid enumeration state"))?
         .ok_or_else(|| Error::expected(NTE_NO_MORE_ITEMS, "all keys were listed"))?;
@@ -78,17 +78,17 @@ pub(crate) fn free(buffer: *mut c_void) -> Result<()> {
     Ok(())
 }
 
-/// Allocates one block for `count` structures and their strings. `make` receives the index of a
+/// Allocates one block for `count` structures and their strings. `build` receives the index of a
 /// structure and the addresses of the strings.
 fn allocate<T: Copy>(
     count: usize,
     texts: &[&str],
     remaining: Option<std::vec::IntoIter<KeyPair>>,
-    make: impl Fn(usize, &[*mut u16]) -> T,
+    build: impl Fn(usize, &[*mut u16]) -> T,
 ) -> *mut T {
     const { assert!(align_of::<T>() == align_of::<usize>()) };
     let texts: Vec<Vec<u16>> =
-        texts.iter().map(|it| it.encode_utf16().chain([0]).collect()).collect();
+        texts.iter().map(|text| text.encode_utf16().chain([0]).collect()).collect();
     let bytes = count * size_of::<T>() + 2 * texts.iter().map(Vec::len).sum::<usize>();
     // Never empty, so that each block has a unique address.
     let mut memory = vec![0_usize; bytes / size_of::<usize>() + 1];
@@ -103,8 +103,8 @@ fn allocate<T: Copy>(
             addresses.push(next);
             next = next.add(text.len());
         }
-        for at in 0..count {
-            first.add(at).write(make(at, &addresses));
+        for index in 0..count {
+            first.add(index).write(build(index, &addresses));
         }
     }
     lock(&BUFFERS).insert(first.addr(), Buffer { _memory: memory, remaining });

@@ -34,7 +34,7 @@ impl KeyPair {
 /// Encodes the header, followed by the big-endian exponent and modulus.
 fn rsa(spki: &[u8], bits: u32) -> core::result::Result<Vec<u8>, NotDer> {
     let mut key = Reader::new(Reader::new(PublicKeyInfo::read(spki)?.bits).take(SEQUENCE)?);
-    let mut number = || key.take(INTEGER).map(|it| it.strip_prefix(&[0]).unwrap_or(it));
+    let mut number = || key.take(INTEGER).map(|bytes| bytes.strip_prefix(&[0]).unwrap_or(bytes));
     let modulus = number()?;
     let exponent = number()?;
     let header = [BCRYPT_RSAPUBLIC_MAGIC, bits, exponent.len() as u32, modulus.len() as u32, 0, 0];

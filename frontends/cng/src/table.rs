@@ -77,13 +77,13 @@ table! {
     ) {
         let name = text(name)?;
         let output = Output::new(buffer, buffer_len, length)?;
-        output.write(&PROVIDERS.with(provider, |set| properties::provider_property(set, &name))?)
+        output.write(&PROVIDERS.with(provider, |stored| properties::provider_property(stored, &name))?)
     }
 
     fn SetProviderProperty(provider: usize, name: PCWSTR, value: *const u8, length: u32, _: u32) {
         let name = text(name)?;
         let value = bytes(value, length)?;
-        PROVIDERS.with(provider, |set| properties::set_provider_property(set, &name, value))
+        PROVIDERS.with(provider, |stored| properties::set_provider_property(stored, &name, value))
     }
 
     fn IsAlgSupported(provider: usize, algorithm: PCWSTR, _: u32) {

@@ -29,7 +29,7 @@ static PARSE_MEMORY: Semaphore = Semaphore::const_new(4 * MAX_PARSED);
 
 pub(crate) async fn read(body: Incoming, limit: usize) -> Result<Bytes> {
     let is_large = limit > MAX_UNRESERVED
-        && body.size_hint().upper().is_none_or(|it| it > MAX_UNRESERVED as u64);
+        && body.size_hint().upper().is_none_or(|upper| upper > MAX_UNRESERVED as u64);
     let reading = async {
         let _permit = if is_large { Some(LARGE_READS.acquire().await) } else { None };
         collect_chunks(Limited::new(body, limit)).await
@@ -117,7 +117,7 @@ mod tests {
             mut self: Pin<&mut Self>,
             _context: &mut Context<'_>,
         ) -> Poll<Option<core::result::Result<Frame<Bytes>, Infallible>>> {
-            assert!(self.buffer.is_unique(), "a piece keeps the read buffer alive");
+            assert!(self.buffer.is_unique(), "a chunk keeps the read buffer alive");
             self.sent += 1;
             let chunk = (self.sent <= self.buffer.len()).then(|| self.sent - 1..self.sent);
             Poll::Ready(chunk.map(|chunk| Ok(Frame::data(self.buffer.slice(chunk)))))

@@ -13,11 +13,11 @@ pub(crate) fn now() -> UnixMillis {
 }
 
 /// Returns seconds since the Unix epoch, the timestamp format of the KMS API.
-pub(crate) fn seconds(at: UnixMillis) -> f64 {
-    at.0 as f64 / 1000.0
+pub(crate) fn seconds(timestamp: UnixMillis) -> f64 {
+    timestamp.0 as f64 / 1000.0
 }
 
-pub(crate) fn rfc3339(at: UnixMillis) -> String {
-    let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(at.0);
-    at.format(&Rfc3339).unwrap_or_default()
+pub(crate) fn rfc3339(timestamp: UnixMillis) -> String {
+    let timestamp = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(timestamp.0);
+    timestamp.format(&Rfc3339).unwrap_or_default()
 }

@@ -65,7 +65,7 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn optional_flag(self, name: &str) -> Result<Option<bool>> {
-        self.read(name, "true or false", |it| it.as_bool().or_else(|| it.as_str()?.parse().ok()))
+        self.read(name, "true or false", |value| value.as_bool().or_else(|| value.as_str()?.parse().ok()))
     }
 
     pub(crate) fn flag(self, name: &str) -> Result<bool> {

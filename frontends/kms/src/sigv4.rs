@@ -102,14 +102,14 @@ fn check_time(time: &str, now: OffsetDateTime) -> Result<()> {
     let parsed = PrimitiveDateTime::parse(time, TIME_FORMAT).ok().filter(|_| time.len() == 16);
     let signed =
         parsed.ok_or_else(|| incomplete("X-Amz-Date must have the form 20300131T235959Z."))?;
-    let (what, than, limit, sign) = match signed.assume_utc() - now {
+    let (problem, relation, limit, sign) = match signed.assume_utc() - now {
         skew if skew < -MAX_SKEW => ("expired", "now earlier", now - MAX_SKEW, '-'),
         skew if skew > MAX_SKEW => ("not yet current", "still later", now + MAX_SKEW, '+'),
         _ => return Ok(()),
     };
-    let [limit, now] = [limit, now].map(|at| at.format(TIME_FORMAT).unwrap_or_default());
+    let [limit, now] = [limit, now].map(|instant| instant.format(TIME_FORMAT).unwrap_or_default());
     Err(invalid_signature(format!(
-        "Signature {what}: {time} is {than} than {limit} ({now} {sign} 5 min.)"
+        "Signature {problem}: {time} is {relation} than {limit} ({now} {sign} 5 min.)"
     )))
 }
 

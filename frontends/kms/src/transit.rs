@@ -38,7 +38,7 @@ pub(crate) async fn handle(
     let route = Route::from_request(request);
     let id = request.id.to_string();
     let action =
-        route.as_ref().map_or_else(|_| "Unknown".into(), |it| format!("{:?}", it.operation));
+        route.as_ref().map_or_else(|_| "Unknown".into(), |route| format!("{:?}", route.operation));
     let call = &Call::new(cluster, caller, &action, &id, crate::kms::exception);
     let route = route.inspect_err(|_| call.audit_parameter("path", request.head.uri.path()));
     let Route { operation, name, path_parameter } = call.audit_error(route).await?;

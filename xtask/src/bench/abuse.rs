@@ -99,11 +99,11 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
             attack.calm_p99_ms.push(number(&calm, "p99-ms")?);
             let arguments = ["--kind", kind, "--from", &from, "--seconds", &seconds];
             let mut attacker = bench_clients.start_client(&proxy, "flood", &arguments)?;
-            let (attacked, most) =
+            let (attacked, peak) =
                 with_peak_memory(proxy.pid()?, || bystander(&bench_clients, &proxy, &seconds))?;
             attack.attacked_p99_ms.push(number(&attacked, "p99-ms")?);
             attack.failed += count(&calm, "failed")? + count(&attacked, "failed")?;
-            attack.most_kib = attack.most_kib.max(most);
+            attack.most_kib = attack.most_kib.max(peak);
             let report = attacker.report()?;
             attack.connections += count(&report, "connections")?;
             attack.bytes += count(&report, "bytes")?;
@@ -159,11 +159,11 @@ fn with_peak_memory<T>(
     work: impl FnOnce() -> Result<T, Error>,
 ) -> Result<(T, u64), Error> {
     let done = AtomicBool::new(false);
-    let most = AtomicU64::new(0);
+    let peak = AtomicU64::new(0);
     let result = std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Relaxed) {
-                most.fetch_max(resident_kib(pid).unwrap_or(0), Relaxed);
+                peak.fetch_max(resident_kib(pid).unwrap_or(0), Relaxed);
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
@@ -171,7 +171,7 @@ fn with_peak_memory<T>(
         done.store(true, Relaxed);
         result
     });
-    Ok((result?, most.into_inner()))
+    Ok((result?, peak.into_inner()))
 }
 
 fn count(report: &Value, name: &str) -> Result<u64, Error> {

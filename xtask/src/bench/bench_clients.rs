@@ -21,10 +21,10 @@ impl BenchClients<'_> {
     pub(super) fn client(
         &self,
         server: &Peer,
-        what: &str,
+        subcommand: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        let command = self.client_command(server, what, arguments);
+        let command = self.client_command(server, subcommand, arguments);
         self.cores.on_client(|| report_of(command))
     }
 
@@ -33,16 +33,16 @@ impl BenchClients<'_> {
     pub(super) fn start_client(
         &self,
         server: &Peer,
-        what: &str,
+        subcommand: &str,
         arguments: &[&str],
     ) -> Result<HelperProgram, Error> {
-        let command = self.client_command(server, what, arguments);
+        let command = self.client_command(server, subcommand, arguments);
         self.cores.on_client(|| HelperProgram::start(command))
     }
 
-    fn client_command(&self, server: &Peer, what: &str, arguments: &[&str]) -> Command {
+    fn client_command(&self, server: &Peer, subcommand: &str, arguments: &[&str]) -> Command {
         let program = self.programs.join("hsm-bench-clients");
-        let mut command = if what == "flood" {
+        let mut command = if subcommand == "flood" {
             let mut command = Command::new("nice");
             command.args(["-n", "19"]).arg(program);
             command
@@ -50,7 +50,7 @@ impl BenchClients<'_> {
             Command::new(program)
         };
         command
-            .arg(what)
+            .arg(subcommand)
             .args(["--connect", &server.address().to_string(), "--ca"])
             .arg(server.ca());
         command.args(arguments);

@@ -27,13 +27,13 @@ pub(crate) struct Certificate {
 }
 
 impl Certificates {
-    pub(crate) fn make(directory: &Path) -> Result<Self, Error> {
+    pub(crate) fn generate(directory: &Path) -> Result<Self, Error> {
         let openssl = find("openssl").ok_or(Error::MissingTool("openssl"))?;
         let ca_key = directory.join("ca.key");
         let ca = directory.join("ca.pem");
         let extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"];
         request(&openssl, &P256, "/CN=benchmark CA", &ca_key, &ca, &extensions, None)?;
-        let leaf = |site: Site| Certificate::make(&openssl, directory, site, (&ca, &ca_key));
+        let leaf = |site: Site| Certificate::generate(&openssl, directory, site, (&ca, &ca_key));
         let p256 = leaf(Site::P256)?;
         let rsa2048 = leaf(Site::Rsa2048)?;
         Ok(Self { p256, rsa2048, ca })
@@ -48,14 +48,14 @@ impl Certificates {
 }
 
 impl Certificate {
-    fn make(
+    fn generate(
         openssl: &Path,
         directory: &Path,
         site: Site,
         issuer: (&Path, &Path),
     ) -> Result<Self, Error> {
         let file = |suffix: &str| directory.join(format!("{}.{suffix}", site.label()));
-        let made = Self { chain: file("pem"), key: file("key"), both: file("both.pem") };
+        let certificate = Self { chain: file("pem"), key: file("key"), both: file("both.pem") };
         let name = format!("subjectAltName=DNS:{}", site.host());
         let extensions = [
             "basicConstraints=critical,CA:FALSE",
@@ -68,11 +68,11 @@ impl Certificate {
             Site::Rsa2048 => &RSA_2048,
         };
         let subject = format!("/CN={}", site.host());
-        request(openssl, algorithm, &subject, &made.key, &made.chain, &extensions, Some(issuer))?;
-        let mut both = std::fs::read(&made.chain).map_err(Error::file(&made.chain))?;
-        both.extend(std::fs::read(&made.key).map_err(Error::file(&made.key))?);
-        std::fs::write(&made.both, both).map_err(Error::file(&made.both))?;
-        Ok(made)
+        request(openssl, algorithm, &subject, &certificate.key, &certificate.chain, &extensions, Some(issuer))?;
+        let mut both = std::fs::read(&certificate.chain).map_err(Error::file(&certificate.chain))?;
+        both.extend(std::fs::read(&certificate.key).map_err(Error::file(&certificate.key))?);
+        std::fs::write(&certificate.both, both).map_err(Error::file(&certificate.both))?;
+        Ok(certificate)
     }
 }
 

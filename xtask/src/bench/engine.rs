@@ -189,12 +189,12 @@ fn two_engines(bench: &Bench, programs: &Path, cores: &Cores) -> Result<Vec<f64>
 }
 
 fn two_engines_line(rounds: &[f64]) -> String {
-    let least = rounds.iter().copied().fold(f64::MAX, f64::min);
-    let most = rounds.iter().copied().fold(f64::MIN, f64::max);
+    let min = rounds.iter().copied().fold(f64::MAX, f64::min);
+    let max = rounds.iter().copied().fold(f64::MIN, f64::max);
     let ratio = median(rounds.to_vec());
     let verdict = if ratio >= MIN_TWO_ENGINE_SPEEDUP { "is met" } else { "is NOT met" };
     format!(
-        "two engines on two cores, RSA-2048: {ratio:.2} of one ({least:.2} to {most:.2}); the goal \
+        "two engines on two cores, RSA-2048: {ratio:.2} of one ({min:.2} to {max:.2}); the goal \
          of {MIN_TWO_ENGINE_SPEEDUP} {verdict}"
     )
 }
@@ -233,13 +233,13 @@ fn table(rounds: &[Round]) -> String {
                 .collect::<Vec<_>>()
         };
         let shares = values(|round| round.share);
-        let least = shares.iter().copied().fold(f64::MAX, f64::min);
-        let most = shares.iter().copied().fold(f64::MIN, f64::max);
+        let min = shares.iter().copied().fold(f64::MAX, f64::min);
+        let max = shares.iter().copied().fold(f64::MIN, f64::max);
         let share = median(shares);
         let added = median(values(|round| round.one_core.added));
         let verdict = |met| if met { "met" } else { "**not met**" };
         text += &format!(
-            "| {algorithm} | {:.0} | {:.0} | {share:.3} ({least:.3} to {most:.3}) | {goal}: {} | \
+            "| {algorithm} | {:.0} | {:.0} | {share:.3} ({min:.3} to {max:.3}) | {goal}: {} | \
              {added:.1} µs | {MAX_ADDED_MICROS} µs: {} | {:.1} µs |\n",
             median(values(|round| round.raw_per_cpu_second)),
             median(values(|round| round.engine_per_cpu_second)),

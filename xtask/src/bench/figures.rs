@@ -229,19 +229,19 @@ fn ratios(scenario: &Scenario, servers: &[ServerResults]) -> Vec<Ratio> {
         .iter()
         .filter_map(|other| {
             // Compare within each round, where both servers ran under the same conditions.
-            let each: Vec<f64> = ours
+            let per_round: Vec<f64> = ours
                 .rounds
                 .iter()
                 .zip(&other.rounds)
-                .filter(|(_, theirs)| theirs.per_cpu_second > 0.0)
-                .map(|(mine, theirs)| mine.per_cpu_second / theirs.per_cpu_second)
+                .filter(|(_, their_round)| their_round.per_cpu_second > 0.0)
+                .map(|(our_round, their_round)| our_round.per_cpu_second / their_round.per_cpu_second)
                 .collect();
-            let least = each.iter().copied().reduce(f64::min)?;
-            let most = each.iter().copied().reduce(f64::max)?;
+            let least = per_round.iter().copied().reduce(f64::min)?;
+            let most = per_round.iter().copied().reduce(f64::max)?;
             Some(Ratio {
                 to: other.name,
                 goal: scenario.goal(other.kind),
-                median: round(median(each), 3),
+                median: round(median(per_round), 3),
                 least: round(least, 3),
                 most: round(most, 3),
             })
@@ -345,8 +345,8 @@ pub(crate) mod tests {
         let directory = tempfile::tempdir().unwrap();
         let [json, page] = sample().write("handshakes", directory.path()).unwrap();
         assert!(json.ends_with("handshakes-20260102T030405Z.json"));
-        let kept: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
-        assert_eq!(kept["comparisons"][0]["servers"][2]["rounds"][1]["per_cpu_second"], 2000.0);
+        let saved: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
+        assert_eq!(saved["comparisons"][0]["servers"][2]["rounds"][1]["per_cpu_second"], 2000.0);
         assert!(page.exists());
     }
 

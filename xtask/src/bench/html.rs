@@ -116,7 +116,7 @@ type Selector = fn(&Latency) -> f64;
 
 /// Draws the latencies on a logarithmic scale, because the tail is far from the median.
 fn latencies(servers: &[ServerResults]) -> String {
-    let at = |server: &ServerResults, select: Selector| {
+    let quantile_ms = |server: &ServerResults, select: Selector| {
         server.median_of(|figure| figure.latency.as_ref().map(select))
     };
     const QUANTILES: [(&str, Selector); 4] = [
@@ -127,22 +127,22 @@ fn latencies(servers: &[ServerResults]) -> String {
     ];
     let all: Vec<f64> = servers
         .iter()
-        .flat_map(|server| QUANTILES.iter().filter_map(|(_, select)| at(server, *select)))
+        .flat_map(|server| QUANTILES.iter().filter_map(|(_, select)| quantile_ms(server, *select)))
         .collect();
-    let least = all.iter().copied().fold(f64::INFINITY, f64::min).max(0.001);
-    let most = all.iter().copied().fold(0.002, f64::max);
+    let min = all.iter().copied().fold(f64::INFINITY, f64::min).max(0.001);
+    let max = all.iter().copied().fold(0.002, f64::max);
     if all.is_empty() {
         return String::new();
     }
-    let place =
-        |ms: f64| (ms.max(least) / least).ln() / (most / least).ln().max(f64::MIN_POSITIVE) * BAR;
+    let position =
+        |ms: f64| (ms.max(min) / min).ln() / (max / min).ln().max(f64::MIN_POSITIVE) * BAR;
     let mut chart = Chart::default();
     for (index, server) in servers.iter().enumerate() {
-        let Some(slowest) = at(server, |latency| latency.p999_ms) else { continue };
+        let Some(slowest) = quantile_ms(server, |latency| latency.p999_ms) else { continue };
         chart.line(server.name, &format!("{slowest:.1} ms"));
         for (name, select) in QUANTILES {
-            if let Some(ms) = at(server, select) {
-                chart.tick(place(ms), colour(index, 0), &format!("{name} {ms:.2} ms"));
+            if let Some(ms) = quantile_ms(server, select) {
+                chart.tick(position(ms), colour(index, 0), &format!("{name} {ms:.2} ms"));
             }
         }
     }

@@ -130,7 +130,7 @@ impl Figure {
 
     fn row(&self, connections: usize) -> String {
         let Self { server, protocol, before_kib, after_kib } = self;
-        let each = self.bytes_per_connection(connections);
-        format!("| {server} | {protocol} | {before_kib} KiB | {after_kib} KiB | {each} B |")
+        let per_connection = self.bytes_per_connection(connections);
+        format!("| {server} | {protocol} | {before_kib} KiB | {after_kib} KiB | {per_connection} B |")
     }
 }

@@ -87,11 +87,11 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     };
     let mut figures = Figures::new();
     for operation in &OPERATIONS {
-        let each = instrumented.measure(operation, cores)?;
+        let per_operation = instrumented.measure(operation, cores)?;
         let text: Vec<_> =
-            each.iter().map(|(program, count)| format!("{program} {count}")).collect();
+            per_operation.iter().map(|(program, count)| format!("{program} {count}")).collect();
         println!("{}: {}", operation.name, text.join(", "));
-        figures.insert(operation.name.to_owned(), each);
+        figures.insert(operation.name.to_owned(), per_operation);
     }
     let path = root.join(BASELINE);
     let now = Baseline {
@@ -141,11 +141,11 @@ impl Instrumented<'_> {
         self.work(operation, long, cores)?;
         let long_counts = self.counts()?;
         self.peer.check()?;
-        let each = |(program, short_counts): (String, u64)| {
+        let per_operation = |(program, short_counts): (String, u64)| {
             let long_counts = long_counts.get(&program).copied().unwrap_or_default();
             (program, long_counts.saturating_sub(short_counts) / u64::from(long - short))
         };
-        Ok(short_counts.into_iter().map(each).collect())
+        Ok(short_counts.into_iter().map(per_operation).collect())
     }
 
     fn work(&self, operation: &Operation, times: u32, cores: &Cores) -> Result<(), Error> {

@@ -114,23 +114,23 @@ fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<Row>, Error>
         for threads in THREADS {
             let mut ours = Signer::start(settings, &ours, algorithm, threads)?;
             let mut softhsm = Signer::start(settings, &softhsm, algorithm, threads)?;
-            let mut mine = Vec::new();
-            let mut theirs = Vec::new();
+            let mut our_rates = Vec::new();
+            let mut softhsm_rates = Vec::new();
             // The first turn of each is only a warm-up.
             for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
                 let rates = (ours.take_turn()?, softhsm.take_turn()?);
                 if turn > 0 {
-                    mine.push(rates.0);
-                    theirs.push(rates.1);
+                    our_rates.push(rates.0);
+                    softhsm_rates.push(rates.1);
                 }
             }
             let ratios: Vec<_> =
-                mine.iter().zip(&theirs).map(|(mine, theirs)| mine.ratio_to(theirs)).collect();
+                our_rates.iter().zip(&softhsm_rates).map(|(our_rates, softhsm_rates)| our_rates.ratio_to(softhsm_rates)).collect();
             rows.push(Row {
                 algorithm,
                 threads,
-                ours: Rate::median(&mine),
-                softhsm: Rate::median(&theirs),
+                ours: Rate::median(&our_rates),
+                softhsm: Rate::median(&softhsm_rates),
                 ratio: Rate::median(&ratios),
             });
         }

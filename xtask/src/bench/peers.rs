@@ -76,7 +76,7 @@ impl<'a> Testbed<'a> {
     /// Creates the certificates and starts the upstream.
     pub(crate) fn new(programs: &'a Path, cores: &'a Cores) -> Result<Self, Error> {
         let directory = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
-        let certificates = Certificates::make(directory.path())?;
+        let certificates = Certificates::generate(directory.path())?;
         let origin = Origin::start(directory.path(), cores)?;
         Ok(Self { programs, cores, certificates, origin, directory })
     }

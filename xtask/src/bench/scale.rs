@@ -76,10 +76,10 @@ pub(super) fn run(
         let mut first_signature_ms = Vec::new();
         for _ in 0..bench.rounds {
             drop(engine);
-            let began = Instant::now();
+            let start = Instant::now();
             engine = setup.start(cores)?;
             setup.client(cores, "first", &["--number", &(numbered / 2).to_string()])?;
-            first_signature_ms.push(began.elapsed().as_secs_f64() * 1000.0);
+            first_signature_ms.push(start.elapsed().as_secs_f64() * 1000.0);
         }
         let replica = setup.replica(0)?;
         let resident_kib = resident_kib(replica)?;
@@ -121,16 +121,16 @@ fn table(sizes: &[Size]) -> String {
     );
     text += &format!("|{}\n", "---|".repeat(6));
     for size in sizes {
-        let middle = median(size.first_signature_ms.clone());
-        let most = size.first_signature_ms.iter().copied().fold(0.0, f64::max);
+        let median_ms = median(size.first_signature_ms.clone());
+        let max = size.first_signature_ms.iter().copied().fold(0.0, f64::max);
         let verdict = match size.keys {
-            GOAL_KEYS if middle / 1000.0 < GOAL_SECONDS => "; goal 1 s: met",
+            GOAL_KEYS if median_ms / 1000.0 < GOAL_SECONDS => "; goal 1 s: met",
             GOAL_KEYS => "; goal 1 s: **not met**",
             _ => "",
         };
         let per_key = size.all_unsealed_kib.saturating_sub(size.resident_kib) * 1024 / size.keys;
         text += &format!(
-            "| {} | {} MB | {middle:.0} ms ({most:.0} ms){verdict} | {} KiB | {} KiB | {per_key} B \
+            "| {} | {} MB | {median_ms:.0} ms ({max:.0} ms){verdict} | {} KiB | {} KiB | {per_key} B \
              |\n",
             size.keys,
             size.store_bytes / 1_000_000,

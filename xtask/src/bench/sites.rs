@@ -147,20 +147,20 @@ pub(super) fn run(
     drop(engine);
 
     let mut results = Results { when: now(), machine: machine::describe(root), sizes: Vec::new() };
-    let mut made = 0;
+    let mut created = 0;
     for sites in SIZES.into_iter().filter(|sites| *sites <= largest) {
-        let began = Instant::now();
-        setup.make(made, sites)?;
-        let making_seconds = round(began.elapsed().as_secs_f64(), 1);
-        made = sites;
+        let start_time = Instant::now();
+        setup.create_sites(created, sites)?;
+        let making_seconds = round(start_time.elapsed().as_secs_f64(), 1);
+        created = sites;
         let mut rounds = Vec::new();
         let mut last = None;
         for _ in 0..bench.rounds {
             // Stop the previous round's programs first, because they share one core.
             drop(last.take());
-            let (running, found) = setup.round(sites, bench.seconds)?;
-            println!("{sites} sites: {}", found.line());
-            rounds.push(found);
+            let (running, result) = setup.round(sites, bench.seconds)?;
+            println!("{sites} sites: {}", result.line());
+            rounds.push(result);
             last = Some(running);
         }
         let Some(mut running) = last else { continue };
@@ -199,7 +199,7 @@ impl<'a> SitesSetup<'a> {
     }
 
     /// Creates the keys and certificates of the sites `from..to`.
-    fn make(&self, from: u64, to: u64) -> Result<(), Error> {
+    fn create_sites(&self, from: u64, to: u64) -> Result<(), Error> {
         let mut engine = self.engine.start(self.cores)?;
         self.engine.await_ready(&mut engine)?;
         let path = |name: &str| self.scratch.join(name).display().to_string();
@@ -252,7 +252,7 @@ impl<'a> SitesSetup<'a> {
         let mut command = Command::new(self.programs.join("hsm-proxy"));
         command.args(["run", "--config"]).arg(&config);
 
-        let began = Instant::now();
+        let start_time = Instant::now();
         let engine = self.engine.start(self.cores)?;
         let proxy = self.cores.on_server(|| Server::start(command, &path("proxy.log")))?;
         let mut running = Running { address, proxy, engine };
@@ -261,12 +261,12 @@ impl<'a> SitesSetup<'a> {
         let one = Names { from: WARM_UP_SITE, to: WARM_UP_SITE + 1, skip: 0 };
         // The proxy may listen before it is connected to the engine.
         while let Err(error) = self.load(&mut running, one, 1, &["--count", "1"]) {
-            if began.elapsed() > START_TIMEOUT {
+            if start_time.elapsed() > START_TIMEOUT {
                 return Err(error);
             }
             running.check()?;
         }
-        Ok((running, round(began.elapsed().as_secs_f64() * 1000.0, 1)))
+        Ok((running, round(start_time.elapsed().as_secs_f64() * 1000.0, 1)))
     }
 
     fn latency(&self, running: &mut Running, names: Names, count: u64) -> Result<Latency, Error> {
@@ -287,14 +287,14 @@ impl<'a> SitesSetup<'a> {
         let report = self.load(running, names, 16, &["--duration", &format!("{seconds}s")])?;
         let after = times(running)?;
         let handshakes = report["handshakes"].as_u64().unwrap_or_default();
-        let each = |before: Duration, after: Duration| {
+        let per_handshake = |before: Duration, after: Duration| {
             let micros = after.saturating_sub(before).as_secs_f64() * 1e6;
             number(&report, "handshakes").map(|handshakes| round(micros / handshakes, 1))
         };
         Ok(Cost {
             handshakes,
-            proxy_us: each(before.0, after.0)?,
-            engine_us: each(before.1, after.1)?,
+            proxy_us: per_handshake(before.0, after.0)?,
+            engine_us: per_handshake(before.1, after.1)?,
         })
     }
 
@@ -419,13 +419,13 @@ fn table(sizes: &[Size]) -> String {
     }
     let Some(last) = sizes.last() else { return text };
     let median_of = |select: fn(&Round) -> f64| median(last.rounds.iter().map(select).collect());
-    let more = median_of(|round| round.cold.p50_ms) - median_of(|round| round.warm.p50_ms);
+    let cold_overhead = median_of(|round| round.cold.p50_ms) - median_of(|round| round.warm.p50_ms);
     let verdicts = [
         (
             "start to first handshake below 3 s",
             median_of(|round| round.first_handshake_ms) < START_MS,
         ),
-        ("a cold handshake less than 5 ms above a warm one (medians)", more < COLD_MS),
+        ("a cold handshake less than 5 ms above a warm one (medians)", cold_overhead < COLD_MS),
         ("the proxy below 400 MiB with full caches", last.full.proxy_kib < PROXY_MIB * 1024),
         ("the engine below 300 MiB with full caches", last.full.engine_kib < ENGINE_MIB * 1024),
     ];

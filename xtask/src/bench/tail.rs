@@ -99,7 +99,7 @@ impl Tail {
             };
             let nginx_work = at_one_rate(Kind::Nginx)?;
             let our_work = at_one_rate(Kind::Ours)?;
-            let mut under = |fault: &dyn Fn() -> Result<(), Error>| {
+            let mut run_with_fault = |fault: &dyn Fn() -> Result<(), Error>| {
                 load_with_fault(
                     client,
                     scenario,
@@ -108,53 +108,53 @@ impl Tail {
                     fault,
                 )
             };
-            let calm = under(&|| Ok(()))?;
-            let frozen = under(&|| freeze(&cluster))?;
-            let killed = under(&|| {
+            let baseline = run_with_fault(&|| Ok(()))?;
+            let frozen = run_with_fault(&|| freeze(&cluster))?;
+            let killed = run_with_fault(&|| {
                 Ok(kill_process(cluster.replica(0)?, Signal::KILL).map_err(std::io::Error::from)?)
             })?;
             let flood = flood(settings, &cluster)?;
-            let flooded = under(&|| Ok(()))?;
+            let flooded = run_with_fault(&|| Ok(()))?;
             drop(flood);
-            let at = |work: &Work, select: fn(&super::figures::Latency) -> f64| {
+            let quantile_ms = |work: &Work, select: fn(&super::figures::Latency) -> f64| {
                 work.latency.as_ref().map_or(0.0, select)
             };
-            let found = Round {
+            let result = Round {
                 ours_per_second: ours,
                 nginx_per_second: nginx,
-                ours_p99_ms: at(&calm, |latency| latency.p99_ms),
-                ours_at_nginx_rate_p99_ms: at(&our_work, |latency| latency.p99_ms),
-                nginx_p99_ms: at(&nginx_work, |latency| latency.p99_ms),
-                ours_p999_ms: at(&calm, |latency| latency.p999_ms),
-                frozen_p999_ms: at(&frozen, |latency| latency.p999_ms),
-                killed_p999_ms: at(&killed, |latency| latency.p999_ms),
-                flooded_p99_ms: at(&flooded, |latency| latency.p99_ms),
+                ours_p99_ms: quantile_ms(&baseline, |latency| latency.p99_ms),
+                ours_at_nginx_rate_p99_ms: quantile_ms(&our_work, |latency| latency.p99_ms),
+                nginx_p99_ms: quantile_ms(&nginx_work, |latency| latency.p99_ms),
+                ours_p999_ms: quantile_ms(&baseline, |latency| latency.p999_ms),
+                frozen_p999_ms: quantile_ms(&frozen, |latency| latency.p999_ms),
+                killed_p999_ms: quantile_ms(&killed, |latency| latency.p999_ms),
+                flooded_p99_ms: quantile_ms(&flooded, |latency| latency.p99_ms),
             };
             println!(
                 "round {number}  p99 {:.2} ms (nginx {:.2}), p99.9 {:.2} ms; frozen {:.2}, killed \
                  {:.2}; flooded p99 {:.2}",
-                found.ours_at_nginx_rate_p99_ms,
-                found.nginx_p99_ms,
-                found.ours_p999_ms,
-                found.frozen_p999_ms,
-                found.killed_p999_ms,
-                found.flooded_p99_ms
+                result.ours_at_nginx_rate_p99_ms,
+                result.nginx_p99_ms,
+                result.ours_p999_ms,
+                result.frozen_p999_ms,
+                result.killed_p999_ms,
+                result.flooded_p99_ms
             );
-            tail.rounds.push(found);
+            tail.rounds.push(result);
         }
         Ok(tail)
     }
 
     pub(crate) fn ratios(&self) -> Vec<TailRatio> {
         let ratio = |what, goal, select: fn(&Round) -> f64| {
-            let each: Vec<f64> =
+            let per_round: Vec<f64> =
                 self.rounds.iter().map(select).filter(|ratio| ratio.is_finite()).collect();
-            let least = each.iter().copied().fold(f64::INFINITY, f64::min);
-            let most = each.iter().copied().fold(0.0, f64::max);
+            let least = per_round.iter().copied().fold(f64::INFINITY, f64::min);
+            let most = per_round.iter().copied().fold(0.0, f64::max);
             TailRatio {
                 what,
                 goal,
-                median: round(median(each), 3),
+                median: round(median(per_round), 3),
                 least: round(least, 3),
                 most: round(most, 3),
             }

@@ -49,7 +49,7 @@ pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
 /// Executes a command such as `kill 2`. Returns `None` if it is invalid.
 fn execute(cluster: &Cluster, line: &str) -> Option<()> {
     let (verb, host) = line.split_once(' ')?;
-    let machine = cluster.machines().iter().find(|it| host.parse() == Ok(it.number()))?;
+    let machine = cluster.machines().iter().find(|machine| host.parse() == Ok(machine.number()))?;
     match verb {
         "kill" => machine.kill(),
         "freeze" => machine.freeze(),

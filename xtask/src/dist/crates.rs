@@ -39,11 +39,11 @@ impl Crates {
     pub(super) fn find(sources: &Path, architecture: Architecture) -> Result<Self, Error> {
         let target = architecture.rust_target();
         let mut trees = String::new();
-        for together in build::groups() {
+        for group in build::groups() {
             let mut tree = cargo();
             tree.current_dir(sources).args(["tree", "--locked", "--edges=normal,no-proc-macro"]);
             tree.args(["--prefix=depth", "--format= {p}", "--color=never", "--target", &target]);
-            tree.args(together.iter().flat_map(|name| ["--package", name]));
+            tree.args(group.iter().flat_map(|name| ["--package", name]));
             trees += &output_of(tree)?;
         }
         let mut graph = graph(&trees);
@@ -72,10 +72,10 @@ impl Crates {
     /// The licences and notices of the third-party crates in a package, without duplicate texts.
     pub(super) fn notices(&self, package: &Package) -> Result<String, Error> {
         let mut linked = BTreeSet::new();
-        let mut waiting = self.ids(package.crates);
-        while let Some(id) = waiting.pop() {
+        let mut pending = self.ids(package.crates);
+        while let Some(id) = pending.pop() {
             if linked.insert(id) {
-                waiting.extend(&self.0[id].links_to);
+                pending.extend(&self.0[id].links_to);
             }
         }
         let mut notices = String::new();
@@ -85,12 +85,12 @@ impl Crates {
             notices += &format!("{id}: {}\n", license.as_deref().unwrap_or("see below"));
             let directory = manifest_path.with_file_name("");
             for file in files::below(&directory)?.iter().filter(|file| is_notice(file)) {
-                let places = texts.entry(files::read(&directory.join(file))?).or_default();
-                places.push(format!("==== {id}: {}\n", file.display()));
+                let headings = texts.entry(files::read(&directory.join(file))?).or_default();
+                headings.push(format!("==== {id}: {}\n", file.display()));
             }
         }
-        for (text, places) in texts {
-            notices += &format!("\n{}\n{text}", places.concat());
+        for (text, headings) in texts {
+            notices += &format!("\n{}\n{text}", headings.concat());
         }
         Ok(notices)
     }
@@ -98,7 +98,7 @@ impl Crates {
 
 fn is_notice(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
-    ["LICENSE", "LICENCE", "COPYRIGHT", "COPYING", "NOTICE"].iter().any(|it| name.starts_with(it))
+    ["LICENSE", "LICENCE", "COPYRIGHT", "COPYING", "NOTICE"].iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// Each crate with those that it depends on, from lines of `DEPTH NAME vVERSION`.
@@ -128,7 +128,7 @@ mod tests {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR"));
         let crates = Crates::find(sources, Architecture::HOST).unwrap();
         let notices =
-            |name| crates.notices(package::ALL.iter().find(|it| it.name == name).unwrap());
+            |name| crates.notices(package::ALL.iter().find(|package| package.name == name).unwrap());
         let proxy = notices("hsm-proxy").unwrap();
         let engine = notices("hsm-engine").unwrap();
         assert!(engine.contains("==== libsqlite3-sys@") && !proxy.contains("libsqlite3-sys@"));

@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn every_unit_and_every_shipped_crate_is_in_a_package() {
-        let mut units: Vec<_> = ALL.iter().flat_map(|one| one.units).map(PathBuf::from).collect();
+        let mut units: Vec<_> = ALL.iter().flat_map(|package| package.units).map(PathBuf::from).collect();
         units.sort();
         assert_eq!(units, files::below(&source("docs/systemd")).unwrap());
         assert_eq!(crates().collect::<BTreeSet<_>>(), crate::release::PACKAGES.into());
@@ -134,16 +134,16 @@ mod tests {
             for unit in package.units {
                 let users = source(&format!("deploy/packaging/{}/sysusers.conf", package.name));
                 let users = files::read(&users).unwrap();
-                let makes = |kind, name: &str| users.contains(&format!("{kind} {name} -"));
+                let declares = |kind, name: &str| users.contains(&format!("{kind} {name} -"));
                 for line in files::read(&source("docs/systemd").join(unit)).unwrap().lines() {
-                    let is_made = match line.split_once('=') {
-                        Some(("User", user)) => makes('u', user),
+                    let is_declared = match line.split_once('=') {
+                        Some(("User", user)) => declares('u', user),
                         Some(("Group" | "SupplementaryGroups", group)) => {
-                            makes('u', group) || makes('g', group)
+                            declares('u', group) || declares('g', group)
                         }
                         _ => true,
                     };
-                    assert!(is_made, "{unit}: {line}");
+                    assert!(is_declared, "{unit}: {line}");
                 }
             }
         }

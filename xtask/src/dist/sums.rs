@@ -13,12 +13,12 @@ use crate::process::{output_of, run};
 const SUMS: &str = "SHA256SUMS";
 const SIGNATURE: &str = "SHA256SUMS.sig";
 
-/// Replaces the previous run's files in `out` with those in `made`, and writes their checksums.
+/// Replaces the previous run's files in `out` with those in `staging`, and writes their checksums.
 /// Other files are kept. Returns the checksums.
-pub(super) fn publish(made: &Path, out: &Path) -> Result<String, Error> {
-    let names = files::below(made)?;
+pub(super) fn publish(staging: &Path, out: &Path) -> Result<String, Error> {
+    let names = files::below(staging)?;
     let mut sha256sum = Command::new("sha256sum");
-    sha256sum.current_dir(made).args(&names);
+    sha256sum.current_dir(staging).args(&names);
     let sums = output_of(sha256sum)?;
     // The list may belong to another product, so only delete files with our names.
     let is_ours = |name: &&str| name.trim_start_matches("lib").starts_with("hsm");
@@ -30,7 +30,7 @@ pub(super) fn publish(made: &Path, out: &Path) -> Result<String, Error> {
         }
     }
     for name in names {
-        files::copy(&made.join(&name), &out.join(&name), 0o644)?;
+        files::copy(&staging.join(&name), &out.join(&name), 0o644)?;
     }
     files::write(&out.join(SUMS), &sums, 0o644)?;
     Ok(sums)
@@ -81,11 +81,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let out = directory.path();
         let publish_files = |contents: [(&str, &str); 3]| {
-            let made = tempfile::tempdir().unwrap();
+            let staging = tempfile::tempdir().unwrap();
             for (name, text) in contents {
-                fs::write(made.path().join(name), text).unwrap();
+                fs::write(staging.path().join(name), text).unwrap();
             }
-            publish(made.path(), out).unwrap()
+            publish(staging.path(), out).unwrap()
         };
         assert!(matches!(verify(out), Err(Error::NotPackaged(_))));
         let first = publish_files([("hsm.deb", "1"), ("hsm.rpm", "1"), ("hsm_1", "")]);

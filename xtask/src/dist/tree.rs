@@ -62,8 +62,8 @@ impl<'a> Contents<'a> {
         self.documents(package, &documents)?;
         let rotation = self.revision.packaging(package.name).join("logrotate");
         if rotation.is_file() {
-            let place = if is_tarball { documents.join("examples") } else { root.join("etc") };
-            files::copy(&rotation, &place.join("logrotate.d").join(package.name), 0o644)?;
+            let directory = if is_tarball { documents.join("examples") } else { root.join("etc") };
+            files::copy(&rotation, &directory.join("logrotate.d").join(package.name), 0o644)?;
         }
         if !is_tarball {
             for directory in package.configuration {

@@ -57,8 +57,8 @@ impl Layer {
             rows.push((self.local_path(row[0])?, row));
         }
         tar("--create", [".", "u=rwX,go=rX,a-s", "0", "0"])?;
-        for (place, row) in rows {
-            fs::create_dir(&place).map_err(Error::file(&place))?;
+        for (local, row) in rows {
+            fs::create_dir(&local).map_err(Error::file(&local))?;
             tar("--append", row)?;
         }
         Ok(archive)
@@ -66,9 +66,9 @@ impl Layer {
 
     /// Returns the local path for a path in the image, and creates its parent directories.
     fn local_path(&self, path: &str) -> Result<PathBuf, Error> {
-        let place = self.root.path().join(path);
-        place.parent().map_or(Ok(()), fs::create_dir_all).map_err(Error::file(path))?;
-        Ok(place)
+        let local = self.root.path().join(path);
+        local.parent().map_or(Ok(()), fs::create_dir_all).map_err(Error::file(path))?;
+        Ok(local)
     }
 }
 

@@ -82,10 +82,10 @@ fn tokens(file: &Path) -> Result<Vec<TokenTree>, Error> {
 /// Maps each name in the crate root's `use module::{Name, …};` to its module.
 fn exported_by(root: &[TokenTree]) -> BTreeMap<String, String> {
     let mut exported = BTreeMap::new();
-    for (at, token) in root.iter().enumerate() {
+    for (index, token) in root.iter().enumerate() {
         if is_ident(token, "use") {
             let mut paths = Vec::new();
-            parse_path(&root[at + 1..], &[], &mut paths);
+            parse_path(&root[index + 1..], &[], &mut paths);
             for (path, _) in paths {
                 if let [module, .., name] = path.as_slice() {
                     exported.insert(name.clone(), module.clone());
@@ -101,68 +101,68 @@ type Paths = Vec<(Vec<String>, usize)>;
 
 /// Collects paths that begin with `crate::` or `super::`, except in test code.
 fn collect(tokens: &[TokenTree], module: &[String], paths: &mut Paths) {
-    let mut at = 0;
-    while let Some(token) = tokens.get(at) {
-        if is_cfg_test(&tokens[at..]) {
-            at += item_length(&tokens[at..]);
+    let mut index = 0;
+    while let Some(token) = tokens.get(index) {
+        if is_cfg_test(&tokens[index..]) {
+            index += item_length(&tokens[index..]);
             continue;
         }
         match token {
             TokenTree::Group(group) => {
                 collect(&group.stream().into_iter().collect::<Vec<_>>(), module, paths);
             }
-            TokenTree::Ident(word) if word == "crate" && is_path(&tokens[at + 1..]) => {
-                at += parse_path(&tokens[at + 3..], &[], paths) + 2;
+            TokenTree::Ident(word) if word == "crate" && is_path(&tokens[index + 1..]) => {
+                index += parse_path(&tokens[index + 3..], &[], paths) + 2;
             }
-            TokenTree::Ident(word) if word == "super" && is_path(&tokens[at + 1..]) => {
+            TokenTree::Ident(word) if word == "super" && is_path(&tokens[index + 1..]) => {
                 let mut base = module.to_vec();
                 base.pop();
-                at += 3;
-                while tokens.get(at).is_some_and(|token| is_ident(token, "super"))
-                    && is_path(&tokens[at + 1..])
+                index += 3;
+                while tokens.get(index).is_some_and(|token| is_ident(token, "super"))
+                    && is_path(&tokens[index + 1..])
                 {
                     base.pop();
-                    at += 3;
+                    index += 3;
                 }
-                at += parse_path(&tokens[at..], &base, paths);
+                index += parse_path(&tokens[index..], &base, paths);
                 continue;
             }
             _ => {}
         }
-        at += 1;
+        index += 1;
     }
 }
 
 /// Reads a path, or a tree of paths as in `use`. Returns the number of tokens consumed.
 fn parse_path(tokens: &[TokenTree], base: &[String], paths: &mut Paths) -> usize {
     let mut path = base.to_vec();
-    let mut at = 0;
+    let mut index = 0;
     let mut line = 0;
-    while let Some(token) = tokens.get(at) {
+    while let Some(token) = tokens.get(index) {
         match token {
             TokenTree::Ident(word) => {
                 line = word.span().start().line;
                 path.push(word.to_string());
-                at += 1;
+                index += 1;
             }
             TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => {
                 let inner: Vec<_> = group.stream().into_iter().collect();
                 for branch in inner.split(|token| is_punct(token, ',')) {
                     parse_path(branch, &path, paths);
                 }
-                return at + 1;
+                return index + 1;
             }
             _ => break,
         }
-        if !is_path(&tokens[at..]) {
+        if !is_path(&tokens[index..]) {
             break;
         }
-        at += 2;
+        index += 2;
     }
-    if path.len() > base.len() || at > 0 {
+    if path.len() > base.len() || index > 0 {
         paths.push((path, line));
     }
-    at
+    index
 }
 
 /// `#[cfg(test)]`

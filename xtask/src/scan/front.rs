@@ -117,7 +117,7 @@ struct Pair {
 impl Pair {
     fn authority(openssl: &Path, directory: &Path) -> Result<Self, Error> {
         let extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"];
-        Self::make(openssl, directory, "ca", "/CN=CA of a scan", &P256, &extensions, None)
+        Self::generate(openssl, directory, "ca", "/CN=CA of a scan", &P256, &extensions, None)
     }
 
     /// Makes a certificate like those of public CAs: valid for ninety days, with the address of a
@@ -133,10 +133,10 @@ impl Pair {
         ];
         let algorithm = if target == Target::Rsa { &RSA_2048 } else { &P256 };
         let subject = format!("/CN={HOST}");
-        Self::make(openssl, directory, target.name(), &subject, algorithm, &extensions, Some(ca))
+        Self::generate(openssl, directory, target.name(), &subject, algorithm, &extensions, Some(ca))
     }
 
-    fn make(
+    fn generate(
         openssl: &Path,
         directory: &Path,
         name: &str,
@@ -146,7 +146,7 @@ impl Pair {
         issuer: Option<&Self>,
     ) -> Result<Self, Error> {
         let file = |suffix: &str| directory.join(format!("{name}.{suffix}"));
-        let made = Self { certificate: file("pem"), key: file("key") };
+        let pair = Self { certificate: file("pem"), key: file("key") };
         let config = file("cnf");
         // Without the system's configuration file, which would add other extensions.
         std::fs::write(&config, "[req]\ndistinguished_name = dn\n[dn]\n")
@@ -157,9 +157,9 @@ impl Pair {
             .arg("-config")
             .arg(config)
             .arg("-keyout")
-            .arg(&made.key)
+            .arg(&pair.key)
             .arg("-out")
-            .arg(&made.certificate);
+            .arg(&pair.certificate);
         for extension in extensions {
             command.args(["-addext", extension]);
         }
@@ -168,7 +168,7 @@ impl Pair {
         }
         command.stdout(Stdio::null()).stderr(Stdio::null());
         run(command, "openssl req")?;
-        Ok(made)
+        Ok(pair)
     }
 }
 

@@ -190,7 +190,7 @@ mod tests {
     fn each_bad_value_is_reported_and_a_missing_check_is_an_error() {
         let findings = parse(&good().to_string()).unwrap();
         assert!(findings.iter().all(|finding| finding.severity == Severity::Ok));
-        for (at, (command, member, bad, severity)) in CHECKS.iter().enumerate() {
+        for (index, (command, member, bad, severity)) in CHECKS.iter().enumerate() {
             let mut json = good();
             let value =
                 &mut json["server_scan_results"][0]["scan_result"][command]["result"][member];
@@ -198,7 +198,7 @@ mod tests {
                 Bad::If(bad) => (*bad).into(),
                 Bad::IfStartsWith(bad) => format!("{bad}_WEAK_ORACLE").into(),
             };
-            assert_eq!(parse(&json.to_string()).unwrap()[at].severity, *severity, "{command}");
+            assert_eq!(parse(&json.to_string()).unwrap()[index].severity, *severity, "{command}");
             json["server_scan_results"][0]["scan_result"][command] = Value::Null;
             assert!(matches!(parse(&json.to_string()), Err(Error::ScanReport(_))), "{command}");
         }

@@ -153,7 +153,7 @@ mod tests {
         .map(|(name, reason)| TestCase {
             binary: "package::binary".to_owned(),
             name: name.to_owned(),
-            conditions: reason.map(|it| Conditions::parse(it).unwrap()).unwrap_or_default(),
+            conditions: reason.map(|reason| Conditions::parse(reason).unwrap()).unwrap_or_default(),
         })
     }
 
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn the_two_tiers_add_up_to_all_and_share_no_test() {
         let tests = catalog();
-        let [first, remaining, all] = [FIRST, REMAINING, ALL].map(|it| Plan::new(&tests, &it));
+        let [first, remaining, all] = [FIRST, REMAINING, ALL].map(|selection| Plan::new(&tests, &selection));
         assert_eq!(selected(&first), ["plain"]);
         assert_eq!(selected(&remaining), ["long", "upstream", "hosts"]);
         assert_eq!(selected(&all), [selected(&first), selected(&remaining)].concat());

@@ -55,12 +55,12 @@ pub(crate) fn provide_in(environment: &Path, arguments: &[&str]) -> Result<PathB
     Ok(programs)
 }
 
-/// Calls `make` unless the environment is current. The receipt is written last, and marks it as
+/// Calls `create` unless the environment is current. The receipt is written last, and marks it as
 /// complete.
 fn ensure_environment(
     environment: &Path,
     wanted: &str,
-    make: impl FnOnce() -> Result<(), Error>,
+    create: impl FnOnce() -> Result<(), Error>,
 ) -> Result<(), Error> {
     if is_current(environment, wanted) {
         return Ok(());
@@ -69,7 +69,7 @@ fn ensure_environment(
     if receipt.exists() {
         fs::remove_file(&receipt).map_err(Error::file(&receipt))?;
     }
-    if let Err(error) = make() {
+    if let Err(error) = create() {
         // Tests are skipped without an environment, but would fail with a partial one.
         let _ = fs::remove_dir_all(environment);
         return Err(error);
@@ -88,9 +88,9 @@ fn receipt(environment: &Path, packages: &[&str]) -> String {
 }
 
 fn install(python: &Path, environment: &Path, arguments: &[&str]) -> Result<(), Error> {
-    let mut make = Command::new(python);
-    make.args(["-m", "venv", "--clear"]).arg(environment);
-    run(make, "python -m venv")?;
+    let mut venv = Command::new(python);
+    venv.args(["-m", "venv", "--clear"]).arg(environment);
+    run(venv, "python -m venv")?;
     pip_install(environment, arguments)
 }
 
@@ -129,21 +129,21 @@ mod tests {
         let target = tempfile::tempdir().unwrap();
         let environment = target.path().join("environment");
         let python = environment.join("bin/python");
-        let is_made = |wanted| {
-            let mut is_made = false;
-            let make = || {
-                is_made = true;
+        let is_created = |wanted| {
+            let mut is_created = false;
+            let create = || {
+                is_created = true;
                 Ok(fs::create_dir_all(&python)?)
             };
-            ensure_environment(&environment, wanted, make).unwrap();
-            is_made
+            ensure_environment(&environment, wanted, create).unwrap();
+            is_created
         };
         fs::create_dir_all(&python).unwrap();
-        assert!(is_made("a==1"), "interrupted");
-        assert!(!is_made("a==1"));
-        assert!(is_made("a==2"), "outdated");
+        assert!(is_created("a==1"), "interrupted");
+        assert!(!is_created("a==1"));
+        assert!(is_created("a==2"), "outdated");
         fs::remove_dir(&python).unwrap();
-        assert!(is_made("a==2"), "its Python is gone");
+        assert!(is_created("a==2"), "its Python is gone");
         ensure_environment(&environment, "a==3", || Err(Error::MissingTool("pip"))).unwrap_err();
         assert!(!environment.exists());
     }

@@ -86,7 +86,7 @@ impl Provider {
         call!(EnumAlgorithms(self.0, operations, &raw mut count, &raw mut list, 0)).unwrap();
         // SAFETY: the list has `count` entries.
         let all = unsafe { core::slice::from_raw_parts(list, count as usize) };
-        let all = all.iter().map(|it| (read(it.pszName), it.dwClass, it.dwAlgOperations)).collect();
+        let all = all.iter().map(|entry| (read(entry.pszName), entry.dwClass, entry.dwAlgOperations)).collect();
         call!(FreeBuffer(list.cast())).unwrap();
         all
     }
@@ -190,11 +190,11 @@ impl Key {
         })
     }
 
-    pub(crate) fn verify(self, padding: Padding<'_>, digest: &[u8], by: &[u8]) -> Outcome<()> {
+    pub(crate) fn verify(self, padding: Padding<'_>, digest: &[u8], signature: &[u8]) -> Outcome<()> {
         let from = digest.as_ptr();
         let bytes = size(digest);
         padding.with(|info, flags| {
-            call!(VerifySignature(self.0, self.1, info, from, bytes, by.as_ptr(), size(by), flags))
+            call!(VerifySignature(self.0, self.1, info, from, bytes, signature.as_ptr(), size(signature), flags))
         })
     }
 
@@ -275,20 +275,20 @@ impl Padding<'_> {
 
 /// Queries the length, then calls with a buffer one byte too short, then with an exact one. Checks
 /// that nothing is written past the end of the buffer.
-fn fetch(ask: impl Fn(*mut u8, u32, *mut u32) -> Outcome<()>) -> Outcome<Vec<u8>> {
+fn fetch(invoke: impl Fn(*mut u8, u32, *mut u32) -> Outcome<()>) -> Outcome<Vec<u8>> {
     const UNTOUCHED: u8 = 0xa5;
     let mut length = 0;
-    ask(null_mut(), 0, &raw mut length)?;
+    invoke(null_mut(), 0, &raw mut length)?;
     let needed = length;
     let mut buffer = vec![UNTOUCHED; length as usize + 1];
     if needed > 0 {
         assert_eq!(
-            ask(buffer.as_mut_ptr(), needed - 1, &raw mut length),
+            invoke(buffer.as_mut_ptr(), needed - 1, &raw mut length),
             Err(NTE_BUFFER_TOO_SMALL)
         );
         assert!(length == needed && buffer.iter().all(|byte| *byte == UNTOUCHED));
     }
-    ask(buffer.as_mut_ptr(), needed, &raw mut length)?;
+    invoke(buffer.as_mut_ptr(), needed, &raw mut length)?;
     assert_eq!((length, buffer.pop()), (needed, Some(UNTOUCHED)));
     Ok(buffer)
 }
@@ -309,7 +309,7 @@ pub(crate) fn number(number: u32) -> Vec<u8> {
 
 fn read(text: *const u16) -> String {
     // SAFETY: the provider's strings are zero-terminated.
-    let units = (0..).map(|at| unsafe { text.add(at).read() }).take_while(|unit| *unit != 0);
+    let units = (0..).map(|index| unsafe { text.add(index).read() }).take_while(|unit| *unit != 0);
     String::from_utf16(&units.collect::<Vec<_>>()).unwrap()
 }
 

@@ -26,11 +26,11 @@ fn threads_sharing_a_handle_keep_signing_while_engines_are_killed() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     let key = provider.key("ec").unwrap();
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     let draft = provider.create("ECDSA_P256", Some("new"), 0).unwrap();
     let sign = || {
         let mut count = 0;
-        while count < 1_000_000 && (count < 50 || !is_over.load(Ordering::Relaxed)) {
+        while count < 1_000_000 && (count < 50 || !is_done.load(Ordering::Relaxed)) {
             let signature = key.sign(Padding::None, SHA256.1).unwrap();
             key.verify(Padding::None, SHA256.1, &signature).unwrap();
             count += 1;
@@ -43,7 +43,7 @@ fn threads_sharing_a_handle_keep_signing_while_engines_are_killed() {
         for replica in [0, 1, 0] {
             cluster.restart(replica);
         }
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
     });
     cluster.site().kill(1);
     assert_signs(&cluster, draft.finalize().unwrap());
@@ -121,7 +121,7 @@ fn an_impersonating_thread_cannot_use_the_login_of_the_process() {
     for (name, mode) in [("", 0o711), ("ksp.log", 0o666)] {
         fs::set_permissions(cluster.site().path(name), fs::Permissions::from_mode(mode)).unwrap();
     }
-    let tries = || {
+    let attempts = || {
         if rustix::process::geteuid().is_root() {
             rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534)).unwrap();
         } else {
@@ -135,7 +135,7 @@ fn an_impersonating_thread_cannot_use_the_login_of_the_process() {
             provider.create("ECDSA", None, 0).and_then(Key::finalize).map(drop),
         ]
     };
-    assert_eq!(std::thread::scope(|scope| scope.spawn(tries).join().unwrap()), [Err(NTE_PERM); 4]);
+    assert_eq!(std::thread::scope(|scope| scope.spawn(attempts).join().unwrap()), [Err(NTE_PERM); 4]);
     assert!(cluster.log().contains("the calling account can't read"), "{}", cluster.log());
     assert_signs(&cluster, key);
 }
@@ -170,8 +170,8 @@ fn null_pointers_and_wrong_handles_are_refused() {
     let provider = Provider::open();
     let Key(p, k) = provider.key("rsa").unwrap();
     let name = wide("rsa");
-    let endless = [65_u16; 513];
-    let broken = [0xd800_u16, 0];
+    let unterminated = [65_u16; 513];
+    let invalid_utf16 = [0xd800_u16, 0];
     let mut handle = 0;
     let mut length = 0;
     let mut buffer = [0_u8; 256];
@@ -180,12 +180,12 @@ fn null_pointers_and_wrong_handles_are_refused() {
     let length = &raw mut length;
     let to = buffer.as_mut_ptr();
     let mut foreign_state = to.cast();
-    for (at, outcome) in [
+    for (index, outcome) in [
         call!(OpenProvider(null_mut(), null(), 0)),
         call!(OpenKey(p, null_mut(), name.as_ptr(), 0, 0)),
         call!(OpenKey(p, handle, null(), 0, 0)),
-        call!(OpenKey(p, handle, endless.as_ptr(), 0, 0)),
-        call!(OpenKey(p, handle, broken.as_ptr(), 0, 0)),
+        call!(OpenKey(p, handle, unterminated.as_ptr(), 0, 0)),
+        call!(OpenKey(p, handle, invalid_utf16.as_ptr(), 0, 0)),
         call!(CreatePersistedKey(p, handle, null(), null(), 0, 0)),
         call!(GetKeyProperty(p, k, name.as_ptr(), to, 256, null_mut(), 0)),
         call!(SetKeyProperty(p, k, name.as_ptr(), null(), 4, 0)),
@@ -200,7 +200,7 @@ fn null_pointers_and_wrong_handles_are_refused() {
     .into_iter()
     .enumerate()
     {
-        assert_eq!(outcome, Err(NTE_INVALID_PARAMETER), "{at}");
+        assert_eq!(outcome, Err(NTE_INVALID_PARAMETER), "{index}");
     }
     for wrong in [0, p, usize::MAX - 1] {
         assert_eq!(Key(p, wrong).sign(Padding::None, SHA256.1), Err(NTE_INVALID_HANDLE));

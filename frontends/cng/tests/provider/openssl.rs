@@ -43,7 +43,7 @@ pub(crate) fn verifies(
 
 /// Converts a public key blob, as described in bcrypt.h, to SubjectPublicKeyInfo.
 pub(crate) fn spki(blob: &[u8]) -> Vec<u8> {
-    let number = |at: usize| u32::from_le_bytes(blob[4 * at..][..4].try_into().unwrap()) as usize;
+    let number = |index: usize| u32::from_le_bytes(blob[4 * index..][..4].try_into().unwrap()) as usize;
     let identifier = |bytes| element(OBJECT_IDENTIFIER, &[bytes]);
     let of_curve = |curve| {
         assert_eq!(blob.len(), 8 + 2 * number(1));

@@ -82,8 +82,8 @@ fn signtool_finds_the_key_of_a_certificate_from_the_store() {
     let cluster = Cluster::start();
     cluster.hsm("cert csr --key rsa --dns signer.example --out signer.csr");
     let certify = |name: &str, serial: u8| {
-        let by = format!("-CA ca.crt -CAkey ca.key -set_serial {serial}");
-        openssl(&cluster, &format!("x509 -req -in {name}.csr {by} -outform DER -out der"))
+        let issuer = format!("-CA ca.crt -CAkey ca.key -set_serial {serial}");
+        openssl(&cluster, &format!("x509 -req -in {name}.csr {issuer} -outform DER -out der"))
             .success();
         fs::read(cluster.site().path("der")).unwrap()
     };

@@ -213,7 +213,7 @@ impl Host {
     #[track_caller]
     fn assert_signs(&mut self, cluster: &Cluster, padding: &str) {
         let bytes = |hex: &String| -> Vec<u8> {
-            let pairs = (0..hex.len()).step_by(2).map(|at| &hex[at..at + 2]);
+            let pairs = (0..hex.len()).step_by(2).map(|offset| &hex[offset..offset + 2]);
             pairs.map(|pair| u8::from_str_radix(pair, 16).unwrap()).collect()
         };
         let results = self.call(&format!("sign {padding}"));

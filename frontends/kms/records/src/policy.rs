@@ -75,7 +75,7 @@ impl Policy {
 
     /// Returns the accounts that the policy names, each with the user if one is named.
     pub fn principals(&self) -> impl Iterator<Item = (&Account, Option<&PrincipalName>)> {
-        self.statements.iter().flat_map(|it| &it.principals).filter_map(|entry| match entry {
+        self.statements.iter().flat_map(|statement| &statement.principals).filter_map(|entry| match entry {
             PolicyPrincipal::Anyone => None,
             PolicyPrincipal::Account(account) => Some((account, None)),
             PolicyPrincipal::User(account, name) => Some((account, Some(name))),
@@ -99,7 +99,7 @@ impl Policy {
     fn parse(text: &str) -> Result<Self, MalformedPolicy> {
         let document = json::parse(text)?;
         let [version, id, listed] = elements(&document, ["Version", "Id", "Statement"])?;
-        if version.is_some_and(|it| it != "2012-10-17" && it != "2008-10-17") {
+        if version.is_some_and(|version| version != "2012-10-17" && version != "2008-10-17") {
             return Err(malformed("Version must be 2012-10-17"));
         }
         let mut defect = id.filter(|id| !id.is_string()).map(|_| malformed("Id must be a string"));
@@ -238,18 +238,18 @@ impl Statement {
         }
         let resources = strings("Resource", resource)?;
         // Such a statement would never apply, which is dangerous if it denies.
-        let is_key = |it: &str| it == "*" || it.starts_with("arn:") && !it.contains(":alias/");
-        if let Some(other) = resources.iter().find(|it| !is_key(it)) {
+        let is_key = |resource: &str| resource == "*" || resource.starts_with("arn:") && !resource.contains(":alias/");
+        if let Some(other) = resources.iter().find(|resource| !is_key(resource)) {
             return Err(malformed(format!("the Resource {other:?} is not a key; write \"*\"")));
         }
-        if let Some(other) = resources.iter().find(|it| !has_valid_wildcards(it)) {
+        if let Some(other) = resources.iter().find(|resource| !has_valid_wildcards(resource)) {
             defects.report(format!(
                 "a wildcard in the Resource {other:?} is misplaced; write \"*\" or \
                  arn:aws:kms:REGION:ACCOUNT:key/ID"
             ));
         }
         let actions = strings("Action", action.or(not_action))?;
-        if let Some(other) = actions.iter().find(|it| !is_qualified_action(it)) {
+        if let Some(other) = actions.iter().find(|action| !is_qualified_action(action)) {
             defects
                 .report(format!("the action {other:?} must be \"*\" or kms:NAME, without spaces"));
         }
@@ -305,7 +305,7 @@ impl PolicyPrincipal {
         }
         let [aws, service] = elements(principal, ["AWS", "Service"])?;
         let is_host = |name: &String| name.contains('.') && !name.contains(['*', '?', ':', ' ']);
-        if service.is_some() && !strings("Service", service).is_ok_and(|it| it.iter().all(is_host))
+        if service.is_some() && !strings("Service", service).is_ok_and(|names| names.iter().all(is_host))
         {
             defects
                 .report("a Service must be a name such as logs.amazonaws.com, without wildcards");
@@ -349,7 +349,7 @@ impl PolicyPrincipal {
 /// Returns whether `text` has the form that IAM requires: `*` or `kms:NAME`.
 fn is_qualified_action(text: &str) -> bool {
     let service = text.split_once(':').map(|(service, _)| service);
-    text == "*" || text == text.trim() && service.is_some_and(|it| it.eq_ignore_ascii_case("kms"))
+    text == "*" || text == text.trim() && service.is_some_and(|service| service.eq_ignore_ascii_case("kms"))
 }
 
 /// Returns whether IAM matches this `Resource` against a key's ARN as a plain [`Pattern`] does.
@@ -362,7 +362,7 @@ fn has_valid_wildcards(resource: &str) -> bool {
     let is_complete = components.len() >= ARN_COMPONENTS;
     resource == "*"
         || components.get(2).is_some_and(|service| is_literal(service))
-            && (is_complete || components.iter().all(|it| is_literal(it.trim_end_matches('*'))))
+            && (is_complete || components.iter().all(|component| is_literal(component.trim_end_matches('*'))))
 }
 
 fn parse_all<T: FromStr<Err = Invalid>>(strings: &[String]) -> Result<Vec<T>, Invalid> {

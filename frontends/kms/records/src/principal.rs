@@ -34,12 +34,12 @@ impl Principal {
 
     /// Returns whether one of the key patterns matches a name such as `alias/orders`.
     pub fn has_key(&self, name: &str) -> bool {
-        self.keys.iter().any(|it| matches!(it, KeyPattern::Named(pattern) if pattern.matches(name)))
+        self.keys.iter().any(|key| matches!(key, KeyPattern::Named(pattern) if pattern.matches(name)))
     }
 
     /// Returns whether the pattern `own` covers keys created by `creator`.
     pub fn has_keys_of(&self, creator: Option<&PrincipalName>) -> bool {
-        creator == Some(&self.name) && self.keys.iter().any(|it| matches!(it, KeyPattern::Own))
+        creator == Some(&self.name) && self.keys.iter().any(|key| matches!(key, KeyPattern::Own))
     }
 }
 
@@ -101,7 +101,7 @@ impl Credential {
     /// hash.
     pub fn token_hash(token: &str) -> [u8; 32] {
         let hash = digest(&SHA256, token.as_bytes());
-        core::array::from_fn(|at| hash.as_ref()[at])
+        core::array::from_fn(|index| hash.as_ref()[index])
     }
 
     /// Returns the name of the credential's API.

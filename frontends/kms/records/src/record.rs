@@ -63,7 +63,7 @@ pub struct Stored<R> {
 impl<R: Record> Stored<R> {
     /// Parses the records of this kind in `objects`, and skips other objects.
     pub fn among(objects: &[ObjectInfo]) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
-        let of_kind = objects.iter().filter(|it| it.content.label.as_str().starts_with(R::KIND));
+        let of_kind = objects.iter().filter(|object| object.content.label.as_str().starts_with(R::KIND));
         let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
             Ok(record) => Ok(Self { object: object.id, version: object.version, record }),
             Err(source) => Err(UnreadableRecord { label: object.content.label.clone(), source }),
@@ -91,7 +91,7 @@ pub struct UnreadableRecord {
 /// applied once.
 pub fn idempotency_key_of(change: &str) -> IdempotencyKey {
     let hash = digest(&SHA256, change.as_bytes());
-    IdempotencyKey(core::array::from_fn(|at| hash.as_ref()[at]))
+    IdempotencyKey(core::array::from_fn(|index| hash.as_ref()[index]))
 }
 
 fn content<R: Record>(record: &R) -> ObjectContent {
@@ -99,7 +99,7 @@ fn content<R: Record>(record: &R) -> ObjectContent {
         class: ObjectClass::Data,
         id: given_id::<R>(&record.group()),
         label: label::<R>(&record.name()),
-        value: serde_json::to_vec(record).expect("the maps of records have texts as keys"),
+        value: serde_json::to_vec(record).expect("all maps in records have string keys"),
         attributes: Vec::new(),
     }
 }

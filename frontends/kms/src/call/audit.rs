@@ -36,8 +36,8 @@ impl Call<'_> {
             let context = AuditContext { service, action, principal, request_id, parameters };
             let event = RecordEvent { context, error };
             if let Err(problem) = pool.call(&event, Instant::now() + AUDIT_TIMEOUT).await {
-                let what = "a request is missing in the audit log";
-                tracing::error!(action, principal, request = request_id, %problem, "{what}");
+                let message = "a request is missing in the audit log";
+                tracing::error!(action, principal, request = request_id, %problem, "{message}");
             }
         });
         let _ = timeout_at(self.cluster.deadline, recording).await;

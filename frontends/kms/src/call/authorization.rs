@@ -73,7 +73,7 @@ impl Call<'_> {
         let id = key.id.to_string();
         Ok(principal.has_keys_of(key.creator.as_ref())
             || principal.has_key(&format!("key/{id}"))
-            || self.cluster.group::<Alias>(&id).await?.keys().any(|it| principal.has_key(it)))
+            || self.cluster.group::<Alias>(&id).await?.keys().any(|alias| principal.has_key(alias)))
     }
 
     fn access_denied(&self, action: Action, resource: &str, reason: &str) -> Error {

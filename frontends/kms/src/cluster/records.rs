@@ -146,7 +146,7 @@ impl Cluster<'_> {
             let (mut found, _) = self.page(ObjectsWanted::One(stored.object), None, 1).await?;
             let attempted = core::mem::replace(&mut changed, found.pop().ok_or_else(deleted)?);
             // The caller was authorized against the earlier state of the record.
-            if ![stored, &attempted].iter().any(|it| it.record.is_guarded_like(&changed.record)) {
+            if ![stored, &attempted].iter().any(|earlier| earlier.record.is_guarded_like(&changed.record)) {
                 let reason =
                     format!("{} was modified concurrently; try again.", stored.record.name());
                 return Err(Kind::Throttled.because(reason));
@@ -173,7 +173,7 @@ impl Cluster<'_> {
     /// Like [`Self::refresh`], but rate-limited, because the request is not authenticated yet.
     pub(crate) async fn refresh_on_unknown_key(self) -> Result<()> {
         if let Some(last) =
-            self.gateway.records.last_poll.get().filter(|it| it.started_at < self.started_at)
+            self.gateway.records.last_poll.get().filter(|poll| poll.started_at < self.started_at)
         {
             sleep_until(last.started_at + UNKNOWN_KEY_POLL_INTERVAL).await;
         }
@@ -216,7 +216,7 @@ impl Cluster<'_> {
                     Stored::<R>::among(&page.objects).collect::<core::result::Result<_, _>>()?
                 }
             };
-            found.extend(records.into_iter().map(|it| (it.record.name(), Rc::new(it))));
+            found.extend(records.into_iter().map(|stored| (stored.record.name(), Rc::new(stored))));
             after = page.objects.last().map(|last| last.id);
             if !page.more {
                 break;

@@ -26,8 +26,8 @@ pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
     Ok(json!({
         "KeyId": key.arn(),
         "KeyRotationEnabled": schedule.is_some(),
-        "RotationPeriodInDays": schedule.map(|it| it.period_secs.div_ceil(DAY_SECS)),
-        "NextRotationDate": schedule.map(|it| seconds(it.due_at())),
+        "RotationPeriodInDays": schedule.map(|rotation| rotation.period_secs.div_ceil(DAY_SECS)),
+        "NextRotationDate": schedule.map(|rotation| seconds(rotation.due_at())),
     }))
 }
 

@@ -25,7 +25,7 @@ impl Telemetry {
     ) {
         let error = result.as_ref().err();
         let (outcome, should_warn) = match error.map(|error| error.kind) {
-            None if result.as_ref().is_ok_and(|it| it.status().is_success()) => ("ok", false),
+            None if result.as_ref().is_ok_and(|response| response.status().is_success()) => ("ok", false),
             Some(Kind::AccessDenied) => ("denied", true),
             Some(kind) if kind.is_authentication_error() => ("unauthenticated", true),
             Some(kind) if kind.is_cluster_error() => ("failed", true),

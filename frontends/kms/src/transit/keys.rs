@@ -53,7 +53,7 @@ pub(super) async fn create_if_absent(
     let matches_request = |key: &Key| {
         (key.spec == spec || fields.value("type").is_none())
             && period
-                .is_none_or(|secs| secs == key.record().rotation.map_or(0, |it| it.period_secs))
+                .is_none_or(|secs| secs == key.record().rotation.map_or(0, |rotation| rotation.period_secs))
     };
     let exists = async || {
         let Some(existing) = cluster.record::<Alias>(alias.as_str()).await? else {
@@ -125,7 +125,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     call.authorize(Action::ListAliases)?;
     let (aliases, _) = call.cluster.page::<Alias>(ObjectsWanted::All, None, usize::MAX).await?;
-    let names = aliases.iter().filter_map(|it| it.record.name.as_str().strip_prefix("alias/"));
+    let names = aliases.iter().filter_map(|alias| alias.record.name.as_str().strip_prefix("alias/"));
     let mut names: Vec<_> = names.filter(|name| !name.contains('/')).collect();
     names.sort_unstable();
     match names.is_empty() {

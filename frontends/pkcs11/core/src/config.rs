@@ -171,15 +171,15 @@ impl Config {
     /// Reads and checks a file. Returns `None` if there is none.
     fn load(path: &Path) -> Result<Option<Self>> {
         let Some(config) = load::<Self>(path)? else { return Ok(None) };
-        config.check().map_err(|what| invalid(format!("{}: {what}", path.display())))?;
+        config.check().map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
         Ok(Some(config))
     }
 
     /// Checks the rules that involve several keys.
     fn check(&self) -> core::result::Result<(), String> {
-        for (at, slot) in self.slots.iter().enumerate() {
+        for (index, slot) in self.slots.iter().enumerate() {
             let label = &slot.label;
-            if self.slots[..at].iter().any(|other| other.label == *label) {
+            if self.slots[..index].iter().any(|other| other.label == *label) {
                 return Err(format!(
                     "two slots have the label {label:?}: give each a unique label"
                 ));
@@ -190,7 +190,7 @@ impl Config {
                      run in other directories"
                 ));
             }
-            let lacks = match (slot.login, &slot.user, &slot.password_file) {
+            let missing_key = match (slot.login, &slot.user, &slot.password_file) {
                 (LoginMethod::File, _, None) => "password-file = \"…\", the file with its password",
                 (LoginMethod::Peer | LoginMethod::File, None, _) => {
                     "user = \"…\", the user to log in as"
@@ -200,7 +200,7 @@ impl Config {
                 }
                 _ => continue,
             };
-            return Err(format!("the slot {label:?} lacks {lacks}"));
+            return Err(format!("the slot {label:?} lacks {missing_key}"));
         }
         Ok(())
     }
@@ -256,9 +256,9 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     }
     // `file` stays open meanwhile, so that a pipe keeps its content.
     let bytes = keycore_files::read(path, MAX_FILE).map_err(|error| unreadable(path, &error))?;
-    let wrong = |what: String| invalid(format!("{}: {what}", path.display()));
-    let text = keycore_files::text(&bytes).map_err(|error| wrong(error.to_string()))?;
-    toml::from_str(&text).map(Some).map_err(|error| wrong(mistake::describe::<T>(&text, &error)))
+    let parse_error = |reason: String| invalid(format!("{}: {reason}", path.display()));
+    let text = keycore_files::text(&bytes).map_err(|error| parse_error(error.to_string()))?;
+    toml::from_str(&text).map(Some).map_err(|error| parse_error(mistake::describe::<T>(&text, &error)))
 }
 
 fn missing() -> io::Error {

@@ -33,7 +33,7 @@ pub(crate) struct Log {
 
 struct RecentMessage {
     text: String,
-    at: Instant,
+    logged_at: Instant,
     /// How often it was suppressed since.
     suppressed: u64,
 }
@@ -64,24 +64,24 @@ impl Log {
             return None;
         }
         let mut line = text.clone();
-        if let Some(at) = self.recent.iter().position(|recent| recent.text == text) {
-            let recent = &mut self.recent[at];
-            if now.duration_since(recent.at) < WINDOW {
+        if let Some(index) = self.recent.iter().position(|recent| recent.text == text) {
+            let recent = &mut self.recent[index];
+            if now.duration_since(recent.logged_at) < WINDOW {
                 recent.suppressed += 1;
                 return None;
             }
-            let minutes = now.duration_since(recent.at).as_secs() / 60;
+            let minutes = now.duration_since(recent.logged_at).as_secs() / 60;
             if recent.suppressed > 0 {
                 line +=
                     &format!(" (and {} times in the last {minutes} minutes)", recent.suppressed);
             }
-            self.recent.remove(at);
+            self.recent.remove(index);
         } else if self.recent.len() == MAX_RECENT {
             self.recent.remove(0);
         }
-        self.recent.push(RecentMessage { text, at: now, suppressed: 0 });
+        self.recent.push(RecentMessage { text, logged_at: now, suppressed: 0 });
         match self.count(now) {
-            more if more > MAX_LINES && self.level < Level::Debug => return None,
+            count if count > MAX_LINES && self.level < Level::Debug => return None,
             MAX_LINES if self.level < Level::Debug => {
                 let minutes = WINDOW.as_secs() / 60;
                 line += &format!(
@@ -165,10 +165,10 @@ mod tests {
     fn distinct_messages_are_rate_limited() {
         let mut log = Log::new();
         let now = Instant::now();
-        let mut lines = |level, at| {
+        let mut lines = |level, time| {
             log.configure(&Destination::SystemLog, level);
             let texts = (0..1000).map(|number| format!("no answer within {number} ms"));
-            texts.filter_map(|text| log.admit(Level::Warn, text, at)).collect::<Vec<_>>()
+            texts.filter_map(|text| log.admit(Level::Warn, text, time)).collect::<Vec<_>>()
         };
         let written = lines(Level::Warn, now);
         assert_eq!(written.len(), MAX_LINES as usize);

@@ -159,15 +159,15 @@ impl Module {
     ///
     /// `CKR_CRYPTOKI_NOT_INITIALIZED`.
     pub fn finalize(&self) -> Result<()> {
-        let (library, own) = {
+        let (library, own_sessions) = {
             let mut state = self.lock();
             let mut library = state.library.take().ok_or_else(not_initialized)?;
-            let own = library.take_own_sessions();
+            let own_sessions = library.take_own_sessions();
             state.pin_cache = core::mem::replace(&mut library.pin_cache, PinCache::new());
-            (library, own)
+            (library, own_sessions)
         };
         if let Some(discovery) = &library.discovery {
-            end_sessions(&discovery.engines, own);
+            end_sessions(&discovery.engines, own_sessions);
         }
         drop(library);
         Ok(())

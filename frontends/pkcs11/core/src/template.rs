@@ -131,11 +131,11 @@ impl Template {
 
     /// Serializes the attributes, each as type, length and value.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let each = self.0.iter().flat_map(|Attribute { kind, value }| {
+        let encoded = self.0.iter().flat_map(|Attribute { kind, value }| {
             let length = value.len() as CK_ULONG;
             [&kind.to_ne_bytes()[..], &length.to_ne_bytes(), value].concat()
         });
-        each.collect()
+        encoded.collect()
     }
 
     /// Parses the output of [`to_bytes`](Self::to_bytes).
@@ -144,13 +144,13 @@ impl Template {
     ///
     /// `CKR_ATTRIBUTE_VALUE_INVALID`.
     pub fn from_bytes(mut bytes: &[u8]) -> Result<Self> {
-        let mut all = Self::default();
+        let mut template = Self::default();
         while !bytes.is_empty() {
             let (kind, value, rest) = next(bytes).ok_or_else(|| invalid(CKA_WRAP_TEMPLATE))?;
-            all = all.with(kind, value.to_vec());
+            template = template.with(kind, value.to_vec());
             bytes = rest;
         }
-        Ok(all)
+        Ok(template)
     }
 }
 

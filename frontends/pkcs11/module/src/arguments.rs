@@ -144,10 +144,10 @@ impl<T: Copy> Out<T> {
         if self.0.is_null() { Err(null()) } else { Ok(()) }
     }
 
-    /// Writes the value that `make` returns. Does not call `make` if the pointer is NULL.
-    pub(crate) fn fill(&self, make: impl FnOnce() -> Result<T>) -> Result<()> {
+    /// Writes the value that `produce` returns. Does not call `produce` if the pointer is NULL.
+    pub(crate) fn fill(&self, produce: impl FnOnce() -> Result<T>) -> Result<()> {
         self.check()?;
-        let value = make()?;
+        let value = produce()?;
         // SAFETY: guaranteed by the caller of `from_raw`. The access is unaligned.
         unsafe { self.0.write_unaligned(value) };
         Ok(())
@@ -203,13 +203,13 @@ impl<T: Copy> OutSlice<T> {
         if length > 0 && self.0.is_null() { Err(null()) } else { Ok(length) }
     }
 
-    /// Writes `elements` at the offset `at`.
-    pub(crate) fn write(&self, at: usize, elements: &[T]) -> Result<()> {
-        if at.checked_add(elements.len()).is_none_or(|end| self.len().is_ok_and(|len| end > len)) {
+    /// Writes `elements` starting at `offset`.
+    pub(crate) fn write(&self, offset: usize, elements: &[T]) -> Result<()> {
+        if offset.checked_add(elements.len()).is_none_or(|end| self.len().is_ok_and(|len| end > len)) {
             return Err(overrun());
         }
         // SAFETY: the elements fit, as checked above.
-        unsafe { copy(elements, self.0.wrapping_add(at)) };
+        unsafe { copy(elements, self.0.wrapping_add(offset)) };
         Ok(())
     }
 }
@@ -269,10 +269,10 @@ impl<T: Copy> Buffer<T> {
 }
 
 impl Buffer<u8> {
-    /// Writes the output of `make`. Returns whether it wrote the bytes, and not only their length.
-    pub(crate) fn fill(&self, make: impl FnOnce(BufferLen) -> Result<Output>) -> Result<bool> {
+    /// Writes the output of `produce`. Returns whether it wrote the bytes, and not only their length.
+    pub(crate) fn fill(&self, produce: impl FnOnce(BufferLen) -> Result<Output>) -> Result<bool> {
         let buffer_len = self.buffer_len()?;
-        match make(buffer_len)? {
+        match produce(buffer_len)? {
             Output::Needs(length) => self.report_required_len(length).map(|()| false),
             Output::Bytes(bytes) if bytes.len() <= buffer_len.unwrap_or(0) => {
                 // The bytes may be a plaintext.

@@ -145,13 +145,13 @@ fn find(
     flags: CK_FLAGS,
 ) -> Result<*mut CK_INTERFACE> {
     let versions = [VERSION_3_2.version, VERSION_3_0.version, VERSION_2_40.version];
-    let is_wanted = |found: &CK_VERSION| {
-        version.is_none_or(|wanted| (wanted.major, wanted.minor) == (found.major, found.minor))
+    let is_wanted = |offered: &CK_VERSION| {
+        version.is_none_or(|wanted| (wanted.major, wanted.minor) == (offered.major, offered.minor))
     };
-    let at = versions.iter().position(is_wanted).filter(|_| {
+    let index = versions.iter().position(is_wanted).filter(|_| {
         name.is_none_or(|name| name == NAME.to_bytes()) && flags & !CKF_INTERFACE_FORK_SAFE == 0
     });
-    let interface = at.map(|at| (&raw const INTERFACES.0[at]).cast_mut());
+    let interface = index.map(|index| (&raw const INTERFACES.0[index]).cast_mut());
     interface.ok_or_else(|| Fault::arguments("there is no interface of this name and version"))
 }
 
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     /// Returns the version of the interface that `find` selects.
-    fn found(
+    fn selected_version(
         name: Option<&str>,
         version: Option<(u8, u8)>,
         flags: CK_FLAGS,
@@ -178,19 +178,19 @@ mod tests {
     #[test]
     fn a_caller_gets_the_version_that_it_wants_or_the_newest() {
         for version in [(3, 2), (3, 0), (2, 40)] {
-            assert_eq!(found(Some("PKCS 11"), Some(version), 0), Ok(version));
-            assert_eq!(found(None, Some(version), CKF_INTERFACE_FORK_SAFE), Ok(version));
+            assert_eq!(selected_version(Some("PKCS 11"), Some(version), 0), Ok(version));
+            assert_eq!(selected_version(None, Some(version), CKF_INTERFACE_FORK_SAFE), Ok(version));
         }
-        assert_eq!(found(None, None, 0), Ok((3, 2)));
-        assert_eq!(found(Some("PKCS 11"), None, CKF_INTERFACE_FORK_SAFE), Ok((3, 2)));
+        assert_eq!(selected_version(None, None, 0), Ok((3, 2)));
+        assert_eq!(selected_version(Some("PKCS 11"), None, CKF_INTERFACE_FORK_SAFE), Ok((3, 2)));
     }
 
     #[test]
     fn an_unknown_interface_is_a_bad_argument() {
         for version in [(3, 1), (4, 0), (2, 20)] {
-            assert_eq!(found(None, Some(version), 0), Err(CKR_ARGUMENTS_BAD));
+            assert_eq!(selected_version(None, Some(version), 0), Err(CKR_ARGUMENTS_BAD));
         }
-        assert_eq!(found(Some("Vendor"), None, 0), Err(CKR_ARGUMENTS_BAD));
-        assert_eq!(found(None, None, 2), Err(CKR_ARGUMENTS_BAD));
+        assert_eq!(selected_version(Some("Vendor"), None, 0), Err(CKR_ARGUMENTS_BAD));
+        assert_eq!(selected_version(None, None, 2), Err(CKR_ARGUMENTS_BAD));
     }
 }

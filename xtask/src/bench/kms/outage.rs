@@ -64,7 +64,7 @@ fn round(settings: &Settings<'_>, number: u16) -> Result<Round, Error> {
     let mut client = settings.connected(client)?;
     let directory = EngineDirectory::new(&stack.cluster.path(""));
     let mut engines =
-        (0..ENGINES).map(|it| directory.replica(it).pid()).collect::<Result<_, _>>()?;
+        (0..ENGINES).map(|index| directory.replica(index).pid()).collect::<Result<_, _>>()?;
 
     client.send_line("begin")?;
     let mut frozen = None;
@@ -87,7 +87,7 @@ fn take_busiest(engines: &mut Vec<Pid>, time: Duration) -> Result<Pid, Error> {
     let before = used()?;
     sleep(time);
     let after = used()?;
-    let busiest = (0..engines.len()).max_by_key(|it| after[*it].saturating_sub(before[*it]));
+    let busiest = (0..engines.len()).max_by_key(|index| after[*index].saturating_sub(before[*index]));
     Ok(engines.remove(busiest.unwrap_or_default()))
 }
 

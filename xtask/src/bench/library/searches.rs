@@ -45,17 +45,17 @@ impl Searches {
              | one key is found | median | most | goal |\n|---|---|---|---|\n",
             self.keys, self.first_list_ms
         );
-        for (how, millis) in [
+        for (method, millis) in [
             ("by label, before the first list", &self.before_list_ms),
             ("by label", &self.by_label_ms),
             ("by id", &self.by_id_ms),
             ("by label, after another program has deleted a key", &self.after_deletion_ms),
         ] {
-            let middle = median(millis.clone());
-            let most = millis.iter().copied().fold(0.0, f64::max);
-            let verdict = if most < GOAL_MILLIS { "met" } else { "**not met**" };
+            let median_ms = median(millis.clone());
+            let max = millis.iter().copied().fold(0.0, f64::max);
+            let verdict = if max < GOAL_MILLIS { "met" } else { "**not met**" };
             text += &format!(
-                "| {how} | {middle:.2} ms | {most:.2} ms | {GOAL_MILLIS} ms: {verdict} |\n"
+                "| {method} | {median_ms:.2} ms | {max:.2} ms | {GOAL_MILLIS} ms: {verdict} |\n"
             );
         }
         text

@@ -24,19 +24,19 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, seconds: u16) -> Resul
     Ok(rows.into())
 }
 
-fn row(what: &str, hosts: usize, (seconds, millis): Times) -> Value {
+fn row(label: &str, hosts: usize, (seconds, millis): Times) -> Value {
     let rate = millis.len() as f64 / seconds;
-    let [p50, p99, most] = quantiles(millis);
-    println!("| {what} | {hosts} | {rate:.0} | {p50:.1} ms | {p99:.1} ms | {most:.1} ms |");
+    let [p50, p99, max] = quantiles(millis);
+    println!("| {label} | {hosts} | {rate:.0} | {p50:.1} ms | {p99:.1} ms | {max:.1} ms |");
     json!({
-        "what": what, "hosts": hosts, "per_second": rate,
-        "p50_ms": p50, "p99_ms": p99, "most_ms": most,
+        "what": label, "hosts": hosts, "per_second": rate,
+        "p50_ms": p50, "p99_ms": p99, "most_ms": max,
     })
 }
 
 fn keys(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     let others: Vec<_> =
-        cluster.machines()[1..hosts].iter().map(|it| it.sockets()[0].clone()).collect();
+        cluster.machines()[1..hosts].iter().map(|machine| machine.sockets()[0].clone()).collect();
     let report = report_of(client(cluster, &format!("commits --seconds {seconds}"), &others))?;
     let millis = report["millis"].as_array().into_iter().flatten().filter_map(Value::as_f64);
     Ok((number(&report, "seconds")?, millis.collect()))
@@ -47,14 +47,14 @@ fn puts(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     let request = [&b"\0\0\0\x04\x0b\x0a\x06/plain\x12\x80\x08"[..], &[b'x'; 1024]].concat();
     std::fs::write(cluster.path("put"), request)?;
     let count = 150 * usize::from(seconds.min(30));
-    let began = Instant::now();
+    let start = Instant::now();
     let millis = std::thread::scope(|scope| {
         let machines = cluster.machines()[..hosts].iter();
-        let clients: Vec<_> = machines.map(|it| scope.spawn(move || put(it, count))).collect();
-        let ended = clients.into_iter().map(|it| it.join().expect("curl's thread does not panic"));
-        ended.collect::<Result<Vec<_>, _>>()
+        let clients: Vec<_> = machines.map(|machine| scope.spawn(move || put(machine, count))).collect();
+        let results = clients.into_iter().map(|client| client.join().expect("curl's thread does not panic"));
+        results.collect::<Result<Vec<_>, _>>()
     })?;
-    Ok((began.elapsed().as_secs_f64(), millis.concat()))
+    Ok((start.elapsed().as_secs_f64(), millis.concat()))
 }
 
 /// Writes to the local member over one connection. etcdctl would open one for each write.

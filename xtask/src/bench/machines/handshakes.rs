@@ -27,7 +27,7 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Resu
     }
     // A saturated proxy also uses remote engines, over TLS. Measure that once and then stop them,
     // so that the other cases differ only in their store.
-    let far = load(shared, bench.seconds)?;
+    let remote = load(shared, bench.seconds)?;
     for machine in &shared.machines()[1..] {
         machine.stop_engines();
         machine.stop_link();
@@ -38,16 +38,16 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Resu
         shared.machine(1).await_contact();
         let up = load(shared, bench.seconds)?;
         shared.stop_etcd();
-        rounds.push([load(single, bench.seconds)?, up, load(shared, bench.seconds)?, far]);
+        rounds.push([load(single, bench.seconds)?, up, load(shared, bench.seconds)?, remote]);
     }
     println!("| full handshakes, P-256 | per second | CPU of proxy and engines | to own store |");
     println!("|---|---|---|---|");
-    let rows = CASES.iter().enumerate().map(|(case, what)| {
+    let rows = CASES.iter().enumerate().map(|(case, label)| {
         let rate = median(rounds.iter().map(|round| round[case].rate).collect());
         let costs: Vec<_> = rounds.iter().map(|round| round[case].micros).collect();
-        let ratio = median(rounds.iter().map(|it| it[case].micros / it[0].micros).collect());
-        println!("| {what} | {rate:.0} | {:.0} µs | {ratio:.2} |", median(costs.clone()));
-        json!({ "what": what, "per_second": rate, "cpu_us": costs, "to_own_store": ratio })
+        let ratio = median(rounds.iter().map(|round| round[case].micros / round[0].micros).collect());
+        println!("| {label} | {rate:.0} | {:.0} µs | {ratio:.2} |", median(costs.clone()));
+        json!({ "what": label, "per_second": rate, "cpu_us": costs, "to_own_store": ratio })
     });
     let rows = rows.collect();
     println!();

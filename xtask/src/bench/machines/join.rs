@@ -20,12 +20,12 @@ pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
     let cluster = hosts::boot(programs, 3, 3)?;
     fill(&cluster, keys)?;
     cluster.start_etcd();
-    let began = Instant::now();
+    let start = Instant::now();
     cluster.machine(1).publish();
-    let published = began.elapsed().as_secs_f64();
-    let began = Instant::now();
+    let published = start.elapsed().as_secs_f64();
+    let start = Instant::now();
     cluster.machine(2).join();
-    let joined = began.elapsed().as_secs_f64();
+    let joined = start.elapsed().as_secs_f64();
     let client = hosts::client(&cluster, "revocations", &cluster.machine(2).sockets());
     let mut client = HelperProgram::start(client)?;
     let signed = revocation::generate(&mut client)?;
@@ -45,10 +45,10 @@ pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
 fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
     let first = cluster.machine(1);
     let memory = memory_directory()?;
-    let fast = memory.path().join("state");
+    let in_memory = memory.path().join("state");
     let on_disk = first.path("state");
     let settings = fs::read_to_string(first.path("engine.toml"))?;
-    first.write("engine.toml", &settings.replace(&format!("{on_disk:?}"), &format!("{fast:?}")));
+    first.write("engine.toml", &settings.replace(&format!("{on_disk:?}"), &format!("{in_memory:?}")));
     cluster.bootstrap();
     // The site's key is the first.
     for from in (1..keys).step_by(BATCH.into()) {
@@ -57,5 +57,5 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
     }
     first.stop_engines();
     first.write("engine.toml", &settings);
-    copy(&fast, &on_disk)
+    copy(&in_memory, &on_disk)
 }

@@ -32,10 +32,10 @@ pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
         std::thread::sleep(Duration::from_millis(u64::from(key) * 7 % 25));
         millis.push(delete(&mut client)?);
     }
-    let [p50, p99, most] = quantiles(millis);
+    let [p50, p99, max] = quantiles(millis);
     println!(
         "from the request to delete a key to its last signature on 5 other engines, {keys} keys: \
-         median {p50:.0} ms, p99 {p99:.0} ms, longest {most:.0} ms"
+         median {p50:.0} ms, p99 {p99:.0} ms, longest {max:.0} ms"
     );
     stop(client)?;
 
@@ -51,7 +51,7 @@ pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
     cluster.network().heal();
     cluster.machine(PARTITIONED_HOST).await_contact();
     Ok(json!({
-        "keys": keys, "p50_ms": p50, "p99_ms": p99, "most_ms": most,
+        "keys": keys, "p50_ms": p50, "p99_ms": p99, "most_ms": max,
         "stale_for_seconds": STALE_FOR, "cut_off_seconds": seconds,
     }))
 }

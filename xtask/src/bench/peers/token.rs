@@ -135,8 +135,8 @@ impl Token {
 }
 
 fn openssl_engine() -> Option<PathBuf> {
-    let places = ENGINES.iter().map(Path::new);
-    places
-        .flat_map(|place| ["pkcs11.so", "libpkcs11.so"].map(|file| place.join(file)))
+    let directories = ENGINES.iter().map(Path::new);
+    directories
+        .flat_map(|directory| ["pkcs11.so", "libpkcs11.so"].map(|file| directory.join(file)))
         .find(|path| path.exists())
 }

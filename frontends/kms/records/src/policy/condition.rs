@@ -132,7 +132,7 @@ impl Condition {
             }
             _ => return 0,
         };
-        patterns.iter().map(|it| it.to_string().trim_start_matches(|c| c != '*').len()).sum()
+        patterns.iter().map(|pattern| pattern.to_string().trim_start_matches(|c| c != '*').len()).sum()
     }
 
     /// Returns whether the context contains the condition's key in several spellings that differ
@@ -164,14 +164,14 @@ enum Matcher {
 
 impl Matcher {
     fn ignoring_case(values: &[String]) -> Self {
-        Self::EqualsIgnoreCase(values.iter().map(|it| it.to_lowercase()).collect())
+        Self::EqualsIgnoreCase(values.iter().map(|value| value.to_lowercase()).collect())
     }
 
     fn from_booleans(key: &ConditionKey, values: &[String], defects: &mut Defects) -> Self {
         if !matches!(key, ConditionKey::GrantIsForResource) {
             defects.report("Bool requires a Boolean condition key; use StringEquals");
         }
-        if !values.iter().all(|it| matches!(&*it.to_ascii_lowercase(), "true" | "false")) {
+        if !values.iter().all(|value| matches!(&*value.to_ascii_lowercase(), "true" | "false")) {
             defects.report("Bool requires true or false");
         }
         Self::ignoring_case(values)
@@ -191,7 +191,7 @@ impl Matcher {
         ) {
             defects.report("an Arn operator requires a condition key that is an ARN");
         }
-        let Some(arns) = values.iter().map(|it| split_arn(it)).collect::<Option<Vec<_>>>() else {
+        let Some(arns) = values.iter().map(|value| split_arn(value)).collect::<Option<Vec<_>>>() else {
             // `*` is unambiguous where every value of the key is an ARN.
             if values != ["*"]
                 || !matches!(key, ConditionKey::PrincipalArn | ConditionKey::SourceArn)
@@ -283,8 +283,8 @@ impl ConditionKey {
 ///
 /// The first part always has four colons, so a wildcard in it cannot match across components.
 fn split_arn(arn: &str) -> Option<[&str; 2]> {
-    let (at, _) = arn.match_indices(':').nth(ARN_COMPONENTS - 2)?;
-    Some([&arn[..at], &arn[at + 1..]])
+    let (index, _) = arn.match_indices(':').nth(ARN_COMPONENTS - 2)?;
+    Some([&arn[..index], &arn[index + 1..]])
 }
 
 fn lowercase(text: &str) -> impl Iterator<Item = char> {

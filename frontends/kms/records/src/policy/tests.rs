@@ -53,7 +53,7 @@ fn applies<const N: usize>(
 /// Checks that a new policy's condition holds for the contexts marked with 1.
 #[track_caller]
 fn assert_holds<const N: usize>(changes: &Value, contexts: [&[(&str, &str)]; N], holds: [u8; N]) {
-    assert_eq!(applies(|it| parse(it).unwrap(), changes, contexts), [holds; 2], "{changes}");
+    assert_eq!(applies(|statements| parse(statements).unwrap(), changes, contexts), [holds; 2], "{changes}");
 }
 
 fn decrypt_by_app(policy: &Policy, context: &[(&str, &str)]) -> Verdict {

@@ -1,21 +1,21 @@
-//! Mistakes in the settings, with their lines.
+//! Descriptions of configuration errors, with line numbers.
 
 use keycore_files::TomlError;
 use serde::de::DeserializeOwned;
 
-/// In double quotes, TOML takes a backslash for the beginning of an escape.
+/// Advice for Windows paths: in double quotes, a backslash starts a TOML escape.
 pub(super) const BACKSLASHES: &str =
     r"put a path with backslashes in single quotes, like 'C:\hsm\ca.pem'";
 
-/// Says what is wrong, where, and what to write instead.
+/// Describes a parse error: its line, the problem, and the fix.
 pub(super) fn describe<T: DeserializeOwned>(text: &str, error: &toml::de::Error) -> String {
     let start = error.span().map_or(0, |span| span.start.min(text.len()));
-    let single = text.lines().position(|line| {
+    let single_table = text.lines().position(|line| {
         let line = line.trim_start();
         line.starts_with("[slot]") || line.starts_with("[slot.")
     });
-    if let Some(at) = single {
-        return format!("line {}: a slot begins with [[slot]], and its label is a key", at + 1);
+    if let Some(index) = single_table {
+        return format!("line {}: a slot begins with [[slot]], and its label is a key", index + 1);
     }
     let described = TomlError::new::<T>(text, error);
     if text.as_bytes()[..start].ends_with(b"\\") || error.message().contains("unicode value") {

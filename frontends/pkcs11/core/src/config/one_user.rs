@@ -68,7 +68,7 @@ impl Default for Settings {
 impl Settings {
     /// Checks the rules that involve several keys.
     fn check(&self) -> core::result::Result<(), String> {
-        if let Some(local) = self.engines.iter().find(|it| matches!(it, EngineAddress::Unix(_))) {
+        if let Some(local) = self.engines.iter().find(|engine| matches!(engine, EngineAddress::Unix(_))) {
             return Err(format!(
                 "`engines` has {:?}: write \"tcp://name:port\"",
                 local.to_string()
@@ -100,32 +100,32 @@ impl Settings {
 
 /// Reads the file. Relative paths are resolved against its directory.
 pub(crate) fn read(path: &Path) -> Result<(Config, OneUser)> {
-    let given: Settings = load(path)?.ok_or_else(|| unreadable(path, &missing()))?;
-    given.check().map_err(|what| invalid(format!("{}: {what}", path.display())))?;
+    let settings: Settings = load(path)?.ok_or_else(|| unreadable(path, &missing()))?;
+    settings.check().map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
     let resolve = |file: Option<PathBuf>| Some(path.parent()?.join(file?));
-    let by_pin = SlotConfig { shared_keys: given.shared_keys, ..SlotConfig::default() };
-    let tls_key = resolve(given.tls_key);
-    let password_file = resolve(given.password_file);
+    let by_pin = SlotConfig { shared_keys: settings.shared_keys, ..SlotConfig::default() };
+    let tls_key = resolve(settings.tls_key);
+    let password_file = resolve(settings.password_file);
     let logins = OneUser {
         by_pin: 0,
         by_file: password_file.clone().map(|file| (1, file)),
         tls_key: tls_key.clone().unwrap_or_default(),
     };
     let by_file = password_file.map(|file| SlotConfig {
-        user: given.user,
+        user: settings.user,
         login: LoginMethod::File,
         password_file: Some(file),
         ..by_pin.clone()
     });
     let config = Config {
-        engines: given.engines,
-        tls_ca: resolve(given.tls_ca),
-        tls_certificate: resolve(given.tls_certificate),
+        engines: settings.engines,
+        tls_ca: resolve(settings.tls_ca),
+        tls_certificate: resolve(settings.tls_certificate),
         tls_key,
-        tls_name: given.tls_name,
-        timeout: given.timeout,
-        log: given.log,
-        log_level: given.log_level,
+        tls_name: settings.tls_name,
+        timeout: settings.timeout,
+        log: settings.log,
+        log_level: settings.log_level,
         slots: [by_pin].into_iter().chain(by_file).collect(),
         ..Config::default()
     };
@@ -154,7 +154,7 @@ mod tests {
         assert_eq!(config.tls_ca, Some(directory.join("ca.pem")));
         assert_eq!(config.tls_certificate, Some("/a/machine.pem".into()));
         assert_eq!(config.slots[1].password_file, Some(directory.join("password")));
-        let slots: Vec<_> = config.slots.iter().map(|it| (it.login, it.shared_keys)).collect();
+        let slots: Vec<_> = config.slots.iter().map(|slot| (slot.login, slot.shared_keys)).collect();
         assert_eq!(slots, [(LoginMethod::Pin, true), (LoginMethod::File, true)]);
 
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));

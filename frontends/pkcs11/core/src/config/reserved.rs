@@ -5,8 +5,8 @@
 pub(super) fn config_file(reserved: &str) -> Option<&str> {
     let mut rest = reserved.trim_start();
     while !rest.is_empty() {
-        let name = rest.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(rest.len());
-        let (word, value) = rest.split_at(name);
+        let name_len = rest.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(rest.len());
+        let (name, value) = rest.split_at(name_len);
         let Some(value) = value.strip_prefix('=') else {
             rest = value.trim_start();
             continue;
@@ -16,7 +16,7 @@ pub(super) fn config_file(reserved: &str) -> Option<&str> {
             Some(quote) => value[1..].split_once(quote).unwrap_or((&value[1..], "")),
             None => value.split_at(value.find(char::is_whitespace).unwrap_or(value.len())),
         };
-        if word == "config" && !value.is_empty() {
+        if name == "config" && !value.is_empty() {
             return Some(value);
         }
         rest = remainder.trim_start();

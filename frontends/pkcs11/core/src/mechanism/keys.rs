@@ -18,13 +18,13 @@ impl Mechanism {
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`.
     pub(crate) fn derivation(&self) -> Result<DeriveMechanism<'_>> {
-        let derives =
+        let derivation_kind =
             table::capabilities(self.kind)?.iter().find_map(|capability| match capability {
-                Capability::Derive(derives) => Some(derives),
+                Capability::Derive(derivation_kind) => Some(derivation_kind),
                 _ => None,
             });
-        let derives = derives.ok_or_else(|| self.does_not("derive keys"))?;
-        match (derives, &self.parameter) {
+        let derivation_kind = derivation_kind.ok_or_else(|| self.unsupported_use("derive keys"))?;
+        match (derivation_kind, &self.parameter) {
             (DeriveMechanism::Ecdh { .. }, Parameter::Ecdh { derivation, shared, public }) => {
                 let peer = strip_octet_string(public);
                 let hash = match *derivation {
@@ -66,9 +66,9 @@ impl Mechanism {
     ///
     /// `CKR_MECHANISM_INVALID`, `CKR_MECHANISM_PARAM_INVALID`.
     pub(crate) fn wrapping(&self) -> Result<WrapMechanism> {
-        let wraps =
+        let wrapping =
             table::capabilities(self.kind)?.iter().find_map(|capability| match capability {
-                Capability::Wrap(wraps) => Some(*wraps),
+                Capability::Wrap(wrapping) => Some(*wrapping),
                 _ => None,
             });
         let without_label = |label: &[u8]| {
@@ -78,8 +78,8 @@ impl Mechanism {
                 Err(invalid_parameter("key wrapping does not support a label"))
             }
         };
-        match (wraps.ok_or_else(|| self.does_not("wrap keys"))?, &self.parameter) {
-            (wraps @ (WrapMechanism::AesKw | WrapMechanism::AesKwp), Parameter::None) => Ok(wraps),
+        match (wrapping.ok_or_else(|| self.unsupported_use("wrap keys"))?, &self.parameter) {
+            (wrapping @ (WrapMechanism::AesKw | WrapMechanism::AesKwp), Parameter::None) => Ok(wrapping),
             (WrapMechanism::RsaOaep(_), Parameter::Oaep { hash, mask, label }) => {
                 without_label(label)?;
                 Ok(WrapMechanism::RsaOaep(table::hash_with_mask(*hash, *mask)?))
@@ -95,8 +95,8 @@ impl Mechanism {
         }
     }
 
-    fn does_not(&self, what: &str) -> Fault {
-        let reason = format!("the mechanism {:#x} does not {what}", self.kind);
+    fn unsupported_use(&self, operation: &str) -> Fault {
+        let reason = format!("the mechanism {:#x} does not {operation}", self.kind);
         Fault::new(CKR_MECHANISM_INVALID, reason)
     }
 }

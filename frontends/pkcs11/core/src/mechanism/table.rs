@@ -217,12 +217,12 @@ pub(crate) fn allowed_mechanisms(key: &KeyInfo) -> Vec<CK_MECHANISM_TYPE> {
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
 pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
-    let hashes =
+    let found =
         capabilities(kind).unwrap_or_default().iter().find_map(|capability| match capability {
             Capability::Digest(hash) => Some(*hash),
             _ => None,
         });
-    hashes.ok_or_else(|| invalid_parameter("the hash must be SHA-1 or SHA-2"))
+    found.ok_or_else(|| invalid_parameter("the hash must be SHA-1 or SHA-2"))
 }
 
 /// Like [`hash`], but also checks that the mask generation function uses the same hash.
@@ -232,14 +232,14 @@ pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
 /// `CKR_MECHANISM_PARAM_INVALID`.
 pub(crate) fn hash_with_mask(kind: CK_MECHANISM_TYPE, mask: CK_ULONG) -> Result<Hash> {
     let hash = hash(kind)?;
-    let same = match hash {
+    let expected_mask = match hash {
         Sha1 => CKG_MGF1_SHA1,
         Sha224 => CKG_MGF1_SHA224,
         Sha256 => CKG_MGF1_SHA256,
         Sha384 => CKG_MGF1_SHA384,
         Sha512 => CKG_MGF1_SHA512,
     };
-    if mask == same {
+    if mask == expected_mask {
         Ok(hash)
     } else {
         Err(invalid_parameter(
@@ -398,7 +398,7 @@ mod tests {
     fn the_table_matches_the_engine_mechanisms() {
         let signs = |mechanism: &SignMechanism| some_key(|key| mechanism.is_of(key));
         let engine: BTreeSet<_> =
-            SignMechanism::all().filter(signs).map(|it| it.to_string()).collect();
+            SignMechanism::all().filter(signs).map(|mechanism| mechanism.to_string()).collect();
         let table: BTreeSet<_> = all_capabilities()
             .filter_map(|capability| match capability {
                 Capability::Sign(mechanism, _) => Some(mechanism.to_string()),
@@ -423,17 +423,17 @@ mod tests {
         };
         let engine: BTreeSet<_> = CipherMechanism::all()
             .filter(encrypts)
-            .map(|it| format!("encrypt {it}"))
-            .chain(WrapMechanism::all().filter(wraps).map(|it| format!("wrap {it}")))
-            .chain(DeriveMechanism::all().filter(derives).map(|it| format!("derive {it}")))
+            .map(|mechanism| format!("encrypt {mechanism}"))
+            .chain(WrapMechanism::all().filter(wraps).map(|mechanism| format!("wrap {mechanism}")))
+            .chain(DeriveMechanism::all().filter(derives).map(|mechanism| format!("derive {mechanism}")))
             .chain(Hash::ALL.map(|hash| format!("digest {}", hash.digest_len())))
             .map(without_hash)
             .collect();
         let table: BTreeSet<_> = all_capabilities()
             .filter_map(|capability| match capability {
-                Capability::Encrypt(it) => Some(format!("encrypt {it}")),
-                Capability::Wrap(it) => Some(format!("wrap {it}")),
-                Capability::Derive(it) => Some(format!("derive {it}")),
+                Capability::Encrypt(mechanism) => Some(format!("encrypt {mechanism}")),
+                Capability::Wrap(mechanism) => Some(format!("wrap {mechanism}")),
+                Capability::Derive(mechanism) => Some(format!("derive {mechanism}")),
                 Capability::Digest(hash) => Some(format!("digest {}", hash.digest_len())),
                 Capability::Sign(..) | Capability::GenerateKey | Capability::GenerateKeyPair => {
                     None

@@ -34,12 +34,12 @@ impl Module {
             return self.call_unbatched(slot, operation);
         };
         let deadline = self.deadline()?;
-        let joined = self.with(|library| {
+        let role = self.with(|library| {
             let engines =
                 library.discovery.as_ref().map_or(1, |discovery| discovery.engines.nearest());
             Ok(library.slot(slot)?.batch_queue.join(request, engines.max(1)))
         })?;
-        let reply = match &joined {
+        let reply = match &role {
             Role::Lead(request) => {
                 self.lead(slot, request, deadline)?.map(|body| decode_reply::<T>(&body))
             }
@@ -80,18 +80,18 @@ impl Module {
         let batch = self.with(|library| Ok(library.slot(slot)?.batch_queue.take()))?;
         let others = batch.0.iter().map(|call| &call.request);
         let requests: Vec<_> = core::iter::once(request).chain(others).collect();
-        let mut own = None;
-        connection.client.call_together(&requests, deadline, |at, body| match at.checked_sub(1) {
-            None => own = Some(body),
-            Some(at) => {
-                if let Some(call) = batch.0.get(at) {
+        let mut own_reply = None;
+        connection.client.call_together(&requests, deadline, |index, body| match index.checked_sub(1) {
+            None => own_reply = Some(body),
+            Some(index) => {
+                if let Some(call) = batch.0.get(index) {
                     call.finish(Outcome::Reply(body));
                 }
             }
         });
-        if own.is_some() {
+        if own_reply.is_some() {
             self.release_connection(slot, connection);
         }
-        Ok(own)
+        Ok(own_reply)
     }
 }

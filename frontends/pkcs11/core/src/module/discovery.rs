@@ -22,7 +22,7 @@ impl Module {
             self.with(|library| Ok((Arc::clone(&library.config), library.discovery.clone())))?;
         let sources = EngineSources::from_config(&config);
         if let Some(discovery) =
-            discovery.as_ref().filter(|it| sources.as_ref().ok() == Some(&it.sources))
+            discovery.as_ref().filter(|known| sources.as_ref().ok() == Some(&known.sources))
         {
             return Ok(Arc::clone(&discovery.engines));
         }

@@ -132,9 +132,9 @@ impl Module {
                 return Err(not_logged_in());
             }
             let ended = slot.login.log_out();
-            let mut unused = core::mem::take(&mut slot.idle);
-            unused.extend(slot.tie.take());
-            Ok((ended, unused, library.discovery.clone()))
+            let mut connections = core::mem::take(&mut slot.idle);
+            connections.extend(slot.tie.take());
+            Ok((ended, connections, library.discovery.clone()))
         })?;
         drop(idle);
         if let (Some((_, session)), Some(discovery)) = (ended, discovery) {
@@ -323,7 +323,7 @@ impl Module {
         let mut fault = Fault::from(Error::Login(refusal));
         let context = self.with(|library| {
             let login = &library.slot(slot)?.login;
-            let user = login.user().map_or("somebody", UserName::as_str);
+            let user = login.user().map_or("unknown", UserName::as_str);
             let file = login.password_file.as_ref();
             Ok(match file {
                 Some(file) => format!("user {user}, password in {}", file.display()),

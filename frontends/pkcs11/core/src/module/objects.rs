@@ -62,13 +62,13 @@ impl Library {
         handle: CK_OBJECT_HANDLE,
         permission: CK_ATTRIBUTE_TYPE,
     ) -> Result<ResolvedObject> {
-        let found = self.find(session, handle)?;
-        self.check_may_write(session, found.object.is(CKA_TOKEN))?;
-        if !found.object.is(permission) {
+        let resolved = self.find(session, handle)?;
+        self.check_may_write(session, resolved.object.is(CKA_TOKEN))?;
+        if !resolved.object.is(permission) {
             let reason = format!("the attribute {permission:#x} of the object does not allow it");
             return Err(Fault::new(CKR_ACTION_PROHIBITED, reason));
         }
-        Ok(found)
+        Ok(resolved)
     }
 
     /// Refuses changes to token objects in a read-only session.
@@ -83,7 +83,7 @@ impl Library {
     /// Clears a slot's object cache and handles if they belong to a user other than `user`.
     pub(crate) fn forget_other_users_objects(&mut self, slot: CK_SLOT_ID, user: &UserName) {
         let Some(cache) = self.slots.get_mut(&slot).map(|slot| &mut slot.cache) else { return };
-        if cache.user.as_ref().is_some_and(|before| before != user) {
+        if cache.user.as_ref().is_some_and(|previous| previous != user) {
             *cache = ObjectCache::default();
             self.handles.forget_all(slot);
         }
@@ -118,16 +118,16 @@ impl Module {
         handle: CK_OBJECT_HANDLE,
     ) -> Result<ResolvedObject> {
         let find = || self.with(|library| library.find(session, handle));
-        let found = find()?;
+        let resolved = find()?;
         if let Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) =
-            &found.object
+            &resolved.object
             && !key.info.attributes.has_any(Attributes::USAGES)
             && let Ok(id) = key.id.clone().try_into()
-            && self.look_up::<Key>(found.slot, &Filter::WithId(id)).is_ok()
+            && self.look_up::<Key>(resolved.slot, &Filter::WithId(id)).is_ok()
         {
             return find();
         }
-        Ok(found)
+        Ok(resolved)
     }
 
     /// `C_GetAttributeValue`: one result for each of `kinds`, in order.
@@ -177,14 +177,14 @@ impl Module {
         session: CK_SESSION_HANDLE,
         object: CK_OBJECT_HANDLE,
     ) -> Result<()> {
-        let found = self.with(|library| {
+        let resolved = self.with(|library| {
             library.session(session)?;
             if library.handles.forget_detached(object) {
                 return Ok(None);
             }
             library.find_for_update(session, object, CKA_DESTROYABLE).map(Some)
         })?;
-        let Some(ResolvedObject { slot, id, .. }) = found else { return Ok(()) };
+        let Some(ResolvedObject { slot, id, .. }) = resolved else { return Ok(()) };
         match id {
             UniqueId::Key(key, KeyPart::Private | KeyPart::Secret) => {
                 self.delete(slot, &DeleteKey { key })?;

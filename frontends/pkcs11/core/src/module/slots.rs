@@ -45,12 +45,12 @@ impl Module {
     /// `CKR_SLOT_ID_INVALID`.
     pub fn token_info(&self, slot: CK_SLOT_ID) -> Result<TokenInfo> {
         self.with(|library| {
-            let of_slot = library.sessions.values().filter(|session| session.slot == slot);
+            let slot_sessions = library.sessions.values().filter(|session| session.slot == slot);
             let mut open = 0;
-            let mut writing = 0;
-            for session in of_slot {
+            let mut read_write = 0;
+            for session in slot_sessions {
                 open += 1;
-                writing += CK_ULONG::from(session.may_write);
+                read_write += CK_ULONG::from(session.may_write);
             }
             let engines: Vec<_> = library.config.engines.iter().map(ToString::to_string).collect();
             let mut engines = engines.join(" ");
@@ -66,7 +66,7 @@ impl Module {
             }
             let label = slot.label.clone();
             let serial = slot.serial.clone();
-            Ok(TokenInfo { label, serial, flags, sessions: (open, writing), slot: engines })
+            Ok(TokenInfo { label, serial, flags, sessions: (open, read_write), slot: engines })
         })
     }
 

@@ -238,8 +238,8 @@ impl Key {
                     Has(attributes) => flag(self.attributes().has_any(*attributes)),
                     Empty => Some(Vec::new()),
                     PublicKey => public_key::attribute(&self.spki, kind),
-                    Computed(make) => make(self),
-                    Secret(has_it) if has_it(self.info.algorithm) => {
+                    Computed(compute) => compute(self),
+                    Secret(applies_to) if applies_to(self.info.algorithm) => {
                         return AttributeAnswer::Sensitive;
                     }
                     Secret(_) => None,

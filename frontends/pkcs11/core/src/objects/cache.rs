@@ -30,9 +30,9 @@ impl ObjectCache {
     /// Returns an object.
     pub(crate) fn object(&self, id: UniqueId) -> Option<Object> {
         match id {
-            UniqueId::Key(id, half) => {
+            UniqueId::Key(id, part) => {
                 let key = Arc::clone(self.keys.get(id)?);
-                match half {
+                match part {
                     KeyPart::Private => Some(Object::PrivateKey(key)),
                     KeyPart::Public if self.hidden.contains(&id) => None,
                     KeyPart::Public => Some(Object::PublicKey(key)),
@@ -57,15 +57,15 @@ impl ObjectCache {
             .map(|(number, (_, object))| (UniqueId::Session(*number), object))
     }
 
-    /// Adds the session object that `make` builds from its new id.
+    /// Adds the session object that `build` builds from its new id.
     pub(crate) fn add_session_object(
         &mut self,
         session: CK_SESSION_HANDLE,
-        make: impl FnOnce(UniqueId) -> SessionObject,
+        build: impl FnOnce(UniqueId) -> SessionObject,
     ) -> UniqueId {
         self.last_session_object += 1;
         let id = UniqueId::Session(self.last_session_object);
-        self.session_objects.insert(self.last_session_object, (session, Arc::new(make(id))));
+        self.session_objects.insert(self.last_session_object, (session, Arc::new(build(id))));
         id
     }
 

@@ -141,19 +141,19 @@ impl<T: ListEntry> CachedList<T> {
 
     /// Returns the query that brings the cache up to date. Returns `None` if the cache was
     /// refreshed recently, unless `force` is set.
-    pub(crate) fn refresh_query(&mut self, at: Instant, force: bool) -> Option<Query> {
+    pub(crate) fn refresh_query(&mut self, now: Instant, force: bool) -> Option<Query> {
         let filter = match &mut self.snapshot {
             None => Filter::All,
             Some(snapshot)
-                if force || at.saturating_duration_since(snapshot.started) >= REFRESH_INTERVAL =>
+                if force || now.saturating_duration_since(snapshot.started) >= REFRESH_INTERVAL =>
             {
                 // Keep other threads from sending the same query.
-                snapshot.started = at;
+                snapshot.started = now;
                 Filter::ChangedSince(snapshot.revision)
             }
             Some(_) => return None,
         };
-        Some(self.query(at, filter))
+        Some(self.query(now, filter))
     }
 
     /// Returns a query with this filter.

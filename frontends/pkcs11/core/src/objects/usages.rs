@@ -72,8 +72,8 @@ impl RequestedUsages {
             !matches!(key_type, CKK_RSA | CKK_EC | CKK_EC_EDWARDS | CKK_ML_DSA | CKK_AES);
         let on = if is_generic && !strict { self.on.without(ENCRYPT.with(WRAP)) } else { self.on };
         if on.is_empty() {
-            let usual = purposes.iter().map(|purpose| purpose.without(self.off));
-            return Ok(vec![usual.into_iter().find(|left| !left.is_empty()).unwrap_or_default()]);
+            let defaults = purposes.iter().map(|purpose| purpose.without(self.off));
+            return Ok(vec![defaults.into_iter().find(|remaining| !remaining.is_empty()).unwrap_or_default()]);
         }
         let pairs = [SIGN, ENCRYPT, WRAP, DERIVE].into_iter();
         let requested_pairs = pairs.filter(|purpose| on.has_any(*purpose));
@@ -87,12 +87,12 @@ impl RequestedUsages {
             && !is_unwrapped_or_derived
             && both.has(Attribute::Sign)
             && both.has(Attribute::Decrypt);
-        let one =
-            purposes.iter().map(|purpose| requested.and(**purpose)).find(|left| !left.is_empty());
-        match one {
+        let single =
+            purposes.iter().map(|purpose| requested.and(**purpose)).find(|remaining| !remaining.is_empty());
+        match single {
             Some(_) if strict && is_for_both && both == requested => Ok(vec![both]),
-            Some(one) if !strict && is_for_both => Ok(vec![both, one]),
-            Some(one) if !strict => Ok(vec![one]),
+            Some(single) if !strict && is_for_both => Ok(vec![both, single]),
+            Some(single) if !strict => Ok(vec![single]),
             _ => {
                 let reason = format!("keys of this type can't be used for {requested}");
                 Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason))
@@ -176,7 +176,7 @@ mod tests {
         let requested = RequestedUsages { on: DERIVE, off: Attributes::NONE };
         assert!(
             requested.candidates(CKK_AES, true, false).is_err(),
-            "a derived key derives nothing"
+            "a derived key can't have the usage derive"
         );
     }
 }

@@ -174,7 +174,7 @@ impl Cipher {
     /// `CKR_DATA_LEN_RANGE`, `CKR_ENCRYPTED_DATA_LEN_RANGE`.
     pub(crate) fn final_len(&self, whole: Option<&[u8]>) -> Result<Length> {
         let total = self.buffered.len() + whole.map_or(0, <[u8]>::len);
-        let wrong = || match self.direction {
+        let length_error = || match self.direction {
             Direction::Encrypt => {
                 Fault::new(CKR_DATA_LEN_RANGE, "this mechanism requires a multiple of 16 bytes")
             }
@@ -199,13 +199,13 @@ impl Cipher {
                 Ok(Length::Exactly(total + self.tag_len()))
             }
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Decrypt) => {
-                total.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(wrong)
+                total.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(length_error)
             }
             (Mode::Rsa { .. }, Direction::Encrypt) => Ok(Length::Exactly(self.key.modulus())),
             (Mode::Rsa { .. }, Direction::Decrypt) if total == self.key.modulus() => {
                 Ok(Length::AtMost(total))
             }
-            _ => Err(wrong()),
+            _ => Err(length_error()),
         }
     }
 
@@ -483,8 +483,8 @@ fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
         return Ok(());
     }
     let reason = format!("a key of type {key} does not support {mechanism}");
-    let is_hash = matches!(mechanism, CipherMechanism::RsaOaep { .. }) && key.is_rsa();
-    let code = if is_hash { CKR_MECHANISM_PARAM_INVALID } else { CKR_KEY_TYPE_INCONSISTENT };
+    let is_unsupported_hash = matches!(mechanism, CipherMechanism::RsaOaep { .. }) && key.is_rsa();
+    let code = if is_unsupported_hash { CKR_MECHANISM_PARAM_INVALID } else { CKR_KEY_TYPE_INCONSISTENT };
     Err(Fault::new(code, reason))
 }
 

@@ -66,8 +66,8 @@ impl Messages {
         if parameter.iv.len() != NONCE || parameter.tag.len() != TAG {
             return Err(invalid_parameter("a generated AES-GCM IV has 12 bytes, its tag 128 bits"));
         }
-        let is_engines = matches!(parameter.generator, CKG_GENERATE | CKG_GENERATE_RANDOM);
-        if !is_engines || parameter.fixed_bits != 0 {
+        let is_generated = matches!(parameter.generator, CKG_GENERATE | CKG_GENERATE_RANDOM);
+        if !is_generated || parameter.fixed_bits != 0 {
             return Err(invalid_parameter(
                 "the engine generates the whole IV: set ivGenerator to CKG_GENERATE and \
                  ulIvFixedBits to 0",

@@ -46,14 +46,14 @@ impl SavedStates {
     /// `CKR_SAVED_STATE_INVALID`.
     pub(crate) fn find(&self, id: &[u8]) -> Result<Vec<(Purpose, Operation)>> {
         // Search backwards, because it is usually the newest.
-        let found = self.0.iter().rev().find(|saved| saved.id == id).ok_or_else(|| {
+        let state = self.0.iter().rev().find(|saved| saved.id == id).ok_or_else(|| {
             let reason = "this state was saved by another process, or too long ago";
             Fault::new(CKR_SAVED_STATE_INVALID, reason)
         })?;
-        Ok(found
+        Ok(state
             .operations
             .iter()
-            .filter_map(|(purpose, it)| Some((*purpose, it.copy()?)))
+            .filter_map(|(purpose, operation)| Some((*purpose, operation.copy()?)))
             .collect())
     }
 }

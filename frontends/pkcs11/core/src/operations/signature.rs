@@ -338,10 +338,10 @@ pub(super) fn signature_len(mechanism: SignMechanism, key: KeyAlgorithm) -> usiz
 }
 
 /// Validates the requested length of a truncated MAC.
-fn truncated_len(wanted: CK_ULONG, whole: usize) -> Result<usize> {
+fn truncated_len(wanted: CK_ULONG, full_len: usize) -> Result<usize> {
     usize::try_from(wanted)
         .ok()
-        .filter(|wanted| (1..=whole).contains(wanted))
+        .filter(|wanted| (1..=full_len).contains(wanted))
         .ok_or_else(|| invalid_parameter("the requested MAC length is out of range"))
 }
 

@@ -78,7 +78,7 @@ fn sign(
     }
     let length = signing.length();
     let signature = signing.sign(engine, None)?;
-    assert_eq!(signature.len(), length, "the length was known before");
+    assert_eq!(signature.len(), length, "the predicted length must match");
     Ok(signature)
 }
 
@@ -121,18 +121,18 @@ fn single_part_and_multi_part_signatures_are_interchangeable() {
     with_engine(|engine| {
         for (algorithm, mechanism, data) in cases {
             let key = engine.object(algorithm, Attributes::SIGN);
-            let at_once = Signing::new(&mechanism, &key).unwrap().sign(engine, Some(data)).unwrap();
+            let single_part = Signing::new(&mechanism, &key).unwrap().sign(engine, Some(data)).unwrap();
             for seed in 0..8 {
                 let parts = split_randomly(data, seed);
-                let in_parts = sign(engine, &key, &mechanism, &parts).unwrap();
+                let multi_part = sign(engine, &key, &mechanism, &parts).unwrap();
                 let verify = || Verifying::new(&mechanism, &verifier(&key)).unwrap();
-                assert_eq!(verify().verify(engine, Some(data), &in_parts), Ok(()), "{mechanism:?}");
+                assert_eq!(verify().verify(engine, Some(data), &multi_part), Ok(()), "{mechanism:?}");
                 let mut verifying = verify();
                 for part in parts {
                     verifying.add(part).unwrap();
                 }
-                assert_eq!(verifying.verify(engine, None, &at_once), Ok(()), "{mechanism:?}");
-                let mut wrong = in_parts.clone();
+                assert_eq!(verifying.verify(engine, None, &single_part), Ok(()), "{mechanism:?}");
+                let mut wrong = multi_part.clone();
                 *wrong.last_mut().unwrap() ^= 1;
                 let refused = verify().verify(engine, Some(data), &wrong);
                 assert_eq!(code(refused), CKR_SIGNATURE_INVALID, "{mechanism:?}");
@@ -146,7 +146,7 @@ fn single_part_and_multi_part_signatures_are_interchangeable() {
 fn hex(text: &str) -> Vec<u8> {
     (0..text.len())
         .step_by(2)
-        .map(|at| u8::from_str_radix(&text[at..at + 2], 16).unwrap())
+        .map(|offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap())
         .collect()
 }
 
@@ -250,7 +250,7 @@ fn wrong_keys_parameters_and_lengths_are_refused() {
         };
         let p256 = KeyAlgorithm::P256;
         let rsa = KeyAlgorithm::Rsa2048;
-        for (expected, found) in [
+        for (expected, actual) in [
             (CKR_MECHANISM_INVALID, signing(p256, Attributes::SIGN, plain(0x8000_0001))),
             (CKR_MECHANISM_INVALID, signing(p256, Attributes::SIGN, plain(CKM_SHA256))),
             (CKR_KEY_TYPE_INCONSISTENT, signing(p256, Attributes::SIGN, plain(CKM_RSA_PKCS))),
@@ -261,7 +261,7 @@ fn wrong_keys_parameters_and_lengths_are_refused() {
                 signing(rsa, Attributes::SIGN, pss(CKM_RSA_PKCS_PSS, 20)),
             ),
         ] {
-            assert_eq!(found, expected);
+            assert_eq!(actual, expected);
         }
         let key = engine.object(p256, Attributes::SIGN);
         assert_eq!(code(sign(engine, &key, &plain(CKM_ECDSA), &[&[1; 65]])), CKR_DATA_LEN_RANGE);
@@ -296,7 +296,7 @@ fn run(engine: &FakeEngine, mut operation: Operation, parts: &[&[u8]]) -> Result
     for part in parts {
         let length = operation.update_len(part);
         let output = operation.add(engine, part)?;
-        assert_eq!(output.len(), length, "the length was known before");
+        assert_eq!(output.len(), length, "the predicted length must match");
         out.extend(output);
     }
     let length = operation.length(None)?;
@@ -306,10 +306,10 @@ fn run(engine: &FakeEngine, mut operation: Operation, parts: &[&[u8]]) -> Result
     Ok(out)
 }
 
-fn check(expected: Length, found: usize) {
+fn check(expected: Length, actual: usize) {
     match expected {
-        Length::Exactly(length) => assert_eq!(found, length),
-        Length::AtMost(length) => assert!(found <= length && found + 16 > length),
+        Length::Exactly(length) => assert_eq!(actual, length),
+        Length::AtMost(length) => assert!(actual <= length && actual + 16 > length),
     }
 }
 
@@ -384,8 +384,8 @@ fn gcm_uses_the_nonce_from_the_engine() {
                 message
             );
         }
-        let callers = cipher(engine, Purpose::Encrypt, &gcm(&NONCE));
-        assert_eq!(code(callers), CKR_MECHANISM_PARAM_INVALID);
+        let with_caller_iv = cipher(engine, Purpose::Encrypt, &gcm(&NONCE));
+        assert_eq!(code(with_caller_iv), CKR_MECHANISM_PARAM_INVALID);
         let max_len = vec![0; 64 * 1024];
         let encryption = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
         let ciphertext = run(engine, encryption, &[&max_len]).unwrap();
@@ -403,11 +403,11 @@ fn gcm_with_a_given_iv_matches_the_engines() {
         let given = || Cipher::with_given_iv(Direction::Encrypt, &gcm(&NONCE), &key).unwrap();
         for length in [0, 1, 16, 1000, 65_519, 65_520, 65_521, 65_536] {
             let message = vec![3; length];
-            let engines = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
-            let expected = run(engine, engines, &[&message]).unwrap();
-            let found =
+            let engine_gcm = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
+            let expected = run(engine, engine_gcm, &[&message]).unwrap();
+            let actual =
                 run(engine, Operation::Cipher(given()), &split_randomly(&message, 3)).unwrap();
-            assert!(found == expected, "{length} bytes");
+            assert!(actual == expected, "{length} bytes");
         }
         let too_long = given().end(engine, Some(&vec![0; 65_537]));
         assert_eq!(code(too_long), CKR_DATA_LEN_RANGE);
@@ -471,9 +471,9 @@ fn messages_carry_their_own_nonce_and_tag() {
         };
         let encryption = messages(Purpose::MessageEncrypt);
         engine.requests.borrow_mut().clear();
-        let asked = encryption.encrypt(engine, &mut parameter, b"aad", b"text", None);
-        assert_eq!(asked, Ok(Output::Needs(4)));
-        assert!(engine.requests.borrow().is_empty(), "a question about the length uses no key");
+        let length_query = encryption.encrypt(engine, &mut parameter, b"aad", b"text", None);
+        assert_eq!(length_query, Ok(Output::Needs(4)));
+        assert!(engine.requests.borrow().is_empty(), "a length query must not use the key");
         let output = encryption.encrypt(engine, &mut parameter, b"aad", b"text", Some(4));
         let Ok(Output::Bytes(ciphertext)) = output else { panic!("{output:?}") };
         assert_eq!((ciphertext.len(), &parameter.iv[..]), (4, &NONCE[..]));
@@ -552,8 +552,8 @@ fn errors_and_cancelling_end_an_operation() {
     let begin = || module.begin(session, Purpose::Digest, &plain(CKM_SHA256), None);
     begin().unwrap();
     module.update(session, Purpose::Digest, b"part", None).unwrap();
-    let at_once = module.process(session, Purpose::Digest, b"message", Some(32));
-    assert_eq!(code(at_once), CKR_OPERATION_NOT_INITIALIZED);
+    let single_part = module.process(session, Purpose::Digest, b"message", Some(32));
+    assert_eq!(code(single_part), CKR_OPERATION_NOT_INITIALIZED);
     begin().unwrap();
     module.cancel(session, CKF_SIGN | CKF_ENCRYPT).unwrap();
     assert_eq!(code(begin()), CKR_OPERATION_ACTIVE);

@@ -49,11 +49,11 @@ impl QueuedRequest {
             if let Some(outcome) = self.outcome.get() {
                 return Some(outcome);
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return None;
             }
-            std::thread::park_timeout(left);
+            std::thread::park_timeout(remaining);
         }
     }
 }
@@ -143,7 +143,7 @@ mod tests {
         batch_queue.leave();
         assert!(matches!(first.outcome.get(), Some(Outcome::Lead)));
         drop(batch_queue.take());
-        assert!(matches!(second.outcome.get(), Some(Outcome::SendAlone)), "nobody answered it");
+        assert!(matches!(second.outcome.get(), Some(Outcome::SendAlone)), "the batch got no reply");
         batch_queue.leave();
         batch_queue.leave();
         assert_eq!(batch_queue.leaders, 0);

@@ -80,13 +80,13 @@ pub(crate) struct EngineSources {
 
 impl EngineSources {
     pub(crate) fn from_config(config: &Config) -> Result<Self> {
-        let addresses = with_directories(config.engines.clone()).map_err(|none| {
+        let addresses = with_directories(config.engines.clone()).map_err(|error| {
             let advice = "start hsm-engine, or name its socket in the settings or in $HSM_ENGINES";
-            Fault::new(CKR_DEVICE_ERROR, format!("{none}: {advice}"))
+            Fault::new(CKR_DEVICE_ERROR, format!("{error}: {advice}"))
         })?;
         let TlsFiles { ca, certificate, key } = config.tls_files();
-        let changed = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok();
-        let tls_mtimes = [ca, certificate, key].map(|path| path.and_then(changed));
+        let mtime = |path: std::path::PathBuf| path.metadata().ok()?.modified().ok();
+        let tls_mtimes = [ca, certificate, key].map(|path| path.and_then(mtime));
         Ok(Self { addresses, tls_mtimes })
     }
 }

@@ -110,7 +110,7 @@ impl Login {
     /// Returns the token flags that describe the state of the PIN.
     pub(crate) fn flags(&self, now: Instant) -> CK_FLAGS {
         match self.refused {
-            Some((_, at)) if now.duration_since(at) >= REFUSED_FLAG_TTL => 0,
+            Some((_, refused_at)) if now.duration_since(refused_at) >= REFUSED_FLAG_TTL => 0,
             Some((RefusalCode::AccountLocked, _)) => CKF_USER_PIN_LOCKED,
             Some(_) => CKF_USER_PIN_COUNT_LOW,
             None => 0,
@@ -187,12 +187,12 @@ impl Login {
 
     /// Returns the user and the password that a PIN stands for.
     fn credentials(&self, pin: &[u8], name: Option<&str>) -> Result<(UserName, Secret)> {
-        let wrong = |reason: String| Fault::new(CKR_PIN_INCORRECT, reason);
-        let named = |name: &str| {
-            name.parse::<UserName>().map_err(|error| wrong(format!("invalid user name: {error}")))
+        let incorrect_pin = |reason: String| Fault::new(CKR_PIN_INCORRECT, reason);
+        let parse_user = |name: &str| {
+            name.parse::<UserName>().map_err(|error| incorrect_pin(format!("invalid user name: {error}")))
         };
         if let Some(name) = name {
-            return Ok((named(name)?, Secret::new(pin.to_vec())));
+            return Ok((parse_user(name)?, Secret::new(pin.to_vec())));
         }
         if let Some(user) = &self.user {
             return Ok((user.clone(), Secret::new(pin.to_vec())));
@@ -200,9 +200,9 @@ impl Login {
         let form = "the PIN of this token has the form user:password";
         let colon = pin.iter().position(|&byte| byte == b':');
         let (user, password) =
-            colon.map(|at| (&pin[..at], &pin[at + 1..])).ok_or_else(|| wrong(form.to_owned()))?;
-        let user = core::str::from_utf8(user).map_err(|_| wrong(form.to_owned()))?;
-        Ok((named(user)?, Secret::new(password.to_vec())))
+            colon.map(|index| (&pin[..index], &pin[index + 1..])).ok_or_else(|| incorrect_pin(form.to_owned()))?;
+        let user = core::str::from_utf8(user).map_err(|_| incorrect_pin(form.to_owned()))?;
+        Ok((parse_user(user)?, Secret::new(password.to_vec())))
     }
 }
 

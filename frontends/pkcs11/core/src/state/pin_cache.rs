@@ -101,8 +101,8 @@ impl PinCache {
 
     /// Removes and returns the session that was started with this PIN.
     pub(crate) fn take_session(&mut self, pin_digest: &PinDigest) -> Option<EngineSession> {
-        let at = self.sessions.iter().position(|(other, _)| other == pin_digest)?;
-        self.sessions.remove(at).map(|(_, session)| session)
+        let index = self.sessions.iter().position(|(other, _)| other == pin_digest)?;
+        self.sessions.remove(index).map(|(_, session)| session)
     }
 
     /// Removes and returns the sessions that this process started.

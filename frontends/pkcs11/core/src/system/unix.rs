@@ -52,6 +52,6 @@ pub(crate) fn uid() -> Option<u32> {
 pub(crate) fn remedy_if_world_writable(file: &File, path: &Path) -> io::Result<Option<String>> {
     let metadata = file.metadata()?;
     // /dev/null is world-writable, but valid as an empty configuration.
-    let is_open = metadata.is_file() && metadata.mode() & 0o002 != 0;
-    Ok(is_open.then(|| format!("chmod o-w {}", keycore_files::shell_path(path))))
+    let is_world_writable = metadata.is_file() && metadata.mode() & 0o002 != 0;
+    Ok(is_world_writable.then(|| format!("chmod o-w {}", keycore_files::shell_path(path))))
 }

@@ -34,8 +34,8 @@ impl Attributes {
         self.read(read_attribute)
     }
 
-    fn read(&self, each: impl Fn(&CK_ATTRIBUTE) -> Result<Attribute>) -> Result<Template> {
-        self.structures()?.iter().map(each).collect::<Result<_>>().map(Template::new)
+    fn read(&self, read_one: impl Fn(&CK_ATTRIBUTE) -> Result<Attribute>) -> Result<Template> {
+        self.structures()?.iter().map(read_one).collect::<Result<_>>().map(Template::new)
     }
 
     /// Returns the types of the requested attributes.
@@ -49,9 +49,9 @@ impl Attributes {
     /// `CK_UNAVAILABLE_INFORMATION`, and the return code reports one of the reasons.
     pub(crate) fn write_answers(&self, answers: &[AttributeAnswer]) -> Result<()> {
         let mut faults = Vec::new();
-        for (at, (attribute, answer)) in self.structures()?.iter().zip(answers).enumerate() {
+        for (index, (attribute, answer)) in self.structures()?.iter().zip(answers).enumerate() {
             // SAFETY: `structures` has read a structure at this address.
-            let code = unsafe { write_attribute(self.0.wrapping_add(at), answer) };
+            let code = unsafe { write_attribute(self.0.wrapping_add(index), answer) };
             faults.extend(code.map(|code| (attribute.type_, code)));
         }
         // CKR_BUFFER_TOO_SMALL has the lowest priority, because callers retry after it.
@@ -69,7 +69,7 @@ impl Attributes {
             return Err(null());
         }
         // SAFETY: guaranteed by the caller of `from_raw`. The reads are unaligned.
-        Ok((0..count).map(|at| unsafe { self.0.wrapping_add(at).read_unaligned() }).collect())
+        Ok((0..count).map(|index| unsafe { self.0.wrapping_add(index).read_unaligned() }).collect())
     }
 }
 
@@ -106,10 +106,10 @@ fn read_plain_attribute(attribute: &CK_ATTRIBUTE) -> Result<Attribute> {
 ///
 /// # Safety
 ///
-/// `place` points to a structure of the caller, which need not be aligned.
-unsafe fn write_attribute(place: *mut CK_ATTRIBUTE, answer: &AttributeAnswer) -> Option<CK_RV> {
+/// `pointer` points to a structure of the caller, which need not be aligned.
+unsafe fn write_attribute(pointer: *mut CK_ATTRIBUTE, answer: &AttributeAnswer) -> Option<CK_RV> {
     // SAFETY: guaranteed by this function's contract.
-    let attribute = unsafe { place.read_unaligned() };
+    let attribute = unsafe { pointer.read_unaligned() };
     let nested = match answer {
         AttributeAnswer::Value(value) if Template::is_nested(attribute.type_) => {
             Template::from_bytes(value).ok()
@@ -127,18 +127,18 @@ unsafe fn write_attribute(place: *mut CK_ATTRIBUTE, answer: &AttributeAnswer) ->
     // which for a nested template are structures.
     unsafe {
         let reported = length.map_or(CK_UNAVAILABLE_INFORMATION, |length| length as CK_ULONG);
-        (&raw mut (*place).ulValueLen).write_unaligned(reported);
+        (&raw mut (*pointer).ulValueLen).write_unaligned(reported);
         match (answer, nested) {
             _ if length.is_none() => Some(code_for(answer)),
             _ if attribute.pValue.is_null() => None,
             (_, Some(nested)) => {
                 let first = attribute.pValue.cast::<CK_ATTRIBUTE>();
-                let each = nested.attributes().iter().enumerate().map(|(at, inner)| {
-                    let place = first.wrapping_add(at);
-                    (&raw mut (*place).type_).write_unaligned(inner.kind);
-                    write_attribute(place, &AttributeAnswer::Value(inner.value.to_vec()))
+                let codes = nested.attributes().iter().enumerate().map(|(index, inner)| {
+                    let pointer = first.wrapping_add(index);
+                    (&raw mut (*pointer).type_).write_unaligned(inner.kind);
+                    write_attribute(pointer, &AttributeAnswer::Value(inner.value.to_vec()))
                 });
-                each.fold(None, Option::or)
+                codes.fold(None, Option::or)
             }
             (AttributeAnswer::Value(value), None) => {
                 copy(value, attribute.pValue.cast());
@@ -158,13 +158,13 @@ fn code_for(answer: &AttributeAnswer) -> CK_RV {
 }
 
 fn refused(kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Fault {
-    let why = match code {
+    let reason = match code {
         CKR_ATTRIBUTE_SENSITIVE => "may not be read",
         CKR_ATTRIBUTE_TYPE_INVALID => "does not exist on this object",
         CKR_BUFFER_TOO_SMALL => "is longer than the caller's buffer",
         _ => "has no value, or its value is too long",
     };
-    Fault::new(code, format!("the attribute {kind:#x} {why}"))
+    Fault::new(code, format!("the attribute {kind:#x} {reason}"))
 }
 
 #[cfg(test)]

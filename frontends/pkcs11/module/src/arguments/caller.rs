@@ -9,12 +9,12 @@ pub(super) struct Caller {
     state: u64,
     memory: Vec<u8>,
     /// The allocations of `place`, which must outlive their use.
-    given: Vec<Box<[u8]>>,
+    allocations: Vec<Box<[u8]>>,
 }
 
 /// A pointer and a length, as a caller passes them.
 pub(super) struct RawBytes {
-    pub(super) at: *mut u8,
+    pub(super) pointer: *mut u8,
     pub(super) length: CK_ULONG,
     /// The expected bytes, or `None` if the argument must be refused.
     pub(super) value: Option<Vec<u8>>,
@@ -22,7 +22,7 @@ pub(super) struct RawBytes {
 
 impl Caller {
     pub(super) fn new(seed: u64) -> Self {
-        let mut caller = Self { state: seed, memory: Vec::new(), given: Vec::new() };
+        let mut caller = Self { state: seed, memory: Vec::new(), allocations: Vec::new() };
         caller.memory = (0..4096).map(|_| caller.number() as u8).collect();
         caller
     }
@@ -44,14 +44,14 @@ impl Caller {
     pub(super) fn bytes(&mut self) -> RawBytes {
         let from = self.below(self.memory.len());
         let length = self.below(self.memory.len() - from + 1).min(self.below(64));
-        let at = self.memory.as_mut_ptr().wrapping_add(from);
+        let pointer = self.memory.as_mut_ptr().wrapping_add(from);
         let value = self.memory[from..from + length].to_vec();
         let implausible = [u64::MAX, 1 << 63, 1 << 40, (1 << 20) + 1][self.below(4)];
         match self.below(16) {
-            0 => RawBytes { at: null_mut(), length: 0, value: Some(Vec::new()) },
-            1 => RawBytes { at: null_mut(), length: 1 + length as CK_ULONG, value: None },
-            2 => RawBytes { at, length: implausible, value: None },
-            _ => RawBytes { at, length: length as CK_ULONG, value: Some(value) },
+            0 => RawBytes { pointer: null_mut(), length: 0, value: Some(Vec::new()) },
+            1 => RawBytes { pointer: null_mut(), length: 1 + length as CK_ULONG, value: None },
+            2 => RawBytes { pointer, length: implausible, value: None },
+            _ => RawBytes { pointer, length: length as CK_ULONG, value: Some(value) },
         }
     }
 
@@ -60,15 +60,15 @@ impl Caller {
         let shift = self.below(8);
         let size = size_of_val(structures);
         let mut bytes = vec![0; shift + size].into_boxed_slice();
-        let at = bytes.as_mut_ptr().wrapping_add(shift);
+        let pointer = bytes.as_mut_ptr().wrapping_add(shift);
         // SAFETY: `bytes` was just allocated with enough space.
-        unsafe { structures.as_ptr().cast::<u8>().copy_to_nonoverlapping(at, size) };
-        self.given.push(bytes);
-        at.cast()
+        unsafe { structures.as_ptr().cast::<u8>().copy_to_nonoverlapping(pointer, size) };
+        self.allocations.push(bytes);
+        pointer.cast()
     }
 
     /// Frees the allocations of `place`.
     pub(super) fn forget(&mut self) {
-        self.given.clear();
+        self.allocations.clear();
     }
 }

@@ -240,8 +240,8 @@ unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
         if given.ulAdditionalDerivedKeys != 0 || !(1..=MAX_PARTS).contains(&count) {
             return None;
         }
-        let part = |at: CK_ULONG| -> Option<CK_PRF_DATA_PARAM> {
-            In(given.pDataParams.cast_const().wrapping_add(usize::try_from(at).ok()?)).read()
+        let part = |index: CK_ULONG| -> Option<CK_PRF_DATA_PARAM> {
+            In(given.pDataParams.cast_const().wrapping_add(usize::try_from(index).ok()?)).read()
         };
         if given.pDataParams.is_null() {
             return None;
@@ -250,8 +250,8 @@ unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
         let format: CK_SP800_108_COUNTER_FORMAT = exact(first.pValue, first.ulValueLen)?;
         (format.bLittleEndian == 0 && format.ulWidthInBits == 32).then_some(())?;
         let mut fixed_input = Vec::new();
-        for at in 1..count {
-            let text = part(at).filter(|part| part.type_ == CK_SP800_108_BYTE_ARRAY)?;
+        for index in 1..count {
+            let text = part(index).filter(|part| part.type_ == CK_SP800_108_BYTE_ARRAY)?;
             fixed_input.extend(bytes(text.pValue.cast(), text.ulValueLen)?);
         }
         Some(Parameter::CounterKdf { function: given.prfType, fixed_input })
@@ -289,8 +289,8 @@ unsafe fn structure<T: Copy>(given: &CK_MECHANISM) -> Option<T> {
 }
 
 /// Like [`structure`], but for a structure that another one points to.
-unsafe fn exact<T: Copy>(at: *const c_void, length: CK_ULONG) -> Option<T> {
-    (length == size_of::<T>() as CK_ULONG).then(|| In(at.cast()).read()).flatten()
+unsafe fn exact<T: Copy>(pointer: *const c_void, length: CK_ULONG) -> Option<T> {
+    (length == size_of::<T>() as CK_ULONG).then(|| In(pointer.cast()).read()).flatten()
 }
 
 /// Copies bytes from the caller. Returns `None` if they are too long, or NULL with a nonzero
@@ -299,12 +299,12 @@ unsafe fn exact<T: Copy>(at: *const c_void, length: CK_ULONG) -> Option<T> {
 /// # Safety
 ///
 /// As for [`parameter`].
-unsafe fn bytes(at: *const u8, length: CK_ULONG) -> Option<Vec<u8>> {
+unsafe fn bytes(pointer: *const u8, length: CK_ULONG) -> Option<Vec<u8>> {
     match usize::try_from(length).ok()? {
         0 => Some(Vec::new()),
-        length if length <= MAX_LEN && !at.is_null() => {
+        length if length <= MAX_LEN && !pointer.is_null() => {
             // SAFETY: the caller guarantees the length.
-            Some(unsafe { core::slice::from_raw_parts(at, length) }.to_vec())
+            Some(unsafe { core::slice::from_raw_parts(pointer, length) }.to_vec())
         }
         _ => None,
     }

@@ -25,13 +25,13 @@ exported! {
         if length == 0 {
             return MODULE.session_info(session).map(drop);
         }
-        for at in (0..length).step_by(CHUNK_LEN) {
-            let part = CHUNK_LEN.min(length - at);
+        for offset in (0..length).step_by(CHUNK_LEN) {
+            let part = CHUNK_LEN.min(length - offset);
             let random = Zeroizing::new(MODULE.random(session, part)?);
             if random.len() != part {
                 return Err(Fault::new(CKR_GENERAL_ERROR, "too few random bytes"));
             }
-            bytes.write(at, &random)?;
+            bytes.write(offset, &random)?;
         }
         Ok(())
     }

@@ -38,11 +38,11 @@ exported! {
     /// Describes a session.
     fn C_GetSessionInfo(session: CK_SESSION_HANDLE, info: Out<CK_SESSION_INFO>) {
         info.fill(|| {
-            let found = MODULE.session_info(session)?;
+            let session_info = MODULE.session_info(session)?;
             Ok(CK_SESSION_INFO {
-                slotID: found.slot,
-                state: found.state,
-                flags: found.flags,
+                slotID: session_info.slot,
+                state: session_info.state,
+                flags: session_info.flags,
                 ulDeviceError: 0,
             })
         })

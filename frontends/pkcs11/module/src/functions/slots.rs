@@ -76,11 +76,11 @@ exported! {
         info: Out<CK_MECHANISM_INFO>,
     ) {
         info.fill(|| {
-            let found = MODULE.mechanism_info(slot, mechanism)?;
+            let mechanism_info = MODULE.mechanism_info(slot, mechanism)?;
             Ok(CK_MECHANISM_INFO {
-                ulMinKeySize: found.smallest,
-                ulMaxKeySize: found.largest,
-                flags: found.flags,
+                ulMinKeySize: mechanism_info.smallest,
+                ulMaxKeySize: mechanism_info.largest,
+                flags: mechanism_info.flags,
             })
         })
     }

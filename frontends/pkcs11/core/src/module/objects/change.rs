@@ -38,26 +38,26 @@ impl Module {
         object: CK_OBJECT_HANDLE,
         changes: &Template,
     ) -> Result<()> {
-        let found =
+        let resolved =
             self.with(|library| library.find_for_update(session, object, CKA_MODIFIABLE))?;
         // Applications write back values that they have read, so skip unchanged ones.
         let is_new = |change: &&Attribute| {
             // This always reads as true, but the engine's attribute may differ.
             change.kind == CKA_SENSITIVE
-                || found.object.attribute(change.kind)
+                || resolved.object.attribute(change.kind)
                     != AttributeAnswer::Value(change.value.to_vec())
         };
         let changes: Vec<_> = changes.attributes().iter().filter(is_new).collect();
-        match &found.object {
+        match &resolved.object {
             Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) => {
-                self.change_key(&found, key, &changes)
+                self.change_key(&resolved, key, &changes)
             }
-            Object::Stored(stored) => self.change_stored(&found, stored, &changes),
-            Object::Session(object) => self.change_session_object(&found, object, &changes),
+            Object::Stored(stored) => self.change_stored(&resolved, stored, &changes),
+            Object::Session(object) => self.change_session_object(&resolved, object, &changes),
         }
     }
 
-    fn change_key(&self, found: &ResolvedObject, key: &Key, changes: &[&Attribute]) -> Result<()> {
+    fn change_key(&self, resolved: &ResolvedObject, key: &Key, changes: &[&Attribute]) -> Result<()> {
         let mut flags = Vec::new();
         let mut id = &key.id[..];
         let mut label = key.label.as_bytes();
@@ -82,7 +82,7 @@ impl Module {
         }
         let mut info = key.info.clone();
         for (attribute, on) in flags {
-            info = self.set_flag(found, &info, attribute, on)?;
+            info = self.set_flag(resolved, &info, attribute, on)?;
         }
         let names = given_names(id, label)?;
         let names = GivenNames {
@@ -92,29 +92,29 @@ impl Module {
         let is_renamed = id != key.id || label != key.label.as_bytes();
         // The id and label of a session key are kept only in this process.
         if is_renamed && info.attributes.has(KeyAttribute::Token) {
-            self.call(found.slot, &SetGivenNames { key: info.id, names: names.clone() })?;
+            self.call(resolved.slot, &SetGivenNames { key: info.id, names: names.clone() })?;
         }
         let changed = Key::from(keycore_wire::NamedKey { info, names, spki: key.spki.clone() });
         self.with(|library| {
-            library.slot(found.slot)?.cache.keys.set(Arc::new(changed));
+            library.slot(resolved.slot)?.cache.keys.set(Arc::new(changed));
             Ok(())
         })
     }
 
     fn set_flag(
         &self,
-        found: &ResolvedObject,
+        resolved: &ResolvedObject,
         info: &KeyInfo,
         attribute: KeyAttribute,
         on: bool,
     ) -> Result<KeyInfo> {
         let change = AttributeChange::Set(attribute, on);
-        self.call(found.slot, &SetAttribute { key: info.id, change })
+        self.call(resolved.slot, &SetAttribute { key: info.id, change })
     }
 
     fn change_stored(
         &self,
-        found: &ResolvedObject,
+        resolved: &ResolvedObject,
         stored: &ObjectInfo,
         changes: &[&Attribute],
     ) -> Result<()> {
@@ -122,11 +122,11 @@ impl Module {
         for _ in 0..MAX_ATTEMPTS {
             let content = changed(&current.content, changes)?;
             let replace = ReplaceObject { object: current.id, expected: current.version, content };
-            match self.call(found.slot, &replace) {
+            match self.call(resolved.slot, &replace) {
                 Err(fault) if fault.refusal == Some(RefusalCode::ChangedMeanwhile) => {
                     let which = ObjectsWanted::One(current.id);
                     let list = ListObjects { which, after: None, limit: 1 };
-                    let read_again = self.call(found.slot, &list)?.objects.into_iter().next();
+                    let read_again = self.call(resolved.slot, &list)?.objects.into_iter().next();
                     current = read_again.ok_or_else(|| {
                         Fault::new(CKR_OBJECT_HANDLE_INVALID, "the object was deleted concurrently")
                     })?;
@@ -134,7 +134,7 @@ impl Module {
                 other => {
                     let replaced = Arc::new(other?);
                     return self.with(|library| {
-                        library.slot(found.slot)?.cache.stored.set(replaced);
+                        library.slot(resolved.slot)?.cache.stored.set(replaced);
                         Ok(())
                     });
                 }
@@ -148,7 +148,7 @@ impl Module {
 
     fn change_session_object(
         &self,
-        found: &ResolvedObject,
+        resolved: &ResolvedObject,
         object: &SessionObject,
         changes: &[&Attribute],
     ) -> Result<()> {
@@ -164,8 +164,8 @@ impl Module {
             attributes = attributes.replacing(change.kind, change.value.to_vec());
         }
         self.with(|library| {
-            let cache = &mut library.slot(found.slot)?.cache;
-            if let UniqueId::Session(number) = found.id {
+            let cache = &mut library.slot(resolved.slot)?.cache;
+            if let UniqueId::Session(number) = resolved.id {
                 cache.replace_session_object(
                     number,
                     SessionObject { attributes, spki: object.spki.clone() },

@@ -30,26 +30,26 @@ impl Module {
         object: CK_OBJECT_HANDLE,
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
-        let found = self.with(|library| library.find(session, object))?;
-        let original = match &found.object {
+        let resolved = self.with(|library| library.find(session, object))?;
+        let original = match &resolved.object {
             Object::PrivateKey(key) | Object::SecretKey(key) => {
-                if !found.object.is(CKA_COPYABLE) || template.flag(CKA_TOKEN)? != Some(true) {
+                if !resolved.object.is(CKA_COPYABLE) || template.flag(CKA_TOKEN)? != Some(true) {
                     let reason =
                         "keys can't be duplicated: copying only makes a session key permanent";
                     return Err(Fault::new(CKR_ACTION_PROHIBITED, reason));
                 }
-                return self.persist_key(session, &found, key, template);
+                return self.persist_key(session, &resolved, key, template);
             }
             Object::PublicKey(key) => Template::default()
                 .with_number(CKA_CLASS, CKO_PUBLIC_KEY)
                 .with(CKA_PUBLIC_KEY_INFO, key.spki.clone())
                 .with(CKA_ID, key.id.clone())
                 .with(CKA_LABEL, key.label.clone().into_bytes())
-                .with_flag(CKA_TOKEN, found.object.is(CKA_TOKEN))
-                .with_flag(CKA_VERIFY, found.object.is(CKA_VERIFY))
-                .with_flag(CKA_ENCRYPT, found.object.is(CKA_ENCRYPT)),
+                .with_flag(CKA_TOKEN, resolved.object.is(CKA_TOKEN))
+                .with_flag(CKA_VERIFY, resolved.object.is(CKA_VERIFY))
+                .with_flag(CKA_ENCRYPT, resolved.object.is(CKA_ENCRYPT)),
             Object::Stored(stored) => {
-                session_object_attributes(&stored.content, found.id).replacing(CKA_TOKEN, vec![1])
+                session_object_attributes(&stored.content, resolved.id).replacing(CKA_TOKEN, vec![1])
             }
             Object::Session(object) => object.attributes.clone(),
         };
@@ -64,7 +64,7 @@ impl Module {
     fn persist_key(
         &self,
         session: CK_SESSION_HANDLE,
-        found: &ResolvedObject,
+        resolved: &ResolvedObject,
         key: &Key,
         template: &Template,
     ) -> Result<CK_OBJECT_HANDLE> {
@@ -72,27 +72,27 @@ impl Module {
         let label = template.bytes(CKA_LABEL).unwrap_or(key.label.as_bytes());
         let names = given_names(template.bytes(CKA_ID).unwrap_or(&key.id), label)?;
         let wanted = readable_name(&names);
-        let keep = |taken| {
+        let persist = |taken| {
             let label = engine_label(wanted, taken)?;
-            self.call(found.slot, &KeepKey { key: key.info.id, label })
+            self.call(resolved.slot, &KeepKey { key: key.info.id, label })
         };
-        let info = match keep(false) {
-            Err(fault) if fault.refusal == Some(RefusalCode::AlreadyExists) => keep(true),
+        let info = match persist(false) {
+            Err(fault) if fault.refusal == Some(RefusalCode::AlreadyExists) => persist(true),
             other => other,
         }?;
-        let persisted = self.name_key(found.slot, &info, &names)?;
+        let persisted = self.name_key(resolved.slot, &info, &names)?;
         self.with(|library| {
             for id in persisted.unique_ids() {
-                library.handles.detach(found.slot, id);
+                library.handles.detach(resolved.slot, id);
             }
-            let cache = &mut library.slot(found.slot)?.cache;
+            let cache = &mut library.slot(resolved.slot)?.cache;
             cache.forget_session_key(info.id);
             cache.keys.set(Arc::new(persisted));
-            Ok(match found.id {
-                UniqueId::Key(_, half) => {
-                    library.handles.get_or_insert(found.slot, UniqueId::Key(info.id, half))
+            Ok(match resolved.id {
+                UniqueId::Key(_, part) => {
+                    library.handles.get_or_insert(resolved.slot, UniqueId::Key(info.id, part))
                 }
-                other => library.handles.get_or_insert(found.slot, other),
+                other => library.handles.get_or_insert(resolved.slot, other),
             })
         })
     }

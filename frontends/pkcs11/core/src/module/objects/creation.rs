@@ -132,8 +132,8 @@ impl Module {
             return Ok(None);
         };
         let list = ListNamedKeys { which: KeysWanted::One(key.id), after: None, limit: 1 };
-        let given = self.call(slot, &list)?.keys.into_iter().find_map(|found| found.names.id);
-        Ok(given.or_else(|| key.id.0.to_vec().try_into().ok()))
+        let given_id = self.call(slot, &list)?.keys.into_iter().find_map(|entry| entry.names.id);
+        Ok(given_id.or_else(|| key.id.0.to_vec().try_into().ok()))
     }
 }
 

@@ -79,7 +79,7 @@ impl NewKey<'_> {
         for attribute in self.templates().iter().flat_map(|template| template.attributes()) {
             let kind = attribute.kind;
             let refused =
-                |code, why| Err(Fault::new(code, format!("the attribute {kind:#x} {why}")));
+                |code, reason| Err(Fault::new(code, format!("the attribute {kind:#x} {reason}")));
             match kind {
                 CKA_LOCAL
                 | CKA_ALWAYS_SENSITIVE
@@ -106,10 +106,10 @@ impl NewKey<'_> {
                 _ => return refused(CKR_ATTRIBUTE_TYPE_INVALID, "is not a key attribute"),
             }
         }
-        let is_another = |kind, expected| {
+        let differs = |kind, expected| {
             Ok::<_, Fault>(self.template.number(kind)?.is_some_and(|number| number != expected))
         };
-        if is_another(CKA_CLASS, class)? || is_another(CKA_KEY_TYPE, self.key_type)? {
+        if differs(CKA_CLASS, class)? || differs(CKA_KEY_TYPE, self.key_type)? {
             let reason = "the template specifies a different class or key type";
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
@@ -229,17 +229,17 @@ impl Module {
                 },
             }
         };
-        let lacks = requested.on.without(info.attributes);
-        if !lacks.is_empty() {
+        let missing_usages = requested.on.without(info.attributes);
+        if !missing_usages.is_empty() {
             // Omit the label, so that the log can suppress repeats.
             let text = format!(
-                "an application requested a key with several purposes: it got {}, not {lacks}",
+                "an application requested a key with several purposes: it got {}, not {missing_usages}",
                 info.attributes.and(Attributes::USAGES)
             );
             self.log_message(Level::Info, text);
         }
-        let is_match = if strict { new.check_mechanisms(&info) } else { Ok(()) };
-        is_match
+        let mechanism_check = if strict { new.check_mechanisms(&info) } else { Ok(()) };
+        mechanism_check
             .and_then(|()| self.name_key(slot, &info, &names))
             .and_then(|key| self.add_key(new.session, slot, key))
             .inspect_err(|_| {
@@ -285,7 +285,7 @@ impl Module {
                 cache.add_session_key(id, session);
             }
             cache.keys.set(Arc::new(key));
-            let mut handle = |half| library.handles.get_or_insert(slot, UniqueId::Key(id, half));
+            let mut handle = |part| library.handles.get_or_insert(slot, UniqueId::Key(id, part));
             Ok(match class {
                 KeyClass::SecretKey => NewKeyHandles { key: handle(KeyPart::Secret), public: None },
                 KeyClass::KeyPair => {
@@ -351,14 +351,14 @@ mod tests {
             engine_label("web/www.example.org", false).unwrap().as_str(),
             "web/www.example.org"
         );
-        for (wanted, begins) in [
+        for (wanted, prefix) in [
             ("", "pkcs11-"),
             ("two words", "two-words-"),
             ("Schlüssel", "Schl-ssel-"),
             (&"a".repeat(100), "aaaa"),
         ] {
             let label = engine_label(wanted, false).unwrap();
-            assert!(label.as_str().starts_with(begins), "{label}");
+            assert!(label.as_str().starts_with(prefix), "{label}");
             assert_ne!(label, engine_label(wanted, false).unwrap());
         }
         let taken = engine_label("web", true).unwrap();
@@ -394,12 +394,12 @@ mod tests {
             public: None,
             is_unwrapped_or_derived: false,
         };
-        let of = |usage, strict| new.attributes(usage, strict).map(|all| all.to_string());
-        let free = "encrypt,decrypt,extractable,token,modifiable,destroyable";
-        assert_eq!(of(Attributes::ENCRYPT, true).unwrap(), free);
-        let bound = "wrap,unwrap,sensitive,token,modifiable,destroyable";
-        assert_eq!(of(Attributes::WRAP, false).unwrap(), bound);
-        assert_eq!(of(Attributes::WRAP, true).unwrap_err().code, CKR_TEMPLATE_INCONSISTENT);
+        let attributes_for = |usage, strict| new.attributes(usage, strict).map(|all| all.to_string());
+        let extractable_key = "encrypt,decrypt,extractable,token,modifiable,destroyable";
+        assert_eq!(attributes_for(Attributes::ENCRYPT, true).unwrap(), extractable_key);
+        let wrapping_key = "wrap,unwrap,sensitive,token,modifiable,destroyable";
+        assert_eq!(attributes_for(Attributes::WRAP, false).unwrap(), wrapping_key);
+        assert_eq!(attributes_for(Attributes::WRAP, true).unwrap_err().code, CKR_TEMPLATE_INCONSISTENT);
     }
 
     #[test]

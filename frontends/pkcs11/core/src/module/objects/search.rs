@@ -192,9 +192,9 @@ fn remove_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
     let ids: HashSet<_> = own.iter().map(|key| key.id.clone()).collect();
     let labels: HashSet<_> = own.iter().map(|key| key.label.clone()).collect();
     keys.retain(|key| {
-        let is_alike =
+        let has_same_name =
             ids.contains(&key.id) || !key.label.is_empty() && labels.contains(&key.label);
-        !(key.is_shared() && is_alike)
+        !(key.is_shared() && has_same_name)
     });
 }
 

@@ -178,15 +178,15 @@ fn derived(
 }
 
 /// Fails with `code` unless the key has the boolean attribute `kind`.
-fn require_attribute(found: &ResolvedObject, kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Result<()> {
-    if found.object.is(kind) {
+fn require_attribute(resolved: &ResolvedObject, kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Result<()> {
+    if resolved.object.is(kind) {
         return Ok(());
     }
     Err(Fault::new(code, format!("the key does not have the attribute {kind:#x}")))
 }
 
-fn key_of(found: &ResolvedObject) -> Result<&Key> {
-    match &found.object {
+fn key_of(resolved: &ResolvedObject) -> Result<&Key> {
+    match &resolved.object {
         Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) => Ok(key),
         Object::Stored(_) | Object::Session(_) => {
             let reason = "wrapping, unwrapping and derivation require a key stored in the engine";
@@ -195,8 +195,8 @@ fn key_of(found: &ResolvedObject) -> Result<&Key> {
     }
 }
 
-fn id_of(found: &ResolvedObject) -> Result<KeyId> {
-    Ok(key_of(found)?.info.id)
+fn id_of(resolved: &ResolvedObject) -> Result<KeyId> {
+    Ok(key_of(resolved)?.info.id)
 }
 
 #[cfg(test)]
@@ -217,16 +217,16 @@ mod tests {
     fn a_derived_key_is_as_long_as_asked_or_as_the_shared_secret() {
         let raw = DeriveMechanism::Ecdh { peer: &[] };
         let hashed = DeriveMechanism::EcdhX963 { peer: &[], hash: Hash::Sha256, info: &[] };
-        let long = |bytes| Template::default().with_number(CKA_VALUE_LEN, bytes);
+        let with_len = |bytes| Template::default().with_number(CKA_VALUE_LEN, bytes);
         let none = Template::default();
         let p384 = key(KeyAlgorithm::P384);
         let generic = CKK_GENERIC_SECRET;
         let all = KeyAlgorithm::GenericSecret(48);
         assert_eq!(derived(&raw, &p384, generic, &none), Ok(all));
-        assert_eq!(derived(&raw, &p384, generic, &long(48)), Ok(all));
-        let shorter = derived(&raw, &p384, CKK_AES, &long(32));
+        assert_eq!(derived(&raw, &p384, generic, &with_len(48)), Ok(all));
+        let shorter = derived(&raw, &p384, CKK_AES, &with_len(32));
         assert_eq!(shorter.unwrap_err().code, CKR_TEMPLATE_INCONSISTENT);
-        assert_eq!(derived(&hashed, &p384, CKK_AES, &long(32)), Ok(KeyAlgorithm::Aes256));
+        assert_eq!(derived(&hashed, &p384, CKK_AES, &with_len(32)), Ok(KeyAlgorithm::Aes256));
         assert!(derived(&hashed, &p384, CKK_AES, &none).is_err());
         let p256 = key(KeyAlgorithm::P256);
         assert_eq!(derived(&raw, &p256, CKK_AES, &none), Ok(KeyAlgorithm::Aes256));

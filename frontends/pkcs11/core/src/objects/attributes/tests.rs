@@ -85,7 +85,7 @@ fn a_secret_key_has_length_and_check_value() {
     assert!(!aes.matches(&template.clone().with_flag(CKA_ENCRYPT, true)));
     assert!(
         !aes.matches(&template.with(CKA_VALUE, vec![0; 32])),
-        "nobody finds a key by its value"
+        "a search must not match a key's value"
     );
 }
 

@@ -107,35 +107,35 @@ impl FakeEngine {
     fn answer(&self, request: &Request<'_>) -> core::result::Result<Reply, Refusal> {
         let signed = |bytes: &[u8]| Ok(Reply::Signature(Signature { bytes: bytes.to_vec() }));
         match request {
-            Request::SignData(it) => {
-                signed(&self.sign(it.key, it.mechanism, it.prehashed, it.data))
+            Request::SignData(request) => {
+                signed(&self.sign(request.key, request.mechanism, request.prehashed, request.data))
             }
-            Request::VerifyData(it) => {
-                let Signer::Key(key) = it.signer else { return Ok(Reply::Done(Done)) };
-                if self.sign(key, it.mechanism, it.prehashed, it.data) == it.signature {
+            Request::VerifyData(request) => {
+                let Signer::Key(key) = request.signer else { return Ok(Reply::Done(Done)) };
+                if self.sign(key, request.mechanism, request.prehashed, request.data) == request.signature {
                     Ok(Reply::Done(Done))
                 } else {
                     Err(Refusal::new(RefusalCode::WrongSignature, "wrong"))
                 }
             }
-            Request::TlsSign(it) => {
-                assert_eq!(it.key.0[..16], id(KeyAlgorithm::P256).0);
-                signed(self.p256.der.sign(&SystemRandom::new(), it.message).unwrap().as_ref())
+            Request::TlsSign(request) => {
+                assert_eq!(request.key.0[..16], id(KeyAlgorithm::P256).0);
+                signed(self.p256.der.sign(&SystemRandom::new(), request.message).unwrap().as_ref())
             }
-            Request::Sign(it) => {
-                signed(self.p256.der.sign(&SystemRandom::new(), it.message).unwrap().as_ref())
+            Request::Sign(request) => {
+                signed(self.p256.der.sign(&SystemRandom::new(), request.message).unwrap().as_ref())
             }
-            Request::Encrypt(it) => Ok(Reply::Ciphertext(encrypt(it.mechanism, it.iv, it.data))),
-            Request::Decrypt(it) => {
-                let bytes = match it.mechanism {
+            Request::Encrypt(request) => Ok(Reply::Ciphertext(encrypt(request.mechanism, request.iv, request.data))),
+            Request::Decrypt(request) => {
+                let bytes = match request.mechanism {
                     CipherMechanism::RsaOaep { hash: Hash::Sha256, label } => {
                         let key = OaepPrivateDecryptingKey::new(self.rsa_decrypting.clone());
                         let mut out = vec![0; 256];
                         let algorithm = &OAEP_SHA256_MGF1SHA256;
-                        let found = key.unwrap().decrypt(algorithm, it.data, &mut out, Some(label));
-                        found.map(|found| found.to_vec()).ok()
+                        let plaintext = key.unwrap().decrypt(algorithm, request.data, &mut out, Some(label));
+                        plaintext.map(|plaintext| plaintext.to_vec()).ok()
                     }
-                    mechanism => decrypt(mechanism, it.iv, it.data),
+                    mechanism => decrypt(mechanism, request.iv, request.data),
                 };
                 bytes
                     .map(|bytes| Reply::Plaintext(Plaintext { bytes: Secret::new(bytes) }))
@@ -164,14 +164,14 @@ impl FakeEngine {
             }
             SignMechanism::Ecdsa(hash, EcdsaEncoding::Fixed) if prehashed => {
                 assert_eq!(data.len(), hash.digest_len());
-                let (pair, own) = if key == id(KeyAlgorithm::P256) {
+                let (pair, curve_hash) = if key == id(KeyAlgorithm::P256) {
                     (&self.p256.fixed, Hash::Sha256)
                 } else {
                     (&self.p384.fixed, Hash::Sha384)
                 };
-                let mut number = vec![0; own.digest_len().saturating_sub(data.len())];
-                number.extend_from_slice(&data[..data.len().min(own.digest_len())]);
-                pair.sign_digest(&digest(own, &number)).unwrap().as_ref().to_vec()
+                let mut number = vec![0; curve_hash.digest_len().saturating_sub(data.len())];
+                number.extend_from_slice(&data[..data.len().min(curve_hash.digest_len())]);
+                pair.sign_digest(&digest(curve_hash, &number)).unwrap().as_ref().to_vec()
             }
             SignMechanism::Ed25519 if !prehashed => self.ed25519.sign(data).as_ref().to_vec(),
             SignMechanism::Hmac(Hash::Sha256) if !prehashed => {
@@ -202,7 +202,7 @@ impl Engine for FakeEngine {
 }
 
 fn id(algorithm: KeyAlgorithm) -> KeyId {
-    let number = KeyAlgorithm::all().position(|it| it == algorithm).unwrap();
+    let number = KeyAlgorithm::all().position(|known| known == algorithm).unwrap();
     KeyId([u8::try_from(number).unwrap(); 16])
 }
 
@@ -237,7 +237,7 @@ fn encrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Ciphertext
             key.less_safe_encrypt(&mut bytes, start()).unwrap();
         }
         CipherMechanism::AesGcm { aad } => {
-            assert!(iv.is_empty(), "the engine makes the nonce");
+            assert!(iv.is_empty(), "the engine generates the nonce");
             output = NONCE.to_vec();
             let nonce = Nonce::assume_unique_for_key(NONCE);
             gcm().seal_in_place_append_tag(nonce, Aad::from(aad), &mut bytes).unwrap();

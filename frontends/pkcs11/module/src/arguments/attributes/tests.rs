@@ -43,7 +43,7 @@ fn templates_are_read_as_they_are_or_refused() {
                     before.push((kind, value));
                     before
                 });
-                CK_ATTRIBUTE { type_: kind, pValue: given.at.cast(), ulValueLen: given.length }
+                CK_ATTRIBUTE { type_: kind, pValue: given.pointer.cast(), ulValueLen: given.length }
             })
             .collect();
         let template = argument(caller.place(&structures), structures.len()).template();
@@ -78,26 +78,26 @@ fn answers_stay_within_their_buffers() {
                 _ => AttributeAnswer::Value(vec![0xbb; caller.below(33)]),
             })
             .collect();
-        let place = caller.place(&structures);
-        let answered = code(argument(place, count).write_answers(&answers));
+        let pointer = caller.place(&structures);
+        let answered = code(argument(pointer, count).write_answers(&answers));
 
-        let mut all_given = true;
-        for (at, answer) in answers.iter().enumerate() {
+        let mut all_written = true;
+        for (index, answer) in answers.iter().enumerate() {
             // SAFETY: the structure that was placed there.
-            let length = unsafe { place.wrapping_add(at).read_unaligned() }.ulValueLen;
+            let length = unsafe { pointer.wrapping_add(index).read_unaligned() }.ulValueLen;
             let written = match answer {
-                AttributeAnswer::Value(value) if value.len() <= buffer_lens[at] => value.len(),
+                AttributeAnswer::Value(value) if value.len() <= buffer_lens[index] => value.len(),
                 _ => 0,
             };
-            let is_given =
-                matches!(answer, AttributeAnswer::Value(value) if value.len() <= buffer_lens[at]);
-            all_given &= is_given;
-            let expected = if is_given { written as CK_ULONG } else { CK_UNAVAILABLE_INFORMATION };
+            let is_written =
+                matches!(answer, AttributeAnswer::Value(value) if value.len() <= buffer_lens[index]);
+            all_written &= is_written;
+            let expected = if is_written { written as CK_ULONG } else { CK_UNAVAILABLE_INFORMATION };
             assert_eq!(length, expected, "seed {seed}");
-            assert!(buffers[at][..written].iter().all(|byte| *byte == 0xbb), "seed {seed}");
-            assert!(buffers[at][written..].iter().all(|byte| *byte == 0xaa), "seed {seed}");
+            assert!(buffers[index][..written].iter().all(|byte| *byte == 0xbb), "seed {seed}");
+            assert!(buffers[index][written..].iter().all(|byte| *byte == 0xaa), "seed {seed}");
         }
-        assert_eq!(answered == CKR_OK, all_given, "seed {seed}");
+        assert_eq!(answered == CKR_OK, all_written, "seed {seed}");
     }
 }
 

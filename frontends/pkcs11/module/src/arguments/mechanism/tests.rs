@@ -24,14 +24,14 @@ fn read<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> Parame
 }
 
 /// Returns the expected parameter, which is unreadable if any of `given` is invalid.
-fn all<const COUNT: usize>(
+fn expected_parameter<const COUNT: usize>(
     given: [&RawBytes; COUNT],
-    make: impl FnOnce([Vec<u8>; COUNT]) -> Parameter,
+    build: impl FnOnce([Vec<u8>; COUNT]) -> Parameter,
 ) -> Parameter {
     if given.iter().any(|given| given.value.is_none()) {
         return Parameter::Unreadable;
     }
-    make(given.map(|given| given.value.clone().unwrap()))
+    build(given.map(|given| given.value.clone().unwrap()))
 }
 
 /// Tries each structure with random pointers and lengths.
@@ -46,14 +46,14 @@ fn parameters_are_read_as_they_are_or_refused() {
         let (found, expected) = match seed % 8 {
             0 => {
                 let given = CK_GCM_PARAMS {
-                    pIv: first.at,
+                    pIv: first.pointer,
                     ulIvLen: first.length,
                     ulIvBits: number,
-                    pAAD: second.at,
+                    pAAD: second.pointer,
                     ulAADLen: second.length,
                     ulTagBits: number,
                 };
-                let expected = all([&first, &second], |[iv, additional]| Parameter::Gcm {
+                let expected = expected_parameter([&first, &second], |[iv, additional]| Parameter::Gcm {
                     iv,
                     additional,
                     tag_bits: number,
@@ -65,10 +65,10 @@ fn parameters_are_read_as_they_are_or_refused() {
                     hashAlg: number,
                     mgf: CKG_MGF1_SHA256,
                     source: CKZ_DATA_SPECIFIED,
-                    pSourceData: first.at.cast(),
+                    pSourceData: first.pointer.cast(),
                     ulSourceDataLen: first.length,
                 };
-                let expected = all([&first], |[label]| Parameter::Oaep {
+                let expected = expected_parameter([&first], |[label]| Parameter::Oaep {
                     hash: number,
                     mask: CKG_MGF1_SHA256,
                     label,
@@ -85,11 +85,11 @@ fn parameters_are_read_as_they_are_or_refused() {
                 let given = CK_ECDH1_DERIVE_PARAMS {
                     kdf: number,
                     ulSharedDataLen: first.length,
-                    pSharedData: first.at,
+                    pSharedData: first.pointer,
                     ulPublicDataLen: second.length,
-                    pPublicData: second.at,
+                    pPublicData: second.pointer,
                 };
-                let expected = all([&first, &second], |[shared, public]| Parameter::Ecdh {
+                let expected = expected_parameter([&first, &second], |[shared, public]| Parameter::Ecdh {
                     derivation: number,
                     shared,
                     public,
@@ -102,13 +102,13 @@ fn parameters_are_read_as_they_are_or_refused() {
                     bExpand: 0,
                     prfHashMechanism: number,
                     ulSaltType: CKF_HKDF_SALT_DATA,
-                    pSalt: first.at,
+                    pSalt: first.pointer,
                     ulSaltLen: first.length,
                     hSaltKey: 0,
-                    pInfo: second.at,
+                    pInfo: second.pointer,
                     ulInfoLen: second.length,
                 };
-                let expected = all([&first, &second], |[salt, info]| Parameter::Hkdf {
+                let expected = expected_parameter([&first, &second], |[salt, info]| Parameter::Hkdf {
                     extract: true,
                     expand: false,
                     hash: number,
@@ -119,16 +119,16 @@ fn parameters_are_read_as_they_are_or_refused() {
             }
             4 => {
                 let format = CK_SP800_108_COUNTER_FORMAT { bLittleEndian: 0, ulWidthInBits: 32 };
-                let part = |kind, at: *mut u8, length| CK_PRF_DATA_PARAM {
+                let part = |kind, pointer: *mut u8, length| CK_PRF_DATA_PARAM {
                     type_: kind,
-                    pValue: at.cast(),
+                    pValue: pointer.cast(),
                     ulValueLen: length,
                 };
                 let size = size_of_val(&format) as CK_ULONG;
                 let parts = [
                     part(CK_SP800_108_ITERATION_VARIABLE, caller.place(&[format]).cast(), size),
-                    part(CK_SP800_108_BYTE_ARRAY, first.at, first.length),
-                    part(CK_SP800_108_BYTE_ARRAY, second.at, second.length),
+                    part(CK_SP800_108_BYTE_ARRAY, first.pointer, first.length),
+                    part(CK_SP800_108_BYTE_ARRAY, second.pointer, second.length),
                 ];
                 let given = CK_SP800_108_KDF_PARAMS {
                     prfType: number,
@@ -137,7 +137,7 @@ fn parameters_are_read_as_they_are_or_refused() {
                     ulAdditionalDerivedKeys: 0,
                     pAdditionalDerivedKeys: null_mut(),
                 };
-                let expected = all([&first, &second], |texts| Parameter::CounterKdf {
+                let expected = expected_parameter([&first, &second], |texts| Parameter::CounterKdf {
                     function: number,
                     fixed_input: texts.concat(),
                 });
@@ -147,20 +147,20 @@ fn parameters_are_read_as_they_are_or_refused() {
                 let given = CK_EDDSA_PARAMS {
                     phFlag: 1,
                     ulContextDataLen: first.length,
-                    pContextData: first.at,
+                    pContextData: first.pointer,
                 };
                 let expected =
-                    all([&first], |[context]| Parameter::Context { hashed: true, context });
+                    expected_parameter([&first], |[context]| Parameter::Context { hashed: true, context });
                 (read(caller, CKM_EDDSA, &[given]), expected)
             }
             6 => {
                 let given = CK_SIGN_ADDITIONAL_CONTEXT {
                     hedgeVariant: 0,
-                    pContext: first.at,
+                    pContext: first.pointer,
                     ulContextLen: first.length,
                 };
                 let expected =
-                    all([&first], |[context]| Parameter::Context { hashed: false, context });
+                    expected_parameter([&first], |[context]| Parameter::Context { hashed: false, context });
                 (read(caller, CKM_ML_DSA, &[given]), expected)
             }
             _ => {
