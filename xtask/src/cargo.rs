@@ -37,7 +37,9 @@ impl Workspace {
     pub(crate) fn links_of(package: &str) -> Result<String, Error> {
         let metadata = metadata(&["--locked", "--filter-platform", &host()?])?;
         let mut packages = metadata["packages"].as_array().into_iter().flatten();
-        let links = packages.find(|entry| entry["name"] == package).and_then(|entry| entry["links"].as_str());
+        let links = packages
+            .find(|entry| entry["name"] == package)
+            .and_then(|entry| entry["links"].as_str());
         links.map(str::to_owned).ok_or(Error::Metadata("links"))
     }
 

@@ -107,13 +107,17 @@ impl Dist {
             elf::strip(programs, stripped.path())?;
             let host = Architecture::HOST;
             let programs = stripped.path();
-            pack(&Contents::new(revision, host, programs, programs)?, &self.formats, staging.path())?;
+            pack(
+                &Contents::new(revision, host, programs, programs)?,
+                &self.formats,
+                staging.path(),
+            )?;
         } else {
             let profile = self.profile.as_deref();
             build_and_pack(revision, profile, self.arm64, &self.formats, staging.path())?;
         }
         print!("{}", sums::publish(staging.path(), out)?);
-        println!("made: {}", out.display());
+        println!("built: {}", out.display());
         Ok(())
     }
 }

@@ -243,7 +243,8 @@ mod tests {
         let ended = start("exit 3").stop("server");
         assert!(matches!(
             ended,
-            Err(Error::UncleanExit { name, status, .. }) if name == "server" && status.code() == Some(3)
+            Err(Error::UncleanExit { name, status, .. })
+                if name == "server" && status.code() == Some(3)
         ));
     }
 

@@ -27,8 +27,7 @@ impl CallerProperties {
             )));
         }
         if self.0.len() == MAX_PROPERTIES && !self.0.contains_key(name) {
-            let reason =
-                format!("a handle keeps at most {MAX_PROPERTIES} properties of its caller");
+            let reason = format!("a handle can store at most {MAX_PROPERTIES} caller properties");
             return Err(Error::new(NTE_NO_MEMORY, reason));
         }
         self.0.insert(name.to_owned(), value.to_vec());

@@ -56,7 +56,8 @@ impl Error {
     }
 
     pub(crate) fn log(&self, context: &str) {
-        MODULE.log_message(self.level, format!("{context}: {} ({:#010x})", self.reason, self.status));
+        MODULE
+            .log_message(self.level, format!("{context}: {} ({:#010x})", self.reason, self.status));
     }
 }
 

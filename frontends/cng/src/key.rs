@@ -104,7 +104,7 @@ impl Key {
             if error.status == NTE_PERM
                 && let Err(error) = generated.delete()
             {
-                error.log("deleting a new key again");
+                error.log("deleting the new key after a failed overwrite");
             }
             return Err(error);
         }

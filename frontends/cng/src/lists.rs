@@ -29,7 +29,8 @@ struct Buffer {
 
 /// `NCryptEnumAlgorithms`: the algorithms that support any operation in `wanted`, or all for 0.
 pub(crate) fn algorithms(wanted: u32) -> (u32, *mut NCryptAlgorithmName) {
-    let has_operation = |algorithm: &Algorithm| wanted == 0 || algorithm.class_and_operations().1 & wanted != 0;
+    let has_operation =
+        |algorithm: &Algorithm| wanted == 0 || algorithm.class_and_operations().1 & wanted != 0;
     let all: Vec<_> = Algorithm::all().filter(has_operation).collect();
     let names: Vec<_> = all.iter().map(|algorithm| algorithm.name()).collect();
     let list = allocate(all.len(), &names, None, |index, texts| {
@@ -52,8 +53,9 @@ pub(crate) fn keys() -> Result<*mut c_void> {
 
 /// Returns the next key of `NCryptEnumKeys`.
 pub(crate) fn next_key(state: *mut c_void, flags: u32) -> Result<*mut NCryptKeyName> {
-    let next =
-        lock(&BUFFERS).get_mut(&state.addr()).and_then(|buffer| Some(buffer.remaining.as_mut()?.next()));
+    let next = lock(&BUFFERS)
+        .get_mut(&state.addr())
+        .and_then(|buffer| Some(buffer.remaining.as_mut()?.next()));
     let key = next
         .ok_or_else(|| Error::parameter("invalid enumeration state"))?
         .ok_or_else(|| Error::expected(NTE_NO_MORE_ITEMS, "all keys were listed"))?;

@@ -155,7 +155,8 @@ impl Key {
     }
 
     fn set_curve(&mut self, value: &[u8]) -> Result<()> {
-        let units: Vec<_> = value.as_chunks().0.iter().map(|unit| u16::from_le_bytes(*unit)).collect();
+        let units: Vec<_> =
+            value.as_chunks().0.iter().map(|unit| u16::from_le_bytes(*unit)).collect();
         let name = String::from_utf16_lossy(&units);
         let name = name.trim_end_matches('\0');
         let draft = self.draft()?;

@@ -165,7 +165,10 @@ pub(crate) struct ConfigError {
 
 fn local_addresses<'de, D: Deserializer<'de>>(source: D) -> Result<Vec<Address>, D::Error> {
     let addresses = from_strings(source)?;
-    match addresses.iter().find(|address| matches!(address, Address::Tcp(socket) if !socket.ip().is_loopback())) {
+    match addresses
+        .iter()
+        .find(|address| matches!(address, Address::Tcp(socket) if !socket.ip().is_loopback()))
+    {
         Some(public) => Err(D::Error::custom(format!(
             "{public} would send data keys over the network without TLS; listen on 127.0.0.1 or a \
              Unix socket, and put an hsm-proxy in front"

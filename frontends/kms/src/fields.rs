@@ -65,7 +65,9 @@ impl<'a> Fields<'a> {
     }
 
     pub(crate) fn optional_flag(self, name: &str) -> Result<Option<bool>> {
-        self.read(name, "true or false", |value| value.as_bool().or_else(|| value.as_str()?.parse().ok()))
+        self.read(name, "true or false", |value| {
+            value.as_bool().or_else(|| value.as_str()?.parse().ok())
+        })
     }
 
     pub(crate) fn flag(self, name: &str) -> Result<bool> {
@@ -85,7 +87,7 @@ impl<'a> Fields<'a> {
             names.dedup();
             let text = text.unwrap_or_default();
             let names = names.join(", ");
-            Kind::Unsupported.because(format!("{name} {text} is not offered; these are: {names}."))
+            Kind::Unsupported.because(format!("{name} {text} is not offered; use one of: {names}."))
         })
     }
 

@@ -148,7 +148,8 @@ pub(crate) async fn handle(
     body: Incoming,
 ) -> Result<Response> {
     let is_post = request.head.method == Method::POST && request.head.uri.query().is_none();
-    let name = request.header("x-amz-target").and_then(|target| target.strip_prefix("TrentService."));
+    let name =
+        request.header("x-amz-target").and_then(|target| target.strip_prefix("TrentService."));
     let Some(name) = name.filter(|_| is_post) else {
         let reason = "This is hsm-kms. Send POST / with X-Amz-Target: TrentService.OPERATION.";
         return Err(Kind::UnknownOperation.because(reason));

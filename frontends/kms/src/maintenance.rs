@@ -30,7 +30,7 @@ pub(crate) async fn run(gateway: Rc<Gateway>) {
             last_problem = problem;
             tokio::time::sleep(RETRY_DELAY).await;
         }
-        tracing::debug!("upkeep is done");
+        tracing::debug!("maintenance round finished");
         tokio::time::sleep(INTERVAL).await;
     }
 }

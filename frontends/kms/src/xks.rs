@@ -38,7 +38,8 @@ pub(crate) async fn handle(
     let cluster = gateway.with_timeout(gateway.config.xks_deadline);
     let caller = Caller::from_signature(cluster, request, &body, Some(prefix)).await?;
     let body = body::parse(&body);
-    let id = body.as_ref().ok().and_then(|body| body.fields.get(METADATA)?["kmsRequestId"].as_str());
+    let id =
+        body.as_ref().ok().and_then(|body| body.fields.get(METADATA)?["kmsRequestId"].as_str());
     let id = id.map_or_else(|| request.id.to_string(), str::to_owned);
     let call = &Call::new(cluster, caller, name, &id, |kind| exception(kind).1);
     let body = call.audit_error(body).await?;
@@ -159,7 +160,9 @@ async fn authorized_key(
 
 fn authorize_value(metadata: Fields<'_>, name: &str, allowed: &[Pattern]) -> Result<()> {
     let value = metadata.optional_string(name)?.unwrap_or_default();
-    if allowed.is_empty() || value.len() <= 2048 && allowed.iter().any(|pattern| pattern.matches(value)) {
+    if allowed.is_empty()
+        || value.len() <= 2048 && allowed.iter().any(|pattern| pattern.matches(value))
+    {
         return Ok(());
     }
     Err(Kind::AccessDenied.because(format!("This key store does not serve {name} {value:?}.")))

@@ -68,8 +68,17 @@ impl Certificate {
             Site::Rsa2048 => &RSA_2048,
         };
         let subject = format!("/CN={}", site.host());
-        request(openssl, algorithm, &subject, &certificate.key, &certificate.chain, &extensions, Some(issuer))?;
-        let mut both = std::fs::read(&certificate.chain).map_err(Error::file(&certificate.chain))?;
+        request(
+            openssl,
+            algorithm,
+            &subject,
+            &certificate.key,
+            &certificate.chain,
+            &extensions,
+            Some(issuer),
+        )?;
+        let mut both =
+            std::fs::read(&certificate.chain).map_err(Error::file(&certificate.chain))?;
         both.extend(std::fs::read(&certificate.key).map_err(Error::file(&certificate.key))?);
         std::fs::write(&certificate.both, both).map_err(Error::file(&certificate.both))?;
         Ok(certificate)

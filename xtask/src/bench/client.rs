@@ -63,7 +63,8 @@ impl<'a> Client<'a> {
     ) -> Result<Self, Error> {
         let wrk_script = scratch.join("summary.lua");
         std::fs::write(&wrk_script, WRK_SUMMARY).map_err(Error::file(&wrk_script))?;
-        let [loadtest, clients] = ["hsm-loadtest", "hsm-bench-clients"].map(|name| programs.join(name));
+        let [loadtest, clients] =
+            ["hsm-loadtest", "hsm-bench-clients"].map(|name| programs.join(name));
         Ok(Self { loadtest, clients, wrk_script, concurrency, cores })
     }
 

@@ -234,7 +234,9 @@ fn ratios(scenario: &Scenario, servers: &[ServerResults]) -> Vec<Ratio> {
                 .iter()
                 .zip(&other.rounds)
                 .filter(|(_, their_round)| their_round.per_cpu_second > 0.0)
-                .map(|(our_round, their_round)| our_round.per_cpu_second / their_round.per_cpu_second)
+                .map(|(our_round, their_round)| {
+                    our_round.per_cpu_second / their_round.per_cpu_second
+                })
                 .collect();
             let least = per_round.iter().copied().reduce(f64::min)?;
             let most = per_round.iter().copied().reduce(f64::max)?;

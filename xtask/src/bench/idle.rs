@@ -131,6 +131,8 @@ impl Figure {
     fn row(&self, connections: usize) -> String {
         let Self { server, protocol, before_kib, after_kib } = self;
         let per_connection = self.bytes_per_connection(connections);
-        format!("| {server} | {protocol} | {before_kib} KiB | {after_kib} KiB | {per_connection} B |")
+        format!(
+            "| {server} | {protocol} | {before_kib} KiB | {after_kib} KiB | {per_connection} B |"
+        )
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn run(
     let settings = Settings { bench, programs, cores, scratch: scratch.path() };
     let when = now();
     let version = version_of(&bao, "version");
-    println!("beside {version}");
+    println!("comparing with {version}");
     let results = json!({
         "when": when,
         "machine": machine::describe(workspace.root()),

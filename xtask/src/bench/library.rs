@@ -124,8 +124,11 @@ fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<Row>, Error>
                     softhsm_rates.push(rates.1);
                 }
             }
-            let ratios: Vec<_> =
-                our_rates.iter().zip(&softhsm_rates).map(|(our_rates, softhsm_rates)| our_rates.ratio_to(softhsm_rates)).collect();
+            let ratios: Vec<_> = our_rates
+                .iter()
+                .zip(&softhsm_rates)
+                .map(|(ours, theirs)| ours.ratio_to(theirs))
+                .collect();
             rows.push(Row {
                 algorithm,
                 threads,

@@ -130,8 +130,8 @@ fn table(sizes: &[Size]) -> String {
         };
         let per_key = size.all_unsealed_kib.saturating_sub(size.resident_kib) * 1024 / size.keys;
         text += &format!(
-            "| {} | {} MB | {median_ms:.0} ms ({max:.0} ms){verdict} | {} KiB | {} KiB | {per_key} B \
-             |\n",
+            "| {} | {} MB | {median_ms:.0} ms ({max:.0} ms){verdict} | {} KiB | {} KiB | \
+             {per_key} B |\n",
             size.keys,
             size.store_bytes / 1_000_000,
             size.resident_kib,

@@ -336,7 +336,7 @@ impl<'a> SitesSetup<'a> {
         })?;
         running.check()?;
         let report: Value = serde_json::from_slice(&output.stdout).map_err(|error| {
-            Error::LoadReport(format!("{error}; it ended with {}", output.status))
+            Error::LoadReport(format!("{error}; it exited with {}", output.status))
         })?;
         let failed = number(&report, "failed")?;
         if failed > 0.0 {

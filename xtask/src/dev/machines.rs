@@ -114,6 +114,6 @@ In another terminal, as root:
   machine back 2
 
 Configurations and logs are in {root}host-N.
-ready; Ctrl-C ends all hosts and removes their files"
+ready; Ctrl-C stops all hosts and removes their files"
     )
 }

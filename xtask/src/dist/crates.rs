@@ -98,7 +98,9 @@ impl Crates {
 
 fn is_notice(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
-    ["LICENSE", "LICENCE", "COPYRIGHT", "COPYING", "NOTICE"].iter().any(|prefix| name.starts_with(prefix))
+    ["LICENSE", "LICENCE", "COPYRIGHT", "COPYING", "NOTICE"]
+        .iter()
+        .any(|prefix| name.starts_with(prefix))
 }
 
 /// Each crate with those that it depends on, from lines of `DEPTH NAME vVERSION`.
@@ -127,8 +129,9 @@ mod tests {
     fn notices_list_only_linked_crates() {
         let sources = Path::new(env!("CARGO_MANIFEST_DIR"));
         let crates = Crates::find(sources, Architecture::HOST).unwrap();
-        let notices =
-            |name| crates.notices(package::ALL.iter().find(|package| package.name == name).unwrap());
+        let notices = |name| {
+            crates.notices(package::ALL.iter().find(|package| package.name == name).unwrap())
+        };
         let proxy = notices("hsm-proxy").unwrap();
         let engine = notices("hsm-engine").unwrap();
         assert!(engine.contains("==== libsqlite3-sys@") && !proxy.contains("libsqlite3-sys@"));

@@ -119,7 +119,8 @@ mod tests {
 
     #[test]
     fn every_unit_and_every_shipped_crate_is_in_a_package() {
-        let mut units: Vec<_> = ALL.iter().flat_map(|package| package.units).map(PathBuf::from).collect();
+        let mut units: Vec<_> =
+            ALL.iter().flat_map(|package| package.units).map(PathBuf::from).collect();
         units.sort();
         assert_eq!(units, files::below(&source("docs/systemd")).unwrap());
         assert_eq!(crates().collect::<BTreeSet<_>>(), crate::release::PACKAGES.into());

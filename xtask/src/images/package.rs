@@ -74,8 +74,8 @@ pub(super) struct Package {
 impl Package {
     /// Finds a file or directory below `usr/`. Older packages may lack that prefix.
     pub(super) fn find(&self, path: &str) -> Result<PathBuf, Error> {
-        let candidates =
-            [path, path.trim_start_matches("usr/")].map(|candidate| self.files.path().join(candidate));
+        let candidates = [path, path.trim_start_matches("usr/")]
+            .map(|candidate| self.files.path().join(candidate));
         let found = candidates.into_iter().find(|candidate| candidate.exists());
         found.ok_or_else(|| Error::Images(format!("the package {} has no /{path}", self.name)))
     }

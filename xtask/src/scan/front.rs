@@ -133,7 +133,15 @@ impl Pair {
         ];
         let algorithm = if target == Target::Rsa { &RSA_2048 } else { &P256 };
         let subject = format!("/CN={HOST}");
-        Self::generate(openssl, directory, target.name(), &subject, algorithm, &extensions, Some(ca))
+        Self::generate(
+            openssl,
+            directory,
+            target.name(),
+            &subject,
+            algorithm,
+            &extensions,
+            Some(ca),
+        )
     }
 
     fn generate(

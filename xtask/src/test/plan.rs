@@ -164,7 +164,8 @@ mod tests {
     #[test]
     fn the_two_tiers_add_up_to_all_and_share_no_test() {
         let tests = catalog();
-        let [first, remaining, all] = [FIRST, REMAINING, ALL].map(|selection| Plan::new(&tests, &selection));
+        let [first, remaining, all] =
+            [FIRST, REMAINING, ALL].map(|selection| Plan::new(&tests, &selection));
         assert_eq!(selected(&first), ["plain"]);
         assert_eq!(selected(&remaining), ["long", "upstream", "hosts"]);
         assert_eq!(selected(&all), [selected(&first), selected(&remaining)].concat());

@@ -147,7 +147,9 @@ impl Requirement {
             Kind::Programs { programs, .. } => programs.iter().all(|name| find(name).is_some()),
             Kind::Modules { modules, .. } => {
                 let import = format!("import {}", modules.join(", "));
-                ["python3", tools::SYSTEM_PYTHON].iter().any(|python| succeeds(python, &["-c", &import]))
+                ["python3", tools::SYSTEM_PYTHON]
+                    .iter()
+                    .any(|python| succeeds(python, &["-c", &import]))
             }
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),

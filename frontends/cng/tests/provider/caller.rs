@@ -86,7 +86,10 @@ impl Provider {
         call!(EnumAlgorithms(self.0, operations, &raw mut count, &raw mut list, 0)).unwrap();
         // SAFETY: the list has `count` entries.
         let all = unsafe { core::slice::from_raw_parts(list, count as usize) };
-        let all = all.iter().map(|entry| (read(entry.pszName), entry.dwClass, entry.dwAlgOperations)).collect();
+        let all = all
+            .iter()
+            .map(|entry| (read(entry.pszName), entry.dwClass, entry.dwAlgOperations))
+            .collect();
         call!(FreeBuffer(list.cast())).unwrap();
         all
     }
@@ -190,11 +193,25 @@ impl Key {
         })
     }
 
-    pub(crate) fn verify(self, padding: Padding<'_>, digest: &[u8], signature: &[u8]) -> Outcome<()> {
+    pub(crate) fn verify(
+        self,
+        padding: Padding<'_>,
+        digest: &[u8],
+        signature: &[u8],
+    ) -> Outcome<()> {
         let from = digest.as_ptr();
         let bytes = size(digest);
         padding.with(|info, flags| {
-            call!(VerifySignature(self.0, self.1, info, from, bytes, signature.as_ptr(), size(signature), flags))
+            call!(VerifySignature(
+                self.0,
+                self.1,
+                info,
+                from,
+                bytes,
+                signature.as_ptr(),
+                size(signature),
+                flags
+            ))
         })
     }
 

@@ -135,7 +135,10 @@ fn an_impersonating_thread_cannot_use_the_login_of_the_process() {
             provider.create("ECDSA", None, 0).and_then(Key::finalize).map(drop),
         ]
     };
-    assert_eq!(std::thread::scope(|scope| scope.spawn(attempts).join().unwrap()), [Err(NTE_PERM); 4]);
+    assert_eq!(
+        std::thread::scope(|scope| scope.spawn(attempts).join().unwrap()),
+        [Err(NTE_PERM); 4]
+    );
     assert!(cluster.log().contains("the calling account can't read"), "{}", cluster.log());
     assert_signs(&cluster, key);
 }

@@ -185,7 +185,7 @@ fn unsupported_requests_are_refused_and_logged() {
         (signs(Padding::Pss("SHA384", 48), SHA256.1), NTE_BAD_DATA, "has 48 bytes"),
         (signs(Padding::None, SHA256.1), NTE_INVALID_PARAMETER, "BCRYPT_PAD_PKCS1 or"),
         (rsa.export("RSAFULLPRIVATEBLOB").map(drop), NTE_NOT_SUPPORTED, "only the public key"),
-        (rsa.export("ECCPUBLICBLOB").map(drop), NTE_BAD_TYPE, "RSA has no ECCPUBLICBLOB"),
+        (rsa.export("ECCPUBLICBLOB").map(drop), NTE_BAD_TYPE, "exported as ECCPUBLICBLOB"),
         (rsa.set("Length", &number(4096), 0), NTE_BAD_KEY_STATE, "already finalized"),
         (
             rsa.set("SmartCardPin", &text("pin-4711"), 0),

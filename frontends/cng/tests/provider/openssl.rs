@@ -43,7 +43,8 @@ pub(crate) fn verifies(
 
 /// Converts a public key blob, as described in bcrypt.h, to SubjectPublicKeyInfo.
 pub(crate) fn spki(blob: &[u8]) -> Vec<u8> {
-    let number = |index: usize| u32::from_le_bytes(blob[4 * index..][..4].try_into().unwrap()) as usize;
+    let number =
+        |index: usize| u32::from_le_bytes(blob[4 * index..][..4].try_into().unwrap()) as usize;
     let identifier = |bytes| element(OBJECT_IDENTIFIER, &[bytes]);
     let of_curve = |curve| {
         assert_eq!(blob.len(), 8 + 2 * number(1));
@@ -59,7 +60,7 @@ pub(crate) fn spki(blob: &[u8]) -> Vec<u8> {
         b"ECS1" => of_curve(SECP256R1),
         b"ECS3" => of_curve(SECP384R1),
         b"ECS5" => of_curve(SECP521R1),
-        other => panic!("no blob begins with {other:?}"),
+        other => panic!("unknown blob magic {other:?}"),
     };
     let algorithm = element(SEQUENCE, &[&algorithm.concat()]);
     element(SEQUENCE, &[&algorithm, &element(BIT_STRING, &[&[0], &key])])

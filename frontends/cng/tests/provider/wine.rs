@@ -203,7 +203,7 @@ impl Host {
         let mut line = String::new();
         self.output.read_line(&mut line).unwrap();
         let mut words = line.split_whitespace();
-        match u32::from_str_radix(words.next().expect("the host has ended"), 16).unwrap() {
+        match u32::from_str_radix(words.next().expect("the host has exited"), 16).unwrap() {
             0 => Ok(words.map(str::to_owned).collect()),
             status => Err(status.cast_signed()),
         }

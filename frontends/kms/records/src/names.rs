@@ -79,7 +79,7 @@ name! {
 name! {
     /// The public identifier of an access key, in the format that XKS requires.
     AccessKeyId,
-    "an access key id has 20 to 30 capital letters or digits from 2 to 7",
+    "an access key id must have 20 to 30 capital letters or digits from 2 to 7",
     |text| (20..=30).contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'A'..=b'Z' | b'2'..=b'7'))
 }
@@ -98,13 +98,13 @@ name! {
 name! {
     /// The account in ARNs.
     Account,
-    "an account has 12 digits",
+    "an account must have 12 digits",
     |text| text.len() == 12 && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 name! {
     /// The region in ARNs.
     Region,
-    "a region has 1 to 32 letters, digits or hyphens, such as us-east-1",
+    "a region must have 1 to 32 letters, digits or hyphens, such as us-east-1",
     |text| has_valid_chars(text, 1..=32, "-")
 }
 

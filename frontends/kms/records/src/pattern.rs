@@ -28,7 +28,7 @@ impl FromStr for Pattern {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         if text.len() > Self::MAX_LEN {
-            return Err(Invalid(format!("a pattern has at most {} bytes", Self::MAX_LEN)));
+            return Err(Invalid(format!("a pattern must have at most {} bytes", Self::MAX_LEN)));
         }
         Ok(Self(WildMatch::new(text)))
     }
@@ -72,7 +72,8 @@ impl FromStr for ActionPattern {
         let actions: Vec<_> = all.clone().filter(|action| matches(action.name())).collect();
         if actions.is_empty() && !Action::NOT_OFFERED.iter().copied().any(matches) {
             let similar = keycore_files::nearest(name, all.map(Action::name).chain(["ReEncrypt*"]));
-            let advice = similar.map(|name| format!("; did you mean kms:{name}?")).unwrap_or_default();
+            let advice =
+                similar.map(|name| format!("; did you mean kms:{name}?")).unwrap_or_default();
             return Err(Invalid(format!("{text:?} is not a KMS action{advice}")));
         }
         Ok(Self { name: name.into(), actions })

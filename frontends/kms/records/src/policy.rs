@@ -75,10 +75,12 @@ impl Policy {
 
     /// Returns the accounts that the policy names, each with the user if one is named.
     pub fn principals(&self) -> impl Iterator<Item = (&Account, Option<&PrincipalName>)> {
-        self.statements.iter().flat_map(|statement| &statement.principals).filter_map(|entry| match entry {
-            PolicyPrincipal::Anyone => None,
-            PolicyPrincipal::Account(account) => Some((account, None)),
-            PolicyPrincipal::User(account, name) => Some((account, Some(name))),
+        self.statements.iter().flat_map(|statement| &statement.principals).filter_map(|entry| {
+            match entry {
+                PolicyPrincipal::Anyone => None,
+                PolicyPrincipal::Account(account) => Some((account, None)),
+                PolicyPrincipal::User(account, name) => Some((account, Some(name))),
+            }
         })
     }
 
@@ -238,7 +240,9 @@ impl Statement {
         }
         let resources = strings("Resource", resource)?;
         // Such a statement would never apply, which is dangerous if it denies.
-        let is_key = |resource: &str| resource == "*" || resource.starts_with("arn:") && !resource.contains(":alias/");
+        let is_key = |resource: &str| {
+            resource == "*" || resource.starts_with("arn:") && !resource.contains(":alias/")
+        };
         if let Some(other) = resources.iter().find(|resource| !is_key(resource)) {
             return Err(malformed(format!("the Resource {other:?} is not a key; write \"*\"")));
         }
@@ -305,7 +309,8 @@ impl PolicyPrincipal {
         }
         let [aws, service] = elements(principal, ["AWS", "Service"])?;
         let is_host = |name: &String| name.contains('.') && !name.contains(['*', '?', ':', ' ']);
-        if service.is_some() && !strings("Service", service).is_ok_and(|names| names.iter().all(is_host))
+        if service.is_some()
+            && !strings("Service", service).is_ok_and(|names| names.iter().all(is_host))
         {
             defects
                 .report("a Service must be a name such as logs.amazonaws.com, without wildcards");
@@ -349,7 +354,8 @@ impl PolicyPrincipal {
 /// Returns whether `text` has the form that IAM requires: `*` or `kms:NAME`.
 fn is_qualified_action(text: &str) -> bool {
     let service = text.split_once(':').map(|(service, _)| service);
-    text == "*" || text == text.trim() && service.is_some_and(|service| service.eq_ignore_ascii_case("kms"))
+    text == "*"
+        || text == text.trim() && service.is_some_and(|service| service.eq_ignore_ascii_case("kms"))
 }
 
 /// Returns whether IAM matches this `Resource` against a key's ARN as a plain [`Pattern`] does.
@@ -362,7 +368,8 @@ fn has_valid_wildcards(resource: &str) -> bool {
     let is_complete = components.len() >= ARN_COMPONENTS;
     resource == "*"
         || components.get(2).is_some_and(|service| is_literal(service))
-            && (is_complete || components.iter().all(|component| is_literal(component.trim_end_matches('*'))))
+            && (is_complete
+                || components.iter().all(|component| is_literal(component.trim_end_matches('*'))))
 }
 
 fn parse_all<T: FromStr<Err = Invalid>>(strings: &[String]) -> Result<Vec<T>, Invalid> {

@@ -34,7 +34,9 @@ impl Principal {
 
     /// Returns whether one of the key patterns matches a name such as `alias/orders`.
     pub fn has_key(&self, name: &str) -> bool {
-        self.keys.iter().any(|key| matches!(key, KeyPattern::Named(pattern) if pattern.matches(name)))
+        self.keys
+            .iter()
+            .any(|key| matches!(key, KeyPattern::Named(pattern) if pattern.matches(name)))
     }
 
     /// Returns whether the pattern `own` covers keys created by `creator`.

@@ -63,7 +63,8 @@ pub struct Stored<R> {
 impl<R: Record> Stored<R> {
     /// Parses the records of this kind in `objects`, and skips other objects.
     pub fn among(objects: &[ObjectInfo]) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
-        let of_kind = objects.iter().filter(|object| object.content.label.as_str().starts_with(R::KIND));
+        let of_kind =
+            objects.iter().filter(|object| object.content.label.as_str().starts_with(R::KIND));
         let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
             Ok(record) => Ok(Self { object: object.id, version: object.version, record }),
             Err(source) => Err(UnreadableRecord { label: object.content.label.clone(), source }),

@@ -45,7 +45,8 @@ impl KeySpec {
     /// Returns the spec and usage of an engine key; `None` if it can't be used as a KMS key.
     pub fn of(key: &KeyInfo) -> Option<(Self, KeyUsage)> {
         let spec = Self::ALL.into_iter().find(|spec| spec.algorithm == key.algorithm)?;
-        let usage = spec.usages().iter().find(|usage| key.attributes.has_any(usage.attributes()))?;
+        let usage =
+            spec.usages().iter().find(|usage| key.attributes.has_any(usage.attributes()))?;
         Some((spec, *usage))
     }
 

@@ -146,7 +146,10 @@ impl Cluster<'_> {
             let (mut found, _) = self.page(ObjectsWanted::One(stored.object), None, 1).await?;
             let attempted = core::mem::replace(&mut changed, found.pop().ok_or_else(deleted)?);
             // The caller was authorized against the earlier state of the record.
-            if ![stored, &attempted].iter().any(|earlier| earlier.record.is_guarded_like(&changed.record)) {
+            if ![stored, &attempted]
+                .iter()
+                .any(|earlier| earlier.record.is_guarded_like(&changed.record))
+            {
                 let reason =
                     format!("{} was modified concurrently; try again.", stored.record.name());
                 return Err(Kind::Throttled.because(reason));

@@ -51,7 +51,7 @@ pub(super) fn find<T: Copy>(key: &Key, table: &[(&str, T)], name: &str) -> Resul
         let spec = key.spec.name;
         let supported = names(table).join(", ");
         let reason =
-            format!("The algorithm {name} is not offered with {spec}; these are: {supported}.");
+            format!("The algorithm {name} is not offered with {spec}; use one of: {supported}.");
         Kind::WrongUsage.because(reason)
     })
 }

@@ -132,7 +132,7 @@ fn spec_and_usage(fields: Fields<'_>) -> Result<(KeySpec, KeyUsage)> {
     }
     let field = match (fields.value("KeySpec"), fields.value("CustomerMasterKeySpec")) {
         (Some(_), Some(_)) => {
-            return Err(must_be("CustomerMasterKeySpec", "absent beside KeySpec"));
+            return Err(must_be("CustomerMasterKeySpec", "absent if KeySpec is given"));
         }
         (None, Some(_)) => "CustomerMasterKeySpec",
         (_, None) => "KeySpec",

@@ -25,7 +25,9 @@ impl Telemetry {
     ) {
         let error = result.as_ref().err();
         let (outcome, should_warn) = match error.map(|error| error.kind) {
-            None if result.as_ref().is_ok_and(|response| response.status().is_success()) => ("ok", false),
+            None if result.as_ref().is_ok_and(|response| response.status().is_success()) => {
+                ("ok", false)
+            }
             Some(Kind::AccessDenied) => ("denied", true),
             Some(kind) if kind.is_authentication_error() => ("unauthenticated", true),
             Some(kind) if kind.is_cluster_error() => ("failed", true),
@@ -50,10 +52,8 @@ impl Telemetry {
         let usable = pool.status().iter().filter(|engine| engine.state.is_usable()).count();
         let mut page = Page::default();
         page.gauge("hsm_kms_usable_engines", "Engines that accept requests.").value(usable);
-        let mut durations = page.histogram(
-            "hsm_kms_request_seconds",
-            "Time from the head of a request to its response.",
-        );
+        let mut durations = page
+            .histogram("hsm_kms_request_seconds", "Time from a request's headers to its response.");
         for (&(api, outcome), series) in &*self.0.borrow() {
             series.durations.write(&[("api", api), ("outcome", outcome)], &mut durations);
         }

@@ -48,7 +48,7 @@ impl<'a> Batch<'a> {
             return Err(must_be("batch_input", format_args!("a list of 1 to {MAX_BATCH} inputs")));
         }
         let checked = inputs.iter().map(|input| {
-            let input = Fields::from_value("Each of batch_input", input)?;
+            let input = Fields::from_value("Each entry of batch_input", input)?;
             input.optional_string("reference")?;
             parameters::deny_unknown(input, &[per_input, &["reference"]]).map(|()| input)
         });

@@ -52,8 +52,9 @@ pub(super) async fn create_if_absent(
     }
     let matches_request = |key: &Key| {
         (key.spec == spec || fields.value("type").is_none())
-            && period
-                .is_none_or(|secs| secs == key.record().rotation.map_or(0, |rotation| rotation.period_secs))
+            && period.is_none_or(|secs| {
+                secs == key.record().rotation.map_or(0, |rotation| rotation.period_secs)
+            })
     };
     let exists = async || {
         let Some(existing) = cluster.record::<Alias>(alias.as_str()).await? else {
@@ -125,7 +126,8 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     call.authorize(Action::ListAliases)?;
     let (aliases, _) = call.cluster.page::<Alias>(ObjectsWanted::All, None, usize::MAX).await?;
-    let names = aliases.iter().filter_map(|alias| alias.record.name.as_str().strip_prefix("alias/"));
+    let names =
+        aliases.iter().filter_map(|alias| alias.record.name.as_str().strip_prefix("alias/"));
     let mut names: Vec<_> = names.filter(|name| !name.contains('/')).collect();
     names.sort_unstable();
     match names.is_empty() {
@@ -240,7 +242,7 @@ fn spec(fields: Fields<'_>) -> Result<KeySpec> {
         other.transit_type == spec.transit_type
             && other.algorithm == KeyAlgorithm::GenericSecret(size as u16)
     });
-    sized.ok_or_else(|| must_be("key_size", "32, 48 or 64 for the type hmac, and else absent"))
+    sized.ok_or_else(|| must_be("key_size", "32, 48 or 64 for the type hmac, and absent otherwise"))
 }
 
 /// Parses `auto_rotate_period` to seconds. 0 disables automatic rotation.

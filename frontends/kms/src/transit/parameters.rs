@@ -13,10 +13,14 @@ use crate::fields::{Fields, must_be, unsupported};
 /// Rejects parameters that are in none of the lists. Empty and false values are ignored, because
 /// clients send them for features that they don't use.
 pub(super) fn deny_unknown(fields: Fields<'_>, lists: &[&[&str]]) -> Result<()> {
-    let is_off = |value: &Value| value.is_null() || value == false || value == "false" || value == "" || value == 0;
+    let is_off = |value: &Value| {
+        value.is_null() || value == false || value == "false" || value == "" || value == 0
+    };
     let is_known = |name: &str| lists.iter().any(|list| list.contains(&name));
     match fields.0.iter().find(|(name, value)| !is_off(value) && !is_known(name)) {
-        Some((other, _)) => Err(unsupported(format_args!("In this place, the parameter {other}"))),
+        Some((other, _)) => {
+            Err(unsupported(format_args!("For this request, the parameter {other}")))
+        }
         None => Ok(()),
     }
 }

@@ -249,7 +249,7 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let remedy = remedy_if_world_writable(&file, path).map_err(|error| unreadable(path, &error))?;
     if let Some(remedy) = remedy {
         return Err(invalid(format!(
-            "every user may change the settings in {}, and so have passwords sent elsewhere: \
+            "every user may change the settings in {}, and could redirect passwords: \
              {remedy}",
             path.display()
         )));
@@ -258,7 +258,9 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     let bytes = keycore_files::read(path, MAX_FILE).map_err(|error| unreadable(path, &error))?;
     let parse_error = |reason: String| invalid(format!("{}: {reason}", path.display()));
     let text = keycore_files::text(&bytes).map_err(|error| parse_error(error.to_string()))?;
-    toml::from_str(&text).map(Some).map_err(|error| parse_error(mistake::describe::<T>(&text, &error)))
+    toml::from_str(&text)
+        .map(Some)
+        .map_err(|error| parse_error(mistake::describe::<T>(&text, &error)))
 }
 
 fn missing() -> io::Error {

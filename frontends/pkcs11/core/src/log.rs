@@ -85,8 +85,8 @@ impl Log {
             MAX_LINES if self.level < Level::Debug => {
                 let minutes = WINDOW.as_secs() / 60;
                 line += &format!(
-                    " (the last line for up to {minutes} minutes, because there are so many; \
-                     log-level = \"debug\" has all)"
+                    " (rate limit reached: further lines are dropped for up to {minutes} \
+                     minutes, unless log-level = \"debug\")"
                 );
             }
             _ => {}
@@ -172,7 +172,7 @@ mod tests {
         };
         let written = lines(Level::Warn, now);
         assert_eq!(written.len(), MAX_LINES as usize);
-        assert!(written.last().unwrap().text.contains("the last line for up to 10 minutes"));
+        assert!(written.last().unwrap().text.contains("are dropped for up to 10 minutes"));
         assert_eq!(lines(Level::Warn, now + WINDOW / 2).len(), 0);
         assert_eq!(lines(Level::Warn, now + WINDOW).len(), MAX_LINES as usize);
         assert_eq!(lines(Level::Debug, now + 2 * WINDOW).len(), 1000);

@@ -205,7 +205,10 @@ impl<T: Copy> OutSlice<T> {
 
     /// Writes `elements` starting at `offset`.
     pub(crate) fn write(&self, offset: usize, elements: &[T]) -> Result<()> {
-        if offset.checked_add(elements.len()).is_none_or(|end| self.len().is_ok_and(|len| end > len)) {
+        if offset
+            .checked_add(elements.len())
+            .is_none_or(|end| self.len().is_ok_and(|len| end > len))
+        {
             return Err(overrun());
         }
         // SAFETY: the elements fit, as checked above.
@@ -269,7 +272,7 @@ impl<T: Copy> Buffer<T> {
 }
 
 impl Buffer<u8> {
-    /// Writes the output of `produce`. Returns whether it wrote the bytes, and not only their length.
+    /// Writes the output of `produce`. Returns `false` if it wrote only the length.
     pub(crate) fn fill(&self, produce: impl FnOnce(BufferLen) -> Result<Output>) -> Result<bool> {
         let buffer_len = self.buffer_len()?;
         match produce(buffer_len)? {
@@ -305,7 +308,7 @@ fn checked_len(length: CK_ULONG) -> Result<usize> {
     usize::try_from(length)
         .ok()
         .filter(|length| *length <= MAX_LEN)
-        .ok_or_else(|| Fault::arguments("a length is absurd"))
+        .ok_or_else(|| Fault::arguments("a length is implausibly large"))
 }
 
 fn null() -> Fault {

@@ -40,7 +40,7 @@ pub(super) fn measure(settings: &Settings<'_>) -> Result<Vec<Round>, Error> {
          |---|---|---|---|---|---|"
     );
     for Round { with_faults, requests, failed, p50_ms, p999_ms, most_ms, .. } in &rounds {
-        let engines = if *with_faults { "one frozen, one killed" } else { "all well" };
+        let engines = if *with_faults { "one frozen, one killed" } else { "all healthy" };
         let times = format!("{p50_ms:.1} ms | {p999_ms:.1} ms | {most_ms:.1} ms");
         println!("| {engines} | {requests} | {failed} | {times} |");
     }
@@ -87,7 +87,8 @@ fn take_busiest(engines: &mut Vec<Pid>, time: Duration) -> Result<Pid, Error> {
     let before = used()?;
     sleep(time);
     let after = used()?;
-    let busiest = (0..engines.len()).max_by_key(|index| after[*index].saturating_sub(before[*index]));
+    let busiest =
+        (0..engines.len()).max_by_key(|index| after[*index].saturating_sub(before[*index]));
     Ok(engines.remove(busiest.unwrap_or_default()))
 }
 

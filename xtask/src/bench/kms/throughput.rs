@@ -53,7 +53,11 @@ pub(super) fn measure(settings: &Settings<'_>, bao: &Path) -> Result<Vec<Figures
         ]
     };
     let mut results = ["encrypt", "decrypt"].map(|operation| {
-        peers.each_ref().map(|peer| Figures { server: peer.name, operation, per_cpu_second: vec![] })
+        peers.each_ref().map(|peer| Figures {
+            server: peer.name,
+            operation,
+            per_cpu_second: vec![],
+        })
     });
     for round in 1..=settings.bench.rounds {
         for (figures, peer) in

@@ -50,8 +50,10 @@ fn puts(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     let start = Instant::now();
     let millis = std::thread::scope(|scope| {
         let machines = cluster.machines()[..hosts].iter();
-        let clients: Vec<_> = machines.map(|machine| scope.spawn(move || put(machine, count))).collect();
-        let results = clients.into_iter().map(|client| client.join().expect("curl's thread does not panic"));
+        let clients: Vec<_> =
+            machines.map(|machine| scope.spawn(move || put(machine, count))).collect();
+        let results =
+            clients.into_iter().map(|client| client.join().expect("curl's thread does not panic"));
         results.collect::<Result<Vec<_>, _>>()
     })?;
     Ok((start.elapsed().as_secs_f64(), millis.concat()))

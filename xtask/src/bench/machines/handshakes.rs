@@ -45,7 +45,8 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Resu
     let rows = CASES.iter().enumerate().map(|(case, label)| {
         let rate = median(rounds.iter().map(|round| round[case].rate).collect());
         let costs: Vec<_> = rounds.iter().map(|round| round[case].micros).collect();
-        let ratio = median(rounds.iter().map(|round| round[case].micros / round[0].micros).collect());
+        let ratio =
+            median(rounds.iter().map(|round| round[case].micros / round[0].micros).collect());
         println!("| {label} | {rate:.0} | {:.0} µs | {ratio:.2} |", median(costs.clone()));
         json!({ "what": label, "per_second": rate, "cpu_us": costs, "to_own_store": ratio })
     });

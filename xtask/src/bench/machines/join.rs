@@ -33,7 +33,7 @@ pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
     revocation::stop(client)?;
     println!(
         "{keys} keys: published in {published:.1} s; a second machine joins in {joined:.1} s, and \
-         signs with a key {signed:.0} ms after the first has made it\n"
+         signs with a key {signed:.0} ms after the first generated it\n"
     );
     Ok(json!({
         "keys": keys, "publish_seconds": published, "join_seconds": joined,
@@ -48,7 +48,10 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
     let in_memory = memory.path().join("state");
     let on_disk = first.path("state");
     let settings = fs::read_to_string(first.path("engine.toml"))?;
-    first.write("engine.toml", &settings.replace(&format!("{on_disk:?}"), &format!("{in_memory:?}")));
+    first.write(
+        "engine.toml",
+        &settings.replace(&format!("{on_disk:?}"), &format!("{in_memory:?}")),
+    );
     cluster.bootstrap();
     // The site's key is the first.
     for from in (1..keys).step_by(BATCH.into()) {

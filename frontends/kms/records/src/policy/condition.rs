@@ -65,7 +65,7 @@ impl Condition {
     ) -> Result<Self, MalformedPolicy> {
         if operator == "Null" {
             let Some(Ok(if_absent)) = (values.len() == 1).then(|| values[0].parse()) else {
-                return Err(malformed("Null takes true or false"));
+                return Err(malformed("Null requires true or false"));
             };
             let matcher = Matcher::Exists;
             let is_negated = if_absent;
@@ -132,7 +132,10 @@ impl Condition {
             }
             _ => return 0,
         };
-        patterns.iter().map(|pattern| pattern.to_string().trim_start_matches(|c| c != '*').len()).sum()
+        patterns
+            .iter()
+            .map(|pattern| pattern.to_string().trim_start_matches(|c| c != '*').len())
+            .sum()
     }
 
     /// Returns whether the context contains the condition's key in several spellings that differ
@@ -191,7 +194,8 @@ impl Matcher {
         ) {
             defects.report("an Arn operator requires a condition key that is an ARN");
         }
-        let Some(arns) = values.iter().map(|value| split_arn(value)).collect::<Option<Vec<_>>>() else {
+        let Some(arns) = values.iter().map(|value| split_arn(value)).collect::<Option<Vec<_>>>()
+        else {
             // `*` is unambiguous where every value of the key is an ARN.
             if values != ["*"]
                 || !matches!(key, ConditionKey::PrincipalArn | ConditionKey::SourceArn)

@@ -28,7 +28,7 @@ pub(super) fn elements<'a, const N: usize>(
     let object = object(value)?;
     match object.keys().find(|name| !names.contains(&name.as_str())) {
         Some(other) => Err(malformed(format!(
-            "the element {other:?} is not offered; these are: {}",
+            "the element {other:?} is not offered; use one of: {}",
             names.join(", ")
         ))),
         None => Ok(names.map(|name| object.get(name))),
@@ -95,7 +95,7 @@ impl<'de> Visitor<'de> for UniqueNames {
         let mut names = BTreeSet::new();
         while let Some((name, Self)) = object.next_entry::<String, Self>()? {
             if let Some(name) = names.replace(name) {
-                return Err(de::Error::custom(format!("{name:?} is there twice")));
+                return Err(de::Error::custom(format!("{name:?} appears twice")));
             }
         }
         Ok(self)

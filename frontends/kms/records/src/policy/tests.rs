@@ -53,7 +53,11 @@ fn applies<const N: usize>(
 /// Checks that a new policy's condition holds for the contexts marked with 1.
 #[track_caller]
 fn assert_holds<const N: usize>(changes: &Value, contexts: [&[(&str, &str)]; N], holds: [u8; N]) {
-    assert_eq!(applies(|statements| parse(statements).unwrap(), changes, contexts), [holds; 2], "{changes}");
+    assert_eq!(
+        applies(|statements| parse(statements).unwrap(), changes, contexts),
+        [holds; 2],
+        "{changes}"
+    );
 }
 
 fn decrypt_by_app(policy: &Policy, context: &[(&str, &str)]) -> Verdict {
@@ -154,7 +158,7 @@ fn unsupported_elements_are_rejected_by_name() {
         assert!(error.starts_with("statement 2: ") && error.contains(expected), "{error}");
     }
     let twice = r#"{"Statement": [{"Condition": {"Null": {}, "Null": {}}}]}"#.parse::<Policy>();
-    assert!(twice.unwrap_err().to_string().contains("\"Null\" is there twice"));
+    assert!(twice.unwrap_err().to_string().contains("\"Null\" appears twice"));
 }
 
 #[test]

@@ -68,7 +68,9 @@ impl Default for Settings {
 impl Settings {
     /// Checks the rules that involve several keys.
     fn check(&self) -> core::result::Result<(), String> {
-        if let Some(local) = self.engines.iter().find(|engine| matches!(engine, EngineAddress::Unix(_))) {
+        if let Some(local) =
+            self.engines.iter().find(|engine| matches!(engine, EngineAddress::Unix(_)))
+        {
             return Err(format!(
                 "`engines` has {:?}: write \"tcp://name:port\"",
                 local.to_string()
@@ -154,7 +156,8 @@ mod tests {
         assert_eq!(config.tls_ca, Some(directory.join("ca.pem")));
         assert_eq!(config.tls_certificate, Some("/a/machine.pem".into()));
         assert_eq!(config.slots[1].password_file, Some(directory.join("password")));
-        let slots: Vec<_> = config.slots.iter().map(|slot| (slot.login, slot.shared_keys)).collect();
+        let slots: Vec<_> =
+            config.slots.iter().map(|slot| (slot.login, slot.shared_keys)).collect();
         assert_eq!(slots, [(LoginMethod::Pin, true), (LoginMethod::File, true)]);
 
         let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));

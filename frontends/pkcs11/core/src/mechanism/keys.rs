@@ -79,7 +79,9 @@ impl Mechanism {
             }
         };
         match (wrapping.ok_or_else(|| self.unsupported_use("wrap keys"))?, &self.parameter) {
-            (wrapping @ (WrapMechanism::AesKw | WrapMechanism::AesKwp), Parameter::None) => Ok(wrapping),
+            (wrapping @ (WrapMechanism::AesKw | WrapMechanism::AesKwp), Parameter::None) => {
+                Ok(wrapping)
+            }
             (WrapMechanism::RsaOaep(_), Parameter::Oaep { hash, mask, label }) => {
                 without_label(label)?;
                 Ok(WrapMechanism::RsaOaep(table::hash_with_mask(*hash, *mask)?))

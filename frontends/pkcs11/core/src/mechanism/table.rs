@@ -425,7 +425,11 @@ mod tests {
             .filter(encrypts)
             .map(|mechanism| format!("encrypt {mechanism}"))
             .chain(WrapMechanism::all().filter(wraps).map(|mechanism| format!("wrap {mechanism}")))
-            .chain(DeriveMechanism::all().filter(derives).map(|mechanism| format!("derive {mechanism}")))
+            .chain(
+                DeriveMechanism::all()
+                    .filter(derives)
+                    .map(|mechanism| format!("derive {mechanism}")),
+            )
             .chain(Hash::ALL.map(|hash| format!("digest {}", hash.digest_len())))
             .map(without_hash)
             .collect();

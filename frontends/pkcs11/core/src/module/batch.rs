@@ -81,11 +81,13 @@ impl Module {
         let others = batch.0.iter().map(|call| &call.request);
         let requests: Vec<_> = core::iter::once(request).chain(others).collect();
         let mut own_reply = None;
-        connection.client.call_together(&requests, deadline, |index, body| match index.checked_sub(1) {
-            None => own_reply = Some(body),
-            Some(index) => {
-                if let Some(call) = batch.0.get(index) {
-                    call.finish(Outcome::Reply(body));
+        connection.client.call_together(&requests, deadline, |index, body| {
+            match index.checked_sub(1) {
+                None => own_reply = Some(body),
+                Some(index) => {
+                    if let Some(call) = batch.0.get(index) {
+                        call.finish(Outcome::Reply(body));
+                    }
                 }
             }
         });

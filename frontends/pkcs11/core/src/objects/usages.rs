@@ -73,7 +73,9 @@ impl RequestedUsages {
         let on = if is_generic && !strict { self.on.without(ENCRYPT.with(WRAP)) } else { self.on };
         if on.is_empty() {
             let defaults = purposes.iter().map(|purpose| purpose.without(self.off));
-            return Ok(vec![defaults.into_iter().find(|remaining| !remaining.is_empty()).unwrap_or_default()]);
+            return Ok(vec![
+                defaults.into_iter().find(|remaining| !remaining.is_empty()).unwrap_or_default(),
+            ]);
         }
         let pairs = [SIGN, ENCRYPT, WRAP, DERIVE].into_iter();
         let requested_pairs = pairs.filter(|purpose| on.has_any(*purpose));
@@ -87,8 +89,10 @@ impl RequestedUsages {
             && !is_unwrapped_or_derived
             && both.has(Attribute::Sign)
             && both.has(Attribute::Decrypt);
-        let single =
-            purposes.iter().map(|purpose| requested.and(**purpose)).find(|remaining| !remaining.is_empty());
+        let single = purposes
+            .iter()
+            .map(|purpose| requested.and(**purpose))
+            .find(|remaining| !remaining.is_empty());
         match single {
             Some(_) if strict && is_for_both && both == requested => Ok(vec![both]),
             Some(single) if !strict && is_for_both => Ok(vec![both, single]),

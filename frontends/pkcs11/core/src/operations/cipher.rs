@@ -484,7 +484,8 @@ fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
     }
     let reason = format!("a key of type {key} does not support {mechanism}");
     let is_unsupported_hash = matches!(mechanism, CipherMechanism::RsaOaep { .. }) && key.is_rsa();
-    let code = if is_unsupported_hash { CKR_MECHANISM_PARAM_INVALID } else { CKR_KEY_TYPE_INCONSISTENT };
+    let code =
+        if is_unsupported_hash { CKR_MECHANISM_PARAM_INVALID } else { CKR_KEY_TYPE_INCONSISTENT };
     Err(Fault::new(code, reason))
 }
 

@@ -45,9 +45,11 @@ impl Gcm {
         let tag_len = usize::try_from(tag_bits / 8)
             .ok()
             .filter(|length| tag_bits.is_multiple_of(8) && (12..=TAG).contains(length))
-            .ok_or_else(|| invalid_parameter("an AES-GCM tag has 96, 104, 112, 120 or 128 bits"))?;
+            .ok_or_else(|| {
+                invalid_parameter("an AES-GCM tag must have 96, 104, 112, 120 or 128 bits")
+            })?;
         if !(1..=MAX_IV).contains(&iv.len()) {
-            return Err(invalid_parameter("an AES-GCM IV has 1 to 256 bytes"));
+            return Err(invalid_parameter("an AES-GCM IV must have 1 to 256 bytes"));
         }
         Ok(Self { iv: iv.to_vec(), aad: aad.to_vec(), tag_len })
     }

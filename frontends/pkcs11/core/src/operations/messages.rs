@@ -64,7 +64,7 @@ impl Messages {
         buffer_len: BufferLen,
     ) -> Result<Output> {
         if parameter.iv.len() != NONCE || parameter.tag.len() != TAG {
-            return Err(invalid_parameter("a generated AES-GCM IV has 12 bytes, its tag 128 bits"));
+            return Err(invalid_parameter("IV generation requires a 12-byte IV and a 128-bit tag"));
         }
         let is_generated = matches!(parameter.generator, CKG_GENERATE | CKG_GENERATE_RANDOM);
         if !is_generated || parameter.fixed_bits != 0 {

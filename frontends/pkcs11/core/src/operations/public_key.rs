@@ -143,7 +143,7 @@ impl PublicKey {
                     Hash::Sha256 => &OAEP_SHA256_MGF1SHA256,
                     Hash::Sha384 => &OAEP_SHA384_MGF1SHA384,
                     Hash::Sha512 => &OAEP_SHA512_MGF1SHA512,
-                    Hash::Sha224 => return Err(unsupported("RSA-OAEP has no SHA-224")),
+                    Hash::Sha224 => return Err(unsupported("RSA-OAEP does not support SHA-224")),
                 };
                 let key = OaepPublicEncryptingKey::new(key).map_err(invalid)?;
                 key.encrypt(algorithm, data, &mut out, Some(label)).map(|out| out.len())
@@ -264,7 +264,7 @@ fn pkcs1(hash: Hash) -> Result<&'static dyn VerificationAlgorithm> {
         Hash::Sha256 => Ok(&signature::RSA_PKCS1_2048_8192_SHA256),
         Hash::Sha384 => Ok(&signature::RSA_PKCS1_2048_8192_SHA384),
         Hash::Sha512 => Ok(&signature::RSA_PKCS1_2048_8192_SHA512),
-        Hash::Sha224 => Err(unsupported("RSA has no SHA-224")),
+        Hash::Sha224 => Err(unsupported("RSA does not support SHA-224")),
     }
 }
 
@@ -273,7 +273,9 @@ fn pss(hash: Hash) -> Result<&'static dyn VerificationAlgorithm> {
         Hash::Sha256 => Ok(&signature::RSA_PSS_2048_8192_SHA256),
         Hash::Sha384 => Ok(&signature::RSA_PSS_2048_8192_SHA384),
         Hash::Sha512 => Ok(&signature::RSA_PSS_2048_8192_SHA512),
-        Hash::Sha1 | Hash::Sha224 => Err(unsupported("RSASSA-PSS has SHA-256 to SHA-512")),
+        Hash::Sha1 | Hash::Sha224 => {
+            Err(unsupported("RSASSA-PSS requires SHA-256, SHA-384 or SHA-512"))
+        }
     }
 }
 

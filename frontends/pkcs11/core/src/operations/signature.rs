@@ -220,7 +220,7 @@ impl Scheme {
                 scheme.has_default_salt_len = usize::try_from(*salt) == Ok(hash.digest_len());
             }
             (SignMechanism::RsaPss(_), ..) => {
-                return Err(invalid_parameter("RSASSA-PSS has a CK_RSA_PKCS_PSS_PARAMS"));
+                return Err(invalid_parameter("RSASSA-PSS requires CK_RSA_PKCS_PSS_PARAMS"));
             }
             (_, Input::Truncated, Parameter::Number(length)) => {
                 scheme.length = truncated_len(*length, scheme.length)?;

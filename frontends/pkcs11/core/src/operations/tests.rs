@@ -121,12 +121,17 @@ fn single_part_and_multi_part_signatures_are_interchangeable() {
     with_engine(|engine| {
         for (algorithm, mechanism, data) in cases {
             let key = engine.object(algorithm, Attributes::SIGN);
-            let single_part = Signing::new(&mechanism, &key).unwrap().sign(engine, Some(data)).unwrap();
+            let single_part =
+                Signing::new(&mechanism, &key).unwrap().sign(engine, Some(data)).unwrap();
             for seed in 0..8 {
                 let parts = split_randomly(data, seed);
                 let multi_part = sign(engine, &key, &mechanism, &parts).unwrap();
                 let verify = || Verifying::new(&mechanism, &verifier(&key)).unwrap();
-                assert_eq!(verify().verify(engine, Some(data), &multi_part), Ok(()), "{mechanism:?}");
+                assert_eq!(
+                    verify().verify(engine, Some(data), &multi_part),
+                    Ok(()),
+                    "{mechanism:?}"
+                );
                 let mut verifying = verify();
                 for part in parts {
                     verifying.add(part).unwrap();

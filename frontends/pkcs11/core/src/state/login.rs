@@ -189,7 +189,8 @@ impl Login {
     fn credentials(&self, pin: &[u8], name: Option<&str>) -> Result<(UserName, Secret)> {
         let incorrect_pin = |reason: String| Fault::new(CKR_PIN_INCORRECT, reason);
         let parse_user = |name: &str| {
-            name.parse::<UserName>().map_err(|error| incorrect_pin(format!("invalid user name: {error}")))
+            name.parse::<UserName>()
+                .map_err(|error| incorrect_pin(format!("invalid user name: {error}")))
         };
         if let Some(name) = name {
             return Ok((parse_user(name)?, Secret::new(pin.to_vec())));
@@ -199,8 +200,9 @@ impl Login {
         }
         let form = "the PIN of this token has the form user:password";
         let colon = pin.iter().position(|&byte| byte == b':');
-        let (user, password) =
-            colon.map(|index| (&pin[..index], &pin[index + 1..])).ok_or_else(|| incorrect_pin(form.to_owned()))?;
+        let (user, password) = colon
+            .map(|index| (&pin[..index], &pin[index + 1..]))
+            .ok_or_else(|| incorrect_pin(form.to_owned()))?;
         let user = core::str::from_utf8(user).map_err(|_| incorrect_pin(form.to_owned()))?;
         Ok((parse_user(user)?, Secret::new(password.to_vec())))
     }

@@ -67,7 +67,7 @@ impl PinCache {
 
     /// Computes the cache key of a user and a PIN.
     pub(crate) fn pin_digest(&mut self, user: &UserName, password: &[u8]) -> Result<PinDigest> {
-        let failed = |_| Fault::new(CKR_DEVICE_ERROR, "no random numbers");
+        let failed = |_| Fault::new(CKR_DEVICE_ERROR, "the random number generator has failed");
         let key = match &mut self.key {
             Some(key) => key,
             none => none.insert(

@@ -200,5 +200,5 @@ exported! {
 }
 
 fn multi_part_unsupported() -> Result<()> {
-    Err(Fault::unsupported("a message in parts"))
+    Err(Fault::unsupported("a multi-part message"))
 }

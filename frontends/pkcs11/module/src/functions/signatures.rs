@@ -133,5 +133,5 @@ fn take_signature(session: CK_SESSION_HANDLE) -> Result<Vec<u8>> {
 }
 
 fn recovery_unsupported() -> Result<()> {
-    Err(Fault::unsupported("a signature that contains its data"))
+    Err(Fault::unsupported("a signature with message recovery"))
 }

@@ -7,7 +7,7 @@ from programs import Gateway, hsm, until
 class FullStore(Table):
     def test_a_refused_creation_leaves_no_key(self):
         gateway = Gateway()
-        gateway.await_log("upkeep is done")
+        gateway.await_log("maintenance round finished")
         kms, transit = Kms(gateway), Transit(gateway)
         key = kms.create()
         name, before = kms.name(key), hsm("key list")

@@ -116,7 +116,7 @@ class Management(Table):
         self.assertNotIn(key, str(kms.ListKeys()))
         self.assertIn(name, run("hsm object list").stdout)
         later = Gateway(clock="+2h")
-        later.await_log("upkeep is done")
+        later.await_log("maintenance round finished")
         later.kill()
         self.assertNotRegex(str([hsm("object list"), hsm("key list")]), f"{key}|{name}")
         hsm(f"key set-attribute mislaid --label kms/{kept}")
@@ -165,7 +165,7 @@ class TwoGateways(Table):
         kms.DisableKey(KeyId=disabled)
         for clock, count in [("+91d", 1), ("+92d", 1), ("+182d", 2)]:
             for later in in_parallel(2, lambda *_: Gateway(clock=clock)):
-                later.await_log("upkeep is done")
+                later.await_log("maintenance round finished")
                 later.kill()
                 self.assertNotIn("failed to rotate", later.log())
             made = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]

@@ -57,7 +57,12 @@ impl Module {
         }
     }
 
-    fn change_key(&self, resolved: &ResolvedObject, key: &Key, changes: &[&Attribute]) -> Result<()> {
+    fn change_key(
+        &self,
+        resolved: &ResolvedObject,
+        key: &Key,
+        changes: &[&Attribute],
+    ) -> Result<()> {
         let mut flags = Vec::new();
         let mut id = &key.id[..];
         let mut label = key.label.as_bytes();

@@ -48,9 +48,8 @@ impl Module {
                 .with_flag(CKA_TOKEN, resolved.object.is(CKA_TOKEN))
                 .with_flag(CKA_VERIFY, resolved.object.is(CKA_VERIFY))
                 .with_flag(CKA_ENCRYPT, resolved.object.is(CKA_ENCRYPT)),
-            Object::Stored(stored) => {
-                session_object_attributes(&stored.content, resolved.id).replacing(CKA_TOKEN, vec![1])
-            }
+            Object::Stored(stored) => session_object_attributes(&stored.content, resolved.id)
+                .replacing(CKA_TOKEN, vec![1]),
             Object::Session(object) => object.attributes.clone(),
         };
         let changes = template.attributes().iter();

@@ -126,7 +126,7 @@ impl NewKey<'_> {
         let sensitive = self.is_on(CKA_SENSITIVE, true)?;
         let extractable = self.is_on(CKA_EXTRACTABLE, false)?;
         if strict && is_never_extractable && (!sensitive || extractable) {
-            let reason = format!("a key for {usage} is sensitive and not extractable");
+            let reason = format!("a key for {usage} must be sensitive and not extractable");
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         let decrypts = usage.has_any(Attributes::of(&[Attribute::Decrypt, Attribute::Unwrap]));
@@ -170,7 +170,7 @@ impl NewKey<'_> {
         for attribute in given.attributes() {
             let row = TEMPLATE_ATTRIBUTES.iter().find(|(kind, _)| *kind == attribute.kind);
             let (Some((_, name)), Some(on)) = (row, given.flag(attribute.kind)?) else {
-                let reason = format!("a template for other keys can't have {:#x}", attribute.kind);
+                let reason = format!("a wrap or unwrap template can't have {:#x}", attribute.kind);
                 return Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason));
             };
             let side = if on { &mut template.on } else { &mut template.off };
@@ -229,11 +229,11 @@ impl Module {
                 },
             }
         };
-        let missing_usages = requested.on.without(info.attributes);
-        if !missing_usages.is_empty() {
+        let missing = requested.on.without(info.attributes);
+        if !missing.is_empty() {
             // Omit the label, so that the log can suppress repeats.
             let text = format!(
-                "an application requested a key with several purposes: it got {}, not {missing_usages}",
+                "an application requested a key with several purposes: it got {}, not {missing}",
                 info.attributes.and(Attributes::USAGES)
             );
             self.log_message(Level::Info, text);
@@ -394,12 +394,16 @@ mod tests {
             public: None,
             is_unwrapped_or_derived: false,
         };
-        let attributes_for = |usage, strict| new.attributes(usage, strict).map(|all| all.to_string());
+        let attributes_for =
+            |usage, strict| new.attributes(usage, strict).map(|all| all.to_string());
         let extractable_key = "encrypt,decrypt,extractable,token,modifiable,destroyable";
         assert_eq!(attributes_for(Attributes::ENCRYPT, true).unwrap(), extractable_key);
         let wrapping_key = "wrap,unwrap,sensitive,token,modifiable,destroyable";
         assert_eq!(attributes_for(Attributes::WRAP, false).unwrap(), wrapping_key);
-        assert_eq!(attributes_for(Attributes::WRAP, true).unwrap_err().code, CKR_TEMPLATE_INCONSISTENT);
+        assert_eq!(
+            attributes_for(Attributes::WRAP, true).unwrap_err().code,
+            CKR_TEMPLATE_INCONSISTENT
+        );
     }
 
     #[test]

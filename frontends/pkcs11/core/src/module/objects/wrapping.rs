@@ -178,7 +178,11 @@ fn derived(
 }
 
 /// Fails with `code` unless the key has the boolean attribute `kind`.
-fn require_attribute(resolved: &ResolvedObject, kind: CK_ATTRIBUTE_TYPE, code: CK_RV) -> Result<()> {
+fn require_attribute(
+    resolved: &ResolvedObject,
+    kind: CK_ATTRIBUTE_TYPE,
+    code: CK_RV,
+) -> Result<()> {
     if resolved.object.is(kind) {
         return Ok(());
     }

@@ -74,7 +74,7 @@ pub(super) fn check_callers_iv(setting: GcmIv, iv: &[u8]) -> Result<()> {
         )));
     }
     if iv.len() < NONCE {
-        return Err(invalid_parameter("an AES-GCM IV for encryption has at least 12 bytes"));
+        return Err(invalid_parameter("an AES-GCM encryption IV must have at least 12 bytes"));
     }
     // A program written for CloudHSM would encrypt every message with this IV.
     if iv.iter().all(|&byte| byte == 0) {

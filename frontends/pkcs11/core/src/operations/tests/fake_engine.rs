@@ -112,7 +112,9 @@ impl FakeEngine {
             }
             Request::VerifyData(request) => {
                 let Signer::Key(key) = request.signer else { return Ok(Reply::Done(Done)) };
-                if self.sign(key, request.mechanism, request.prehashed, request.data) == request.signature {
+                if self.sign(key, request.mechanism, request.prehashed, request.data)
+                    == request.signature
+                {
                     Ok(Reply::Done(Done))
                 } else {
                     Err(Refusal::new(RefusalCode::WrongSignature, "wrong"))
@@ -125,14 +127,17 @@ impl FakeEngine {
             Request::Sign(request) => {
                 signed(self.p256.der.sign(&SystemRandom::new(), request.message).unwrap().as_ref())
             }
-            Request::Encrypt(request) => Ok(Reply::Ciphertext(encrypt(request.mechanism, request.iv, request.data))),
+            Request::Encrypt(request) => {
+                Ok(Reply::Ciphertext(encrypt(request.mechanism, request.iv, request.data)))
+            }
             Request::Decrypt(request) => {
                 let bytes = match request.mechanism {
                     CipherMechanism::RsaOaep { hash: Hash::Sha256, label } => {
                         let key = OaepPrivateDecryptingKey::new(self.rsa_decrypting.clone());
                         let mut out = vec![0; 256];
                         let algorithm = &OAEP_SHA256_MGF1SHA256;
-                        let plaintext = key.unwrap().decrypt(algorithm, request.data, &mut out, Some(label));
+                        let plaintext =
+                            key.unwrap().decrypt(algorithm, request.data, &mut out, Some(label));
                         plaintext.map(|plaintext| plaintext.to_vec()).ok()
                     }
                     mechanism => decrypt(mechanism, request.iv, request.data),

@@ -89,10 +89,10 @@ fn answers_stay_within_their_buffers() {
                 AttributeAnswer::Value(value) if value.len() <= buffer_lens[index] => value.len(),
                 _ => 0,
             };
-            let is_written =
-                matches!(answer, AttributeAnswer::Value(value) if value.len() <= buffer_lens[index]);
-            all_written &= is_written;
-            let expected = if is_written { written as CK_ULONG } else { CK_UNAVAILABLE_INFORMATION };
+            let buffer_len = buffer_lens[index];
+            let fits = matches!(answer, AttributeAnswer::Value(value) if value.len() <= buffer_len);
+            all_written &= fits;
+            let expected = if fits { written as CK_ULONG } else { CK_UNAVAILABLE_INFORMATION };
             assert_eq!(length, expected, "seed {seed}");
             assert!(buffers[index][..written].iter().all(|byte| *byte == 0xbb), "seed {seed}");
             assert!(buffers[index][written..].iter().all(|byte| *byte == 0xaa), "seed {seed}");

@@ -53,10 +53,8 @@ fn parameters_are_read_as_they_are_or_refused() {
                     ulAADLen: second.length,
                     ulTagBits: number,
                 };
-                let expected = expected_parameter([&first, &second], |[iv, additional]| Parameter::Gcm {
-                    iv,
-                    additional,
-                    tag_bits: number,
+                let expected = expected_parameter([&first, &second], |[iv, additional]| {
+                    Parameter::Gcm { iv, additional, tag_bits: number }
                 });
                 (read(caller, CKM_AES_GCM, &[given]), expected)
             }
@@ -89,10 +87,8 @@ fn parameters_are_read_as_they_are_or_refused() {
                     ulPublicDataLen: second.length,
                     pPublicData: second.pointer,
                 };
-                let expected = expected_parameter([&first, &second], |[shared, public]| Parameter::Ecdh {
-                    derivation: number,
-                    shared,
-                    public,
+                let expected = expected_parameter([&first, &second], |[shared, public]| {
+                    Parameter::Ecdh { derivation: number, shared, public }
                 });
                 (read(caller, CKM_ECDH1_DERIVE, &[given]), expected)
             }
@@ -108,13 +104,14 @@ fn parameters_are_read_as_they_are_or_refused() {
                     pInfo: second.pointer,
                     ulInfoLen: second.length,
                 };
-                let expected = expected_parameter([&first, &second], |[salt, info]| Parameter::Hkdf {
-                    extract: true,
-                    expand: false,
-                    hash: number,
-                    salt: Some(salt),
-                    info,
-                });
+                let expected =
+                    expected_parameter([&first, &second], |[salt, info]| Parameter::Hkdf {
+                        extract: true,
+                        expand: false,
+                        hash: number,
+                        salt: Some(salt),
+                        info,
+                    });
                 (read(caller, CKM_HKDF_DERIVE, &[given]), expected)
             }
             4 => {
@@ -137,9 +134,8 @@ fn parameters_are_read_as_they_are_or_refused() {
                     ulAdditionalDerivedKeys: 0,
                     pAdditionalDerivedKeys: null_mut(),
                 };
-                let expected = expected_parameter([&first, &second], |texts| Parameter::CounterKdf {
-                    function: number,
-                    fixed_input: texts.concat(),
+                let expected = expected_parameter([&first, &second], |texts| {
+                    Parameter::CounterKdf { function: number, fixed_input: texts.concat() }
                 });
                 (read(caller, CKM_SP800_108_COUNTER_KDF, &[given]), expected)
             }
@@ -149,8 +145,10 @@ fn parameters_are_read_as_they_are_or_refused() {
                     ulContextDataLen: first.length,
                     pContextData: first.pointer,
                 };
-                let expected =
-                    expected_parameter([&first], |[context]| Parameter::Context { hashed: true, context });
+                let expected = expected_parameter([&first], |[context]| Parameter::Context {
+                    hashed: true,
+                    context,
+                });
                 (read(caller, CKM_EDDSA, &[given]), expected)
             }
             6 => {
@@ -159,8 +157,10 @@ fn parameters_are_read_as_they_are_or_refused() {
                     pContext: first.pointer,
                     ulContextLen: first.length,
                 };
-                let expected =
-                    expected_parameter([&first], |[context]| Parameter::Context { hashed: false, context });
+                let expected = expected_parameter([&first], |[context]| Parameter::Context {
+                    hashed: false,
+                    context,
+                });
                 (read(caller, CKM_ML_DSA, &[given]), expected)
             }
             _ => {
