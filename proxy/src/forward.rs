@@ -200,7 +200,7 @@ impl Forwarder {
         let io = client.metered(io);
         let activity = &client.activity;
         let limits = ConnectionTimeouts::new(&self.timeouts, protocol);
-        let ended = if protocol == Protocol::Http1 {
+        let result = if protocol == Protocol::Http1 {
             let service = service_fn({
                 let client = Rc::clone(&client);
                 move |request: Request<Incoming>| {
@@ -217,7 +217,7 @@ impl Forwarder {
             let controls = Controls { close: Http2::close, hibernate: Http2::hibernate };
             drive(http, controls, activity, &limits, shutdown).await
         };
-        self.finish(&client, ended);
+        self.finish(&client, result);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
             let Timeouts { idle, drain, .. } = self.timeouts;
@@ -246,16 +246,16 @@ impl Forwarder {
     }
 
     /// Records how a connection ended, and closes the upstream connections that were bound to it.
-    fn finish(&self, client: &Client, ended: Result<(), ServeError>) {
+    fn finish(&self, client: &Client, result: Result<(), ServeError>) {
         let activity = &client.activity;
         if let Some(abuse) = activity.abuse() {
             client.recorder.abused(&client.connection, abuse);
             self.clients.abused(client.connection.remote.ip(), abuse, &self.limits);
         }
-        if let (Err(ServeError::HeadTimeout), true) = (&ended, activity.has_partial_head()) {
+        if let (Err(ServeError::HeadTimeout), true) = (&result, activity.has_partial_head()) {
             client.refused(&Refusal::timeout());
         }
-        if let Err(reason) = ended {
+        if let Err(reason) = result {
             debug!(client = %client.connection.remote, %reason, "connection ended early");
         }
         self.upstreams.forget(&client.connection);

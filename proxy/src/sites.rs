@@ -277,8 +277,8 @@ impl Sites {
 
 /// Whether two names are equal, ignoring case and a trailing dot.
 fn is_same_name(one: &str, other: &str) -> bool {
-    let bare = |name: &'_ str| name.strip_suffix('.').unwrap_or(name).len();
-    one[..bare(one)].eq_ignore_ascii_case(&other[..bare(other)])
+    let len_without_dot = |name: &'_ str| name.strip_suffix('.').unwrap_or(name).len();
+    one[..len_without_dot(one)].eq_ignore_ascii_case(&other[..len_without_dot(other)])
 }
 
 #[cfg(test)]
@@ -376,7 +376,7 @@ pub(crate) mod tests {
             assert_eq!(
                 request(&sites, sni, "192.0.2.1").as_deref(),
                 Some("a.example"),
-                "the default site's own"
+                "the default site serves unknown hosts"
             );
             assert_eq!(request(&sites, sni, "same.example").as_deref(), Some("same.example"));
             assert_eq!(request(&sites, sni, "strict.example"), None);

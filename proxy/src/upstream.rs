@@ -191,11 +191,12 @@ impl Upstreams {
             sticky_server: self.logged_in_at(&group, client).or(by_cookie),
         };
         let mut tried = Vec::new();
-        let mut last = ForwardError::NoServer;
-        while let Some(at) =
-            group.balancer.choose(upstream, affinity, &tried, |at| group.pools[at].in_flight())
+        let mut last_error = ForwardError::NoServer;
+        while let Some(index) = group
+            .balancer
+            .choose(upstream, affinity, &tried, |index| group.pools[index].in_flight())
         {
-            let pool = &group.pools[at];
+            let pool = &group.pools[index];
             let can_fail_over =
                 tried.len() < upstream.retries && tried.len() + 1 < group.pools.len();
             if let Some(record) = record {
@@ -203,16 +204,17 @@ impl Upstreams {
             }
             let traced = record.and_then(UpstreamRecord::traced);
             match send::send(pool, &self.settings, client, outgoing, can_fail_over, traced).await {
-                Ok(mut answer) => {
-                    if let Some(took) = record.and_then(|record| record.answered(answer.0.status()))
+                Ok(mut response) => {
+                    if let Some(took) =
+                        record.and_then(|record| record.answered(response.0.status()))
                     {
                         pool.server().times.observe(took);
                     }
                     pool.server().health.succeeded();
-                    answer.1.path = path;
-                    let stays = by_cookie == Some(at);
-                    let cookie = if stays { None } else { upstream.set_cookie(at) };
-                    return Ok((answer, cookie));
+                    response.1.path = path;
+                    let has_cookie = by_cookie == Some(index);
+                    let cookie = if has_cookie { None } else { upstream.set_cookie(index) };
+                    return Ok((response, cookie));
                 }
                 Err(SendError { failure, retry }) => {
                     record_failure(
@@ -225,12 +227,12 @@ impl Upstreams {
                         Some(retry) if can_fail_over && group.budget.spend() => outgoing = retry,
                         _ => return Err(failure),
                     }
-                    tried.push(at);
-                    last = failure;
+                    tried.push(index);
+                    last_error = failure;
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Closes the connections that were bound to a client that has disconnected.

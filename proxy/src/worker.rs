@@ -160,13 +160,13 @@ pub(crate) fn run(shared: Arc<Shared>, setup: WorkerSetup, shutdown: Shutdown) -
 /// Runs the health checks of the current generation until the worker ends.
 async fn follow_health_checks(mut generations: watch::Receiver<Arc<Generation>>) {
     loop {
-        let mut checking = {
+        let mut checks = {
             let generation = generations.borrow_and_update();
             check_health(&generation.upstreams, &generation.limits, &generation.timeouts)
         };
         if generations.changed().await.is_err() {
             // There will be no other generation.
-            while checking.join_next().await.is_some() {}
+            while checks.join_next().await.is_some() {}
             return;
         }
     }
@@ -190,7 +190,7 @@ impl ListenerHandle {
     }
 }
 
-fn has_rate(listener: &StdListener, address: SocketAddr) -> bool {
+fn has_address(listener: &StdListener, address: SocketAddr) -> bool {
     listener.local_addr().is_ok_and(|local| local == address)
 }
 
@@ -327,7 +327,7 @@ impl Worker {
         admin: Option<StdListener>,
     ) -> io::Result<()> {
         // Each connection holds a sender. The receiver notices when all of them are dropped.
-        let (alive, mut all_gone) = mpsc::channel::<Infallible>(1);
+        let (alive, mut all_closed) = mpsc::channel::<Infallible>(1);
         let mut admin = match admin {
             Some(listener) => Some(self.serve_admin(listener)?),
             None => None,
@@ -369,7 +369,7 @@ impl Worker {
                         listening.closed.set(Some(closed.clone()));
                         listening.stop();
                     }
-                    if let Some((_, task)) = admin.take_if(|(copy, _)| has_rate(copy, address)) {
+                    if let Some((_, task)) = admin.take_if(|(copy, _)| has_address(copy, address)) {
                         task.abort();
                     }
                 }
@@ -382,14 +382,14 @@ impl Worker {
                     tokio::task::spawn_local(serving);
                 }
                 WorkerCommand::CloseUdp(address) => {
-                    let closed = udp_listeners.extract_if(.., |(at, _)| *at == address);
+                    let closed = udp_listeners.extract_if(.., |(bound, _)| *bound == address);
                     closed.for_each(|(_, handle)| handle.request());
                 }
-                WorkerCommand::Share(to) => {
+                WorkerCommand::Share(sender) => {
                     let copies = listening.values().flatten().map(|listening| &listening.copy);
                     for copy in copies.chain(admin.as_ref().map(|(copy, _)| copy)) {
                         // The receiver may have given up waiting.
-                        let _ = to.send(copy.try_clone()?);
+                        let _ = sender.send(copy.try_clone()?);
                     }
                 }
             }
@@ -398,13 +398,13 @@ impl Worker {
         self.retire_all();
         udp_listeners.iter().for_each(|(_, handle)| handle.request());
         listening.into_values().flatten().for_each(ListenerHandle::stop);
-        while let Some(ended) = accepting.join_next().await {
-            ended.map_err(io::Error::other)?;
+        while let Some(result) = accepting.join_next().await {
+            result.map_err(io::Error::other)?;
         }
         following.abort();
-        // The drain begins here.
+        // Wait for the remaining connections.
         let drain = self.serving().generation.timeouts.drain;
-        if timeout(drain, all_gone.recv()).await.is_err() {
+        if timeout(drain, all_closed.recv()).await.is_err() {
             tracing::warn!("closing connections that did not finish within timeouts.drain");
         }
         Ok(())

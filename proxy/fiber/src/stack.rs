@@ -18,7 +18,7 @@ pub struct StackPool {
 
 struct Shared {
     idle: RefCell<Vec<DefaultStack>>,
-    keep: usize,
+    max_idle: usize,
 }
 
 impl StackPool {
@@ -26,9 +26,9 @@ impl StackPool {
     /// build.
     pub const STACK_SIZE: usize = 128 * 1024;
 
-    /// Creates an empty pool. It keeps at most `keep` unused stacks.
-    pub fn new(keep: usize) -> Self {
-        Self { shared: Rc::new(Shared { idle: RefCell::new(Vec::new()), keep }) }
+    /// Creates an empty pool. It keeps at most `max_idle` unused stacks.
+    pub fn new(max_idle: usize) -> Self {
+        Self { shared: Rc::new(Shared { idle: RefCell::new(Vec::new()), max_idle }) }
     }
 
     /// The number of unused stacks.
@@ -45,7 +45,7 @@ impl StackPool {
     /// Takes back a stack that is empty.
     pub(crate) fn put(&self, stack: DefaultStack) {
         let mut idle = self.shared.idle.borrow_mut();
-        if idle.len() < self.shared.keep {
+        if idle.len() < self.shared.max_idle {
             idle.push(stack);
         }
     }

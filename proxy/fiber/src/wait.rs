@@ -13,7 +13,7 @@ use corosensei::Yielder;
 thread_local! {
     /// The fiber whose code this thread executes now; null outside of all fibers.
     ///
-    /// Only [`Running::enter`] sets it to a fiber. Code that switches to a fiber holds an
+    /// Only [`Running::enter`] sets it to a fiber. Code that switches to a fiber holds a
     /// [`ContextGuard`], which restores the former value when control comes back. So while it isn't
     /// null, the current code runs on that fiber's stack, and the fiber's `Running`, in the lowest
     /// frame of that stack, is alive.
@@ -122,17 +122,17 @@ impl<'y> Running<'y> {
 /// another fiber. The other fiber must not be suspended from this fiber's stack, and it must be the
 /// current one again afterwards, even after a panic.
 pub(crate) struct ContextGuard {
-    before: *const Running<'static>,
+    previous: *const Running<'static>,
 }
 
 impl ContextGuard {
     pub(crate) fn new() -> Self {
-        Self { before: CURRENT.replace(ptr::null()) }
+        Self { previous: CURRENT.replace(ptr::null()) }
     }
 }
 
 impl Drop for ContextGuard {
     fn drop(&mut self) {
-        CURRENT.set(self.before);
+        CURRENT.set(self.previous);
     }
 }

@@ -145,8 +145,8 @@ impl Activity {
 
     /// The abuse for which the connection is closed, if any.
     pub(super) fn abuse(&self) -> Option<Abuse> {
-        let number = self.abuse.load(Relaxed).checked_sub(1)?;
-        Abuse::ALL.get(usize::from(number)).copied()
+        let index = self.abuse.load(Relaxed).checked_sub(1)?;
+        Abuse::ALL.get(usize::from(index)).copied()
     }
 
     /// Records how many request heads an HTTP/1 client has sent so far, and whether it is in the
@@ -188,10 +188,12 @@ impl Activity {
     /// Whether hyper may be writing a built-in error response. That is possible if a request has
     /// started but never reached the service, and all other requests have been answered.
     pub(super) fn hyper_may_respond(&self) -> bool {
-        let is_open = self.within_request.load(Relaxed)
+        let has_unserved_request = self.within_request.load(Relaxed)
             || self.heads.load(Relaxed) != self.requests.load(Relaxed)
             || self.violation.get().is_some();
-        is_open && self.in_flight.load(Relaxed) == 0 && !self.ambiguous_response.load(Relaxed)
+        has_unserved_request
+            && self.in_flight.load(Relaxed) == 0
+            && !self.ambiguous_response.load(Relaxed)
     }
 
     /// Whether an HTTP/1 client has sent a complete request and is still waiting for the response.
@@ -244,8 +246,8 @@ impl Activity {
         self.last_transfer.load(Relaxed) / 1_000_000
     }
 
-    fn instant_of(&self, mark: &AtomicU64) -> Instant {
-        self.start + Duration::from_nanos(mark.load(Relaxed))
+    fn instant_of(&self, timestamp: &AtomicU64) -> Instant {
+        self.start + Duration::from_nanos(timestamp.load(Relaxed))
     }
 
     fn now(&self) -> u64 {

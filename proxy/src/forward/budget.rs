@@ -24,12 +24,12 @@ pub(super) struct Quota {
 pub(super) struct Budget {
     quota: Quota,
     /// The remaining frames, in thousandths.
-    left: u64,
+    balance: u64,
 }
 
 impl Budget {
     pub(super) fn new(quota: Quota) -> Self {
-        Self { quota, left: u64::from(quota.burst) * FRAME_COST }
+        Self { quota, balance: u64::from(quota.burst) * FRAME_COST }
     }
 
     pub(super) fn for_resets(per_second: u32) -> Self {
@@ -38,9 +38,9 @@ impl Budget {
 
     pub(super) fn refill(&mut self, millis: u64) {
         let max = u64::from(self.quota.burst) * FRAME_COST;
-        if self.left < max {
+        if self.balance < max {
             let refilled = u64::from(self.quota.per_second).saturating_mul(millis);
-            self.left = self.left.saturating_add(refilled).min(max);
+            self.balance = self.balance.saturating_add(refilled).min(max);
         }
     }
 
@@ -48,12 +48,12 @@ impl Budget {
     /// [`MAX_BURSTS`] times.
     pub(super) fn earn(&mut self, frames: u32) {
         let max = (u64::from(self.quota.burst) * MAX_BURSTS).max(MIN_EARNED_CAP) * FRAME_COST;
-        self.left = self.left.saturating_add(u64::from(frames) * FRAME_COST).min(max);
+        self.balance = self.balance.saturating_add(u64::from(frames) * FRAME_COST).min(max);
     }
 
     pub(super) fn spend(&mut self) -> bool {
-        let Some(left) = self.left.checked_sub(FRAME_COST) else { return false };
-        self.left = left;
+        let Some(balance) = self.balance.checked_sub(FRAME_COST) else { return false };
+        self.balance = balance;
         true
     }
 }

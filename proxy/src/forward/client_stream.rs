@@ -29,11 +29,11 @@ impl ClientStream for Box<TlsStream<Gate<Socket>>> {
     /// EOF means that the client sent `close_notify`. The underlying TCP connection stays open
     /// until the client disconnects.
     fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let below = self.get_mut().0;
+        let transport = self.get_mut().0;
         let mut ignored = [0; 256];
         loop {
             let mut buffer = ReadBuf::new(&mut ignored);
-            match ready!(Pin::new(&mut *below).poll_read(cx, &mut buffer)) {
+            match ready!(Pin::new(&mut *transport).poll_read(cx, &mut buffer)) {
                 // Data after `close_notify` is ignored (RFC 8446, section 6.1).
                 Ok(()) if !buffer.filled().is_empty() => {}
                 _ => return Poll::Ready(()),

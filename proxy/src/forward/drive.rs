@@ -35,11 +35,11 @@ pub(super) struct ConnectionTimeouts {
 }
 
 /// Callbacks through which [`drive`] controls a connection.
-pub(super) struct Controls<Close, Rest> {
+pub(super) struct Controls<Close, Hibernate> {
     /// Starts a graceful shutdown.
     pub(super) close: Close,
     /// Releases the buffers of an idle connection.
-    pub(super) hibernate: Rest,
+    pub(super) hibernate: Hibernate,
 }
 
 impl Controls<(), ()> {
@@ -149,10 +149,10 @@ where
     loop {
         tokio::select! {
             biased;
-            ended = connection.as_mut() => return Ok(ended?),
+            result = connection.as_mut() => return Ok(result?),
             () = timer.as_mut() => {
                 let now = Instant::now();
-                if drain_deadline.is_some_and(|at| at <= now) {
+                if drain_deadline.is_some_and(|deadline| deadline <= now) {
                     return Err(ServeError::DrainTimeout);
                 }
                 let waiting = activity.waiting();
@@ -174,7 +174,7 @@ where
                             None => limits.check_interval().min(HIBERNATE_AFTER),
                         };
                         let next = until.min(now + next_check);
-                        timer.as_mut().reset(drain_deadline.map_or(next, |at| next.min(at)));
+                        timer.as_mut().reset(drain_deadline.map_or(next, |end| next.min(end)));
                     }
                     Action::Close if !closing => {
                         closing = true;

@@ -45,11 +45,11 @@ pub(super) async fn exchange(
     let (client, in_flight, mut record) = begin(client, &mut request, has_body);
     let version = request.version();
     let mut stall = client.forwarder.timeouts.stall;
-    let answered = match client.role {
+    let result = match client.role {
         Role::Forward => forward(&client, request, &mut record, &mut stall).await,
         Role::Redirect { port } => redirect(&client, port, request, &mut record),
     };
-    let response = answered.unwrap_or_else(|failure| {
+    let response = result.unwrap_or_else(|failure| {
         let failure = log_failure(&client, failure);
         failure.response(version).map(Source::local)
     });
@@ -112,9 +112,9 @@ async fn forward(
     {
         return Err(ForwardError::BadRequest("an upgrade with a body"));
     }
-    if let Some(own) = site.http.stall {
-        client.activity.extend_stall_timeout(own);
-        *stall = own;
+    if let Some(site_stall) = site.http.stall {
+        client.activity.extend_stall_timeout(site_stall);
+        *stall = site_stall;
     }
     let version = parts.version;
     let forwarded = client.forwarding.headers_for(target.authority)?;
@@ -151,12 +151,13 @@ async fn forward(
 /// Decrements `Max-Forwards` (RFC 9110, section 7.6.2), and returns whether the request may be
 /// forwarded. Non-numeric values are ignored.
 fn may_be_forwarded(headers: &mut HeaderMap) -> bool {
-    let left =
-        headers.get(MAX_FORWARDS).and_then(|left| left.to_str().ok()?.trim().parse::<u32>().ok());
-    match left {
+    let remaining = headers
+        .get(MAX_FORWARDS)
+        .and_then(|remaining| remaining.to_str().ok()?.trim().parse::<u32>().ok());
+    match remaining {
         Some(0) => false,
-        Some(left) => {
-            headers.insert(MAX_FORWARDS, HeaderValue::from(left - 1));
+        Some(remaining) => {
+            headers.insert(MAX_FORWARDS, HeaderValue::from(remaining - 1));
             true
         }
         None => true,
@@ -221,11 +222,11 @@ fn compressed(
     let compression = &site.http.compression;
     let status = response.status();
     // For HEAD, `Content-Length` is the length of the body that GET would return.
-    let announced = response
+    let declared_length = response
         .headers()
         .get(CONTENT_LENGTH)
         .and_then(|length| length.to_str().ok()?.parse().ok());
-    let length = announced.or_else(|| response.body().length().filter(|&length| length > 0));
+    let length = declared_length.or_else(|| response.body().length().filter(|&length| length > 0));
     match compression.apply(
         accepted,
         status,
@@ -313,8 +314,9 @@ async fn to_upstream(
         Outgoing { request: Request::from_parts(parts, body), progress: Some(progress), gate }
     };
     let upstreams = &client.forwarder.upstreams;
-    let (answer, cookie) = upstreams.send(upstream, &client.connection, outgoing, servers).await?;
-    let (mut head, lease) = answer;
+    let (upstream_response, cookie) =
+        upstreams.send(upstream, &client.connection, outgoing, servers).await?;
+    let (mut head, lease) = upstream_response;
     if rules.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());
     }
@@ -390,12 +392,12 @@ fn asks_for_websocket(request: &Parts, body: &ClientBody) -> bool {
 /// Returns the protocol that the client wants to switch to, if the site lists it. Such requests may
 /// have a body, as those of `docker exec` do.
 fn listed_upgrade(site: &Site, request: &Parts) -> Option<HeaderValue> {
-    let wanted =
+    let requested =
         headers::requested_protocol(&request.headers).filter(|_| !site.http.upgrades.is_empty())?;
     let listed = site
         .http
         .upgrades
         .iter()
-        .find(|listed| listed.0.as_bytes().eq_ignore_ascii_case(wanted.as_bytes()));
-    listed.map(|_| wanted.clone())
+        .find(|listed| listed.0.as_bytes().eq_ignore_ascii_case(requested.as_bytes()));
+    listed.map(|_| requested.clone())
 }

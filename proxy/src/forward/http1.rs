@@ -116,8 +116,8 @@ where
         loop {
             match &mut this.state {
                 State::Serving(connection) => {
-                    let ended = ready!(Pin::new(&mut **connection).poll(cx));
-                    if let Err(error) = this.reclaim(ended) {
+                    let result = ready!(Pin::new(&mut **connection).poll(cx));
+                    if let Err(error) = this.reclaim(result) {
                         return Poll::Ready(Err(error.into()));
                     }
                 }
@@ -146,26 +146,26 @@ where
 {
     /// Takes the connection back when hyper is done with it. If hyper has refused a request, the
     /// client gets a response with the reason.
-    fn reclaim(&mut self, ended: hyper::Result<()>) -> hyper::Result<()> {
+    fn reclaim(&mut self, result: hyper::Result<()>) -> hyper::Result<()> {
         let State::Serving(connection) = mem::replace(&mut self.state, State::Detached) else {
-            return ended;
+            return result;
         };
-        let Some(parts) = connection.into_parts() else { return ended };
+        let Some(parts) = connection.into_parts() else { return result };
         let mut io = parts.io.into_inner();
-        let answer = io.take_withheld();
-        let refused = matches!(&ended, Err(error) if error.is_parse());
+        let response = io.take_withheld();
+        let refused = matches!(&result, Err(error) if error.is_parse());
         if refused {
-            let answer = Some(&*answer).filter(|answer| !answer.is_empty());
-            let refusal = Refusal::new(&parts.read_buf, self.activity.violation(), answer);
+            let response = Some(&*response).filter(|response| !response.is_empty());
+            let refusal = Refusal::new(&parts.read_buf, self.activity.violation(), response);
             (self.refused)(&refusal);
-            if answer.is_some() {
+            if response.is_some() {
                 io.set_final_message(refusal.answer().0);
             }
-        } else if !answer.is_empty() {
-            io.set_final_message(answer);
+        } else if !response.is_empty() {
+            io.set_final_message(response);
         }
         if !io.has_final_message() {
-            return ended;
+            return result;
         }
         self.closing = true;
         self.state = State::Hibernating(Box::new(io), parts.service);

@@ -74,10 +74,10 @@ impl Forwarder {
         }));
         let controls = Controls::close_only(|| closing.notify_one());
         let limits = ConnectionTimeouts::new(&self.timeouts, Protocol::Http3);
-        let ended = drive(http, controls, activity, &limits, shutdown).await;
+        let result = drive(http, controls, activity, &limits, shutdown).await;
         shared.quic.close(Code::NoError as u32, "");
         drop(requests);
-        self.finish(&shared.client, ended);
+        self.finish(&shared.client, result);
     }
 }
 
@@ -100,7 +100,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
     let quic = &shared.quic;
     let mut control = control::open(shared).await.inspect_err(|error| shared.fail(error))?;
     let mut requests = JoinSet::new();
-    let mut others = JoinSet::new();
+    let mut uni_streams = JoinSet::new();
     let mut phase = Phase::Open;
     let mut next_stream = 0;
     let keep_alive = KEEP_ALIVE_INTERVAL.min(shared.client.forwarder.timeouts.idle);
@@ -111,25 +111,25 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
         let next_phase = tokio::select! {
             biased;
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
-                let (to, from) = match accepted {
+                let (send, recv) = match accepted {
                     Ok(stream) => stream,
                     Err(reason) => return shared.outcome(reason),
                 };
                 if matches!(phase, Phase::Open | Phase::FirstGoaway) {
-                    next_stream = to.id() + 4;
-                    requests.spawn_local(Box::pin(request::serve(Rc::clone(shared), to, from)));
+                    next_stream = send.id() + 4;
+                    requests.spawn_local(Box::pin(request::serve(Rc::clone(shared), send, recv)));
                 } else {
-                    to.reset(Code::RequestRejected as u32);
-                    from.stop(Code::RequestRejected as u32);
+                    send.reset(Code::RequestRejected as u32);
+                    recv.stop(Code::RequestRejected as u32);
                 }
                 continue;
             }
             Ok(stream) = poll_fn(|cx| quic.poll_accept_uni(cx)) => {
-                others.spawn_local(control::read(Rc::clone(shared), stream));
+                uni_streams.spawn_local(control::read(Rc::clone(shared), stream));
                 continue;
             }
             Some(_) = requests.join_next() => continue,
-            Some(_) = others.join_next() => continue,
+            Some(_) = uni_streams.join_next() => continue,
             () = ping.as_mut() => {
                 if !requests.is_empty() {
                     quic.ping();

@@ -149,7 +149,7 @@ impl<IO> Metered<IO> {
                         self.refused = Some("too many frames of one kind");
                         // h2 now behaves as if the client had closed the connection here: it ends
                         // all streams, and then the connection.
-                        buffer.set_filled(start + flood.at);
+                        buffer.set_filled(start + flood.offset);
                     }
                 }
             }
@@ -166,17 +166,17 @@ impl<IO> Metered<IO> {
                         self.activity.record_violation(violation.reason);
                         debug!(reason = violation.reason, "request refused");
                         self.refused = Some(violation.reason);
-                        let at = start + violation.at;
+                        let offset = start + violation.offset;
                         if violation.in_head {
                             // No head may contain a zero byte, so hyper responds with 400 and
                             // closes the connection.
-                            buffer.filled_mut()[at] = 0;
-                            buffer.set_filled(at + 1);
+                            buffer.filled_mut()[offset] = 0;
+                            buffer.set_filled(offset + 1);
                         } else {
                             // The preceding bytes may hold a head and the start of its body. The
                             // body is then truncated, which also results in a 400 response.
-                            buffer.set_filled(at);
-                            if at == start {
+                            buffer.set_filled(offset);
+                            if offset == start {
                                 result = Err(refusal(violation.reason));
                             }
                         }
@@ -184,7 +184,8 @@ impl<IO> Metered<IO> {
                 }
                 if !raw.is_empty() {
                     let read = &buffer.filled()[start..];
-                    let bytes = percent_encode(read, raw.into_iter().filter(|&at| at < read.len()));
+                    let bytes =
+                        percent_encode(read, raw.into_iter().filter(|&offset| offset < read.len()));
                     self.replace(buffer, start, bytes);
                 }
                 return result;
@@ -237,11 +238,11 @@ impl<IO> Metered<IO> {
             self.activity.record_transfer(false);
             self.activity.mark_written();
             if let Inspection::Http2(inspection, reporter) = &mut self.inspection {
-                let mut left = count;
+                let mut remaining = count;
                 for slice in slices {
-                    let taken = left.min(slice.len());
-                    inspection.sent(&slice[..taken], |refused| reporter.report(refused));
-                    left -= taken;
+                    let len = remaining.min(slice.len());
+                    inspection.sent(&slice[..len], |refused| reporter.report(refused));
+                    remaining -= len;
                 }
                 if let Some(abuse) = inspection.guard().abuse() {
                     self.activity.record_abuse(abuse);
@@ -320,8 +321,8 @@ impl<IO: ClientStream> AsyncRead for Metered<IO> {
             ready!(Pin::new(&mut self.io).poll_flush(cx))?;
         }
         if !self.unread.is_empty() {
-            let given = buffer.remaining().min(self.unread.len());
-            buffer.put_slice(&self.unread.split_to(given));
+            let len = buffer.remaining().min(self.unread.len());
+            buffer.put_slice(&self.unread.split_to(len));
             return Poll::Ready(Ok(()));
         }
         if let Some(reason) = self.refused {
@@ -426,8 +427,8 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
                 }
             }
         }
-        let (timer, left) = match closing {
-            Closing::Lingering(timer, left) => (timer, left),
+        let (timer, remaining) = match closing {
+            Closing::Lingering(timer, remaining) => (timer, remaining),
             Closing::No | Closing::Sending(..) => {
                 io.prepare_shutdown();
                 ready!(Pin::new(&mut *io).poll_shutdown(cx))?;
@@ -446,8 +447,8 @@ impl<IO: ClientStream> AsyncWrite for Metered<IO> {
         for _ in 0..MAX_READS_PER_POLL {
             let mut buffer = ReadBuf::new(&mut sink);
             match ready!(Pin::new(&mut *io).poll_read(cx, &mut buffer)) {
-                Ok(()) if !buffer.filled().is_empty() && *left > 0 => {
-                    *left = left.saturating_sub(buffer.filled().len());
+                Ok(()) if !buffer.filled().is_empty() && *remaining > 0 => {
+                    *remaining = remaining.saturating_sub(buffer.filled().len());
                 }
                 _ => return Poll::Ready(Ok(())),
             }
@@ -463,8 +464,8 @@ pub(super) fn poll_first_bytes<IO: ClientStream>(
     io: &mut Metered<IO>,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<Bytes>> {
-    let mut space = [const { MaybeUninit::uninit() }; FIRST_READ_SIZE];
-    let mut buffer = ReadBuf::uninit(&mut space);
+    let mut storage = [const { MaybeUninit::uninit() }; FIRST_READ_SIZE];
+    let mut buffer = ReadBuf::uninit(&mut storage);
     ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
     Poll::Ready(Ok(Bytes::copy_from_slice(buffer.filled())))
 }

@@ -18,33 +18,34 @@ pub(super) fn illegal_positions(
     in_query: bool,
     is_whole: bool,
 ) -> impl Iterator<Item = usize> {
-    let path = if in_query { 0 } else { memchr::memchr(b'?', target).unwrap_or(target.len()) };
-    let is_text = is_whole && std::str::from_utf8(target).is_ok();
-    target.iter().enumerate().filter_map(move |(at, byte)| {
+    let query_start =
+        if in_query { 0 } else { memchr::memchr(b'?', target).unwrap_or(target.len()) };
+    let is_utf8 = is_whole && std::str::from_utf8(target).is_ok();
+    target.iter().enumerate().filter_map(move |(index, byte)| {
         let is_raw = match byte {
-            b'"' => at >= path,
-            b'`' => at < path,
+            b'"' => index >= query_start,
+            b'`' => index < query_start,
             b'<' | b'>' => true,
-            0x80.. => !is_text,
+            0x80.. => !is_utf8,
             _ => false,
         };
-        is_raw.then_some(at)
+        is_raw.then_some(index)
     })
 }
 
 /// Percent-encodes the bytes at `positions`, which must be in ascending order.
 pub(super) fn percent_encode(bytes: &[u8], positions: impl IntoIterator<Item = usize>) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(bytes.len() + 16);
-    let mut done = 0;
-    for at in positions {
-        encoded.extend_from_slice(&bytes[done..at]);
+    let mut copied = 0;
+    for index in positions {
+        encoded.extend_from_slice(&bytes[copied..index]);
         let digits = |value: u8| {
             char::from_digit(value.into(), 16)
                 .map_or(b'0', |digit| digit.to_ascii_uppercase() as u8)
         };
-        encoded.extend([b'%', digits(bytes[at] >> 4), digits(bytes[at] & 15)]);
-        done = at + 1;
+        encoded.extend([b'%', digits(bytes[index] >> 4), digits(bytes[index] & 15)]);
+        copied = index + 1;
     }
-    encoded.extend_from_slice(&bytes[done..]);
+    encoded.extend_from_slice(&bytes[copied..]);
     encoded
 }

@@ -98,8 +98,8 @@ impl Recorder {
 
     /// Traces a handshake and returns its span. `None` if there are no traces, or if this handshake
     /// is not in the sample.
-    pub(crate) fn handshake(&self, facts: &HandshakeRecord<'_>) -> Option<SpanRef> {
-        self.tracer.as_ref()?.handshake(facts)
+    pub(crate) fn handshake(&self, record: &HandshakeRecord<'_>) -> Option<SpanRef> {
+        self.tracer.as_ref()?.handshake(record)
     }
 
     /// Logs a passthrough connection after it has closed.

@@ -34,14 +34,14 @@ pub(super) fn redirect(
     let challenges =
         site.challenges.as_ref().filter(|_| parts.uri.path().starts_with(HTTP_01_PATH));
     // Without `[acme]`, another process orders the cluster's certificates.
-    let challenges =
-        challenges.filter(|answers| answers.has_account() || site.certificates.lookup().is_none());
+    let challenges = challenges
+        .filter(|challenges| challenges.has_account() || site.certificates.lookup().is_none());
     let mut response = if let Some(challenges) = challenges {
         // For an ACME site, the CA expects the challenge response over plain HTTP, so don't
         // redirect. For other sites, another ACME client may respond over HTTPS: CAs follow
         // redirects and don't verify the certificate there.
-        if let Some(answer) = challenges.http_01_response(parts.uri.path()) {
-            let mut response = Response::new(Source::local(Bytes::from(answer)));
+        if let Some(key_authorization) = challenges.http_01_response(parts.uri.path()) {
+            let mut response = Response::new(Source::local(Bytes::from(key_authorization)));
             let binary = HeaderValue::from_static("application/octet-stream");
             response.headers_mut().insert(CONTENT_TYPE, binary);
             return Ok(response);

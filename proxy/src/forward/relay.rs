@@ -45,14 +45,14 @@ pub(crate) async fn relay(
     let RelayTimeouts { idle, drain, mut retired } = timeouts;
     let (from_client, to_client) = tokio::io::split(client);
     let (from_server, to_server) = tokio::io::split(server);
-    let last = Cell::new(Instant::now());
+    let last_transfer = Cell::new(Instant::now());
     let mut copying = pin!(async {
         tokio::try_join!(
-            copy(from_client, to_server, &last, &transferred.from_client),
-            copy(from_server, to_client, &last, &transferred.to_client)
+            copy(from_client, to_server, &last_transfer, &transferred.from_client),
+            copy(from_server, to_client, &last_transfer, &transferred.to_client)
         )
     });
-    let mut timer = pin!(sleep_until(last.get() + idle));
+    let mut timer = pin!(sleep_until(last_transfer.get() + idle));
     let mut drain_deadline = pin!(async {
         retired.requested().await;
         sleep(drain).await;
@@ -60,9 +60,9 @@ pub(crate) async fn relay(
     loop {
         tokio::select! {
             biased;
-            ended = copying.as_mut() => return ended.map(|_| ()),
+            result = copying.as_mut() => return result.map(|_| ()),
             () = timer.as_mut() => {
-                let deadline = last.get() + idle;
+                let deadline = last_transfer.get() + idle;
                 if deadline <= Instant::now() {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
@@ -77,19 +77,19 @@ pub(crate) async fn relay(
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
-    last: &Cell<Instant>,
+    last_transfer: &Cell<Instant>,
     transferred: &Cell<u64>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let count = from.read(&mut buffer).await?;
-        last.set(Instant::now());
+        last_transfer.set(Instant::now());
         if count == 0 {
             return to.shutdown().await;
         }
         to.write_all(&buffer[..count]).await?;
         to.flush().await?;
         transferred.set(transferred.get() + count as u64);
-        last.set(Instant::now());
+        last_transfer.set(Instant::now());
     }
 }

@@ -44,7 +44,7 @@ pub(crate) enum Source {
         /// failed.
         lease: Option<Lease>,
         /// The remaining length, if hyper does not know it.
-        left: Option<u64>,
+        remaining: Option<u64>,
     },
     /// Another source that is compressed.
     Compressed(Box<Compressed>),
@@ -67,7 +67,7 @@ impl Source {
             lease.finish();
             return Self::Local(None);
         }
-        Self::Upstream { incoming, lease: Some(lease), left: None }
+        Self::Upstream { incoming, lease: Some(lease), remaining: None }
     }
 
     /// Sets the body length if hyper does not know it. hyper would otherwise wait for the upstream
@@ -76,7 +76,7 @@ impl Source {
         match (self, length) {
             (Self::Upstream { .. }, Some(0)) => Self::Local(None),
             (Self::Upstream { incoming, lease, .. }, Some(_)) => {
-                Self::Upstream { incoming, lease, left: length }
+                Self::Upstream { incoming, lease, remaining: length }
             }
             (other, _) => other,
         }
@@ -100,23 +100,23 @@ impl Source {
         cx: &mut Context<'_>,
         stall: &mut StallTimer,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let (incoming, lease, left) = match self {
+        let (incoming, lease, remaining) = match self {
             Self::Local(bytes) => {
                 return Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))));
             }
             Self::Compressed(compressed) => return compressed.poll(cx, stall),
-            Self::Upstream { incoming, lease, left } => (incoming, lease, left),
+            Self::Upstream { incoming, lease, remaining } => (incoming, lease, remaining),
         };
         match Pin::new(&mut *incoming).poll_frame(cx) {
             Poll::Ready(frame) => {
                 stall.reset();
-                if let Some(left) = left
+                if let Some(remaining) = remaining
                     && let Some(data) =
                         frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref())
                 {
-                    let length = usize::try_from(*left).unwrap_or(usize::MAX).min(data.len());
-                    *left -= length as u64;
-                    if *left == 0 {
+                    let length = usize::try_from(*remaining).unwrap_or(usize::MAX).min(data.len());
+                    *remaining -= length as u64;
+                    if *remaining == 0 {
                         let last = data.slice(..length);
                         *self = Self::Local(None);
                         return Poll::Ready(Some(Ok(Frame::data(last))));
@@ -150,11 +150,11 @@ impl Source {
         error: Option<hyper::Error>,
         stall: &StallTimer,
     ) -> Option<Result<Frame<Bytes>, BodyError>> {
-        let Self::Upstream { incoming, lease, left } = self else { return None };
+        let Self::Upstream { incoming, lease, remaining } = self else { return None };
         let lease = lease.take()?;
         let interruption =
             error.as_ref().map_or(Interruption::Stalled(stall.limit()), Interruption::Closed);
-        let missing = left.or(incoming.size_hint().exact());
+        let missing = remaining.or(incoming.size_hint().exact());
         let is_grpc = lease.is_grpc();
         let Some(abort_reason) = lease.abort(interruption, missing) else {
             *self = Self::Local(None);
@@ -176,7 +176,7 @@ impl Source {
             Self::Local(bytes) => {
                 SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64))
             }
-            Self::Upstream { left: Some(left), .. } => SizeHint::with_exact(*left),
+            Self::Upstream { remaining: Some(remaining), .. } => SizeHint::with_exact(*remaining),
             Self::Upstream { incoming, .. } => incoming.size_hint(),
             Self::Compressed(_) => SizeHint::default(),
         }

@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_is_what_the_client_asked_for() {
+    fn the_host_is_taken_from_the_request() {
         use Version as V;
         for (version, uri, hosts, host) in [
             (V::HTTP_11, "/", &["example.org"][..], "example.org"),

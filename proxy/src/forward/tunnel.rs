@@ -24,7 +24,7 @@ impl Tunnel {
         let Self { client, upstream, lease } = self;
         let joined =
             tokio::time::timeout(timeouts.idle, async { tokio::try_join!(client, upstream) }).await;
-        let ended = match joined {
+        let result = match joined {
             Ok(Ok((client, upstream))) => {
                 relay(
                     TokioIo::new(client),
@@ -37,7 +37,7 @@ impl Tunnel {
             Ok(Err(error)) => Err(io::Error::other(error)),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),
         };
-        if let Err(error) = ended {
+        if let Err(error) = result {
             debug!(upstream = %lease.upstream(), %error, "tunnel ended early");
         }
     }

@@ -35,8 +35,8 @@ impl UrlRewriter<'_> {
             self.rewrite(headers, name, |url| self.public_url(url, server));
         }
         self.rewrite(headers, REFRESH, |value| {
-            let at = value.to_ascii_lowercase().find("url=")? + "url=".len();
-            let (before, url) = value.split_at(at);
+            let url_start = value.to_ascii_lowercase().find("url=")? + "url=".len();
+            let (before, url) = value.split_at(url_start);
             let unquoted = url.trim_start_matches(['"', '\'']);
             let quote = &url[..url.len() - unquoted.len()];
             Some(format!("{before}{quote}{}", self.public_url(unquoted, server)?))
@@ -232,22 +232,25 @@ mod tests {
     #[test]
     fn other_headers_and_route_prefixes_are_rewritten() {
         let server = "http://app:80";
-        let of = |name, value, route| rewritten("a.example", server, name, value, route);
-        assert_eq!(of(&CONTENT_LOCATION, "http://app/x", None), "https://a.example/x");
-        assert_eq!(of(&REFRESH, "5; url=http://app/x", None), "5; url=https://a.example/x");
-        assert_eq!(of(&REFRESH, "0;URL='http://a.example/x'", None), "0;URL='https://a.example/x'");
-        assert_eq!(of(&REFRESH, "5", None), "5");
+        let rewrite = |name, value, route| rewritten("a.example", server, name, value, route);
+        assert_eq!(rewrite(&CONTENT_LOCATION, "http://app/x", None), "https://a.example/x");
+        assert_eq!(rewrite(&REFRESH, "5; url=http://app/x", None), "5; url=https://a.example/x");
+        assert_eq!(
+            rewrite(&REFRESH, "0;URL='http://a.example/x'", None),
+            "0;URL='https://a.example/x'"
+        );
+        assert_eq!(rewrite(&REFRESH, "5", None), "5");
         let route = route("/api", "/");
         assert_eq!(
-            of(&LOCATION, "http://app/login?a", Some(&route)),
+            rewrite(&LOCATION, "http://app/login?a", Some(&route)),
             "https://a.example/api/login?a"
         );
         // A URL with the site's own name has the site's own path already.
         assert_eq!(
-            of(&LOCATION, "http://a.example/login", Some(&route)),
+            rewrite(&LOCATION, "http://a.example/login", Some(&route)),
             "https://a.example/login"
         );
-        assert_eq!(of(&LOCATION, "/login", Some(&route)), "/login");
+        assert_eq!(rewrite(&LOCATION, "/login", Some(&route)), "/login");
     }
 
     #[test]

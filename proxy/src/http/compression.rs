@@ -79,8 +79,8 @@ impl Compression {
         for name in [IF_MATCH, IF_NONE_MATCH] {
             let Entry::Occupied(mut fields) = request.entry(name) else { continue };
             for tags in fields.iter_mut() {
-                if let Some(own) = with_upstream_tags(tags) {
-                    *tags = own;
+                if let Some(restored) = with_upstream_tags(tags) {
+                    *tags = restored;
                 }
             }
         }
@@ -181,8 +181,8 @@ fn has_no_transform(headers: &HeaderMap) -> bool {
 
 fn vary(headers: &mut HeaderMap) {
     let values = headers.get_all(VARY).iter().filter_map(|value| value.to_str().ok());
-    let named = values.flat_map(|value| value.split(',')).map(str::trim);
-    if !named.into_iter().any(|name| name == "*" || name.eq_ignore_ascii_case("accept-encoding")) {
+    let names = values.flat_map(|value| value.split(',')).map(str::trim);
+    if !names.into_iter().any(|name| name == "*" || name.eq_ignore_ascii_case("accept-encoding")) {
         headers.append(VARY, HeaderValue::from_name(ACCEPT_ENCODING));
     }
 }
@@ -201,29 +201,30 @@ fn with_upstream_tags(tags: &HeaderValue) -> Option<HeaderValue> {
     if !tags.windows(TAG_SUFFIX.len()).any(|part| part == TAG_SUFFIX) {
         return None;
     }
-    let mut own = Vec::with_capacity(tags.len());
+    let mut restored = Vec::with_capacity(tags.len());
     // The odd parts are inside quotation marks: an entity tag can't contain any.
-    for (at, part) in tags.split(|&byte| byte == b'"').enumerate() {
-        if at > 0 {
-            own.push(b'"');
+    for (index, part) in tags.split(|&byte| byte == b'"').enumerate() {
+        if index > 0 {
+            restored.push(b'"');
         }
         match part.strip_suffix(TAG_SUFFIX) {
-            Some(opaque) if at % 2 == 1 && own.ends_with(b"W/\"") => {
-                own.truncate(own.len() - 3);
-                own.push(b'"');
-                own.extend_from_slice(opaque);
+            Some(opaque) if index % 2 == 1 && restored.ends_with(b"W/\"") => {
+                restored.truncate(restored.len() - 3);
+                restored.push(b'"');
+                restored.extend_from_slice(opaque);
             }
-            _ => own.extend_from_slice(part),
+            _ => restored.extend_from_slice(part),
         }
     }
-    HeaderValue::from_bytes(&own).ok()
+    HeaderValue::from_bytes(&restored).ok()
 }
 
 /// If the client already has the compressed response, confirms the tag of that one.
 fn confirm_compressed_tag(accepted: &AcceptedCoding, headers: &mut HeaderMap) {
     let Some(compressed_tag) = headers.get(ETAG).and_then(compressed_tag) else { return };
-    let asked = accepted.if_none_match.as_ref().map(HeaderValue::as_bytes).unwrap_or_default();
-    if asked.windows(compressed_tag.len()).any(|part| part == compressed_tag.as_bytes()) {
+    let client_tags =
+        accepted.if_none_match.as_ref().map(HeaderValue::as_bytes).unwrap_or_default();
+    if client_tags.windows(compressed_tag.len()).any(|part| part == compressed_tag.as_bytes()) {
         headers.insert(ETAG, compressed_tag);
     }
 }
@@ -254,8 +255,9 @@ mod tests {
         let mut headers = map(response);
         let accepted = site.accepted(&mut map(request)).unwrap();
         let status = StatusCode::from_u16(status).unwrap();
-        let how = site.apply(&accepted, status, &mut headers, length, &CompressorSlots::default());
-        (headers, how.is_some())
+        let encoder =
+            site.apply(&accepted, status, &mut headers, length, &CompressorSlots::default());
+        (headers, encoder.is_some())
     }
 
     const ACCEPTS_GZIP: &[(&str, &str)] = &[("accept-encoding", "gzip")];
@@ -283,7 +285,7 @@ mod tests {
 
         let (headers, compressed) = applied(&[], 200, &response, Some(500));
         assert!(!compressed && headers["content-length"] == "500" && headers["etag"] == "\"x\"");
-        assert_eq!(headers.get_all("vary").iter().count(), 2, "caches must know");
+        assert_eq!(headers.get_all("vary").iter().count(), 2, "Vary is added for caches");
     }
 
     #[test]
@@ -294,9 +296,9 @@ mod tests {
             ("an image", 200, &[("content-type", "image/png")], None),
             ("gRPC", 200, &[("content-type", "application/grpc+proto")], None),
             ("no type", 200, &[], None),
-            ("a part", 206, &[html, ("content-range", "bytes 0-499/500")], Some(500)),
-            ("nothing", 204, &[html], None),
-            ("a switch", 101, &[html], None),
+            ("partial content", 206, &[html, ("content-range", "bytes 0-499/500")], Some(500)),
+            ("no content", 204, &[html], None),
+            ("a protocol switch", 101, &[html], None),
             ("compressed already", 200, &[html, ("content-encoding", "br")], None),
             ("no-transform", 200, &[html, ("cache-control", "public, No-Transform")], None),
             ("a digest", 200, &[html, ("repr-digest", "sha-256=:x:")], None),
@@ -313,19 +315,19 @@ mod tests {
     #[test]
     fn a_304_confirms_the_clients_entity_tag() {
         let response = [("etag", "\"x\"")];
-        let asks = |tag| [("accept-encoding", "gzip"), ("if-none-match", tag)];
+        let conditional = |tag| [("accept-encoding", "gzip"), ("if-none-match", tag)];
         for tag in ["W/\"x;z\"", "\"x\""] {
-            let (headers, _) = applied(&asks(tag), 304, &response, None);
+            let (headers, _) = applied(&conditional(tag), 304, &response, None);
             assert_eq!(headers["etag"], tag);
             assert_eq!(headers["vary"], "accept-encoding");
         }
         let image = [("etag", "\"x\""), ("content-type", "image/png")];
-        assert!(!applied(&asks("\"x\""), 304, &image, None).0.contains_key("vary"));
+        assert!(!applied(&conditional("\"x\""), 304, &image, None).0.contains_key("vary"));
     }
 
     #[test]
     fn an_upstream_gets_its_own_tags_back() {
-        for (asked, own) in [
+        for (client_tags, restored) in [
             (r#"W/"x;z""#, r#""x""#),
             (r#"W/"a", W/"x;z", "b;z" , W/"y;z""#, r#"W/"a", "x", "b;z" , "y""#),
             (r#"W/"x""#, r#"W/"x""#),
@@ -333,9 +335,9 @@ mod tests {
             (";z", ";z"),
         ] {
             for name in ["if-match", "if-none-match"] {
-                let mut request = map(&[(name, asked)]);
+                let mut request = map(&[(name, client_tags)]);
                 site().accepted(&mut request).unwrap();
-                assert_eq!(request[name], own, "{asked}");
+                assert_eq!(request[name], restored, "{client_tags}");
             }
         }
         let mut request = map(&[("if-match", r#""a""#), ("if-match", r#"W/"x;z""#)]);
@@ -343,7 +345,7 @@ mod tests {
         assert_eq!(request.get_all("if-match").iter().collect::<Vec<_>>(), [r#""a""#, r#""x""#]);
         assert!(
             compressed_tag(&HeaderValue::from_static(r#"W/"x""#)).is_none(),
-            "it is the upstream's own"
+            "a weak tag stays unchanged"
         );
     }
 

@@ -193,13 +193,14 @@ pub(crate) fn prepare_response(
     length: Option<u64>,
     websocket: bool,
 ) -> Result<Option<u64>, ForwardError> {
-    let mut unknown = None;
+    let mut identity_length = None;
     if is_identity(headers) {
         headers.remove(TRANSFER_ENCODING);
         let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
-        let only = lengths.next().filter(|length| lengths.next().is_none() && is_number(length));
-        unknown =
-            only.filter(|_| length.is_none()).and_then(|length| length.to_str().ok()?.parse().ok());
+        let single = lengths.next().filter(|length| lengths.next().is_none() && is_number(length));
+        identity_length = single
+            .filter(|_| length.is_none())
+            .and_then(|length| length.to_str().ok()?.parse().ok());
     }
     if let Some(coding) = headers.get(TRANSFER_ENCODING) {
         // A response without a body, as to a HEAD request, may name the coding that a body would
@@ -226,7 +227,7 @@ pub(crate) fn prepare_response(
         headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(UPGRADE, WEBSOCKET);
     }
-    Ok(unknown)
+    Ok(identity_length)
 }
 
 /// Removes the headers that only HTTP/1 may have (RFC 9113, section 8.2.2).
@@ -259,9 +260,9 @@ fn is_identity(headers: &HeaderMap) -> bool {
 pub(crate) fn detach(headers: &mut HeaderMap) {
     for value in headers.values_mut() {
         // This can't fail: the bytes come from a valid value.
-        let Ok(mut own) = HeaderValue::from_bytes(value.as_bytes()) else { continue };
-        own.set_sensitive(value.is_sensitive());
-        *value = own;
+        let Ok(mut copy) = HeaderValue::from_bytes(value.as_bytes()) else { continue };
+        copy.set_sensitive(value.is_sensitive());
+        *value = copy;
     }
 }
 
@@ -337,17 +338,17 @@ fn is_origin_header(name: &HeaderName) -> bool {
     if is_identity_header(name) {
         return true;
     }
-    let is = |claim: &str| {
-        name.len() == claim.len()
+    let matches_name = |expected: &str| {
+        name.len() == expected.len()
             && name
                 .iter()
-                .zip(claim.bytes())
-                .all(|(&byte, claim)| byte == claim || (claim == b'-' && byte == b'_'))
+                .zip(expected.bytes())
+                .all(|(&byte, expected)| byte == expected || (expected == b'-' && byte == b'_'))
     };
     match name.first() {
-        Some(b'x') => is("x-real-ip") || (name.len() > 12 && is_forwarded_prefix(name)),
-        Some(b'f') => is("forwarded"),
-        Some(b'p') => is("proxy"),
+        Some(b'x') => matches_name("x-real-ip") || (name.len() > 12 && is_forwarded_prefix(name)),
+        Some(b'f') => matches_name("forwarded"),
+        Some(b'p') => matches_name("proxy"),
         _ => false,
     }
 }

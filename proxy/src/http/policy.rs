@@ -134,13 +134,13 @@ impl<V> HeaderRules<V> {
     fn new(
         removed: &[RemovedField],
         added: &[AddedField],
-        make: impl Fn(&HeaderValue) -> V,
+        convert: impl Fn(&HeaderValue) -> V,
     ) -> Self {
         let mut by_name: Vec<(HeaderName, Vec<V>)> = Vec::new();
         for AddedField { name, value } in added {
             match by_name.iter_mut().find(|(known, _)| known == name) {
-                Some((_, values)) => values.push(make(value)),
-                None => by_name.push((name.clone(), vec![make(value)])),
+                Some((_, values)) => values.push(convert(value)),
+                None => by_name.push((name.clone(), vec![convert(value)])),
             }
         }
         Self { removed: removed.iter().map(|field| field.0.clone()).collect(), added: by_name }
@@ -161,14 +161,15 @@ impl<V> HeaderRules<V> {
 
 /// Removes a header in every spelling. CGI and similar interfaces treat `_` and `-` alike.
 fn remove(headers: &mut HeaderMap, name: &HeaderName) {
-    let like = |other: &HeaderName| {
+    let is_same_name = |other: &HeaderName| {
         let other = other.as_str();
         let name = name.as_str();
         let same = |(a, b): (u8, u8)| a == b || matches!((a, b), (b'-' | b'_', b'-' | b'_'));
         other.len() == name.len() && other.bytes().zip(name.bytes()).all(same)
     };
-    let others: Vec<HeaderName> = headers.keys().filter(|other| like(other)).cloned().collect();
-    for other in others {
+    let spellings: Vec<HeaderName> =
+        headers.keys().filter(|other| is_same_name(other)).cloned().collect();
+    for other in spellings {
         headers.remove(other);
     }
 }

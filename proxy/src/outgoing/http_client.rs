@@ -95,21 +95,21 @@ async fn send(
     exchange.await
 }
 
-/// Reads how long to wait (RFC 9110, section 10.2.3): a number of seconds, or a time.
+/// Parses `Retry-After` (RFC 9110, section 10.2.3): a number of seconds, or an HTTP date.
 pub(crate) fn retry_after(text: &str) -> Option<Duration> {
     retry_after_at(text, SystemTime::now())
 }
 
 fn retry_after_at(text: &str, now: SystemTime) -> Option<Duration> {
-    let pause = match text.trim().parse() {
+    let delay = match text.trim().parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => {
-            // HTTP dates end with GMT, which RFC 2822 calls obsolete and still reads.
-            let at: SystemTime = OffsetDateTime::parse(text.trim(), &Rfc2822).ok()?.into();
-            at.duration_since(now).unwrap_or_default()
+            // HTTP dates end with GMT, which is obsolete in RFC 2822 but must still be parsed.
+            let date: SystemTime = OffsetDateTime::parse(text.trim(), &Rfc2822).ok()?.into();
+            date.duration_since(now).unwrap_or_default()
         }
     };
-    Some(pause.min(MAX_RETRY_AFTER))
+    Some(delay.min(MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]

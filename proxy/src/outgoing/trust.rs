@@ -55,7 +55,7 @@ pub enum TrustError {
     /// The certificate's key can't be used.
     #[error("client-cert: {0}")]
     Key(#[from] KeyError),
-    /// There are no engines that could have its key.
+    /// A client certificate is configured, but there is no key source for its private key.
     #[error("client-cert: its key is in the engines, and there are none here")]
     NoKeys,
     /// TLS can't be set up.

@@ -80,14 +80,14 @@ impl ClientIdentity {
 /// Whether a header's name, in lower case, is one of those that describe a client's certificate.
 /// Only this proxy may set them. Many servers treat `_` like `-`.
 pub(crate) fn is_identity_header(name: &[u8]) -> bool {
-    let begins = |claim: &[u8]| {
-        name.len() >= claim.len()
+    let has_prefix = |prefix: &[u8]| {
+        name.len() >= prefix.len()
             && name
                 .iter()
-                .zip(claim)
-                .all(|(&byte, &claim)| byte == claim || (claim == b'-' && byte == b'_'))
+                .zip(prefix)
+                .all(|(&byte, &prefix)| byte == prefix || (prefix == b'-' && byte == b'_'))
     };
-    IDENTITY_PREFIXES.iter().any(|claim| begins(claim))
+    IDENTITY_PREFIXES.iter().any(|prefix| has_prefix(prefix))
 }
 
 /// Formats a name as in RFC 4514: the most specific part comes first, and values are escaped, so
@@ -117,13 +117,13 @@ fn distinguished_name(name: &X509Name<'_>) -> String {
 fn escaped_value(value: &str) -> String {
     let mut out = String::with_capacity(value.len());
     let last = value.len().saturating_sub(1);
-    for (at, byte) in value.bytes().enumerate() {
+    for (index, byte) in value.bytes().enumerate() {
         match byte {
             b'"' | b'+' | b',' | b';' | b'<' | b'>' | b'\\' | b'=' => {
                 out.extend(['\\', char::from(byte)]);
             }
-            b'#' if at == 0 => out.push_str("\\#"),
-            b' ' if at == 0 || at == last => out.push_str("\\ "),
+            b'#' if index == 0 => out.push_str("\\#"),
+            b' ' if index == 0 || index == last => out.push_str("\\ "),
             b' '..=b'~' => out.push(char::from(byte)),
             // Writing to a `String` does not fail.
             _ => drop(write!(out, "\\{byte:02X}")),
@@ -197,7 +197,7 @@ mod tests {
 
     #[test]
     fn identity_headers_are_recognized_in_any_spelling() {
-        for claim in [
+        for name in [
             "client-cert",
             "client_cert",
             "client-cert-chain",
@@ -205,7 +205,7 @@ mod tests {
             "x-ssl-client-verify",
             "ssl_client_s_dn",
         ] {
-            assert!(is_identity_header(claim.as_bytes()), "{claim}");
+            assert!(is_identity_header(name.as_bytes()), "{name}");
         }
         for other in ["client", "x-client", "certificate", "accept", "x-ssl"] {
             assert!(!is_identity_header(other.as_bytes()), "{other}");

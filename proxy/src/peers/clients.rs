@@ -206,14 +206,14 @@ mod tests {
         let connect = |address: &str| clients.connect(ip(address), &limits);
         let mut held = vec![connect("192.0.2.1").unwrap(), connect("::ffff:192.0.2.1").unwrap()];
         assert_eq!(connect("192.0.2.1").err(), Some(RefusedConnection::TooMany));
-        assert!(connect("192.0.2.2").is_ok(), "another");
+        assert!(connect("192.0.2.2").is_ok(), "another address has its own limit");
         held.pop();
         held.push(connect("192.0.2.1").unwrap());
         assert!(connect("192.0.2.1").is_err());
 
-        let _six = [connect("2001:db8::1").unwrap(), connect("2001:db8::ffff:2").unwrap()];
-        assert!(connect("2001:db8::3").is_err(), "one /64");
-        assert!(connect("2001:db8:0:1::3").is_ok(), "the next one");
+        let _ipv6 = [connect("2001:db8::1").unwrap(), connect("2001:db8::ffff:2").unwrap()];
+        assert!(connect("2001:db8::3").is_err(), "addresses in one /64 share a limit");
+        assert!(connect("2001:db8:0:1::3").is_ok(), "another /64 has its own limit");
         let exempt: Vec<_> = (0..10).map(|_| connect("198.51.100.7").unwrap()).collect();
         assert!(exempt.iter().all(Option::is_none));
         assert!(
@@ -231,23 +231,23 @@ mod tests {
         let abused = |address: &str, abuse| clients.abused(ip(address), abuse, &limits);
         for _ in 0..4 {
             abused("192.0.2.1", Abuse::Pings);
-            assert_eq!(connect("192.0.2.1"), None, "once in a while happens");
+            assert_eq!(connect("192.0.2.1"), None, "occasional floods are tolerated");
         }
         for _ in 0..100 {
             abused("192.0.2.1", Abuse::Pings);
             abused("198.51.100.7", Abuse::Pings);
         }
         // Two may connect at once, and another one for each half second that this loop takes.
-        let begun = Instant::now();
-        let passed = (0..100).filter(|_| connect("192.0.2.1").is_none()).count() as u128;
-        assert!((2..=3 + begun.elapsed().as_millis() / 500).contains(&passed), "{passed}");
+        let start = Instant::now();
+        let admitted = (0..100).filter(|_| connect("192.0.2.1").is_none()).count() as u128;
+        assert!((2..=3 + start.elapsed().as_millis() / 500).contains(&admitted), "{admitted}");
         assert_eq!(connect("192.0.2.1"), Some(RefusedConnection::Abuse));
         let client = Client::from_ip(ip("192.0.2.1"));
         clients.shard(client).peek_mut(&client).unwrap().abuser_connections.paid -=
             Duration::from_millis(500);
         assert_eq!(connect("192.0.2.1"), None, "half a second later");
         assert_eq!((connect("192.0.2.2"), connect("198.51.100.7")), (None, None));
-        // After ten seconds, one penalty has passed, however many there were.
+        // Penalties are capped, so the throttling ends ten seconds after the last flood.
         clients.shard(client).peek_mut(&client).unwrap().penalty_until -= Abuse::Pings.penalty();
         assert!((0..10).all(|_| connect("192.0.2.1").is_none()));
     }
@@ -261,7 +261,7 @@ mod tests {
             clients.abused(ip("192.0.2.1"), Abuse::Resets, &limits);
             assert!(
                 (0..10).all(|_| connect().is_none()),
-                "a page that cancels much, read again and again"
+                "reloading a page that cancels many requests is not throttled"
             );
         }
         for _ in 0..5 {

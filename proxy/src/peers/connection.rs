@@ -30,9 +30,9 @@ pub struct ClientConnection {
 impl ClientConnection {
     /// Returns the PROXY header that tells an upstream server which client the connection is for.
     pub(crate) fn header(&self) -> io::Result<Vec<u8>> {
-        let ends = Endpoints { client: self.remote, server: self.local };
+        let endpoints = Endpoints { client: self.remote, server: self.local };
         proxy_protocol::encode_header(
-            ends,
+            endpoints,
             self.sni.as_deref(),
             Some(self.protocol.name().as_bytes()),
         )

@@ -21,9 +21,9 @@ impl Endpoints {
     /// Converts IPv4-mapped addresses such as `::ffff:192.0.2.1`, which dual-stack sockets and some
     /// load balancers report, to IPv4. Logs, limits and upstreams then all see the same client.
     pub(crate) fn new(client: SocketAddr, server: SocketAddr) -> Self {
-        let canonical = |end: SocketAddr| match end.ip().to_canonical() {
-            address if address == end.ip() => end,
-            address => SocketAddr::new(address, end.port()),
+        let canonical = |endpoint: SocketAddr| match endpoint.ip().to_canonical() {
+            address if address == endpoint.ip() => endpoint,
+            address => SocketAddr::new(address, endpoint.port()),
         };
         Self { client: canonical(client), server: canonical(server) }
     }

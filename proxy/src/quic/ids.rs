@@ -89,9 +89,9 @@ pub(super) fn belongs_to(id: &[u8], socket: u16) -> bool {
 }
 
 /// Returns a classic BPF program (`socket(7)`, `SO_ATTACH_REUSEPORT_CBPF`) that selects one of
-/// `all` sockets for a datagram. Ids that the proxy did not issue are spread over the `count`
+/// `total` sockets for a datagram. Ids that the proxy did not issue are spread over the `count`
 /// sockets starting at `first`.
-pub(super) fn steering_program(all: u16, first: u16, count: u16) -> [sock_filter; 11] {
+pub(super) fn steering_program(total: u16, first: u16, count: u16) -> [sock_filter; 11] {
     use libc::{
         BPF_A, BPF_ABS, BPF_ADD, BPF_ALU, BPF_B, BPF_JA, BPF_JGE, BPF_JMP, BPF_JSET, BPF_LD,
         BPF_MOD, BPF_RET, BPF_SUB, BPF_W,
@@ -105,7 +105,7 @@ pub(super) fn steering_program(all: u16, first: u16, count: u16) -> [sock_filter
         step(BPF_JMP | BPF_JA, 1),
         step(BPF_LD | BPF_W | BPF_ABS, SHORT_HEADER_ID_OFFSET as u32),
         step(BPF_ALU | BPF_SUB, ID_PREFIX),
-        jump(BPF_JMP | BPF_JGE, all.into(), 1, 0),
+        jump(BPF_JMP | BPF_JGE, total.into(), 1, 0),
         step(BPF_RET | BPF_A, 0),
         step(BPF_ALU | BPF_MOD, count.into()),
         step(BPF_ALU | BPF_ADD, first.into()),

@@ -85,8 +85,8 @@ impl Port {
 
     /// Steers new clients to this process. Existing connections stay with their process.
     pub(crate) fn steer(&self) -> io::Result<()> {
-        let all = self.sockets.len() as u16;
-        let mut program = ids::steering_program(all, self.number(0), self.slots() as u16);
+        let total = self.sockets.len() as u16;
+        let mut program = ids::steering_program(total, self.number(0), self.slots() as u16);
         let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
         Ok(setsockopt(&self.sockets[0], sockopt::AttachReusePortCbpf, &program)?)
     }
@@ -134,13 +134,13 @@ mod tests {
         let head: &[u8] = if is_long { &[0xc0, 0, 0, 0, 1, id.len() as u8] } else { &[0x40] };
         let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
         sender.send_to(&[head, id, &[0; 20]].concat(), port.address).unwrap();
-        let wait = |socket| rustix::event::PollFd::new(socket, rustix::event::PollFlags::IN);
-        let mut waits: Vec<_> = port.sockets.iter().map(wait).collect();
+        let poll_fd = |socket| rustix::event::PollFd::new(socket, rustix::event::PollFlags::IN);
+        let mut poll_fds: Vec<_> = port.sockets.iter().map(poll_fd).collect();
         let limit = rustix::event::Timespec { tv_sec: 20, tv_nsec: 0 };
-        assert_eq!(rustix::event::poll(&mut waits, Some(&limit)).unwrap(), 1);
-        let at = waits.iter().position(|wait| !wait.revents().is_empty()).unwrap();
-        port.sockets[at].recv(&mut [0; 64]).unwrap();
-        at
+        assert_eq!(rustix::event::poll(&mut poll_fds, Some(&limit)).unwrap(), 1);
+        let index = poll_fds.iter().position(|poll_fd| !poll_fd.revents().is_empty()).unwrap();
+        port.sockets[index].recv(&mut [0; 64]).unwrap();
+        index
     }
 
     #[test]

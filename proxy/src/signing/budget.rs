@@ -249,11 +249,11 @@ mod tests {
             (0..3).map(|_| request(&budget, "a", limits).ok().unwrap().unwrap()).collect();
         assert!(budget.try_acquire("a").is_none(), "this worker has three of the site's six slots");
         let other = request(&budget, "b", limits).ok().unwrap().unwrap();
-        assert!(budget.try_acquire("c").is_none(), "four in all");
+        assert!(budget.try_acquire("c").is_none(), "all four slots of this worker are in use");
         drop(other);
         assert!(budget.try_acquire("c").is_some());
         drop(slots);
-        assert!(budget.slots.borrow().sites.is_empty(), "nothing is left behind");
+        assert!(budget.slots.borrow().sites.is_empty(), "no site state remains");
     }
 
     #[test]
@@ -294,10 +294,7 @@ mod tests {
         let first = request(&budget, "a", limits).err().unwrap();
         let mut second = request(&budget, "a", limits).err().unwrap();
         assert_eq!(request(&budget, "a", limits).ok().unwrap().err(), Some(QueueFull));
-        assert!(
-            request(&budget, "b", limits).ok().unwrap().is_ok(),
-            "another site does not notice"
-        );
+        assert!(request(&budget, "b", limits).ok().unwrap().is_ok(), "another site is unaffected");
         drop(first);
         let third = request(&budget, "a", limits).err().unwrap();
         drop(running);

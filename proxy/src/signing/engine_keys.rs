@@ -88,8 +88,8 @@ impl KeySource for EngineKeys {
         Engines::stop_worker();
     }
 
-    fn ticket_secret(&self, period: u64, make: bool) -> TicketFuture<'_, Option<TicketSecret>> {
-        Box::pin(async move { tickets::secret(&Engines::pool()?, period, make).await })
+    fn ticket_secret(&self, period: u64, create: bool) -> TicketFuture<'_, Option<TicketSecret>> {
+        Box::pin(async move { tickets::secret(&Engines::pool()?, period, create).await })
     }
 
     fn forget_ticket_secret(&self, period: u64) -> TicketFuture<'_, ()> {

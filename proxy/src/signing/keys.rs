@@ -41,9 +41,9 @@ pub trait KeySource: Send + Sync {
     fn stop_worker(&self) {}
 
     /// Returns the secret of the session tickets of a period, which is the same for all proxies
-    /// with these keys. `None` if there is none yet and `make` is false. Called on a worker's
+    /// with these keys. `None` if there is none yet and `create` is false. Called on a worker's
     /// thread, inside its `LocalSet`, after [`KeySource::start_worker`].
-    fn ticket_secret(&self, _period: u64, _make: bool) -> TicketFuture<'_, Option<TicketSecret>> {
+    fn ticket_secret(&self, _period: u64, _create: bool) -> TicketFuture<'_, Option<TicketSecret>> {
         Box::pin(std::future::ready(Err(TicketSecretError::NotOffered)))
     }
 

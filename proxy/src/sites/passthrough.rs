@@ -35,11 +35,11 @@ impl Passthroughs {
                 sends_proxy_header: settings.proxy_protocol == Some(ProxyProtocol::V2),
             });
             for host in &settings.host {
-                let (by, key) = match host.wildcard_suffix() {
+                let (table, key) = match host.wildcard_suffix() {
                     Some(suffix) => (&mut passthroughs.wildcard, suffix),
                     None => (&mut passthroughs.exact, host.as_str()),
                 };
-                by.insert(key.into(), Arc::clone(&passthrough));
+                table.insert(key.into(), Arc::clone(&passthrough));
             }
         }
         passthroughs

@@ -75,7 +75,7 @@ impl Routes {
     }
 
     fn route_for(&self, path: &str) -> Option<&Route> {
-        self.position(path).map(|at| &self.0[at])
+        self.position(path).map(|index| &self.0[index])
     }
 
     fn position(&self, path: &str) -> Option<usize> {
@@ -126,11 +126,11 @@ impl Route {
     /// Converts a path from the upstream, as in `Location`, to the site's path. A path that is not
     /// below `rewrite`, or is already below `path`, stays as it is.
     pub(crate) fn to_public_path<'a>(&self, path: &'a str) -> Cow<'a, str> {
-        let below = self
+        let suffix = self
             .rewrite
             .as_deref()
             .and_then(|rewrite| path.strip_prefix(rewrite.trim_end_matches('/')));
-        match below.filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+        match suffix.filter(|rest| rest.is_empty() || rest.starts_with('/')) {
             Some(rest) if !self.matches(path) => {
                 Cow::Owned(format!("{}{rest}", self.path.trim_end_matches('/')))
             }
@@ -147,8 +147,8 @@ impl Route {
 }
 
 fn with_query(path: &str, query: Option<&str>) -> Result<PathAndQuery, ForwardError> {
-    let whole = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    PathAndQuery::try_from(whole).map_err(|_| ForwardError::BadRequest("the path is not valid"))
+    let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
+    PathAndQuery::try_from(target).map_err(|_| ForwardError::BadRequest("the path is not valid"))
 }
 
 #[cfg(test)]

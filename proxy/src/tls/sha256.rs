@@ -146,14 +146,14 @@ mod tests {
     fn results_match_aws_lc() {
         let suites = [TLS13_AES_128_GCM_SHA256, cipher_suite::TLS13_AES_128_GCM_SHA256];
         for length in (0..200).chain([255 * HASH_LEN, 255 * HASH_LEN + 1]) {
-            let bytes: Vec<u8> = (0..length).map(|at| (at * 7 + length) as u8).collect();
+            let bytes: Vec<u8> = (0..length).map(|index| (index * 7 + length) as u8).collect();
             let short = &bytes[..length.min(64)];
             let [ours, theirs] = suites.map(|suite| {
                 let suite = suite.tls13().unwrap();
                 let hkdf = suite.hkdf_provider;
                 let hash = suite.common.hash_provider;
                 let okm = OkmBlock::new(short);
-                let mut all = Vec::new();
+                let mut outputs = Vec::new();
                 for expander in [
                     hkdf.extract_from_zero_ikm(None),
                     hkdf.extract_from_zero_ikm(Some(short)),
@@ -162,17 +162,17 @@ mod tests {
                 ] {
                     let mut output = vec![0; length.max(1)];
                     let fits = expander.expand_slice(&[b"a", short], &mut output).is_ok();
-                    all.push(if fits { output } else { Vec::new() });
-                    all.push(expander.expand_block(&[short, b"b"]).as_ref().to_vec());
+                    outputs.push(if fits { output } else { Vec::new() });
+                    outputs.push(expander.expand_block(&[short, b"b"]).as_ref().to_vec());
                 }
-                all.push(hkdf.hmac_sign(&okm, &bytes).as_ref().to_vec());
+                outputs.push(hkdf.hmac_sign(&okm, &bytes).as_ref().to_vec());
                 let mut transcript = hash.start();
                 transcript.update(&bytes);
                 let mut fork = transcript.fork();
                 fork.update(short);
                 let hashes = [hash.hash(&bytes), transcript.fork_finish(), fork.finish()];
-                all.extend(hashes.map(|hash| hash.as_ref().to_vec()));
-                all
+                outputs.extend(hashes.map(|hash| hash.as_ref().to_vec()));
+                outputs
             });
             assert_eq!(ours, theirs, "{length}");
         }

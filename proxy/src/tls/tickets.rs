@@ -117,19 +117,19 @@ impl TicketKeys {
                 }
                 cleaned = now;
             }
-            let pause = if complete { MAX_SLEEP.min(until_next_period()) } else { RETRY_INTERVAL };
-            login = self.watch_login(&*keys, login, pause).await;
+            let delay = if complete { MAX_SLEEP.min(until_next_period()) } else { RETRY_INTERVAL };
+            login = self.watch_login(&*keys, login, delay).await;
         }
     }
 
-    /// Waits for `pause`, or until the login differs from `previous`. Returns its state.
+    /// Waits for `delay`, or until the login differs from `previous`. Returns its state.
     async fn watch_login(
         &self,
         keys: &dyn KeySource,
         previous: LoginState,
-        pause: Duration,
+        delay: Duration,
     ) -> LoginState {
-        let end = Instant::now() + pause;
+        let end = Instant::now() + delay;
         let mut login = previous;
         while login == previous && Instant::now() < end {
             sleep(LOGIN_POLL_INTERVAL.min(end.saturating_duration_since(Instant::now()))).await;
@@ -151,11 +151,11 @@ impl TicketKeys {
     /// Fetches the keys of the last, this and the next period. Returns false if that has to be
     /// tried again soon.
     async fn fetch(&self, keys: &dyn KeySource, now: u64) -> bool {
-        for (period, make) in [(now, true), (now.saturating_sub(1), false), (now + 1, true)] {
+        for (period, create) in [(now, true), (now.saturating_sub(1), false), (now + 1, true)] {
             if self.ring().is_fresh(period) {
                 continue;
             }
-            match keys.ticket_secret(period, make).await {
+            match keys.ticket_secret(period, create).await {
                 Ok(secret) => self.update(|ring| {
                     match &secret {
                         Some(secret) => ring.insert(period, secret),

@@ -29,7 +29,7 @@ pub(super) struct Affinity {
 /// A server that may be chosen.
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
-    at: usize,
+    index: usize,
     weight: f64,
     hash: u64,
     in_flight: u32,
@@ -61,24 +61,25 @@ impl Balancer {
             let is_down = group.members[0].server.health.is_down();
             return (tried.is_empty() && !is_down).then_some(0);
         }
-        let candidates = |wanted: bool| -> Vec<Candidate> {
+        let candidates = |is_up: bool| -> Vec<Candidate> {
             let members = group.members.iter().enumerate();
-            let untried = members
-                .filter(|(at, member)| !tried.contains(at) && !member.server.health.is_down());
+            let untried = members.filter(|(index, member)| {
+                !tried.contains(index) && !member.server.health.is_down()
+            });
             untried
-                .filter(|(_, member)| member.server.health.is_up() == wanted)
-                .map(|(at, member)| Candidate {
-                    at,
+                .filter(|(_, member)| member.server.health.is_up() == is_up)
+                .map(|(index, member)| Candidate {
+                    index,
                     weight: f64::from(member.weight) * member.server.health.share(),
                     hash: member.hash,
-                    in_flight: in_flight(at),
+                    in_flight: in_flight(index),
                 })
                 .collect()
         };
         let mut candidates =
             Some(candidates(true)).filter(|up| !up.is_empty()).unwrap_or_else(|| candidates(false));
         if let Some(sticky_server) = affinity.sticky_server
-            && candidates.iter().any(|candidate| candidate.at == sticky_server)
+            && candidates.iter().any(|candidate| candidate.index == sticky_server)
         {
             return Some(sticky_server);
         }
@@ -95,35 +96,36 @@ impl Balancer {
     fn round_robin(&self, candidates: &[Candidate]) -> Option<usize> {
         let mut credit = self.credit.borrow_mut();
         let total: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
-        candidates.iter().for_each(|candidate| credit[candidate.at] += candidate.weight);
+        candidates.iter().for_each(|candidate| credit[candidate.index] += candidate.weight);
         // The first one with the largest credit.
-        let next = candidates.iter().rev().max_by(|a, b| credit[a.at].total_cmp(&credit[b.at]))?;
-        credit[next.at] -= total;
-        Some(next.at)
+        let next =
+            candidates.iter().rev().max_by(|a, b| credit[a.index].total_cmp(&credit[b.index]))?;
+        credit[next.index] -= total;
+        Some(next.index)
     }
 
     /// Chooses the least busy server. Equally busy ones take turns.
     fn least_busy(&self, candidates: &[Candidate]) -> Option<usize> {
-        let least = candidates.iter().map(Candidate::load).min_by(f64::total_cmp)?;
-        let equals: Vec<_> =
-            candidates.iter().filter(|candidate| candidate.load() <= least).copied().collect();
-        self.round_robin(&equals)
+        let min_load = candidates.iter().map(Candidate::load).min_by(f64::total_cmp)?;
+        let least_loaded: Vec<_> =
+            candidates.iter().filter(|candidate| candidate.load() <= min_load).copied().collect();
+        self.round_robin(&least_loaded)
     }
 
     fn power_of_two(&self, mut candidates: Vec<Candidate>) -> Option<usize> {
         let first = candidates.swap_remove(self.draw(&candidates)?);
-        let second = self.draw(&candidates).map(|at| candidates[at]);
-        Some(second.filter(|second| second.load() < first.load()).unwrap_or(first).at)
+        let second = self.draw(&candidates).map(|index| candidates[index]);
+        Some(second.filter(|second| second.load() < first.load()).unwrap_or(first).index)
     }
 
     /// Returns a random index of `candidates`. Higher weights are more likely.
     fn draw(&self, candidates: &[Candidate]) -> Option<usize> {
         let total: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
         let mut rest = self.random.fraction() * total;
-        for (index, candidate) in candidates.iter().enumerate() {
+        for (position, candidate) in candidates.iter().enumerate() {
             rest -= candidate.weight;
             if rest < 0.0 {
-                return Some(index);
+                return Some(position);
             }
         }
         candidates.len().checked_sub(1)
@@ -143,7 +145,7 @@ fn by_hash(candidates: &mut [Candidate], hash: u64) -> Option<usize> {
         let share = (in_flight + 1.0) * candidate.weight / weights;
         f64::from(candidate.in_flight) < (MAX_LOAD_FACTOR * share).ceil()
     };
-    candidates.iter().find(has_capacity).or(candidates.first()).map(|candidate| candidate.at)
+    candidates.iter().find(has_capacity).or(candidates.first()).map(|candidate| candidate.index)
 }
 
 /// A random number generator that only spreads load. It is not suitable for secrets.

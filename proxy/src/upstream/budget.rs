@@ -23,11 +23,11 @@ impl RetryBudget {
 
     /// Whether another retry is allowed. If so, it is subtracted from the budget.
     pub(super) fn spend(&self) -> bool {
-        let left = self.0.get() - 1.0;
-        if left >= 0.0 {
-            self.0.set(left);
+        let balance = self.0.get() - 1.0;
+        if balance >= 0.0 {
+            self.0.set(balance);
         }
-        left >= 0.0
+        balance >= 0.0
     }
 }
 
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fifth_of_the_requests_may_be_retried_and_some_at_first() {
+    fn retries_are_limited_to_a_fifth_plus_the_initial_balance() {
         let budget = RetryBudget::new();
         let mut retries = 0;
         for _ in 0..1000 {

@@ -52,16 +52,16 @@ pub(crate) fn check_health(
     limits: &Limits,
     timeouts: &Timeouts,
 ) -> JoinSet<()> {
-    let mut checking = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let settings = Arc::new(Settings::new(limits, timeouts));
     for (name, server) in upstreams.servers() {
         if let Some(check) = server.options.check.clone() {
             let name = name.into();
             let server = Arc::clone(server);
-            checking.spawn_local(monitor(name, server, check, Arc::clone(&settings)));
+            tasks.spawn_local(monitor(name, server, check, Arc::clone(&settings)));
         }
     }
-    checking
+    tasks
 }
 
 async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings: Arc<Settings>) {
@@ -72,14 +72,14 @@ async fn monitor(upstream: Box<str>, server: Arc<Server>, check: Check, settings
     let mut streak = 0;
     loop {
         ticks.tick().await;
-        let found =
+        let result =
             match timeout(check.timeout, probe(&server, &addresses, &check, &settings)).await {
-                Ok(found) => found,
+                Ok(result) => result,
                 Err(_elapsed) => Err(CheckError::Timeout(check.timeout)),
             };
         let is_down = server.health.is_down();
-        streak = if found.is_ok() == is_down { streak + 1 } else { 0 };
-        match found {
+        streak = if result.is_ok() == is_down { streak + 1 } else { 0 };
+        match result {
             Ok(()) if streak >= check.rise => {
                 server.health.mark_up();
                 tracing::info!(%upstream, server = %server.url, "up again: health check passed");
@@ -110,20 +110,20 @@ async fn probe(
     let mut request = Request::new(RequestBody::empty());
     *request.uri_mut() = Uri::from(path.clone());
     let headers = request.headers_mut();
-    let of_url = || match server.url.address() {
+    let url_host = || match server.url.address() {
         UpstreamAddress::Tcp { authority, .. } => HeaderValue::try_from(authority.as_str()).ok(),
         UpstreamAddress::Unix(_) => None,
     };
-    let host = server.options.host.as_ref().map(|host| host.0.clone()).or_else(of_url);
+    let host = server.options.host.as_ref().map(|host| host.0.clone()).or_else(url_host);
     headers.insert(HOST, host.unwrap_or(HeaderValue::from_static("localhost")));
     headers.insert(USER_AGENT, HeaderValue::from_static("hsm-proxy health check"));
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     adapt_request(&mut request, &connection, server.url.scheme(), None)?;
-    let answer =
+    let response =
         connection.send(request).await.map_err(|error| CheckError::Lost(error.into_error()))?;
-    let status = answer.status();
+    let status = response.status();
     let is_good = match check.status {
-        Some(wanted) => status == wanted,
+        Some(expected) => status == expected,
         None => status.is_success() || status.is_redirection(),
     };
     if is_good { Ok(()) } else { Err(CheckError::Status(status)) }

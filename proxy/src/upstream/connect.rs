@@ -161,13 +161,13 @@ impl Connection {
 
     /// Whether the connection may carry this client's requests.
     pub(super) fn serves(&self, client: &Rc<ClientConnection>) -> bool {
-        self.open.client.as_ref().is_none_or(|only| only.as_ptr() == Rc::as_ptr(client))
+        self.open.client.as_ref().is_none_or(|bound| bound.as_ptr() == Rc::as_ptr(client))
             && self.open.login.borrow().as_ref().is_none_or(|login| login.belongs_to(client))
     }
 
     /// Whether the connection is bound to a client that has disconnected.
     pub(super) fn is_orphaned(&self) -> bool {
-        self.open.client.as_ref().is_some_and(|only| only.strong_count() == 0)
+        self.open.client.as_ref().is_some_and(|bound| bound.strong_count() == 0)
             || self.open.login.borrow().as_ref().is_some_and(|login| login.is_orphaned())
     }
 
@@ -290,7 +290,7 @@ async fn connect(
             let tls = tls.connect(authority.host(), stream, only_http1).await;
             Stream::Tls(Box::new(tls.map_err(|error| match error {
                 // Lacking HTTP/1.1 must not count against the server's health.
-                error if only_http1 && has_no_such_protocol(&error) => ForwardError::NoUpgrade,
+                error if only_http1 && is_alpn_mismatch(&error) => ForwardError::NoUpgrade,
                 error => ForwardError::UpstreamTls(with_advice(error)),
             })?))
         }
@@ -312,10 +312,10 @@ pub(crate) async fn connect_to(
             (Stream::Unix(stream), None)
         }
         UpstreamAddress::Tcp { authority, port } => {
-            let found = addresses.find(authority, *port).await?;
+            let resolved = addresses.find(authority, *port).await?;
             let (stream, address) =
-                eyeballs::connect(&found).await.map_err(ForwardError::Unreachable)?;
-            addresses.answered(&found, address);
+                eyeballs::connect(&resolved).await.map_err(ForwardError::Unreachable)?;
+            addresses.answered(&resolved, address);
             // Otherwise Nagle's algorithm delays a small request until the previous one is
             // acknowledged.
             let _ = stream.set_nodelay(true);
@@ -328,7 +328,7 @@ pub(crate) async fn connect_to(
 
 /// Whether a handshake failed because the server supports none of the offered protocols (RFC 7301,
 /// section 3.2).
-fn has_no_such_protocol(error: &io::Error) -> bool {
+fn is_alpn_mismatch(error: &io::Error) -> bool {
     use rustls::AlertDescription::NoApplicationProtocol;
     let error = error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>());
     matches!(error, Some(rustls::Error::AlertReceived(NoApplicationProtocol)))

@@ -88,7 +88,7 @@ impl ServerGroup {
         Arc::new(Self::build(&UpstreamSettings::empty(), None, None))
     }
 
-    /// Creates the group that `settings` describes. Servers of `before` whose settings are
+    /// Creates the group that `settings` describes. Servers of `previous` whose settings are
     /// unchanged are reused.
     ///
     /// # Errors
@@ -96,9 +96,9 @@ impl ServerGroup {
     /// [`TrustError`] if there are no trust anchors for servers that need TLS.
     pub(crate) fn from_settings(
         settings: &UpstreamSettings,
-        before: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
-        Self::with_client_cert(settings, None, before)
+        Self::with_client_cert(settings, None, previous)
     }
 
     /// Like [`Self::from_settings`], for servers that need a client certificate, which
@@ -110,7 +110,7 @@ impl ServerGroup {
     pub(crate) fn with_client_cert(
         settings: &UpstreamSettings,
         client_cert: Option<ClientCertLoader<'_, '_>>,
-        before: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Result<Arc<Self>, TrustError> {
         let tls = if settings.servers.iter().any(|server| server.scheme() == UpstreamScheme::Https)
         {
@@ -125,7 +125,7 @@ impl ServerGroup {
         } else {
             None
         };
-        Ok(Arc::new(Self::build(settings, tls.as_ref(), before)))
+        Ok(Arc::new(Self::build(settings, tls.as_ref(), previous)))
     }
 
     /// The group's name, or the URL of its only server.
@@ -136,7 +136,7 @@ impl ServerGroup {
     fn build(
         settings: &UpstreamSettings,
         tls: Option<&Arc<ClientTls>>,
-        before: Option<&Self>,
+        previous: Option<&Self>,
     ) -> Self {
         let policy = HealthPolicy {
             max_failures: settings.max_failures,
@@ -159,23 +159,29 @@ impl ServerGroup {
                 fall: settings.health_fall,
             }),
         };
-        let member = |(at, url): (usize, &UpstreamUrl)| {
+        let member = |(index, url): (usize, &UpstreamUrl)| {
             let tls = tls.filter(|_| url.scheme() == UpstreamScheme::Https);
-            let mut known =
-                before.into_iter().flat_map(|before| &before.members).map(|member| &member.server);
-            let known = known.find(|server| server.url == *url);
+            let mut existing = previous
+                .into_iter()
+                .flat_map(|previous| &previous.members)
+                .map(|member| &member.server);
+            let existing = existing.find(|server| server.url == *url);
             let is_same = |server: &&Arc<Server>| {
                 server.tls.as_ref() == tls && server.policy == policy && server.options == options
             };
-            let server = match known.filter(is_same) {
+            let server = match existing.filter(is_same) {
                 Some(server) => Arc::clone(server),
                 None => Arc::new(Server {
-                    aborted: known.map(|server| Arc::clone(&server.aborted)).unwrap_or_default(),
-                    times: known.map(|server| Arc::clone(&server.times)).unwrap_or_default(),
+                    aborted: existing.map(|server| Arc::clone(&server.aborted)).unwrap_or_default(),
+                    times: existing.map(|server| Arc::clone(&server.times)).unwrap_or_default(),
                     ..Server::new(url.clone(), policy.clone(), options.clone(), tls.cloned())
                 }),
             };
-            Member { server, weight: settings.weight(at), hash: hash(url.to_string().as_bytes()) }
+            Member {
+                server,
+                weight: settings.weight(index),
+                hash: hash(url.to_string().as_bytes()),
+            }
         };
         Self {
             name: settings.label().into(),
@@ -202,16 +208,16 @@ impl ServerGroup {
         if self.balance != Balance::Hash {
             return None;
         }
-        let of_client = || match client.to_canonical() {
+        let hash_client = || match client.to_canonical() {
             IpAddr::V4(address) => hash(&address.octets()),
             IpAddr::V6(address) => hash(&address.octets()),
         };
-        let found = match &self.hash_by {
+        let key_hash = match &self.hash_by {
             HashBy::ClientAddress => None,
             HashBy::Header(name) => headers.get(name).map(|value| hash(value.as_bytes())),
             HashBy::Cookie(name) => cookie(headers, name).map(hash),
         };
-        Some(found.unwrap_or_else(of_client))
+        Some(key_hash.unwrap_or_else(hash_client))
     }
 
     /// Returns the server that the client's sticky cookie names.
@@ -221,9 +227,9 @@ impl ServerGroup {
     }
 
     /// Returns the `Set-Cookie` value that brings the client back to this server.
-    pub(super) fn set_cookie(&self, at: usize) -> Option<String> {
+    pub(super) fn set_cookie(&self, index: usize) -> Option<String> {
         let name = self.sticky_cookie.as_ref()?.as_str();
-        let value = self.members.get(at)?.cookie();
+        let value = self.members.get(index)?.cookie();
         Some(format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax"))
     }
 }
@@ -285,24 +291,27 @@ mod tests {
         let one = [10, 0, 0, 1].into();
         let other = [10, 0, 0, 2].into();
         let mut headers = HeaderMap::new();
-        let of = |by: &str, headers: &HeaderMap, client| {
+        let hash_by = |by: &str, headers: &HeaderMap, client| {
             let keys = format!("balance = \"hash\"\nhash-by = \"{by}\"");
             let text = format!("[[upstream]]\nname = \"a\"\nservers = [\"http://b\"]\n{keys}");
             let settings = Config::parse(&text).unwrap().upstreams.remove(0);
             ServerGroup::from_settings(&settings, None).unwrap().hash_of(headers, client).unwrap()
         };
-        assert_ne!(of("client-address", &headers, one), of("client-address", &headers, other));
+        assert_ne!(
+            hash_by("client-address", &headers, one),
+            hash_by("client-address", &headers, other)
+        );
         for (by, name, value) in
             [("header:x-user", "x-user", "7"), ("cookie:user", "cookie", "a=b; user=7")]
         {
             assert_eq!(
-                of(by, &headers, one),
-                of("client-address", &headers, one),
-                "{by}: there is none"
+                hash_by(by, &headers, one),
+                hash_by("client-address", &headers, one),
+                "{by}: falls back to the client address"
             );
             headers.insert(name, value.parse().unwrap());
-            assert_eq!(of(by, &headers, one), of(by, &headers, other), "{by}");
-            assert_eq!(of(by, &headers, one), hash(b"7"), "{by}");
+            assert_eq!(hash_by(by, &headers, one), hash_by(by, &headers, other), "{by}");
+            assert_eq!(hash_by(by, &headers, one), hash(b"7"), "{by}");
         }
     }
 }

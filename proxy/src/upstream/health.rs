@@ -93,8 +93,8 @@ impl Health {
         }
         // The failures are not reset. So a single failure after the ejection ejects the server
         // again.
-        let before = self.ejections.fetch_add(1, Relaxed).min(16);
-        let time = self.policy.eject.saturating_mul(1 << before).min(MAX_EJECTION);
+        let ejections = self.ejections.fetch_add(1, Relaxed).min(16);
+        let time = self.policy.eject.saturating_mul(1 << ejections).min(MAX_EJECTION);
         self.ejected_until.store(now.saturating_add(millis(time)), Relaxed);
         Some(time)
     }
@@ -146,8 +146,9 @@ impl Health {
         if until == 0 || self.policy.slow_start.is_zero() {
             return 1.0;
         }
-        let back = Duration::from_millis(self.now().saturating_sub(until));
-        (back.as_secs_f64() / self.policy.slow_start.as_secs_f64()).clamp(MIN_WEIGHT_FACTOR, 1.0)
+        let since_recovery = Duration::from_millis(self.now().saturating_sub(until));
+        (since_recovery.as_secs_f64() / self.policy.slow_start.as_secs_f64())
+            .clamp(MIN_WEIGHT_FACTOR, 1.0)
     }
 
     fn now(&self) -> u64 {
@@ -183,7 +184,7 @@ mod tests {
         for seconds in [10, 20, 40, 80, 160, 300, 300] {
             let time = Duration::from_secs(seconds);
             assert_eq!(health.failed(), Some(time));
-            assert_eq!(health.failed(), None, "it was on its way already");
+            assert_eq!(health.failed(), None, "a request in flight does not extend the ejection");
             advance(time - Duration::from_millis(1)).await;
             assert!(!health.is_up());
             advance(Duration::from_millis(1)).await;
@@ -207,7 +208,7 @@ mod tests {
         assert_eq!(health.state(), ServerState::Down);
         health.mark_up();
         assert!(!health.is_down() && health.is_up());
-        assert!((health.share() - 0.1).abs() < 1e-9, "slowly");
+        assert!((health.share() - 0.1).abs() < 1e-9, "slow start begins");
         assert_eq!(health.state(), ServerState::SlowStart);
         health.failed();
         assert!(health.is_up(), "failures from before don't count");

@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn credentials_are_classified_by_their_token() {
-        let of = |value: &str| {
+        let classify = |value: &str| {
             let value = HeaderValue::from_str(value).unwrap();
             Credentials::from_headers(&HeaderMap::from_iter([(AUTHORIZATION, value)]))
         };
@@ -262,7 +262,7 @@ mod tests {
             ("Bearer nego", None),
             ("", None),
         ] {
-            assert_eq!(of(value), credentials, "{value}");
+            assert_eq!(classify(value), credentials, "{value}");
         }
         let two = ["Basic YTpi", "NTLM TlRMTVNTUAABAAAAB4IIogAAAAA="].map(HeaderValue::from_static);
         let mut headers = HeaderMap::new();
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn challenges_are_recognized_in_any_list_form() {
-        for (status, fields, asked) in [
+        for (status, fields, expected) in [
             (401, &["Negotiate", "NTLM"][..], Some(Demand::Login)),
             (401, &["Basic realm=\"a, b\", ntlm"], Some(Demand::Login)),
             (401, &["NTLM TlRMTVNTUAACAAAA"], Some(Demand::Answer)),
@@ -287,7 +287,7 @@ mod tests {
             }
             assert_eq!(
                 Demand::from_response(&response.body(()).unwrap()),
-                asked,
+                expected,
                 "{status} {fields:?}"
             );
         }

@@ -160,11 +160,11 @@ impl Pool {
         let deadline = Instant::now() + limit;
         // An HTTP/1 client has only one request at a time. So the connection on which it logged in
         // last is the right one.
-        let is_alone = client.protocol == Protocol::Http1;
+        let is_http1_client = client.protocol == Protocol::Http1;
         let is_suitable = |login: &Login| {
             login.belongs_to(client)
                 && match credentials {
-                    _ if is_alone => true,
+                    _ if is_http1_client => true,
                     Some(Credentials::Answer) => login.is_in_progress(),
                     Some(Credentials::First | Credentials::Complete) => !login.is_in_progress(),
                     None => login.is_done(),
@@ -172,23 +172,24 @@ impl Pool {
         };
         loop {
             let changed = self.logins.changed.notified();
-            let waits = self.logins.should_wait(client, credentials);
-            if credentials != Some(Credentials::First) || !waits {
-                let is_own = |connection: &Connection| connection.has_login(is_suitable);
-                let own = if only_http1 { None } else { self.take_shared(is_own) };
-                if let Some(own) = own.or_else(|| self.take_idle(is_own)) {
-                    return Some(own);
+            let should_wait = self.logins.should_wait(client, credentials);
+            if credentials != Some(Credentials::First) || !should_wait {
+                let is_bound = |connection: &Connection| connection.has_login(is_suitable);
+                let bound = if only_http1 { None } else { self.take_shared(is_bound) };
+                if let Some(bound) = bound.or_else(|| self.take_idle(is_bound)) {
+                    return Some(bound);
                 }
             }
-            if !waits || timeout_at(deadline, changed).await.is_err() {
+            if !should_wait || timeout_at(deadline, changed).await.is_err() {
                 break;
             }
         }
         let is_free = |connection: &Connection| {
-            connection.serves(client) && (is_alone || !connection.has_login(Login::is_in_progress))
+            connection.serves(client)
+                && (is_http1_client || !connection.has_login(Login::is_in_progress))
         };
-        let shares = credentials.is_none() && !only_http1 && self.speaks_http2.get();
-        let shared = if shares { self.take_shared(is_free) } else { None };
+        let may_share = credentials.is_none() && !only_http1 && self.speaks_http2.get();
+        let shared = if may_share { self.take_shared(is_free) } else { None };
         shared.or_else(|| self.take_idle(is_free))
     }
 
@@ -241,13 +242,13 @@ impl Pool {
         } else {
             std::ptr::null()
         };
-        let mut all = self.connect_lock.borrow_mut();
-        if let Some(connect_lock) = all.get(&key).and_then(Weak::upgrade) {
+        let mut locks = self.connect_lock.borrow_mut();
+        if let Some(connect_lock) = locks.get(&key).and_then(Weak::upgrade) {
             return connect_lock;
         }
-        all.retain(|_, connect_lock| connect_lock.strong_count() > 0);
+        locks.retain(|_, connect_lock| connect_lock.strong_count() > 0);
         let connect_lock = Rc::default();
-        all.insert(key, Rc::downgrade(&connect_lock));
+        locks.insert(key, Rc::downgrade(&connect_lock));
         connect_lock
     }
 
@@ -365,9 +366,10 @@ impl Pool {
         let is_awaited = !connection.has_login(|_| true)
             || (self.waiting.get() > 0 && !connection.has_login(Login::is_in_progress));
         let is_full = is_awaited && self.permits.available_permits() == 0;
-        let moved = connection.address().is_some_and(|address| !self.addresses.contains(&address));
+        let is_address_stale =
+            connection.address().is_some_and(|address| !self.addresses.contains(&address));
         if connection.is_http2() {
-            if moved {
+            if is_address_stale {
                 // The connection gets no further requests, but its current ones continue.
                 self.shared.borrow_mut().retain(|shared| shared.address() != connection.address());
             }
@@ -375,7 +377,7 @@ impl Pool {
         }
         if self.max_idle == 0
             || is_full
-            || moved
+            || is_address_stale
             || connection.is_closed()
             || connection.is_orphaned()
         {
@@ -402,13 +404,13 @@ impl Pool {
 
     /// Logs that a request for this path failed, at most once a second.
     pub(super) fn log_failure(&self, failure: &ForwardError, path: &str) {
-        if let Some(more) = self.log_throttle.admit() {
+        if let Some(suppressed) = self.log_throttle.admit() {
             let path = truncate_path(path);
             warn!(
                 upstream = %self.server.url,
                 path,
                 reason = %failure,
-                more_before = more,
+                more_before = suppressed,
                 "request failed"
             );
         }
@@ -417,10 +419,15 @@ impl Pool {
     /// Counts and logs a response that the server did not finish.
     pub(super) fn record_abort(&self, abort_reason: AbortReason, reason: &str, path: &str) {
         self.server.aborted.count(abort_reason);
-        if let Some(more) = self.log_throttle.admit() {
+        if let Some(suppressed) = self.log_throttle.admit() {
             let path = truncate_path(path);
-            warn!(upstream = %self.server.url, path, reason, more_before = more, "response broken \
-                off");
+            warn!(
+                upstream = %self.server.url,
+                path,
+                reason,
+                more_before = suppressed,
+                "response broken off"
+            );
         }
     }
 
@@ -510,11 +517,11 @@ async fn sweep(pool: Weak<Pool>, max_age: Duration) {
             !connection.is_closed() && (is_in_use || now < idle.since + max_age)
         });
         let mut shared = pool.shared.borrow_mut();
-        let lives = |connection: &Connection| {
+        let is_alive = |connection: &Connection| {
             connection.streams() > 0
                 || (now < connection.used() + max_age && !connection.is_orphaned())
         };
-        shared.retain(|connection| !connection.is_closed() && lives(connection));
+        shared.retain(|connection| !connection.is_closed() && is_alive(connection));
         if idle.is_empty() && shared.is_empty() {
             pool.sweeping.set(false);
             return;

@@ -47,7 +47,7 @@ impl AddressCache {
         let addresses = match cached {
             Some(addresses) => addresses,
             None => match eyeballs::lookup(host, port).await {
-                Ok(found) => self.store(found),
+                Ok(resolved) => self.store(resolved),
                 Err(error) => self.stale().ok_or(ForwardError::NoAddress(error))?,
             },
         };
@@ -91,13 +91,13 @@ impl AddressCache {
         Some(Rc::clone(&cached.addresses))
     }
 
-    fn store(&self, mut found: Vec<SocketAddr>) -> Rc<[SocketAddr]> {
+    fn store(&self, mut resolved: Vec<SocketAddr>) -> Rc<[SocketAddr]> {
         // Resolvers return the addresses in varying order. They are sorted, so that each one gets
         // its turn.
-        found.sort_unstable();
-        let found = eyeballs::interleave_families(found);
+        resolved.sort_unstable();
+        let resolved = eyeballs::interleave_families(resolved);
         self.slow.borrow_mut().clear();
-        let addresses: Rc<[SocketAddr]> = found.into();
+        let addresses: Rc<[SocketAddr]> = resolved.into();
         self.cached
             .replace(Some(Cached { addresses: Rc::clone(&addresses), since: Instant::now() }));
         addresses
@@ -128,12 +128,16 @@ mod tests {
         );
         advance(Duration::from_secs(11)).await;
         assert!(cached.fresh().is_none());
-        assert_eq!(cached.find(&name, 80).await.unwrap().len(), 2, "there is no answer");
-        assert!(cached.fresh().is_some(), "and it is not asked for at once again");
+        assert_eq!(
+            cached.find(&name, 80).await.unwrap().len(),
+            2,
+            "a failed lookup returns stale addresses"
+        );
+        assert!(cached.fresh().is_some(), "the lookup is not retried immediately");
         cached.answered(&first, first[1]);
         for _ in 0..2 {
-            let found = cached.find(&name, 80).await.unwrap();
-            assert_eq!(found, [first[1], first[0]], "the one that was late comes last");
+            let resolved = cached.find(&name, 80).await.unwrap();
+            assert_eq!(resolved, [first[1], first[0]], "the slow address comes last");
         }
         cached.store(addresses(&["10.0.0.2:80"]));
         assert!(cached.contains(&first[0]) != cached.contains(&first[1]));

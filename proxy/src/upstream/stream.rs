@@ -299,6 +299,9 @@ mod tests {
         assert_eq!(&answer, b"answer");
 
         tracker.begin();
-        assert!(stream.write_all(b"another head").await.is_err(), "it was not sent");
+        assert!(
+            stream.write_all(b"another head").await.is_err(),
+            "the first write of a request reports its error"
+        );
     }
 }

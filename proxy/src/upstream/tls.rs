@@ -141,7 +141,7 @@ mod tests {
         };
         let before = from_anchors(&[&one, &other], None);
         assert!(before == from_anchors(&[&other, &one], None));
-        assert!(before != from_anchors(&[&one], None), "one was taken out of the system's");
+        assert!(before != from_anchors(&[&one], None), "an anchor was removed");
         assert!(before != from_anchors(&[&one, &other], name()));
         assert!(from_anchors(&[&one], name()) == from_anchors(&[&one], name()));
         assert!(

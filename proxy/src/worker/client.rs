@@ -88,16 +88,16 @@ impl Worker {
                 Err(_) => return self.refuse(remote, RefusedConnection::NoHeaders),
             }
         } else {
-            let Ok(counted) = self.admit(&serving, remote) else { return };
-            Admission::Granted(counted)
+            let Ok(guard) = self.admit(&serving, remote) else { return };
+            Admission::Granted(guard)
         };
         let Some(local) = listener_info.local.or_else(|| stream.local_addr().ok()) else { return };
-        let ends = Endpoints::new(remote, local);
+        let endpoints = Endpoints::new(remote, local);
         let worker = Rc::clone(self);
         let alive = alive.clone();
         let kind = listener_info.kind;
         tokio::task::spawn_local(async move {
-            worker.client(stream, ends, admission, kind, &serving, permit).await;
+            worker.client(stream, endpoints, admission, kind, &serving, permit).await;
             drop(alive);
         });
     }
@@ -128,7 +128,7 @@ impl Worker {
     async fn client(
         &self,
         mut stream: TcpStream,
-        mut ends: Endpoints,
+        mut endpoints: Endpoints,
         admission: Admission,
         kind: ListenerKind,
         serving: &WorkerGeneration,
@@ -136,42 +136,44 @@ impl Worker {
     ) {
         let _open = OpenConnection::new(&self.shared.metrics, permit);
         let accepted = Instant::now();
-        let _counted = match admission {
-            Admission::Granted(counted) => counted,
+        let _guard = match admission {
+            Admission::Granted(guard) => guard,
             Admission::AfterHeader(waiting) => {
                 let deadline = accepted + serving.generation.timeouts.handshake;
                 let header = timeout_at(deadline, proxy_protocol::read(&mut stream)).await;
                 drop(waiting);
                 match header.map_err(|_| HandshakeError::TimedOut).and_then(|read| Ok(read?)) {
-                    Ok(original) => ends = original.unwrap_or(ends),
-                    Err(error) => return self.handshake_failed(ends.client, None, &error),
+                    Ok(original) => endpoints = original.unwrap_or(endpoints),
+                    Err(error) => return self.handshake_failed(endpoints.client, None, &error),
                 }
-                let Ok(counted) = self.admit(serving, ends.client) else { return };
-                counted
+                let Ok(guard) = self.admit(serving, endpoints.client) else { return };
+                guard
             }
         };
         match kind {
-            ListenerKind::Tls => self.tls_client(stream, ends, accepted, serving).await,
-            ListenerKind::Redirect => self.plain_client(stream, ends, serving).await,
+            ListenerKind::Tls => self.tls_client(stream, endpoints, accepted, serving).await,
+            ListenerKind::Redirect => self.plain_client(stream, endpoints, serving).await,
         }
     }
 
     async fn tls_client(
         &self,
         stream: TcpStream,
-        ends: Endpoints,
+        endpoints: Endpoints,
         accepted: Instant,
         serving: &WorkerGeneration,
     ) {
         // The future is boxed, and dropped before requests are served. A handshake's state is
         // large, and there are many idle connections.
-        let Some(begun) = Box::pin(self.establish(stream, ends, accepted, serving)).await else {
+        let Some(established) =
+            Box::pin(self.establish(stream, endpoints, accepted, serving)).await
+        else {
             return;
         };
-        let (stream, connection) = match begun {
+        let (stream, connection) = match established {
             AfterHandshake::Client(stream, connection) => (stream, connection),
             AfterHandshake::PassthroughConnection(connection) => {
-                return Box::pin(self.pass_through(*connection, ends, serving)).await;
+                return Box::pin(self.pass_through(*connection, endpoints, serving)).await;
             }
         };
         serving.forwarder.serve(stream, serving.connection(Role::Forward, connection)).await;
@@ -182,14 +184,14 @@ impl Worker {
     async fn establish(
         &self,
         stream: TcpStream,
-        ends: Endpoints,
+        endpoints: Endpoints,
         accepted: Instant,
         serving: &WorkerGeneration,
     ) -> Option<AfterHandshake> {
         let generation = &*serving.generation;
         let deadline = accepted + generation.timeouts.handshake;
-        let mut known = HandshakeInfo::default();
-        let handshake = timeout_at(deadline, self.handshake(stream, generation, &mut known)).await;
+        let mut info = HandshakeInfo::default();
+        let handshake = timeout_at(deadline, self.handshake(stream, generation, &mut info)).await;
         let established = match handshake.unwrap_or(Err(HandshakeError::TimedOut)) {
             Ok(AfterHello::Accepted(Accepted::Client(established))) => *established,
             Ok(AfterHello::Accepted(Accepted::AcmeValidation)) => return None,
@@ -197,20 +199,20 @@ impl Worker {
                 return Some(AfterHandshake::PassthroughConnection(Box::new(connection)));
             }
             Err(error) => {
-                self.record_failed(serving, &known, accepted, ends, &error);
+                self.record_failed(serving, &info, accepted, endpoints, &error);
                 return None;
             }
         };
         let connection = ClientConnection {
-            remote: ends.client,
-            local: ends.server,
+            remote: endpoints.client,
+            local: endpoints.server,
             protocol: established.protocol,
             sni: established.sni,
             handshake: established.handshake,
             identity: established.identity,
             traced: None,
         };
-        let connection = self.record_established(serving, &known, accepted, connection);
+        let connection = self.record_established(serving, &info, accepted, connection);
         Some(AfterHandshake::Client(established.stream, connection))
     }
 
@@ -218,13 +220,14 @@ impl Worker {
     pub(super) fn record_established(
         &self,
         serving: &WorkerGeneration,
-        known: &HandshakeInfo,
+        info: &HandshakeInfo,
         accepted: Instant,
         connection: ClientConnection,
     ) -> Rc<ClientConnection> {
-        let ends = Endpoints { client: connection.remote, server: connection.local };
+        let endpoints = Endpoints { client: connection.remote, server: connection.local };
         let outcome = Ok((&connection.handshake, connection.protocol));
-        let traced = serving.recorder.handshake(&facts(known, accepted, ends, outcome));
+        let traced =
+            serving.recorder.handshake(&handshake_record(info, accepted, endpoints, outcome));
         let metrics = &self.shared.metrics;
         let (result, timing) = if connection.handshake.resumed {
             (HandshakeResult::Resumed, &metrics.timings.resumed)
@@ -240,26 +243,26 @@ impl Worker {
     pub(super) fn record_failed(
         &self,
         serving: &WorkerGeneration,
-        known: &HandshakeInfo,
+        info: &HandshakeInfo,
         accepted: Instant,
-        ends: Endpoints,
+        endpoints: Endpoints,
         error: &HandshakeError,
     ) {
-        serving.recorder.handshake(&facts(known, accepted, ends, Err(error)));
-        self.handshake_failed(ends.client, known.sni.as_deref(), error);
+        serving.recorder.handshake(&handshake_record(info, accepted, endpoints, Err(error)));
+        self.handshake_failed(endpoints.client, info.sni.as_deref(), error);
     }
 
     /// Performs the handshake, unless the connection is passed through. Details are stored in
-    /// `known` as soon as they are available.
+    /// `info` as soon as they are available.
     async fn handshake(
         &self,
         stream: TcpStream,
         generation: &Generation,
-        known: &mut HandshakeInfo,
+        info: &mut HandshakeInfo,
     ) -> Result<AfterHello, HandshakeError> {
         let hello = self.handshaker.hello(Socket::new(stream)).await?;
         let sni = hello.sni.clone();
-        *known = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
+        *info = HandshakeInfo { sni: sni.clone(), signature: Rc::clone(&hello.signature) };
         if let Some(to) = sni.as_deref().and_then(|name| generation.sites.find_passthrough(name)) {
             let (client, first_bytes) = hello.into_parts()?;
             let client = client.into_inner();
@@ -276,28 +279,28 @@ impl Worker {
             .map(AfterHello::Accepted)
     }
 
-    fn handshake_failed(
-        &self,
-        client: SocketAddr,
-        asked_for: Option<&str>,
-        error: &HandshakeError,
-    ) {
+    fn handshake_failed(&self, client: SocketAddr, sni: Option<&str>, error: &HandshakeError) {
         self.shared.metrics.handshakes.count(HandshakeResult::from(error));
-        self.shared.log_throttles.handshakes.failed(client, asked_for, error);
+        self.shared.log_throttles.handshakes.failed(client, sni, error);
     }
 
     /// Serves a client without TLS, which is redirected to HTTPS.
-    async fn plain_client(&self, stream: TcpStream, ends: Endpoints, serving: &WorkerGeneration) {
+    async fn plain_client(
+        &self,
+        stream: TcpStream,
+        endpoints: Endpoints,
+        serving: &WorkerGeneration,
+    ) {
         let role = Role::Redirect { port: serving.generation.redirect_port };
-        let connection = Rc::new(ClientConnection::plain(ends.client, ends.server));
+        let connection = Rc::new(ClientConnection::plain(endpoints.client, endpoints.server));
         serving.forwarder.serve(stream, serving.connection(role, connection)).await;
     }
 }
 
-fn facts<'a>(
-    known: &'a HandshakeInfo,
+fn handshake_record<'a>(
+    info: &'a HandshakeInfo,
     accepted: Instant,
-    ends: Endpoints,
+    endpoints: Endpoints,
     outcome: Result<(&'a Handshake, Protocol), &'a HandshakeError>,
 ) -> HandshakeRecord<'a> {
     let outcome = outcome.map_err(|error| HandshakeFailure {
@@ -307,10 +310,10 @@ fn facts<'a>(
     });
     HandshakeRecord {
         began: accepted.into_std(),
-        client: ends.client.ip(),
-        sni: known.sni.as_deref(),
+        client: endpoints.client.ip(),
+        sni: info.sni.as_deref(),
         outcome,
-        signature: known.signature.get(),
+        signature: info.signature.get(),
     }
 }
 

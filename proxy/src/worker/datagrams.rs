@@ -78,7 +78,7 @@ struct Admitted {
     permit: OwnedSemaphorePermit,
     /// `None` until the address is validated, because anyone could exhaust the limits of a spoofed
     /// address.
-    counted: Option<Option<ConnectionGuard>>,
+    guard: Option<Option<ConnectionGuard>>,
 }
 
 impl Worker {
@@ -146,45 +146,43 @@ impl Worker {
     ) -> Option<Admitted> {
         let load = &self.quic;
         let limits = &serving.generation.limits;
-        let share =
-            |of_process: usize| of_process.div_ceil(self.shared.engine_status.workers().max(1));
-        let busy = load.handshakes.get();
+        let share = |total: usize| total.div_ceil(self.shared.engine_status.workers().max(1));
+        let in_progress = load.handshakes.get();
         let max = share(limits.handshakes);
         let is_retry_forced =
             load.force_retry_until.get().is_some_and(|until| Instant::now() < until);
         // Unvalidated clients, which may be spoofed, get at most half of the handshakes.
         let max_unvalidated = share(limits.quic_retry_above).min(max / 2);
-        if !attempt.is_validated() && (is_retry_forced || busy >= max_unvalidated) {
+        if !attempt.is_validated() && (is_retry_forced || in_progress >= max_unvalidated) {
             attempt.retry();
             return None;
         }
-        let permit = self.shared.connections.try_acquire().ok().filter(|_| busy < max);
-        let counted = permit.as_ref().filter(|_| attempt.is_validated());
-        let counted = counted.map(|_| self.admit(&serving, attempt.remote())).transpose();
-        let (Some(permit), Ok(counted)) = (permit, counted) else {
+        let permit = self.shared.connections.try_acquire().ok().filter(|_| in_progress < max);
+        let guard = permit.as_ref().filter(|_| attempt.is_validated());
+        let guard = guard.map(|_| self.admit(&serving, attempt.remote())).transpose();
+        let (Some(permit), Ok(guard)) = (permit, guard) else {
             attempt.refuse();
             return None;
         };
-        load.handshakes.set(busy + 1);
-        Some(Admitted { attempt, tls, serving, permit, counted })
+        load.handshakes.set(in_progress + 1);
+        Some(Admitted { attempt, tls, serving, permit, guard })
     }
 
     /// Serves one QUIC client from its first packet to its last. `stop` signals that its socket is
     /// closing.
     async fn quic_client(&self, admitted: Admitted, mut stop: Shutdown) {
-        let Admitted { attempt, tls, serving, permit, counted } = admitted;
+        let Admitted { attempt, tls, serving, permit, guard } = admitted;
         let handshaking = Handshaking(&self.quic);
         let _open = OpenConnection::new(&self.shared.metrics, permit);
-        let begun = Box::pin(self.establish_quic(attempt, tls, &serving)).await;
+        let established = Box::pin(self.establish_quic(attempt, tls, &serving)).await;
         drop(handshaking);
-        let Some((quic, connection)) = begun else {
-            if counted.is_none() && self.quic.failures.admit().is_none() {
+        let Some((quic, connection)) = established else {
+            if guard.is_none() && self.quic.failures.admit().is_none() {
                 self.quic.force_retry();
             }
             return;
         };
-        let Ok(counted) = counted.map_or_else(|| self.admit(&serving, connection.remote), Ok)
-        else {
+        let Ok(guard) = guard.map_or_else(|| self.admit(&serving, connection.remote), Ok) else {
             return self.quic.force_retry();
         };
         let (finish, shutdown) = Shutdown::new();
@@ -204,7 +202,7 @@ impl Worker {
         }
         // The client controls QUIC's closing period and could make it unbounded.
         let _ = timeout(CLOSE_TIMEOUT, poll_fn(|cx| quic.poll_packets(cx))).await;
-        drop(counted);
+        drop(guard);
     }
 
     /// Performs the handshake, and records it. Returns `None` if it has failed.
@@ -216,25 +214,25 @@ impl Worker {
     ) -> Option<(quic::Connection, Rc<ClientConnection>)> {
         let generation = &*serving.generation;
         let accepted = Instant::now();
-        let ends = Endpoints::new(attempt.remote(), attempt.local());
-        let mut known = HandshakeInfo::default();
+        let endpoints = Endpoints::new(attempt.remote(), attempt.local());
+        let mut info = HandshakeInfo::default();
         let settings = (&*generation.tls, &generation.limits);
-        let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut known);
+        let handshake = self.handshaker.accept_quic(attempt, tls, settings, &mut info);
         let handshake = timeout_at(accepted + generation.timeouts.handshake, handshake).await;
         let EstablishedQuic { transport, handshake, identity } = handshake
             .unwrap_or(Err(HandshakeError::TimedOut))
-            .inspect_err(|error| self.record_failed(serving, &known, accepted, ends, error))
+            .inspect_err(|error| self.record_failed(serving, &info, accepted, endpoints, error))
             .ok()?;
         let connection = ClientConnection {
             protocol: Protocol::Http3,
-            sni: known.sni.clone(),
+            sni: info.sni.clone(),
             handshake,
             identity,
-            ..ClientConnection::plain(ends.client, ends.server)
+            ..ClientConnection::plain(endpoints.client, endpoints.server)
         };
         Some((
             quic::Connection::new(transport),
-            self.record_established(serving, &known, accepted, connection),
+            self.record_established(serving, &info, accepted, connection),
         ))
     }
 }

@@ -61,10 +61,13 @@ pub(crate) fn share(
     let shares_port = SockRef::from(first).reuse_port()?;
     listeners.iter().try_for_each(|listener| configure(&SockRef::from(listener)))?;
     let existing = listeners.len();
-    for at in existing..workers {
-        let another =
-            if shares_port { bind_one(address)? } else { listeners[at % existing].try_clone()? };
-        listeners.push(another);
+    for index in existing..workers {
+        let listener = if shares_port {
+            bind_one(address)?
+        } else {
+            listeners[index % existing].try_clone()?
+        };
+        listeners.push(listener);
     }
     Ok(listeners)
 }
@@ -133,7 +136,7 @@ mod tests {
         assert_eq!(
             share(bind(address, 3).unwrap(), 2).unwrap().len(),
             3,
-            "none is closed: clients wait there"
+            "extra listeners stay open, because clients may be queued on them"
         );
         assert!(share(Vec::new(), 2).unwrap().is_empty());
     }
@@ -145,11 +148,11 @@ mod tests {
                 tokio::net::TcpListener::from_std(listeners.remove(0)).unwrap()
             })
         };
-        let known = listening("127.0.0.1:0").unwrap();
-        assert_eq!(fixed_local_addr(&known), known.local_addr().ok());
+        let loopback = listening("127.0.0.1:0").unwrap();
+        assert_eq!(fixed_local_addr(&loopback), loopback.local_addr().ok());
         assert!(fixed_local_addr(&listening("0.0.0.0:0").unwrap()).is_none());
-        if let Ok(known) = listening("[::1]:0") {
-            assert_eq!(fixed_local_addr(&known), known.local_addr().ok());
+        if let Ok(loopback) = listening("[::1]:0") {
+            assert_eq!(fixed_local_addr(&loopback), loopback.local_addr().ok());
         }
     }
 

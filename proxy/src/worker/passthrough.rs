@@ -46,7 +46,7 @@ impl Worker {
     pub(super) async fn pass_through(
         &self,
         connection: PassthroughConnection,
-        ends: Endpoints,
+        endpoints: Endpoints,
         serving: &WorkerGeneration,
     ) {
         let PassthroughConnection { client, first_bytes, sni, to } = connection;
@@ -55,7 +55,7 @@ impl Worker {
             serving,
             worker: self,
             to: &to,
-            client: ends,
+            client: endpoints,
             sni,
             start: Instant::now(),
             received: OffsetDateTime::now_utc(),
@@ -64,7 +64,7 @@ impl Worker {
         };
         let timeouts = &serving.generation.timeouts;
         let connected =
-            timeout(timeouts.upstream_connect, connect(&to, ends, sni, &first_bytes, serving))
+            timeout(timeouts.upstream_connect, connect(&to, endpoints, sni, &first_bytes, serving))
                 .await;
         let server = match connected
             .unwrap_or(Err(ForwardError::ConnectTimeout(timeouts.upstream_connect)))
@@ -90,7 +90,7 @@ impl Worker {
         match relay(client, server, relay_timeouts, &record.transferred).await {
             Ok(()) => record.passed = PassthroughResult::Ok,
             Err(error) => {
-                tracing::debug!(client = %ends.client, %error, "passed connection ended early");
+                tracing::debug!(client = %endpoints.client, %error, "passed connection ended early");
             }
         }
     }
@@ -99,13 +99,13 @@ impl Worker {
 /// Connects to the server, and sends it everything that the client has sent.
 async fn connect(
     to: &Arc<Passthrough>,
-    ends: Endpoints,
+    endpoints: Endpoints,
     sni: &str,
     first_bytes: &[u8],
     serving: &WorkerGeneration,
 ) -> Result<Stream, ForwardError> {
     let header = if to.sends_proxy_header {
-        encode_header(ends, Some(sni), None).map_err(ForwardError::Unreachable)?
+        encode_header(endpoints, Some(sni), None).map_err(ForwardError::Unreachable)?
     } else {
         Vec::new()
     };
@@ -118,10 +118,10 @@ async fn connect(
 impl WorkerGeneration {
     /// Returns this worker's address cache for a passthrough target.
     fn addresses_of(&self, to: &Arc<Passthrough>) -> std::rc::Rc<AddressCache> {
-        let mut known = self.addresses.borrow_mut();
+        let mut caches = self.addresses.borrow_mut();
         let new = || std::rc::Rc::new(AddressCache::new(RESOLVE_INTERVAL));
         // The generation keeps all passthroughs, so their addresses in memory are unique.
-        std::rc::Rc::clone(known.entry(Arc::as_ptr(to)).or_insert_with(new))
+        std::rc::Rc::clone(caches.entry(Arc::as_ptr(to)).or_insert_with(new))
     }
 }
 

@@ -19,7 +19,7 @@ pub(crate) fn lines(path: &std::path::Path, count: usize) -> Vec<String> {
             return text.lines().map(str::to_owned).collect();
         }
         assert!(start.elapsed() < Duration::from_secs(20), "{text}");
-        std::thread::sleep(Duration::from_millis(5)); // a file can't be awaited
+        std::thread::sleep(Duration::from_millis(5)); // poll the file
     }
 }
 

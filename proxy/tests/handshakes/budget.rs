@@ -64,12 +64,11 @@ fn resumption_bypasses_the_queue() {
         .map(|version| {
             let client = Client::new(&proxy).versions(&[version]);
             let mut connection = client.connect("a.example").unwrap();
-            get(&mut connection, "a.example"); // brings the ticket
+            get(&mut connection, "a.example"); // receives the ticket
             client
         })
         .into();
-    // Now the only signature that is allowed at once is in progress, and a handshake waits at both
-    // sites.
+    // Occupy the only signing slot, and queue a handshake at each of two sites.
     let slow = proxy.connect_in_background("slow.example");
     proxy.wait_for_signatures(3);
     let waiting = ["slow.example", "a.example"].map(|name| proxy.connect_in_background(name));
@@ -122,7 +121,7 @@ fn ticket_of_another_site_does_not_bypass_the_queue() {
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let proxy = with_one_slot(5);
         let client = Client::new(&proxy).versions(&[version]).sharing_tickets_between_names();
-        get(&mut client.connect("a.example").unwrap(), "a.example"); // brings the ticket
+        get(&mut client.connect("a.example").unwrap(), "a.example"); // receives the ticket
         let slow = proxy.connect_in_background("slow.example");
         proxy.wait_for_signatures(2);
         let waiting = std::thread::spawn(move || client.connect("b.example").map(drop));

@@ -45,7 +45,7 @@ fn certificate_is_held_back_until_its_key_is_imported() {
     assert!(proxy.metrics().contains("hsm_proxy_stale_certificates 1\n"), "{}", proxy.metrics());
     assert!(proxy.metrics().contains("hsm_proxy_failing_sites 0\n"), "{}", proxy.metrics());
     let (is_ready, report) = json(&proxy, "/readyz");
-    assert!(is_ready, "its clients notice nothing: {report}");
+    assert!(is_ready, "the previous certificate is still served: {report}");
     let problem = &report["problems"][0];
     assert_eq!((&problem["site"], &problem["problem"]), (&A.into(), &"stale".into()), "{report}");
     assert!(problem["text"].as_str().unwrap().contains("hsm key import"), "{report}");
@@ -99,7 +99,7 @@ fn missing_key_is_reported_and_affects_only_its_site() {
     let problem = format!("hsm_proxy_site_problem{{site=\"{A}\",problem=\"no-key\"}} 1\n");
     assert!(proxy.metrics().contains(&problem), "{}", proxy.metrics());
     let (is_ready, report) = json(&proxy, "/readyz");
-    assert!(is_ready && report["ready"] == true, "the other one is served: {report}");
+    assert!(is_ready && report["ready"] == true, "the other site is still served: {report}");
     assert_eq!((&report["failing-sites"], &report["problems"][0]["site"]), (&1.into(), &A.into()));
     let status = json(&proxy, "/status.json").1;
     assert_eq!(
@@ -137,12 +137,12 @@ fn key_deletion_before_expiry_is_reported_as_the_expiry() {
 fn upstream_client_certificate_is_monitored() {
     let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
     let directory = tempfile::tempdir().unwrap();
-    let shown = directory.path().join("shown.pem");
+    let client_cert = directory.path().join("shown.pem");
     let site = proxy.config().sites[0].cert.files()[0].clone();
-    std::fs::copy(&site, &shown).unwrap();
+    std::fs::copy(&site, &client_cert).unwrap();
     let upstream = format!(
         "[[upstream]]\nname = \"inner\"\nservers = [\"https://127.0.0.1:1\"]\ntls-ca = {site:?}\n\
-         client-cert = {shown:?}\n"
+         client-cert = {client_cert:?}\n"
     );
     let settings =
         Config { upstreams: Config::parse(&upstream).unwrap().upstreams, ..proxy.config() };
@@ -151,7 +151,7 @@ fn upstream_client_certificate_is_monitored() {
         .wait_for_metric("hsm_proxy_certificate_expiry_timestamp_seconds{site=\"upstream inner\"}");
 
     let key = proxy.renew_with(A, SystemTime::now() + 90 * DAY, true);
-    std::fs::copy(&site, &shown).unwrap();
+    std::fs::copy(&site, &client_cert).unwrap();
     proxy.reload(&settings).unwrap();
     let problem = "hsm_proxy_site_problem{site=\"upstream inner\",problem=\"stale\"} 1\n";
     assert!(proxy.metrics().contains(problem), "{}", proxy.metrics());

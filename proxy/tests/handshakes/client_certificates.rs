@@ -65,8 +65,8 @@ fn pinned_self_signed_certificate_is_accepted() {
     let proxy = TestProxy::start(settings, Signing::Immediate);
     for version in [&TLS13, &TLS12] {
         let client = Client::new(&proxy).versions(&[version]);
-        let shown = (certificate.der().clone(), Arc::clone(&key));
-        let mut connection = client.with_certificate(&shown).connect("a.example").unwrap();
+        let identity = (certificate.der().clone(), Arc::clone(&key));
+        let mut connection = client.with_certificate(&identity).connect("a.example").unwrap();
         let response = get(&mut connection, "a.example");
         assert!(response.contains("x-client-cert-verified: SUCCESS"), "{version:?}: {response}");
     }
@@ -127,7 +127,7 @@ fn ticket_is_invalid_after_the_client_policy_changes() {
             Client::new(&proxy).versions(&[version]).with_certificate(&ca.issue("alice", 1));
         let resumed = |client: &Client| {
             let mut connection = client.connect("a.example").ok()?;
-            connection.probe().ok()?; // brings the ticket, or the refusal
+            connection.probe().ok()?; // receives the ticket or an alert
             Some(connection.tls().handshake_kind() == Some(HandshakeKind::Resumed))
         };
         assert_eq!(resumed(&client), Some(false));

@@ -108,8 +108,8 @@ fn rate_limits_cover_plain_http_and_survive_a_reload() {
     let mut config = proxy.config();
     config.limits.requests_per_ip = None;
     proxy.reload(&config).unwrap();
-    assert_eq!(status(), "429", "the site's rate is spent as before");
+    assert_eq!(status(), "429", "the site's rate limit survives the reload");
     config.sites[0].max_requests = Some("3/h".parse().unwrap());
     proxy.reload(&config).unwrap();
-    assert_eq!(status(), "200", "another rate");
+    assert_eq!(status(), "200", "a changed rate resets the limit");
 }

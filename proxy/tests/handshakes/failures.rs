@@ -38,7 +38,7 @@ fn line_about(client: std::net::SocketAddr) -> String {
             return line.to_owned();
         }
         assert!(start.elapsed() < Duration::from_secs(20), "no {wanted} in\n{log}");
-        std::thread::sleep(Duration::from_millis(5)); // a log can't be awaited
+        std::thread::sleep(Duration::from_millis(5)); // poll the log
     }
 }
 

@@ -34,7 +34,7 @@ fn assert_closed(kind: &str, attack: impl Fn(u32) -> Vec<u8>) -> Closed {
     let started = Instant::now();
     while attacker.send(&attack(number)).is_ok() {
         number += 1;
-        assert!(started.elapsed() < TEST_TIMEOUT, "{kind}: nothing ends it");
+        assert!(started.elapsed() < TEST_TIMEOUT, "{kind}: the connection was not closed");
         if number.is_multiple_of(10_000) {
             assert_served(&proxy);
         }
@@ -115,7 +115,7 @@ fn rapid_reset_of_requests_that_are_being_answered() {
         // The response to a PING arrives after the frames before it were processed.
         let sent = attacker.send(&[requests, frame(PING, 0, 0, &[0; 8])].concat());
         if sent.is_err() || !attacker.wait_for_frame(PING) {
-            assert!(n >= 200, "{n} requests of a client that may cancel 200 at once");
+            assert!(n >= 200, "closed after {n} resets, but the burst limit is 200");
             proxy.wait_for_metric("hsm_proxy_http2_abuse_total{kind=\"resets\"} 1\n");
             proxy.wait_for_metric("hsm_proxy_connections 0\n");
             assert!(upstream.connections() <= 400, "{}", upstream.connections());
@@ -123,7 +123,7 @@ fn rapid_reset_of_requests_that_are_being_answered() {
         }
         attacker.send(&streams.flat_map(reset).collect::<Vec<_>>()).unwrap();
     }
-    panic!("nothing ends it");
+    panic!("the connection was not closed");
 }
 
 #[test]
@@ -295,7 +295,7 @@ fn streams_with_a_zero_window_time_out() {
     // The limit is what the sockets and the proxy can hold: one piece for each stream.
     assert!(
         upstream.sent() < 100 * (8 << 20),
-        "{} bytes for a client that takes none",
+        "{} bytes were sent although the window is zero",
         upstream.sent()
     );
 }
@@ -328,9 +328,9 @@ fn repeated_floods_throttle_new_connections() {
     let signatures = proxy.signatures();
     let connected =
         (0..1000).take_while(|_| Client::new(&proxy).connect("a.example").is_ok()).count();
-    assert!(connected < 1000, "nobody is turned away");
+    assert!(connected < 1000, "no connection was refused");
     proxy.wait_for_metric("hsm_proxy_refused_connections_total{reason=\"http2-abuse\"} 1\n");
-    assert_eq!(proxy.signatures(), signatures + connected, "turning away costs nobody a signature");
+    assert_eq!(proxy.signatures(), signatures + connected, "refusals cost no signature");
 }
 
 /// Any page can make its visitors' browsers do this.

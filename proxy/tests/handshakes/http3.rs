@@ -135,7 +135,7 @@ fn a_key_that_fails_ends_the_handshake_with_internal_error() {
     let proxy = TestProxy::start(config(&[&[A]]), Signing::Never);
     with_clients(async {
         let error = in_background(&proxy, A).await.unwrap().unwrap_err().to_string();
-        assert!(error.ends_with("error 80"), "without a text: {error}");
+        assert!(error.ends_with("error 80"), "the error must have no reason phrase: {error}");
     });
     proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"no-signature\"} 1\n");
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
@@ -177,7 +177,7 @@ fn limits_for_a_client_count_both_transports() {
         }
         second.get("/").await.unwrap();
     });
-    assert_eq!(proxy.signatures(), 3, "after the first refusal nothing is signed for it");
+    assert_eq!(proxy.signatures(), 3, "only the first refused handshake is signed");
 }
 
 #[test]

@@ -95,14 +95,14 @@ fn both_tls_versions_and_alpn_protocols_are_supported() {
 fn aes_128_is_chosen_unless_the_client_prefers_chacha20() {
     let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        for (preference, taken) in
+        for (preference, expected) in
             [("AES_256", "AES_128_GCM"), ("AES_128", "AES_128_GCM"), ("CHACHA20", "CHACHA20")]
         {
             let client = Client::new(&proxy).versions(&[version]).preferring(preference);
             let connection = client.connect("a.example").unwrap();
             let suite =
                 format!("{:?}", connection.tls().negotiated_cipher_suite().unwrap().suite());
-            assert!(suite.contains(taken), "{preference} before others: {suite}");
+            assert!(suite.contains(expected), "{preference} before others: {suite}");
         }
     }
 }
@@ -115,12 +115,12 @@ fn a_second_connection_resumes_on_any_worker_without_a_signature() {
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let client = Client::new(&proxy).versions(&[version]);
         let before = proxy.signatures();
-        for at in 0..8 {
+        for attempt in 0..8 {
             let mut connection = client.connect("a.example").unwrap();
-            let response = get(&mut connection, "a.example"); // brings the ticket
+            let response = get(&mut connection, "a.example"); // receives the ticket
             assert_eq!(
                 connection.tls().handshake_kind() == Some(HandshakeKind::Resumed),
-                at > 0,
+                attempt > 0,
                 "{response}"
             );
         }
@@ -134,7 +134,7 @@ fn no_early_data_is_offered() {
     let client = Client::new(&proxy).versions(&[&rustls::version::TLS13]).with_early_data();
     for resumed in [false, true] {
         let mut connection = client.connect("a.example").unwrap();
-        get(&mut connection, "a.example"); // brings the ticket
+        get(&mut connection, "a.example"); // receives the ticket
         assert_eq!(connection.tls().handshake_kind() == Some(HandshakeKind::Resumed), resumed);
     }
     assert!(!client.may_send_early_data("a.example"));
@@ -168,7 +168,7 @@ fn a_handshake_without_a_signature_times_out_and_leaves_nothing_behind() {
         let clients: Vec<_> =
             (0..50).map(|_| proxy.connect_in_background("slow.example")).collect();
         for client in clients {
-            assert!(client.join().unwrap().is_err(), "round {round}: nobody signed");
+            assert!(client.join().unwrap().is_err(), "round {round}: the handshake must time out");
         }
     }
     // All permits of `limits.handshakes` are free again.
@@ -240,7 +240,7 @@ fn silent_and_non_tls_clients_are_disconnected() {
     let proxy = TestProxy::start(config, Signing::Immediate);
     let mut silent = TcpStream::connect(proxy.address()).unwrap();
     silent.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
-    assert_eq!(silent.read(&mut [0; 16]).unwrap(), 0, "hung up on");
+    assert_eq!(silent.read(&mut [0; 16]).unwrap(), 0, "the proxy closes the connection");
     let mut non_tls = TcpStream::connect(proxy.address()).unwrap();
     std::io::Write::write_all(&mut non_tls, b"EHLO a.example\r\n").unwrap();
     let mut answer = Vec::new();
@@ -277,7 +277,7 @@ fn drain_respects_its_timeout() {
     proxy.stop();
     assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
     assert!(stuck.join().unwrap().is_err());
-    assert!(TcpStream::connect(proxy.address()).is_err(), "nobody listens any more");
+    assert!(TcpStream::connect(proxy.address()).is_err(), "the listener is closed");
 }
 
 #[test]
@@ -318,11 +318,11 @@ fn readiness_and_health_are_reported() {
 
 #[test]
 fn errors_name_the_port_in_use_and_the_missing_certificate() {
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut conflicting = config(&[&["a.example"]]);
-    conflicting.proxy.listen = vec![taken.local_addr().unwrap()];
+    conflicting.proxy.listen = vec![occupied.local_addr().unwrap()];
     let error = TestProxy::try_start(conflicting, Signing::Immediate).err().unwrap();
-    assert!(error.to_string().contains(&taken.local_addr().unwrap().to_string()), "{error}");
+    assert!(error.to_string().contains(&occupied.local_addr().unwrap().to_string()), "{error}");
     assert!(!error.is_configuration());
 
     let text =

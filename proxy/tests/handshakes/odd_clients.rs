@@ -81,7 +81,11 @@ fn http_1_0_can_be_negotiated_by_alpn() {
     let answer = request(&mut connection, "GET / HTTP/1.0\r\nHost: a.example\r\n\r\n");
     assert!(answer.starts_with("HTTP/1.0 200 OK"), "{answer}");
     let connection = Client::new(&proxy).alpn(&["http/1.0", "http/1.1", "h2"]).connect(A).unwrap();
-    assert_eq!(connection.tls().alpn_protocol(), Some(&b"h2"[..]), "the best that both have");
+    assert_eq!(
+        connection.tls().alpn_protocol(),
+        Some(&b"h2"[..]),
+        "the best common protocol is chosen"
+    );
 }
 
 #[test]

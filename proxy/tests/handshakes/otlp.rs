@@ -25,12 +25,12 @@ enum Value<'a> {
 
 impl<'a> Value<'a> {
     fn number(&self) -> u64 {
-        let Self::Number(number) = self else { panic!("no number") };
+        let Self::Number(number) = self else { panic!("expected a number") };
         *number
     }
 
     fn bytes(&self) -> &'a [u8] {
-        let Self::Bytes(bytes) = self else { panic!("no bytes") };
+        let Self::Bytes(bytes) = self else { panic!("expected bytes") };
         bytes
     }
 
@@ -63,18 +63,18 @@ fn fields(mut message: &[u8]) -> Vec<(u64, Value<'_>)> {
 
 fn varint(message: &mut &[u8]) -> u64 {
     let mut number = 0;
-    for at in 0..10 {
+    for index in 0..10 {
         let [byte] = *take(message, 1) else { unreachable!() };
-        number |= u64::from(byte & 0x7f) << (7 * at);
+        number |= u64::from(byte & 0x7f) << (7 * index);
         if byte < 0x80 {
             return number;
         }
     }
-    panic!("a number without end");
+    panic!("unterminated varint");
 }
 
 fn take<'a>(message: &mut &'a [u8], count: usize) -> &'a [u8] {
-    let (taken, rest) = message.split_at_checked(count).expect("it ends too early");
+    let (taken, rest) = message.split_at_checked(count).expect("truncated message");
     *message = rest;
     taken
 }

@@ -172,6 +172,6 @@ fn passthrough_connection_is_closed_with_its_generation() {
         // Each generation has a connection, so that none of them is released.
         others.push(Client::new(&proxy).connect("a.example").unwrap());
     }
-    assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "cut off");
+    assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "the connection is closed");
     proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"broken\"} 1\n");
 }

@@ -22,7 +22,7 @@ fn renewed_certificate_is_served_and_connections_and_tickets_survive() {
     proxy.renew(A);
     assert_eq!(proxy.reload(&proxy.config()).unwrap(), Vec::<&str>::new());
     let after = Client::new(&proxy).connect(A).unwrap();
-    assert_eq!(after.certificate(), proxy.certificate(A), "the new one");
+    assert_eq!(after.certificate(), proxy.certificate(A), "the renewed certificate is served");
     assert!(get(&mut open, A).contains("full"), "the open connection keeps working");
     let signatures = proxy.signatures();
     assert!(get(&mut before.connect(A).unwrap(), A).contains("resumed"));
@@ -106,7 +106,7 @@ fn listen_addresses_can_be_added_and_removed() {
     Client::new(&proxy).connect(A).unwrap();
 
     proxy.reload(&proxy.config()).unwrap();
-    assert!(TcpStream::connect(second).is_err(), "it is still listened on");
+    assert!(TcpStream::connect(second).is_err(), "the removed address still accepts connections");
     Client::new(&proxy).connect(A).unwrap();
     assert!(get(&mut open, A).contains("200 OK"), "its connection keeps working");
     proxy.reload(&more).unwrap();
@@ -176,7 +176,7 @@ fn no_connection_is_refused_during_reloads() {
             while served.load(Relaxed) < enough
                 && clients.iter().all(|client| !client.is_finished())
             {
-                std::thread::sleep(Duration::from_millis(1)); // counters can't be awaited
+                std::thread::sleep(Duration::from_millis(1)); // poll the counter
             }
         }
     });

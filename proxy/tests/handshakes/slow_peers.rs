@@ -27,10 +27,10 @@ fn connect(proxy: &TestProxy) -> Connection {
 }
 
 /// Sends a byte now and then until the proxy gives up. Returns the proxy's response.
-fn trickle(connection: &mut Connection, begin: &str, byte: &[u8]) -> String {
+fn trickle(connection: &mut Connection, prefix: &str, byte: &[u8]) -> String {
     let started = Instant::now();
     connection.stream().sock.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-    connection.stream().write_all(begin.as_bytes()).unwrap();
+    connection.stream().write_all(prefix.as_bytes()).unwrap();
     let mut answer = Vec::new();
     let mut buffer = [0; 1024];
     while started.elapsed() < TEST_TIMEOUT {

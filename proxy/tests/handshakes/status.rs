@@ -23,8 +23,8 @@ fn report(proxy: &TestProxy, query: &str) -> Value {
 
 /// Returns the sum of a field over all samples.
 fn total(report: &Value, field: &str) -> u64 {
-    let at = report["fields"].as_array().unwrap().iter().position(|name| name == field).unwrap();
-    report["samples"].as_array().unwrap().iter().filter_map(|sample| sample[at].as_u64()).sum()
+    let index = report["fields"].as_array().unwrap().iter().position(|name| name == field).unwrap();
+    report["samples"].as_array().unwrap().iter().filter_map(|sample| sample[index].as_u64()).sum()
 }
 
 /// Waits until the sum of a field reaches `count`, and returns the report.

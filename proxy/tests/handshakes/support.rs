@@ -271,7 +271,7 @@ impl TestProxy {
         let start = Instant::now();
         while !self.metrics().contains(line) {
             assert!(start.elapsed() < TEST_TIMEOUT, "no {line} in\n{}", self.metrics());
-            std::thread::sleep(Duration::from_millis(5)); // counters can't be awaited
+            std::thread::sleep(Duration::from_millis(5)); // poll the metrics
         }
     }
 

@@ -28,7 +28,7 @@ fn ticket_accompanies_the_response_to_a_request_sent_with_finished() {
     let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
     let client = Client::new(&proxy).versions(&[&TLS13]);
     let (mut connection, mut socket) = client.until_second_flight("a.example");
-    assert!(!connection.is_handshaking(), "the server's flight is here");
+    assert!(!connection.is_handshaking(), "the server's flight has arrived");
     connection.writer().write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
     let mut both = Vec::new();
     while connection.wants_write() {

@@ -275,9 +275,12 @@ fn client_trace_is_continued_only_if_trusted() {
 fn each_upstream_attempt_has_a_span() {
     let collector = Server::start(|_| OK);
     let upstream = Server::start(|_| OK);
-    let gone = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).unwrap();
-    let proxy =
-        start_proxy(&[format!("http://{gone}"), upstream.url()], tracing_to(&collector, 1.0));
+    let closed_port =
+        TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).unwrap();
+    let proxy = start_proxy(
+        &[format!("http://{closed_port}"), upstream.url()],
+        tracing_to(&collector, 1.0),
+    );
     // The first server is chosen at random. So this repeats the request until the closed one comes
     // first.
     let mut retried = None;
@@ -296,7 +299,7 @@ fn each_upstream_attempt_has_a_span() {
             break;
         }
     }
-    let outgoing = retried.expect("the server that is gone was never asked");
+    let outgoing = retried.expect("the closed port was never tried");
     let [failed, answered] = [true, false]
         .map(|failed| outgoing.iter().find(|span| has_failed(span) == failed).unwrap());
     assert_eq!(attribute(failed, "error.type"), "502");
@@ -397,7 +400,7 @@ fn export_is_retried_only_after_temporary_errors() {
     let proxy = TestProxy::start(config.clone(), Signing::Immediate);
     send_get(&proxy, "/", "");
     let sent = [collector.next(), collector.next(), collector.next()];
-    assert!(sent.iter().all(|(_, body)| *body == sent[0].1), "it is the same each time");
+    assert!(sent.iter().all(|(_, body)| *body == sent[0].1), "retries send the same body");
     assert!(sent[0].0.starts_with("POST /v1/traces HTTP/1.1\r\n"), "{}", sent[0].0);
     assert!(sent[0].0.contains("Bearer hush"), "{}", sent[0].0);
     assert_eq!(spans_of(&sent[2].1).len(), 3);

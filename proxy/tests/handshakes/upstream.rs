@@ -10,7 +10,7 @@ use crate::support::TEST_TIMEOUT;
 /// The response on each connection.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Behavior {
-    /// None, although everything is read.
+    /// Reads the request and never responds.
     Silent,
     /// A response that never ends.
     Endless,
@@ -43,7 +43,7 @@ pub(crate) struct Counts {
 }
 
 impl Upstream {
-    pub(crate) fn start(answer: Behavior) -> Self {
+    pub(crate) fn start(behavior: Behavior) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let state = Arc::new(State::default());
@@ -57,7 +57,7 @@ impl Upstream {
                 let shared = Arc::clone(&shared);
                 // An error means that the proxy has closed the connection.
                 std::thread::spawn(move || {
-                    let ended = serve(stream, answer, &shared);
+                    let ended = serve(stream, behavior, &shared);
                     if ended.is_err_and(|error| error.kind() == ErrorKind::ConnectionReset) {
                         shared.count(|counts| counts.reset += 1);
                     }
@@ -107,9 +107,9 @@ impl Drop for Upstream {
     }
 }
 
-fn serve(mut stream: TcpStream, answer: Behavior, state: &State) -> std::io::Result<()> {
+fn serve(mut stream: TcpStream, behavior: Behavior, state: &State) -> std::io::Result<()> {
     let mut buffer = [0; 64 * 1024];
-    match answer {
+    match behavior {
         Behavior::Silent => {
             while stream.read(&mut buffer)? > 0 {}
             Ok(())
@@ -118,7 +118,7 @@ fn serve(mut stream: TcpStream, answer: Behavior, state: &State) -> std::io::Res
             let _request = stream.read(&mut buffer)?;
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")?;
             stream.write_all(&buffer[..1000])?;
-            while matches!(answer, Behavior::Stalled) && stream.read(&mut buffer)? > 0 {}
+            while matches!(behavior, Behavior::Stalled) && stream.read(&mut buffer)? > 0 {}
             Ok(())
         }
         Behavior::Endless => {

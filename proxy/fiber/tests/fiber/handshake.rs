@@ -92,8 +92,8 @@ async fn concurrent_handshakes_wait_for_signatures_and_fit_their_stacks() {
                 let mut servers = Vec::new();
                 let mut clients = Vec::new();
                 for _ in 0..32 {
-                    let (near, far) = tokio::io::duplex(16 * 1024);
-                    let fiber = Fiber::new(&stacks, acceptor.accept(near)).unwrap();
+                    let (server_io, client_io) = tokio::io::duplex(16 * 1024);
+                    let fiber = Fiber::new(&stacks, acceptor.accept(server_io)).unwrap();
                     servers.push(tokio::task::spawn_local(async move {
                         let mut stream = fiber.await?;
                         stream.write_all(b"signed elsewhere").await?;
@@ -104,7 +104,7 @@ async fn concurrent_handshakes_wait_for_signatures_and_fit_their_stacks() {
                     clients.push(tokio::task::spawn_local({
                         let connector = connector.clone();
                         async move {
-                            let mut stream = connector.connect(localhost(), far).await?;
+                            let mut stream = connector.connect(localhost(), client_io).await?;
                             let mut text = String::new();
                             stream.read_to_string(&mut text).await?;
                             Ok::<_, io::Error>(text)
@@ -163,12 +163,12 @@ async fn handshakes_are_cancelled_cleanly_while_waiting_for_a_signature() {
     let (acceptor, connector) = configs(Duration::from_secs(3600), &[&version::TLS13]);
     let stacks = StackPool::new(4);
     for _ in 0..200 {
-        let (near, far) = tokio::io::duplex(16 * 1024);
-        let fiber = Fiber::new(&stacks, acceptor.accept(near)).unwrap();
+        let (server_io, client_io) = tokio::io::duplex(16 * 1024);
+        let fiber = Fiber::new(&stacks, acceptor.accept(server_io)).unwrap();
         let server = tokio::time::timeout(Duration::from_millis(30), fiber);
-        let (server, client) = tokio::join!(server, connector.connect(localhost(), far));
-        assert!(server.is_err(), "no signature, no handshake");
-        assert!(client.is_err(), "the server hung up");
+        let (server, client) = tokio::join!(server, connector.connect(localhost(), client_io));
+        assert!(server.is_err(), "the handshake times out without a signature");
+        assert!(client.is_err(), "the server closed the connection");
     }
     assert_eq!(stacks.idle(), 1);
 }

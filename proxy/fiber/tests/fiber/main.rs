@@ -50,7 +50,7 @@ fn a_future_that_is_ready_never_suspends() {
     let fiber = Fiber::new(&stacks, async { (in_fiber(), wait(async { 7 }).unwrap()) }).unwrap();
     assert_eq!(poll_once(pin!(fiber)), Poll::Ready((true, 7)));
     assert!(!in_fiber());
-    assert_eq!(stacks.idle(), 1, "the stack came back");
+    assert_eq!(stacks.idle(), 1, "the stack is returned to the pool");
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn destructors_run_on_the_stack_of_the_fiber() {
     struct StackProbe(Rc<Cell<usize>>);
     impl Drop for StackProbe {
         fn drop(&mut self) {
-            let here = 0u8;
-            self.0.set((&raw const here).addr());
+            let local = 0u8;
+            self.0.set((&raw const local).addr());
         }
     }
     let stacks = StackPool::new(1);
@@ -145,9 +145,9 @@ fn destructors_run_on_the_stack_of_the_fiber() {
     let inside_too = Rc::clone(&inside);
     let at_drop_too = Rc::clone(&at_drop);
     let mut fiber = Fiber::new(&stacks, async move {
-        let _where = StackProbe(at_drop_too);
-        let here = 0u8;
-        inside_too.set((&raw const here).addr());
+        let _probe = StackProbe(at_drop_too);
+        let local = 0u8;
+        inside_too.set((&raw const local).addr());
         let _ = wait(std::future::pending::<()>());
     })
     .unwrap();
@@ -157,7 +157,7 @@ fn destructors_run_on_the_stack_of_the_fiber() {
 }
 
 #[test]
-fn a_fiber_that_never_ran_gives_its_stack_and_future_back() {
+fn a_fiber_that_never_ran_releases_its_stack_and_future() {
     let stacks = StackPool::new(1);
     let kept = Rc::new(());
     let inside = Rc::clone(&kept);
@@ -181,7 +181,7 @@ fn a_panic_reaches_the_poller_and_the_stack_comes_back() {
     assert!(poll_once(Pin::new(&mut fiber)).is_pending());
     let payload = catch_unwind(AssertUnwindSafe(|| poll_once(Pin::new(&mut fiber)))).unwrap_err();
     assert_eq!(payload.downcast_ref::<&str>(), Some(&"boom"));
-    assert!(!in_fiber(), "the panic left no trace");
+    assert!(!in_fiber(), "the fiber context is restored after a panic");
     drop(fiber);
     assert_eq!(stacks.idle(), 1);
 }
@@ -327,7 +327,7 @@ fn a_destructor_cannot_wait_during_a_panic() {
     })
     .unwrap();
     let polled = catch_unwind(AssertUnwindSafe(|| poll_once(Pin::new(&mut fiber)).is_pending()));
-    assert!(polled.is_err(), "suspended in the middle of a panic, it could not be dropped");
+    assert!(polled.is_err(), "a fiber must not suspend while it panics");
 }
 
 #[test]

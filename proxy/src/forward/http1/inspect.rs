@@ -25,7 +25,7 @@ use crate::forward::raw_target;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     /// The position of the offending byte.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     pub(crate) reason: &'static str,
     /// Whether the byte is in a request head. If so, replacing it with an illegal byte makes hyper
     /// respond with an error.
@@ -54,8 +54,8 @@ enum State {
     /// The CRLF after a chunk.
     ChunkEnd,
     Trailers,
-    /// Nothing more, because there was a violation.
-    Nothing,
+    /// A violation occurred, so all further input is rejected.
+    Failed,
 }
 
 impl Inspector {
@@ -88,39 +88,40 @@ impl Inspector {
     ///
     /// [`Violation`]; all later calls fail, too.
     pub(crate) fn inspect(&mut self, bytes: &[u8]) -> Result<(), Violation> {
-        let mut at = 0;
-        while at < bytes.len() {
-            let rest = &bytes[at..];
-            at += match &mut self.state {
-                State::Body(left) | State::Chunk(left) => {
-                    let taken = usize::try_from(*left).unwrap_or(usize::MAX).min(rest.len());
-                    *left -= taken as u64;
+        let mut offset = 0;
+        while offset < bytes.len() {
+            let rest = &bytes[offset..];
+            offset += match &mut self.state {
+                State::Body(remaining) | State::Chunk(remaining) => {
+                    let consumed =
+                        usize::try_from(*remaining).unwrap_or(usize::MAX).min(rest.len());
+                    *remaining -= consumed as u64;
                     match self.state {
                         State::Body(0) => self.state = State::Head(Head::default()),
                         State::Chunk(0) => self.state = State::ChunkEnd,
                         _ => {}
                     }
-                    taken
+                    consumed
                 }
-                State::Nothing => {
-                    return Err(self.refuse(at, "bytes after a rejected request", false));
+                State::Failed => {
+                    return Err(self.refuse(offset, "bytes after a rejected request", false));
                 }
                 _ => match memchr::memchr(b'\n', rest) {
                     Some(end) => {
-                        self.record_raw(at, &rest[..end], true);
+                        self.record_raw(offset, &rest[..end], true);
                         let in_head = matches!(self.state, State::Head(_));
                         self.line(&rest[..end])
-                            .map_err(|reason| self.refuse(at + end, reason, in_head))?;
+                            .map_err(|reason| self.refuse(offset + end, reason, in_head))?;
                         end + 1
                     }
                     None => {
                         if self.partial.len() + rest.len() > self.max_line_len {
                             // hyper refuses a line of this length, and nothing after it is read.
-                            self.state = State::Nothing;
+                            self.state = State::Failed;
                             self.partial = Vec::new();
                             return Ok(());
                         }
-                        self.record_raw(at, rest, false);
+                        self.record_raw(offset, rest, false);
                         self.partial.extend_from_slice(rest);
                         rest.len()
                     }
@@ -131,35 +132,35 @@ impl Inspector {
     }
 
     /// Records which bytes of a request line fragment must be percent-encoded. The fragment starts
-    /// at offset `at`.
-    fn record_raw(&mut self, at: usize, piece: &[u8], ends: bool) {
+    /// at offset `offset`.
+    fn record_raw(&mut self, offset: usize, fragment: &[u8], is_last: bool) {
         let reads_request_line = matches!(&self.state, State::Head(head) if head.is_empty());
-        if !reads_request_line || !raw_target::may_need_encoding(piece) {
+        if !reads_request_line || !raw_target::may_need_encoding(fragment) {
             return;
         }
         // The target begins after the first space. After the second one there is only the version
         // of HTTP, which is invalid if it has such bytes.
-        let begins = match memchr::memchr(b' ', &self.partial) {
+        let target_start = match memchr::memchr(b' ', &self.partial) {
             Some(_) => 0,
-            None => memchr::memchr(b' ', piece).map_or(piece.len(), |space| space + 1),
+            None => memchr::memchr(b' ', fragment).map_or(fragment.len(), |space| space + 1),
         };
         let in_query = self.partial.contains(&b'?');
-        let is_whole = ends && self.partial.is_empty();
-        let raw = raw_target::illegal_positions(&piece[begins..], in_query, is_whole);
-        self.raw.extend(raw.map(|position| at + begins + position));
+        let is_whole = is_last && self.partial.is_empty();
+        let raw = raw_target::illegal_positions(&fragment[target_start..], in_query, is_whole);
+        self.raw.extend(raw.map(|position| offset + target_start + position));
     }
 
     /// Handles the end of a line, without its LF.
     fn line(&mut self, end: &[u8]) -> Result<(), &'static str> {
         if self.partial.is_empty() {
-            return self.whole_line(end);
+            return self.complete_line(end);
         }
         let mut line = mem::take(&mut self.partial);
         line.extend_from_slice(end);
-        self.whole_line(&line)
+        self.complete_line(&line)
     }
 
-    fn whole_line(&mut self, line: &[u8]) -> Result<(), &'static str> {
+    fn complete_line(&mut self, line: &[u8]) -> Result<(), &'static str> {
         let Some(line) = line.strip_suffix(b"\r") else { return Err("a line ends without CR") };
         let next = match &mut self.state {
             State::Head(head) if line.is_empty() => {
@@ -181,7 +182,7 @@ impl Inspector {
             State::Trailers if line.starts_with(b" ") || line.starts_with(b"\t") => {
                 return Err("a trailer field is folded");
             }
-            State::Trailers | State::Body(_) | State::Chunk(_) | State::Nothing => None,
+            State::Trailers | State::Body(_) | State::Chunk(_) | State::Failed => None,
         };
         if let Some(next) = next {
             self.state = next;
@@ -189,9 +190,9 @@ impl Inspector {
         Ok(())
     }
 
-    fn refuse(&mut self, at: usize, reason: &'static str, in_head: bool) -> Violation {
-        self.state = State::Nothing;
-        Violation { at, reason, in_head }
+    fn refuse(&mut self, offset: usize, reason: &'static str, in_head: bool) -> Violation {
+        self.state = State::Failed;
+        Violation { offset, reason, in_head }
     }
 }
 
@@ -205,8 +206,8 @@ impl State {
     }
 }
 
-/// Reads the line before a chunk: hexadecimal digits, and perhaps extensions after a semicolon,
-/// which are not passed on.
+/// Parses a chunk size line: hexadecimal digits, and optional extensions after a semicolon, which
+/// are not forwarded.
 fn chunk_size(line: &[u8]) -> Result<u64, &'static str> {
     let digits = line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count();
     let (digits, extensions) = line.split_at(digits);

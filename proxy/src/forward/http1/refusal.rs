@@ -33,38 +33,48 @@ const VERSION_LEN: usize = b"HTTP/1.1".len();
 pub(crate) fn hyper_error_response_len(slices: &[IoSlice<'_>]) -> usize {
     let Some(last) = slices.iter().rfind(|slice| !slice.is_empty()) else { return 0 };
     let end = &last[last.len().saturating_sub(MAX_HYPER_ERROR_LEN)..];
-    let Some(begins) = memchr::memmem::rfind(end, b"HTTP/1.") else { return 0 };
-    let answer = &end[begins..];
-    if status_of(answer).is_some() && has_only_hyper_headers(answer) { answer.len() } else { 0 }
+    let Some(start) = memchr::memmem::rfind(end, b"HTTP/1.") else { return 0 };
+    let response = &end[start..];
+    if status_of(response).is_some() && has_only_hyper_headers(response) {
+        response.len()
+    } else {
+        0
+    }
 }
 
 /// Whether hyper uses this status in its own responses.
 pub(crate) fn is_hyper_error_status(status: StatusCode) -> bool {
-    HYPER_ERRORS.iter().any(|(_, own)| *own == status)
+    HYPER_ERRORS.iter().any(|(_, known)| *known == status)
 }
 
-fn status_of(answer: &[u8]) -> Option<StatusCode> {
-    let rest = answer.get(VERSION_LEN..)?;
-    HYPER_ERRORS.iter().find_map(|(begin, status)| rest.starts_with(begin).then_some(*status))
+fn status_of(response: &[u8]) -> Option<StatusCode> {
+    let rest = response.get(VERSION_LEN..)?;
+    HYPER_ERRORS
+        .iter()
+        .find_map(|(status_line, status)| rest.starts_with(status_line).then_some(*status))
 }
 
-fn has_only_hyper_headers(answer: &[u8]) -> bool {
+fn has_only_hyper_headers(response: &[u8]) -> bool {
     let Some(head) =
-        std::str::from_utf8(answer).ok().and_then(|text| text.strip_suffix("\r\n\r\n"))
+        std::str::from_utf8(response).ok().and_then(|text| text.strip_suffix("\r\n\r\n"))
     else {
         return false;
     };
-    let is_own = |field: &str| {
+    let is_hyper_header = |field: &str| {
         field == "content-length: 0" || field == "connection: close" || field.starts_with("date: ")
     };
-    head.split("\r\n").skip(1).all(is_own) && head.contains("\r\ncontent-length: 0")
+    head.split("\r\n").skip(1).all(is_hyper_header) && head.contains("\r\ncontent-length: 0")
 }
 
 impl Refusal {
-    /// Describes a rejected request. `read` is hyper's unprocessed input, `violation` is the
-    /// inspector's finding, and `answer` is hyper's built-in error response.
-    pub(crate) fn new(read: &[u8], violation: Option<&'static str>, answer: Option<&[u8]>) -> Self {
-        let status = answer.and_then(status_of).unwrap_or(StatusCode::BAD_REQUEST);
+    /// Describes a rejected request. `input` is hyper's unprocessed input, `violation` is the
+    /// inspector's finding, and `response` is hyper's built-in error response.
+    pub(crate) fn new(
+        input: &[u8],
+        violation: Option<&'static str>,
+        response: Option<&[u8]>,
+    ) -> Self {
+        let status = response.and_then(status_of).unwrap_or(StatusCode::BAD_REQUEST);
         let reason = match status {
             StatusCode::URI_TOO_LONG => "the request target is longer than 65,534 bytes",
             StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {
@@ -72,10 +82,10 @@ impl Refusal {
                  limits.header-bytes"
             }
             _ => violation
-                .or_else(|| diagnose(read))
+                .or_else(|| diagnose(input))
                 .unwrap_or("the request target is neither a path nor a URL"),
         };
-        Self { status, reason, request: parse_request_line(read) }
+        Self { status, reason, request: parse_request_line(input) }
     }
 
     /// A request whose head did not arrive in time. The client gets no response, since it is still
@@ -93,11 +103,11 @@ impl Refusal {
     }
 }
 
-/// Describes what is wrong with the first, possibly incomplete, request head in `read`. Returns
+/// Describes what is wrong with the first, possibly incomplete, request head in `input`. Returns
 /// `None` if it finds nothing.
-fn diagnose(read: &[u8]) -> Option<&'static str> {
+fn diagnose(input: &[u8]) -> Option<&'static str> {
     let mut lines =
-        read.split(|&byte| byte == b'\n').skip_while(|line| matches!(line, [] | [b'\r']));
+        input.split(|&byte| byte == b'\n').skip_while(|line| matches!(line, [] | [b'\r']));
     let first = lines.next()?;
     let mut parts = first.strip_suffix(b"\r").unwrap_or(first).split(|&byte| byte == b' ');
     let method = parts.next()?;
@@ -130,8 +140,8 @@ fn diagnose(read: &[u8]) -> Option<&'static str> {
 }
 
 /// Returns the request at the beginning of these bytes, as far as it can be read.
-fn parse_request_line(read: &[u8]) -> Request<()> {
-    let line = read
+fn parse_request_line(input: &[u8]) -> Request<()> {
+    let line = input
         .split(|byte| matches!(byte, b'\r' | b'\n' | 0))
         .find(|line| !line.is_empty())
         .unwrap_or_default();
@@ -157,17 +167,17 @@ mod tests {
 
     #[test]
     fn only_hyper_error_responses_are_recognized() {
-        let own = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\
+        let built_in = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\
                     date: Sat, 19 Dec 2026 01:57:48 GMT\r\n\r\n";
-        assert_eq!(hyper_error_response_len(&[IoSlice::new(own)]), own.len());
-        let behind = [&b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi"[..], own].concat();
+        assert_eq!(hyper_error_response_len(&[IoSlice::new(built_in)]), built_in.len());
+        let pipelined = [&b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi"[..], built_in].concat();
         assert_eq!(
             hyper_error_response_len(&[
                 IoSlice::new(b"x"),
-                IoSlice::new(&behind),
+                IoSlice::new(&pipelined),
                 IoSlice::new(b"")
             ]),
-            own.len()
+            built_in.len()
         );
         for other in [
             &b""[..],
@@ -187,7 +197,7 @@ mod tests {
 
     #[test]
     fn the_reason_describes_the_error() {
-        for (read, part) in [
+        for (input, part) in [
             ("\x16\x03\x01", "is it HTTP"),
             ("GET /a b HTTP/1.1\r\n\r\n", "%20"),
             ("GET  / HTTP/1.1\r\n\r\n", "%20"),
@@ -199,8 +209,8 @@ mod tests {
             ("GET / HTTP/1.1\r\nX: y\0z\r\n\r\n", "a control character"),
             ("GET / HTTP/1.1\r\nHost: a\r\n\r\n", "neither a path nor a URL"),
         ] {
-            let refusal = Refusal::new(read.as_bytes(), None, None);
-            assert!(refusal.reason.contains(part), "{read:?}: {}", refusal.reason);
+            let refusal = Refusal::new(input.as_bytes(), None, None);
+            assert!(refusal.reason.contains(part), "{input:?}: {}", refusal.reason);
             assert_eq!(refusal.status, 400);
         }
         let refusal = Refusal::new(b"GET /?\"<a>\" HTTP/1.0\r\nX", Some("a reason"), None);

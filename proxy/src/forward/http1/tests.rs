@@ -158,18 +158,18 @@ async fn does_not_hibernate_before_the_response_is_flushed() {
     let builder = Builder::new();
     let (mut http, mut client) = connection(&builder, 40);
     client.write_all(GET.as_bytes()).await.unwrap();
-    let mut got = String::new();
+    let mut received = String::new();
     for _ in 0..20 {
         assert!(poll(&mut http).await.is_pending());
         Pin::new(&mut http).hibernate();
         if is_hibernating(&http) {
             break;
         }
-        got += &answer(&mut client).await;
+        received += &answer(&mut client).await;
     }
     assert!(is_hibernating(&http));
-    got += &answer(&mut client).await;
-    assert!(got.ends_with("\r\n\r\nhi"), "{got}");
+    received += &answer(&mut client).await;
+    assert!(received.ends_with("\r\n\r\nhi"), "{received}");
 }
 
 #[tokio::test]
@@ -194,6 +194,9 @@ async fn a_closing_connection_does_not_hibernate() {
     let (mut http, client) = connection(&builder, 8192);
     assert!(poll(&mut http).await.is_pending());
     Pin::new(&mut http).close();
-    assert!(matches!(poll(&mut http).await, Poll::Ready(Ok(()))), "one that rests closes, too");
+    assert!(
+        matches!(poll(&mut http).await, Poll::Ready(Ok(()))),
+        "a hibernating connection closes too"
+    );
     drop(client);
 }

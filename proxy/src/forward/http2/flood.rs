@@ -48,7 +48,7 @@ pub(crate) struct FloodGuard {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Flood {
     /// The offset of the first excess frame in the inspected bytes.
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
     pub(crate) abuse: Abuse,
 }
 
@@ -92,12 +92,12 @@ impl FloodGuard {
         millis: u64,
         mut visit: impl FnMut(usize, FrameHeader, &[u8]),
     ) -> Result<(), Flood> {
-        let passed = millis.saturating_sub(self.refilled_at);
-        if passed > 0 {
+        let elapsed = millis.saturating_sub(self.refilled_at);
+        if elapsed > 0 {
             self.refilled_at = millis;
             let Self { resets, pings, settings, window_updates, noop_frames, .. } = self;
             for budget in [resets, pings, settings, window_updates, noop_frames] {
-                budget.refill(passed);
+                budget.refill(elapsed);
             }
         }
         let Self {
@@ -111,8 +111,8 @@ impl FloodGuard {
             abuse,
             ..
         } = self;
-        reads.scan(bytes, |at, head, payload| {
-            visit(at, head, payload);
+        reads.scan(bytes, |offset, head, payload| {
+            visit(offset, head, payload);
             let (budget, kind) = match head.kind {
                 frames::HEADERS => {
                     *last_stream = head.stream.max(*last_stream);
@@ -129,7 +129,7 @@ impl FloodGuard {
                 return Ok(());
             }
             *abuse = Some(kind);
-            Err(Flood { at, abuse: kind })
+            Err(Flood { offset, abuse: kind })
         })
     }
 
@@ -216,12 +216,12 @@ mod tests {
     }
 
     /// Returns how many frames pass at this time, up to ten thousand.
-    fn passed(guard: &mut FloodGuard, kind: u8, millis: u64) -> usize {
+    fn count_allowed(guard: &mut FloodGuard, kind: u8, millis: u64) -> usize {
         (0..10_000).take_while(|_| guard.received(&frame(kind, 4), millis).is_ok()).count()
     }
 
     #[test]
-    fn each_kind_has_a_burst_and_then_an_allowance_by_time() {
+    fn each_frame_type_has_a_burst_and_a_refill_rate() {
         for (kind, burst, per_second, abuse) in [
             (frames::RST_STREAM, 200, 100, Abuse::Resets),
             (frames::PING, 100, 10, Abuse::Pings),
@@ -230,18 +230,18 @@ mod tests {
             (2, 1000, 100, Abuse::IdleFrames),
             (0x10, 1000, 100, Abuse::IdleFrames),
         ] {
-            assert_eq!(passed(&mut guard(), kind, 1_000_000), burst, "{abuse}");
+            assert_eq!(count_allowed(&mut guard(), kind, 1_000_000), burst, "{abuse}");
             let mut guard = guard();
             for sent in 0..burst {
                 assert_eq!(guard.received(&frame(kind, 4), 0), Ok(()), "{abuse} {sent}");
             }
             // After the burst, frames pass at the allowed rate for a minute.
             let step = 1000 / per_second;
-            for at in 1..=60 * per_second {
-                guard.received(&frame(kind, 4), at * step).unwrap();
+            for tick in 1..=60 * per_second {
+                guard.received(&frame(kind, 4), tick * step).unwrap();
             }
             let both = [frame(0, 5), frame(kind, 4)].concat();
-            assert_eq!(guard.received(&both, 60_000), Err(Flood { at: 14, abuse }));
+            assert_eq!(guard.received(&both, 60_000), Err(Flood { offset: 14, abuse }));
             assert_eq!(guard.abuse(), Some(abuse));
         }
     }
@@ -250,7 +250,7 @@ mod tests {
     fn requests_and_their_bodies_are_not_counted() {
         let mut guard = guard();
         for kind in [frames::DATA, frames::HEADERS, frames::CONTINUATION] {
-            assert_eq!(passed(&mut guard, kind, 0), 10_000);
+            assert_eq!(count_allowed(&mut guard, kind, 0), 10_000);
         }
     }
 
@@ -268,7 +268,7 @@ mod tests {
             guard.sent(&frame(frames::HEADERS, 30));
             guard.received(&frame(frames::RST_STREAM, 4), 0).unwrap();
         }
-        assert_eq!(passed(&mut guard, frames::RST_STREAM, 0), 200);
+        assert_eq!(count_allowed(&mut guard, frames::RST_STREAM, 0), 200);
     }
 
     #[test]
@@ -287,14 +287,14 @@ mod tests {
         for (kind, max) in
             [(frames::RST_STREAM, 2000), (frames::PING, 1000), (frames::SETTINGS, 50), (2, 10_000)]
         {
-            assert_eq!(passed(&mut sent(100), kind, 1_000_000), max, "{kind}");
+            assert_eq!(count_allowed(&mut sent(100), kind, 1_000_000), max, "{kind}");
         }
-        assert_eq!(passed(&mut sent(1), frames::RST_STREAM, 1_000_000), 1000);
+        assert_eq!(count_allowed(&mut sent(1), frames::RST_STREAM, 1_000_000), 1000);
         let updates = frame(frames::WINDOW_UPDATE, 4);
         let mut guard = sent(100);
-        let passed =
+        let count_allowed =
             (0..30_000).take_while(|_| guard.received(&updates, 1_000_000).is_ok()).count();
-        assert_eq!(passed, 20_000);
+        assert_eq!(count_allowed, 20_000);
     }
 
     #[test]
@@ -314,7 +314,11 @@ mod tests {
         ] {
             let mut guard = guard();
             guard.sent(&sent);
-            assert_eq!(passed(&mut guard, frames::WINDOW_UPDATE, 0), 2000 + earned, "{sent:?}");
+            assert_eq!(
+                count_allowed(&mut guard, frames::WINDOW_UPDATE, 0),
+                2000 + earned,
+                "{sent:?}"
+            );
         }
     }
 
@@ -345,7 +349,7 @@ mod tests {
         let mut guard = guard();
         assert_eq!(guard.go_away(), None);
         guard.received(&frame(frames::HEADERS, 4), 0).unwrap();
-        passed(&mut guard, frames::PING, 0);
+        count_allowed(&mut guard, frames::PING, 0);
         let expected =
             [&[0, 0, 13, 7, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 11], &b"pings"[..]].concat();
         assert_eq!(guard.go_away(), Some(expected));

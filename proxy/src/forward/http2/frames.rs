@@ -84,24 +84,25 @@ impl FrameScanner {
         bytes: &[u8],
         mut visit: impl FnMut(usize, FrameHeader, &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut at = 0;
-        while at < bytes.len() {
+        let mut offset = 0;
+        while offset < bytes.len() {
             if self.skip > 0 {
-                let rest = u32::try_from(bytes.len() - at).unwrap_or(u32::MAX);
-                let taken = self.skip.min(rest);
-                self.skip -= taken;
-                at += taken as usize;
+                let rest = u32::try_from(bytes.len() - offset).unwrap_or(u32::MAX);
+                let consumed = self.skip.min(rest);
+                self.skip -= consumed;
+                offset += consumed as usize;
                 continue;
             }
-            let taken = (FRAME_HEADER_LEN - self.filled).min(bytes.len() - at);
-            self.head[self.filled..self.filled + taken].copy_from_slice(&bytes[at..at + taken]);
-            self.filled += taken;
-            at += taken;
+            let consumed = (FRAME_HEADER_LEN - self.filled).min(bytes.len() - offset);
+            self.head[self.filled..self.filled + consumed]
+                .copy_from_slice(&bytes[offset..offset + consumed]);
+            self.filled += consumed;
+            offset += consumed;
             if self.filled == FRAME_HEADER_LEN {
                 let head = FrameHeader::parse(&self.head);
                 (self.filled, self.skip) = (0, head.length);
-                let end = bytes.len().min(at + head.length as usize);
-                visit(at.saturating_sub(FRAME_HEADER_LEN), head, &bytes[at..end])?;
+                let end = bytes.len().min(offset + head.length as usize);
+                visit(offset.saturating_sub(FRAME_HEADER_LEN), head, &bytes[offset..end])?;
             }
         }
         Ok(())
@@ -126,11 +127,11 @@ impl FrameScanner {
 }
 
 /// Appends a frame. Its payload must be shorter than 16 MiB.
-pub(super) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], to: &mut Vec<u8>) {
-    to.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
-    to.extend([kind, flags]);
-    to.extend(stream.to_be_bytes());
-    to.extend_from_slice(payload);
+pub(super) fn write_frame(kind: u8, flags: u8, stream: u32, payload: &[u8], out: &mut Vec<u8>) {
+    out.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
+    out.extend([kind, flags]);
+    out.extend(stream.to_be_bytes());
+    out.extend_from_slice(payload);
 }
 
 impl FrameHeader {
@@ -190,28 +191,28 @@ mod tests {
             offsets.push(bytes.len());
             bytes.extend(frame(kind, stream, &vec![7; length]));
         }
-        for piece in 1..bytes.len() {
+        for chunk_size in 1..bytes.len() {
             let mut frames = FrameScanner::for_client();
             let mut seen = Vec::new();
-            let mut at = 0;
-            for part in bytes.chunks(piece) {
+            let mut offset = 0;
+            for part in bytes.chunks(chunk_size) {
                 let result = frames.scan(part, |begin, head, payload| {
                     assert!(
                         payload.len() <= head.length as usize
                             && payload.iter().all(|&byte| byte == 7)
                     );
                     seen.push((head.kind, head.stream, head.length as usize));
-                    let is_split = begin == 0 && at > offsets[seen.len() - 1];
-                    assert!(is_split || at + begin == offsets[seen.len() - 1], "{piece}");
+                    let is_split = begin == 0 && offset > offsets[seen.len() - 1];
+                    assert!(is_split || offset + begin == offsets[seen.len() - 1], "{chunk_size}");
                     Ok::<_, Infallible>(())
                 });
                 assert!(result.is_ok());
-                at += part.len();
+                offset += part.len();
             }
             assert_eq!(
                 seen,
                 sent.map(|(kind, stream, length)| (kind, u32::from(stream), length)),
-                "{piece}"
+                "{chunk_size}"
             );
             assert!(frames.is_at_boundary());
         }

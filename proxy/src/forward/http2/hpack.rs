@@ -11,8 +11,8 @@ pub(super) use table::{TABLE_SIZE, Table};
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Path {
     /// The range of the string literal in the block, including its length prefix.
-    pub(crate) begins: usize,
-    pub(crate) ends: usize,
+    pub(crate) start: usize,
+    pub(crate) end: usize,
     /// Whether the path is added to the dynamic table, so that later requests can refer to it.
     pub(crate) is_indexed: bool,
     /// The path as the client wrote it.
@@ -42,13 +42,13 @@ const LAST_STATIC: usize = 61;
 
 /// Searches the first fields of a header block for `:path`.
 pub(crate) fn find_path(block: &[u8]) -> PathSearch {
-    let mut rest = Reader { bytes: block, at: 0 };
+    let mut rest = Reader { bytes: block, offset: 0 };
     for _ in 0..MAX_FIELDS_SEARCHED {
         match rest.field() {
             Some(Field::Other) => {}
             Some(Field::Regular) => return PathSearch::Plain,
-            Some(Field::Path { begins, is_indexed, is_huffman, value }) => {
-                let ends = rest.at;
+            Some(Field::Path { start, is_indexed, is_huffman, value }) => {
+                let end = rest.offset;
                 let suspicious = if is_huffman {
                     has_long_code(value)
                 } else {
@@ -59,7 +59,7 @@ pub(crate) fn find_path(block: &[u8]) -> PathSearch {
                 }
                 let text = if is_huffman { huffman::decode(value) } else { Some(value.to_vec()) };
                 return text.map_or(PathSearch::Plain, |text| {
-                    PathSearch::Suspicious(Path { begins, ends, is_indexed, text })
+                    PathSearch::Suspicious(Path { start, end, is_indexed, text })
                 });
             }
             None => return PathSearch::Truncated,
@@ -70,32 +70,32 @@ pub(crate) fn find_path(block: &[u8]) -> PathSearch {
 
 /// Whether a complete header block has exactly one field.
 pub(crate) fn has_one_field(block: &[u8]) -> bool {
-    let mut rest = Reader { bytes: block, at: 0 };
-    !block.is_empty() && rest.field().is_some() && rest.at == block.len()
+    let mut rest = Reader { bytes: block, offset: 0 };
+    !block.is_empty() && rest.field().is_some() && rest.offset == block.len()
 }
 
 /// Writes a string without compression (section 5.2).
-pub(crate) fn write_string(text: &[u8], to: &mut Vec<u8>) {
-    write_integer(0, 7, text.len(), to);
-    to.extend_from_slice(text);
+pub(crate) fn write_string(text: &[u8], out: &mut Vec<u8>) {
+    write_integer(0, 7, text.len(), out);
+    out.extend_from_slice(text);
 }
 
 /// Writes an integer whose prefix is the low `prefix` bits of the byte `first` (section 5.1).
-pub(crate) fn write_integer(first: u8, prefix: u32, value: usize, to: &mut Vec<u8>) {
+pub(crate) fn write_integer(first: u8, prefix: u32, value: usize, out: &mut Vec<u8>) {
     let max = (1 << prefix) - 1;
-    to.push(first | value.min(max) as u8);
+    out.push(first | value.min(max) as u8);
     if let Some(mut rest) = value.checked_sub(max) {
         while rest >= 128 {
-            to.push(rest as u8 | 0x80);
+            out.push(rest as u8 | 0x80);
             rest >>= 7;
         }
-        to.push(rest as u8);
+        out.push(rest as u8);
     }
 }
 
 enum Field<'a> {
     Path {
-        begins: usize,
+        start: usize,
         is_indexed: bool,
         is_huffman: bool,
         value: &'a [u8],
@@ -109,16 +109,16 @@ enum Field<'a> {
 /// Reads integers and strings. Each method returns `None` if the input is truncated.
 pub(crate) struct Reader<'a> {
     bytes: &'a [u8],
-    at: usize,
+    offset: usize,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
+        Self { bytes, offset: 0 }
     }
 
     pub(crate) fn peek(&self) -> Option<u8> {
-        self.bytes.get(self.at).copied()
+        self.bytes.get(self.offset).copied()
     }
 
     /// Reads and decodes a string whose length has a `prefix`-bit prefix.
@@ -131,7 +131,7 @@ impl<'a> Reader<'a> {
 
     /// Reads the next field. `None` if the block ends before the field does.
     fn field(&mut self) -> Option<Field<'a>> {
-        let first = *self.bytes.get(self.at)?;
+        let first = *self.bytes.get(self.offset)?;
         let (prefix, has_value) = match first {
             0x80.. => (7, false),
             0x40.. => (6, true),
@@ -150,19 +150,19 @@ impl<'a> Reader<'a> {
         }
         let is_path = if index == 0 {
             let (is_huffman, name) = self.string()?;
-            let is = |name: &[u8]| name == b":path";
+            let is_path_name = |name: &[u8]| name == b":path";
             if is_huffman {
-                name.len() <= 8 && huffman::decode(name).is_some_and(|name| is(&name))
+                name.len() <= 8 && huffman::decode(name).is_some_and(|name| is_path_name(&name))
             } else {
-                is(name)
+                is_path_name(name)
             }
         } else {
             PATH_INDEXES.contains(&index)
         };
-        let begins = self.at;
+        let start = self.offset;
         let (is_huffman, value) = self.string()?;
         Some(match is_path {
-            true => Field::Path { begins, is_indexed: first & 0xc0 == 0x40, is_huffman, value },
+            true => Field::Path { start, is_indexed: first & 0xc0 == 0x40, is_huffman, value },
             false if index > LAST_PSEUDO && index <= LAST_STATIC => Field::Regular,
             false => Field::Other,
         })
@@ -175,22 +175,22 @@ impl<'a> Reader<'a> {
     fn string_with(&mut self, prefix: u32) -> Option<(bool, &'a [u8])> {
         let is_huffman = self.peek()? >> prefix & 1 != 0;
         let length = self.integer(prefix)?;
-        let value = self.bytes.get(self.at..self.at.checked_add(length)?)?;
-        self.at += length;
+        let value = self.bytes.get(self.offset..self.offset.checked_add(length)?)?;
+        self.offset += length;
         Some((is_huffman, value))
     }
 
     /// Reads an integer (section 5.1). Valid ones need at most three bytes after the first.
     pub(crate) fn integer(&mut self, prefix: u32) -> Option<usize> {
         let max = (1_usize << prefix) - 1;
-        let mut value = usize::from(*self.bytes.get(self.at)?) & max;
-        self.at += 1;
+        let mut value = usize::from(*self.bytes.get(self.offset)?) & max;
+        self.offset += 1;
         if value < max {
             return Some(value);
         }
         for shift in [0, 7, 14, 21] {
-            let byte = *self.bytes.get(self.at)?;
-            self.at += 1;
+            let byte = *self.bytes.get(self.offset)?;
+            self.offset += 1;
             value += usize::from(byte & 0x7f) << shift;
             if byte & 0x80 == 0 {
                 return Some(value);
@@ -239,14 +239,14 @@ mod huffman {
         let mut symbols = [0; 256];
         let mut counts = [0; MAX_CODE_LEN + 1];
         let mut length = 0;
-        let mut placed = 0;
+        let mut next_slot = 0;
         while length <= MAX_CODE_LEN {
             let mut symbol = 0;
             while symbol < 256 {
                 if LENGTHS[symbol] as usize == length {
-                    symbols[placed] = symbol as u8;
+                    symbols[next_slot] = symbol as u8;
                     counts[length] += 1;
-                    placed += 1;
+                    next_slot += 1;
                 }
                 symbol += 1;
             }
@@ -265,7 +265,7 @@ mod huffman {
         let mut length = 0;
         let mut first = 0;
         let mut index = 0;
-        for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)) {
+        for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| byte >> shift & 1)) {
             code = code << 1 | u32::from(bit);
             first <<= 1;
             length += 1;
@@ -291,8 +291,8 @@ mod tests {
     /// Uses blocks of RFC 7541, appendix C, and others.
     #[test]
     fn literal_paths_are_found() {
-        let path = |begins, ends, is_indexed| {
-            PathSearch::Suspicious(Path { begins, ends, is_indexed, text: b"/?\"a\"".to_vec() })
+        let path = |start, end, is_indexed| {
+            PathSearch::Suspicious(Path { start, end, is_indexed, text: b"/?\"a\"".to_vec() })
         };
         // C.4.1, with `/` from the static table and a compressed host name.
         let indexed = b"\x82\x86\x84\x41\x8c\xf1\xe3\xc2\xe5\xf2\x3a\x6b\xa0\xab\x90\xf4\xff";
@@ -307,13 +307,13 @@ mod tests {
             (0x40, b"\x84\xb9\x58\xd3\x3f"),
         ] {
             let block = [b"\x82\x87", &[first][..], name, b"\x05/?\"a\"", b"\x50\x01x"].concat();
-            let begins = 3 + name.len();
+            let start = 3 + name.len();
             assert_eq!(
                 find_path(&block),
-                path(begins, begins + 6, first & 0x40 != 0),
+                path(start, start + 6, first & 0x40 != 0),
                 "{first} {name:?}"
             );
-            for end in 0..begins + 6 {
+            for end in 0..start + 6 {
                 assert_eq!(find_path(&block[..end]), PathSearch::Truncated, "{first} {end}");
             }
         }
@@ -361,10 +361,10 @@ mod tests {
         for length in [0, 126, 127, 128, 254, 255, 5000, 16_000] {
             let mut block = vec![0x04];
             write_string(&vec![b'<'; length], &mut block);
-            let ends = block.len();
+            let end = block.len();
             let expected = PathSearch::Suspicious(Path {
-                begins: 1,
-                ends,
+                start: 1,
+                end,
                 is_indexed: false,
                 text: vec![b'<'; length],
             });

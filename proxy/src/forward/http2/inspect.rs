@@ -15,7 +15,7 @@ const PROTOCOL_ERROR: [u8; 4] = [0, 0, 0, 1];
 /// The error code with which h2 closes a connection if a header block is too long to decode.
 const COMPRESSION_ERROR: [u8; 4] = [0, 0, 0, 9];
 
-/// Detects frame floods by inspecting both directions of an HTTP/2 connection.
+/// Inspects and rewrites the frames in both directions of an HTTP/2 connection.
 pub(crate) struct Http2Inspector {
     guard: FloodGuard,
     /// A partial frame that is held back: an incomplete frame header, or `HEADERS` up to an
@@ -64,14 +64,14 @@ impl Http2Inspector {
         millis: u64,
         paths: impl FnOnce() -> &'a RawPaths,
     ) -> Received {
-        let before = self.held.len();
+        let held_len = self.held.len();
         let held_head = self.held_head.take();
-        let head_is_split = before > 0 && held_head.is_none();
+        let head_is_split = held_len > 0 && held_head.is_none();
         // `HEADERS` frames whose path must be examined, with their offsets in the held bytes
         // followed by the new ones.
         let mut requests: Vec<(usize, FrameHeader)> =
             held_head.map(|head| (0, head)).into_iter().collect();
-        let scanned = self.guard.scan_received(read, millis, |at, head, payload| {
+        let scanned = self.guard.scan_received(read, millis, |offset, head, payload| {
             if head.kind == frames::HEADERS {
                 let block = &payload[head.block_offset().min(payload.len())..];
                 let is_truncated = payload.len() < head.length as usize;
@@ -83,8 +83,9 @@ impl Http2Inspector {
                     _ if is_too_large => {}
                     PathSearch::Truncated if !is_truncated => {}
                     PathSearch::Truncated | PathSearch::Suspicious(_) => {
-                        let begins = if at == 0 && head_is_split { 0 } else { before + at };
-                        requests.push((begins, head));
+                        let start =
+                            if offset == 0 && head_is_split { 0 } else { held_len + offset };
+                        requests.push((start, head));
                     }
                 }
             }
@@ -93,35 +94,35 @@ impl Http2Inspector {
             return Received::Flood(flood);
         }
         let partial = self.guard.partial_header_len();
-        if before == 0 && partial == 0 && requests.is_empty() {
+        if held_len == 0 && partial == 0 && requests.is_empty() {
             return Received::Unchanged;
         }
-        let mut all = std::mem::take(&mut self.held);
-        all.extend_from_slice(read);
-        Received::Changed(self.rewrite(&all, &requests, partial, paths()))
+        let mut input = std::mem::take(&mut self.held);
+        input.extend_from_slice(read);
+        Received::Changed(self.rewrite(&input, &requests, partial, paths()))
     }
 
-    /// Returns `all` with the paths replaced in the frames listed in `requests`. A trailing partial
-    /// frame is held back if more bytes are needed to decide.
+    /// Returns `input` with the paths replaced in the frames listed in `requests`. A trailing
+    /// partial frame is held back if more bytes are needed to decide.
     fn rewrite(
         &mut self,
-        all: &[u8],
+        input: &[u8],
         requests: &[(usize, FrameHeader)],
         partial: usize,
         paths: &RawPaths,
     ) -> Vec<u8> {
-        let mut changed = Vec::with_capacity(all.len() + 64);
-        let mut done = 0;
-        for &(begins, head) in requests {
-            let payload = begins + frames::FRAME_HEADER_LEN;
-            let ends = all.len().min(payload + head.length as usize);
+        let mut output = Vec::with_capacity(input.len() + 64);
+        let mut copied = 0;
+        for &(start, head) in requests {
+            let payload = start + frames::FRAME_HEADER_LEN;
+            let end = input.len().min(payload + head.length as usize);
             let block = payload + head.block_offset();
-            let found = if block < ends {
-                hpack::find_path(&all[block..ends])
+            let search = if block < end {
+                hpack::find_path(&input[block..end])
             } else {
                 PathSearch::Truncated
             };
-            match found {
+            match search {
                 PathSearch::Suspicious(path) => {
                     let Some(placeholder) = paths.placeholder_for(&path.text, path.is_indexed)
                     else {
@@ -129,29 +130,29 @@ impl Http2Inspector {
                     };
                     let mut string = Vec::with_capacity(placeholder.len() + 4);
                     hpack::write_string(&placeholder, &mut string);
-                    let length = head.length as usize + string.len() - (path.ends - path.begins);
+                    let length = head.length as usize + string.len() - (path.end - path.start);
                     if length > MAX_FRAME_SIZE as usize {
                         continue;
                     }
-                    changed.extend_from_slice(&all[done..begins]);
-                    changed.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
-                    changed.extend_from_slice(&all[begins + 3..block + path.begins]);
-                    changed.extend_from_slice(&string);
-                    done = block + path.ends;
+                    output.extend_from_slice(&input[copied..start]);
+                    output.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
+                    output.extend_from_slice(&input[start + 3..block + path.start]);
+                    output.extend_from_slice(&string);
+                    copied = block + path.end;
                 }
-                PathSearch::Truncated if ends < payload + head.length as usize => {
-                    changed.extend_from_slice(&all[done..begins]);
-                    self.held = all[begins..].to_vec();
+                PathSearch::Truncated if end < payload + head.length as usize => {
+                    output.extend_from_slice(&input[copied..start]);
+                    self.held = input[start..].to_vec();
                     self.held_head = Some(head);
-                    return changed;
+                    return output;
                 }
                 PathSearch::Truncated | PathSearch::Plain => {}
             }
         }
-        let ends = all.len() - partial;
-        changed.extend_from_slice(&all[done..ends]);
-        self.held = all[ends..].to_vec();
-        changed
+        let end = input.len() - partial;
+        output.extend_from_slice(&input[copied..end]);
+        self.held = input[end..].to_vec();
+        output
     }
 
     /// Inspects bytes sent to the client. Calls `refused` for each request that h2 rejects in them.

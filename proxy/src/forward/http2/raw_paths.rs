@@ -51,9 +51,9 @@ impl RawPaths {
     /// Returns the placeholder that h2 receives for this path, or `None` if the path is valid or
     /// can't be repaired. `is_indexed` is whether the path is added to the dynamic table.
     pub(crate) fn placeholder_for(&self, text: &[u8], is_indexed: bool) -> Option<Vec<u8>> {
-        let mark = if text.starts_with(PREFIX) { 1..PREFIX.len() } else { 0..0 };
-        let raw = illegal_positions(text, false, true).filter(|at| !mark.contains(at));
-        let raw: Vec<usize> = mark.clone().chain(raw).collect();
+        let marker = if text.starts_with(PREFIX) { 1..PREFIX.len() } else { 0..0 };
+        let raw = illegal_positions(text, false, true).filter(|index| !marker.contains(index));
+        let raw: Vec<usize> = marker.clone().chain(raw).collect();
         if raw.is_empty() || text.first() != Some(&b'/') || memchr::memchr(b'#', text).is_some() {
             return None;
         }
@@ -66,7 +66,8 @@ impl RawPaths {
                 && known.placeholder.len() == text.len()
                 && known.is_indexed == is_indexed
         };
-        if let Some(mut same) = known.iter().position(is_same).and_then(|at| known.remove(at)) {
+        if let Some(mut same) = known.iter().position(is_same).and_then(|index| known.remove(index))
+        {
             // Dynamic tables drop the oldest entry first, and this path has just been added again.
             same.pending += 1;
             let placeholder = same.placeholder.clone();
@@ -82,7 +83,7 @@ impl RawPaths {
         let next =
             known.iter().map(|known| known.number).max().map_or(0, |last| last.wrapping_add(1));
         let free = (0..2 * MAX_PATHS)
-            .map(|at| next.wrapping_add(at))
+            .map(|index| next.wrapping_add(index))
             .find(|&number| is_free(&make_placeholder(number)));
         let number = free.unwrap_or(next);
         let placeholder = make_placeholder(number);
@@ -99,13 +100,13 @@ impl RawPaths {
     /// Returns the original URI if `uri` contains a placeholder. Must be called once per request.
     pub(crate) fn restore(&self, uri: &Uri) -> Option<Uri> {
         let placeholder = uri.path_and_query()?.as_str().as_bytes();
-        let mut all = self.lock();
-        let at = all.iter().rposition(|known| known.placeholder == placeholder)?;
-        let known = &mut all[at];
+        let mut entries = self.lock();
+        let index = entries.iter().rposition(|known| known.placeholder == placeholder)?;
+        let known = &mut entries[index];
         let path = known.path.clone();
         known.pending = known.pending.saturating_sub(1);
         if !known.is_indexed && known.pending == 0 {
-            all.remove(at);
+            entries.remove(index);
         }
         let mut parts = uri.clone().into_parts();
         parts.path_and_query = Some(path);
@@ -188,16 +189,16 @@ mod tests {
         let paths = RawPaths::default();
         let capacity = TABLE_SIZE / (ENTRY_OVERHEAD + "/?\"0000000".len());
         let kept: Vec<_> = (0..capacity)
-            .map(|at| paths.placeholder_for(format!("/?\"{at:07}").as_bytes(), true))
+            .map(|index| paths.placeholder_for(format!("/?\"{index:07}").as_bytes(), true))
             .collect();
-        for at in 0..1000 {
-            assert!(paths.placeholder_for(format!("/?\"{at:07}").as_bytes(), false).is_some());
+        for index in 0..1000 {
+            assert!(paths.placeholder_for(format!("/?\"{index:07}").as_bytes(), false).is_some());
         }
         assert_eq!(paths.lock().len(), capacity + MAX_PATHS);
-        for (at, placeholder) in kept.into_iter().enumerate() {
+        for (index, placeholder) in kept.into_iter().enumerate() {
             let uri = Uri::try_from(placeholder.unwrap()).unwrap();
             for _ in 0..2 {
-                assert_eq!(paths.restore(&uri).unwrap().to_string(), format!("/?%22{at:07}"));
+                assert_eq!(paths.restore(&uri).unwrap().to_string(), format!("/?%22{index:07}"));
             }
         }
     }
@@ -210,17 +211,19 @@ mod tests {
         assert!(paths.restore(&one).is_some() && paths.restore(&same).is_some());
         assert!(paths.lock().is_empty());
         for is_indexed in [false, true] {
-            for at in 0..2 * MAX_PATHS {
-                paths.placeholder_for(format!("/?\"{at:016000}").as_bytes(), is_indexed).unwrap();
+            for index in 0..2 * MAX_PATHS {
+                paths
+                    .placeholder_for(format!("/?\"{index:016000}").as_bytes(), is_indexed)
+                    .unwrap();
             }
         }
         let bytes: usize = paths.lock().iter().map(|known| known.placeholder.len()).sum();
         assert!((MAX_PENDING_BYTES / 2..=MAX_PENDING_BYTES).contains(&bytes), "{bytes}");
         // These exceed the size of the dynamic table.
-        let long = |at| format!("/?\"{at:03000}");
-        let sent = [1, 2, 3].map(|at| uri(paths.placeholder_for(long(at).as_bytes(), true)));
-        for (at, uri) in [1, 2, 3].into_iter().zip(sent) {
-            assert!(paths.restore(&uri).unwrap().to_string().ends_with(&at.to_string()));
+        let long = |index| format!("/?\"{index:03000}");
+        let sent = [1, 2, 3].map(|index| uri(paths.placeholder_for(long(index).as_bytes(), true)));
+        for (index, uri) in [1, 2, 3].into_iter().zip(sent) {
+            assert!(paths.restore(&uri).unwrap().to_string().ends_with(&index.to_string()));
         }
     }
 
@@ -228,8 +231,8 @@ mod tests {
     fn evicted_placeholders_do_not_resolve_to_other_paths() {
         let paths = RawPaths::default();
         let first = paths.placeholder_for(b"/?\"first-one", false).unwrap();
-        for at in 0..2 * MAX_PATHS {
-            paths.placeholder_for(format!("/?\"{at:09}").as_bytes(), false).unwrap();
+        for index in 0..2 * MAX_PATHS {
+            paths.placeholder_for(format!("/?\"{index:09}").as_bytes(), false).unwrap();
         }
         assert_eq!(paths.restore(&Uri::try_from(first).unwrap()), None);
     }

@@ -45,13 +45,13 @@ async fn serve(
     let (body, mut send_continue) = if data.is_end_stream() {
         (ClientBody::default(), Continue::default())
     } else {
-        Continue::wrap(RecvBody { data, left: content_length(&head.headers) }, &head.headers)
+        Continue::wrap(RecvBody { data, remaining: content_length(&head.headers) }, &head.headers)
     };
     let response = {
-        let mut answer = pin!(exchange::exchange(client, Request::from_parts(head, body)));
+        let mut exchange = pin!(exchange::exchange(client, Request::from_parts(head, body)));
         let mut is_first = true;
         poll_fn(|cx| {
-            if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
+            if let Poll::Ready(Ok(response)) = exchange.as_mut().poll(cx) {
                 return Poll::Ready(Ok(response));
             }
             if let Poll::Ready(interim) = send_continue.poll_due(cx) {
@@ -66,18 +66,18 @@ async fn serve(
         .await?
     };
     let (head, body) = split(response, is_head);
-    let to = reply
+    let stream = reply
         .send_response(head, body.is_none())
         .inspect_err(|_| reply.send_reset(Reason::INTERNAL_ERROR))?;
     let Some(body) = body else { return Ok(()) };
-    let mut sending = BodyWriter { body, to, next: None, stall };
-    poll_fn(|cx| sending.poll(cx)).await
+    let mut writer = BodyWriter { body, stream, next: None, stall };
+    poll_fn(|cx| writer.poll(cx)).await
 }
 
 /// Writes a response body to a stream.
 struct BodyWriter {
     body: ResponseBody,
-    to: SendStream<Bytes>,
+    stream: SendStream<Bytes>,
     /// A chunk that is waiting for flow control capacity.
     next: Option<Bytes>,
     /// Without this timer, a client could open streams and never open their windows. Each would
@@ -88,29 +88,32 @@ struct BodyWriter {
 impl BodyWriter {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
         loop {
-            if let Some(data) = self.next.take_if(|data| data.is_empty() || self.to.capacity() > 0)
+            if let Some(data) =
+                self.next.take_if(|data| data.is_empty() || self.stream.capacity() > 0)
             {
                 let is_last = self.body.is_end_stream();
                 self.stall.reset();
-                self.to.send_data(data, is_last)?;
+                self.stream.send_data(data, is_last)?;
                 if is_last {
                     return Poll::Ready(Ok(()));
                 }
             }
-            let moved = match self.next {
+            let progress = match self.next {
                 Some(_) => self.poll_window(cx)?.map(|()| false),
                 None => self.poll_body(cx)?,
             };
-            match moved {
+            match progress {
                 Poll::Ready(true) => return Poll::Ready(Ok(())),
                 Poll::Ready(false) => {}
-                Poll::Pending => return Poll::Ready(Err(ready!(self.to.poll_reset(cx))?.into())),
+                Poll::Pending => {
+                    return Poll::Ready(Err(ready!(self.stream.poll_reset(cx))?.into()));
+                }
             }
         }
     }
 
     fn poll_window(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-        match self.to.poll_capacity(cx) {
+        match self.stream.poll_capacity(cx) {
             Poll::Ready(Some(capacity)) => Poll::Ready(capacity.map(drop)),
             Poll::Ready(None) => Poll::Ready(Err(Reason::CANCEL.into())),
             Poll::Pending => {
@@ -123,24 +126,24 @@ impl BodyWriter {
     /// Polls the next frame of the body. Returns whether the response is complete.
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, h2::Error>> {
         Poll::Ready(match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-            None => self.to.send_data(Bytes::new(), true).map(|()| true),
+            None => self.stream.send_data(Bytes::new(), true).map(|()| true),
             Some(Err(error)) => Err(self.reset(reason_of(&error))),
             Some(Ok(frame)) => match frame.into_data().map_err(Frame::into_trailers) {
                 Ok(data) => {
                     // Reserve capacity only for data that is available. A reservation for data that
                     // never arrives could starve all other streams.
-                    self.to.reserve_capacity(1);
+                    self.stream.reserve_capacity(1);
                     self.next = Some(data);
                     Ok(false)
                 }
-                Err(Ok(trailers)) => self.to.send_trailers(trailers).map(|()| true),
+                Err(Ok(trailers)) => self.stream.send_trailers(trailers).map(|()| true),
                 Err(Err(_unknown)) => Ok(false),
             },
         })
     }
 
     fn reset(&mut self, reason: Reason) -> h2::Error {
-        self.to.send_reset(reason);
+        self.stream.send_reset(reason);
         reason.into()
     }
 }
@@ -155,7 +158,7 @@ fn reason_of(error: &BodyError) -> Reason {
 /// A request body. h2 verifies that it matches `Content-Length`.
 struct RecvBody {
     data: RecvStream,
-    left: Option<u64>,
+    remaining: Option<u64>,
 }
 
 impl Body for RecvBody {
@@ -170,12 +173,13 @@ impl Body for RecvBody {
             Some(data) => Some(data.map(|data| {
                 // This fails only if more is released than was received.
                 let _ = self.data.flow_control().release_capacity(data.len());
-                self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+                self.remaining =
+                    self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                 Frame::data(data)
             })),
-            None => {
-                ready!(self.data.poll_trailers(cx)).map(|all| all.map(Frame::trailers)).transpose()
-            }
+            None => ready!(self.data.poll_trailers(cx))
+                .map(|trailers| trailers.map(Frame::trailers))
+                .transpose(),
         };
         Poll::Ready(frame.map(|frame| frame.map_err(|error| BodyError::Stream(error.into()))))
     }
@@ -185,6 +189,6 @@ impl Body for RecvBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }

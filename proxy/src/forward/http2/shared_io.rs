@@ -66,7 +66,7 @@ impl<IO> SharedIo<IO> {
 
     /// Reattaches h2 to the client. Returns whether it has consumed the whole script.
     pub(super) fn end_replay(&self) -> bool {
-        self.0.borrow_mut().script.take().is_some_and(|left| left.is_empty())
+        self.0.borrow_mut().script.take().is_some_and(|remaining| remaining.is_empty())
     }
 }
 
@@ -118,11 +118,11 @@ impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
             return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
         }
         let written = ready!(Pin::new(&mut inner.io).poll_write_vectored(cx, slices))?;
-        let mut left = written;
+        let mut remaining = written;
         for slice in slices {
-            let taken = left.min(slice.len());
-            inner.tracker.sent(&slice[..taken]);
-            left -= taken;
+            let len = remaining.min(slice.len());
+            inner.tracker.sent(&slice[..len]);
+            remaining -= len;
         }
         Poll::Ready(Ok(written))
     }

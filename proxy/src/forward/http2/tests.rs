@@ -29,9 +29,9 @@ impl Served {
         })
         .await;
         let proxy = Proxy::to(upstream);
-        let (theirs, ours) = tokio::io::duplex(1 << 16);
+        let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let client = proxy.forwarder.client(proxy.new_connection(Protocol::Http2));
-        let io = client.metered(ours);
+        let io = client.metered(server_io);
         let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
         let connection = Rc::clone(&served.0);
         let waker = Rc::clone(&served.1);
@@ -39,7 +39,7 @@ impl Served {
             waker.replace(Some(cx.waker().clone()));
             Pin::new(&mut *connection.borrow_mut()).poll(cx)
         }));
-        (served, theirs)
+        (served, client_io)
     }
 
     /// Lets all tasks run, tries to hibernate the connection, and returns whether it did.
@@ -62,9 +62,9 @@ async fn exchange(
     body: Bytes,
 ) -> Response<String> {
     poll_fn(|cx| sender.poll_ready(cx)).await.unwrap();
-    let (response, mut sending) = sender.send_request(request, body.is_empty()).unwrap();
+    let (response, mut send_stream) = sender.send_request(request, body.is_empty()).unwrap();
     if !body.is_empty() {
-        sending.send_data(body, true).unwrap();
+        send_stream.send_data(body, true).unwrap();
     }
     let (head, mut body) = response.await.unwrap().into_parts();
     let mut text = Vec::new();
@@ -123,13 +123,13 @@ fn the_receive_window_survives_hibernation() {
         // Each body is too short for a window update, and together they are longer than the window.
         for _ in 0..12 {
             let request = Request::put("https://page.example.org/").body(()).unwrap();
-            let (response, mut sending) = sender.send_request(request, false).unwrap();
-            sending.reserve_capacity(400_000);
-            while sending.capacity() < 400_000 {
-                poll_fn(|cx| sending.poll_capacity(cx)).await.unwrap().unwrap();
+            let (response, mut send_stream) = sender.send_request(request, false).unwrap();
+            send_stream.reserve_capacity(400_000);
+            while send_stream.capacity() < 400_000 {
+                poll_fn(|cx| send_stream.poll_capacity(cx)).await.unwrap().unwrap();
             }
-            sending.send_data(vec![0; 400_000].into(), true).unwrap();
-            drop((response.await.unwrap(), sending));
+            send_stream.send_data(vec![0; 400_000].into(), true).unwrap();
+            drop((response.await.unwrap(), send_stream));
             let mut has_hibernated = false;
             for _ in 0..50 {
                 has_hibernated = has_hibernated || served.hibernate().await;

@@ -30,9 +30,9 @@ impl StreamGuard {
     /// Charges one occurrence of `abuse`, `millis` after the start of the connection. Returns
     /// whether it was within the budget.
     pub(super) fn allows(&mut self, abuse: Abuse, millis: u64) -> bool {
-        let passed = millis.saturating_sub(std::mem::replace(&mut self.refilled_at, millis));
-        self.resets.refill(passed);
-        self.noop_frames.refill(passed);
+        let elapsed = millis.saturating_sub(std::mem::replace(&mut self.refilled_at, millis));
+        self.resets.refill(elapsed);
+        self.noop_frames.refill(elapsed);
         if abuse == Abuse::IdleFrames { self.noop_frames.spend() } else { self.resets.spend() }
     }
 }

@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn ambiguous_requests_are_malformed() {
-        let rests = [
+        let suffixes = [
             "",
             ":path=",
             ":path=a",
@@ -138,7 +138,7 @@ mod tests {
             ":method=GET /x|:scheme=https|:authority=a|:path=/",
         ];
         for lines in
-            rests.map(|rest| format!("{GET}|{rest}")).into_iter().chain(others.map(Into::into))
+            suffixes.map(|rest| format!("{GET}|{rest}")).into_iter().chain(others.map(Into::into))
         {
             assert!(matches!(read(&lines), Err(Error::Malformed(_))), "{lines:?}");
         }

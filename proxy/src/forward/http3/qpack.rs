@@ -44,13 +44,13 @@ type Text<'a> = Cow<'a, [u8]>;
 
 /// Reads a field (sections 4.5.2, 4.5.4 and 4.5.6). `None` also if it refers to a dynamic table.
 fn field<'a>(first: u8, rest: &mut Reader<'a>) -> Option<(Text<'a>, Text<'a>)> {
-    let known = |text: &'static str| Cow::Borrowed(text.as_bytes());
+    let borrowed = |text: &'static str| Cow::Borrowed(text.as_bytes());
     match first >> 4 {
         0b1100.. => {
             let (name, value) = FIELDS.get(rest.integer(6)?)?;
-            Some((known(name), known(value)))
+            Some((borrowed(name), borrowed(value)))
         }
-        0b0101 | 0b0111 => Some((known(FIELDS.get(rest.integer(4)?)?.0), rest.text(7)?)),
+        0b0101 | 0b0111 => Some((borrowed(FIELDS.get(rest.integer(4)?)?.0), rest.text(7)?)),
         0b0010 | 0b0011 => Some((rest.text(3)?, rest.text(7)?)),
         _ => None,
     }
@@ -69,21 +69,21 @@ pub(super) fn encode(status: Option<StatusCode>, fields: &HeaderMap) -> Vec<u8> 
     section
 }
 
-fn write_field(name: &str, value: &[u8], to: &mut Vec<u8>) {
-    let mut named = None;
+fn write_field(name: &str, value: &[u8], out: &mut Vec<u8>) {
+    let mut name_index = None;
     for (index, field) in FIELDS.iter().enumerate().filter(|(_, field)| field.0 == name) {
         if field.1.as_bytes() == value {
-            return write_integer(0b1100_0000, 6, index, to);
+            return write_integer(0b1100_0000, 6, index, out);
         }
-        named = named.or(Some(index));
+        name_index = name_index.or(Some(index));
     }
-    if let Some(index) = named {
-        write_integer(0b0101_0000, 4, index, to);
+    if let Some(index) = name_index {
+        write_integer(0b0101_0000, 4, index, out);
     } else {
-        write_integer(0b0010_0000, 3, name.len(), to);
-        to.extend_from_slice(name.as_bytes());
+        write_integer(0b0010_0000, 3, name.len(), out);
+        out.extend_from_slice(name.as_bytes());
     }
-    write_string(value, to);
+    write_string(value, out);
 }
 
 #[cfg(test)]
@@ -146,7 +146,7 @@ mod tests {
             ),
         ) {
             let map: HeaderMap =
-                fields.iter().map(|(name, it)| (name.parse().unwrap(), it.parse().unwrap()))
+                fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
                     .collect();
             let lines =
                 map.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()));

@@ -27,42 +27,42 @@ use crate::quic::{RecvStream, SendStream, StreamError};
 const DELIVERY_TIMEOUT_FACTOR: u32 = 4;
 
 /// Serves a stream that the client has opened.
-pub(super) async fn serve(shared: Rc<Shared>, to: SendStream, from: RecvStream) {
+pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvStream) {
     // The connection is not idle before the client has the response.
     let _in_flight = InFlight::begin(&shared.client.activity, false);
     let stall = shared.client.forwarder.stream_stall;
-    let mut to = Writer { stream: to, stall: StallTimer::new(stall) };
+    let mut writer = Writer { stream: writer, stall: StallTimer::new(stall) };
     let outcome = async {
-        match answer(&shared, &mut to, Reader::new(from)).await {
+        match answer(&shared, &mut writer, Reader::new(reader)).await {
             Ok((head, body)) => {
                 shared.guard.borrow_mut().answered();
-                respond(&mut to, head, body).await?;
+                respond(&mut writer, head, body).await?;
             }
-            Err(error) => refuse(&shared, &mut to, error).await?,
+            Err(error) => refuse(&shared, &mut writer, error).await?,
         }
-        to.stream.finish();
-        let delivered = poll_fn(|cx| to.stream.poll_end(cx));
+        writer.stream.finish();
+        let delivered = poll_fn(|cx| writer.stream.poll_end(cx));
         Ok(timeout(stall * DELIVERY_TIMEOUT_FACTOR, delivered)
             .await
             .map_err(|_| Error::Stalled)??)
     };
     if let Err::<(), Error>(reason) = outcome.await {
         debug!(%reason, "stream ended early");
-        to.stream.reset(reason.code() as u32);
+        writer.stream.reset(reason.code() as u32);
     }
 }
 
 /// Reads the request, and waits for the head of its response.
 async fn answer(
     shared: &Rc<Shared>,
-    to: &mut Writer,
-    from: Reader,
+    writer: &mut Writer,
+    reader: Reader,
 ) -> Result<(Response<()>, Option<ResponseBody>), Error> {
     let client = Rc::clone(&shared.client);
-    let read = timeout(client.forwarder.timeouts.header, read(shared, from)).await;
+    let read = timeout(client.forwarder.timeouts.header, read(shared, reader)).await;
     let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
     // A request and its cancellation often arrive together. Don't forward those.
-    if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(to.stream.poll_end(cx))).await {
+    if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(writer.stream.poll_end(cx))).await {
         exchange::cancelled(client, request);
         return Err(error.into());
     }
@@ -73,11 +73,11 @@ async fn answer(
             if let Poll::Ready(Ok(response)) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(Err(response)));
             }
-            let _ = to.stream.poll_end(cx)?;
+            let _ = writer.stream.poll_end(cx)?;
             send_continue.poll_due(cx).map(|interim| Ok::<_, StreamError>(Ok(interim)))
         });
         match interim.await? {
-            Ok(interim) => write_headers(to, Some(interim.status()), interim.headers()).await?,
+            Ok(interim) => write_headers(writer, Some(interim.status()), interim.headers()).await?,
             Err(response) => return Ok(split(response, is_head)),
         }
     }
@@ -85,10 +85,10 @@ async fn answer(
 
 async fn read(
     shared: &Rc<Shared>,
-    mut from: Reader,
+    mut reader: Reader,
 ) -> Result<(Request<ClientBody>, Continue), Error> {
     loop {
-        match poll_fn(|cx| from.poll_frame(cx)).await? {
+        match poll_fn(|cx| reader.poll_frame(cx)).await? {
             Some(frames::HEADERS) => break,
             Some(kind) if frames::is_known(kind) => return Err(frames::UNEXPECTED),
             Some(_) => {}
@@ -96,9 +96,9 @@ async fn read(
         }
     }
     let max = shared.header_bytes();
-    let request = head::request(&poll_fn(|cx| from.poll_payload(cx, max)).await?, max)?;
+    let request = head::request(&poll_fn(|cx| reader.poll_payload(cx, max)).await?, max)?;
     let length = content_length(request.headers());
-    let mut body = RecvBody::new(Rc::clone(shared), from, length);
+    let mut body = RecvBody::new(Rc::clone(shared), reader, length);
     // The end of the stream may arrive in a separate packet. Wait for it, so that a GET is not
     // forwarded with an empty chunked body. Don't wait for requests that usually have a body,
     // because a gRPC client may expect a response first.
@@ -109,9 +109,9 @@ async fn read(
             Method::POST | Method::PUT | Method::PATCH | Method::CONNECT
         ),
     };
-    let waits = !may_have_body && !crate::http::headers::expects_continue(request.headers());
+    let should_wait = !may_have_body && !crate::http::headers::expects_continue(request.headers());
     poll_fn(|cx| match body.poll_next(cx) {
-        Poll::Pending if !waits => Poll::Ready(Ok(())),
+        Poll::Pending if !should_wait => Poll::Ready(Ok(())),
         polled => polled,
     })
     .await?;
@@ -124,7 +124,7 @@ async fn read(
 }
 
 /// Records a request that was not forwarded, and responds with 431 if its head is too large.
-async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Error> {
+async fn refuse(shared: &Shared, writer: &mut Writer, error: Error) -> Result<(), Error> {
     shared.fail(&error);
     shared.charge(error.abuse());
     let refused = match error {
@@ -141,15 +141,16 @@ async fn refuse(shared: &Shared, to: &mut Writer, error: Error) -> Result<(), Er
     if refused == RefusedRequest::Reset {
         return Err(error);
     }
-    write_headers(to, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new()).await
+    write_headers(writer, Some(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE), &HeaderMap::new())
+        .await
 }
 
 async fn respond(
-    to: &mut Writer,
+    writer: &mut Writer,
     head: Response<()>,
     body: Option<ResponseBody>,
 ) -> Result<(), Error> {
-    write_headers(to, Some(head.status()), head.headers()).await?;
+    write_headers(writer, Some(head.status()), head.headers()).await?;
     // The headers keep the buffer alive that they were read into.
     drop(head);
     let Some(mut body) = body else { return Ok(()) };
@@ -157,12 +158,12 @@ async fn respond(
         let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(|_| Error::Broken)),
             Poll::Pending => {
-                Poll::Ready(ready!(to.stream.poll_end(cx)).map(|()| None).map_err(Error::from))
+                Poll::Ready(ready!(writer.stream.poll_end(cx)).map(|()| None).map_err(Error::from))
             }
         });
         match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
-            Some(Ok(data)) if !data.is_empty() => to.frame(frames::DATA, data).await?,
-            Some(Err(Ok(trailers))) => return write_headers(to, None, &trailers).await,
+            Some(Ok(data)) if !data.is_empty() => writer.frame(frames::DATA, data).await?,
+            Some(Err(Ok(trailers))) => return write_headers(writer, None, &trailers).await,
             Some(_) => {}
             None => break,
         }
@@ -171,9 +172,9 @@ async fn respond(
 }
 
 async fn write_headers(
-    to: &mut Writer,
+    writer: &mut Writer,
     status: Option<StatusCode>,
     fields: &HeaderMap,
 ) -> Result<(), Error> {
-    to.frame(frames::HEADERS, qpack::encode(status, fields).into()).await
+    writer.frame(frames::HEADERS, qpack::encode(status, fields).into()).await
 }

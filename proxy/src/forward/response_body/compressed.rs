@@ -40,25 +40,26 @@ impl Compressed {
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, stall: &mut StallTimer) -> Polled {
-        let mut taken = 0;
+        let mut consumed = 0;
         loop {
             let Some(encoder) = &mut self.encoder else {
                 return Poll::Ready(
                     self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))),
                 );
             };
-            if encoder.ready() >= CHUNK_SIZE || (taken >= MAX_INPUT_PER_POLL && encoder.ready() > 0)
+            if encoder.ready() >= CHUNK_SIZE
+                || (consumed >= MAX_INPUT_PER_POLL && encoder.ready() > 0)
             {
                 return Poll::Ready(Some(Ok(Frame::data(encoder.take()))));
             }
-            if taken >= MAX_INPUT_PER_POLL {
+            if consumed >= MAX_INPUT_PER_POLL {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
             match self.inner.poll(cx, stall) {
                 Poll::Ready(Some(Ok(frame))) => match frame.into_data() {
                     Ok(data) => {
-                        taken += data.len();
+                        consumed += data.len();
                         self.unflushed = true;
                         encoder.write(&data).map_err(BodyError::Compression)?;
                     }

@@ -23,7 +23,7 @@ struct RemoteKey {
     key: Arc<dyn SigningKey>,
     works: bool,
     /// The names of the servers for which a signature was requested.
-    asked: Arc<Mutex<Vec<String>>>,
+    signed_for: Arc<Mutex<Vec<String>>>,
 }
 
 impl KeySource for RemoteKey {
@@ -38,7 +38,7 @@ impl KeySource for RemoteKey {
 
 impl SigningKey for RemoteKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        Some(Box::new(RemoteSigner { signer: self.key.choose_scheme(offered)?, by: self.clone() }))
+        Some(Box::new(RemoteSigner { signer: self.key.choose_scheme(offered)?, key: self.clone() }))
     }
 
     fn algorithm(&self) -> SignatureAlgorithm {
@@ -49,7 +49,7 @@ impl SigningKey for RemoteKey {
 #[derive(Debug)]
 struct RemoteSigner {
     signer: Box<dyn Signer>,
-    by: RemoteKey,
+    key: RemoteKey,
 }
 
 impl Signer for RemoteSigner {
@@ -57,8 +57,8 @@ impl Signer for RemoteSigner {
         // Simulates the latency of an engine.
         handshake_fiber::wait(tokio::time::sleep(Duration::from_millis(1)))
             .map_err(|_| rustls::Error::General("this would block the worker".to_owned()))?;
-        self.by.asked.lock().unwrap().push(current_server().unwrap().to_string());
-        if self.by.works {
+        self.key.signed_for.lock().unwrap().push(current_server().unwrap().to_string());
+        if self.key.works {
             self.signer.sign(message)
         } else {
             Err(rustls::Error::General("no engine".to_owned()))
@@ -126,7 +126,7 @@ async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Te
     let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).unwrap();
     TestUpstream {
         settings,
-        keys: RemoteKey { key, works, asked: Arc::default() },
+        keys: RemoteKey { key, works, signed_for: Arc::default() },
         _directory: directory,
     }
 }
@@ -149,7 +149,7 @@ fn signing_with_the_client_key_does_not_block_the_worker() {
         let fixture = upstream(&rustls::version::TLS13, true).await;
         let answer = answer(&fixture).await;
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("one"), "{answer}");
-        assert_eq!(*fixture.keys.asked.lock().unwrap(), ["localhost"]);
+        assert_eq!(*fixture.keys.signed_for.lock().unwrap(), ["localhost"]);
     });
 }
 
@@ -162,7 +162,10 @@ fn without_a_signature_or_tls13_the_upstream_is_not_reached() {
         let fixture = upstream(&rustls::version::TLS12, true).await;
         let refused = answer(&fixture).await;
         assert!(refused.starts_with("HTTP/1.1 502 "), "{refused}");
-        assert!(fixture.keys.asked.lock().unwrap().is_empty(), "nothing is signed for TLS 1.2");
+        assert!(
+            fixture.keys.signed_for.lock().unwrap().is_empty(),
+            "nothing is signed for TLS 1.2"
+        );
     });
 }
 

@@ -88,7 +88,7 @@ fn events_are_flushed_immediately_and_trailers_follow() {
         let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
         let mut text = [0; 8];
         flate2::read::GzDecoder::new(&first[..]).read_exact(&mut text).unwrap();
-        assert_eq!(&text, b"data: 1\n", "while the upstream says nothing more");
+        assert_eq!(&text, b"data: 1\n", "the event arrives while the upstream is idle");
 
         go.send(()).await.unwrap();
         finished.await.unwrap();

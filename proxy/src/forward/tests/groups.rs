@@ -46,24 +46,24 @@ fn a_request_that_was_not_sent_goes_to_another_server_and_the_dead_one_is_ejecte
 #[test]
 fn a_lost_request_is_sent_again_only_if_that_is_safe() {
     on_worker(async {
-        let losses = Rc::new(std::cell::Cell::new(0));
-        let counted = Rc::clone(&losses);
-        let losing = upstream_with(move |mut stream| {
+        let dropped = Rc::new(std::cell::Cell::new(0));
+        let counted = Rc::clone(&dropped);
+        let dropping = upstream_with(move |mut stream| {
             counted.set(counted.get() + 1);
             async move { drop(read_request(&mut stream).await) }
         })
         .await;
         let (alive, seen) = mock_upstream(OK).await;
-        let servers = [format!("http://{losing}"), format!("http://{alive}")];
+        let servers = [format!("http://{dropping}"), format!("http://{alive}")];
         for (method, body, status) in [("GET", "", "200"), ("POST", "", "502"), ("PUT", "x", "502")]
         {
             let proxy = proxy(&servers, "balance = \"round-robin\"");
-            let before = (losses.get(), seen.count());
+            let before = (dropped.get(), seen.count());
             let answer = proxy
                 .raw(request(method, &format!("Content-Length: {}\r\n", body.len())) + body)
                 .await;
             assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{method}: {answer}");
-            assert_eq!(losses.get() - before.0, 1, "{method}");
+            assert_eq!(dropped.get() - before.0, 1, "{method}");
             assert_eq!(seen.count() - before.1, usize::from(status == "200"), "{method}");
         }
     });
@@ -106,19 +106,22 @@ fn sticky_cookies_select_the_same_server() {
         let (second, _) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").await;
         let servers = [format!("http://{first}"), format!("http://{second}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"\nsticky-cookie = \"route\"");
-        for who in ["0", "1"] {
+        for server in ["0", "1"] {
             let answer = proxy.raw(request("GET", "")).await;
-            assert!(answer.ends_with(who), "{answer}");
+            assert!(answer.ends_with(server), "{answer}");
             let (_, cookie) = answer.split_once("set-cookie: ").unwrap();
             let (cookie, attributes) = cookie.lines().next().unwrap().split_once("; ").unwrap();
             assert_eq!(attributes, "Path=/; Secure; HttpOnly; SameSite=Lax");
             for _ in 0..3 {
                 let answer = proxy.raw(request("GET", &format!("Cookie: a=b; {cookie}\r\n"))).await;
-                assert!(answer.ends_with(who) && !answer.contains("set-cookie"), "{answer}");
+                assert!(answer.ends_with(server) && !answer.contains("set-cookie"), "{answer}");
             }
         }
         let answer = proxy.raw(request("GET", "Cookie: route=0000000000000000\r\n")).await;
-        assert!(answer.contains("set-cookie: route="), "a cookie that names nobody: {answer}");
+        assert!(
+            answer.contains("set-cookie: route="),
+            "a cookie for an unknown server is replaced: {answer}"
+        );
     });
 }
 
@@ -164,15 +167,15 @@ fn requests_beyond_max_pending_are_refused_at_once() {
         let settings = Config::parse(&text).unwrap().upstreams.remove(0);
         let group = ServerGroup::from_settings(&settings, None).unwrap();
         let proxy = Rc::new(Proxy::to_group(group, &Timeouts::default(), &Limits::default()));
-        let ask = || {
+        let spawn_request = || {
             let proxy = Rc::clone(&proxy);
             spawn_local(async move { proxy.raw(request("GET", "")).await })
         };
-        let first = ask();
+        let first = spawn_request();
         arrival.recv().await.unwrap();
         // One of the two waits for the connection, and the other one exceeds the limit.
-        let second = ask();
-        let third = ask();
+        let second = spawn_request();
+        let third = spawn_request();
         let third = third.await.unwrap();
         assert!(third.starts_with("HTTP/1.1 503 "), "{third}");
         release.send(true).unwrap();

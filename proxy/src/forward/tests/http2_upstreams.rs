@@ -22,8 +22,8 @@ pub(super) async fn serve_http2(io: impl AsyncRead + AsyncWrite + Unpin + 'stati
         let (parts, body) = request.into_parts();
         assert_eq!(parts.version, http::Version::HTTP_2);
         assert_eq!(parts.uri.authority().unwrap(), "example.org");
-        for gone in ["host", "connection", "transfer-encoding", "expect"] {
-            assert!(!parts.headers.contains_key(gone), "{gone}");
+        for removed in ["host", "connection", "transfer-encoding", "expect"] {
+            assert!(!parts.headers.contains_key(removed), "{removed}");
         }
         let body = body.collect().await.unwrap();
         let mut trailers = HeaderMap::new();
@@ -202,7 +202,7 @@ fn a_tls_upstream_is_verified_and_chooses_its_protocol() {
         let answer = proxy(&old, "").raw(closing("GET", "")).await;
         assert!(
             answer.starts_with("HTTP/1.1 502 "),
-            "the system trusts nobody of this test: {answer}"
+            "the system roots don't include the test certificate: {answer}"
         );
     });
 }
@@ -243,10 +243,7 @@ fn missing_websocket_support_does_not_affect_health() {
         for _ in 0..4 {
             let upgrade = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: upgrade, close\r\n\
                            Upgrade: websocket\r\n\r\n";
-            assert!(
-                proxy.raw(upgrade).await.ends_with("other"),
-                "the one that has HTTP/1.1 answers"
-            );
+            assert!(proxy.raw(upgrade).await.ends_with("other"), "the HTTP/1.1 server responds");
         }
         let mut from_other = 0;
         for _ in 0..8 {
@@ -254,6 +251,6 @@ fn missing_websocket_support_does_not_affect_health() {
             assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
             from_other += usize::from(answer.ends_with("other"));
         }
-        assert_eq!(from_other, 4, "the other half went to the server without");
+        assert_eq!(from_other, 4, "the HTTP/2-only server still gets half of the requests");
     });
 }

@@ -17,22 +17,22 @@ fn short(header: u64, idle: u64) -> Timeouts {
 /// An upstream that responds to its only request after the sender is used. The receiver is notified
 /// when the request arrives.
 async fn waiting() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
-    let (asked, was_asked) = oneshot::channel();
-    let (answer, may_answer) = oneshot::channel();
-    let once = RefCell::new(Some((asked, may_answer)));
+    let (request_arrived, request_received) = oneshot::channel();
+    let (answer, may_respond) = oneshot::channel();
+    let once = RefCell::new(Some((request_arrived, may_respond)));
     let address = upstream_with(move |mut stream| {
         let once = once.take();
         async move {
-            let Some((asked, may_answer)) = once else { return };
+            let Some((request_arrived, may_respond)) = once else { return };
             read_request(&mut stream).await;
-            asked.send(()).unwrap();
-            may_answer.await.unwrap();
+            request_arrived.send(()).unwrap();
+            may_respond.await.unwrap();
             stream.write_all(OK.as_bytes()).await.unwrap();
             let _ = stream.read(&mut [0]).await;
         }
     })
     .await;
-    (address, was_asked, answer)
+    (address, request_received, answer)
 }
 
 #[test]
@@ -98,7 +98,7 @@ fn requests_may_be_pipelined() {
 fn a_drain_finishes_requests_and_accepts_no_more() {
     on_worker(async {
         for protocol in [Protocol::Http1, Protocol::Http2] {
-            let (upstream, was_asked, answer) = waiting().await;
+            let (upstream, request_received, answer) = waiting().await;
             let proxy = Proxy::to(upstream);
             let (client, task) = proxy.connect(protocol);
             let idle = [proxy.connect(Protocol::Http1), proxy.connect(Protocol::Http2)];
@@ -122,7 +122,7 @@ fn a_drain_finishes_requests_and_accepts_no_more() {
                 }
             };
             let response = spawn_local(response);
-            was_asked.await.unwrap();
+            request_received.await.unwrap();
             proxy.handle.request();
             for (client, task) in idle {
                 drop(client);
@@ -203,9 +203,9 @@ async fn a_hibernated_connection_resumes_and_is_closed_when_idle() {
             assert!(client.read(&mut answer).await.unwrap() > 0);
             tokio::time::sleep(Duration::from_secs(20)).await;
             client.write_all(b"GET / HT").await.unwrap();
-            let begun = Instant::now();
+            let start = Instant::now();
             assert_eq!(client.read(&mut answer).await.unwrap(), 0);
-            assert!((10..=20).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+            assert!((10..=20).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
         })
         .await;
 }

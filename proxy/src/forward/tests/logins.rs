@@ -41,14 +41,14 @@ impl Iis {
             }
             let request = String::from_utf8(std::mem::take(&mut head)).unwrap();
             let token = request.lines().find_map(|line| line.strip_prefix("authorization: "));
-            let mut asks = "NTLM".to_owned();
+            let mut authenticate = "NTLM".to_owned();
             if let Some(token) = token {
                 user = None;
                 if token.starts_with(FIRST) {
                     let number = self.challenges.get() + 1;
                     self.challenges.set(number);
                     challenge = Some(number);
-                    asks = format!("{CHALLENGE}{number:04}");
+                    authenticate = format!("{CHALLENGE}{number:04}");
                 } else if let Some(answer) = token.strip_prefix(ANSWER) {
                     let (number, name) = answer.split_at(4);
                     if challenge.take() == number.parse().ok() {
@@ -64,8 +64,8 @@ impl Iis {
                     format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{user}", user.len())
                 }
                 None => format!(
-                    "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {asks}\r\nContent-Length: 0\r\n\
-                     \r\n"
+                    "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: {authenticate}\r\n\
+                     Content-Length: 0\r\n\r\n"
                 ),
             };
             if stream.write_all(answer.as_bytes()).await.is_err() {
@@ -107,19 +107,21 @@ impl Browser {
             }
             Self::Http2(sender) => sender.clone().send_request(request).await.unwrap(),
         };
-        let asked = response.headers().get("www-authenticate");
-        let asked = asked.map_or(String::new(), |asked| asked.to_str().unwrap().to_owned());
-        (response.status().as_u16(), asked, text(response).await)
+        let challenge = response.headers().get("www-authenticate");
+        let challenge =
+            challenge.map_or(String::new(), |challenge| challenge.to_str().unwrap().to_owned());
+        (response.status().as_u16(), challenge, text(response).await)
     }
 
     async fn log_in(&self, user: &str) {
-        let (status, asked, _) = self.send_request(Some(FIRST)).await;
-        let number = asked.strip_prefix(CHALLENGE).unwrap_or_else(|| panic!("{status} {asked}"));
+        let (status, challenge, _) = self.send_request(Some(FIRST)).await;
+        let number =
+            challenge.strip_prefix(CHALLENGE).unwrap_or_else(|| panic!("{status} {challenge}"));
         let (status, _, body) = self.send_request(Some(&format!("{ANSWER}{number}{user}"))).await;
         assert_eq!(
             (status, &*body),
             (200, user),
-            "the answer is good on the connection of the challenge only"
+            "the challenge response must use the connection of its challenge"
         );
     }
 

@@ -24,7 +24,7 @@ fn raw_characters_in_a_target_arrive_in_their_encoded_form() {
     on_worker(async {
         let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
-        for (target, arrives) in [
+        for (target, expected) in [
             (&b"/db/_view?key=\"abc\""[..], "/db/_view?key=%22abc%22"),
             (b"/<a>`b`?<c>`d`", "/%3Ca%3E%60b%60?%3Cc%3E`d`"),
             (b"/{a}|^\\[\"b\"]?{\"a\":[1|2^3]}", "/{a}|^\\[\"b\"]?{%22a%22:[1|2^3]}"),
@@ -44,8 +44,8 @@ fn raw_characters_in_a_target_arrive_in_their_encoded_form() {
             assert_eq!(answers.matches("HTTP/1.1 200 OK").count(), 3, "{answers}");
             for request in &seen.all()[before..before + 2] {
                 assert!(
-                    request.starts_with(&format!("GET {arrives} HTTP/1.1\r\n")),
-                    "{arrives}: {request}"
+                    request.starts_with(&format!("GET {expected} HTTP/1.1\r\n")),
+                    "{expected}: {request}"
                 );
                 assert!(request.contains("x: \"<>\"\r\n"), "{request}");
             }
@@ -173,19 +173,19 @@ fn options_requests_honour_max_forwards() {
     on_worker(async {
         let (upstream, seen) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
-        let ask = async |left: &str| {
+        let send_options = async |max_forwards: &str| {
             let head = "OPTIONS / HTTP/1.1\r\nHost: example.org\r\nConnection: close";
-            proxy.raw(format!("{head}\r\nMax-Forwards: {left}\r\n\r\n")).await
+            proxy.raw(format!("{head}\r\nMax-Forwards: {max_forwards}\r\n\r\n")).await
         };
-        assert!(ask("2").await.starts_with("HTTP/1.1 200 "));
+        assert!(send_options("2").await.starts_with("HTTP/1.1 200 "));
         assert!(seen.last().contains("max-forwards: 1\r\n"), "{}", seen.last());
-        let answer = ask("0").await;
+        let answer = send_options("0").await;
         assert!(
             answer.starts_with("HTTP/1.1 204 ") && answer.contains("allow: GET, HEAD, "),
             "{answer}"
         );
         assert_eq!(seen.count(), 1);
-        assert!(ask("many").await.starts_with("HTTP/1.1 200 "));
+        assert!(send_options("many").await.starts_with("HTTP/1.1 200 "));
         assert!(seen.last().contains("max-forwards: many\r\n"), "{}", seen.last());
     });
 }
@@ -370,11 +370,18 @@ fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
             client.send(HEADERS, END_HEADERS, 1, &head).await;
             client.send(DATA, 0, 1, b"hello").await;
             while client.next().await.1 & END_STREAM == 0 {}
-            assert!(tokio::time::timeout(QUIET_PERIOD, client.next()).await.is_err(), "a reset");
+            assert!(
+                tokio::time::timeout(QUIET_PERIOD, client.next()).await.is_err(),
+                "the stream was reset too early"
+            );
             // The rest of the body is accepted, too.
             client.send(DATA, 0, 1, b"more").await;
             let (kind, _, reason) = client.next().await;
-            assert_eq!((kind, reason), (RST_STREAM, vec![0; 4]), "in the end: no error");
+            assert_eq!(
+                (kind, reason),
+                (RST_STREAM, vec![0; 4]),
+                "the stream is finally reset with NO_ERROR"
+            );
         }
     });
 }
@@ -443,7 +450,7 @@ fn requests_rejected_by_h2_are_counted() {
         assert_eq!(client.next().await.0, HEADERS, "431");
         assert!(proxy.has_counted("refused_requests_total{status=\"431\"} 1"));
         assert!(proxy.has_counted("requests_total{site=\"\",status=\"4xx\"} 2"));
-        // One header that is longer than all may be together.
+        // A single header that exceeds the limit for all headers.
         let mut long = [fields(GET, b"/", false), b"\x00\x01x".to_vec()].concat();
         hpack::write_string(&[b'y'; 70_000], &mut long);
         let (first, rest) = long.split_at(16_384);

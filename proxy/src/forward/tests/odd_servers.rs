@@ -60,7 +60,10 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
                 http::Request::get("/").header("host", "example.org").body(RequestBody::empty());
             let outgoing = Outgoing { request: request.unwrap(), progress: None, gate: None };
             let sent = proxy.forwarder.upstreams.send(&group, &client, outgoing, None).await;
-            let failure = sent.err().unwrap_or_else(|| panic!("{reason}: taken")).to_string();
+            let failure = sent
+                .err()
+                .unwrap_or_else(|| panic!("{reason}: the response was accepted"))
+                .to_string();
             assert!(failure.contains(reason), "{reason}: {failure}");
             assert!(proxy.raw(closing("GET")).await.starts_with("HTTP/1.1 502 "));
         }
@@ -88,7 +91,7 @@ fn the_identity_transfer_coding_is_accepted() {
 #[test]
 fn an_http10_response_may_end_without_close_notify() {
     on_worker(async {
-        for (version, is_whole) in [("1.0", true), ("1.1", false)] {
+        for (version, is_complete) in [("1.0", true), ("1.1", false)] {
             let generated =
                 rcgen::generate_simple_self_signed(["upstream.test".to_owned()]).unwrap();
             let directory = tempfile::tempdir().unwrap();
@@ -124,8 +127,8 @@ fn an_http10_response_may_end_without_close_notify() {
             let answer =
                 proxy.http2().await.send_request(get("https://example.org/")).await.unwrap();
             let body = answer.into_body().collect().await;
-            assert_eq!(body.is_ok(), is_whole, "HTTP/{version}");
-            assert!(!is_whole || body.unwrap().to_bytes() == "all of it");
+            assert_eq!(body.is_ok(), is_complete, "HTTP/{version}");
+            assert!(!is_complete || body.unwrap().to_bytes() == "all of it");
         }
     });
 }
@@ -232,7 +235,7 @@ fn a_stalled_grpc_call_ends_with_a_retryable_status() {
         let status =
             |trailers: Option<&HeaderMap>| trailers.map(|trailers| trailers["grpc-status"].clone());
         assert_eq!(status(body.trailers()), Some("14".parse().unwrap()), "UNAVAILABLE");
-        assert_eq!(body.to_bytes().len(), 6, "what came before is there");
+        assert_eq!(body.to_bytes().len(), 6, "the message before the stall is delivered");
 
         // A site that allows more time.
         let with_long_stall = |site: &mut Site| site.http.stall = Some(Duration::from_secs(3600));
@@ -242,6 +245,6 @@ fn a_stalled_grpc_call_ends_with_a_retryable_status() {
         let mut body = answer.into_body();
         assert!(body.frame().await.unwrap().unwrap().is_data());
         let more = tokio::time::timeout(Duration::from_millis(500), body.frame()).await;
-        assert!(more.is_err(), "ten times the time that others have: {more:?}");
+        assert!(more.is_err(), "the site's stall timeout overrides the default: {more:?}");
     });
 }

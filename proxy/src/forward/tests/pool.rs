@@ -183,22 +183,22 @@ fn a_stalled_request_body_times_out() {
 
 /// An upstream that reports each request, and answers it when the semaphore has a permit.
 async fn on_demand() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>) {
-    let (asked, was_asked) = mpsc::unbounded_channel();
+    let (request_arrived, request_received) = mpsc::unbounded_channel();
     let answers = Rc::new(Semaphore::new(0));
     let allowed = Rc::clone(&answers);
     let upstream = upstream_with(move |mut stream| {
-        let asked = asked.clone();
+        let request_arrived = request_arrived.clone();
         let allowed = Rc::clone(&allowed);
         async move {
             while read_request(&mut stream).await.is_some() {
-                let _ = asked.send(());
+                let _ = request_arrived.send(());
                 allowed.acquire().await.unwrap().forget();
                 stream.write_all(OK.as_bytes()).await.unwrap();
             }
         }
     })
     .await;
-    (upstream, was_asked, answers)
+    (upstream, request_received, answers)
 }
 
 #[test]
@@ -206,17 +206,17 @@ fn upstream_connections_are_limited() {
     on_worker(async {
         let limits = Limits { upstream_connections: 1, ..Limits::default() };
         for (connect_millis, second) in [(50, "503"), (10_000, "200")] {
-            let (upstream, mut was_asked, answers) = on_demand().await;
+            let (upstream, mut request_received, answers) = on_demand().await;
             let upstream_connect = Duration::from_millis(connect_millis);
             let timeouts = Timeouts { upstream_connect, ..Timeouts::default() };
             let proxy = Rc::new(Proxy::limited(upstream, &timeouts, &limits));
-            let ask = || {
+            let spawn_request = || {
                 let proxy = Rc::clone(&proxy);
                 spawn_local(async move { proxy.raw(closing("GET", "")).await })
             };
-            let first = ask();
-            was_asked.recv().await.unwrap();
-            let waiting = ask();
+            let first = spawn_request();
+            request_received.recv().await.unwrap();
+            let waiting = spawn_request();
             if second == "503" {
                 let answer = waiting.await.unwrap();
                 assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
@@ -259,9 +259,9 @@ fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
             &timeouts,
             &Limits::default(),
         );
-        let asking: Vec<_> = (0..6).map(|_| proxy.raw(closing("GET", ""))).collect();
+        let requests: Vec<_> = (0..6).map(|_| proxy.raw(closing("GET", ""))).collect();
         let mut statuses = Vec::new();
-        for answer in join_all(asking).await {
+        for answer in join_all(requests).await {
             statuses.push(answer[9..12].to_owned());
         }
         statuses.sort();

@@ -81,7 +81,7 @@ fn each_connection_names_its_client_and_serves_only_that_client() {
         assert_eq!(
             snapshot(&seen),
             [(3, true), (4, false)],
-            "that of the client that is gone is closed"
+            "the disconnected client's upstream connection is closed"
         );
     });
 }
@@ -163,7 +163,7 @@ fn idle_http2_connections_of_other_clients_are_evicted_too() {
             let client = &mut clients[turn % 2];
             assert_eq!(text(client.send_request(post("hi")).await.unwrap()).await, "hi");
         }
-        assert_eq!(headers.borrow().len(), 6, "one each time");
+        assert_eq!(headers.borrow().len(), 6, "each request opens a new connection");
     });
 }
 
@@ -177,21 +177,21 @@ fn a_waiting_request_gets_the_permit_when_an_http2_connection_becomes_idle() {
         let (end, body) = tokio::sync::oneshot::channel::<()>();
         let request = http::Request::post("https://example.org/").body(PendingBody(body)).unwrap();
         // The first client stays connected afterwards.
-        let mut asking = first.clone();
+        let mut sender = first.clone();
         let held =
-            spawn_local(async move { text(asking.send_request(request).await.unwrap()).await });
+            spawn_local(async move { text(sender.send_request(request).await.unwrap()).await });
         while headers.borrow().is_empty() {
             tokio::task::yield_now().await;
         }
-        let waits =
+        let waiting =
             spawn_local(async move { text(second.send_request(post("ho")).await.unwrap()).await });
         // The request waits only for a permit.
         for _ in 0..1000 {
             tokio::task::yield_now().await;
         }
-        assert!(!waits.is_finished());
+        assert!(!waiting.is_finished());
         end.send(()).unwrap();
-        assert_eq!((held.await.unwrap(), waits.await.unwrap()), (String::new(), "ho".to_owned()));
+        assert_eq!((held.await.unwrap(), waiting.await.unwrap()), (String::new(), "ho".to_owned()));
         assert_eq!(headers.borrow().len(), 2);
         assert!(!first.is_closed());
     });

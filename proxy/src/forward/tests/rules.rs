@@ -172,7 +172,11 @@ fn trailers_go_both_ways() {
             .await;
         assert!(answer.to_lowercase().contains("x-sum: 9"), "{answer}");
         assert!(seen.last().to_lowercase().contains("x-up: 7"), "{}", seen.last());
-        assert!(!seen.last().contains("10.0.0.1"), "a claim of origin: {}", seen.last());
+        assert!(
+            !seen.last().contains("10.0.0.1"),
+            "a forwarding trailer was not removed: {}",
+            seen.last()
+        );
 
         let mut client = proxy.http2::<Full<Bytes>>().await;
         let request = http::Request::get("https://example.org/").header("te", "trailers");

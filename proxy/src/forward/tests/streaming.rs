@@ -52,9 +52,9 @@ impl Body for LongBody {
     }
 }
 
-fn check(position: u64, piece: &[u8]) {
-    let last = position + piece.len() as u64 - 1;
-    assert_eq!((piece[0], piece[piece.len() - 1]), (megabyte_of(position), megabyte_of(last)));
+fn check(position: u64, chunk: &[u8]) {
+    let last = position + chunk.len() as u64 - 1;
+    assert_eq!((chunk[0], chunk[chunk.len() - 1]), (megabyte_of(position), megabyte_of(last)));
 }
 
 /// Waits until `count` stops growing.
@@ -119,9 +119,9 @@ fn a_slow_client_slows_the_upstream_down() {
             assert!(before < BUFFERED, "{protocol:?}: {before} bytes in memory");
             let mut received = 0;
             while let Some(frame) = body.frame().await {
-                let piece = frame.unwrap().into_data().unwrap();
-                check(received, &piece);
-                received += piece.len() as u64;
+                let chunk = frame.unwrap().into_data().unwrap();
+                check(received, &chunk);
+                received += chunk.len() as u64;
             }
             assert_eq!(received, TOTAL);
         }
@@ -216,25 +216,25 @@ fn a_stalled_response_is_aborted() {
 #[test]
 fn a_client_disconnect_cancels_the_upstream_request() {
     on_worker(async {
-        for (protocol, begun) in [
+        for (protocol, response_started) in [
             (Protocol::Http1, false),
             (Protocol::Http1, true),
             (Protocol::Http2, false),
             (Protocol::Http2, true),
         ] {
-            let (asked, was_asked) = oneshot::channel();
+            let (request_arrived, request_received) = oneshot::channel();
             let (closed, was_closed) = oneshot::channel();
-            let once = RefCell::new(Some((asked, closed)));
+            let once = RefCell::new(Some((request_arrived, closed)));
             let upstream = upstream_with(move |mut stream| {
-                let (asked, closed) = once.take().expect("one request");
+                let (request_arrived, closed) = once.take().expect("one request");
                 async move {
                     read_request(&mut stream).await;
-                    if begun {
+                    if response_started {
                         let part =
                             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n";
                         stream.write_all(part.as_bytes()).await.unwrap();
                     }
-                    asked.send(()).unwrap();
+                    request_arrived.send(()).unwrap();
                     assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0);
                     closed.send(()).unwrap();
                 }
@@ -248,7 +248,7 @@ fn a_client_disconnect_cancels_the_upstream_request() {
                     let (mut client, _) = proxy.connect(protocol);
                     client.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\n\r\n").await.unwrap();
                     http1 = client;
-                    was_asked.await.unwrap();
+                    request_received.await.unwrap();
                     drop(http1);
                 }
                 Protocol::Http2 => {
@@ -262,8 +262,8 @@ fn a_client_disconnect_cancels_the_upstream_request() {
                         let first = response.unwrap().into_body().frame().await;
                         drop(first);
                     });
-                    was_asked.await.unwrap();
-                    if !begun {
+                    request_received.await.unwrap();
+                    if !response_started {
                         response.abort();
                     }
                 }

@@ -27,7 +27,7 @@ struct Stream {
     incoming: ClientBody,
     stall: StallTimer,
     /// How many more bytes are allowed.
-    left: u64,
+    remaining: u64,
     progress: Rc<Progress>,
     gate: Option<(ContinueGate, Pin<Box<Sleep>>)>,
 }
@@ -68,7 +68,8 @@ impl RequestBody {
         });
         let gate = gate.map(|gate| (gate, Box::pin(sleep(CONTINUE_TIMEOUT))));
         let stall = StallTimer::new(stall);
-        let stream = Stream { incoming, stall, left: max, progress: Rc::clone(&progress), gate };
+        let stream =
+            Stream { incoming, stall, remaining: max, progress: Rc::clone(&progress), gate };
         (Self(Some(Box::new(stream))), progress)
     }
 
@@ -126,11 +127,11 @@ impl Body for RequestBody {
                 Poll::Ready(frame.map(|frame| match frame {
                     Ok(mut frame) => {
                         let length = frame.data_ref().map_or(0, |data| data.len() as u64);
-                        let Some(left) = stream.left.checked_sub(length) else {
+                        let Some(remaining) = stream.remaining.checked_sub(length) else {
                             progress.failed.set(Some(UploadError::TooLarge));
                             return Err(BodyError::TooLarge);
                         };
-                        stream.left = left;
+                        stream.remaining = remaining;
                         frame.trailers_mut().map(headers::prepare_trailers);
                         Ok(frame)
                     }

@@ -11,20 +11,23 @@ pub(super) fn choose(offered: &[Coding], request: &HeaderMap) -> Option<Coding> 
     let values = request.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let accepted: Vec<(&str, u16)> =
         values.flat_map(|value| value.split(',')).filter_map(weighted).collect();
-    let named = |name: &str| {
-        let found = accepted.iter().find(|(accepted, _)| {
+    let weight_of = |name: &str| {
+        let entry = accepted.iter().find(|(accepted, _)| {
             accepted.eq_ignore_ascii_case(name)
                 || (name == "gzip" && accepted.eq_ignore_ascii_case("x-gzip"))
         });
-        found.map(|&(_, weight)| weight)
+        entry.map(|&(_, weight)| weight)
     };
-    let others = named("*");
+    let wildcard = weight_of("*");
     // If `identity` isn't named, every offered coding that the client accepts is preferred to it.
-    let plain = named("identity").unwrap_or(0);
+    let identity = weight_of("identity").unwrap_or(0);
     let mut best = None;
     for &coding in offered {
-        let weight = named(coding.name()).or(others).unwrap_or(0);
-        if weight > 0 && weight >= plain && best.is_none_or(|(_, least)| weight > least) {
+        let weight = weight_of(coding.name()).or(wildcard).unwrap_or(0);
+        if weight > 0
+            && weight >= identity
+            && best.is_none_or(|(_, best_weight)| weight > best_weight)
+        {
             best = Some((coding, weight));
         }
     }

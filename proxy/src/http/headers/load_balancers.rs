@@ -62,19 +62,19 @@ impl LoadBalancers {
 /// marks are counted from the end: an unbalanced one that a client wrote at the beginning must not
 /// hide what a load balancer has added.
 fn split_reversed(value: &[u8], separator: u8, quotes: bool) -> impl Iterator<Item = &[u8]> {
-    let mut left = Some(value);
+    let mut remaining = Some(value);
     let parts = std::iter::from_fn(move || {
-        let value = left?;
+        let value = remaining?;
         let mut is_quoted = false;
-        let end = value.iter().enumerate().rposition(|(at, &byte)| {
+        let end = value.iter().enumerate().rposition(|(index, &byte)| {
             if quotes && byte == b'"' {
                 let backslashes =
-                    value[..at].iter().rev().take_while(|&&byte| byte == b'\\').count();
+                    value[..index].iter().rev().take_while(|&&byte| byte == b'\\').count();
                 is_quoted ^= backslashes.is_multiple_of(2);
             }
             byte == separator && !is_quoted
         });
-        left = end.map(|end| &value[..end]);
+        remaining = end.map(|end| &value[..end]);
         Some(value[end.map_or(0, |end| end + 1)..].trim_ascii())
     });
     parts.filter(|part| !part.is_empty())

@@ -100,7 +100,7 @@ fn hop_by_hop_request_headers_are_removed() {
 }
 
 #[test]
-fn a_request_says_how_its_body_is_framed() {
+fn request_framing_headers_match_the_body() {
     for (framing, expected) in [
         (Framing::Chunked, &[("transfer-encoding", "chunked")][..]),
         (Framing::Empty, &[("content-length", "0")]),
@@ -139,7 +139,7 @@ fn hop_by_hop_response_headers_are_removed() {
     let coded = || map(&[("transfer-encoding", "gzip, chunked")]);
     assert!(prepare_response(&mut coded(), None, false).is_err());
     assert!(prepare_response(&mut coded(), Some(0), false).is_ok(), "there is no body");
-    // This coding means nothing, but hyper would wait for the end of the connection.
+    // `identity` means no encoding, but hyper would wait for the end of the connection.
     for (length, known, unknown) in [("5", None, Some(5)), ("5", Some(0), None), ("x", None, None)]
     {
         let mut headers = map(&[("transfer-encoding", "Identity"), ("content-length", length)]);

@@ -56,7 +56,7 @@ fn handshake(
 
 #[test]
 fn a_pinned_certificate_requires_its_key_and_name() {
-    let [key, thief] = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
+    let [key, wrong_key] = [KeyPair::generate().unwrap(), KeyPair::generate().unwrap()];
     for version in [&TLS12, &TLS13] {
         for certificate in [
             self_signed_ca(&key, "x", &["a.test"]),
@@ -65,7 +65,7 @@ fn a_pinned_certificate_requires_its_key_and_name() {
         ] {
             let try_with = |key, name| handshake(&certificate, key, &certificate, name, version);
             try_with(&key, "a.test").unwrap();
-            try_with(&thief, "a.test").unwrap_err();
+            try_with(&wrong_key, "a.test").unwrap_err();
             try_with(&key, "b.test").unwrap_err();
             let other = self_signed_ca(&key, "other", &["a.test"]);
             handshake(&certificate, &key, &other, "a.test", version).unwrap_err();

@@ -50,8 +50,8 @@ impl Clients {
     /// connection counts of one shard.
     pub(crate) fn reports(&self, round: usize) -> Vec<u8> {
         let mut reports = Vec::new();
-        for at in 0..SHARDS {
-            for (client, State { connections, pool, .. }) in self.shard_at(at).iter_mut() {
+        for shard in 0..SHARDS {
+            for (client, State { connections, pool, .. }) in self.shard_at(shard).iter_mut() {
                 let connections = u32::try_from(*connections).unwrap_or(u32::MAX);
                 let report = Report {
                     client: *client,
@@ -61,7 +61,7 @@ impl Clients {
                 };
                 if std::mem::replace(&mut pool.reported_connections, connections) != connections
                     || (report.requests, report.new_connections) != (0, 0)
-                    || (connections > 0 && at == round % SHARDS)
+                    || (connections > 0 && shard == round % SHARDS)
                 {
                     report.write(&mut reports);
                 }
@@ -83,7 +83,7 @@ impl Clients {
                 state.new_connections.charge(rate, now, report.new_connections);
             }
             let elsewhere = &mut state.pool.elsewhere;
-            elsewhere.retain(|(of, _, until)| *of != proxy && now < *until);
+            elsewhere.retain(|(id, _, until)| *id != proxy && now < *until);
             if report.connections > 0 && elsewhere.len() < MAX_PROXIES {
                 elsewhere.push((proxy, report.connections, now + COUNT_TTL));
             }
@@ -92,14 +92,14 @@ impl Clients {
 }
 
 impl Report {
-    fn write(self, to: &mut Vec<u8>) {
+    fn write(self, out: &mut Vec<u8>) {
         let (version, address) = match self.client {
             Client::V4(bits) => (4, bits.into()),
             Client::V6(bits) => (6, bits),
         };
-        to.push(version);
-        to.extend(u64::to_be_bytes(address));
-        to.extend(
+        out.push(version);
+        out.extend(u64::to_be_bytes(address));
+        out.extend(
             [self.requests, self.new_connections, self.connections].map(u32::to_be_bytes).concat(),
         );
     }
@@ -135,16 +135,16 @@ mod tests {
         };
         for address in ["192.0.2.1", "2001:db8::1"].map(|text| text.parse::<IpAddr>().unwrap()) {
             let [one, other] = [(); 2].map(|()| Arc::new(Clients::default()));
-            let tell = || other.apply_reports(1, &one.reports(0), &limits);
+            let send_reports = || other.apply_reports(1, &one.reports(0), &limits);
             let held = [(); 2].map(|()| one.connect(address, &limits).unwrap());
             (0..6).for_each(|_| one.request(address, &limits).unwrap());
-            tell();
-            tell();
+            send_reports();
+            send_reports();
             assert_eq!((0..9).filter(|_| other.request(address, &limits).is_ok()).count(), 4);
             let _third = other.connect(address, &limits).unwrap();
             assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::TooMany));
             drop(held);
-            tell();
+            send_reports();
             (0..2).for_each(|_| drop(other.connect(address, &limits).unwrap()));
             assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::TooFast));
             assert!((0..SHARDS).all(|round| one.reports(round).is_empty()));
@@ -164,7 +164,7 @@ mod tests {
         let client = Client::from_ip(address);
         let now = other.start.elapsed();
         let shard = other.shard(client);
-        let counted = |at| shard.peek(&client).unwrap().pool.connections_elsewhere(at);
+        let counted = |time| shard.peek(&client).unwrap().pool.connections_elsewhere(time);
         assert_eq!((counted(now), counted(now + COUNT_TTL)), (1, 0));
     }
 }

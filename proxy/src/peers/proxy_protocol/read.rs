@@ -60,9 +60,9 @@ pub(crate) async fn read(stream: &mut TcpStream) -> Result<Option<Endpoints>, He
         // The data after the line is TLS or HTTP and must stay in the socket. So this only peeks at
         // it.
         header.resize(MAX_V1_LEN, 0);
-        let seen = stream.peek(&mut header[before..]).await?;
-        let line = header[before..before + seen].iter().position(|&byte| byte == b'\n');
-        header.truncate(before + line.map_or(seen.max(1), |at| at + 1));
+        let peeked = stream.peek(&mut header[before..]).await?;
+        let line = header[before..before + peeked].iter().position(|&byte| byte == b'\n');
+        header.truncate(before + line.map_or(peeked.max(1), |index| index + 1));
         stream.read_exact(&mut header[before..]).await?;
         if line.is_some() {
             break;
@@ -81,13 +81,13 @@ fn parse_v1(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
     let parsed = v1::Header::try_from(header)?;
     Ok(match parsed.addresses {
         v1::Addresses::Unknown => None,
-        v1::Addresses::Tcp4(ends) => Some(endpoints(
-            (ends.source_address, ends.source_port),
-            (ends.destination_address, ends.destination_port),
+        v1::Addresses::Tcp4(addresses) => Some(endpoints(
+            (addresses.source_address, addresses.source_port),
+            (addresses.destination_address, addresses.destination_port),
         )),
-        v1::Addresses::Tcp6(ends) => Some(endpoints(
-            (ends.source_address, ends.source_port),
-            (ends.destination_address, ends.destination_port),
+        v1::Addresses::Tcp6(addresses) => Some(endpoints(
+            (addresses.source_address, addresses.source_port),
+            (addresses.destination_address, addresses.destination_port),
         )),
     })
 }
@@ -103,13 +103,13 @@ fn parse_v2(header: &[u8]) -> Result<Option<Endpoints>, HeaderError> {
     }
     Ok(match parsed.addresses {
         v2::Addresses::Unspecified | v2::Addresses::Unix(_) => None,
-        v2::Addresses::IPv4(ends) => Some(endpoints(
-            (ends.source_address, ends.source_port),
-            (ends.destination_address, ends.destination_port),
+        v2::Addresses::IPv4(addresses) => Some(endpoints(
+            (addresses.source_address, addresses.source_port),
+            (addresses.destination_address, addresses.destination_port),
         )),
-        v2::Addresses::IPv6(ends) => Some(endpoints(
-            (ends.source_address, ends.source_port),
-            (ends.destination_address, ends.destination_port),
+        v2::Addresses::IPv6(addresses) => Some(endpoints(
+            (addresses.source_address, addresses.source_port),
+            (addresses.destination_address, addresses.destination_port),
         )),
     })
 }

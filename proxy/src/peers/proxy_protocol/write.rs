@@ -14,12 +14,15 @@ use super::Endpoints;
 ///
 /// If the name is too long for the header. Every name that fits into SNI also fits here.
 pub(crate) fn encode_header(
-    ends: Endpoints,
+    endpoints: Endpoints,
     name: Option<&str>,
     alpn: Option<&[u8]>,
 ) -> io::Result<Vec<u8>> {
-    let mut header =
-        Builder::with_addresses(Version::Two | Command::Proxy, Protocol::Stream, addresses(ends));
+    let mut header = Builder::with_addresses(
+        Version::Two | Command::Proxy,
+        Protocol::Stream,
+        addresses(endpoints),
+    );
     if let Some(alpn) = alpn {
         header = header.write_tlv(Type::ALPN, alpn)?;
     }
@@ -40,14 +43,14 @@ pub(crate) fn local_header() -> io::Result<Vec<u8>> {
 }
 
 /// Returns both addresses in the same family: IPv4 if both are, otherwise IPv6.
-fn addresses(ends: Endpoints) -> Addresses {
-    let Endpoints { client, server } = Endpoints::new(ends.client, ends.server);
+fn addresses(endpoints: Endpoints) -> Addresses {
+    let Endpoints { client, server } = Endpoints::new(endpoints.client, endpoints.server);
     if client.is_ipv4() == server.is_ipv4() {
         return (client, server).into();
     }
-    let mapped = |end: SocketAddr| match end.ip() {
-        IpAddr::V4(address) => SocketAddr::new(address.to_ipv6_mapped().into(), end.port()),
-        IpAddr::V6(_) => end,
+    let mapped = |endpoint: SocketAddr| match endpoint.ip() {
+        IpAddr::V4(address) => SocketAddr::new(address.to_ipv6_mapped().into(), endpoint.port()),
+        IpAddr::V6(_) => endpoint,
     };
     (mapped(client), mapped(server)).into()
 }
@@ -56,19 +59,20 @@ fn addresses(ends: Endpoints) -> Addresses {
 mod tests {
     use super::*;
 
-    fn ends(client: &str, server: &str) -> Endpoints {
+    fn endpoints(client: &str, server: &str) -> Endpoints {
         Endpoints { client: client.parse().unwrap(), server: server.parse().unwrap() }
     }
 
     #[test]
     fn headers_are_those_of_the_specification() {
         const PREFIX: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
-        let header = encode_header(ends("192.0.2.1:4660", "198.51.100.2:443"), None, None).unwrap();
+        let header =
+            encode_header(endpoints("192.0.2.1:4660", "198.51.100.2:443"), None, None).unwrap();
         let expected =
             [PREFIX, &[0x21, 0x11, 0, 12, 192, 0, 2, 1, 198, 51, 100, 2, 0x12, 0x34, 1, 0xbb]];
         assert_eq!(header, expected.concat());
 
-        let mapped = ends("[::ffff:192.0.2.1]:4660", "[::ffff:198.51.100.2]:443");
+        let mapped = endpoints("[::ffff:192.0.2.1]:4660", "[::ffff:198.51.100.2]:443");
         let header = encode_header(mapped, Some("a.b"), Some(b"h2")).unwrap();
         let expected = [
             PREFIX,
@@ -77,7 +81,8 @@ mod tests {
         ];
         assert_eq!(header, expected.concat());
 
-        let header = encode_header(ends("192.0.2.1:80", "[2001:db8::1]:443"), None, None).unwrap();
+        let header =
+            encode_header(endpoints("192.0.2.1:80", "[2001:db8::1]:443"), None, None).unwrap();
         assert_eq!(header[12..16], [0x21, 0x21, 0, 36]);
         assert_eq!(header[26..32], [0xff, 0xff, 192, 0, 2, 1]);
         assert_eq!(local_header().unwrap(), [PREFIX, &[0x20, 0, 0, 0]].concat());

@@ -89,7 +89,7 @@ impl Engines {
     }
 
     /// Also uses the engines on the cluster's other machines, not only the configured ones.
-    pub(super) fn learn_by(&mut self, membership: Membership) {
+    pub(super) fn set_membership(&mut self, membership: Membership) {
         self.membership = Some(Arc::new(membership));
     }
 
@@ -282,9 +282,9 @@ impl Engines {
     ) {
         loop {
             sleep(POLL_INTERVAL).await;
-            for found in self.location.endpoints() {
-                if !configured.contains(&found) {
-                    configured.push(found);
+            for endpoint in self.location.endpoints() {
+                if !configured.contains(&endpoint) {
+                    configured.push(endpoint);
                 }
             }
             let wanted = self.with_members(&configured);

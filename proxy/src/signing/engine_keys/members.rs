@@ -57,7 +57,7 @@ impl Membership {
             sleep(POLL_INTERVAL).await;
             let Some(members) = pool().and_then(|pool| self.learn(&pool)) else { continue };
             let Some(file) = self.file.as_ref().filter(|_| members != saved) else { continue };
-            if failed_at.is_some_and(|at| at.elapsed() < Members::INTERVAL) {
+            if failed_at.is_some_and(|time| time.elapsed() < Members::INTERVAL) {
                 continue;
             }
             let writer = Arc::clone(file);

@@ -1,4 +1,4 @@
-//! Finds the engines and the proxy's user there from the configuration.
+//! Reads the engine addresses and the proxy's credentials from the configuration.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::signing::keys::SignerStatus;
 /// The directory of the engines' sockets if the configuration does not name any engine.
 pub(crate) const DEFAULT_ENGINES: &str = "/run/hsm-engine";
 
-/// The proxy can't log in as the configuration says.
+/// An error from loading the credentials or TLS files in `[hsm]`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SettingsError {
@@ -38,8 +38,8 @@ impl EngineKeys {
     ///
     /// # Errors
     ///
-    /// [`SettingsError`] if the password, or a file that TLS needs, can't be read. Engines may come
-    /// later.
+    /// [`SettingsError`] if the password, or a file that TLS needs, can't be read. The engines need
+    /// not be running yet.
     pub fn from_settings(settings: &HsmSettings, timeout: Duration) -> Result<Self, SettingsError> {
         let identity = match settings.password_file.clone().or_else(password_credential) {
             Some(file) => Identity::from_file(settings.user.clone(), &file)?,
@@ -62,7 +62,7 @@ impl EngineKeys {
         match files.access(name.as_ref()) {
             Ok(access) => {
                 let file = MembersFile::of(settings);
-                engines.learn_by(Membership::new(access, settings.zone.clone(), file));
+                engines.set_membership(Membership::new(access, settings.zone.clone(), file));
             }
             Err(TlsError::Incomplete { .. })
                 if settings.zone.is_none() && settings.members_file.is_none() => {}
@@ -76,7 +76,7 @@ impl EngineKeys {
     }
 }
 
-/// Returns the addresses of the engines that `[hsm]` names. Of a directory, these are the sockets
+/// Returns the addresses of the engines that `[hsm]` names. For a directory, these are the sockets
 /// that exist now.
 pub(crate) fn engine_addresses(settings: &HsmSettings) -> Vec<EngineAddress> {
     match directory(settings) {
@@ -138,21 +138,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_stands_for_its_sockets() {
+    fn a_directory_expands_to_its_sockets() {
         let directory = tempfile::tempdir().unwrap();
         let sockets = ["engine-0.sock", "engine-1.sock"].map(|name| directory.path().join(name));
         sockets.iter().for_each(|path| std::fs::write(path, "").unwrap());
-        let named = |engines: &[&Path]| {
+        let addresses = |engines: &[&Path]| {
             let engines =
                 engines.iter().map(|path| EngineAddress::Unix((*path).to_owned())).collect();
             engine_addresses(&HsmSettings { engines, ..HsmSettings::default() })
         };
-        assert_eq!(named(&[directory.path()]), sockets.clone().map(EngineAddress::Unix));
-        assert_eq!(named(&[&sockets[1]]), [EngineAddress::Unix(sockets[1].clone())]);
+        assert_eq!(addresses(&[directory.path()]), sockets.clone().map(EngineAddress::Unix));
+        assert_eq!(addresses(&[&sockets[1]]), [EngineAddress::Unix(sockets[1].clone())]);
     }
 
     #[test]
-    fn an_engine_that_lets_nobody_in_says_why() {
+    fn status_includes_the_reason_for_a_refused_login() {
         let status = |last_error: Option<&str>| {
             signer_status(EngineStatus {
                 endpoint: Path::new("/engine-0.sock").into(),
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_file_that_is_named_has_to_be_there() {
+    fn a_configured_password_file_must_exist() {
         let missing = Some("/nonexistent/password".into());
         let settings = HsmSettings { password_file: missing, ..HsmSettings::default() };
         let error = EngineKeys::from_settings(&settings, Duration::from_secs(1)).err().unwrap();

@@ -32,13 +32,13 @@ const MAX_CLOCK_SKEW: u64 = 5 * 60;
 /// Maximum number of lookups of a key that other proxies are replacing concurrently.
 const MAX_ATTEMPTS: usize = 3;
 
-/// Returns the secret of a period; `None` if there is no trusted key for it and `make` is false.
+/// Returns the secret of a period; `None` if there is no trusted key for it and `create` is false.
 pub(super) async fn secret(
     pool: &Pool,
     period: u64,
-    make: bool,
+    create: bool,
 ) -> Result<Option<TicketSecret>, TicketSecretError> {
-    let Some(key) = trusted_key(pool, period, make).await? else { return Ok(None) };
+    let Some(key) = trusted_key(pool, period, create).await? else { return Ok(None) };
     let request = SignData {
         key,
         mechanism: SignMechanism::Hmac(Hash::Sha256),
@@ -76,12 +76,12 @@ pub(super) fn login_state(pool: &Pool) -> LoginState {
     }
 }
 
-/// Finds the key of a period, and deletes it if it can't be trusted. With `make`, generates a
+/// Finds the key of a period, and deletes it if it can't be trusted. With `create`, generates a
 /// missing key.
 async fn trusted_key(
     pool: &Pool,
     period: u64,
-    make: bool,
+    create: bool,
 ) -> Result<Option<KeyId>, TicketSecretError> {
     for _ in 0..MAX_ATTEMPTS {
         if let Some(key) = find(pool, period).await? {
@@ -102,7 +102,7 @@ async fn trusted_key(
                  it, run hsm user recover"
             );
         }
-        if !make {
+        if !create {
             return Ok(None);
         }
         // A key that this call generated needs no check, whatever the engine's clock says.

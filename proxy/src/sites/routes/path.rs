@@ -37,7 +37,7 @@ pub(super) fn depends_on_order(normalized: &str) -> bool {
             || normalized
                 .as_bytes()
                 .windows(3)
-                .any(|three| encoded.iter().any(|code| three.eq_ignore_ascii_case(code)))
+                .any(|window| encoded.iter().any(|code| window.eq_ignore_ascii_case(code)))
     };
     has(b"\\", &[b"%2f", b"%5c"]) && has(b";", &[b"%3b", b"%00"])
 }
@@ -51,14 +51,14 @@ fn is_unreserved(byte: u8) -> bool {
 fn decode(path: &str, should_decode: impl Fn(u8) -> bool) -> String {
     let bytes = path.as_bytes();
     let mut decoded = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let encoded = match bytes[at..] {
+    let mut index = 0;
+    while index < bytes.len() {
+        let encoded = match bytes[index..] {
             [b'%', high, low, ..] => byte_of(high, low).filter(|&byte| should_decode(byte)),
             _ => None,
         };
-        decoded.push(encoded.unwrap_or(bytes[at]));
-        at += if encoded.is_some() { 3 } else { 1 };
+        decoded.push(encoded.unwrap_or(bytes[index]));
+        index += if encoded.is_some() { 3 } else { 1 };
     }
     String::from_utf8(decoded)
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())

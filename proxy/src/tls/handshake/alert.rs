@@ -35,6 +35,6 @@ pub(super) async fn refuse<IO: AsyncWrite + Unpin>(
     };
     match sent.await {
         Ok(()) => error,
-        Err(gone) => HandshakeError::Gone(gone),
+        Err(write_error) => HandshakeError::Gone(write_error),
     }
 }

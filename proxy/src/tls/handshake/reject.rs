@@ -153,7 +153,7 @@ mod tests {
         let record = |major, minor| [22, 3, 1, 0, 100, 1, 0, 0, 96, major, minor, 7, 7];
         assert_eq!(old_version(&record(3, 1)), Some("TLS 1.0"));
         assert_eq!(old_version(&record(3, 2)), Some("TLS 1.1"));
-        assert_eq!(old_version(&record(3, 3)), None, "it may offer TLS 1.3 besides");
+        assert_eq!(old_version(&record(3, 3)), None, "TLS 1.2 and later are supported");
         assert_eq!(old_version(&[0x80, 46, 1, 3, 1, 0, 21]), Some("TLS 1.0"));
         assert_eq!(old_version(&[0x80, 46, 1, 0, 2, 0, 21]), Some("SSL 2.0"));
         assert_eq!(old_version(b"GET / HTTP/1.1\r\n\r\n"), None);

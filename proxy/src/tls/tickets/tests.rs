@@ -30,7 +30,7 @@ fn ticket_is_valid_on_another_proxy_with_the_same_keys() {
     assert_ne!(
         ticketer(1).seal(&shared(&[10], 10), SESSION).unwrap(),
         ticket,
-        "no two are the same"
+        "each ticket is unique"
     );
 }
 
@@ -84,7 +84,7 @@ fn local_keys_rotate_and_shared_keys_take_precedence() {
     ring.advance(10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     assert!(ticketer(1).open(&shared(&[10], 10), &ticket).is_some(), "made with the shared key");
-    assert!(ticketer(1).open(&ring, &local).is_some(), "what was made before is still good");
+    assert!(ticketer(1).open(&ring, &local).is_some(), "earlier tickets stay valid");
     ring.generate_local(11).unwrap();
     ring.generate_local(12).unwrap();
     assert!(ticketer(1).open(&ring, &local).is_none() && !ring.has(10, Origin::Local));
@@ -104,9 +104,9 @@ impl KeySource for Source {
     fn ticket_secret(
         &self,
         period: u64,
-        make: bool,
+        create: bool,
     ) -> crate::signing::keys::TicketFuture<'_, Option<TicketSecret>> {
-        Box::pin(std::future::ready((self.0)(period, make)))
+        Box::pin(std::future::ready((self.0)(period, create)))
     }
 }
 
@@ -114,10 +114,10 @@ impl KeySource for Source {
 async fn three_periods_are_fetched_but_past_keys_are_not_generated() {
     let keys = TicketKeys::new().unwrap();
     let source =
-        Source(|period, make| Ok((make || period == 9).then(|| TicketSecret::new([7; 32]))));
+        Source(|period, create| Ok((create || period == 9).then(|| TicketSecret::new([7; 32]))));
     assert!(keys.fetch(&source, 10).await);
     assert!((9..=11).all(|period| keys.ring().has(period, Origin::Engines)));
-    let source = Source(|_, make| Ok(make.then(|| TicketSecret::new([7; 32]))));
+    let source = Source(|_, create| Ok(create.then(|| TicketSecret::new([7; 32]))));
     let keys = TicketKeys::new().unwrap();
     assert!(keys.fetch(&source, 10).await);
     assert!(!keys.ring().has(9, Origin::Engines));
@@ -125,13 +125,13 @@ async fn three_periods_are_fetched_but_past_keys_are_not_generated() {
 
 #[tokio::test]
 async fn local_key_is_used_without_shared_keys() {
-    for (answer, settled) in [
+    for (source, is_complete) in [
         (Source(|_, _| Err(TicketSecretError::Refused("no".to_owned()))), true),
         (Source(|_, _| Err(TicketSecretError::NotOffered)), true),
         (Source(|_, _| Err(TicketSecretError::Unreachable("no".to_owned()))), false),
     ] {
         let keys = TicketKeys::new().unwrap();
-        assert_eq!(keys.fetch(&answer, period_now()).await, settled);
+        assert_eq!(keys.fetch(&source, period_now()).await, is_complete);
         let ticketer = keys.ticketer(&TlsPolicy::default());
         let ticket = ticketer.encrypt(SESSION).unwrap();
         assert_eq!(ticketer.decrypt(&ticket).as_deref(), Some(SESSION));
@@ -149,8 +149,8 @@ async fn with_shared_ticket() -> (Arc<TicketKeys>, Vec<u8>) {
 #[tokio::test]
 async fn shared_keys_are_dropped_when_the_session_ends() {
     let (keys, ticket) = with_shared_ticket().await;
-    let known = LoginState { ended_sessions: 1, ..LoginState::default() };
-    keys.watch_login(&Source(|_, _| Ok(None)), known, Duration::from_secs(3600)).await;
+    let previous = LoginState { ended_sessions: 1, ..LoginState::default() };
+    keys.watch_login(&Source(|_, _| Ok(None)), previous, Duration::from_secs(3600)).await;
     assert_eq!(ticketer(1).open(&keys.ring(), &ticket), None);
     assert!(ticketer(1).seal(&keys.ring(), SESSION).is_some(), "a process key takes over");
 }
@@ -169,8 +169,8 @@ async fn shared_keys_are_fetched_again_after_a_reconnect() {
     for (case, source, resumes) in cases {
         let test = async move {
             let (keys, ticket) = with_shared_ticket().await;
-            let known = LoginState { connects: 1, ..LoginState::default() };
-            keys.watch_login(&source, known, Duration::from_secs(3600)).await;
+            let previous = LoginState { connects: 1, ..LoginState::default() };
+            keys.watch_login(&source, previous, Duration::from_secs(3600)).await;
             keys.fetch(&source, period_now()).await;
             assert_eq!(ticketer(1).open(&keys.ring(), &ticket).is_some(), resumes, "{case}");
         };

@@ -7,7 +7,7 @@ use crate::config::{Config, UpstreamSettings};
 use crate::upstream::group::ServerGroup;
 
 fn settings(keys: &str, servers: usize) -> UpstreamSettings {
-    let urls: Vec<_> = (0..servers).map(|at| format!("\"http://10.0.0.{at}\"")).collect();
+    let urls: Vec<_> = (0..servers).map(|index| format!("\"http://10.0.0.{index}\"")).collect();
     let text = format!("[[upstream]]\nname = \"a\"\nservers = [{}]\n{keys}", urls.join(", "));
     Config::parse(&text).unwrap().upstreams.remove(0)
 }
@@ -25,7 +25,7 @@ fn counts(
     let balancer = Balancer::new(group);
     let mut counts = vec![0; group.members.len()];
     for request in 0..requests {
-        counts[balancer.choose(group, affinity(request), &[], |at| busy[at]).unwrap()] += 1;
+        counts[balancer.choose(group, affinity(request), &[], |index| busy[index]).unwrap()] += 1;
     }
     counts
 }
@@ -38,11 +38,11 @@ fn hashed(request: u64) -> Affinity {
     Affinity { hash: Some(super::mix(request)), sticky_server: None }
 }
 
-fn eject(group: &ServerGroup, at: usize) {
+fn eject(group: &ServerGroup, index: usize) {
     for _ in 0..5 {
-        group.members[at].server.health.failed();
+        group.members[index].server.health.failed();
     }
-    assert!(!group.members[at].server.health.is_up());
+    assert!(!group.members[index].server.health.is_up());
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn power_of_two_avoids_the_busiest_and_keeps_the_weights() {
     let spread = counts(&group, 10_000, any, &[0, 0, 7]);
     assert!(spread[0] > 800 && spread[1] > 800 && spread[2] > 5000, "{spread:?}");
     let spread = counts(&group, 10_000, any, &[0, 0, 1000]);
-    assert_eq!(spread[2], 0, "never the better one of two: {spread:?}");
+    assert_eq!(spread[2], 0, "the busiest server is never chosen: {spread:?}");
 }
 
 #[tokio::test]
@@ -82,22 +82,22 @@ async fn hashing_moves_only_the_requests_of_a_lost_server() {
     let choose = |request| balancer.choose(&group, hashed(request), &[], |_| 0).unwrap();
     let before: Vec<_> = (0..1000).map(choose).collect();
     eject(&group, 1);
-    for (request, at) in (0..).zip(before) {
-        let now = choose(request);
-        assert!(now != 1 && (at == 1 || now == at), "{request}: {at} {now}");
+    for (request, index) in (0..).zip(before) {
+        let after = choose(request);
+        assert!(after != 1 && (index == 1 || after == index), "{request}: {index} {after}");
     }
 }
 
 #[tokio::test]
 async fn hashing_skips_an_overloaded_server() {
     let group = group("balance = \"hash\"", 4);
-    let favourite = |_| Affinity { hash: Some(7), sticky_server: None };
-    let at = counts(&group, 1, favourite, &[0; 4]).iter().position(|&count| count == 1).unwrap();
+    let same_hash = |_| Affinity { hash: Some(7), sticky_server: None };
+    let index = counts(&group, 1, same_hash, &[0; 4]).iter().position(|&count| count == 1).unwrap();
     let mut busy = [10; 4];
-    busy[at] = 12;
-    assert_eq!(counts(&group, 5, favourite, &busy)[at], 5);
-    busy[at] = 100;
-    assert_eq!(counts(&group, 5, favourite, &busy)[at], 0);
+    busy[index] = 12;
+    assert_eq!(counts(&group, 5, same_hash, &busy)[index], 5);
+    busy[index] = 100;
+    assert_eq!(counts(&group, 5, same_hash, &busy)[index], 0);
 }
 
 #[tokio::test]
@@ -107,12 +107,12 @@ async fn an_ejected_server_gets_nothing_unless_all_are() {
         eject(&group, 0);
         let spread = counts(&group, 300, hashed, &[0; 3]);
         assert!(spread[0] == 0 && spread[1] > 0 && spread[2] > 0, "{balance}: {spread:?}");
-        let stuck = |_| Affinity { hash: Some(1), sticky_server: Some(0) };
-        assert_eq!(counts(&group, 3, stuck, &[0; 3])[0], 0, "{balance}");
+        let sticky = |_| Affinity { hash: Some(1), sticky_server: Some(0) };
+        assert_eq!(counts(&group, 3, sticky, &[0; 3])[0], 0, "{balance}");
         eject(&group, 1);
         eject(&group, 2);
         assert_eq!(counts(&group, 300, hashed, &[0; 3]).iter().sum::<u32>(), 300, "{balance}");
-        assert_eq!(counts(&group, 3, stuck, &[0; 3])[0], 3, "{balance}");
+        assert_eq!(counts(&group, 3, sticky, &[0; 3])[0], 3, "{balance}");
         let balancer = Balancer::new(&group);
         assert_eq!(
             balancer.choose(&group, Affinity::default(), &[2, 0], |_| 0),
@@ -132,9 +132,9 @@ async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
     for servers in 1..=3 {
         let group = group("", servers);
         let balancer = Balancer::new(&group);
-        for at in 0..servers {
+        for index in 0..servers {
             assert!(balancer.choose(&group, Affinity::default(), &[], |_| 0).is_some());
-            group.members[at].server.health.mark_down();
+            group.members[index].server.health.mark_down();
             for _ in 0..20 {
                 let chosen = balancer.choose(
                     &group,
@@ -142,7 +142,7 @@ async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
                     &[],
                     |_| 0,
                 );
-                assert!(chosen.is_none_or(|chosen| chosen > at), "{chosen:?}");
+                assert!(chosen.is_none_or(|chosen| chosen > index), "{chosen:?}");
             }
         }
         assert_eq!(balancer.choose(&group, Affinity::default(), &[], |_| 0), None);
@@ -158,5 +158,8 @@ async fn a_reload_keeps_unchanged_servers() {
     assert!(!after.members[1].server.health.is_up(), "the server is reused");
     assert_eq!(after.members[1].weight, 2);
     let other = ServerGroup::from_settings(&settings("max-pending = 1", 3), Some(&before)).unwrap();
-    assert!(other.members[1].server.health.is_up(), "another way to connect is another server");
+    assert!(
+        other.members[1].server.health.is_up(),
+        "changed connection settings create a new server"
+    );
 }

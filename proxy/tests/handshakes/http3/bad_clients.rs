@@ -28,11 +28,11 @@ enum Outcome {
 /// Sends these bytes as a request on a new connection.
 async fn outcome(proxy: &TestProxy, bytes: &[u8]) -> Outcome {
     let connection = Client::new(proxy).over_quic().handshake(A).await.unwrap();
-    let (mut to, mut from) = connection.open_bi().await.unwrap();
+    let (mut send, mut recv) = connection.open_bi().await.unwrap();
     // The proxy may stop reading before the end.
-    let _ = to.write_all(bytes).await;
-    let _ = to.finish();
-    match from.read_to_end(1 << 20).await {
+    let _ = send.write_all(bytes).await;
+    let _ = send.finish();
+    match recv.read_to_end(1 << 20).await {
         Ok(response) => Outcome::Response(response),
         Err(ReadToEndError::Read(ReadError::Reset(code))) => Outcome::Reset(code.into_inner()),
         Err(_) => Outcome::Closed(closed_with(&connection).await),
@@ -132,8 +132,8 @@ fn a_flood_of_resets_ends_the_connection() {
     with_clients(async {
         let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
         for _ in 0..100_000 {
-            let Ok((mut to, _from)) = connection.open_bi().await else { break };
-            let _ = to.reset(0x10c_u32.into());
+            let Ok((mut send, _recv)) = connection.open_bi().await else { break };
+            let _ = send.reset(0x10c_u32.into());
         }
         assert_eq!(closed_with(&connection).await, 0x107, "H3_EXCESSIVE_LOAD");
     });
@@ -149,12 +149,12 @@ fn aborted_request_bodies_count_as_resets() {
         let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
         let mut streams = Vec::new();
         for _ in 0..40 {
-            let (mut to, from) = connection.open_bi().await.unwrap();
-            to.write_all(&[head(POST, A, &[]), frame(DATA, b"x")].concat()).await.unwrap();
-            streams.push((to, from));
+            let (mut send, recv) = connection.open_bi().await.unwrap();
+            send.write_all(&[head(POST, A, &[]), frame(DATA, b"x")].concat()).await.unwrap();
+            streams.push((send, recv));
         }
         upstream.wait_for(|counts| counts.started == 40);
-        streams.iter_mut().for_each(|(to, _)| drop(to.reset(0x10c_u32.into())));
+        streams.iter_mut().for_each(|(send, _)| drop(send.reset(0x10c_u32.into())));
         assert_eq!(closed_with(&connection).await, 0x107, "H3_EXCESSIVE_LOAD");
     });
 }

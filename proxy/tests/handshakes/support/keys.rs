@@ -173,7 +173,7 @@ impl Signer for TestSigner {
         *self.key.sign_requests.count.lock().unwrap() += 1;
         self.key.sign_requests.changed.notify_all();
         if self.key.fails {
-            return Err(rustls::Error::General("no key today".to_owned()));
+            return Err(rustls::Error::General("simulated signing failure".to_owned()));
         }
         let spki = self.key.public_key().unwrap().to_vec();
         if self.key.vault.lost.lock().unwrap().contains(&spki) {
@@ -187,7 +187,7 @@ impl Signer for TestSigner {
             }
         } else if let Some(mut release) = self.key.release.clone() {
             let released = handshake_fiber::wait(release.wait_for(|&released| released));
-            drop(released.expect("handshakes run in fibers").expect("the test lives"));
+            drop(released.expect("handshakes run in fibers").expect("the test is still running"));
         }
         self.signer.sign(message)
     }

@@ -5,9 +5,9 @@
 pub(super) struct Head {
     has_request_line: bool,
     is_http_10: bool,
-    lengths: u32,
+    length_headers: u32,
     length: u64,
-    codings: u32,
+    coding_headers: u32,
 }
 
 /// The framing of a request body.
@@ -38,13 +38,13 @@ impl Head {
         match line[0] {
             b'c' | b'C' => {
                 if let Some(value) = value_of(line, b"content-length") {
-                    self.lengths += 1;
+                    self.length_headers += 1;
                     self.length = length(value).ok_or("Content-Length is not a number")?;
                 }
             }
             b't' | b'T' => {
                 if let Some(value) = value_of(line, b"transfer-encoding") {
-                    self.codings += 1;
+                    self.coding_headers += 1;
                     if !value.eq_ignore_ascii_case(b"chunked") {
                         return Err("Transfer-Encoding is not chunked");
                     }
@@ -62,7 +62,7 @@ impl Head {
         if !self.has_request_line {
             return Ok(None);
         }
-        match (self.codings, self.lengths) {
+        match (self.coding_headers, self.length_headers) {
             (0, 0) => Ok(Some(Body::None)),
             (0, 1) if self.length == 0 => Ok(Some(Body::None)),
             (0, 1) => Ok(Some(Body::Length(self.length))),
@@ -78,8 +78,8 @@ impl Head {
 /// Returns the value of the header in `line` if it has this lower-case name, without the
 /// surrounding white space.
 fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
-    let (found, rest) = line.split_at_checked(name.len())?;
-    if !found.eq_ignore_ascii_case(name) {
+    let (prefix, rest) = line.split_at_checked(name.len())?;
+    if !prefix.eq_ignore_ascii_case(name) {
         return None;
     }
     // hyper refuses white space before the colon.

@@ -30,10 +30,10 @@ fn the_ends_of_requests_are_found() {
             assert!(!inspector.is_within_request(), "{request}");
         }
         let last = request.len() - 1;
-        for (at, byte) in request.bytes().enumerate() {
-            assert_eq!(inspector.inspect(&[byte]), Ok(()), "{request} at {at}");
-            if at > 1 && at < last {
-                assert!(inspector.is_within_request(), "{request} at {at}");
+        for (offset, byte) in request.bytes().enumerate() {
+            assert_eq!(inspector.inspect(&[byte]), Ok(()), "{request} at {offset}");
+            if offset > 1 && offset < last {
+                assert!(inspector.is_within_request(), "{request} at {offset}");
             }
         }
         assert!(!inspector.is_within_request(), "{request}");

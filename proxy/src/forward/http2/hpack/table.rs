@@ -29,15 +29,15 @@ struct Entry {
     /// The encoded field that adds this entry, with no reference to other dynamic entries.
     field: Box<[u8]>,
     /// The offset of the value in `field`.
-    value_at: usize,
+    value_offset: usize,
     size: usize,
 }
 
 impl Table {
     /// Applies the insertions of a complete header block. Returns `None` if the block is malformed.
     pub(crate) fn update(&mut self, block: &[u8]) -> Option<()> {
-        let mut rest = Reader { bytes: block, at: 0 };
-        while let Some(&first) = block.get(rest.at) {
+        let mut rest = Reader { bytes: block, offset: 0 };
+        while let Some(&first) = block.get(rest.offset) {
             let prefix = match first {
                 0x80.. => 7,
                 INCREMENTAL_INDEXING.. => 6,
@@ -49,14 +49,18 @@ impl Table {
             if prefix == 7 || prefix == 5 {
                 continue;
             }
-            let name_at = rest.at;
+            let name_offset = rest.offset;
             if index == 0 {
                 rest.string()?;
             }
-            let value_at = rest.at;
+            let value_offset = rest.offset;
             rest.string()?;
             if prefix == 6 {
-                self.add(index, &block[name_at..value_at], &block[value_at..rest.at])?;
+                self.add(
+                    index,
+                    &block[name_offset..value_offset],
+                    &block[value_offset..rest.offset],
+                )?;
             }
         }
         Some(())
@@ -65,12 +69,13 @@ impl Table {
     fn add(&mut self, index: usize, name: &[u8], value: &[u8]) -> Option<()> {
         let field = match index.checked_sub(LAST_STATIC + 1) {
             None => [&[INCREMENTAL_INDEXING | index as u8], name, value].concat(),
-            Some(at) => {
-                let named = self.entries.get(at)?;
-                [&named.field[..named.value_at], value].concat()
+            Some(position) => {
+                let name_entry = self.entries.get(position)?;
+                [&name_entry.field[..name_entry.value_offset], value].concat()
             }
         };
-        let mut entry = Entry { value_at: field.len() - value.len(), field: field.into(), size: 0 };
+        let mut entry =
+            Entry { value_offset: field.len() - value.len(), field: field.into(), size: 0 };
         // No byte has a code of more than 30 bits, and there are at most 7 bits of padding.
         entry.size = entry.size_by(|code| (code.len() * 8).saturating_sub(7) / 30);
         self.size += entry.size;
@@ -107,7 +112,7 @@ impl Entry {
     /// Returns the entry's size, using `length_of` for Huffman-coded strings. A name from the
     /// static table is not counted.
     fn size_by(&self, length_of: impl Fn(&[u8]) -> usize) -> usize {
-        let mut rest = Reader { bytes: &self.field, at: 1 };
+        let mut rest = Reader { bytes: &self.field, offset: 1 };
         let lengths = std::iter::from_fn(|| rest.string())
             .map(|(is_huffman, bytes)| if is_huffman { length_of(bytes) } else { bytes.len() });
         OVERHEAD + lengths.sum::<usize>()

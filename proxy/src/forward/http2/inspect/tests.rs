@@ -18,22 +18,22 @@ fn fields(path: &[u8]) -> Vec<u8> {
     [&fields[..], b"\x41\x01a", b"\x00\x01x\x01\""].concat()
 }
 
-fn watch() -> Http2Inspector {
+fn inspector() -> Http2Inspector {
     Http2Inspector::new(FloodGuard::new(100))
 }
 
 /// Returns what h2 gets if these bytes arrive in pieces of this size.
 fn forwarded(bytes: &[u8], size: usize, paths: &RawPaths) -> Vec<u8> {
-    let mut watch = watch();
+    let mut inspector = inspector();
     let mut forwarded = Vec::new();
     for piece in bytes.chunks(size) {
-        match watch.received(piece, 0, || paths) {
+        match inspector.received(piece, 0, || paths) {
             Received::Unchanged => forwarded.extend_from_slice(piece),
             Received::Changed(changed) => forwarded.extend(changed),
             Received::Flood(flood) => panic!("{flood:?}"),
         }
     }
-    assert!(watch.held.is_empty(), "pieces of {size}");
+    assert!(inspector.held.is_empty(), "pieces of {size}");
     forwarded
 }
 
@@ -77,28 +77,28 @@ fn a_compressed_path_is_replaced_by_a_longer_string() {
 /// A frame can announce 16 MiB and never send its path.
 #[test]
 fn oversized_frames_are_not_buffered() {
-    let mut watch = watch();
+    let mut inspector = inspector();
     let paths = RawPaths::default();
-    assert_eq!(watch.received(PREFACE, 0, || &paths), Received::Unchanged);
+    assert_eq!(inspector.received(PREFACE, 0, || &paths), Received::Unchanged);
     let head = |length: u32| {
         [&length.to_be_bytes()[1..], &[frames::HEADERS, END_HEADERS, 0, 0, 0, 1]].concat()
     };
     // The beginning of a path of 16 MB that does not end.
     let partial =
         [head(0xff_ffff), b"\x82\x87\x04\x7f\xff\xff\xff\x07".to_vec(), vec![b'"'; 1000]].concat();
-    assert_eq!(watch.received(&partial, 0, || &paths), Received::Unchanged);
+    assert_eq!(inspector.received(&partial, 0, || &paths), Received::Unchanged);
     for _ in 0..10 {
-        assert_eq!(watch.received(&[b'"'; 16_384], 0, || &paths), Received::Unchanged);
+        assert_eq!(inspector.received(&[b'"'; 16_384], 0, || &paths), Received::Unchanged);
     }
-    assert!(watch.held.is_empty());
+    assert!(inspector.held.is_empty());
 }
 
 #[test]
 fn requests_rejected_by_h2_are_reported() {
-    let mut watch = watch();
+    let mut inspector = inspector();
     let mut reported = |sent: &[Vec<u8>]| {
         let mut reported = Vec::new();
-        watch.sent(&sent.concat(), |refused| reported.push(refused));
+        inspector.sent(&sent.concat(), |refused| reported.push(refused));
         reported
     };
     let reset = |stream, code| frame(frames::RST_STREAM, 0, stream, &[0, 0, 0, code]);
@@ -110,7 +110,7 @@ fn requests_rejected_by_h2_are_reported() {
     assert_eq!(
         reported(&[answer(9, with_date), reset(9, 1)]),
         [],
-        "its client stopped at the answer"
+        "a reset after a response is not a rejection"
     );
     let go_away = |code| frame(frames::GOAWAY, 0, 0, &[0, 0, 0, 7, 0, 0, 0, code]);
     assert_eq!(reported(&[go_away(0)]), []);

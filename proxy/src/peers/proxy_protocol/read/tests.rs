@@ -41,7 +41,7 @@ fn binary(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
     [BINARY, &[command, family], &length, content].concat()
 }
 
-fn ends(client: &str, server: &str) -> Endpoints {
+fn endpoints(client: &str, server: &str) -> Endpoints {
     Endpoints { client: client.parse().unwrap(), server: server.parse().unwrap() }
 }
 
@@ -53,8 +53,8 @@ async fn exactly_the_header_is_consumed_across_any_split() {
     let mapped =
         [&[0; 10][..], &[0xff, 0xff], &v4[..4], &[0; 10], &[0xff, 0xff], &v4[4..]].concat();
     let with_additions = [&v4[..], &[1, 0, 2, b'h', b'2'], &[0x20, 0, 5], &[7; 5]].concat();
-    let v4_endpoints = ends("192.0.2.1:4660", "198.51.100.2:443");
-    let v6_endpoints = ends("[2001:db8::1]:80", "[::1]:443");
+    let v4_endpoints = endpoints("192.0.2.1:4660", "198.51.100.2:443");
+    let v6_endpoints = endpoints("[2001:db8::1]:80", "[::1]:443");
     for (header, expected) in [
         (b"PROXY TCP4 192.0.2.1 198.51.100.2 4660 443\r\n".to_vec(), Some(v4_endpoints)),
         (b"PROXY TCP6 2001:db8::1 ::1 80 443\r\n".to_vec(), Some(v6_endpoints)),

@@ -150,7 +150,11 @@ async fn falls_back_to_untimed_signing_until_the_retry_interval_passes() {
                 (time, fake.timed.get(), fake.untimed.get())
             };
             assert_eq!(request_signature().await, (None, 1, 1));
-            assert_eq!(request_signature().await, (None, 1, 2), "it is not asked each time");
+            assert_eq!(
+                request_signature().await,
+                (None, 1, 2),
+                "TlsSignTimed is not retried immediately"
+            );
             // The engine is upgraded, and then the retry interval passes.
             fake.supports_timing.set(true);
             assert_eq!(request_signature().await, (None, 1, 3));

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::config::HsmSettings;
 
 /// Maximum file size in bytes, enough for the maximum number of engines with the longest names.
-const MAX_FILE: usize = 2 << 20;
+const MAX_FILE_SIZE: usize = 2 << 20;
 
 /// The file, and the configuration that it belongs to.
 pub(in crate::signing::engine_keys) struct MembersFile {
@@ -39,7 +39,8 @@ impl MembersFile {
     pub(super) fn members(&self) -> Members {
         match self.read() {
             Ok(Some(content)) if self.is_same_cluster(&content) => {
-                let member = |it: Machine| Member::new(it.machine, it.zone, &it.addresses);
+                let member =
+                    |entry: Machine| Member::new(entry.machine, entry.zone, &entry.addresses);
                 Members::new(content.local, content.machines.into_iter().map(member))
             }
             Ok(_) => Members::default(),
@@ -75,18 +76,18 @@ impl MembersFile {
             .inspect_err(|_| drop(fs::remove_file(&new)))
     }
 
-    /// `None` if the file is missing or empty.
+    /// Parses the file. Returns `None` if it is missing or empty.
     fn read(&self) -> io::Result<Option<Content>> {
-        let foreign = || {
+        let invalid_file = || {
             io::Error::other("it is not a list of machines: remove it, or configure another file")
         };
         match fs::metadata(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
-            Ok(file) if !file.is_file() || file.len() > MAX_FILE as u64 => Err(foreign()),
+            Ok(file) if !file.is_file() || file.len() > MAX_FILE_SIZE as u64 => Err(invalid_file()),
             Ok(file) if file.len() == 0 => Ok(None),
-            Ok(_) => serde_json::from_slice(&keycore_files::read(&self.path, MAX_FILE)?)
-                .map_err(|_| foreign()),
+            Ok(_) => serde_json::from_slice(&keycore_files::read(&self.path, MAX_FILE_SIZE)?)
+                .map_err(|_| invalid_file()),
         }
     }
 
