@@ -32,7 +32,7 @@ impl<F> fmt::Debug for NotInFiber<F> {
 
 impl<F> fmt::Display for NotInFiber<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("called by code that runs in no fiber")
+        f.write_str("called outside of a fiber")
     }
 }
 

@@ -60,7 +60,7 @@ pub(super) enum ServeError {
     Stalled,
     #[error("the client did not close after it was asked to")]
     CloseTimeout,
-    #[error("it had not finished within timeouts.drain")]
+    #[error("the connection did not finish within timeouts.drain")]
     DrainTimeout,
     #[error(transparent)]
     Http(#[from] hyper::Error),

@@ -208,10 +208,7 @@ fn read_pages(directory: &Path) -> Result<HashMap<u16, Bytes>, ErrorPageError> {
         pages.insert(status.as_u16(), page.into());
     }
     if pages.is_empty() {
-        return Err(failed(
-            directory,
-            "there is no page in it with a name like 502.html".to_owned(),
-        ));
+        return Err(failed(directory, "it contains no page named like 502.html".to_owned()));
     }
     Ok(pages)
 }

@@ -45,7 +45,7 @@ pub enum TrustError {
     NoAnchors(PathBuf),
     /// The system has no trust anchors.
     #[error(
-        "the system has no trust anchors (package ca-certificates): name some with tls-ca, acme.ca \
+        "the system has no trust anchors (package ca-certificates): set them with tls-ca, acme.ca \
          or traces.ca"
     )]
     NoSystemAnchors,
@@ -56,7 +56,7 @@ pub enum TrustError {
     #[error("client-cert: {0}")]
     Key(#[from] KeyError),
     /// A client certificate is configured, but there is no key source for its private key.
-    #[error("client-cert: its key is in the engines, and there are none here")]
+    #[error("client-cert: its key is in the engines, but no engines are available")]
     NoKeys,
     /// TLS can't be set up.
     #[error(transparent)]

@@ -41,7 +41,9 @@ impl Signer for BudgetedSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rustls::Error> {
         let handshake = in_progress::current();
         if handshake.as_ref().is_some_and(|handshake| !handshake.may_sign()) {
-            return Err(rustls::Error::General("the site's signing budget is spent".to_owned()));
+            return Err(rustls::Error::General(
+                "the site's signing budget is exhausted".to_owned(),
+            ));
         }
         let start = Instant::now();
         let signature = self.0.sign(message);

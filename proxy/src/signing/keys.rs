@@ -234,7 +234,7 @@ pub enum KeyError {
     #[error("the certificate's public key is malformed")]
     Malformed,
     /// The key that was found is not the certificate's.
-    #[error("the key at hand does not belong to the certificate")]
+    #[error("the key does not match the certificate")]
     Mismatch,
 }
 

@@ -98,7 +98,7 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
                  the proxy's user (`hsm user set-peer-uid`)"
             }
             RefusalCode::AccountLocked => {
-                "correct `password-file` in [hsm] as well, or it is locked again"
+                "correct `password-file` in [hsm] as well, or the user will be locked again"
             }
             RefusalCode::LoginThrottled => "too many logins failed: wait a minute",
             _ => return None,
@@ -109,7 +109,7 @@ fn advice(error: &keycore_client::Error) -> Option<&'static str> {
             Some(if failed.reason.contains("Permission denied") {
                 SOCKET_ACCESS_HINT
             } else {
-                "is hsm-engine running, and `engines` in [hsm] right?"
+                "is hsm-engine running, and is `engines` in [hsm] correct?"
             })
         }
         _ => None,

@@ -281,7 +281,7 @@ impl<'a> Selection<'a> {
         match tls.for_client(hello, site, transport) {
             Some(config) => Ok(Self { site, certificate, config }),
             None => {
-                let error = rustls::Error::General("the site has no TLS".to_owned());
+                let error = rustls::Error::General("the site has no TLS configuration".to_owned());
                 Err((INTERNAL_ERROR, HandshakeError::Tls(error)))
             }
         }

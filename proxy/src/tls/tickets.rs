@@ -204,7 +204,7 @@ impl TicketKeys {
                 reason,
                 period,
                 held_back,
-                "no ticket keys of the engines: sessions resume on this process only, and not \
+                "no ticket keys from the engines: sessions resume on this process only, and not \
                  after a restart"
             );
         }

@@ -38,7 +38,7 @@ pub(super) struct Check {
 enum CheckError {
     #[error("no answer within {0:?}")]
     Timeout(Duration),
-    #[error("it answers {0}")]
+    #[error("unexpected status {0}")]
     Status(StatusCode),
     #[error(transparent)]
     ForwardError(#[from] ForwardError),

@@ -1,6 +1,6 @@
 //! Explains what is wrong with a response that hyper refused.
 
-const NOT_HTTP: &str = "its response has a head that is not HTTP";
+const NOT_HTTP: &str = "its response head is not HTTP";
 
 /// Describes, for the log, what is wrong with a response that starts with `head`.
 pub(super) fn diagnose(head: &[u8]) -> &'static str {

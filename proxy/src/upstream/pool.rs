@@ -426,7 +426,7 @@ impl Pool {
                 path,
                 reason,
                 more_before = suppressed,
-                "response broken off"
+                "response aborted"
             );
         }
     }

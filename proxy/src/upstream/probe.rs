@@ -66,7 +66,7 @@ impl UpstreamProbe {
             connection.complete_io(&mut stream).map_err(with_advice)?;
         }
         if self.has_client_cert && connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
-            return Err(io::Error::other("it has no TLS 1.3, which client-cert needs"));
+            return Err(io::Error::other("client-cert requires TLS 1.3, which the server lacks"));
         }
         connection.send_close_notify();
         // The check was successful, so errors while closing don't matter.

@@ -74,7 +74,7 @@ impl Worker {
                 if let Some(held_back) = self.shared.log_throttles.passthroughs.admit() {
                     let passthrough = &*to.name;
                     let to = &to.to;
-                    tracing::warn!(passthrough, %to, %error, held_back, "connection not passed on");
+                    tracing::warn!(passthrough, %to, %error, held_back, "passthrough failed");
                 }
                 return;
             }
@@ -90,7 +90,7 @@ impl Worker {
         match relay(client, server, relay_timeouts, &record.transferred).await {
             Ok(()) => record.passed = PassthroughResult::Ok,
             Err(error) => {
-                tracing::debug!(client = %endpoints.client, %error, "passed connection ended early");
+                tracing::debug!(client = %endpoints.client, %error, "passthrough ended early");
             }
         }
     }

@@ -81,7 +81,7 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
         match decode_varints(&mut rest) {
             None => return Err(Error::Connection(Code::Frame, "a setting is truncated")),
             Some([0 | 2..=5, _]) => {
-                return Err(Error::Connection(Code::Settings, "a setting of HTTP/2"));
+                return Err(Error::Connection(Code::Settings, "a reserved HTTP/2 setting"));
             }
             // Other settings are advisory, or enable features that the proxy doesn't use.
             Some(_) => {}

@@ -30,7 +30,8 @@ pub(super) fn prove(
 ) -> Result<(), ProofError> {
     let unusable = |error: &dyn std::fmt::Display| ProofError::Refused(error.to_string().into());
     let algorithm = algorithm::from_spki(spki).map_err(|error| unusable(&error))?;
-    let &scheme = algorithm.schemes().first().ok_or_else(|| unusable(&"it signs nothing"))?;
+    let &scheme =
+        algorithm.schemes().first().ok_or_else(|| unusable(&"it has no signature scheme"))?;
     let message = certificate_verify(side)?;
     let request =
         TlsSign { key: spki_sha256(spki), scheme, site: truncate_site(site), message: &message };

@@ -101,7 +101,7 @@ fn directory(settings: &HsmSettings) -> Option<&Path> {
 pub(super) fn signer_status(engine: EngineStatus) -> SignerStatus {
     let state = match engine.state {
         EngineState::Connected { .. } => "connected".to_owned(),
-        EngineState::Suspect { .. } => "silent: it owes answers".to_owned(),
+        EngineState::Suspect { .. } => "silent: requests are unanswered".to_owned(),
         // A refused login is tried again over the same connection.
         EngineState::Connecting => match engine.last_error {
             Some(reason) => format!("connecting: {reason}"),

@@ -16,13 +16,13 @@ pub(crate) enum HandshakeError {
     #[error("not finished within timeouts.handshake")]
     TimedOut,
     /// The client disconnected, or the network failed.
-    #[error("the client is gone: {0}")]
+    #[error("the client disconnected: {0}")]
     Gone(io::Error),
     /// The PROXY protocol header is missing or invalid.
     #[error("{0}")]
     ProxyHeader(HeaderError),
     /// The client sent no SNI name.
-    #[error("the client asks for no site (no SNI)")]
+    #[error("the client sent no server name (no SNI)")]
     NoName,
     /// The client asks for a name that no site has.
     #[error("there is no such site")]
@@ -48,13 +48,13 @@ pub(crate) enum HandshakeError {
     #[error("QUIC: {0}")]
     Quic(quinn_proto::TransportErrorCode),
     /// The client speaks HTTP without TLS.
-    #[error("it is plain HTTP, which this port does not speak")]
+    #[error("the client sent plain HTTP to a TLS port")]
     PlainHttp,
     /// The client's TLS is too old.
     #[error("the client offers {0} at most, but the minimum is TLS 1.2")]
     OldVersion(&'static str),
     /// No memory for a stack.
-    #[error("no stack for another handshake: {0}")]
+    #[error("can't allocate a stack for the handshake: {0}")]
     NoStack(io::Error),
 }
 
