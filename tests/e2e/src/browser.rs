@@ -62,8 +62,9 @@ impl Browser {
         let to = format!("--screenshot={}", file.display());
         self.load(size, url, &[&[&*to], arguments].concat()).success();
         if let Some(directory) = std::env::var_os("HSM_E2E_SCREENSHOTS") {
-            std::fs::copy(&file, Path::new(&directory).join(name)).expect("it is copied");
+            std::fs::copy(&file, Path::new(&directory).join(name))
+                .expect("the screenshot is copied");
         }
-        std::fs::read(file).expect("a picture")
+        std::fs::read(file).expect("the screenshot exists")
     }
 }

@@ -76,9 +76,9 @@ impl Container {
         let mut program = Program::start(&mut command);
         let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
         let pids = wait::until("the container starts", wait::DEFAULT_TIMEOUT, || {
-            let ended = program.child().try_wait().expect("a child of this process");
+            let status = program.child().try_wait().expect("a child of this process");
             let pids = Some(read("pids")).filter(|pids| pids.ends_with('\n'));
-            assert!(pids.is_some() || ended.is_none(), "{}", read("log"));
+            assert!(pids.is_some() || status.is_none(), "{}", read("log"));
             pids
         });
         let pids: Vec<i32> = pids.split_whitespace().flat_map(str::parse).collect();

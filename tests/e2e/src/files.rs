@@ -18,19 +18,19 @@ pub fn hits(directory: &Path, except: Option<&Path>, needles: &[Needle]) -> Vec<
     for path in paths {
         // Some files exist only for a moment, such as SQLite's journals.
         let Ok(content) = std::fs::read(&path) else { continue };
-        let found = needles.iter().filter(|needle| memory::in_bytes(&content, &needle.bytes) > 0);
-        hits.extend(found.map(|needle| format!("{}: {}", path.display(), needle.what)));
+        let matches = needles.iter().filter(|needle| memory::in_bytes(&content, &needle.bytes) > 0);
+        hits.extend(matches.map(|needle| format!("{}: {}", path.display(), needle.what)));
     }
     hits
 }
 
-fn collect_files(directory: &Path, except: Option<&Path>, found: &mut Vec<PathBuf>) {
+fn collect_files(directory: &Path, except: Option<&Path>, paths: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(directory).expect("a readable directory").flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() && except != Some(&entry.path()) {
-            collect_files(&entry.path(), except, found);
+            collect_files(&entry.path(), except, paths);
         } else if kind.is_file() {
-            found.push(entry.path());
+            paths.push(entry.path());
         }
     }
 }

@@ -123,9 +123,9 @@ impl Front {
     /// If there is any other message.
     #[track_caller]
     pub fn reloaded(&self) -> String {
-        let began = self.next_message();
-        let microseconds = began.strip_prefix("RELOADING=1\nMONOTONIC_USEC=");
-        assert!(microseconds.is_some_and(|number| number.parse::<u64>().is_ok()), "{began}");
+        let reloading = self.next_message();
+        let microseconds = reloading.strip_prefix("RELOADING=1\nMONOTONIC_USEC=");
+        assert!(microseconds.is_some_and(|number| number.parse::<u64>().is_ok()), "{reloading}");
         self.next_message()
     }
 

@@ -71,10 +71,10 @@ impl Load {
     ///
     /// If a request has failed.
     pub fn await_requests(&self, requests: usize) -> usize {
-        let enough = self.served.load(Relaxed) + requests;
+        let target = self.served.load(Relaxed) + requests;
         wait::until("clients are served", TIMEOUT, || {
             assert!(!self.clients.iter().any(JoinHandle::is_finished), "a client has failed");
-            Some(self.served.load(Relaxed)).filter(|served| *served >= enough)
+            Some(self.served.load(Relaxed)).filter(|served| *served >= target)
         })
     }
 
@@ -99,7 +99,7 @@ fn get(address: SocketAddr, host: &'static str, config: &Arc<ClientConfig>) -> i
     let mut stream = StreamOwned::new(tls, socket);
     let request = format!("GET / HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    if answer.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(io::Error::other(answer)) }
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    if response.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(io::Error::other(response)) }
 }

@@ -145,7 +145,7 @@ impl Machine {
         let fill_in = |text: &str| {
             replacements.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
         };
-        let mut screen = String::new();
+        let mut transcript = String::new();
         // Exports and functions. A reader's shell keeps them, but here each line runs in a new
         // shell.
         let mut shell_state = String::new();
@@ -153,7 +153,7 @@ impl Machine {
             match step {
                 Step::File { path, below, text } => {
                     // The age recipient comes from the output of an earlier command.
-                    let recipient = screen.split('"').find(|word| word.starts_with("age1"));
+                    let recipient = transcript.split('"').find(|word| word.starts_with("age1"));
                     let text = fill_in(&text).replace("age1…", recipient.unwrap_or_default());
                     self.add(Path::new(&path), below.as_deref(), &text);
                 }
@@ -172,32 +172,32 @@ impl Machine {
                     }
                     let is_reload = line.contains("reload hsm-engine");
                     let before = if is_reload { self.engines() } else { Vec::new() };
-                    let done = self.type_line(&format!("{shell_state}{line}"), PASSWORD);
-                    println!("# {line}\n{}", done.stdout);
+                    let output = self.type_line(&format!("{shell_state}{line}"), PASSWORD);
+                    println!("# {line}\n{}", output.stdout);
                     assert_eq!(
-                        done.code,
+                        output.code,
                         Some(0),
                         "{heading}: {line}\n{}\n{}",
-                        done.stdout,
+                        output.stdout,
                         self.log()
                     );
-                    screen.push_str(&done.stdout);
+                    transcript.push_str(&output.stdout);
                     if is_reload {
                         self.await_engine_restart(&before);
                     }
                 }
             }
         }
-        screen
+        transcript
     }
 
     /// Adds text to a file: below the line that contains `below`, or at the end.
     fn add(&self, path: &Path, below: Option<&str>, text: &str) {
         let before = self.read(path).unwrap_or_default();
         let after = below.map_or(before.len(), |line| {
-            let found = before.find(line);
-            let found = found.unwrap_or_else(|| panic!("{} has no {line}", path.display()));
-            before[found..].find('\n').map_or(before.len(), |length| found + length + 1)
+            let offset = before.find(line);
+            let offset = offset.unwrap_or_else(|| panic!("{} has no {line}", path.display()));
+            before[offset..].find('\n').map_or(before.len(), |length| offset + length + 1)
         });
         self.write(path, &format!("{}{text}{}", &before[..after], &before[after..]));
     }
@@ -216,8 +216,8 @@ impl Machine {
     /// prompt and its answer.
     pub fn converse(&self, line: &str, dialogue: &[(&str, &str)]) -> Finished {
         let mut dialogue = dialogue.iter().peekable();
-        self.namespaces.converse(&[], &self.repository(), line, |screen| {
-            dialogue.next_if(|(words, _)| screen.contains(words)).map(|(_, answer)| *answer)
+        self.namespaces.converse(&[], &self.repository(), line, |transcript| {
+            dialogue.next_if(|(words, _)| transcript.contains(words)).map(|(_, answer)| *answer)
         })
     }
 
@@ -239,10 +239,10 @@ impl Machine {
         let path = self.folder.path().join(path.strip_prefix("/").expect("an absolute path"));
         assert!(
             path.starts_with(self.folder.path().join("etc")),
-            "{}: only /etc is here",
+            "{} is not below /etc",
             path.display()
         );
-        std::fs::write(path, text).expect("a file of the machine's");
+        std::fs::write(path, text).expect("the file is writable");
     }
 
     /// Reads a file below `/etc` on the machine. Returns `None` if it does not exist.

@@ -61,10 +61,10 @@ fn count_in_range(memory: &File, start: u64, end: u64, needles: &[&[u8]], counts
     let overlap = needles.iter().map(|needle| needle.len() - 1).max().unwrap_or_default();
     let mut buffer = vec![0; CHUNK + overlap];
     let finders: Vec<_> = needles.iter().map(memchr::memmem::Finder::new).collect();
-    for at in (start..end).step_by(CHUNK) {
-        let want = usize::try_from(end - at).unwrap_or(usize::MAX).min(buffer.len());
+    for address in (start..end).step_by(CHUNK) {
+        let length = usize::try_from(end - address).unwrap_or(usize::MAX).min(buffer.len());
         // Pages without backing can't be read and contain nothing.
-        let read = memory.read_at(&mut buffer[..want], at).unwrap_or(0);
+        let read = memory.read_at(&mut buffer[..length], address).unwrap_or(0);
         for (finder, count) in finders.iter().zip(&mut *counts) {
             *count += finder.find_iter(&buffer[..read]).filter(|&offset| offset < CHUNK).count();
         }

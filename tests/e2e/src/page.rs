@@ -38,8 +38,8 @@ pub fn steps(pages: &[&str], heading: &str) -> Vec<Step> {
             && let Some(name) = name.strip_prefix("# /").or(name.strip_prefix("<!-- /"))
         {
             let path = format!("/{}", name.split([' ', ',', ':']).next().unwrap_or(name));
-            let place = name.trim_end_matches(" -->").split_once(", below ");
-            let below = place.map(|(_, line)| line.to_owned());
+            let position = name.trim_end_matches(" -->").split_once(", below ");
+            let below = position.map(|(_, line)| line.to_owned());
             steps.push(Step::File { path, below, text: text.to_owned() });
         }
     }

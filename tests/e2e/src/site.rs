@@ -163,10 +163,10 @@ impl Site {
     /// If it fails.
     #[track_caller]
     pub fn json(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> Value {
-        let answer =
+        let output =
             self.as_user(user, &[&["--output", "json"], &*arguments.list()].concat()).json();
-        assert_eq!(answer["error_code"], 0, "{answer}");
-        answer["data"].clone()
+        assert_eq!(output["error_code"], 0, "{output}");
+        output["data"].clone()
     }
 
     /// Activates an initialized cluster with the admin alice, and creates the crypto users web and

@@ -87,7 +87,7 @@ fn serve(stream: &TcpStream, requests: &AtomicUsize, page: &str) -> std::io::Res
             std::io::copy(&mut reader.by_ref().take(length), &mut writer)?;
             continue;
         }
-        let taken = discard_body(&head, &mut reader)?;
+        let body_len = discard_body(&head, &mut reader)?;
         if let Some(length) =
             target.strip_prefix("/bytes/").and_then(|digits| digits.parse::<u64>().ok())
         {
@@ -106,7 +106,7 @@ fn serve(stream: &TcpStream, requests: &AtomicUsize, page: &str) -> std::io::Res
             )?;
         } else {
             let body =
-                if head.starts_with("POST") { format!("took {taken} bytes\n") } else { head };
+                if head.starts_with("POST") { format!("took {body_len} bytes\n") } else { head };
             write!(writer, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len())?;
         }
     }

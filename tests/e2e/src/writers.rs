@@ -112,14 +112,14 @@ impl Writer {
                 2 | 3 => self.create_user(),
                 4 => self.delete_user(),
                 5 => self.change_password(),
-                _ => self.make_key(),
+                _ => self.generate_key(),
             }
             std::thread::sleep(self.pause.unwrap_or_default());
         }
         self.history
     }
 
-    fn make_key(&mut self) {
+    fn generate_key(&mut self) {
         self.counter += 1;
         let label = format!("key-{}", self.counter).parse().expect("a label");
         let algorithm = KeyAlgorithm::Ed25519;
@@ -139,23 +139,23 @@ impl Writer {
 
     fn delete_key(&mut self) {
         let Some(key) = pick(&self.history.keys, &mut self.rng) else { return };
-        let gone =
+        let new_state =
             acknowledged_reply(self.pause.is_some(), self.crypto_user.call(&DeleteKey { key }))
                 .map(|_done| false);
-        self.history.keys.0.insert(key, gone);
-        self.history.changes.extend(gone.map(|_| ("DeleteKey", key.to_string())));
+        self.history.keys.0.insert(key, new_state);
+        self.history.changes.extend(new_state.map(|_| ("DeleteKey", key.to_string())));
     }
 
     fn create_user(&mut self) {
         self.counter += 1;
         let user = format!("{}-{}", self.name, self.counter);
         let password = password_of(&user, 0);
-        let began = Instant::now();
+        let started = Instant::now();
         let existing = acknowledged_reply(
             self.pause.is_some(),
             self.admin.call(&user_create_request(&user, &password)).map(drop),
         );
-        if began.elapsed() >= RESEND_AFTER {
+        if started.elapsed() >= RESEND_AFTER {
             self.resent_users.insert(user.clone());
         }
         self.history.users.0.insert(user.clone(), existing.map(|()| true));
@@ -168,14 +168,14 @@ impl Writer {
         if self.resent_users.contains(&user) {
             return;
         }
-        let gone = acknowledged_reply(
+        let new_state = acknowledged_reply(
             self.pause.is_some(),
             self.admin.call(&UserDelete { name: user.parse().expect("a name") }),
         )
         .map(|_done| false);
-        self.history.users.0.insert(user.clone(), gone);
+        self.history.users.0.insert(user.clone(), new_state);
         self.history.passwords.0.remove(&user);
-        self.history.changes.extend(gone.map(|_| ("UserDelete", user)));
+        self.history.changes.extend(new_state.map(|_| ("UserDelete", user)));
     }
 
     fn change_password(&mut self) {
@@ -251,8 +251,11 @@ impl History {
     #[track_caller]
     pub fn check_audit(&self, recorded: &AuditRecords) {
         for (operation, subject) in &self.changes {
-            let found = recorded.0.contains(&((*operation).to_owned(), subject.clone()));
-            assert!(found, "{operation} of {subject} was acknowledged and is not in the audit log");
+            let is_recorded = recorded.0.contains(&((*operation).to_owned(), subject.clone()));
+            assert!(
+                is_recorded,
+                "{operation} of {subject} was acknowledged and is not in the audit log"
+            );
         }
     }
 }
@@ -294,8 +297,8 @@ impl<T: Ord + core::fmt::Debug> ExpectedStates<T, bool> {
 /// Picks a random object that is known to exist.
 fn pick<T: Ord + Clone>(states: &ExpectedStates<T, bool>, rng: &mut Rng) -> Option<T> {
     let existing: Vec<_> = states.0.iter().filter(|(_, state)| **state == Some(true)).collect();
-    let at = usize::try_from(rng.below(existing.len().max(1) as u64)).expect("a small number");
-    existing.get(at).map(|(object, _)| (*object).clone())
+    let index = usize::try_from(rng.below(existing.len().max(1) as u64)).expect("a small number");
+    existing.get(index).map(|(object, _)| (*object).clone())
 }
 
 /// Returns the reply, or `None` if it was lost. Panics on a refusal, unless the store is shared and
@@ -303,7 +306,7 @@ fn pick<T: Ord + Clone>(states: &ExpectedStates<T, bool>, rng: &mut Rng) -> Opti
 #[track_caller]
 fn acknowledged_reply<T>(is_shared: bool, result: Result<T, Error>) -> Option<T> {
     match result {
-        Ok(answer) => Some(answer),
+        Ok(reply) => Some(reply),
         Err(Error::OutcomeUnknown { .. } | Error::NoEngine { .. } | Error::DeadlineExceeded) => {
             None
         }
@@ -373,9 +376,9 @@ impl Rng {
     /// Seeds a generator from the clock, so that every run differs.
     pub fn new() -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a clock");
-        let here = Instant::now();
+        let stack_variable = Instant::now();
         let nanos = u64::try_from(now.as_nanos() % u128::from(u64::MAX)).expect("a remainder");
-        Self(nanos ^ (&raw const here as u64) << 32)
+        Self(nanos ^ (&raw const stack_variable as u64) << 32)
     }
 
     /// Creates a generator with a fixed seed.

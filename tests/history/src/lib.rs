@@ -60,25 +60,26 @@ pub fn check<M: Model>(
     let mut visited = HashSet::new();
     let mut stack =
         vec![Progress { done: OperationSet::new(events.len()), answered: 0, state: start }];
-    let mut left = steps;
-    while let Some(at) = stack.pop() {
-        if at.answered == answered {
+    let mut steps_left = steps;
+    while let Some(progress) = stack.pop() {
+        if progress.answered == answered {
             return Verdict::Linearizable;
         }
         // The next operation must have been invoked before the first response of those that remain.
-        let rest = || events.iter().enumerate().filter(|&(index, _)| !at.done.contains(index));
+        let rest =
+            || events.iter().enumerate().filter(|&(index, _)| !progress.done.contains(index));
         let first_end = rest().filter_map(|(_, event)| event.ended).min().unwrap_or(u64::MAX);
         // The last push is tried first. Prefer operations with a response, because the others may
         // never have happened, and among those the earliest.
         let mut next: Vec<_> = rest().take_while(|(_, event)| event.began <= first_end).collect();
         next.sort_by_key(|(index, event)| (event.ended.is_some(), Reverse(*index)));
         for (index, event) in next {
-            let Some(remaining) = left.checked_sub(1) else { return Verdict::Undecided };
-            left = remaining;
-            let Some(state) = model.apply(&at.state, &event.operation) else { continue };
-            let done = at.done.with(index);
+            let Some(remaining) = steps_left.checked_sub(1) else { return Verdict::Undecided };
+            steps_left = remaining;
+            let Some(state) = model.apply(&progress.state, &event.operation) else { continue };
+            let done = progress.done.with(index);
             if visited.insert((done.clone(), state.clone())) {
-                let answered = at.answered + usize::from(event.ended.is_some());
+                let answered = progress.answered + usize::from(event.ended.is_some());
                 stack.push(Progress { done, answered, state });
             }
         }

@@ -21,12 +21,14 @@ impl Model for Register {
     type State = u8;
     type Operation = Operation;
 
-    fn apply(&self, &now: &u8, operation: &Operation) -> Option<u8> {
+    fn apply(&self, &value: &u8, operation: &Operation) -> Option<u8> {
         match *operation {
             Operation::Write(new) => Some(new),
-            Operation::Read(seen) => (seen == now).then_some(now),
-            Operation::CompareAndSwap { from, to, swapped: true } => (from == now).then_some(to),
-            Operation::CompareAndSwap { from, swapped: false, .. } => (from != now).then_some(now),
+            Operation::Read(seen) => (seen == value).then_some(value),
+            Operation::CompareAndSwap { from, to, swapped: true } => (from == value).then_some(to),
+            Operation::CompareAndSwap { from, swapped: false, .. } => {
+                (from != value).then_some(value)
+            }
         }
     }
 }
@@ -46,8 +48,8 @@ fn only_concurrent_operations_may_be_reordered() {
     assert_eq!(verdict(&[write.clone(), event(5, 6, Operation::Read(1))]), Verdict::Linearizable);
     assert_eq!(verdict(&[write.clone(), event(11, 12, Operation::Read(0))]), Verdict::Not);
     // Once a read has returned the new value, no later read returns the old one.
-    let back = [write, event(2, 3, Operation::Read(1)), event(4, 5, Operation::Read(0))];
-    assert_eq!(verdict(&back), Verdict::Not);
+    let stale_read = [write, event(2, 3, Operation::Read(1)), event(4, 5, Operation::Read(0))];
+    assert_eq!(verdict(&stale_read), Verdict::Not);
 }
 
 #[test]
@@ -85,18 +87,19 @@ fn histories_of_a_single_register_are_linearizable() {
     let history = proptest::collection::vec(operation, 1..60);
     runner
         .run(&history, |history| {
-            let mut now = 0;
+            let mut value = 0;
             let mut events = Vec::new();
-            for (at, (kind, from, to, before, after, answered)) in (100..).step_by(10).zip(history)
+            for (time, (kind, from, to, before, after, answered)) in
+                (100..).step_by(10).zip(history)
             {
                 let operation = match kind {
                     0 => Operation::Write(to),
-                    1 => Operation::Read(now),
-                    _ => Operation::CompareAndSwap { from, to, swapped: from == now },
+                    1 => Operation::Read(value),
+                    _ => Operation::CompareAndSwap { from, to, swapped: from == value },
                 };
-                now = Register.apply(&now, &operation).unwrap();
-                let ended = (answered || kind == 1).then_some(at + after);
-                events.push(event(at - before, ended, operation));
+                value = Register.apply(&value, &operation).unwrap();
+                let ended = (answered || kind == 1).then_some(time + after);
+                events.push(event(time - before, ended, operation));
             }
             prop_assert_eq!(verdict(&events), Verdict::Linearizable);
             // A read of a value that was never written fits no order.

@@ -14,15 +14,16 @@ const MAX_QUEUED_CHUNKS: usize = 256;
 /// Forwards connections from a port of the host to the same port on its loopback interface, until
 /// this process exits. Adds `round_trip` of latency to connections from other hosts.
 pub(crate) fn relay(host: &Host, port: u16, round_trip: Duration) {
-    let own = host.address();
+    let host_address = host.address();
     thread::scope(|scope| {
         scope.spawn(|| {
             // New threads inherit the network namespace.
             host.enter_network();
-            let listener = TcpListener::bind((own, port)).expect("a port of a new host");
+            let listener = TcpListener::bind((host_address, port)).expect("a port of a new host");
             thread::spawn(move || {
                 while let Ok((client, from)) = listener.accept() {
-                    let delay = if from.ip() == own { Duration::ZERO } else { round_trip / 2 };
+                    let delay =
+                        if from.ip() == host_address { Duration::ZERO } else { round_trip / 2 };
                     let _ = connect(&client, port, delay);
                 }
             });

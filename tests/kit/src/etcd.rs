@@ -111,7 +111,8 @@ impl Etcd {
         let read = control(&["get", "/", "--write-out=json"]);
         let read: serde_json::Value = serde_json::from_str(&read.stdout).unwrap_or_default();
         let revision = read["header"]["revision"].as_u64();
-        revision.is_some_and(|at| control(&["compact", &at.to_string()]).code == Some(0))
+        revision
+            .is_some_and(|revision| control(&["compact", &revision.to_string()]).code == Some(0))
     }
 
     /// Waits until the host's member serves a linearizable read, which needs a quorum.

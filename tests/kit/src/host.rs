@@ -65,9 +65,9 @@ impl Host {
     /// If the host is no longer running.
     pub fn enter_network(&self) {
         let network = File::open(format!("/proc/{}/ns/net", self.namespaces.init_pid()));
-        let network = network.expect("a host that runs");
+        let network = network.expect("the host is running");
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))
-            .expect("a network that this process made");
+            .expect("entering the host's network namespace");
     }
 
     /// Starts a program in the background. Its output is appended to `NAME.log`.
@@ -123,12 +123,12 @@ impl Host {
     /// Returns the process id of a program from [`Self::start`], as seen from outside the host.
     pub fn process(&self, name: &str) -> Option<i32> {
         let init_pid = self.namespaces.init_pid();
-        let inside = format!("\t{}", self.pid(name)?);
+        let pid_suffix = format!("\t{}", self.pid(name)?);
         let children =
             std::fs::read_to_string(format!("/proc/{init_pid}/task/{init_pid}/children"));
         children.ok()?.split_whitespace().filter_map(|pid| pid.parse().ok()).find(|pid| {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-            status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with(&inside))
+            status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with(&pid_suffix))
         })
     }
 

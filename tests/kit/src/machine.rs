@@ -61,10 +61,10 @@ impl Machine {
         machine
     }
 
-    /// Writes `engine.toml`. It ends with `more`, which may contain the `[cluster]` table.
-    pub fn configure_engines(&self, more: &str) {
+    /// Writes `engine.toml`. It ends with `extra`, which may contain the `[cluster]` table.
+    pub fn configure_engines(&self, extra: &str) {
         let text = format!(
-            "listen-tcp = {:?}\nzone = \"zone-{}\"\n{more}",
+            "listen-tcp = {:?}\nzone = \"zone-{}\"\n{extra}",
             PORTS.map(|port| format!("{}:{port}", self.address())),
             self.number(),
         );
@@ -72,9 +72,9 @@ impl Machine {
         self.engines().configure(Unseal::File(&unseal), &text).expect("the file is written");
     }
 
-    /// Writes `link.toml`. It ends with `more`, which must contain the shared store's table.
-    pub fn configure_link(&self, more: &str) {
-        self.write("link.toml", &format!("socket-dir = {:?}\n{more}", self.path("run")));
+    /// Writes `link.toml`. It ends with `extra`, which must contain the shared store's table.
+    pub fn configure_link(&self, extra: &str) {
+        self.write("link.toml", &format!("socket-dir = {:?}\n{extra}", self.path("run")));
     }
 
     /// Returns the `[etcd]` table. The local member comes first, because the link tries it first.
@@ -84,15 +84,16 @@ impl Machine {
         if self.has_etcd() {
             endpoints.rotate_left(usize::from(self.number()) - 1);
         }
-        let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| etcd.file(it));
+        let [ca, certificate, key] =
+            ["ca.crt", "client.crt", "client.key"].map(|name| etcd.file(name));
         format!(
             "[etcd]\nendpoints = {endpoints:?}\nca = {ca:?}\ncertificate = {certificate:?}\n\
              key = {key:?}\n"
         )
     }
 
-    /// Writes `proxy.toml`. It ends with the table `[hsm]`, and then `more`.
-    pub fn configure_proxy(&self, engines: &[String], more: &str) {
+    /// Writes `proxy.toml`. It ends with the table `[hsm]`, and then `extra`.
+    pub fn configure_proxy(&self, engines: &[String], extra: &str) {
         let [www, password, ca, certificate, key] =
             ["www.crt", "password", "ca.crt", "client.crt", "client.key"]
                 .map(|name| self.settings.directory.join(name));
@@ -104,7 +105,7 @@ impl Machine {
              [[site]]\nhost = {SITE:?}\ncert = {www:?}\nto = \"http://127.0.0.1:9443\"\n\n\
              [hsm]\nengines = {engines:?}\nuser = \"web\"\npassword-file = {password:?}\n\
              tls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}\n\
-             tls-name = {TLS_NAME:?}\n{more}"
+             tls-name = {TLS_NAME:?}\n{extra}"
         );
         self.write("proxy.toml", &text);
     }
@@ -112,8 +113,8 @@ impl Machine {
     /// Writes `proxy.toml` with the local engines and a `members-file`. After a reboot, such a
     /// proxy can log in at other machines before its local engines reach the shared store.
     pub fn enable_members_file(&self) {
-        let more = format!("members-file = {:?}\n", self.path("members.json"));
-        self.configure_proxy(&self.sockets().map(|path| path.display().to_string()), &more);
+        let extra = format!("members-file = {:?}\n", self.path("members.json"));
+        self.configure_proxy(&self.sockets().map(|path| path.display().to_string()), &extra);
     }
 
     /// Writes a file in the host's directory that only its owner can read.
@@ -217,13 +218,13 @@ impl Machine {
         }
     }
 
-    /// Starts engines and link, publishes the store, and waits for contact.
+    /// Starts engines and link, publishes the store, and waits until it is reachable.
     #[track_caller]
     pub fn publish(&self) {
         self.attach_store("publish");
     }
 
-    /// Starts engines and link, joins the cluster, and waits for contact.
+    /// Starts engines and link, joins the cluster, and waits until the store is reachable.
     #[track_caller]
     pub fn join(&self) {
         self.attach_store("join");
@@ -249,7 +250,7 @@ impl Machine {
     pub fn await_contact(&self) {
         for index in [0, 1] {
             let line = format!("--engine run/engine-{index}.sock crypto random --length 1");
-            wait::eventually("the engine is in contact", || {
+            wait::eventually("the engine reaches the shared store", || {
                 self.hsm_as("web", &line).code == Some(0)
             });
         }

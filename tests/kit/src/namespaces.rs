@@ -55,14 +55,14 @@ impl Namespaces {
         Self::unshare(unshare, flags, &["sh"], Stdio::piped())
     }
 
-    /// Like [`Self::start`], in the network namespace of `others`.
+    /// Like [`Self::start`], in the network namespace of `outer`.
     ///
     /// # Panics
     ///
     /// As [`Self::start`].
-    pub fn start_within(others: &Self, flags: &[&str], command: &[&str]) -> Self {
+    pub fn start_within(outer: &Self, flags: &[&str], command: &[&str]) -> Self {
         let mut unshare = Command::new("nsenter");
-        unshare.args(["--net", "--target", &others.init_pid.to_string(), "unshare"]);
+        unshare.args(["--net", "--target", &outer.init_pid.to_string(), "unshare"]);
         Self::unshare(unshare, flags, command, Stdio::null())
     }
 
@@ -74,9 +74,9 @@ impl Namespaces {
         let mut program = Program::start(unshare.stdin(input));
         let parent = program.pid().as_raw_pid();
         let children = format!("/proc/{parent}/task/{parent}/children");
-        let init_pid = wait::until("the first process starts", Duration::from_secs(60), || {
-            let ended = program.child().try_wait().expect("a child of this process");
-            assert!(ended.is_none(), "{command:?} ended: {ended:?}");
+        let init_pid = wait::until("PID 1 starts", Duration::from_secs(60), || {
+            let status = program.child().try_wait().expect("a child of this process");
+            assert!(status.is_none(), "{command:?} exited: {status:?}");
             std::fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse().ok()
         });
         let shell = program.child().stdin.take();
@@ -91,7 +91,7 @@ impl Namespaces {
     #[track_caller]
     pub fn send_line(&self, line: &str) {
         let mut shell = self.shell.as_ref().expect("a shell");
-        shell.write_all(format!("{line}\n").as_bytes()).expect("a shell that runs");
+        shell.write_all(format!("{line}\n").as_bytes()).expect("the shell is running");
     }
 
     /// Returns the process id of the namespaces' PID 1, as seen from this process.
@@ -200,11 +200,11 @@ impl Namespaces {
 impl Drop for Namespaces {
     fn drop(&mut self) {
         // The kernel then kills all other processes in the PID namespace.
-        let ended =
+        let kill_result =
             Pid::from_raw(self.init_pid).map(|init_pid| kill_process(init_pid, Signal::KILL));
-        if let Some(Ok(())) = ended {
-            let end = Instant::now() + Duration::from_secs(10);
-            while wait::is_running(self.init_pid) && Instant::now() < end {
+        if let Some(Ok(())) = kill_result {
+            let deadline = Instant::now() + Duration::from_secs(10);
+            while wait::is_running(self.init_pid) && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(2));
             }
         }

@@ -56,13 +56,13 @@ impl<'a> OpensslAuthority<'a> {
     }
 
     /// Signs the request `NAME.csr` for an extended key usage, in openssl's terms, and writes the
-    /// certificate to `NAME.crt`. `more` are further arguments for `openssl x509 -req`.
+    /// certificate to `NAME.crt`. `extra_args` are passed to `openssl x509 -req`.
     ///
     /// # Panics
     ///
     /// If openssl fails.
     #[track_caller]
-    pub fn sign(&self, name: &str, usage: &str, more: &[&str]) {
+    pub fn sign(&self, name: &str, usage: &str, extra_args: &[&str]) {
         let extensions = self.directory.join(format!("{name}.ext"));
         std::fs::write(&extensions, format!("extendedKeyUsage={usage}\n"))
             .expect("a writable directory");
@@ -70,7 +70,10 @@ impl<'a> OpensslAuthority<'a> {
         command
             .current_dir(self.directory)
             .args(["x509", "-req", "-CA", "ca.crt", "-CAkey", "ca.key"]);
-        command.args(["-CAcreateserial", "-days", "30", "-extfile"]).arg(extensions).args(more);
+        command
+            .args(["-CAcreateserial", "-days", "30", "-extfile"])
+            .arg(extensions)
+            .args(extra_args);
         command.args(["-in", &format!("{name}.csr"), "-out", &format!("{name}.crt")]);
         run(&mut command).success();
     }

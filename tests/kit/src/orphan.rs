@@ -17,7 +17,7 @@ impl Orphan {
     ///
     /// If it is gone.
     pub fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).expect("a process that runs");
+        kill_process(self.pid(), signal).expect("the process is running");
     }
 
     /// Waits until the process has exited.

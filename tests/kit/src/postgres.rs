@@ -109,19 +109,19 @@ impl PostgresServer {
             let _ = std::fs::remove_file(self.socket());
             std::os::unix::fs::symlink(format!(".s.PGSQL.{}", self.address.port()), self.socket())
                 .expect("a new link");
-            let answers = wait::until("PostgreSQL answers", TIMEOUT, || {
-                let ended =
+            let is_ready = wait::until("PostgreSQL answers", TIMEOUT, || {
+                let status =
                     self.running.as_mut()?.child().try_wait().expect("a child of this process");
-                ended
+                status
                     .map(|_| false)
                     .or_else(|| (self.psql("postgres", "").code == Some(0)).then_some(true))
             });
-            if answers {
+            if is_ready {
                 return;
             }
             self.running = None;
         }
-        panic!("PostgreSQL does not start: {:?}", std::fs::read_to_string(self.path("log")));
+        panic!("PostgreSQL failed to start: {:?}", std::fs::read_to_string(self.path("log")));
     }
 
     /// Shuts the server down immediately, as in a crash.
@@ -154,7 +154,7 @@ impl PostgresServer {
     pub fn write(&self, name: &str, content: &str) {
         let path = self.path("data").join(name);
         std::fs::write(&path, content).expect("the data directory");
-        std::fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("own file");
+        std::fs::set_permissions(&path, Permissions::from_mode(0o600)).expect("chmod succeeds");
         chown_to_server(&path);
     }
 
@@ -207,6 +207,6 @@ impl Drop for PostgresServer {
 /// Makes the server's user the owner of a file.
 fn chown_to_server(path: &Path) {
     if geteuid().is_root() {
-        chown(path, Some(NOBODY), Some(NOBODY)).expect("root may give files away");
+        chown(path, Some(NOBODY), Some(NOBODY)).expect("chown as root succeeds");
     }
 }

@@ -26,7 +26,7 @@ pub fn require(name: &str) -> PathBuf {
 #[track_caller]
 pub fn require_all<const COUNT: usize>(names: [&str; COUNT]) -> [PathBuf; COUNT] {
     assert_declared(&names);
-    search(names).unwrap_or_else(|absent| panic!("not installed: {}", absent.join(", ")))
+    search(names).unwrap_or_else(|missing| panic!("not installed: {}", missing.join(", ")))
 }
 
 /// Checks that this process runs as root.
@@ -84,14 +84,14 @@ pub fn find(name: &str) -> Option<PathBuf> {
 
 /// Returns the paths of these programs, or the names of those that are missing.
 fn search<const COUNT: usize>(names: [&str; COUNT]) -> Result<[PathBuf; COUNT], Vec<&str>> {
-    let mut absent = Vec::new();
+    let mut missing = Vec::new();
     let found = names.map(|name| {
         find(name).unwrap_or_else(|| {
-            absent.push(name);
+            missing.push(name);
             PathBuf::new()
         })
     });
-    if absent.is_empty() { Ok(found) } else { Err(absent) }
+    if missing.is_empty() { Ok(found) } else { Err(missing) }
 }
 
 /// Without this check, a missing declaration would go unnoticed on a machine that has every tool.
@@ -108,7 +108,7 @@ fn assert_declared(names: &[&str]) {
     let declared = by_test.remove(&format!("{binary}::{test}")).unwrap_or_default();
     for name in names.iter().filter(|name| !BUILD_TOOLS.contains(name)) {
         assert!(
-            declared.iter().any(|it| it == name),
+            declared.iter().any(|entry| entry == name),
             "this test uses {name} and does not declare it: add its requirement from \
              xtask/src/test/requirement.rs to #[ignore = \"needs …\"]"
         );

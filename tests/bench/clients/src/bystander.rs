@@ -13,7 +13,7 @@ const REQUEST: &[u8] = b"GET /small HTTP/1.1\r\nHost: localhost\r\n\r\n";
 
 /// Sends requests at a fixed rate and prints a report. Latencies are measured from the scheduled
 /// times, so a stall also counts against the requests that it delays.
-pub(crate) fn run(target: &Target, time: Duration, per_second: u32) -> Result<(), Error> {
+pub(crate) fn run(target: &Target, duration: Duration, per_second: u32) -> Result<(), Error> {
     let mut stream = target.connect()?;
     let started = Instant::now();
     let period = Duration::from_secs(1) / per_second;
@@ -21,12 +21,12 @@ pub(crate) fn run(target: &Target, time: Duration, per_second: u32) -> Result<()
     let mut failed = 0_u64;
     for number in 0_u32.. {
         let scheduled = started + period * number;
-        if scheduled >= started + time {
+        if scheduled >= started + duration {
             break;
         }
         std::thread::sleep(scheduled.saturating_duration_since(Instant::now()));
-        let answered = stream.write_all(REQUEST).and_then(|()| read_response(&mut stream));
-        if matches!(answered, Ok(200)) {
+        let status = stream.write_all(REQUEST).and_then(|()| read_response(&mut stream));
+        if matches!(status, Ok(200)) {
             latencies.push(scheduled.elapsed());
         } else {
             failed += 1;

@@ -41,26 +41,26 @@ pub(crate) enum Kind {
 }
 
 #[derive(Default)]
-struct Tally {
+struct Stats {
     connections: u64,
     failed_connections: u64,
     bytes: u64,
 }
 
-pub(crate) fn run(target: &Target, kind: Kind, time: Duration) -> Result<(), Error> {
-    let end = Instant::now() + time;
-    let mut tally = Tally::default();
-    while Instant::now() < end {
+pub(crate) fn run(target: &Target, kind: Kind, duration: Duration) -> Result<(), Error> {
+    let deadline = Instant::now() + duration;
+    let mut stats = Stats::default();
+    while Instant::now() < deadline {
         match target.connect() {
             Ok(stream) => {
-                tally.connections += 1;
-                // However it ends, reconnect.
-                let _ended = attack(stream, kind, end, &mut tally.bytes);
+                stats.connections += 1;
+                // Reconnect whatever the result.
+                let _result = attack(stream, kind, deadline, &mut stats.bytes);
             }
-            Err(_) => tally.failed_connections += 1,
+            Err(_) => stats.failed_connections += 1,
         }
     }
-    let Tally { connections, failed_connections, bytes } = tally;
+    let Stats { connections, failed_connections, bytes } = stats;
     let report = json!({
         "connections": connections,
         "failed-connections": failed_connections,
@@ -72,7 +72,7 @@ pub(crate) fn run(target: &Target, kind: Kind, time: Duration) -> Result<(), Err
 
 /// Writes until the server closes the connection or the time is up. Also reads, so that the server
 /// is never blocked from sending.
-fn attack(mut stream: Stream, kind: Kind, end: Instant, bytes: &mut u64) -> io::Result<()> {
+fn attack(mut stream: Stream, kind: Kind, deadline: Instant, bytes: &mut u64) -> io::Result<()> {
     if let Kind::Connect = kind {
         return Ok(());
     }
@@ -80,7 +80,7 @@ fn attack(mut stream: Stream, kind: Kind, end: Instant, bytes: &mut u64) -> io::
     stream.conn.writer().write_all(&preface())?;
     let mut batch = 0;
     let mut sink = vec![0; 16 * 1024];
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         if !stream.conn.wants_write() {
             let frames = frames(kind, batch);
             stream.conn.writer().write_all(&frames)?;

@@ -15,7 +15,7 @@ const CONNECTIONS_PER_ADDRESS: usize = 4000;
 
 pub(crate) fn run(target: &Target, count: usize, http2: bool) -> Result<(), Error> {
     keycore_files::raise_open_files(u64::MAX);
-    let mut held = Vec::with_capacity(count);
+    let mut sockets = Vec::with_capacity(count);
     for number in 0..count {
         let network =
             u8::try_from(number / CONNECTIONS_PER_ADDRESS).map_err(|_| "too many connections")?;
@@ -25,7 +25,7 @@ pub(crate) fn run(target: &Target, count: usize, http2: bool) -> Result<(), Erro
         if http2 { request_http2(&mut stream) } else { request_http1(&mut stream) }
             .map_err(|error| format!("the request on connection {number}: {error}"))?;
         // Only the socket is kept: the client's own TLS state is not measured.
-        held.push(stream.sock);
+        sockets.push(stream.sock);
     }
     println!("ready");
     io::stdin().read_to_end(&mut Vec::new())?;
@@ -68,8 +68,8 @@ fn request_http2(stream: &mut Stream) -> io::Result<()> {
         stream.read_exact(&mut head)?;
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         stream.read_exact(&mut payload)?;
-        let ends = head[4] & END_STREAM != 0 && head[3] <= HEADERS;
-        if ends && head[8] == 1 {
+        let ends_stream = head[4] & END_STREAM != 0 && head[3] <= HEADERS;
+        if ends_stream && head[8] == 1 {
             return Ok(());
         }
     }

@@ -37,7 +37,7 @@ pub(crate) struct Load {
     /// The name of the key; for KMS, its alias without `alias/`.
     #[arg(long)]
     key: String,
-    /// One operation, instead of both in turn.
+    /// Run only this operation, instead of alternating between both.
     #[arg(long)]
     only: Option<Operation>,
     #[arg(long)]
@@ -103,11 +103,11 @@ impl Load {
                 return outcomes;
             }
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let done = match (self.only, number % 2) {
+            let result = match (self.only, number % 2) {
                 (Some(Operation::Encrypt), _) | (None, 0) => session.encrypt(),
                 _ => session.decrypt(),
             };
-            outcomes.push((due.elapsed(), done.err().map(|error| error.to_string())));
+            outcomes.push((due.elapsed(), result.err().map(|error| error.to_string())));
         }
     }
 }

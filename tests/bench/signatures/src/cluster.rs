@@ -94,12 +94,12 @@ pub(crate) fn all_keys(engine: &Engine) -> BenchResult<Vec<SpkiSha256>> {
 
 /// Returns a session token of the crypto user, reusing that of an earlier run if there is one.
 pub(crate) fn token(engine: &Engine) -> BenchResult<SessionToken> {
-    if let Ok(kept) = fs::read(&engine.token) {
-        return Ok(SessionToken(Secret::new(kept)));
+    if let Ok(cached) = fs::read(&engine.token) {
+        return Ok(SessionToken(Secret::new(cached)));
     }
     let identity = identity(&engine.user)?;
     connect(engine)?.login(&identity)?;
-    let token = identity.token().ok_or("the login gave no token")?;
+    let token = identity.token().ok_or("the login returned no token")?;
     fs::write(&engine.token, token.0.expose())?;
     Ok(token)
 }

@@ -39,9 +39,9 @@ impl Signers {
         let sessions = log_in(library, pin, threads)?;
         let first = sessions.first().ok_or("no threads")?;
         let label = cluster::label(algorithm);
-        let wanted =
+        let template =
             [Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Label(label.as_bytes().into())];
-        let found = first.find_objects(&wanted)?;
+        let found = first.find_objects(&template)?;
         let key = *found.first().ok_or_else(|| format!("the token has no private key {label}"))?;
         let digest = [0x5a; 32];
         let data = match algorithm {
@@ -56,7 +56,7 @@ impl Signers {
     pub(crate) fn run_for(&mut self, time: Duration) -> BenchResult<Value> {
         let started = Instant::now();
         let before = cpu_time()?;
-        let end = started + time;
+        let deadline = started + time;
         let Self { sessions, key, algorithm, data } = self;
         let key = *key;
         let algorithm = *algorithm;
@@ -64,7 +64,9 @@ impl Signers {
         let counts = std::thread::scope(|scope| {
             let signing: Vec<_> = sessions
                 .iter_mut()
-                .map(|session| scope.spawn(move || sign_until(session, key, algorithm, data, end)))
+                .map(|session| {
+                    scope.spawn(move || sign_until(session, key, algorithm, data, deadline))
+                })
                 .collect();
             signing
                 .into_iter()
@@ -98,14 +100,14 @@ fn sign_until(
     key: ObjectHandle,
     algorithm: Algorithm,
     data: &[u8],
-    end: Instant,
+    deadline: Instant,
 ) -> Result<u64, String> {
     let mechanism = match algorithm {
         Algorithm::P256 => Mechanism::Ecdsa,
         _ => Mechanism::RsaPkcs,
     };
     let mut signatures = 0;
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         session.sign(&mechanism, key, data).map_err(|error| error.to_string())?;
         signatures += 1;
     }

@@ -19,21 +19,25 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The measurement fails if a deleted key still signs after this long.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Generates keys for `time`, one at a time on each engine, and reports the latency of each.
-pub(crate) fn commits(engine: &Engine, others: &[PathBuf], time: Duration) -> BenchResult<Value> {
+/// Generates keys for `duration`, one at a time on each engine, and reports the latency of each.
+pub(crate) fn commits(
+    engine: &Engine,
+    others: &[PathBuf],
+    duration: Duration,
+) -> BenchResult<Value> {
     let mut clients = clients(engine, others)?;
     clients.push(cluster::client(engine)?);
     let started = Instant::now();
-    let make = |client: &mut Client| {
+    let generate_keys = |client: &mut Client| {
         let mut millis = Vec::new();
-        while started.elapsed() < time {
-            let asked = Instant::now();
+        while started.elapsed() < duration {
+            let requested_at = Instant::now();
             new_key(client)?;
-            millis.push(as_millis(asked.elapsed()));
+            millis.push(as_millis(requested_at.elapsed()));
         }
         Ok(millis)
     };
-    let (millis, ()) = run_concurrently(&mut clients, make, || ())?;
+    let (millis, ()) = run_concurrently(&mut clients, generate_keys, || ())?;
     Ok(json!({ "seconds": started.elapsed().as_secs_f64(), "millis": millis.concat() }))
 }
 
@@ -50,10 +54,10 @@ pub(crate) fn revocations(engine: &Engine, others: &[PathBuf]) -> BenchResult<Va
         signers.iter_mut().try_for_each(|client| sign(client, public))?;
         println!("{}", json!({ "first_signature_ms": as_millis(created_at.elapsed()) }));
         lines.next();
-        let asked = Instant::now();
-        let sign_on = |client: &mut Client| last_signature(client, public, asked);
+        let requested_at = Instant::now();
+        let keep_signing = |client: &mut Client| last_signature(client, public, requested_at);
         let (last, deleted) =
-            run_concurrently(&mut signers, sign_on, || owner.call(&DeleteKey { key }))?;
+            run_concurrently(&mut signers, keep_signing, || owner.call(&DeleteKey { key }))?;
         deleted?;
         println!("{}", json!({ "last_signature_ms": last.into_iter().max().map(as_millis) }));
     }
@@ -89,16 +93,17 @@ fn run_concurrently<T: Send, U>(
             .iter_mut()
             .map(|client| scope.spawn(|| work(client).map_err(|error| error.to_string())))
             .collect();
-        let own = meanwhile();
-        let ended =
-            threads.into_iter().map(|it| Ok(it.join().map_err(|_| "a client panicked")??));
-        Ok((ended.collect::<BenchResult<_>>()?, own))
+        let local_result = meanwhile();
+        let results = threads
+            .into_iter()
+            .map(|thread| Ok(thread.join().map_err(|_| "a client panicked")??));
+        Ok((results.collect::<BenchResult<_>>()?, local_result))
     })
 }
 
-fn clients(like: &Engine, sockets: &[PathBuf]) -> BenchResult<Vec<Client>> {
-    let at = |socket: &Path| Engine { socket: socket.to_owned(), ..like.clone() };
-    sockets.iter().map(|socket| cluster::client(&at(socket))).collect()
+fn clients(template: &Engine, sockets: &[PathBuf]) -> BenchResult<Vec<Client>> {
+    let engine_at = |socket: &Path| Engine { socket: socket.to_owned(), ..template.clone() };
+    sockets.iter().map(|socket| cluster::client(&engine_at(socket))).collect()
 }
 
 fn new_key(client: &mut Client) -> BenchResult<(KeyId, SpkiSha256)> {
@@ -113,6 +118,6 @@ fn sign(client: &mut Client, key: SpkiSha256) -> Result<(), Error> {
     client.call(&TlsSign { key, scheme, site, message: &handshake() }).map(drop)
 }
 
-fn as_millis(time: Duration) -> f64 {
-    time.as_secs_f64() * 1e3
+fn as_millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1e3
 }

@@ -206,7 +206,7 @@ fn run(command: &Command) -> BenchResult<Value> {
         Command::Searches { engine, library, keys } => searches::measure(engine, library, *keys),
         Command::Latency { engine, algorithm, count } => latency(engine, *algorithm, *count),
         Command::Fill { engine, from, to } => cluster::fill(engine, *from..*to).map(done),
-        Command::Sites { engine, sites } => sites::make(engine, sites).map(done),
+        Command::Sites { engine, sites } => sites::create(engine, sites).map(done),
         Command::First { engine, number } => pipeline::first(engine, *number).map(done),
         Command::Rotate { engine, seconds } => {
             rotation::rotate(engine, Duration::from_secs(*seconds))
@@ -250,9 +250,9 @@ fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> BenchResult<V
             added.push(engine - raw);
         }
     }
-    let micros = |of: &mut Vec<f64>| {
-        of.sort_unstable_by(f64::total_cmp);
-        of[of.len() / 2] * 1e6
+    let micros = |samples: &mut Vec<f64>| {
+        samples.sort_unstable_by(f64::total_cmp);
+        samples[samples.len() / 2] * 1e6
     };
     Ok(json!({
         "engine_us": micros(&mut by_engine),

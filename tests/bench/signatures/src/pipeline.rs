@@ -84,22 +84,22 @@ impl Pipeline {
     /// Keeps `in_flight` requests outstanding for `time`, then waits for the remaining replies.
     /// Returns the number of replies.
     pub(crate) fn run_for(&mut self, time: Duration, in_flight: u32) -> BenchResult<u64> {
-        let end = Instant::now() + time;
-        let mut open = 0;
+        let deadline = Instant::now() + time;
+        let mut outstanding = 0;
         let mut answered = 0;
         loop {
-            if Instant::now() < end {
-                while open < in_flight {
+            if Instant::now() < deadline {
+                while outstanding < in_flight {
                     self.queue()?;
-                    open += 1;
+                    outstanding += 1;
                 }
                 self.flush()?;
-            } else if open == 0 {
+            } else if outstanding == 0 {
                 return Ok(answered);
             }
             self.fill()?;
             let replies = self.take_replies()?;
-            open -= replies;
+            outstanding -= replies;
             answered += u64::from(replies);
         }
     }
@@ -147,19 +147,21 @@ impl Pipeline {
 
     /// Consumes the buffered replies, each of which must be a signature, and returns their number.
     fn take_replies(&mut self) -> BenchResult<u32> {
-        let mut taken = 0;
-        let mut at = 0;
-        while let Some((frame, length)) = frame::split(&self.read_buffer[at..], frame::MAX_FRAME)? {
+        let mut count = 0;
+        let mut offset = 0;
+        while let Some((frame, length)) =
+            frame::split(&self.read_buffer[offset..], frame::MAX_FRAME)?
+        {
             if self.timed {
                 decode_reply::<TlsSignTimed<'_>>(frame.body)?;
             } else {
                 decode_reply::<TlsSign<'_>>(frame.body)?;
             }
-            at += length;
-            taken += 1;
+            offset += length;
+            count += 1;
         }
-        self.read_buffer.drain(..at);
-        Ok(taken)
+        self.read_buffer.drain(..offset);
+        Ok(count)
     }
 
     fn next_id(&mut self) -> u32 {
@@ -179,13 +181,13 @@ pub(crate) fn handshake() -> [u8; 130] {
 
 /// Connects as soon as the engine accepts connections, and requests one signature.
 pub(crate) fn first(engine: &Engine, number: u64) -> BenchResult<()> {
-    let end = Instant::now() + cluster::TIMEOUT;
+    let deadline = Instant::now() + cluster::TIMEOUT;
     loop {
         let signed = Pipeline::open(engine)
             .and_then(|mut pipeline| pipeline.select(&cluster::numbered(number), Algorithm::P256));
         match signed {
             Ok(()) => return Ok(()),
-            Err(error) if Instant::now() > end => return Err(error),
+            Err(error) if Instant::now() > deadline => return Err(error),
             Err(_not_yet) => std::thread::sleep(Duration::from_millis(1)),
         }
     }

@@ -44,9 +44,9 @@ impl RawKey {
     /// Signs for `time`. Returns the number of signatures and the CPU time that they took.
     pub(crate) fn run_for(&self, time: Duration) -> BenchResult<(u64, Duration)> {
         let before = cpu_time()?;
-        let end = Instant::now() + time;
+        let deadline = Instant::now() + time;
         let mut signatures = 0;
-        while Instant::now() < end {
+        while Instant::now() < deadline {
             for _ in 0..BATCH {
                 self.sign()?;
             }

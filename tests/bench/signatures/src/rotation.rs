@@ -65,7 +65,7 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
             phase.store(DURING, Ordering::SeqCst);
             let started = Instant::now();
             let status = admin.call(&RotateClusterKey)?;
-            let records = resealing(&status).ok_or("no rotation began")?;
+            let records = resealing(&status).ok_or("the rotation did not start")?;
             while resealing(&admin.call(&ClusterInfo)?).is_some() {
                 if started.elapsed() > TIMEOUT || hot.is_finished() || cold.is_finished() {
                     return Err("a signature failed, or the rotation timed out".into());
@@ -80,10 +80,10 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
         let [hot, cold] = latencies.map(|latencies| latencies.and_then(|latencies| latencies));
         let mut hot = hot?;
         let mut cold = cold?;
-        let (took, records): (Duration, u64) =
+        let (elapsed, records): (Duration, u64) =
             rotated.map_err(|error: Box<dyn std::error::Error>| error)?;
         Ok(json!({
-            "seconds": took.as_secs_f64(),
+            "seconds": elapsed.as_secs_f64(),
             "records": records,
             "one_key": hot.summary(),
             "all_keys": cold.summary(),
@@ -105,8 +105,8 @@ fn sign_until_done(
     let mut pipeline = Pipeline::open(engine)?;
     let mut latencies = Latencies::default();
     for &key in keys.iter().cycle() {
-        let at = phase.load(Ordering::SeqCst);
-        let Some(times) = latencies.0.get_mut(usize::from(at)) else { break };
+        let current_phase = phase.load(Ordering::SeqCst);
+        let Some(times) = latencies.0.get_mut(usize::from(current_phase)) else { break };
         let started = Instant::now();
         pipeline.sign_with(key)?;
         times.push(started.elapsed());

@@ -34,13 +34,13 @@ pub(crate) struct Sites {
     connections: u64,
 }
 
-/// Makes keys and certificates for the sites with the numbers from `from` to `to`, exclusive.
-pub(crate) fn make(engine: &Engine, sites: &Sites) -> BenchResult<()> {
+/// Creates keys and certificates for the sites with the numbers from `from` to `to`, exclusive.
+pub(crate) fn create(engine: &Engine, sites: &Sites) -> BenchResult<()> {
     let ca = load_ca(&sites.ca)?;
-    let each = (sites.to.saturating_sub(sites.from)).div_ceil(sites.connections).max(1);
+    let per_connection = (sites.to.saturating_sub(sites.from)).div_ceil(sites.connections).max(1);
     std::thread::scope(|scope| {
         let parts = (0..sites.connections).map(|part| {
-            let end = |part: u64| (sites.from + part * each).min(sites.to);
+            let end = |part: u64| (sites.from + part * per_connection).min(sites.to);
             let numbers = end(part)..end(part + 1);
             let ca = &ca;
             // The error is converted to text, which can be sent between threads.
@@ -52,7 +52,7 @@ pub(crate) fn make(engine: &Engine, sites: &Sites) -> BenchResult<()> {
         // All threads must be started before waiting for the first one.
         let parts: Vec<_> = parts.collect();
         for part in parts {
-            part.join().map_err(|_| "a thread died")??;
+            part.join().map_err(|_| "a thread panicked")??;
         }
         Ok(())
     })

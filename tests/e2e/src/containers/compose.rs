@@ -76,7 +76,8 @@ impl Project {
         let folder = tempfile::tempdir().expect("a temporary directory");
         run(Command::new("cp").args(["-a", SHIPPED]).arg(folder.path().join("docker"))).success();
         let text = fs::read_to_string(folder.path().join("docker/compose.yaml")).expect("a copy");
-        let file: File = serde_saphyr::from_str(&text).expect("keys that are known here");
+        let file: File =
+            serde_saphyr::from_str(&text).expect("compose.yaml has only supported keys");
         // Services find each other by name. Here they share one network, so all names are local.
         let names: Vec<_> = file.services.keys().map(String::as_str).collect();
         fs::write(folder.path().join("hosts"), format!("127.0.0.1 {}\n", names.join(" ")))
@@ -98,7 +99,7 @@ impl Project {
     /// If the service has an unsupported setting.
     pub fn start(&self, name: &str) -> Container {
         let service = &self.file.services[name];
-        assert!(service.read_only, "every container is read-only here");
+        assert!(service.read_only, "only read-only containers are supported");
         assert_eq!(service.cap_drop, ["ALL"]);
         assert_eq!(service.security_opt, ["no-new-privileges:true"]);
         let image = unpack(&service.image, self.root());
@@ -135,7 +136,7 @@ impl Project {
         for mount in &service.volumes {
             let mut parts = mount.split(':');
             let from = parts.next().expect("a name");
-            let to = parts.next().expect("a place");
+            let to = parts.next().expect("a mount point");
             let from = match self.file.volumes.contains_key(from) {
                 true => volume(from, Path::new(to)),
                 false => docker.join(from),
@@ -160,7 +161,7 @@ impl Project {
     /// If the service publishes no port.
     pub fn port(&self, service: &str) -> &str {
         let published = self.file.services[service].ports.first().expect("a port");
-        published.rsplit_once(':').map_or(published, |(_, own)| own)
+        published.rsplit_once(':').map_or(published, |(_, container_port)| container_port)
     }
 
     /// Runs a shell command line in the shared network, in the project's root.

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Becomes a machine of its own for a test: systemd is its first process. Runs in new namespaces of mounts, processes,
-# network, IPC, host name and cgroups.
+# Boots a simulated machine with systemd as PID 1. Runs in new mount, PID, network, IPC, UTS and
+# cgroup namespaces.
 # usage: boot.sh FOLDER, which has etc/ (a copy of /etc), programs/, libraries/ and units/
 set -eu
 folder=$1
@@ -21,7 +21,7 @@ else
     mount -t cgroup2 cgroup2 /sys/fs/cgroup
 fi
 ip link set lo up
-# systemd hands out credentials by mounts that it makes in a namespace of its own.
+# systemd passes credentials through mounts that must propagate out of a private namespace.
 mount --make-rshared /
 exec env -i PATH="$PATH" container=test SYSTEMD_LOG_TARGET=console \
     SYSTEMD_UNIT_PATH="/etc/systemd/system:/run/systemd/system:$folder/units" \

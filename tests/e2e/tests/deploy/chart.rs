@@ -14,8 +14,8 @@ fn shorten_pause(operator: &Workstation) {
     operator.sh("echo 'engine: {minReadySeconds: 10}' >>deploy/site.yaml");
 }
 
-fn await_log(operator: &Workstation, pod: u8, words: &str) {
-    operator.until(&format!("grep '{words}' pods/hsm-engine-{pod}/admin/log"));
+fn await_log(operator: &Workstation, pod: u8, expected: &str) {
+    operator.until(&format!("grep '{expected}' pods/hsm-engine-{pod}/admin/log"));
 }
 
 fn await_site(operator: &Workstation) {

@@ -27,10 +27,10 @@ fn exec(project: &Project, command: &str) {
         None => (None, command),
     };
     let line = command.strip_prefix("engine ").expect("a command for the engine");
-    let done = project.exec("engine", user, line, PASSWORD);
-    assert_eq!(done.code, Some(0), "{line}: {}", done.stdout);
+    let output = project.exec("engine", user, line, PASSWORD);
+    assert_eq!(output.code, Some(0), "{line}: {}", output.stdout);
     if let Some(file) = file {
-        std::fs::write(project.root().join(file), done.stdout).unwrap();
+        std::fs::write(project.root().join(file), output.stdout).unwrap();
     }
 }
 
@@ -55,11 +55,14 @@ fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
                     .all(|name| root.join("sockets").join(name).exists())
                     .then_some(())
             });
-        } else if !["alias ", "dc ", "docker load "].iter().any(|it| command.starts_with(it)) {
+        } else if !["alias ", "dc ", "docker load "]
+            .iter()
+            .any(|prefix| command.starts_with(prefix))
+        {
             project.run(command).success();
         }
     }
-    assert!(executed >= 6, "the comment moved");
+    assert!(executed >= 6, "too few commands found in the comment of compose.yaml");
     let engine = engine.unwrap();
 
     // Stands in for the operator's CA.
@@ -87,8 +90,8 @@ fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
         curl.display()
     );
     wait::until("the proxy answers", Duration::from_secs(60), || {
-        let got = project.run(&get);
-        (got.stdout == "a page\n").then_some(())
+        let response = project.run(&get);
+        (response.stdout == "a page\n").then_some(())
     });
 
     // Each curl is a new client with a full handshake.
@@ -100,5 +103,5 @@ fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
         engine.kill(std::fs::read_to_string(root.join("sockets/engine-0.pid")).unwrap().trim());
         clients.join().unwrap()
     });
-    assert_eq!(served.trim(), "60", "handshakes of 60");
+    assert_eq!(served.trim(), "60", "some handshakes failed");
 }

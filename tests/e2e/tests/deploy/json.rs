@@ -14,5 +14,5 @@ pub(crate) fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
 
 #[track_caller]
 pub(crate) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_else(|| panic!("no text: {value}"))
+    value.as_str().unwrap_or_else(|| panic!("not a string: {value}"))
 }

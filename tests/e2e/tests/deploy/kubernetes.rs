@@ -59,17 +59,19 @@ impl<'a> Node<'a> {
     }
 
     fn sync_pods(&mut self) {
-        let wanted = read(self.operator, &format!("{CORE}/pods"));
-        let (deleted, wanted): (Vec<_>, Vec<_>) = items(&wanted["items"])
+        let desired = read(self.operator, &format!("{CORE}/pods"));
+        let (deleted, desired): (Vec<_>, Vec<_>) = items(&desired["items"])
             .iter()
             .partition(|pod| pod["metadata"]["deletionTimestamp"].is_string());
-        self.pods.retain(|_, pod| wanted.iter().any(|it| pod.is(it)) || !pod.terminate());
+        self.pods
+            .retain(|_, pod| desired.iter().any(|manifest| pod.is(manifest)) || !pod.terminate());
         for manifest in deleted.iter().filter(|pod| pod["status"]["phase"] != "Succeeded") {
             self.report("pods", manifest, &json!({ "phase": "Failed" }));
         }
         // Pods are not bound to a node here, so Kubernetes does not wait for them to terminate.
-        let is_any_terminating = self.pods.values().any(|pod| !wanted.iter().any(|it| pod.is(it)));
-        for manifest in wanted {
+        let is_any_terminating =
+            self.pods.values().any(|pod| !desired.iter().any(|manifest| pod.is(manifest)));
+        for manifest in desired {
             let name = text(&manifest["metadata"]["name"]);
             if let Some(pod) = self.pods.get_mut(name) {
                 if let Some(status) = pod.is(manifest).then(|| pod.advance()).flatten() {
@@ -87,8 +89,8 @@ impl<'a> Node<'a> {
 
     fn route(&mut self) {
         let pods: Vec<_> = self.pods.values().collect();
-        let now: Vec<_> = pods.iter().map(|pod| (pod.address.clone(), pod.is_ready)).collect();
-        if now == self.routed {
+        let current: Vec<_> = pods.iter().map(|pod| (pod.address.clone(), pod.is_ready)).collect();
+        if current == self.routed {
             return;
         }
         let services = read(self.operator, &format!("{CORE}/services"));
@@ -100,7 +102,7 @@ impl<'a> Node<'a> {
             let ingress = json!([{ "ip": service["spec"]["clusterIP"] }]);
             self.report("services", service, &json!({ "loadBalancer": { "ingress": ingress } }));
         }
-        self.routed = now;
+        self.routed = current;
     }
 
     fn report(&self, kind: &str, object: &Value, status: &Value) {

@@ -13,8 +13,8 @@ const PAGES: [&str; 3] = [
     include_str!("../../../../docs/cluster.md"),
 ];
 
-fn follow(machine: &Machine, heading: &str, instead: &[(&str, &str)]) -> String {
-    machine.follow(&PAGES, heading, instead)
+fn follow(machine: &Machine, heading: &str, replacements: &[(&str, &str)]) -> String {
+    machine.follow(&PAGES, heading, replacements)
 }
 
 /// Fetches the site's page from the machine itself.
@@ -27,8 +27,8 @@ fn page(machine: &Machine) -> Finished {
 
 #[track_caller]
 fn assert_served(machine: &Machine) {
-    let got = page(machine);
-    assert_eq!(got.stdout, "a page\n", "{}\n{}", got.stderr, machine.log());
+    let response = page(machine);
+    assert_eq!(response.stdout, "a page\n", "{}\n{}", response.stderr, machine.log());
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn the_documented_commands_work_in_order() {
         "## Without systemd",
         &[("--memlock=unlimited ", ""), ("--nofile=65536 ", "")],
     );
-    wait::until("the site is there without systemd", Duration::from_secs(60), || {
+    wait::until("the site is served without systemd", Duration::from_secs(60), || {
         (page(&machine).stdout == "a page\n").then_some(())
     });
 }

@@ -58,18 +58,18 @@ fn read(machine: &Machine, path: &str) -> String {
 
 #[track_caller]
 fn set_up(machine: &Machine) -> Value {
-    let done = machine.run(&format!("{SETUP} --output json"));
-    println!("{}", done.stderr);
-    assert_eq!(done.code, Some(0), "{}\n{}", done.stdout, machine.log());
-    done.json()["data"].take()
+    let output = machine.run(&format!("{SETUP} --output json"));
+    println!("{}", output.stderr);
+    assert_eq!(output.code, Some(0), "{}\n{}", output.stdout, machine.log());
+    output.json()["data"].take()
 }
 
 /// Returns the lines that the error asks to add, if there are any.
 #[track_caller]
-fn assert_fails(done: &Finished, code: i32, words: &str) -> String {
-    println!("{}", done.stderr);
-    assert!(done.code == Some(code) && done.stderr.contains(words), "{done:?}");
-    done.stderr.split_once("again:\n\n").unwrap_or_default().1.to_owned()
+fn assert_fails(output: &Finished, code: i32, message: &str) -> String {
+    println!("{}", output.stderr);
+    assert!(output.code == Some(code) && output.stderr.contains(message), "{output:?}");
+    output.stderr.split_once("again:\n\n").unwrap_or_default().1.to_owned()
 }
 
 #[track_caller]
@@ -82,11 +82,11 @@ fn assert_served(machine: &Machine, ca: &str, host_and_port: &str) {
 
 /// Makes `/etc/FILE.pem` and `/etc/FILE.key`.
 fn self_signed(machine: &Machine, file: &str, host: &str) {
-    let make = format!(
+    let generate = format!(
         "openssl req -x509 -newkey rsa:2048 -nodes -keyout /etc/{file}.key -out /etc/{file}.pem \
          -subj /CN={host} -addext subjectAltName=DNS:{host} -addext basicConstraints=CA:FALSE"
     );
-    machine.run(&make).success();
+    machine.run(&generate).success();
 }
 
 #[test]
@@ -171,9 +171,9 @@ fn without_systemd_setup_resumes_after_a_kill_at_each_step() {
          while kill -0 -$!; do sleep 0.05; done; exit $code"
     );
     let runs = (1..=30).find(|_| {
-        let done = machine.run(&killed);
-        assert!(matches!(done.code, Some(0 | 137)), "{done:?}");
-        done.stdout.contains("serving")
+        let output = machine.run(&killed);
+        assert!(matches!(output.code, Some(0 | 137)), "{output:?}");
+        output.stdout.contains("serving")
     });
     assert!(runs > Some(2), "{runs:?}");
     assert_served(&machine, OWN_CA, "www.example.org:443");
@@ -218,9 +218,9 @@ fn files_and_keys_that_others_control_are_refused() {
         (link, "/var/log/hsm-proxy.log", linked),
     ] {
         machine.run(&format!("{create} {path}")).success();
-        let done = machine.run(SETUP);
-        assert_fails(&done, 77, &format!("refusing to use {path}: it "));
-        assert_fails(&done, 77, expected);
+        let output = machine.run(SETUP);
+        assert_fails(&output, 77, &format!("refusing to use {path}: it "));
+        assert_fails(&output, 77, expected);
         machine.run(&format!("rm -r {path}")).success();
     }
     assert_eq!(read(&machine, "/etc/other"), "kept\n");
@@ -292,8 +292,8 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
         (own_ca, "made    /etc/hsm-proxy/a.example.pem"),
     ] {
         let dialogue = [&site[..], &source].concat();
-        let done = machine.converse("rm /etc/hsm-proxy/setup.toml; hsm setup", &dialogue);
-        assert!(done.code == Some(73) && done.stdout.contains(expected), "{done:?}");
+        let output = machine.converse("rm /etc/hsm-proxy/setup.toml; hsm setup", &dialogue);
+        assert!(output.code == Some(73) && output.stdout.contains(expected), "{output:?}");
     }
 }
 
@@ -337,9 +337,9 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     // The ACME server is not running yet.
     write(&machine, ANSWERS, &[site, acme].concat());
     wait::until("the reason in the proxy's log is shown", TIMEOUT, || {
-        let done = machine.run(&SETUP.replace("100", "2"));
-        assert_ne!(done.code, Some(0), "{done:?}");
-        (done.code == Some(75) && done.stderr.contains("no new certificate")).then_some(())
+        let output = machine.run(&SETUP.replace("100", "2"));
+        assert_ne!(output.code, Some(0), "{output:?}");
+        (output.code == Some(75) && output.stderr.contains("no new certificate")).then_some(())
     });
     let pebble =
         "env PEBBLE_VA_NOSLEEP=1 pebble -config /etc/pebble.json -dnsserver 127.0.0.1:8053";
@@ -358,7 +358,7 @@ fn installed_programs_are_tried_out_without_root_and_without_a_checkout() {
     machine.run("install -d -o nobody /media/empty").success();
     let dev = "runuser -u nobody -- env -i -C /media/empty /usr/local/bin/hsm-proxy dev";
     serve(&machine, &format!("{dev} --to http://127.0.0.1:3000"), 8443);
-    wait::until("it is ready", TIMEOUT, || machine.log().contains("\nready").then_some(()));
+    wait::until("the proxy is ready", TIMEOUT, || machine.log().contains("\nready").then_some(()));
     assert_served(&machine, "/media/empty/.hsm-dev/ca.pem", "localhost:8443");
     machine.run("grep -A1 audit-retention /media/empty/.hsm-dev/engine.toml | grep mib").success();
 }

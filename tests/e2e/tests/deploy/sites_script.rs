@@ -27,8 +27,8 @@ fn script(site: &Site, arguments: &str) -> Finished {
 }
 
 #[track_caller]
-fn assert_fails(done: &Finished, expected: &str) {
-    assert!(done.code == Some(65) && done.stdout.contains(expected), "{done:?}");
+fn assert_fails(output: &Finished, expected: &str) {
+    assert!(output.code == Some(65) && output.stdout.contains(expected), "{output:?}");
 }
 
 fn openssl(site: &Site, arguments: &str) {

@@ -44,9 +44,9 @@ impl Workstation {
     /// Like [`Self::attempt`], but asserts success and returns the output.
     #[track_caller]
     pub(crate) fn sh(&self, lines: &str) -> String {
-        let done = self.attempt(lines);
-        assert_eq!(done.code, Some(0), "{lines}\n{}\n{}", done.stdout, done.stderr);
-        done.stdout.trim().to_owned()
+        let output = self.attempt(lines);
+        assert_eq!(output.code, Some(0), "{lines}\n{}\n{}", output.stdout, output.stderr);
+        output.stdout.trim().to_owned()
     }
 
     /// Retries a script until it succeeds.

@@ -79,7 +79,7 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     let openssl = tool::require("openssl");
     let offsite = tempfile::tempdir().unwrap();
     let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
-    let two = ["--share", &shares[2], "--share", &shares[0]];
+    let share_args = ["--share", &shares[2], "--share", &shares[0]];
     let mut old = start("the unseal secret of the old engines\n", &backup);
     initialize(&old);
     let generate = "key generate-asymmetric-pair ec --curve p256 --label www";
@@ -96,14 +96,14 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
         .to_string();
     let listed = old.json("alice", "backup list");
     assert_eq!((&listed["backups"][0], listed["backups"].as_array().unwrap().len()), (&created, 1));
-    old.as_user("alice", &[&["backup", "verify", &file][..], &two].concat()).success();
+    old.as_user("alice", &[&["backup", "verify", &file][..], &share_args].concat()).success();
     assert_eq!(old.as_user("web", "backup create").code, Some(77), "only admins make backups");
     old.stop_engines(Signal::TERM);
 
     let mut new = start("the unseal secret of the new engines\n", "");
     let restore = |arguments: &[&str]| new.hsm(&[&["backup", "restore"][..], arguments].concat());
-    let few = restore(&[&file, "--share", &shares[0]]);
-    assert!(few.stderr.contains("one share is too few: 2 different"), "{}", few.stderr);
+    let too_few = restore(&[&file, "--share", &shares[0]]);
+    assert!(too_few.stderr.contains("one share is too few: 2 different"), "{}", too_few.stderr);
     let (others, _) = keygen(&new.path(""), &new.path("backups"));
     let wrong = restore(&[&file, "--share", &others[0], "--share", &others[1]]);
     assert!(
@@ -117,14 +117,14 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     {
         let path = new.path(name).display().to_string();
         fs::write(&path, damaged).unwrap();
-        let refused = restore(&[&[path.as_str()][..], &two].concat());
+        let refused = restore(&[&[path.as_str()][..], &share_args].concat());
         assert_eq!(refused.code, Some(65), "{}", refused.stderr);
         assert!(refused.stderr.contains(name), "{}", refused.stderr);
     }
-    new.hsm(&[&["backup", "verify", &file][..], &two].concat()).success();
-    restore(&[&[file.as_str()][..], &two].concat()).success();
-    let again = restore(&[&[file.as_str()][..], &two].concat());
-    assert_ne!(again.code, Some(0), "once");
+    new.hsm(&[&["backup", "verify", &file][..], &share_args].concat()).success();
+    restore(&[&[file.as_str()][..], &share_args].concat()).success();
+    let again = restore(&[&[file.as_str()][..], &share_args].concat());
+    assert_ne!(again.code, Some(0), "a second restore must fail");
 
     for phase in ["restored", "restarted"] {
         assert_eq!(new.as_user("web", "key public www").success(), public, "{phase}");
@@ -230,15 +230,18 @@ fn killing_an_engine_leaves_no_partial_backup() {
         let arguments = ["--user", "alice", "--password-file", "alice", "backup", "create"];
         let mut create = site.hsm_at(&[0, 1], &arguments);
         let mut create = create.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         // The file grows during a backup, so in each round the engine is killed at another size.
         let size = || {
             let unfinished =
                 [0, 1].into_iter().map(|replica| backups.join(format!(".unfinished-{replica}")));
-            unfinished.filter_map(|path| fs::metadata(path).ok()).map(|found| found.len()).max()
+            unfinished
+                .filter_map(|path| fs::metadata(path).ok())
+                .map(|metadata| metadata.len())
+                .max()
         };
         while size().is_none_or(|size| size < round * 30_000)
-            && begun.elapsed() < Duration::from_secs(10)
+            && started.elapsed() < Duration::from_secs(10)
         {
             if create.try_wait().unwrap().is_some() {
                 break;
@@ -252,7 +255,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
             site.await_replacement(replica, pid);
         }
     }
-    let whole = site.json("alice", "backup create");
+    let complete = site.json("alice", "backup create");
     let listed = site.json("alice", "backup list");
     assert_eq!(listed["damaged"].as_array().map(Vec::len), Some(0), "{listed}");
     for backup in listed["backups"].as_array().unwrap() {
@@ -260,7 +263,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
         let verify = ["backup", "verify", &file, "--share", &shares[0], "--share", &shares[1]];
         site.as_user("alice", &verify).success();
     }
-    assert_eq!(whole["keys"], 400);
+    assert_eq!(complete["keys"], 400);
     assert!(killed_in_the_middle > 0, "no backup was under way when an engine was killed");
     println!("{killed_in_the_middle} of 8 kills came while a backup was being written");
 }
@@ -271,10 +274,10 @@ fn scheduled_backups_are_made_automatically() {
     let (_, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let site = start("the unseal secret of these engines\n", &backup.replace("never", "24h"));
     initialize(&site);
-    let created = wait::until("a backup is there", TIMEOUT, || {
+    let created = wait::until("a backup exists", TIMEOUT, || {
         site.json("alice", "backup list")["backups"].as_array()?.first().cloned()
     });
-    let health = wait::until("the engines report it", TIMEOUT, || {
+    let health = wait::until("the engines report the backup", TIMEOUT, || {
         let info = site.json("alice", "cluster info");
         Some(info["engines"][0]["backups"].clone())
             .filter(|health| health["name"] == created["name"])
@@ -292,7 +295,7 @@ fn what_a_backup_of_many_keys_costs() {
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     let offsite = tempfile::tempdir().unwrap();
     let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
-    let two = ["--share", &shares[0], "--share", &shares[1]];
+    let share_args = ["--share", &shares[0], "--share", &shares[1]];
     let unseal = Some("the unseal secret of the old engines\n");
     let mut old = Site::start(SiteOptions {
         parent: Some(&parent),
@@ -307,12 +310,12 @@ fn what_a_backup_of_many_keys_costs() {
     let peak =
         |site: &Site| [0, 1].into_iter().map(|replica| peak_kib(site.pid(replica))).max().unwrap();
     let before = peak(&old);
-    let begun = Instant::now();
+    let started = Instant::now();
     let created = old.json("alice", "--timeout 3600 backup create");
     println!(
         "{keys} keys: {} bytes, made and verified in {:.2?}",
         created["bytes"],
-        begun.elapsed()
+        started.elapsed()
     );
     println!("peak of an engine's memory: {before} KiB before, {} KiB after", peak(&old));
     let file = offsite
@@ -323,11 +326,12 @@ fn what_a_backup_of_many_keys_costs() {
         .to_string();
     let mut new = start("the unseal secret of the new engines\n", "");
     let before = peak(&new);
-    let begun = Instant::now();
-    new.hsm(&[&["--timeout", "3600", "backup", "restore", &file][..], &two].concat()).success();
+    let started = Instant::now();
+    new.hsm(&[&["--timeout", "3600", "backup", "restore", &file][..], &share_args].concat())
+        .success();
     println!(
         "restored in {:.2?}, peak {before} KiB before, {} KiB after",
-        begun.elapsed(),
+        started.elapsed(),
         peak(&new)
     );
     assert_eq!(new.json("alice", "cluster info")["engines"][0]["keys"], keys);

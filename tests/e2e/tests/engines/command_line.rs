@@ -88,14 +88,14 @@ fn from_an_empty_store_to_a_chain_that_openssl_accepts() {
 #[test]
 fn changes_are_visible_on_the_other_replica() {
     let cluster = active_cluster();
-    let ask = |replica, arguments: &[&str]| {
+    let hsm_at = |replica, arguments: &[&str]| {
         let web = ["--user", "web", "--password-file", "web"];
         run(&mut cluster.hsm_at(&[replica], &[&web, arguments].concat()))
     };
-    ask(0, &["key", "generate-asymmetric-pair", "ed25519", "--label", "one"]).success();
-    ask(1, &["key", "info", "one"]).success();
-    ask(1, &["key", "delete", "one", "--yes"]).success();
-    assert_ne!(ask(0, &["key", "info", "one"]).code, Some(0));
+    hsm_at(0, &["key", "generate-asymmetric-pair", "ed25519", "--label", "one"]).success();
+    hsm_at(1, &["key", "info", "one"]).success();
+    hsm_at(1, &["key", "delete", "one", "--yes"]).success();
+    assert_ne!(hsm_at(0, &["key", "info", "one"]).code, Some(0));
 }
 
 #[test]
@@ -113,8 +113,8 @@ fn json_output_has_results_and_error_codes() {
     let refused = cluster
         .as_user("alice", "--output json key generate-asymmetric-pair ec --curve p256 --label x");
     assert_ne!(refused.code, Some(0), "an admin has no keys");
-    let answer: Value = serde_json::from_str(&refused.stdout).unwrap();
-    assert_ne!(answer["error_code"], 0);
+    let reply: Value = serde_json::from_str(&refused.stdout).unwrap();
+    assert_ne!(reply["error_code"], 0);
 }
 
 #[test]
@@ -122,17 +122,18 @@ fn a_login_is_kept_until_the_logout() {
     let cluster = active_cluster();
     cluster.hsm("login --user web --password-file web").success();
     cluster.hsm("--user web key list").success();
-    let kept = std::fs::read_dir(cluster.path("hsm")).unwrap().next().unwrap().unwrap().path();
+    let session_file =
+        std::fs::read_dir(cluster.path("hsm")).unwrap().next().unwrap().unwrap().path();
     let copy = cluster.path("copy");
-    std::fs::copy(&kept, &copy).unwrap();
+    std::fs::copy(&session_file, &copy).unwrap();
     let output = cluster.hsm("--user web logout").success();
     assert!(output.contains("web is logged out"), "{output}");
     assert_ne!(cluster.hsm("--user web key list").code, Some(0));
     // A session that has ended already must not be reported as ended now.
-    std::fs::copy(&copy, &kept).unwrap();
+    std::fs::copy(&copy, &session_file).unwrap();
     let output = cluster.hsm("--user web logout").success();
     assert!(!output.contains("logged out") && output.contains("hsm user logout web"), "{output}");
-    assert!(!kept.exists());
+    assert!(!session_file.exists());
 }
 
 #[test]
@@ -163,8 +164,8 @@ fn a_session_is_listed_with_its_replicas_and_ended_on_all_of_them() {
         assert_eq!(engine["peers"][0]["pid"], std::process::id());
     }
     let handle = session["session"].as_str().unwrap();
-    // A user who is no admin sees only their own sessions, this command's included, and can't end
-    // others.
+    // A non-admin sees only their own sessions, including this command's, and can't end those
+    // of others.
     let own = cluster.json("web", "session list");
     assert_eq!(own["sessions"].as_array().unwrap().len(), 2);
     assert_ne!(cluster.as_user("ca", "session list --all").code, Some(0));
@@ -207,7 +208,11 @@ fn a_changed_byte_in_the_audit_log_is_found() {
     std::fs::write(&segment, bytes).unwrap();
     let verified = cluster.hsm(&["audit", "verify", "--dir", &directory]);
     assert_ne!(verified.code, Some(0));
-    assert!(verified.stderr.contains("engine-0"), "names the file: {}", verified.stderr);
+    assert!(
+        verified.stderr.contains("engine-0"),
+        "the error must name the file: {}",
+        verified.stderr
+    );
 }
 
 #[test]
@@ -246,9 +251,9 @@ fn two_admins_approve_with_openssl_and_with_hsm_and_a_second_factor_is_asked_for
     let token = proposed["data"]["token"].as_str().unwrap();
     cluster.as_user("bob", &format!("quorum approve {token} --key ec.pem")).success();
     openssl("pkeyutl -sign -rawin -inkey ed.pem -in token.txt -out token.sig");
-    let carols =
+    let approve_as_carol =
         format!("--user alice quorum approve {token} --approver carol --signature token.sig");
-    cluster.hsm(&carols).success();
+    cluster.hsm(&approve_as_carol).success();
     cluster.hsm(delete).success();
     assert_eq!(cluster.hsm("--user alice user delete ca").code, Some(77));
 
@@ -361,7 +366,7 @@ fn key_operations_interoperate_with_openssl() {
         web(&format!(
             "crypto sign --key {key} --mechanism {mechanism} --data-file data --out {key}.sig"
         ));
-        let how = match verified_with {
+        let verify = match verified_with {
             "pkeyutl" => {
                 format!(
                     "pkeyutl -verify -rawin -pubin -inkey {key}.pem -in data -sigfile {key}.sig"
@@ -369,7 +374,7 @@ fn key_operations_interoperate_with_openssl() {
             }
             digest => format!("{digest} -verify {key}.pem -signature {key}.sig data"),
         };
-        let output = openssl(&how);
+        let output = openssl(&verify);
         assert!(
             output.contains("Verified OK") || output.contains("Verified Successfully"),
             "{key}: {output}"
@@ -412,14 +417,14 @@ fn key_operations_interoperate_with_openssl() {
     let code =
         |hexkey: &str| openssl(&format!("dgst -sha256 -mac HMAC -macopt hexkey:{hexkey} -r data"));
     let mac = |key: &str| {
-        let answer = cluster.json("web", &format!("crypto mac --key {key} --data-file data"));
-        answer["signature"].as_str().unwrap().to_owned()
+        let reply = cluster.json("web", &format!("crypto mac --key {key} --data-file data"));
+        reply["signature"].as_str().unwrap().to_owned()
     };
     let base64 = |hex: &str| {
         let digits = hex.split(' ').next().unwrap();
         let bytes: Vec<_> = (0..digits.len())
             .step_by(2)
-            .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap())
+            .map(|index| u8::from_str_radix(&digits[index..index + 2], 16).unwrap())
             .collect();
         std::fs::write(cluster.path("code"), bytes).unwrap();
         openssl("base64 -A -in code").trim().to_owned()

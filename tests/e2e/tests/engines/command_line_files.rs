@@ -131,8 +131,8 @@ fn errors_hint_when_a_key_must_be_named_by_id() {
 fn a_user_with_a_second_factor_changes_the_password_without_a_terminal() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
-    let make = ["genpkey", "-algorithm", "ED25519", "-out", "factor.pem"];
-    run(&mut cluster.command(&openssl, &make)).success();
+    let generate = ["genpkey", "-algorithm", "ED25519", "-out", "factor.pem"];
+    run(&mut cluster.command(&openssl, &generate)).success();
     write_private(&cluster.path("new"), "another password of alice\n");
     as_user(&cluster, "alice", "user change-mfa register --key factor.pem").success();
     let change = "user change-password --new-password-file new";
@@ -157,13 +157,13 @@ fn proposals_of_another_login_are_flagged() {
         as_user(&cluster, "alice", &create).success();
         let key = format!("{user}.pem");
         let register = format!("user change-quorum token-sign register --key {user}.pem");
-        let make = ["genpkey", "-algorithm", "ED25519", "-out", &key];
-        run(&mut cluster.command(&openssl, &make)).success();
+        let generate = ["genpkey", "-algorithm", "ED25519", "-out", &key];
+        run(&mut cluster.command(&openssl, &generate)).success();
         as_user(&cluster, user, &register).success();
     }
-    let make = "key generate-asymmetric-pair ec --curve p256 --label r --quorum-usage 2 \
+    let generate = "key generate-asymmetric-pair ec --curve p256 --label r --quorum-usage 2 \
                 --share-with ann,ben";
-    as_user(&cluster, "web", make).success();
+    as_user(&cluster, "web", generate).success();
     std::fs::write(cluster.path("data"), "x").unwrap();
 
     let hsm = |line: &str| cluster.hsm(&line.split(' ').collect::<Vec<_>>());

@@ -128,27 +128,32 @@ fn upgrade_and_downgrade_lose_no_handshake() {
     let new = binaries();
     let [address] = address::free();
     let upstream = Upstream::start();
-    let here = Installation::new(address, &upstream);
-    here.install(&old, &["hsm", "hsm-engine", "hsm-proxy"]);
-    let mut engines = here.start_engines();
-    let _first_proxy = Program::start(&mut here.command("hsm-proxy", "run --config proxy.toml"));
-    let mut proxy = Orphan(here.await_installed("hsm-proxy", "proxy.pid"));
+    let installation = Installation::new(address, &upstream);
+    installation.install(&old, &["hsm", "hsm-engine", "hsm-proxy"]);
+    let mut engines = installation.start_engines();
+    let _first_proxy =
+        Program::start(&mut installation.command("hsm-proxy", "run --config proxy.toml"));
+    let mut proxy = Orphan(installation.await_installed("hsm-proxy", "proxy.pid"));
     address::await_port("the proxy", address);
-    here.hsm("login --user app --password-file pw-app").success();
-    let load = Load::with_full_handshakes(address, "www.example.org", &here.path("root.pem"));
+    installation.hsm("login --user app --password-file pw-app").success();
+    let load =
+        Load::with_full_handshakes(address, "www.example.org", &installation.path("root.pem"));
     let check_step = |step: &str| {
-        here.administer();
+        installation.administer();
         println!("{step:32}{:6} handshakes so far, none lost", load.await_requests(HANDSHAKES));
     };
     check_step("all old");
 
-    here.install(&new, &["hsm"]);
-    assert!(here.hsm("key disable ed").code != Some(0), "these engines are not the old ones");
+    installation.install(&new, &["hsm"]);
+    assert!(
+        installation.hsm("key disable ed").code != Some(0),
+        "expected the old engines, which can't disable keys"
+    );
     check_step("new hsm");
-    here.install(&new, &["hsm-engine"]);
-    here.restart_engines(&mut engines, &proxy);
+    installation.install(&new, &["hsm-engine"]);
+    installation.restart_engines(&mut engines, &proxy);
     check_step("new engines, by a restart");
-    here.replace_proxy(&new, &mut proxy);
+    installation.replace_proxy(&new, &mut proxy);
     check_step("new proxy");
 
     // Records of kinds that the old engines don't know.
@@ -160,35 +165,36 @@ fn upgrade_and_downgrade_lose_no_handshake() {
         "key generate-symmetric aes --label kept --usage encrypt",
         "key rotate kept --keep",
     ] {
-        here.hsm(change).success();
+        installation.hsm(change).success();
     }
-    let signs =
-        |key| here.hsm(&format!("crypto sign --key {key} --data-file plain")).code == Some(0);
+    let signs = |key| {
+        installation.hsm(&format!("crypto sign --key {key} --data-file plain")).code == Some(0)
+    };
 
-    here.install(&old, &["hsm"]);
+    installation.install(&old, &["hsm"]);
     check_step("old hsm");
-    here.install(&old, &["hsm-engine"]);
-    here.restart_engines(&mut engines, &proxy);
+    installation.install(&old, &["hsm-engine"]);
+    installation.restart_engines(&mut engines, &proxy);
     check_step("old engines, by a restart");
-    here.replace_proxy(&old, &mut proxy);
+    installation.replace_proxy(&old, &mut proxy);
     check_step("old proxy");
-    assert_ne!(here.hsm("key set-attribute ed --on sign").code, Some(0));
+    assert_ne!(installation.hsm("key set-attribute ed --on sign").code, Some(0));
     assert_eq!(["rsa", "ed", "ec-p521"].map(signs), [true, false, false]);
-    assert_ne!(here.hsm("key delete kept --yes").code, Some(0));
-    here.hsm("--user alice --password-file pw-alice backup create").success();
+    assert_ne!(installation.hsm("key delete kept --yes").code, Some(0));
+    installation.hsm("--user alice --password-file pw-alice backup create").success();
 
-    here.install(&new, &["hsm", "hsm-engine"]);
-    here.restart_engines(&mut engines, &proxy);
+    installation.install(&new, &["hsm", "hsm-engine"]);
+    installation.restart_engines(&mut engines, &proxy);
     check_step("new engines again");
-    assert!(here.hsm("object list").success().contains("note"));
-    assert!(here.hsm("key info rsa").success().contains("Signer"));
-    here.hsm("key enable ed").success();
+    assert!(installation.hsm("object list").success().contains("note"));
+    assert!(installation.hsm("key info rsa").success().contains("Signer"));
+    installation.hsm("key enable ed").success();
     assert_eq!(["ed", "ec-p521"].map(signs), [true, false]);
 
     for (version, step) in [(&old, "old engines, in turn"), (&new, "new engines, in turn")] {
-        here.install(version, &["hsm-engine"]);
+        installation.install(version, &["hsm-engine"]);
         engines.signal(Signal::USR2);
-        here.await_engines();
+        installation.await_engines();
         check_step(step);
     }
     load.end();

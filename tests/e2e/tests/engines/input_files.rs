@@ -90,17 +90,17 @@ fn a_fifo_or_a_device_is_rejected_by_every_program() {
             running.push((start(&cluster, &line, &log), line, file.clone(), log));
         }
     }
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for (mut program, line, file, log) in running {
         let code = program.wait(Duration::from_secs(30));
         let output = fs::read_to_string(log).unwrap();
         // The proxy works without an OCSP response, so that file only causes a warning.
         let is_refused = code != Some(0) || output.contains("warning: not stapled");
         if !is_refused || !output.contains(&file) || !output.contains("regular file") {
-            wrong.push(format!("{line}: {code:?}: {output}"));
+            failures.push(format!("{line}: {code:?}: {output}"));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]

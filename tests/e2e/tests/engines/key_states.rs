@@ -23,9 +23,9 @@ fn cluster() -> Site {
 fn the_command_line_changes_states_and_shows_them() {
     let cluster = cluster();
     let web = |line: &str| cluster.as_user("web", line);
-    let refused = |line: &str, why: &str| {
+    let refused = |line: &str, reason: &str| {
         let refused = web(line);
-        assert!(refused.code != Some(0) && refused.stderr.contains(why), "{}", refused.stderr);
+        assert!(refused.code != Some(0) && refused.stderr.contains(reason), "{}", refused.stderr);
     };
     std::fs::write(cluster.path("data"), "old data").unwrap();
     web("crypto encrypt --key a --data-file data --out sealed").success();
@@ -84,14 +84,14 @@ fn exports_show_principal_and_context() {
         request_id: "17",
         parameters: &parameters.to_string(),
     };
-    let make = GenerateDataKey {
+    let generate = GenerateDataKey {
         context: AuditContext::default(),
         key,
         aad: b"a",
         length: 32,
         with_plaintext: false,
     };
-    let sealed = web.call(&make).unwrap().ciphertext;
+    let sealed = web.call(&generate).unwrap().ciphertext;
     for aad in [b"a", b"b"] {
         let mechanism = CipherMechanism::AesGcm { aad };
         let request = Decrypt { key, mechanism, iv: &sealed.iv, data: &sealed.bytes };
@@ -107,8 +107,8 @@ fn exports_show_principal_and_context() {
     cluster.stop_engines(Signal::TERM);
 
     cluster.hsm("audit verify --dir state/audit").success();
-    let export = |more: &str| {
-        let line = format!("audit export --dir state/audit --operation Decrypt --format {more}");
+    let export = |extra: &str| {
+        let line = format!("audit export --dir state/audit --operation Decrypt --format {extra}");
         cluster.hsm(line.as_str()).success()
     };
     let events: Vec<Value> =
@@ -123,13 +123,13 @@ fn exports_show_principal_and_context() {
     assert_eq!(events.len(), expected.len());
     for (event, expected) in events.iter().zip(expected) {
         let user = &event["userIdentity"];
-        let more = &event["additionalEventData"];
+        let extra = &event["additionalEventData"];
         assert_eq!([&user["arn"], &user["userName"]], [context.principal, "web"]);
         let names = ["eventName", "requestID", "eventSource"].map(|name| &event[name]);
         assert_eq!(names, ["Decrypt", "17", "kms.hsm-client"]);
         let [kind, error, parameters] =
             ["eventType", "errorCode", "requestParameters"].map(|name| &event[name]);
-        assert_eq!(json!([more["operation"], kind, error, parameters]), expected);
+        assert_eq!(json!([extra["operation"], kind, error, parameters]), expected);
     }
     assert_eq!(events[0]["additionalEventData"]["subject"]["key"], key.to_string());
     assert!(events[2]["additionalEventData"]["contextSha256"].is_string());

@@ -96,9 +96,9 @@ fn commands_on_one_version_name_the_older_ones() {
         "key set-attribute a --off decrypt",
         "key set-attribute a --label b",
     ] {
-        let done = cluster.as_user("web", &format!("--output json {command}"));
-        assert!(done.stderr.contains(id(&old)), "{command}: {}{}", done.stdout, done.stderr);
-        assert_eq!(done.json()["data"]["versions_left_out"], json!([id(&old)]), "{command}");
+        let output = cluster.as_user("web", &format!("--output json {command}"));
+        assert!(output.stderr.contains(id(&old)), "{command}: {}{}", output.stdout, output.stderr);
+        assert_eq!(output.json()["data"]["versions_left_out"], json!([id(&old)]), "{command}");
     }
     // The advice works.
     cluster.json("web", &format!("key set-attribute id:{} --off decrypt", id(&old)));
@@ -108,8 +108,8 @@ fn commands_on_one_version_name_the_older_ones() {
 fn advice_quotes_labels_and_paths_for_the_shell() {
     let cluster = cluster();
     let advice = |line: &str, expected: &str| {
-        let done = cluster.as_user("web", line);
-        assert!(done.stderr.contains(expected), "{line}: {}", done.stderr);
+        let output = cluster.as_user("web", line);
+        assert!(output.stderr.contains(expected), "{line}: {}", output.stderr);
     };
     std::fs::write(cluster.path("a;b"), [0xfe; 32]).unwrap();
     advice("key import --form aes --label $(id);<b> --file a;b", "shred -u 'a;b'");

@@ -68,7 +68,7 @@ fn kill_one(site: &mut Site, roll: u64) {
     match roll {
         0 | 1 => {
             site.stop_engines(Signal::KILL);
-            wait::until("the replicas follow their supervisor", TIMEOUT, || {
+            wait::until("the replicas exit with their supervisor", TIMEOUT, || {
                 before.iter().all(|&pid| !wait::is_running(pid)).then_some(())
             });
             site.start_engines();

@@ -30,8 +30,12 @@ fn site_commands_apply_to_all_objects_with_the_label_or_refuse() {
         objects.iter().filter(|object| object["given_label"] == LABEL).count()
     };
     let refused = |line: &str, reason: &str| {
-        let done = cluster.as_user("web", line);
-        assert!(done.code == Some(1) && done.stderr.contains(reason), "{line}: {}", done.stderr);
+        let output = cluster.as_user("web", line);
+        assert!(
+            output.code == Some(1) && output.stderr.contains(reason),
+            "{line}: {}",
+            output.stderr
+        );
     };
     // A copy of the site, and an object that is not a valid site.
     let duplicate = || ["object", "a.pem"].into_iter().for_each(create);

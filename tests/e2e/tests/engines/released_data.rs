@@ -54,8 +54,8 @@ impl Cluster {
             .success();
         for file in ["engine.toml", "proxy.toml"] {
             let path = directory.path().join(file);
-            let place = directory.path().to_str().unwrap();
-            fs::write(&path, fs::read_to_string(&path).unwrap().replace("@W@", place)).unwrap();
+            let root = directory.path().to_str().unwrap();
+            fs::write(&path, fs::read_to_string(&path).unwrap().replace("@W@", root)).unwrap();
         }
         let engines = engines(directory.path(), "engine.toml");
         Self { engines, directory }
@@ -169,7 +169,7 @@ fn check_backup(archive: &str) {
         fs::read_dir(cluster.path("backups")).unwrap().map(|entry| entry.unwrap().file_name());
     let newest = backups.max().unwrap().into_string().unwrap();
     cluster.hsm(&format!("backup restore --identity identity backups/{newest}")).success();
-    let keys = wait::until("the users are there", Duration::from_secs(60), || {
+    let keys = wait::until("the users are restored", Duration::from_secs(60), || {
         let listed = cluster.as_user("app", "--output json key list");
         (listed.code == Some(0)).then(|| ids(&listed.json()))
     });

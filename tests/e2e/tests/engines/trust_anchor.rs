@@ -92,7 +92,7 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
         assert_eq!(openssl(&verify).success().trim(), format!("{certificate}: OK"));
     }
     let other = openssl(&["verify", "-purpose", "sslserver", "-CAfile", "ca.crt", "client.crt"]);
-    assert_ne!(other.code, Some(0), "a client's certificate makes no server");
+    assert_ne!(other.code, Some(0), "a client certificate is not valid for a server");
     let anchor = openssl(&["x509", "-in", "ca.crt", "-noout", "-text"]).success();
     assert!(
         anchor.contains("CA:TRUE, pathlen:0")

@@ -128,8 +128,8 @@ fn custodians_unseal_each_replica_while_signing_continues() {
             kill(&site, replica, "sealed");
             await_more("signatures while a replica is sealed");
             for share in ["share-2.share", "share-3.share"] {
-                let give = ["cluster", "unseal", "--share-file", share];
-                run(&mut site.hsm_at(&[replica], &give)).success();
+                let submit_share = ["cluster", "unseal", "--share-file", share];
+                run(&mut site.hsm_at(&[replica], &submit_share)).success();
             }
             await_state(&site, replica, "active");
         }
@@ -138,8 +138,8 @@ fn custodians_unseal_each_replica_while_signing_continues() {
     });
 }
 
-/// Two replicas sign while the cluster key is rotated. The one that encrypts the records again is
-/// killed meanwhile.
+/// Two replicas sign while the cluster key is rotated. The one that reseals the records is killed
+/// meanwhile.
 #[test]
 #[ignore = "slow"]
 fn a_cluster_key_rotation_under_load_survives_kills() {
@@ -178,7 +178,7 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
             (engines.len() == 2 && engines.iter().all(complete)).then_some(())
         });
         let after = signature_count.load(Ordering::SeqCst);
-        wait::until("signatures after it", TIMEOUT, || {
+        wait::until("signatures after the rotation", TIMEOUT, || {
             (signature_count.load(Ordering::SeqCst) > after).then_some(())
         });
         stop.store(true, Ordering::SeqCst);
@@ -187,14 +187,14 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
     let logged = site.hsm("audit tail --dir state/audit --count 100000").stdout;
     assert!(
         logged.contains("RotateClusterKey") && logged.contains("ClusterKeyRotated"),
-        "no record of it"
+        "the rotation is missing from the audit log"
     );
 
     // Change the unseal secret too. A restarted replica must accept the new one.
     write_private(&site.path("new"), "another passphrase of some length\n");
     let change = ["cluster", "change-unseal", "--unseal", "passphrase", "--new-secret-file", "new"];
     // The change is refused for some seconds after a rotation.
-    wait::until("the method may change", TIMEOUT, || {
+    wait::until("the unseal method is changed", TIMEOUT, || {
         let changed = site.as_user("alice", &change);
         assert!(
             changed.code == Some(0) || changed.stderr.contains("try again in half a minute"),
@@ -218,18 +218,18 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     site.initialize();
     let alice = ["--user", "alice", "--password-file", "alice"];
     let change = [&alice[..], &["cluster", "change-unseal", "--custodians", "2/3"]].concat();
-    let kept = [&change[..], &["--share-out", "share"]].concat();
+    let change_with_files = [&change[..], &["--share-out", "share"]].concat();
 
     // If a file can't be created, no request is sent to the engine, and files that were created are
     // removed.
     write_private(&site.path("share-2.share"), "another's");
-    let refused = site.hsm(&kept);
+    let refused = site.hsm(&change_with_files);
     assert_eq!(refused.code, Some(73), "{}", refused.stderr);
     assert!(!site.path("share-1.share").exists());
     for share in [1, 3] {
         write_private(&site.path(&format!("share-{share}.share")), "\n\n");
     }
-    let refused = site.hsm(&kept);
+    let refused = site.hsm(&change_with_files);
     assert_eq!(refused.code, Some(65), "{}", refused.stderr);
     let method = || unsealing(&site)[0]["method"].clone();
 
@@ -246,8 +246,8 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     let printed = site.hsm(&[&["--output", "json"], &change[..]].concat()).json();
     assert_eq!(printed["data"]["confirmed"], false);
     let shares = printed["data"]["shares"].as_array().unwrap();
-    for (at, share) in shares.iter().enumerate() {
-        let path = site.path(&format!("share-{}.share", at + 1));
+    for (index, share) in shares.iter().enumerate() {
+        let path = site.path(&format!("share-{}.share", index + 1));
         let _earlier = fs::remove_file(&path);
         write_private(&path, &format!("{}\n", share.as_str().unwrap()));
     }
@@ -257,7 +257,7 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     assert_eq!(method(), "passphrase");
     // The same command continues the change. Running it again does no harm.
     for _ in 0..2 {
-        site.hsm(&kept).success();
+        site.hsm(&change_with_files).success();
         assert_eq!(method(), "custodians");
     }
     let confirm =
@@ -275,7 +275,7 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     await_state(&site, 1, "active");
 
     // The same in one step, for other custodians.
-    wait::until("replicas know of the change before", TIMEOUT, || {
+    wait::until("the replicas have seen the previous change", TIMEOUT, || {
         let changed = site.hsm(&[&change[..], &["--share-out", "others"]].concat());
         assert!(
             changed.code == Some(0) || changed.stderr.contains("try again in half a minute"),

@@ -25,7 +25,8 @@ fn the_aws_cli_encrypts_and_reports_errors() {
 #[ignore = "needs kms-clients"]
 fn boto3_hvac_and_the_encryption_sdk_get_their_plaintexts_back() {
     let terminal = Terminal::open();
-    let recipes = ["boto3", "hvac", "AWS Encryption SDK"].map(|it| terminal.recipe(it, "python"));
+    let recipes =
+        ["boto3", "hvac", "AWS Encryption SDK"].map(|heading| terminal.recipe(heading, "python"));
     terminal.python(&(recipes.concat() + include_str!("clients/encryption_sdk.py")));
 }
 

@@ -35,16 +35,17 @@ impl Cluster {
 
     /// Starts a gateway with the files `NAME.toml` and `NAME.log`.
     pub(crate) fn gateway(&self, name: &str) -> Gateway {
-        let [file, log] = ["toml", "log"].map(|end| self.site.path(&format!("{name}.{end}")));
+        let [file, log] =
+            ["toml", "log"].map(|extension| self.site.path(&format!("{name}.{extension}")));
         let settings = "listen = ['127.0.0.1:0']\nxks-deadline = '1m'\nlog = 'debug'\n\
                         [hsm]\nengines = ['run']\npassword-file = 'kmsuser'\n";
         fs::write(&file, settings).unwrap();
         let mut command = self.site.command(&binary("hsm-kms"), &["run", "--config"]);
         let mut program = Program::start(command.arg(file).stderr(File::create(&log).unwrap()));
         let url = wait::until("the gateway listens", wait::DEFAULT_TIMEOUT, || {
-            let ended = program.child().try_wait().unwrap();
+            let status = program.child().try_wait().unwrap();
             let output = fs::read_to_string(&log).unwrap();
-            assert_eq!(ended, None, "{output}");
+            assert_eq!(status, None, "{output}");
             Some(output.split_once("listening on ")?.1.split_once('\n')?.0.to_owned())
         });
         Gateway { _program: program, url }
@@ -55,7 +56,7 @@ impl Cluster {
         let create = "--output json kms access-key create --actions * --keys *";
         let created = self.site.hsm(&format!("{create} --name {principal} --for {api}")).json();
         let [id, secret] =
-            ["id", "secret"].map(|it| created["data"][it].as_str().unwrap().to_owned());
+            ["id", "secret"].map(|field| created["data"][field].as_str().unwrap().to_owned());
         AccessKey { id, secret }
     }
 

@@ -126,7 +126,8 @@ struct Machine<'a> {
 
 impl<'a> Machine<'a> {
     fn start(cluster: &'a Cluster, name: &'a str, etcd: SocketAddr) -> Self {
-        let [state, sockets] = ["state", "run"].map(|it| cluster.path(&format!("{it}-{name}")));
+        let [state, sockets] =
+            ["state", "run"].map(|prefix| cluster.path(&format!("{prefix}-{name}")));
         let unseal = cluster.path("unseal");
         let settings = format!(
             "state-dir = {state:?}\nsocket-dir = {sockets:?}\nunseal-file = {unseal:?}\n\
@@ -210,7 +211,8 @@ impl<'a> Machine<'a> {
         assert!(pkcs11("--list-objects").contains("Schlüssel 1"));
 
         pkcs11(&format!("--read-object --type cert --id 03 -o {name}.der"));
-        let [read, written] = [name, "root"].map(|it| fs::read(cluster.path(&format!("{it}.der"))));
+        let [read, written] =
+            [name, "root"].map(|stem| fs::read(cluster.path(&format!("{stem}.der"))));
         assert_eq!(read.unwrap(), written.unwrap());
 
         openssl("dgst -sha256 -binary -out digest root.pem").success();

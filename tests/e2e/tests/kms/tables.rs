@@ -15,9 +15,9 @@ fn python() -> PathBuf {
 
 fn run_table_in(cluster: &Cluster, python: &Path, table: &str) {
     let mut command = cluster.command(python);
-    let done = run(command.env("PYTHONPATH", script("tables")).args(["-m", "unittest", table]));
-    println!("{}{}", done.stdout, done.stderr);
-    assert!(done.code == Some(0) && !done.stderr.contains("Ran 0 tests"), "{table} has failed");
+    let output = run(command.env("PYTHONPATH", script("tables")).args(["-m", "unittest", table]));
+    println!("{}{}", output.stdout, output.stderr);
+    assert!(output.code == Some(0) && !output.stderr.contains("Ran 0 tests"), "{table} has failed");
 }
 
 fn run_table(table: &str) {

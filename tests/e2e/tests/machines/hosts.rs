@@ -70,7 +70,7 @@ fn hosts_end_with_their_owner() {
     let pid = pid.unwrap();
     assert!(wait::is_running(pid));
     drop(owner); // by SIGKILL
-    wait::until("the host has ended", Duration::from_secs(10), || {
+    wait::until("the host's processes have exited", Duration::from_secs(10), || {
         (!wait::is_running(pid)).then_some(())
     });
 }
@@ -83,9 +83,9 @@ fn an_owner() {
     let network = Network::create();
     let host = Host::boot(&network, 1, directory.path());
     host.start("sleep", Path::new("sleep"), &["600".to_owned()]);
-    let first = host.namespaces().init_pid();
-    let children = format!("/proc/{first}/task/{first}/children");
-    let pid = wait::until("it sleeps", Duration::from_secs(10), || {
+    let init_pid = host.namespaces().init_pid();
+    let children = format!("/proc/{init_pid}/task/{init_pid}/children");
+    let pid = wait::until("the sleep process starts", Duration::from_secs(10), || {
         std::fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse::<i32>().ok()
     });
     println!("the host's sleep: {pid}");

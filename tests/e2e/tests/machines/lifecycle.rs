@@ -10,14 +10,14 @@ use crate::fixture::{self, with_one_etcd};
 /// Retries a command until it succeeds, because etcd may time out on a busy machine.
 #[track_caller]
 fn eventually(mut command: impl FnMut() -> Finished) -> String {
-    let mut printed = String::new();
+    let mut stdout = String::new();
     wait::eventually("the command succeeds", || {
         let output = command();
         eprint!("{}", output.stderr);
-        printed = output.stdout;
+        stdout = output.stdout;
         output.code == Some(0)
     });
-    printed
+    stdout
 }
 
 #[track_caller]
@@ -36,8 +36,8 @@ fn has_key(machine: &Machine, label: &str) -> bool {
 }
 
 #[track_caller]
-fn await_problem(machine: &Machine, words: &str) {
-    wait::eventually(words, || machine.status()["trouble"].to_string().contains(words));
+fn await_problem(machine: &Machine, expected: &str) {
+    wait::eventually(expected, || machine.status()["trouble"].to_string().contains(expected));
 }
 
 /// Stops etcd, runs a shell command on its data, and restarts it.
@@ -57,7 +57,7 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     first.publish();
     second.join();
     create_key(second, "made-on-second");
-    wait::eventually("only the last machine takes the cluster with it", || {
+    wait::eventually("`leave --last` is refused while other machines remain", || {
         second.store("leave --last").stderr.contains("other machines remain")
     });
 
@@ -100,7 +100,8 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
     let page = |path| first.curl(first, path).stdout;
     let seconds_left = || {
         let metrics = page("/metrics");
-        let mut series = metrics.lines().filter(|it| it.starts_with("hsm_proxy_engine_signs_for"));
+        let mut series =
+            metrics.lines().filter(|line| line.starts_with("hsm_proxy_engine_signs_for"));
         series.next()?.rsplit(' ').next()?.parse::<u32>().ok()
     };
     wait::eventually("the gauge is full", || seconds_left() >= Some(3598));
@@ -164,12 +165,12 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     wait::eventually("clients get advice", || {
         second.hsm_as("web", "key list").stderr.contains("hsm-engine store follow")
     });
-    wait::eventually("it lists what would be given up", || {
+    wait::eventually("`store follow` lists the changes that would be lost", || {
         second.store("follow").stdout.contains("changes are only on this machine")
     });
     assert_eq!(second.status()["parted"], true);
     assert_ne!(second.store("join").code, Some(0));
-    wait::eventually("the others see that it applies nothing", || {
+    wait::eventually("the other machine sees that it applies no changes", || {
         first.hsm_as("alice", "cluster info").stdout.contains(" 0 (")
     });
 

@@ -313,11 +313,11 @@ impl Node {
         until_success(|| self.store(line))
     }
 
-    /// Waits until the output of `store status` contains `words`, and returns that run.
+    /// Waits until the output of `store status` contains `expected`, and returns that run.
     #[track_caller]
-    pub(crate) fn await_status(&self, words: &str) -> Finished {
-        wait::until(words, wait::DEFAULT_TIMEOUT, || {
-            Some(self.store("status")).filter(|status| status.stdout.contains(words))
+    pub(crate) fn await_status(&self, expected: &str) -> Finished {
+        wait::until(expected, wait::DEFAULT_TIMEOUT, || {
+            Some(self.store("status")).filter(|status| status.stdout.contains(expected))
         })
     }
 

@@ -40,13 +40,13 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
     second.kill();
     let unconfirmed = first.hsm_as("alice", "cluster forget 1");
     assert!(unconfirmed.stderr.contains("--yes"), "{}", unconfirmed.stderr);
-    wait::eventually("it is forgotten", || {
+    wait::eventually("machine 1 is forgotten", || {
         first.hsm_as("alice", "cluster forget 1 --yes").code == Some(0)
     });
     await_engines(proxy, &[first.addresses(), third.addresses()]);
-    wait::eventually("the file follows", || {
-        let kept = fs::read_to_string(&file).unwrap();
-        kept.contains(&third.addresses()[0]) && !kept.contains(&second.addresses()[0])
+    wait::eventually("the members file is updated", || {
+        let content = fs::read_to_string(&file).unwrap();
+        content.contains(&third.addresses()[0]) && !content.contains(&second.addresses()[0])
     });
 
     proxy.stop_proxy();
@@ -81,22 +81,23 @@ fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
 fn the_pkcs11_library_keeps_signing_without_its_configured_machine() {
     let cluster = fixture::start(with_one_etcd(2));
     let second = cluster.machine(2);
-    let visitor = cluster.client_host();
+    let client_host = cluster.client_host();
     second.hsm_as("web", &format!("{NEW_KEY} ec")).success();
-    let [ca, certificate, key] = ["ca.crt", "client.crt", "client.key"].map(|it| cluster.path(it));
+    let [ca, certificate, key] =
+        ["ca.crt", "client.crt", "client.key"].map(|name| cluster.path(name));
     let settings = format!(
         "engines = {:?}\ntls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}\n\
          tls-name = {TLS_NAME:?}\ntimeout = \"60s\"\n[[slot]]\nlabel = \"web\"\nuser = \"web\"\n",
         second.addresses()
     );
-    visitor.write("pkcs11.toml", &settings);
+    client_host.write("pkcs11.toml", &settings);
     let program = || {
-        visitor.enter_network();
-        let library = Library::open(&visitor.path("pkcs11.toml"));
+        client_host.enter_network();
+        let library = Library::open(&client_host.path("pkcs11.toml"));
         let session = library.open_rw_session(library.slot()).unwrap();
         session.login(UserType::User, Some(&AuthPin::new(PASSWORD.into()))).unwrap();
-        let wanted = [Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Label("ec".into())];
-        let key = session.find_objects(&wanted).unwrap()[0];
+        let template = [Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Label("ec".into())];
+        let key = session.find_objects(&template).unwrap()[0];
         second.kill();
         session.sign(&Mechanism::Ecdsa, key, &[7; 32]).unwrap();
     };
@@ -112,7 +113,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     let anonymous = first.hsm("cluster info");
     assert!(anonymous.stderr.contains("requires a login"), "{}", anonymous.stderr);
     anonymous.success();
-    wait::eventually("both are in touch", || {
+    wait::eventually("both machines are in contact", || {
         let other = &data(first, "alice", "cluster info")["machines"][1];
         other["state"] == "in-touch" && other["zone"] == "zone-2"
     });
@@ -133,7 +134,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     first.hsm_as("alice", "user change-password --new-password-file new --wait").success();
 
     cluster.network().cut(2, Cut::BothWays);
-    wait::eventually("it knows that it is cut off", || {
+    wait::eventually("machine 1 reports that it is cut off", || {
         let info = second.hsm("--output json cluster info").json();
         // After `stale-for`, it refuses all requests.
         info["data"]["contact"]["state"] == "cut-off" || refusal(second, "key list") == "CutOff"
@@ -143,7 +144,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     let waited = &data(first, "web", "key delete late --yes --wait")["waited"];
     assert_eq!(waited["stopped_machines"], json!([1]));
     assert_eq!(refusal(second, "key info late"), "CutOff");
-    wait::eventually("it is shown as silent", || {
+    wait::eventually("machine 1 is shown as unresponsive", || {
         first.hsm_as("web", "cluster info").success().contains("hsm cluster forget 1")
             && data(first, "web", "session list")["machines_not_asked"][0]["machine"] == 1
     });
@@ -160,14 +161,14 @@ fn hsm_warns_of_a_clock_that_differs() {
     second.stop_link();
     second.set_clock("+15m");
     second.start_link();
-    wait::eventually("both machines see it", || {
+    wait::eventually("both machines report the clock skew", || {
         info(first).contains("the clock of machine 1 (host-2) differs")
             && info(second).contains("s ahead of most others")
     });
     second.stop_link();
     second.correct_clock();
     second.start_link();
-    wait::eventually("the warning ends", || {
+    wait::eventually("the warning clears", || {
         let info = info(first);
         info.contains("host-2") && !info.contains("differs")
     });
@@ -199,11 +200,11 @@ fn data(machine: &Machine, user: &str, line: &str) -> Value {
 
 /// The name of the refusal that a command gets in the stored session.
 fn refusal(machine: &Machine, line: &str) -> Value {
-    let printed = machine.hsm(&format!("--output json {line}")).stdout;
-    serde_json::from_str::<Value>(&printed).unwrap()["refusal"]["name"].take()
+    let stdout = machine.hsm(&format!("--output json {line}")).stdout;
+    serde_json::from_str::<Value>(&stdout).unwrap()["refusal"]["name"].take()
 }
 
-/// A metric of each engine, by its name. Asking for it is a handshake.
+/// Returns a metric by engine name. Fetching it costs one handshake.
 fn by_engine(proxy: &Machine, metric: &str) -> BTreeMap<String, u64> {
     let start = format!("hsm_proxy_engine_{metric}{{engine=\"");
     let sample = |line: &str| {
@@ -220,15 +221,15 @@ fn await_engines(proxy: &Machine, engines: &[[String; 2]]) {
     wait::eventually(&format!("the proxy uses {engines:?}"), || by_engine(proxy, "up") == up);
 }
 
-/// Waits for consecutive handshakes that are signed only by engines whose name contains `near`.
+/// Waits until consecutive handshakes are signed only by engines whose name contains `preferred`.
 #[track_caller]
-fn await_preference(proxy: &Machine, near: &str) {
+fn await_preference(proxy: &Machine, preferred: &str) {
     let remote_counts = || {
         let mut answers = by_engine(proxy, "timed_answers_total");
-        answers.retain(|engine, _| !engine.contains(near));
+        answers.retain(|engine, _| !engine.contains(preferred));
         answers
     };
-    wait::eventually("the near engines sign", || {
+    wait::eventually("only the preferred engines sign", || {
         let before = remote_counts();
         !before.is_empty() && (0..6).all(|_| remote_counts() == before)
     });

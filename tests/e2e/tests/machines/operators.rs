@@ -116,12 +116,14 @@ impl World {
     /// Deletes a key that is in the snapshots, and creates one that is not.
     fn work(&mut self) {
         let deleter = self.below(3);
-        let maker = self.below(3);
+        let creator = self.below(3);
         let victim = self.below(self.live.len());
         let victim = self.live.swap_remove(victim);
         self.nodes[deleter].delete(victim);
-        let created = self.nodes[maker].generate();
-        wait::eventually("all machines know", || self.nodes.iter().all(|node| node.signs(created)));
+        let created = self.nodes[creator].generate();
+        wait::eventually("all machines have the key", || {
+            self.nodes.iter().all(|node| node.signs(created))
+        });
         self.live.push(created);
         self.deleted.push(victim);
     }
@@ -179,7 +181,9 @@ impl World {
 
     fn commit_without(&mut self, stopped: usize) {
         let created = self.nodes[(stopped + 1) % 3].generate();
-        wait::eventually("both know the key", || self.nodes[(stopped + 2) % 3].signs(created));
+        wait::eventually("both running machines have the key", || {
+            self.nodes[(stopped + 2) % 3].signs(created)
+        });
         self.live.push(created);
     }
 
@@ -188,7 +192,7 @@ impl World {
         let mut clone = Node::new(&self.etcd);
         clone.restore(state);
         clone.start();
-        wait::eventually("the clone is shut out", || {
+        wait::eventually("the clone is rejected", || {
             self.assert_no_deleted_key_signs(&clone);
             assert!(clone.try_generate().is_err(), "the clone accepts changes");
             clone.log("link").contains("is in use by")
@@ -233,7 +237,7 @@ impl World {
     /// Points one link at the stray etcd until the advice is to check the link's settings.
     fn misdirect(&mut self, machine: usize) {
         self.relink(machine, &[self.stray.url()]);
-        wait::eventually("the operator is sent to link.toml", || {
+        wait::eventually("the advice is to check link.toml", || {
             let advice = self.follow_advice(machine);
             assert!(self.nodes[machine].try_generate().is_err(), "two halves accept changes");
             advice.contains("check link.toml")
@@ -246,7 +250,8 @@ impl World {
     fn follow_advice(&mut self, machine: usize) -> String {
         let node = &mut self.nodes[machine];
         let log = node.log("engine");
-        let setting = log.rfind("accept-audit-loss = [").map(|at| log[at..].replace('\\', ""));
+        let setting =
+            log.rfind("accept-audit-loss = [").map(|start| log[start..].replace('\\', ""));
         if let Some((setting, _)) = setting.as_ref().and_then(|text| text.split_once(']')) {
             eprintln!("machine {machine}: {setting}]");
             self.reported_rollbacks += 1;
@@ -257,7 +262,7 @@ impl World {
         }
         let status = node.store("status --json").json();
         let advice = status["trouble"].as_str().unwrap_or_default().to_owned();
-        let commands = advice.split('`').filter_map(|it| it.strip_prefix("hsm-engine store "));
+        let commands = advice.split('`').filter_map(|part| part.strip_prefix("hsm-engine store "));
         for command in commands.filter(|command| *command != "status") {
             let output = node.store(if command == "follow" { "follow --yes" } else { command });
             eprintln!("machine {machine}: {advice}: {}{}", output.stdout, output.stderr);

@@ -47,7 +47,8 @@ const OUTAGES: [Outage; 5] = [
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2, sqlite3"]
 fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
-    let seconds = std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |it| it.parse().unwrap());
+    let seconds =
+        std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |value| value.parse().unwrap());
     let cluster = &start();
     let contest = &Contest::new(cluster);
     let stop = &AtomicBool::new(false);
@@ -58,16 +59,16 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
             .flat_map(|machine| [(machine, 0), (machine, 1)])
             .map(|(machine, index)| scope.spawn(move || contest.contend(machine, index, stop)))
             .collect();
-        let beside = PROXIES.map(|host| cluster.machine(host)).to_vec();
-        let loads = [beside, vec![cluster.client_host()]]
-            .map(|proxies| scope.spawn(move || handshakes::make(cluster, &proxies, stop)));
+        let colocated = PROXIES.map(|host| cluster.machine(host)).to_vec();
+        let loads = [colocated, vec![cluster.client_host()]]
+            .map(|proxies| scope.spawn(move || handshakes::run_until(cluster, &proxies, stop)));
 
         // With five outage kinds and three hosts, fifteen rounds cover every combination.
         let first = usize::try_from(Rng::new().below(3)).unwrap();
         let rounds = OUTAGES.iter().cycle().zip(cluster.machines().iter().cycle().skip(first));
-        let began = Instant::now();
+        let started = Instant::now();
         for (round, (&outage, victim)) in rounds.enumerate() {
-            let second = began.elapsed().as_secs();
+            let second = started.elapsed().as_secs();
             if round >= OUTAGES.len() && second >= seconds {
                 println!("{round} outages in {second} s");
                 break;
@@ -78,7 +79,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
             assert!(!contenders.iter().any(ScopedJoinHandle::is_finished), "a client has failed");
         }
         drop(stopper);
-        let histories: Vec<_> = writers.into_iter().map(|it| it.join().unwrap()).collect();
+        let histories: Vec<_> = writers.into_iter().map(|writer| writer.join().unwrap()).collect();
         (loads.map(|load| load.join().unwrap()), histories)
     });
     println!("proxies beside engines: {}\nthe proxy without engines: {}", loads[0], loads[1]);
@@ -102,10 +103,10 @@ fn start() -> Cluster {
     }
     // This proxy survives every outage, so its clients need no other. Only one engine is
     // configured.
-    let visitor = cluster.client_host();
-    visitor.configure_proxy(&cluster.machine(1).addresses()[..1], "");
-    visitor.start_proxy();
-    await_all_engines(visitor);
+    let client_host = cluster.client_host();
+    client_host.configure_proxy(&cluster.machine(1).addresses()[..1], "");
+    client_host.start_proxy();
+    await_all_engines(client_host);
     cluster
 }
 
@@ -123,7 +124,8 @@ fn start_writers<'a>(
     cluster: &'a Cluster,
     stop: &'a AtomicBool,
 ) -> Vec<ScopedJoinHandle<'a, History>> {
-    let local = cluster.machines().iter().map(|it| (it, fixture::endpoints(it).to_vec()));
+    let local =
+        cluster.machines().iter().map(|machine| (machine, fixture::endpoints(machine).to_vec()));
     let start = |(machine, endpoints): (&'a Machine, Vec<Endpoint>)| {
         let new = scope.spawn(move || {
             machine.enter_network();
@@ -151,15 +153,15 @@ fn remote_endpoints(cluster: &Cluster) -> Vec<Endpoint> {
 fn run_outage(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage) {
     let has_proxy = PROXIES.contains(&victim.number());
     let others: Vec<_> =
-        cluster.machines().iter().filter(|it| it.number() != victim.number()).collect();
+        cluster.machines().iter().filter(|machine| machine.number() != victim.number()).collect();
     match outage {
         Outage::Killed => victim.kill(),
         Outage::Frozen => victim.freeze(),
         Outage::CutOff(cut) => cluster.network().cut(victim.number(), cut),
     }
-    let began = Instant::now();
+    let started = Instant::now();
     contest.await_changes(&others);
-    let resumed = began.elapsed();
+    let resumed = started.elapsed();
     thread::sleep(OUTAGE.saturating_sub(resumed));
     wait::eventually("etcd is compacted", || cluster.etcd().compact(others[0]));
     if has_proxy && matches!(outage, Outage::CutOff(_)) {
@@ -178,11 +180,12 @@ fn run_outage(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Ou
         victim.start_proxy();
     }
     contest.await_changes(&[victim]);
-    let back = ended.elapsed();
+    let recovery_time = ended.elapsed();
     cluster.etcd().await_member(victim);
     await_all_engines(cluster.client_host());
     println!(
-        "         changes resumed after {resumed:.1?}; on this host {back:.1?} after its return"
+        "         changes resumed after {resumed:.1?}; on this host {recovery_time:.1?} after \
+         its return"
     );
 }
 
@@ -207,7 +210,9 @@ fn await_equal_copies(cluster: &Cluster) {
 fn check_changes(cluster: &Cluster, histories: &[History]) {
     for machine in cluster.machines() {
         let mut admin = fixture::client(machine, "alice");
-        histories.iter().for_each(|it| it.check(&mut admin, &fixture::endpoints(machine)));
+        histories
+            .iter()
+            .for_each(|history| history.check(&mut admin, &fixture::endpoints(machine)));
     }
     let counts: Vec<_> = histories.iter().map(History::acknowledged).collect();
     assert!(!counts.contains(&0), "a writer has changed nothing: {counts:?}");
@@ -228,7 +233,8 @@ fn check_audit(cluster: &Cluster, histories: &[History]) {
         let changes = changes.join(" --operation ");
         // Query each user separately, because the last 100,000 records of all users don't cover
         // hours.
-        let writers = [machine, cluster.client_host()].map(|it| format!("writer-{}", it.number()));
+        let writers =
+            [machine, cluster.client_host()].map(|machine| format!("writer-{}", machine.number()));
         for user in ["alice", &writers[0], &writers[1]] {
             let tail = "audit tail --dir state/audit --count 100000 --output json";
             recorded

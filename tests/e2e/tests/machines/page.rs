@@ -24,13 +24,13 @@ fn the_first_machine_is_set_up_as_the_page_says() {
     wait::eventually("etcd serves", || {
         machine.run("grep 'serving client' /run/etcd.log").code == Some(0)
     });
-    let instead = [
+    let replacements = [
         (r#", "https://192.0.2.8:2379", "https://192.0.2.9:2379""#, ""),
         ("192.0.2.", "127.0.0."),
         ("useradd --system", "useradd --system --uid 791"),
         ("991", "791"),
     ];
-    machine.follow(&[PAGE], "### On every machine", &instead);
+    machine.follow(&[PAGE], "### On every machine", &replacements);
     let status = "hsm-engine store status --config /etc/hsm-engine/engine.toml";
     wait::eventually("the link is connected", || {
         machine.run(status).stdout.contains("hsm-store-link is connected: etcd")

@@ -46,7 +46,7 @@ fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
 fn generate(machine: &Machine, label: &str) {
     let line =
         format!("key generate-asymmetric-pair ec --curve p256 --label {label} --usage tls-server");
-    wait::eventually("the key is made", || {
+    wait::eventually("the key is generated", || {
         machine.hsm_as("web", &line).code == Some(0)
             || machine.hsm_as("web", &format!("key info {label}")).code == Some(0)
     });

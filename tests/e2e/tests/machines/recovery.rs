@@ -122,7 +122,8 @@ fn a_machine_stays_out_of_another_cluster_and_keeps_its_records() {
     let entries = etcd.control(&["get", "--prefix", "--keys-only", "/hsm/other/machine/"]);
     assert_eq!(entries.success().trim(), "/hsm/other/machine/0");
 
-    let remove = |more| first.run("hsm-store-link", &format!("remove --config link.toml {more}"));
+    let remove =
+        |options| first.run("hsm-store-link", &format!("remove --config link.toml {options}"));
     assert!(remove("--cluster other --yes").stderr.contains("still uses it"));
     foreign.stop();
     assert!(remove("--cluster other").stderr.contains("without --yes"));
@@ -165,9 +166,9 @@ fn a_full_etcd_and_an_unwritable_copy_are_named() {
     let etcd = Etcd::start(&["--quota-backend-bytes=3000000"]);
     let [first, mut second] = Node::cluster(&etcd);
     let key = first.generate();
-    let refusal = |node: &Node, words: &str| {
-        wait::eventually(words, || {
-            node.try_generate().is_err_and(|it| it.to_string().contains(words))
+    let refusal = |node: &Node, expected: &str| {
+        wait::eventually(expected, || {
+            node.try_generate().is_err_and(|error| error.to_string().contains(expected))
         });
     };
 
@@ -186,7 +187,7 @@ fn a_full_etcd_and_an_unwritable_copy_are_named() {
     assert!(checked.code == Some(70) && checked.stderr.contains("etcd is full"), "{checked:?}");
     second.stop_link();
     second.start_link();
-    wait::eventually("the link says why", || {
+    wait::eventually("the link logs the cause", || {
         second.log("link").matches("etcd is full").count() > 1
     });
     second.await_status("It is in contact");

@@ -1,4 +1,4 @@
-//! The real programs make one cluster of three machines.
+//! Sets up a cluster of three machines with the real programs.
 
 use hsm_e2e::wait;
 use hsm_hosts::ClusterOptions;
@@ -17,13 +17,15 @@ fn machines_that_have_joined_serve_the_keys_of_the_first() {
     }
 
     cluster.machine(1).kill();
-    let visitor = cluster.client_host();
-    visitor.configure_proxy(&cluster.machine(3).addresses(), "");
-    visitor.start_proxy();
-    let metrics = cluster.machine(2).curl(visitor, "/metrics").success();
+    let client_host = cluster.client_host();
+    client_host.configure_proxy(&cluster.machine(3).addresses(), "");
+    client_host.start_proxy();
+    let metrics = cluster.machine(2).curl(client_host, "/metrics").success();
     assert!(metrics.contains("hsm_proxy_engine_up"), "{metrics}");
 
     cluster.machine(1).revive();
     let line = format!("--engine {} key info www", cluster.machine(1).addresses()[0]);
-    wait::eventually("the first is back", || visitor.hsm_as("web", &line).code == Some(0));
+    wait::eventually("the first machine serves again", || {
+        client_host.hsm_as("web", &line).code == Some(0)
+    });
 }

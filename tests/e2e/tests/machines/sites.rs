@@ -47,14 +47,15 @@ fn site_changes_reach_the_proxy_of_the_other_machine() {
     let directory = cluster.path("");
     let authority = OpensslAuthority::open(Path::new("openssl"), &directory);
     let change = |line: &str, before: Option<String>| {
-        assert_eq!(served(other, NAME, &root), before, "the proxy remembers this answer");
+        assert_eq!(served(other, NAME, &root), before, "the proxy caches this result");
         one.hsm_as("web", line).success();
         let changed = Instant::now();
-        let now = wait::until("the other proxy follows", PROPAGATION_TIMEOUT, || {
-            Some(served(other, NAME, &root)).filter(|now| *now != before)
-        });
+        let current =
+            wait::until("the other proxy applies the change", PROPAGATION_TIMEOUT, || {
+                Some(served(other, NAME, &root)).filter(|current| *current != before)
+            });
         println!("{line}: in force on the other machine after {:?}", changed.elapsed());
-        now
+        current
     };
     let mut certificate = None;
     for (key, replace) in [("first", ""), ("second", "--replace")] {
@@ -115,7 +116,7 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
     survivor.hsm_as("web", "site add --acme plain.hsm.test *.wild.hsm.test").success();
     let await_served = |proxy: &Machine, name: &str, instead_of: Option<&String>| {
         wait::until(&format!("{name} gets a certificate"), Duration::from_secs(90), || {
-            served(proxy, name, &root).filter(|now| Some(now) != instead_of)
+            served(proxy, name, &root).filter(|current| Some(current) != instead_of)
         })
     };
     await_served(survivor, "plain.hsm.test", None);
@@ -125,7 +126,7 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
 
     dying.write("hang", "");
     survivor.hsm_as("web", "site renew *.wild.hsm.test").success();
-    wait::eventually("the order is begun", || dying.path("hanging").exists());
+    wait::eventually("the order has started", || dying.path("hanging").exists());
     assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "renewing");
     configure(survivor, &dns_settings(survivor, &authority));
     survivor.signal("proxy", "HUP");

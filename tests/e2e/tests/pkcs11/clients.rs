@@ -20,9 +20,9 @@ const PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
 
 /// Makes a CA on the machine: `ca.pem` and `ca.key`.
 fn make_ca(machine: &hsm_e2e::Machine) {
-    let make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=CA \
-                -days 30 -keyout ca.key -out ca.pem";
-    machine.run(make).success();
+    let generate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
+                    -subj /CN=CA -days 30 -keyout ca.key -out ca.pem";
+    machine.run(generate).success();
 }
 
 /// Signs a certificate request with the machine's CA.

@@ -77,17 +77,17 @@ impl Host {
         Self { token, directory }
     }
 
-    fn command(&self, what: &str) -> Command {
+    fn command(&self, scenario: &str) -> Command {
         let host: PathBuf = self.directory.path().join("host");
         let library = Token::library();
         let library = library.to_str().expect("a path in UTF-8");
-        self.token.command(&host, &[library, Token::PIN, what])
+        self.token.command(&host, &[library, Token::PIN, scenario])
     }
 
     #[track_caller]
-    fn succeeds(&self, what: &str) {
-        let mut host = Program::start(&mut self.command(what));
-        assert_eq!(host.wait(HOST_TIMEOUT), Some(0), "{what}");
+    fn succeeds(&self, scenario: &str) {
+        let mut host = Program::start(&mut self.command(scenario));
+        assert_eq!(host.wait(HOST_TIMEOUT), Some(0), "{scenario}");
     }
 }
 
@@ -139,8 +139,8 @@ fn children_sign_while_threads_of_the_parent_sign() {
 
 /// Starts a host, runs `meanwhile` after its first signature, and then lets it finish.
 #[track_caller]
-fn interrupt(host: &Host, what: &str, meanwhile: impl FnOnce(&Token)) {
-    let mut command = host.command(what);
+fn interrupt(host: &Host, scenario: &str, meanwhile: impl FnOnce(&Token)) {
+    let mut command = host.command(scenario);
     let mut program = Program::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
     let mut line = String::new();
     let output = program.child().stdout.take().unwrap();

@@ -352,7 +352,7 @@ fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send 
         // The read returns 0 if the worker fails first.
         if (&from_worker).read(&mut [0]).unwrap() == 1 {
             token.site().as_user("alice", "user logout web").success();
-            wait::until("both replicas know of it", TIMEOUT, || {
+            wait::until("both replicas have ended the sessions", TIMEOUT, || {
                 let sessions = token.site().json("alice", "session list --of web");
                 sessions["sessions"].as_array().unwrap().is_empty().then_some(())
             });

@@ -99,13 +99,13 @@ fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
 #[test]
 fn a_shared_key_does_not_shadow_the_users_own() {
     let token = Token::start();
-    let make = |label: &str| {
-        let make =
+    let share_key = |label: &str| {
+        let command =
             format!("key generate-symmetric aes --label {label} --usage encrypt --share-with web");
-        token.site().as_user("ca", &make).success();
+        token.site().as_user("ca", &command).success();
     };
-    make("aes");
-    make("theirs");
+    share_key("aes");
+    share_key("theirs");
     let library = token.open();
     let session = library.session();
     let own = find_one(&session, &[SECRET, label("aes")]);

@@ -169,15 +169,15 @@ fn tls_alpn_issues_and_renews_a_certificate_with_a_new_key_while_serving() {
     assert!(!first.contains("PRIVATE"));
 
     // Renewal happens at half of the one-minute lifetime, as for all short-lived certificates.
-    wait::until("it is renewed while the site is served", TIMEOUT, || {
+    wait::until("the certificate is renewed while the site is served", TIMEOUT, || {
         run(&mut front.curl(HOST, &root)).success();
-        front.certificate().filter(|now| *now != first)
+        front.certificate().filter(|current| *current != first)
     });
     let second = front.certificate().unwrap();
     assert_ne!(
         public_key(&first, directory.path()),
         public_key(&second, directory.path()),
-        "another key"
+        "the renewal must use a new key"
     );
     front.await_served(&root);
     let metrics = front.metrics();
@@ -209,7 +209,7 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
 
     // The authority is not running: the other site is served, and this one is refused.
     front.start();
-    wait::until("the log says that the authority is not there", TIMEOUT, || {
+    wait::until("the log reports that the CA is unreachable", TIMEOUT, || {
         front.log().contains("localhost can't be reached").then_some(())
     });
     run(&mut front.curl("localhost", &stack.ca())).success();
@@ -220,7 +220,7 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     // The authority starts, but one of the names has another server's address.
     authority.set_address(&format!("www.{HOST}."), Some("127.0.0.2"));
     authority.start();
-    wait::until("the log says that a name is not proven", TIMEOUT, || {
+    wait::until("the log reports a failed validation", TIMEOUT, || {
         front.log().contains(&format!("could not validate www.{HOST}")).then_some(())
     });
     assert!(front.certificate().is_none());
@@ -269,6 +269,6 @@ fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     let under_way = front.certificate().is_none();
     front.start();
     front.await_served(&authority.root());
-    assert!(under_way, "the authority takes its time");
+    assert!(under_way, "the order finished before the proxy was killed");
     assert!(front.log().contains("resuming an earlier order"), "{}", front.log());
 }

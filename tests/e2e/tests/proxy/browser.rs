@@ -35,14 +35,14 @@ fn a_browser_loads_many_resources_over_http_2() {
     let mut hash = Command::new("sh");
     hash.args(["-c", pipeline]).arg(&openssl).arg(stack.state_dir().join("localhost.pem"));
     let pinned = |hash: &str| format!("--ignore-certificate-errors-spki-list={}", hash.trim());
-    let look =
+    let load_page =
         |hash: &str| browser.load(SIZE, &stack.url("/"), &["--dump-dom", &pinned(hash)]).success();
 
-    let document = look(&run(&mut hash).success());
+    let document = load_page(&run(&mut hash).success());
     assert!(document.contains("11010010; took 300000 bytes; h2; true; true"), "{document}");
     // The browser does not trust another key, so it does not request the page.
-    let asked = upstream.requests();
-    let document = look("MTIzNDU2Nzg5MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTI=");
+    let requests_before = upstream.requests();
+    let document = load_page("MTIzNDU2Nzg5MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTI=");
     assert!(!document.contains("a page"), "{document}");
-    assert_eq!(upstream.requests(), asked);
+    assert_eq!(upstream.requests(), requests_before);
 }

@@ -27,7 +27,7 @@ struct MonitoredProxy {
 }
 
 impl MonitoredProxy {
-    /// Starts it with a copy of this certificate.
+    /// Starts the proxy with a copy of this certificate.
     fn start(stack: &Stack, directory: &Path, to: &str, certificate: &Path) -> Self {
         let [address, admin] = address::free();
         let [served, file, log] =
@@ -72,37 +72,37 @@ impl MonitoredProxy {
         run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&self.file))
     }
 
-    fn await_metric(&self, wanted: &str) {
-        wait::until(wanted, TIMEOUT, || self.admin("/metrics").contains(wanted).then_some(()));
+    fn await_metric(&self, expected: &str) {
+        wait::until(expected, TIMEOUT, || self.admin("/metrics").contains(expected).then_some(()));
     }
 
-    /// Waits for this problem and checks that all five places report it with `why`.
+    /// Waits for this problem and checks that all five places report it with `reason`.
     #[track_caller]
-    fn assert_problem(&self, problem: &str, why: &str) {
+    fn assert_problem(&self, problem: &str, reason: &str) {
         self.await_metric(&format!(
             "hsm_proxy_site_problem{{site=\"localhost\",problem=\"{problem}\"}} 1\n"
         ));
         for path in ["/readyz", "/status.json"] {
             let report = self.json(path);
-            let found =
+            let entry =
                 if path == "/readyz" { &report["problems"][0] } else { &report["sites"][0] };
-            assert_eq!(found["problem"], problem, "{path}: {report}");
-            assert!(found["text"].as_str().unwrap().contains(why), "{path}: {report}");
+            assert_eq!(entry["problem"], problem, "{path}: {report}");
+            assert!(entry["text"].as_str().unwrap().contains(reason), "{path}: {report}");
         }
         wait::until("a line in the log", TIMEOUT, || {
             let log = std::fs::read_to_string(&self.log).unwrap();
-            log.lines().any(|line| line.contains("ERROR") && line.contains(why)).then_some(())
+            log.lines().any(|line| line.contains("ERROR") && line.contains(reason)).then_some(())
         });
         let checked = self.check();
         assert_eq!(checked.code, Some(1), "{}", checked.stdout);
-        assert!(checked.stdout.contains("FAILED  localhost") && checked.stdout.contains(why));
+        assert!(checked.stdout.contains("FAILED  localhost") && checked.stdout.contains(reason));
     }
 
     /// Waits until no problem is reported.
     fn await_healthy(&self) {
         self.await_metric("hsm_proxy_stale_certificates 0\n");
         self.await_metric("hsm_proxy_failing_sites 0\n");
-        wait::until("it is ready", TIMEOUT, || {
+        wait::until("the proxy is ready", TIMEOUT, || {
             self.admin("/readyz").starts_with("HTTP/1.1 200").then_some(())
         });
         self.check().success();
@@ -190,7 +190,7 @@ fn a_rotated_site_key_is_reported_everywhere() {
     run(stack.hsm_as("web").args(["key", "delete", &old, "--yes"])).success();
     assert!(!proxy.serves(&openssl, &certificate), "a refused client triggers an immediate check");
     proxy.assert_problem("no-key", "the engines have no key");
-    assert!(proxy.admin("/readyz").starts_with("HTTP/1.1 503"), "nobody can be served");
+    assert!(proxy.admin("/readyz").starts_with("HTTP/1.1 503"), "no site can be served");
 
     // A certificate for an existing key solves the problem.
     let (key, other) = self_signed(&openssl, directory.path(), "other");

@@ -54,10 +54,10 @@ fn with_both_engines_down_open_connections_survive_and_the_proxy_recovers() {
     request(&mut stream);
     let started = Instant::now();
     let refused = run(stack.curl(&curl).arg(stack.url("/")));
-    assert_ne!(refused.code, Some(0), "no engine, no handshake");
+    assert_ne!(refused.code, Some(0), "a handshake must fail without an engine");
     assert!(
         started.elapsed() < Duration::from_secs(15),
-        "within the deadline, not {:?}",
+        "the handshake failed only after {:?}",
         started.elapsed()
     );
     request(&mut stream);
@@ -87,7 +87,7 @@ impl Drop for Thaw {
     fn drop(&mut self) {
         for pid in self.0 {
             if let Some(pid) = rustix::process::Pid::from_raw(pid) {
-                let _gone = rustix::process::kill_process(pid, Signal::CONT);
+                let _may_have_exited = rustix::process::kill_process(pid, Signal::CONT);
             }
         }
     }
@@ -116,13 +116,13 @@ fn roots(ca: &Path) -> rustls::RootCertStore {
 fn request(stream: &mut TlsStream) {
     use std::io::{Read, Write};
     stream.write_all(b"GET / HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     let mut byte = [0];
-    while !answer.ends_with(b"\r\n\r\n") {
+    while !response.ends_with(b"\r\n\r\n") {
         stream.read_exact(&mut byte).unwrap();
-        answer.push(byte[0]);
+        response.push(byte[0]);
     }
-    let head = String::from_utf8(answer).unwrap();
+    let head = String::from_utf8(response).unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     let length = head
         .lines()
@@ -170,22 +170,22 @@ fn a_proxy_that_starts_before_its_engines_serves_when_they_come() {
     );
     let url = format!("https://localhost:{}/", address.port());
     wait::until("a handshake succeeds", Duration::from_secs(20), || {
-        let answer = run(Command::new(&curl)
+        let response = run(Command::new(&curl)
             .args(["--silent", "--max-time", "10", "--noproxy", "*", "--cacert"])
             .arg(state.join("ca.pem"))
             .arg(&url));
-        (answer.code == Some(0)).then_some(())
+        (response.code == Some(0)).then_some(())
     });
     let checked = run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&file));
     println!("{}", checked.stdout);
     checked.success();
     // The proxy must not use a site's key as a client certificate for upstreams.
     let state = state.display();
-    let shown = format!(
+    let upstream_table = format!(
         "\n[[upstream]]\nname = \"inner\"\nservers = [\"https://localhost:1\"]\n\
          tls-ca = \"{state}/ca.pem\"\nclient-cert = \"{state}/localhost.pem\"\n"
     );
-    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &shown).unwrap();
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + &upstream_table).unwrap();
     let checked = run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&file));
     assert_ne!(checked.code, Some(0), "{}", checked.stdout);
     assert!(checked.stdout.contains("does not have the usage tls-client"), "{}", checked.stdout);

@@ -116,11 +116,11 @@ fn write_page(dir: &Path) {
 /// processes exit with it.
 fn in_new_namespaces() -> Option<Command> {
     const NETWORK: [&str; 5] = ["--net", "--pid", "--fork", "--mount-proc", "--kill-child"];
-    let ways: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
-    ways.into_iter().find_map(|more| {
+    let variants: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
+    variants.into_iter().find_map(|flags| {
         let network = || {
             let mut command = Command::new("unshare");
-            command.args(NETWORK).args(more);
+            command.args(NETWORK).args(flags);
             command
         };
         network().arg("true").output().is_ok_and(|output| output.status.success()).then(network)

@@ -53,11 +53,11 @@ impl Site {
 /// Waits until the counter selected by `count` has grown by `more`, and asserts that nothing fails.
 #[track_caller]
 fn await_progress(load: &Load, more: u64, count: fn(&Tally) -> u64) {
-    let enough = count(&load.tally()) + more;
+    let target = count(&load.tally()) + more;
     wait::until("clients are served", Duration::from_secs(60), || {
         let tally = load.tally();
         assert_eq!(tally.failure, None, "{tally:?}");
-        (count(&tally) >= enough).then_some(())
+        (count(&tally) >= target).then_some(())
     });
 }
 

@@ -27,7 +27,7 @@ fn curl_is_served_over_both_protocols_and_both_tls_versions() {
             body.lines().find(|line| line.starts_with("handshake signed by")).unwrap_or_default();
         assert!(
             signer.ends_with("engine 0") || signer.ends_with("engine 1"),
-            "the page says who signed: {body}"
+            "the page must name the signing engine: {body}"
         );
     }
 }
@@ -120,7 +120,7 @@ fn a_second_dev_in_the_same_directory_is_refused() {
     assert_ne!(second.code, Some(0));
     assert!(
         second.stderr.contains(&stack.proxy_pid().to_string()),
-        "says which one runs: {}",
+        "the error must name the running process: {}",
         second.stderr
     );
 }

@@ -22,13 +22,14 @@ fn respond(openssl: &Path, stack: &Stack, directory: &Path, status: &str) -> Vec
     if !directory.join("responder.pem").exists() {
         self_signed(openssl, directory, "responder");
     }
-    let mut ask = Command::new(openssl);
-    ask.current_dir(directory)
+    let mut request = Command::new(openssl);
+    request
+        .current_dir(directory)
         .args(["ocsp", "-no_nonce", "-reqout", "request.der", "-issuer"])
         .arg(&ca);
-    run(ask.arg("-cert").arg(&certificate)).success();
-    let mut answer = Command::new(openssl);
-    answer.current_dir(directory).args([
+    run(request.arg("-cert").arg(&certificate)).success();
+    let mut responder = Command::new(openssl);
+    responder.current_dir(directory).args([
         "ocsp",
         "-index",
         "index.txt",
@@ -37,8 +38,8 @@ fn respond(openssl: &Path, stack: &Stack, directory: &Path, status: &str) -> Vec
         "-rkey",
         "responder.key",
     ]);
-    answer.args(["-reqin", "request.der", "-respout", "response.der", "-ndays", "1", "-CA"]);
-    run(answer.arg(&ca)).success();
+    responder.args(["-reqin", "request.der", "-respout", "response.der", "-ndays", "1", "-CA"]);
+    run(responder.arg(&ca)).success();
     std::fs::read(directory.join("response.der")).unwrap()
 }
 
@@ -78,7 +79,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
 
     replace(&file, respond(&openssl, &stack, directory.path(), "R"));
     assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
-    wait::until("it is stapled no more", Duration::from_secs(20), || {
+    wait::until("the response is no longer stapled", Duration::from_secs(20), || {
         status().contains("OCSP response: no response sent").then_some(())
     });
 }

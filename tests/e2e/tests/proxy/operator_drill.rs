@@ -87,7 +87,7 @@ fn drills_that_kill_or_freeze_an_engine_pass() {
     assert!(engine["frozen-ms"].as_f64() >= Some(1900.0), "{result:#}");
     assert_ne!(state_of(frozen), 'T');
 
-    let words = run(&mut drill(&file, &["--yes", "--freeze", "1", "--for", "500ms"])).success();
+    let stdout = run(&mut drill(&file, &["--yes", "--freeze", "1", "--for", "500ms"])).success();
     for expected in [
         "was frozen for",
         "signed by",
@@ -97,7 +97,7 @@ fn drills_that_kill_or_freeze_an_engine_pass() {
         "engine-1 ",
         "passed: no client noticed",
     ] {
-        assert!(words.contains(expected), "{expected}: {words}");
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
     }
 }
 
@@ -114,7 +114,11 @@ fn an_interrupted_drill_resumes_the_frozen_engine() {
             (state_of(engine) == 'T').then_some(())
         });
         program.signal(signal);
-        assert_eq!(program.wait(Duration::from_secs(60)), Some(1), "it did not pass");
+        assert_eq!(
+            program.wait(Duration::from_secs(60)),
+            Some(1),
+            "an interrupted drill must fail"
+        );
         assert_ne!(state_of(engine), 'T', "{signal:?}");
     }
 }

@@ -59,19 +59,19 @@ fn clients_see_the_upstreams_certificate_and_protocol() {
     replace(&front.file, text.replace("[proxy]\n", &tables));
     assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
 
-    let own = stack.ca();
+    let proxy_ca = stack.ca();
     let alpn = "test/1";
     for (name, alpn, trusted, distrusted) in [
-        ("openssl.example", alpn, &by_openssl.1, &own),
+        ("openssl.example", alpn, &by_openssl.1, &proxy_ca),
         ("nginx.example", "http/1.1", &by_nginx.1, &by_openssl.1),
-        ("localhost", "h2", &own, &by_nginx.1),
+        ("localhost", "h2", &proxy_ca, &by_nginx.1),
     ] {
-        let seen = s_client(&openssl, &front, name, alpn, trusted).success();
-        assert!(seen.contains(&format!("ALPN protocol: {alpn}")), "{name}: {seen}");
+        let output = s_client(&openssl, &front, name, alpn, trusted).success();
+        assert!(output.contains(&format!("ALPN protocol: {alpn}")), "{name}: {output}");
         assert_ne!(
             s_client(&openssl, &front, name, alpn, distrusted).code,
             Some(0),
-            "{name} shows its own"
+            "{name} must present its own certificate"
         );
     }
     let mut client = Command::new(&curl);

@@ -28,12 +28,12 @@ fn requests_at_one_proxy_count_at_the_other() {
     let stack = Stack::start();
     let upstream = Upstream::start();
     let shared = address::free::<2>();
-    let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let admins = address::free::<2>();
-    let [one, other] = [0, 1].map(|at| {
-        Front::start_with(&stack, homes[at].path(), &upstream.url(), |text, _| {
-            let admin = format!("[proxy]\nadmin-listen = \"{}\"", admins[at]);
-            let own = shared[at];
+    let [one, other] = [0, 1].map(|index| {
+        Front::start_with(&stack, directories[index].path(), &upstream.url(), |text, _| {
+            let admin = format!("[proxy]\nadmin-listen = \"{}\"", admins[index]);
+            let own = shared[index];
             let all = shared.map(|address| address.to_string());
             text.replace("[proxy]", &admin)
                 + &format!(
@@ -44,9 +44,10 @@ fn requests_at_one_proxy_count_at_the_other() {
     });
     // Each attempt has another client, because the proxies may not have their common key yet.
     let mut clients = (2..=250).map(|number| format!("127.0.0.{number}"));
-    wait::until("a client gets less at the other proxy", TIMEOUT, || {
+    wait::until("the other proxy counts the client's earlier requests", TIMEOUT, || {
         let from = clients.next().unwrap();
-        let served = |at| (0..6).filter(|_| status(&stack, &curl, at, &from) == "200").count();
+        let served =
+            |front| (0..6).filter(|_| status(&stack, &curl, front, &from) == "200").count();
         assert_eq!(served(&one), 6);
         (served(&other) < 6).then_some(())
     });
@@ -92,10 +93,11 @@ fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
     refused(&site("renew localhost"), "came from a file");
     site("add *.new.example localhost --acme --replace").success();
     let listed = site("list --output json").json();
-    let facts =
-        |at: usize| ["name", "source", "state"].map(|key| listed["data"]["sites"][at][key].clone());
-    assert_eq!(facts(0), ["*.new.example", "acme", "pending"]);
-    assert_eq!(facts(1), ["localhost", "acme", "valid"]);
+    let summary = |index: usize| {
+        ["name", "source", "state"].map(|key| listed["data"]["sites"][index][key].clone())
+    };
+    assert_eq!(summary(0), ["*.new.example", "acme", "pending"]);
+    assert_eq!(summary(1), ["localhost", "acme", "valid"]);
     assert!(site("show localhost").success().contains("BEGIN CERTIFICATE"));
     assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "200");
     refused(&site("remove localhost unknown.example --yes"), "no such site");

@@ -28,7 +28,7 @@ fn the_client_address_is_passed_end_to_end() {
         ),
     );
     replace(&front.file, text);
-    assert!(front.reloaded().starts_with("READY=1"), "it is reloaded");
+    assert!(front.reloaded().starts_with("READY=1"), "the reload failed");
 
     let file = directory.path().join("haproxy.cfg");
     for send in ["send-proxy-v2", "send-proxy"] {

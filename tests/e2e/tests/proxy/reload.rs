@@ -51,7 +51,7 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     // Once the certificate exists, the proxy loads the configuration by itself.
     replace(&missing, intermediate);
     assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
-    wait::until("the first upstream is asked again", Duration::from_secs(10), || {
+    wait::until("the first upstream gets requests again", Duration::from_secs(10), || {
         proxy.get(&stack, &curl);
         (one.requests() > seen).then_some(())
     });

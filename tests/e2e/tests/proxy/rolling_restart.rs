@@ -69,18 +69,12 @@ fn engines_are_restarted_in_turn_under_load_and_no_request_fails() {
         [(0, Signal::TERM), (1, Signal::TERM), (0, Signal::KILL), (1, Signal::KILL)]
     {
         let before = stack.signal_engine(replica, signal);
-        wait::until("another process is in the engine's place", Duration::from_secs(20), || {
+        wait::until("the engine is replaced", Duration::from_secs(20), || {
             (stack.engine_pid(replica) != before && is_up(&stack, &curl, replica)).then_some(())
         });
     }
-    assert!(
-        http2.child().try_wait().unwrap().is_none(),
-        "the restarts were over before the load was"
-    );
-    assert!(
-        http1.child().try_wait().unwrap().is_none(),
-        "the restarts were over before the load was"
-    );
+    assert!(http2.child().try_wait().unwrap().is_none(), "the load ended before the restarts did");
+    assert!(http1.child().try_wait().unwrap().is_none(), "the load ended before the restarts did");
 
     let text = output(&mut http2);
     assert!(

@@ -19,11 +19,11 @@ use recorder::Recorder;
 fn outcomes(client: &Client, recorder: &Recorder, cases: &[Case]) -> Vec<String> {
     let mut outcomes = Vec::new();
     for case in cases {
-        let answer = client.send(&case.bytes());
+        let statuses = client.send(&case.bytes());
         let seen = recorder.take();
-        let got = if answer.is_empty() { "closed".to_owned() } else { answer.join(", ") };
+        let response = if statuses.is_empty() { "closed".to_owned() } else { statuses.join(", ") };
         let seen = if seen.is_empty() { String::new() } else { format!(": {}", seen.join("; ")) };
-        outcomes.push(got + &seen);
+        outcomes.push(response + &seen);
     }
     outcomes
 }
@@ -34,18 +34,18 @@ fn the_documented_table_matches_the_observed_behaviour() {
     assert!(cases.len() >= 60, "{}", cases.len());
     let recorder = Recorder::start();
     let proxy = fronts::hsm_proxy(&recorder);
-    let here = outcomes(&proxy.client, &recorder, &cases);
+    let ours = outcomes(&proxy.client, &recorder, &cases);
 
     let table = table::read();
     assert_eq!(
         table.len(),
         cases.len(),
-        "the table has other rows; to update it: cargo xtask test --manual write_the_table"
+        "the table is out of date; to update it: cargo xtask test --manual write_the_table"
     );
-    for ((case, seen), row) in cases.iter().zip(&here).zip(&table) {
+    for ((case, seen), row) in cases.iter().zip(&ours).zip(&table) {
         assert_eq!(
             (case.name, seen.as_str()),
-            (row.name.as_str(), row.here.as_str()),
+            (row.name.as_str(), row.ours.as_str()),
             "{:?}",
             case.raw
         );
@@ -57,8 +57,8 @@ fn the_documented_table_matches_the_observed_behaviour() {
 fn write_the_table() {
     let cases = cases();
     let recorder = Recorder::start();
-    let [here, nginx, haproxy] = [fronts::hsm_proxy, fronts::nginx, fronts::haproxy]
+    let [ours, nginx, haproxy] = [fronts::hsm_proxy, fronts::nginx, fronts::haproxy]
         .map(|start| start(&recorder))
         .map(|front| outcomes(&front.client, &recorder, &cases));
-    table::write(&cases, &here, &nginx, &haproxy);
+    table::write(&cases, &ours, &nginx, &haproxy);
 }

@@ -17,8 +17,8 @@ const PHONE: &str = "360,1300";
 
 /// The URL of the admin listener, `http://ADDRESS/`.
 fn status_url(stack: &Stack) -> String {
-    let words = stack.greeting.lines().find_map(|line| line.trim().strip_prefix("status "));
-    words.and_then(|words| words.split_whitespace().next()).expect("the page's address").to_owned()
+    let rest = stack.greeting.lines().find_map(|line| line.trim().strip_prefix("status "));
+    rest.and_then(|rest| rest.split_whitespace().next()).expect("the page's address").to_owned()
 }
 
 /// Returns the head and the body of a response.
@@ -84,8 +84,9 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
         "the built-in page has no upstream"
     );
     // A client with a key exchange group that the proxy doesn't support.
-    let odd = run(stack.curl(&curl).args(["--tlsv1.3", "--curves", "P-521"]).arg(stack.url("/")));
-    assert_ne!(odd.code, Some(0));
+    let unsupported =
+        run(stack.curl(&curl).args(["--tlsv1.3", "--curves", "P-521"]).arg(stack.url("/")));
+    assert_ne!(unsupported.code, Some(0));
     let document = browser.document(DESKTOP, &url);
     assert_eq!(text_of(&document, "headline"), "Serving; both engines answer");
     for expected in
@@ -110,7 +111,7 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
         document.contains("engine-0 went down") || document.contains("engine-0: connection lost"),
         "{document}"
     );
-    assert!(document.contains("mark-sign k"), "it is marked on the charts: {document}");
+    assert!(document.contains("mark-sign k"), "the loss is marked on the charts: {document}");
 
     let light = browser.screenshot("light.png", DESKTOP, &url, &[]);
     let dark =
@@ -128,7 +129,7 @@ struct Thaw(Vec<i32>);
 impl Drop for Thaw {
     fn drop(&mut self) {
         for pid in self.0.iter().filter_map(|&pid| Pid::from_raw(pid)) {
-            let _gone = kill_process(pid, Signal::CONT);
+            let _ignored = kill_process(pid, Signal::CONT);
         }
     }
 }
@@ -143,7 +144,7 @@ fn a_browser_shows_engines_that_do_not_answer() {
     handshake(&stack, &curl);
     let mut frozen = Thaw(vec![stack.signal_engine(0, Signal::STOP)]);
     // The proxy also pings engines that get no requests, but not at once.
-    wait::until("one engine is out", Duration::from_secs(60), || {
+    wait::until("one engine is down", Duration::from_secs(60), || {
         handshake(&stack, &curl);
         (report(&url)["engines"][0]["up"] == false).then_some(())
     });
@@ -152,9 +153,9 @@ fn a_browser_shows_engines_that_do_not_answer() {
     assert!(document.contains("✕ down"), "{document}");
 
     frozen.0.push(stack.signal_engine(1, Signal::STOP));
-    wait::until("both are out", Duration::from_secs(60), || {
+    wait::until("both engines are down", Duration::from_secs(60), || {
         let failed = run(stack.curl(&curl).args(["--max-time", "3"]).arg(stack.url("/")));
-        assert_ne!(failed.code, Some(0), "nobody signs");
+        assert_ne!(failed.code, Some(0), "no engine can sign");
         (report(&url)["ready"] == false).then_some(())
     });
     let document = browser.document(PHONE, &url);
@@ -171,7 +172,7 @@ fn serve_fake(page: (String, String), report: String) -> String {
 fn serve_fake_pages(pages: Vec<(&'static str, (String, String))>, report: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
-    let asked = AtomicUsize::new(0);
+    let reports_served = AtomicUsize::new(0);
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let Ok(mut stream) = stream else { return };
@@ -183,7 +184,7 @@ fn serve_fake_pages(pages: Vec<(&'static str, (String, String))>, report: String
                 (request.starts_with("GET /status.json"), page)
             {
                 (page.0.clone(), &page.1)
-            } else if asked.fetch_add(1, Ordering::Relaxed) == 0 {
+            } else if reports_served.fetch_add(1, Ordering::Relaxed) == 0 {
                 let head = format!(
                     "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
                      Connection: close",
@@ -193,7 +194,7 @@ fn serve_fake_pages(pages: Vec<(&'static str, (String, String))>, report: String
             } else {
                 continue;
             };
-            let _gone = stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes());
+            let _ignored = stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes());
         }
     });
     url

@@ -25,8 +25,8 @@ fn log_in(stack: &Stack, user: &str) -> Client {
     client
 }
 
-fn refusal<T>(answer: Result<T, Error>) -> RefusalCode {
-    match answer {
+fn refusal<T>(result: Result<T, Error>) -> RefusalCode {
+    match result {
         Err(Error::Refused(refusal)) => refusal.code,
         Err(other) => panic!("not a refusal: {other}"),
         Ok(_) => panic!("the request was not refused"),
@@ -148,11 +148,11 @@ fn the_key_is_in_no_file_and_not_in_the_proxys_memory() {
         (memory::occurrences(pid, hexadecimal.as_bytes()).unwrap() > 0).then_some(())
     });
     let engines = [stack.engine_pid(0), stack.engine_pid(1)];
-    let found = |needle: &[u8]| {
+    let is_in_an_engine = |needle: &[u8]| {
         engines.iter().any(|&engine| memory::occurrences(engine, needle).unwrap() > 0)
     };
     assert!(
-        needles.iter().any(|needle| found(&needle.bytes)),
+        needles.iter().any(|needle| is_in_an_engine(&needle.bytes)),
         "the engines hold the key in a form that the search misses"
     );
     std::fs::write(stack.state_dir().join("planted"), key.scalar).unwrap();

@@ -20,14 +20,18 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
 
     front.program().signal(Signal::USR2);
     let second = Orphan(front.successor());
-    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "the first one has drained");
+    assert_eq!(
+        front.program().wait(Duration::from_secs(30)),
+        Some(0),
+        "the old process drains and exits"
+    );
     load.await_progress();
 
     // A new process that can't start: the old one continues.
     let good = configuration(&stack, &front.certificate, front.address, &upstream.url());
     replace(&front.file, good.replace("localhost.pem", "missing.pem"));
     second.signal(Signal::USR2);
-    let message = front.reloaded(); // the second one sees the file, too
+    let message = front.reloaded(); // the running process also sees the file
     assert!(message.contains("missing.pem"), "{message}");
     load.await_progress();
     assert!(wait::is_running(second.0));
@@ -42,7 +46,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     third.signal(Signal::TERM);
     assert_eq!(front.next_message(), "STOPPING=1");
     third.await_exit();
-    assert!(TcpStream::connect(front.address).is_err(), "nobody listens any more");
+    assert!(TcpStream::connect(front.address).is_err(), "the port must be closed");
 }
 
 #[test]
@@ -101,9 +105,13 @@ fn sigterm_during_an_upgrade_also_stops_the_new_process() {
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::CONT);
     }
-    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0), "it has drained");
+    assert_eq!(
+        front.program().wait(Duration::from_secs(30)),
+        Some(0),
+        "the old process drains and exits"
+    );
     second.await_exit();
-    assert!(TcpStream::connect(front.address).is_err(), "nobody listens any more");
+    assert!(TcpStream::connect(front.address).is_err(), "the port must be closed");
 }
 
 #[test]

@@ -38,7 +38,7 @@ fn a_container_outlives_the_process_that_it_began_with() {
         signal(Signal::USR2);
         assert!(front.next_message().starts_with("MAINPID="), "another process takes over");
         wait::until(
-            "one process serves, and the first one is there",
+            "one process serves, and PID 1 is still running",
             Duration::from_secs(60),
             || (children(first).len() == 1 && wait::is_running(first)).then_some(()),
         );

@@ -37,18 +37,19 @@ pub(super) struct Session<'a> {
     connection: Connection,
     access_key: AccessKey,
     /// Recent plaintexts, each with the request that decrypts its ciphertext.
-    sealed: VecDeque<(String, Value)>,
+    ciphertexts: VecDeque<(String, Value)>,
 }
 
 impl<'a> Session<'a> {
     pub(super) fn open(load: &'a Load) -> Result<Self, Error> {
         let file: Value = serde_json::from_slice(&std::fs::read(&load.access_key)?)?;
-        let [id, secret] = ["id", "secret"].map(|it| file[it].as_str().unwrap_or("").to_owned());
+        let [id, secret] =
+            ["id", "secret"].map(|field| file[field].as_str().unwrap_or("").to_owned());
         let mut session = Self {
             load,
             connection: Connection::new(load.connect, load.ca.as_deref())?,
             access_key: AccessKey { id, secret },
-            sealed: VecDeque::new(),
+            ciphertexts: VecDeque::new(),
         };
         session.encrypt()?;
         session.decrypt()?;
@@ -78,25 +79,25 @@ impl<'a> Session<'a> {
                 XKS_PARTS.into_iter().map(|name| (name, reply[name].clone())).collect()
             }
         };
-        self.sealed.truncate(MAX_CIPHERTEXTS - 1);
-        self.sealed.push_front((plaintext, request));
+        self.ciphertexts.truncate(MAX_CIPHERTEXTS - 1);
+        self.ciphertexts.push_front((plaintext, request));
         Ok(())
     }
 
     pub(super) fn decrypt(&mut self) -> Result<(), Error> {
-        let (plaintext, request) = self.sealed[0].clone();
-        self.sealed.rotate_left(1);
+        let (plaintext, request) = self.ciphertexts[0].clone();
+        self.ciphertexts.rotate_left(1);
         let reply = self.call("Decrypt", request)?;
-        let opened = match self.load.api {
+        let decrypted = match self.load.api {
             Api::Kms => &reply["Plaintext"],
             Api::Transit => &reply["data"]["plaintext"],
             Api::Xks => &reply["plaintext"],
         };
-        if *opened == plaintext { Ok(()) } else { Err("a wrong plaintext".into()) }
+        if *decrypted == plaintext { Ok(()) } else { Err("the plaintext does not match".into()) }
     }
 
     pub(super) fn decrypt_all(&mut self) -> Result<(), Error> {
-        (0..self.sealed.len()).try_for_each(|_| self.decrypt())
+        (0..self.ciphertexts.len()).try_for_each(|_| self.decrypt())
     }
 
     fn call(&mut self, operation: &str, mut request: Value) -> Result<Value, Error> {
@@ -129,9 +130,9 @@ impl<'a> Session<'a> {
 
 /// Checks that the ciphertext is long enough for a nonce, the plaintext and a tag.
 fn ciphertext<'a>(value: &'a Value, prefix: &str) -> Result<&'a Value, Error> {
-    let text = value.as_str().and_then(|it| it.strip_prefix(prefix)).ok_or("no ciphertext")?;
+    let text = value.as_str().and_then(|text| text.strip_prefix(prefix)).ok_or("no ciphertext")?;
     let is_long_enough = BASE64.decode(text.as_bytes())?.len() >= 12 + PLAINTEXT_LEN + 16;
-    if is_long_enough { Ok(value) } else { Err("a short ciphertext".into()) }
+    if is_long_enough { Ok(value) } else { Err("the ciphertext is too short".into()) }
 }
 
 fn check_integrity(reply: &Value) -> Result<(), Error> {
@@ -140,6 +141,6 @@ fn check_integrity(reply: &Value) -> Result<(), Error> {
         bytes.extend(BASE64.decode(reply[name].as_str().ok_or("an incomplete reply")?.as_bytes())?);
     }
     let expected = BASE64.encode(digest(&SHA256, &bytes).as_ref());
-    let is_right = reply["ciphertextDataIntegrityValue"] == expected;
-    if is_right { Ok(()) } else { Err("a wrong integrity value".into()) }
+    let is_valid = reply["ciphertextDataIntegrityValue"] == expected;
+    if is_valid { Ok(()) } else { Err("the integrity value does not match".into()) }
 }

@@ -64,7 +64,7 @@ impl Instance {
         let name = format!("/proc/{}/comm", namespaces.init_pid());
         self.namespaces = Some(namespaces);
         wait::eventually("systemd runs", || fs::read_to_string(&name).unwrap() == "systemd\n");
-        wait::eventually("it boots", || {
+        wait::eventually("the instance boots", || {
             self.run("systemctl is-active basic.target").code == Some(0)
         });
     }
@@ -75,7 +75,7 @@ impl Instance {
             std::thread::sleep(std::time::Duration::from_millis(200));
             fs::read_to_string(self.folder.with_extension("signal"))
                 .ok()
-                .filter(|it| !it.is_empty())
+                .filter(|signal| !signal.is_empty())
         });
         assert_eq!(signal, format!("Machine{} SUCCESS", self.number));
     }

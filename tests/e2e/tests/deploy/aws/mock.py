@@ -50,7 +50,7 @@ def evaluate(node):
         case {"Ref": name}:
             return reference(name)
         case {"Fn::Sub": text}:
-            return re.sub(r"\$\{(.*?)\}", lambda found: reference(found[1]), text)
+            return re.sub(r"\$\{(.*?)\}", lambda match: reference(match[1]), text)
         case {"Fn::Base64": text}:
             return evaluate(text)
         case {"Fn::Select": [index, {"Fn::GetAZs": _}]}:
@@ -105,7 +105,8 @@ def permit(action, resource):
     for statement in property_of("Role", "Policies")[0]["PolicyDocument"]["Statement"]:
         patterns = statement["Resource"]
         patterns = patterns if isinstance(patterns, list) else [patterns]
-        if statement["Action"] == action and any(fnmatch.fnmatch(resource, it) for it in patterns):
+        matches = any(fnmatch.fnmatch(resource, pattern) for pattern in patterns)
+        if statement["Action"] == action and matches:
             return
     raise Refusal("AccessDeniedException")
 
@@ -125,10 +126,10 @@ class Aws(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers["Content-Length"])).decode()
         try:
             if target := self.headers["X-Amz-Target"]:
-                answer = json.dumps(self.call(target.split(".")[1], json.loads(body)))
+                response = json.dumps(self.call(target.split(".")[1], json.loads(body)))
             else:
-                answer = self.signal({key: values[0] for key, values in parse_qs(body).items()})
-            self.reply(200, answer.encode())
+                response = self.signal({key: values[0] for key, values in parse_qs(body).items()})
+            self.reply(200, response.encode())
         except Refusal as refusal:
             self.reply(400, json.dumps({"__type": str(refusal)}).encode())
 

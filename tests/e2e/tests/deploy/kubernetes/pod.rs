@@ -45,14 +45,14 @@ impl Pod {
         network.connect(&namespaces, host);
         namespaces.send_line(&format!("hostname {name}"));
         let folder = operator.path(&format!("pods/{name}"));
-        let _was_not_there = fs::remove_dir_all(&folder);
+        let _may_be_missing = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).unwrap();
         let annotations = &manifest["metadata"]["annotations"];
         let default = annotations.get("kubectl.kubernetes.io/default-container");
         let default = text(default.unwrap_or(&manifest["spec"]["containers"][0]["name"]));
-        let first = namespaces.init_pid();
+        let init_pid = namespaces.init_pid();
         let enter = folder.join(default).join("enter");
-        let exec = format!("exec nsenter -a -t {first} sh '{}' \"$@\"\n", enter.display());
+        let exec = format!("exec nsenter -a -t {init_pid} sh '{}' \"$@\"\n", enter.display());
         fs::write(folder.join("exec"), exec).unwrap();
         Self {
             manifest: manifest.clone(),
@@ -82,7 +82,7 @@ impl Pod {
     pub(super) fn port<'a>(&'a self, port: &'a Value) -> &'a Value {
         let containers = items(&self.manifest["spec"]["containers"]).iter();
         let mut ports = containers.flat_map(|container| items(&container["ports"]));
-        ports.find(|it| it["name"] == *port).map_or(port, |it| &it["containerPort"])
+        ports.find(|entry| entry["name"] == *port).map_or(port, |entry| &entry["containerPort"])
     }
 
     /// Advances the lifecycle by one step. Returns the pod's status if it has changed.
@@ -90,11 +90,11 @@ impl Pod {
         let spec = &self.manifest["spec"];
         let name = &self.manifest["metadata"]["name"];
         let inits = items(&spec["initContainers"]);
-        if let Some(end) =
+        if let Some(status) =
             self.running.iter_mut().find_map(|(_, container)| container.exit_status())
         {
-            let may_end = self.stage < inits.len() || spec["restartPolicy"] == "Never";
-            assert!(may_end && end.success(), "a container of {name} has ended: {end}");
+            let may_exit = self.stage < inits.len() || spec["restartPolicy"] == "Never";
+            assert!(may_exit && status.success(), "a container of {name} has exited: {status}");
             self.running.clear();
             self.stage += 1;
             if self.stage > inits.len() {
@@ -104,7 +104,8 @@ impl Pod {
         }
         if self.running.is_empty() && self.stage <= inits.len() {
             let next = inits.get(self.stage..=self.stage).unwrap_or(items(&spec["containers"]));
-            self.running = next.iter().map(|it| (it.clone(), self.start(it))).collect();
+            self.running =
+                next.iter().map(|container| (container.clone(), self.start(container))).collect();
             return (self.stage == inits.len()).then(|| self.status("Running"));
         }
         let pause = if self.is_ready { 5 } else { 1 };
@@ -177,7 +178,7 @@ impl Pod {
     fn passes(&self, kind: &str) -> bool {
         self.running.iter().all(|(manifest, container)| {
             let Some(probe) = manifest.get(kind) else { return true };
-            let answer = match probe.get("httpGet") {
+            let result = match probe.get("httpGet") {
                 Some(get) => {
                     let port = self.port(&get["port"]);
                     let path = text(&get["path"]);
@@ -186,7 +187,7 @@ impl Pod {
                 }
                 None => container.exec(&words(&probe["exec"]["command"])),
             };
-            answer.code == Some(0)
+            result.code == Some(0)
         })
     }
 

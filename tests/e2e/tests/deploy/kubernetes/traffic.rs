@@ -32,7 +32,9 @@ pub(super) fn publish_names(operator: &Workstation, services: &[Value], pods: &[
 /// Sends the operator's connections to the ready pods of each Service in turn.
 pub(super) fn balance(operator: &Workstation, services: &[Value], pods: &[&Pod]) {
     let mut rules = String::new();
-    for spec in services.iter().map(|it| &it["spec"]).filter(|it| it["clusterIP"] != "None") {
+    for spec in
+        services.iter().map(|service| &service["spec"]).filter(|spec| spec["clusterIP"] != "None")
+    {
         let pods: Vec<_> = endpoints(spec, pods).collect();
         for port in items(&spec["ports"]) {
             for (index, pod) in pods.iter().enumerate() {
@@ -62,12 +64,13 @@ pub(super) fn apply_policies(policies: &[Value], pods: &[&Pod]) {
         for (direction, peers, hook, interface, address) in directions {
             let applies = |spec: &&Value| {
                 pod.has_labels(&spec["podSelector"]["matchLabels"])
-                    && items(&spec["policyTypes"]).iter().any(|it| it == direction)
+                    && items(&spec["policyTypes"]).iter().any(|kind| kind == direction)
             };
-            let own: Vec<_> = policies.iter().map(|it| &it["spec"]).filter(applies).collect();
+            let matching: Vec<_> =
+                policies.iter().map(|policy| &policy["spec"]).filter(applies).collect();
             _ = writeln!(table, "chain {peers}_peers {{ type filter hook {hook} priority 0");
             _ = writeln!(table, "{interface} lo accept; ct state established,related accept");
-            for rule in own.iter().flat_map(|spec| items(&spec[direction.to_lowercase()])) {
+            for rule in matching.iter().flat_map(|spec| items(&spec[direction.to_lowercase()])) {
                 for peer in addresses(items(&rule[peers]), pods) {
                     for port in items(&rule["ports"]) {
                         let kind = text(&port["protocol"]).to_lowercase();
@@ -76,7 +79,7 @@ pub(super) fn apply_policies(policies: &[Value], pods: &[&Pod]) {
                     }
                 }
             }
-            table += if own.is_empty() { "}\n" } else { "drop\n}\n" };
+            table += if matching.is_empty() { "}\n" } else { "drop\n}\n" };
         }
         pod.namespaces.in_network(&["nft", &(table + "}")]);
     }
@@ -87,7 +90,7 @@ fn addresses<'a>(peers: &[Value], pods: &[&'a Pod]) -> Vec<&'a str> {
         return vec!["0.0.0.0/0"];
     }
     let is_peer =
-        |pod: &Pod| peers.iter().any(|it| pod.has_labels(&it["podSelector"]["matchLabels"]));
+        |pod: &Pod| peers.iter().any(|peer| pod.has_labels(&peer["podSelector"]["matchLabels"]));
     pods.iter().filter(|pod| is_peer(pod)).map(|pod| pod.address.as_str()).collect()
 }
 

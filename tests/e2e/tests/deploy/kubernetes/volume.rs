@@ -52,7 +52,7 @@ fn fill(operator: &Workstation, kind: &str, source: &Value, folder: &Path) -> Op
     let data = object["data"].take();
     let files: Vec<_> = match items(&source["items"]) {
         [] => entries(&data).map(|(key, _)| (key.as_str(), key.as_str())).collect(),
-        some => some.iter().map(|item| (text(&item["key"]), text(&item["path"]))).collect(),
+        selected => selected.iter().map(|item| (text(&item["key"]), text(&item["path"]))).collect(),
     };
     fs::create_dir_all(folder).unwrap();
     for (key, path) in files {
@@ -67,6 +67,6 @@ fn fill(operator: &Workstation, kind: &str, source: &Value, folder: &Path) -> Op
 }
 
 fn find(operator: &Workstation, kind: &str, name: &Value) -> Option<Value> {
-    let answer = operator.attempt(&format!("api {CORE}/{kind}/{}", text(name)));
-    (answer.code == Some(0)).then(|| answer.json())
+    let response = operator.attempt(&format!("api {CORE}/{kind}/{}", text(name)));
+    (response.code == Some(0)).then(|| response.json())
 }

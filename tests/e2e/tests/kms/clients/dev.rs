@@ -91,7 +91,7 @@ fn a_restart_keeps_keys_and_credentials_and_exit_stops_all_children() {
     let request = json!({ "ciphertext": sealed["ciphertext"] });
     assert_eq!(second.transit(&curl, "decrypt/dev", &request)["plaintext"], "a2VwdA==");
     second.xtask.signal(Signal::KILL);
-    wait::eventually("all end with xtask", || processes(home).is_empty());
+    wait::eventually("all processes exit with xtask", || processes(home).is_empty());
 }
 
 #[test]

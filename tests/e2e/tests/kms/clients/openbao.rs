@@ -38,9 +38,9 @@ fn unseals_itself(kind: &str) {
     terminal.write("bao.hcl", &config);
     // Dropping a server kills it by SIGKILL.
     let start = || terminal.serve("bao server -config=bao.hcl", "bao.log");
-    let bao = |words: &str| {
+    let bao = |arguments: &str| {
         let client = format!("env -u VAULT_TOKEN VAULT_ADDR=http://{address} BAO_FORMAT=json bao");
-        terminal.run(&format!("{client} {words}"))
+        terminal.run(&format!("{client} {arguments}"))
     };
     let status = || serde_json::from_str::<Value>(&bao("status").stdout).unwrap_or_default();
     let start_until = |field: &str| {
@@ -51,7 +51,7 @@ fn unseals_itself(kind: &str) {
         });
         server
     };
-    let has_the_secret_after_a_start = || {
+    let assert_secret_after_start = || {
         let _server = start_until("sealed");
         assert_eq!(bao("read cubbyhole/kept").json()["data"]["value"], SECRET);
     };
@@ -63,7 +63,7 @@ fn unseals_itself(kind: &str) {
     bao("write cubbyhole/kept value=@secret.txt").success();
     drop(server);
     terminal.change_key("rotate_key_on_demand");
-    has_the_secret_after_a_start();
+    assert_secret_after_start();
 
     terminal.change_key("disable_key");
     let mut server = start();
@@ -75,5 +75,5 @@ fn unseals_itself(kind: &str) {
     drop(server);
 
     terminal.change_key("enable_key");
-    has_the_secret_after_a_start();
+    assert_secret_after_start();
 }

@@ -45,7 +45,8 @@ impl Terminal {
     pub(super) fn recipe(&self, heading: &str, start: &str) -> String {
         let (_, below) = PAGE.split_once(&format!("\n### {heading}\n")).unwrap();
         let mut blocks = below.split("\n##").next().unwrap().split("```");
-        let (_, code) = blocks.find(|it| it.starts_with(start)).unwrap().split_once('\n').unwrap();
+        let (_, code) =
+            blocks.find(|block| block.starts_with(start)).unwrap().split_once('\n').unwrap();
         code.replace("http://127.0.0.1:4599", &self.dev.exported["VAULT_ADDR"])
             .replace("127.0.0.1:8443", &self.dev.proxy.to_string())
     }

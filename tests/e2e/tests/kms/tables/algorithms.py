@@ -84,31 +84,32 @@ class Algorithms(Table):
             public = load_der_public_key(kms.GetPublicKey(KeyId=key)["PublicKey"])
             self.row("InvalidKeyUsage", kms.GenerateDataKey, KeyId=key, KeySpec="AES_256")
             for algorithm in ["RSAES_OAEP_SHA_1", "RSAES_OAEP_SHA_256"]:
-                how, function = {"KeyId": key, "EncryptionAlgorithm": algorithm}, hash_of(algorithm)
+                options = {"KeyId": key, "EncryptionAlgorithm": algorithm}
+                function = hash_of(algorithm)
                 text = os.urandom(bits // 8 - 2 * function.digest_size - 2)
                 theirs = public.encrypt(text, padding.OAEP(padding.MGF1(function), function, None))
-                for blob in [theirs, kms.Encrypt(Plaintext=text, **how)["CiphertextBlob"]]:
-                    self.assertEqual(kms.Decrypt(CiphertextBlob=blob, **how)["Plaintext"], text)
+                for blob in [theirs, kms.Encrypt(Plaintext=text, **options)["CiphertextBlob"]]:
+                    self.assertEqual(kms.Decrypt(CiphertextBlob=blob, **options)["Plaintext"], text)
                 for blob in [flipped(theirs, 100), theirs[1:]]:
-                    self.row("InvalidCiphertext", kms.Decrypt, CiphertextBlob=blob, **how)
+                    self.row("InvalidCiphertext", kms.Decrypt, CiphertextBlob=blob, **options)
                 for more in [{"Plaintext": text + b"x"}, {"EncryptionContext": {"a": "b"}}]:
-                    self.row("Validation", kms.Encrypt, **how | {"Plaintext": text} | more)
-                source = {f"Source{name}": value for name, value in how.items()}
+                    self.row("Validation", kms.Encrypt, **options | {"Plaintext": text} | more)
+                source = {f"Source{name}": value for name, value in options.items()}
                 moved = kms.ReEncrypt(CiphertextBlob=theirs, DestinationKeyId=symmetric, **source)
                 self.assertEqual(kms.open(moved["CiphertextBlob"]), text)
             self.assertEqual(Transit(gateway).open(kms.name(key), f"vault:v1:{b64(theirs)}"), text)
 
     def test_macs(self):
         for spec, bits in MACS.items():
-            secret, how = os.urandom(bits // 8), {"MacAlgorithm": f"HMAC_SHA_{bits}"}
-            known = how | {"KeyId": adopted(secret, "generic-secret"), "Message": b"m"}
+            secret, options = os.urandom(bits // 8), {"MacAlgorithm": f"HMAC_SHA_{bits}"}
+            known = options | {"KeyId": adopted(secret, "generic-secret"), "Message": b"m"}
             other = hmac.digest(secret, b"m", f"sha{bits}")
             self.assertEqual(kms.GenerateMac(**known)["Mac"], other)
-            made = known | {"KeyId": kms.create(KeySpec=spec, KeyUsage="GENERATE_VERIFY_MAC")}
-            mac = kms.GenerateMac(**made)["Mac"]
-            self.assertTrue(kms.VerifyMac(Mac=mac, **made)["MacValid"])
+            generated = known | {"KeyId": kms.create(KeySpec=spec, KeyUsage="GENERATE_VERIFY_MAC")}
+            mac = kms.GenerateMac(**generated)["Mac"]
+            self.assertTrue(kms.VerifyMac(Mac=mac, **generated)["MacValid"])
             for wrong in [other, mac[:16]]:
-                self.row("KMSInvalidMac", kms.VerifyMac, Mac=wrong, **made)
+                self.row("KMSInvalidMac", kms.VerifyMac, Mac=wrong, **generated)
 
     def test_other_specs_are_refused(self):
         key, offered = kms.create(), {*SIGNERS, *MACS, "SYMMETRIC_DEFAULT"}
@@ -119,20 +120,20 @@ class Algorithms(Table):
 
     def test_data_keys(self):
         key = kms.create()
-        under = {"KeyId": f"alias/{kms.name(key)}", "EncryptionContext": {"a": "b"}}
+        common = {"KeyId": f"alias/{kms.name(key)}", "EncryptionContext": {"a": "b"}}
         sizes = {length: {"NumberOfBytes": length} for length in (1, 1024)}
         sizes |= {length: {"KeySpec": f"AES_{8 * length}"} for length in (16, 32)}
         for length, size in sizes.items():
-            made = kms.GenerateDataKey(**under, **size)
-            self.assertEqual((len(made["Plaintext"]), made["KeyId"]), (length, f"{ARN}key/{key}"))
-            self.assertEqual(kms.open(made["CiphertextBlob"], a="b"), made["Plaintext"])
-            made = kms.GenerateDataKeyWithoutPlaintext(**under, **size)
-            self.assertEqual(len(kms.open(made["CiphertextBlob"], a="b")), length)
+            reply = kms.GenerateDataKey(**common, **size)
+            self.assertEqual((len(reply["Plaintext"]), reply["KeyId"]), (length, f"{ARN}key/{key}"))
+            self.assertEqual(kms.open(reply["CiphertextBlob"], a="b"), reply["Plaintext"])
+            reply = kms.GenerateDataKeyWithoutPlaintext(**common, **size)
+            self.assertEqual(len(kms.open(reply["CiphertextBlob"], a="b")), length)
             self.assertEqual(len(kms.GenerateRandom(NumberOfBytes=length)["Plaintext"]), length)
         for spec, expected in PAIRS.items():
-            made = kms.GenerateDataKeyPair(KeyPairSpec=spec, **under)
-            private, public = made["PrivateKeyPlaintext"], load_der_public_key(made["PublicKey"])
-            self.assertEqual(kms.open(made["PrivateKeyCiphertextBlob"], a="b"), private)
+            reply = kms.GenerateDataKeyPair(KeyPairSpec=spec, **common)
+            private, public = reply["PrivateKeyPlaintext"], load_der_public_key(reply["PublicKey"])
+            self.assertEqual(kms.open(reply["PrivateKeyCiphertextBlob"], a="b"), private)
             self.assertEqual(load_der_private_key(private, None).public_key(), public)
             self.assertEqual(key_kind(public), expected)
 

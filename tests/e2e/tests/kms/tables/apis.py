@@ -126,8 +126,8 @@ def check_reply(http_response, model, **_):
 class Kms:
     """Exposes each operation as a method, and checks each reply against AWS's model."""
 
-    def __init__(self, gateway, key=None, **rights):
-        self.key = key or access_key(**rights)
+    def __init__(self, gateway, key=None, **permissions):
+        self.key = key or access_key(**permissions)
         self.arn = f"{IAM}user/{self.key['principal']}"
         self.client = SESSION.create_client(
             "kms",
@@ -172,13 +172,14 @@ class Kms:
 class Xks:
     """Sends requests as AWS KMS does. Error names are prefixed with the HTTP status."""
 
-    def __init__(self, gateway, key=None, prefix="", **rights):
-        self.key = key or access_key("xks", **rights)
+    def __init__(self, gateway, key=None, prefix="", **permissions):
+        self.key = key or access_key("xks", **permissions)
         self.root = f"{gateway.url}{prefix}/kms/xks/v1/"
 
-    def post(self, path, body, service="kms-xks-proxy", **how):
+    def post(self, path, body, service="kms-xks-proxy", **options):
         url, fields = self.root + path, {"Content-Type": "application/json"}
-        status, text = send(url, "POST", body, signed(self.key, url, body, service, fields, **how))
+        headers = signed(self.key, url, body, service, fields, **options)
+        status, text = send(url, "POST", body, headers)
         reply = json.loads(text)
         if status != 200:
             assert re.fullmatch("[ -~]{1,511}", reply["errorMessage"]), reply
@@ -202,8 +203,8 @@ class Xks:
 class Transit:
     """Exposes hvac's methods, which here return only the `data` of a reply."""
 
-    def __init__(self, gateway, key=None, **rights):
-        self.key = key or access_key("transit", **rights)
+    def __init__(self, gateway, key=None, **permissions):
+        self.key = key or access_key("transit", **permissions)
         self.client = hvac.Client(gateway.url, self.key["secret"], timeout=TIMEOUT)
 
     def __call__(self, path, **fields):

@@ -19,23 +19,27 @@ def exported():
 def events(client, count):
     """Waits for `count` events of a client. A request that two engines have served counts once."""
 
-    def found():
+    def poll():
         arn = f"{IAM}user/{client.key['principal']}"
-        own = [it for it in exported() if it["userIdentity"].get("arn") == arn]
-        own = {(it["requestID"], it.get("errorCode")): it for it in own}
+        own = [event for event in exported() if event["userIdentity"].get("arn") == arn]
+        own = {(event["requestID"], event.get("errorCode")): event for event in own}
         # Skip the engines' own refusals, whose names don't end in "Exception".
-        own = [it for it in own.values() if it.get("errorCode", "Exception").endswith("Exception")]
+        own = [
+            event
+            for event in own.values()
+            if event.get("errorCode", "Exception").endswith("Exception")
+        ]
         return len(own) >= count and own
 
-    return until(found)
+    return until(poll)
 
 
 class Audit(Table):
     def recorded(self, client, *expected):
-        found = events(client, len(expected))
-        names = [f"{it['eventName']} {it.get('errorCode', 'ok')}" for it in found]
+        records = events(client, len(expected))
+        names = [f"{event['eventName']} {event.get('errorCode', 'ok')}" for event in records]
         self.assertCountEqual([name.removesuffix("Exception") for name in names], expected)
-        return found
+        return records
 
     def test_each_decrypt_has_principal_and_context(self):
         app, expected = Kms(gateway), {}
@@ -45,8 +49,9 @@ class Audit(Table):
             blob = admin.seal(key, **context)
             reply = app.Decrypt(CiphertextBlob=blob, EncryptionContext=context)["ResponseMetadata"]
             expected[reply["RequestId"]] = common | {"encryptionContext": context}
-        found = self.recorded(app, *["Decrypt ok"] * 50)
-        self.assertEqual({it["requestID"]: it["requestParameters"] for it in found}, expected)
+        records = self.recorded(app, *["Decrypt ok"] * 50)
+        parameters = {event["requestID"]: event["requestParameters"] for event in records}
+        self.assertEqual(parameters, expected)
         self.assertEqual(run("hsm audit verify --dir state/audit").returncode, 0)
 
     def test_a_long_value_hides_no_other(self):

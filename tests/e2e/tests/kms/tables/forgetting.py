@@ -25,8 +25,10 @@ def forms(secret):
     return [secret, secret[::-1], secret.hex().encode(), *in_base64, *padded_for_hmac]
 
 
-def found(secrets, content):
-    return {name for name, it in secrets.items() if any(form in content for form in forms(it))}
+def leaked(secrets, content):
+    return {
+        name for name, value in secrets.items() if any(form in content for form in forms(value))
+    }
 
 
 def memory(gateway):
@@ -39,7 +41,8 @@ def memory(gateway):
                 start, end = (int(address, 16) for address in span.split("-"))
                 # It may have been unmapped since.
                 with contextlib.suppress(OSError):
-                    pages += [os.pread(file.fileno(), 4096, at) for at in range(start, end, 4096)]
+                    offsets = range(start, end, 4096)
+                    pages += [os.pread(file.fileno(), 4096, offset) for offset in offsets]
     content = b"".join(page for page in pages if page != bytes(4096))
     assert b"kmsuser" in content
     return content
@@ -81,9 +84,9 @@ class Forgetting(Table):
         secrets["data key"] = fresh(kms).GenerateDataKey(KeyId=key, KeySpec="AES_256")["Plaintext"]
         secrets["random"] = fresh(kms).GenerateRandom(NumberOfBytes=32)["Plaintext"]
         for spec, part in [
-            ("ECC_NIST_P256", lambda it: it.private_numbers().private_value.to_bytes(32, "big")),
-            ("ECC_NIST_EDWARDS25519", lambda it: it.private_bytes_raw()),
-            ("RSA_2048", lambda it: it.private_numbers().p.to_bytes(128, "big")),
+            ("ECC_NIST_P256", lambda key: key.private_numbers().private_value.to_bytes(32, "big")),
+            ("ECC_NIST_EDWARDS25519", lambda key: key.private_bytes_raw()),
+            ("RSA_2048", lambda key: key.private_numbers().p.to_bytes(128, "big")),
         ]:
             pair = fresh(kms).GenerateDataKeyPair(KeyId=key, KeyPairSpec=spec)
             secrets[spec] = part(load_der_private_key(pair["PrivateKeyPlaintext"], None))
@@ -91,8 +94,8 @@ class Forgetting(Table):
         xks.open(label, xks.seal(label, new("xks plaintext"), **checked))
         sealed = fresh(transit).seal(name, new("transit plaintext", 60_000))
         fresh(transit).open(name, sealed)
-        made = fresh(transit).generate_data_key(name, "plaintext")
-        secrets["transit data key"] = raw(made["plaintext"])
+        reply = fresh(transit).generate_data_key(name, "plaintext")
+        secrets["transit data key"] = raw(reply["plaintext"])
         secrets |= derived(kms.key, "kms") | derived(xks.key, "kms-xks-proxy")
         fresh(kms).open(blob)
         for what, client in [("kms secret", kms), ("xks secret", xks), ("token", transit)]:
@@ -119,13 +122,13 @@ class Forgetting(Table):
     def test_the_search_finds_secrets_that_are_present(self):
         gateway = Gateway(forget_after="15m")
         secrets = self.use(gateway)
-        until(lambda: "in half a request" in found(secrets, memory(gateway)))
-        there = found(secrets, memory(gateway))
-        print("in memory right after the use:", sorted(there))
-        self.assertIn("kms day key", there)
-        self.assertFalse({"kms secret", "xks secret"} & there)
+        until(lambda: "in half a request" in leaked(secrets, memory(gateway)))
+        in_memory = leaked(secrets, memory(gateway))
+        print("in memory right after the use:", sorted(in_memory))
+        self.assertIn("kms day key", in_memory)
+        self.assertFalse({"kms secret", "xks secret"} & in_memory)
         Path("planted").write_text(b64(b"x" + secrets["data key"]))
-        self.assertEqual(found(secrets, files()), {"data key"})
+        self.assertEqual(leaked(secrets, files()), {"data key"})
         Path("planted").unlink()
         gateway.kill()
 
@@ -138,9 +141,9 @@ class Forgetting(Table):
             time.sleep(1)
         # The assertion below says what is left.
         with contextlib.suppress(AssertionError):
-            until(lambda: wait or self.keep_busy() or not found(secrets, memory(gateway)))
-        self.assertEqual(found(secrets, memory(gateway)), set())
+            until(lambda: wait or self.keep_busy() or not leaked(secrets, memory(gateway)))
+        self.assertEqual(leaked(secrets, memory(gateway)), set())
         self.assertIn("request ok", gateway.log())
-        self.assertEqual(found(secrets, files()), set())
+        self.assertEqual(leaked(secrets, files()), set())
         self.assertEqual(send(f"{gateway.url}/healthz")[0], 200)
         print(f"none of {len(secrets)} secrets is left after {time.monotonic() - used:.0f} s")

@@ -101,7 +101,7 @@ class Management(Table):
             self.assertTrue(len(whole) == 6 if parameters else len(whole) > 6, whole)
             for size in [1, 4, 6]:
                 pages = kms.client.get_paginator(operation).paginate(Limit=size, **parameters)
-                expected = [whole[at : at + size] for at in range(0, len(whole), size)]
+                expected = [whole[start : start + size] for start in range(0, len(whole), size)]
                 self.assertEqual([page[field] for page in pages], expected)
 
     def test_a_deleted_key_leaves_nothing(self):
@@ -126,7 +126,7 @@ class Management(Table):
 class TwoGateways(Table):
     def test_no_tag_is_lost(self):
         key = kms.create()
-        in_parallel(50, lambda it, number: it.TagResource(KeyId=key, Tags=tags([str(number)])))
+        in_parallel(50, lambda client, n: client.TagResource(KeyId=key, Tags=tags([str(n)])))
         self.assertCountEqual(kms.ListResourceTags(KeyId=key)["Tags"], tags(map(str, range(50))))
         self.row("LimitExceeded", kms.TagResource, KeyId=key, Tags=tags("a"))
 
@@ -134,26 +134,26 @@ class TwoGateways(Table):
         keys, name = [kms.create() for _ in range(8)], f"alias/{unique()}"
         for operation, lost in [("CreateAlias", "AlreadyExists"), ("UpdateAlias", "Throttling")]:
             requests = [{"AliasName": name, "TargetKeyId": key} for key in keys]
-            outcomes = in_parallel(8, lambda it, number: outcome(it, operation, **requests[number]))
+            outcomes = in_parallel(8, lambda client, n: outcome(client, operation, **requests[n]))
             self.assertLessEqual(set(outcomes), {"ok", lost})
             self.assertTrue(operation == "UpdateAlias" or outcomes.count("ok") == 1, outcomes)
-            (winner,) = {it.describe(name)["KeyId"] for it in both}
+            (winner,) = {client.describe(name)["KeyId"] for client in both}
             self.assertEqual(outcomes[keys.index(winner)], "ok")
 
     def test_first_encryptions_of_transit_make_one_key(self):
         transits, name = [Transit(gateway) for gateway in gateways], unique()
         before = len(kms.ListKeys()["Keys"])
-        for ciphertext in in_parallel(8, lambda it, _: it.seal(name), transits):
+        for ciphertext in in_parallel(8, lambda client, _: client.seal(name), transits):
             self.assertEqual(transits[0].open(name, ciphertext), b"text")
         self.assertEqual(len(kms.ListKeys()["Keys"]), before + 1)
 
     def test_concurrent_rotations_break_no_request(self):
         key = kms.create()
 
-        def use(it, number):
+        def use(client, number):
             if number % 5 < 2:
-                it.RotateKeyOnDemand(KeyId=key)
-            return both[1 - number % 2].open(it.seal(key))
+                client.RotateKeyOnDemand(KeyId=key)
+            return both[1 - number % 2].open(client.seal(key))
 
         self.assertEqual(set(in_parallel(60, use)), {b"text"})
 
@@ -168,7 +168,7 @@ class TwoGateways(Table):
                 later.await_log("maintenance round finished")
                 later.kill()
                 self.assertNotIn("failed to rotate", later.log())
-            made = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]
-            types = [[it["RotationType"] for it in rotations] for rotations in made]
+            histories = [kms.ListKeyRotations(KeyId=key)["Rotations"] for key in keys]
+            types = [[entry["RotationType"] for entry in rotations] for rotations in histories]
             self.assertEqual(types, [["AUTOMATIC"] * count, [], []])
         self.assertEqual(kms.open(blob), b"text")

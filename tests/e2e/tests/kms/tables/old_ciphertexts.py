@@ -39,7 +39,7 @@ class Rotated(Reader):
             rows.append([blob, xks.seal(label, text), transit.seal(name, text)])
         versions = [(a[:44], b["ciphertextMetadata"], c.split(":")[1]) for a, b, c in rows]
         self.assertEqual([len(set(of_api)) for of_api in zip(*versions)], [11] * 3)
-        KEPT.write_text(json.dumps([[it.key for it in clients], label, name, rows]))
+        KEPT.write_text(json.dumps([[client.key for client in clients], label, name, rows]))
         self.opens_all(first)
         self.opens_all(second)
 

@@ -17,39 +17,39 @@ def requests():
     key, other = kms.create(), kms.create()
     pair = kms.create(KeySpec="ECC_NIST_P256", KeyUsage="SIGN_VERIFY")
     secret = kms.create(KeySpec="HMAC_256", KeyUsage="GENERATE_VERIFY_MAC")
-    it, blob = {"KeyId": key}, {"CiphertextBlob": kms.seal(key)}
+    by_id, blob = {"KeyId": key}, {"CiphertextBlob": kms.seal(key)}
     sign = {"KeyId": pair, "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
     mac = {"KeyId": secret, "Message": b"m", "MacAlgorithm": "HMAC_SHA_256"}
     return [key, pair, secret], [
-        (USE, "Encrypt", it | {"Plaintext": b"p"}),
+        (USE, "Encrypt", by_id | {"Plaintext": b"p"}),
         (USE, "Decrypt", blob),
         (USE, "ReEncryptFrom", blob | {"DestinationKeyId": other}),
         (USE, "ReEncryptTo", {"CiphertextBlob": kms.seal(other), "DestinationKeyId": key}),
-        (USE, "GenerateDataKey", it | {"KeySpec": "AES_256"}),
-        (USE, "GenerateDataKeyWithoutPlaintext", it | {"KeySpec": "AES_256"}),
-        (USE, "GenerateDataKeyPair", it | {"KeyPairSpec": "ECC_NIST_P256"}),
-        (USE, "GenerateDataKeyPairWithoutPlaintext", it | {"KeyPairSpec": "ECC_NIST_P256"}),
+        (USE, "GenerateDataKey", by_id | {"KeySpec": "AES_256"}),
+        (USE, "GenerateDataKeyWithoutPlaintext", by_id | {"KeySpec": "AES_256"}),
+        (USE, "GenerateDataKeyPair", by_id | {"KeyPairSpec": "ECC_NIST_P256"}),
+        (USE, "GenerateDataKeyPairWithoutPlaintext", by_id | {"KeyPairSpec": "ECC_NIST_P256"}),
         (USE, "Sign", sign),
         (USE, "Verify", sign | {"Signature": kms.Sign(**sign)["Signature"]}),
         (USE, "GetPublicKey", {"KeyId": pair}),
         (USE, "GenerateMac", mac),
         (USE, "VerifyMac", mac | {"Mac": kms.GenerateMac(**mac)["Mac"]}),
-        (USE, "EnableKeyRotation", it),
-        (USE, "DisableKeyRotation", it),
-        (USE, "RotateKeyOnDemand", it),
-        (CHANGE, "UpdateKeyDescription", it | {"Description": "d"}),
-        (CHANGE, "TagResource", it | {"Tags": [{"TagKey": "a", "TagValue": "b"}]}),
-        (CHANGE, "UntagResource", it | {"TagKeys": ["a"]}),
+        (USE, "EnableKeyRotation", by_id),
+        (USE, "DisableKeyRotation", by_id),
+        (USE, "RotateKeyOnDemand", by_id),
+        (CHANGE, "UpdateKeyDescription", by_id | {"Description": "d"}),
+        (CHANGE, "TagResource", by_id | {"Tags": [{"TagKey": "a", "TagValue": "b"}]}),
+        (CHANGE, "UntagResource", by_id | {"TagKeys": ["a"]}),
         (CHANGE, "CreateAlias", {"AliasName": f"alias/{unique()}", "TargetKeyId": key}),
         (CHANGE, "UpdateAlias", {"AliasName": f"alias/{kms.name(other)}", "TargetKeyId": key}),
         (ALWAYS, "DeleteAlias", {"AliasName": f"alias/{kms.name(key)}"}),
-        (ALWAYS, "PutKeyPolicy", it | {"Policy": kms.GetKeyPolicy(**it)["Policy"]}),
-        (ALWAYS, "GetKeyPolicy", it),
-        (ALWAYS, "ListKeyPolicies", it),
-        (ALWAYS, "DescribeKey", it),
-        (ALWAYS, "GetKeyRotationStatus", it),
-        (ALWAYS, "ListKeyRotations", it),
-        (ALWAYS, "ListResourceTags", it),
+        (ALWAYS, "PutKeyPolicy", by_id | {"Policy": kms.GetKeyPolicy(**by_id)["Policy"]}),
+        (ALWAYS, "GetKeyPolicy", by_id),
+        (ALWAYS, "ListKeyPolicies", by_id),
+        (ALWAYS, "DescribeKey", by_id),
+        (ALWAYS, "GetKeyRotationStatus", by_id),
+        (ALWAYS, "ListKeyRotations", by_id),
+        (ALWAYS, "ListResourceTags", by_id),
     ]
 
 
@@ -66,8 +66,8 @@ class Operations(Table):
             keys, rows = requests()
             for key in keys:
                 kms(change, KeyId=key)
-            for answers, action, parameters in rows:
-                name, expected = operation(action), answers[column]
+            for outcomes, action, parameters in rows:
+                name, expected = operation(action), outcomes[column]
                 self.row(expected, kms, name, **parameters)
                 if "DryRun" in MODEL.operation_model(name).input_shape.members:
                     dry = "DryRunOperation" if expected == "ok" else expected

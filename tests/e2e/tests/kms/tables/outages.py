@@ -13,7 +13,7 @@ label = external_key()
 
 
 def statuses(xks):
-    return [it["healthStatus"] for it in xks("health")["ekmFleetDetails"]]
+    return [entry["healthStatus"] for entry in xks("health")["ekmFleetDetails"]]
 
 
 class Outages(Table):
@@ -28,7 +28,7 @@ class Outages(Table):
         ]
         done, counts = threading.Event(), [0, 0, 0]
 
-        def ask(number):
+        def run_client(number):
             while not done.is_set():
                 text = os.urandom(32)
                 self.assertEqual(round_trips[number](text), text)
@@ -40,7 +40,7 @@ class Outages(Table):
                 until(lambda: client.result() if client.done() else counts[number] > goals[number])
 
         with ThreadPoolExecutor(3) as threads:
-            clients = [threads.submit(ask, number) for number in range(3)]
+            clients = [threads.submit(run_client, number) for number in range(3)]
             try:
                 for replica in range(3):
                     until(lambda: statuses(xks) == ["ACTIVE"] * 3)

@@ -11,12 +11,12 @@ from programs import ENGINES, TIMEOUT, Gateway, run, until
 
 
 class Process(Table):
-    def exits(self, command, content, code, words):
+    def exits(self, command, content, code, expected):
         with self.subTest(content=content):
             Path("own.toml").write_bytes(content.encode() if isinstance(content, str) else content)
-            done = run(f"hsm-kms {command} --config own.toml")
-            self.assertEqual(done.returncode, code, done)
-            self.assertIn(words, done.stdout + done.stderr)
+            result = run(f"hsm-kms {command} --config own.toml")
+            self.assertEqual(result.returncode, code, result)
+            self.assertIn(expected, result.stdout + result.stderr)
 
     def test_check_reads_files_as_editors_save_them(self):
         for encoding in ["utf-8", "utf-16-le", "utf-16-be"]:
@@ -24,14 +24,14 @@ class Process(Table):
             self.exits("check", content, 0, "ok: the engines encrypt and decrypt for kmsuser")
 
     def test_check_names_what_is_wrong(self):
-        for content, code, words in [
+        for content, code, expected in [
             ("\nacount = '1'\n" + ENGINES, 64, "own.toml: line 2: unknown key `acount`; did you"),
             (ENGINES.replace("'kmsuser'", "'absent'"), 64, "absent"),
             (ENGINES.replace("'run'", "'nowhere'"), 69, "nowhere"),
             (ENGINES + "user = 'nobody'", 69, "--peer-uid"),
             ("listen = ['unix:absent/kms.sock']\n" + ENGINES, 0, "absent does not exist"),
         ]:
-            self.exits("check", content, code, words)
+            self.exits("check", content, code, expected)
         self.assertEqual(run("hsm-kms check --config absent").returncode, 64)
 
     def test_a_socket_is_taken_over_only_from_a_dead_gateway(self):
@@ -48,10 +48,10 @@ class Process(Table):
 
     def test_region_account_and_log_format(self):
         gateway = Gateway(region="eu-lab-1", account="012345678901", log_format="json")
-        made = Kms(gateway).CreateKey()
-        self.assertIn("arn:aws:kms:eu-lab-1:012345678901:key/", made["KeyMetadata"]["Arn"])
+        reply = Kms(gateway).CreateKey()
+        self.assertIn("arn:aws:kms:eu-lab-1:012345678901:key/", reply["KeyMetadata"]["Arn"])
         line = json.loads(gateway.await_log(".*TrentService.CreateKey.*")[0])
-        self.assertEqual(line["id"], made["ResponseMetadata"]["RequestId"])
+        self.assertEqual(line["id"], reply["ResponseMetadata"]["RequestId"])
 
     def test_metrics(self):
         gateway = Gateway(metrics_listen="127.0.0.1:0")
@@ -63,7 +63,11 @@ class Process(Table):
         until(lambda: "\nhsm_kms_usable_engines 2\n" in send(f"{url}/metrics")[1])
         lines = send(f"{url}/metrics")[1].splitlines()
         self.assertCountEqual(
-            [it.removeprefix("hsm_kms_request_seconds_count") for it in lines if "_count" in it],
+            [
+                line.removeprefix("hsm_kms_request_seconds_count")
+                for line in lines
+                if "_count" in line
+            ],
             [
                 '{api="kms",outcome="ok"} 2',
                 '{api="kms",outcome="denied"} 1',
@@ -71,8 +75,8 @@ class Process(Table):
                 '{api="transit",outcome="refused"} 1',
             ],
         )
-        places = [f"{url}/healthz", f"{url}/", f"{gateway.url}/metrics"]
-        self.assertEqual([send(place)[0] for place in places], [200, 404, 404])
+        urls = [f"{url}/healthz", f"{url}/", f"{gateway.url}/metrics"]
+        self.assertEqual([send(page)[0] for page in urls], [200, 404, 404])
 
     def test_sigterm_lets_a_request_finish(self):
         gateway = Gateway()

@@ -21,9 +21,9 @@ ENGINES = "[hsm]\nengines = ['run']\npassword-file = 'kmsuser'\n"
 
 def until(probe):
     """Calls `probe` until it returns a true value."""
-    end = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + TIMEOUT
     while not (found := probe()):
-        assert time.monotonic() < end, "timed out"
+        assert time.monotonic() < deadline, "timed out"
         time.sleep(0.05)
     return found
 
@@ -40,14 +40,14 @@ def run(line):
 
 def hsm(line):
     """Runs a command as kmsuser, and returns its result."""
-    done = run(f"hsm --output json {line}")
-    assert done.returncode == 0, done
-    return json.loads(done.stdout)["data"]
+    result = run(f"hsm --output json {line}")
+    assert result.returncode == 0, result
+    return json.loads(result.stdout)["data"]
 
 
 def access_key(api="kms", actions="*", keys="*", more="", name=None):
-    rights = f"--actions {actions} --keys {keys} {more}"
-    return hsm(f"kms access-key create --for {api} --name {name or unique()} {rights}")
+    options = f"--actions {actions} --keys {keys} {more}"
+    return hsm(f"kms access-key create --for {api} --name {name or unique()} {options}")
 
 
 def external_key(more=""):
@@ -107,8 +107,8 @@ class Gateway:
         environment = {}
         if clock:
             # Preload the library directly, because the faketime wrapper does not forward signals.
-            ask = ["faketime", "-m", "-f", clock, "printenv", "LD_PRELOAD"]
-            environment["LD_PRELOAD"] = subprocess.check_output(ask, text=True).strip()
+            query = ["faketime", "-m", "-f", clock, "printenv", "LD_PRELOAD"]
+            environment["LD_PRELOAD"] = subprocess.check_output(query, text=True).strip()
             environment |= {"FAKETIME": clock, "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
         with self.file.with_suffix(".log").open("w") as log:
             command = [BINARIES / "hsm-kms", "run", "--config", self.file]

@@ -13,11 +13,12 @@ TARGET = {"X-Amz-Target": "TrentService.DescribeKey"}
 BODY = json.dumps({"KeyId": key}).encode()
 
 
-def post(body=BODY, by=(), service="kms", fields=TARGET, then=(), sent=None, **how):
+def post(body=BODY, by=(), service="kms", fields=TARGET, then=(), sent=None, **options):
     """`then` and `sent` change the header and the body of the request after it is signed."""
     url = f"{gateway.url}/"
-    fields = signed(kms.key | dict(by), url, body, service, fields, **how) | dict(then)
-    status, text = send(url, "POST", sent or body, {name: it for name, it in fields.items() if it})
+    fields = signed(kms.key | dict(by), url, body, service, fields, **options) | dict(then)
+    headers = {name: value for name, value in fields.items() if value}
+    status, text = send(url, "POST", sent or body, headers)
     if status != 200:
         assert status == 400, text
         raise Refused(json.loads(text)["__type"], json.loads(text)["message"])
@@ -25,7 +26,7 @@ def post(body=BODY, by=(), service="kms", fields=TARGET, then=(), sent=None, **h
 
 class Refusals(Table):
     def test_signatures(self):
-        for expected, how in [
+        for expected, options in [
             ("ok", {"region": "eu-north-1", "skew": 200}),
             ("ok", {"fields": TARGET | {"X-Amz-Other": "a   b"}}),
             ("IncompleteSignature", {"fields": {}, "then": TARGET}),
@@ -50,11 +51,12 @@ class Refusals(Table):
             ("Validation", {"body": BODY.ljust(256 * 1024 + 1)}),
             ("UnsupportedOperation", {"body": b'{"New": 1}'}),
         ]:
-            self.row(expected, post, **how)
+            self.row(expected, post, **options)
 
     def test_a_clock_that_is_off_by_ten_minutes(self):
-        for skew, words in [(-600, "Signature expired"), (600, "Signature not yet current")]:
-            self.assertRaisesRegex(Refused, f"InvalidSignatureException.*{words}", post, skew=skew)
+        for skew, message in [(-600, "Signature expired"), (600, "Signature not yet current")]:
+            pattern = f"InvalidSignatureException.*{message}"
+            self.assertRaisesRegex(Refused, pattern, post, skew=skew)
 
     def test_another_context(self):
         blob = kms.seal(key, ab="c", z="ü")
@@ -66,9 +68,9 @@ class Refusals(Table):
 
     def test_another_key(self):
         blob, other = {"CiphertextBlob": kms.seal(key)}, kms.create()
-        for expected, it in [("ok", key), ("IncorrectKey", other)]:
-            alias = f"alias/{kms.name(it)}"
-            for name in [it, f"{ARN}key/{it}", alias, ARN + alias]:
+        for expected, key_id in [("ok", key), ("IncorrectKey", other)]:
+            alias = f"alias/{kms.name(key_id)}"
+            for name in [key_id, f"{ARN}key/{key_id}", alias, ARN + alias]:
                 self.row(expected, kms.Decrypt, KeyId=name, **blob)
                 self.row(expected, kms.ReEncrypt, SourceKeyId=name, DestinationKeyId=key, **blob)
         blob = blob["CiphertextBlob"]
@@ -129,11 +131,11 @@ class Refusals(Table):
         empty = {"string": "", "blob": b"", "integer": 0, "boolean": False, "list": []}
         offered, parameters = [], set()
         for name in MODEL.operation_names:
-            answer = outcome(kms, name)
-            if answer == "UnsupportedOperation":
+            result = outcome(kms, name)
+            if result == "UnsupportedOperation":
                 self.assertRaisesRegex(Refused, f"{name} is not offered", kms, name)
                 continue
-            self.assertIn(answer, ["ok", "Validation"], name)
+            self.assertIn(result, ["ok", "Validation"], name)
             offered.append(name)
             for parameter, shape in MODEL.operation_model(name).input_shape.members.items():
                 try:

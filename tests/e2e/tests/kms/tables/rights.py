@@ -120,7 +120,7 @@ class Policies(Table):
 
         def defect():
             listed = hsm("kms key list")["keys"]
-            return next(it["policy_defect"] for it in listed if it["key_id"] == key)
+            return next(entry["policy_defect"] for entry in listed if entry["key_id"] == key)
 
         self.assertIn("OverlyPermissiveCondition", defect())
         self.assertIn(f"The policy of kms/{key} is invalid", run("hsm kms key list").stderr)
@@ -152,30 +152,30 @@ class Policies(Table):
 
 
 class Commands(Table):
-    def refused(self, line, words):
+    def refused(self, line, expected):
         with self.subTest(line):
-            done = run(f"hsm {line}")
-            self.assertNotEqual(done.returncode, 0)
-            self.assertIn(words, done.stderr)
+            result = run(f"hsm {line}")
+            self.assertNotEqual(result.returncode, 0)
+            self.assertIn(expected, result.stderr)
 
     def test_principal_lifecycle(self):
         hsm("kms principal set life --actions Encrypt --keys *")
-        made, key = hsm("kms access-key create --name life"), admin.create()
-        app = Kms(gateway, made)
+        created, key = hsm("kms access-key create --name life"), admin.create()
+        app = Kms(gateway, created)
         blob = app.seal(key)
         self.row(DENIED, app.open, blob)
         hsm("kms principal set life --actions Decrypt")
         until(lambda: outcome(app.seal, key) == DENIED)
         self.row("ok", app.open, blob)
         self.assertRegex(run("hsm kms principal list").stdout, r"life +kms:Decrypt +\*")
-        self.assertRegex(run("hsm kms access-key list").stdout, f"{made['id']} +life +kms")
-        self.assertNotIn(made["secret"], str(hsm("kms access-key list")))
+        self.assertRegex(run("hsm kms access-key list").stdout, f"{created['id']} +life +kms")
+        self.assertNotIn(created["secret"], str(hsm("kms access-key list")))
         self.refused("kms access-key create --name life --actions *", "different permissions")
         self.refused("kms principal delete life", "has access keys")
-        self.refused(f"kms access-key delete {made['id']}", "--yes")
-        hsm(f"kms access-key delete {made['id']} --yes")
+        self.refused(f"kms access-key delete {created['id']}", "--yes")
+        hsm(f"kms access-key delete {created['id']} --yes")
         until(lambda: outcome(app.open, blob) == "UnrecognizedClient")
-        self.assertNotIn(made["id"], str(hsm("key list")))
+        self.assertNotIn(created["id"], str(hsm("key list")))
         admin.PutKeyPolicy(KeyId=key, Policy=policy(allow(app.arn)))
         self.refused("kms principal delete life", key)
         admin.PutKeyPolicy(KeyId=key, Policy=policy())
@@ -198,7 +198,7 @@ class Commands(Table):
         self.row("ok", Xks(gateway, key, "/p"), "health")
 
     def test_mistakes(self):
-        for line, words in [
+        for line, expected in [
             ("access-key create --name new", "specify its permissions"),
             ("access-key create --name new --prefix /p", "--for xks"),
             ("access-key create --name new --actions * --keys * --via-services s3*", "--for xks"),
@@ -212,7 +212,7 @@ class Commands(Table):
             (f"key adopt sigv4/{admin.key['id']}", "for itself"),
             (f"key adopt {external_key('--key-length-bytes 16')}", "no such keys"),
         ]:
-            self.refused(f"kms {line}", words)
+            self.refused(f"kms {line}", expected)
 
     def test_adopted_keys_keep_their_versions(self):
         label = f"not-for-xks/{unique()}"
@@ -222,7 +222,7 @@ class Commands(Table):
         hsm(f"key rotate {label} --keep")
         key = hsm(f"kms key adopt {label} --alias alias/adopted")["key_id"]
         self.assertEqual(hsm(f"kms key adopt kms/{key} --alias alias/adopted")["key_id"], key)
-        listed = {it["label"]: it["aliases"] for it in hsm("kms key list")["keys"]}
+        listed = {entry["label"]: entry["aliases"] for entry in hsm("kms key list")["keys"]}
         self.assertEqual(listed[f"kms/{key}"], ["alias/adopted"])
         self.assertRegex(Transit(gateway).seal("adopted"), "^vault:v3:")
         self.refused(f"kms key adopt {external_key()} --alias alias/adopted", "another key")

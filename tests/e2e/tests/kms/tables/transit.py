@@ -44,8 +44,8 @@ class Encryption(Table):
         self.row(BAD, transit.seal, name, bytes(65537))
         self.row(BAD, transit.seal, name, associated_data=b64(bytes(8193)))
         blob = raw(transit.seal(name)[9:])
-        for version, it in [(0, blob), (2, blob), (1, flipped(blob)), (1, blob[:20]), (1, b"")]:
-            self.row(BAD, transit.open, name, f"vault:v{version}:{b64(it)}")
+        for version, data in [(0, blob), (2, blob), (1, flipped(blob)), (1, blob[:20]), (1, b"")]:
+            self.row(BAD, transit.open, name, f"vault:v{version}:{b64(data)}")
 
     def test_versions(self):
         name = transit.create()
@@ -86,17 +86,17 @@ class Encryption(Table):
     def test_data_keys(self):
         name = transit.create()
         for bits in [128, 256, 512]:
-            made = transit.generate_data_key(name, "plaintext", bits=bits)
-            self.assertEqual(transit.open(name, made["ciphertext"]), raw(made["plaintext"]))
-            made = transit.generate_data_key(name, "wrapped", bits=bits)
-            self.assertNotIn("plaintext", made)
-            self.assertEqual(len(transit.open(name, made["ciphertext"])), bits // 8)
+            reply = transit.generate_data_key(name, "plaintext", bits=bits)
+            self.assertEqual(transit.open(name, reply["ciphertext"]), raw(reply["plaintext"]))
+            reply = transit.generate_data_key(name, "wrapped", bits=bits)
+            self.assertNotIn("plaintext", reply)
+            self.assertEqual(len(transit.open(name, reply["ciphertext"])), bits // 8)
 
     def test_batches(self):
         name = transit.create()
         inputs = [{"plaintext": b64(bytes([n])), "reference": str(n)} for n in range(20)]
         sealed = transit.encrypt_data(name, batch_input=inputs)["batch_results"]
-        sealed = [{field: it[field] for field in ["ciphertext", "reference"]} for it in sealed]
+        sealed = [{field: item[field] for field in ["ciphertext", "reference"]} for item in sealed]
         self.assertEqual(transit.decrypt_data(name, batch_input=sealed)["batch_results"], inputs)
         mixed, partly = [{"ciphertext": "x"}, sealed[1]], {"partial_failure_response_code": 207}
         status, (wrong, right) = batch(f"decrypt/{name}", mixed)
@@ -118,7 +118,7 @@ class Encryption(Table):
         for path in ["decrypt", "rewrap"]:
             inputs = [{"ciphertext": old}, {"ciphertext": transit.seal(name)}]
             _, results = batch(f"{path}/{name}", inputs)
-            self.assertEqual(["error" in it for it in results], [True, False])
+            self.assertEqual(["error" in item for item in results], [True, False])
 
 
 class Signatures(Table):
@@ -144,48 +144,50 @@ class Signatures(Table):
             schemes = {None: [ec.ECDSA(function)]}
         digest = b64(hashlib.new(function.name, b"text").digest())
         for algorithm, scheme in schemes.items():
-            how = {"hash_algorithm": f"sha2-{bits}", "signature_algorithm": algorithm}
+            options = {"hash_algorithm": f"sha2-{bits}", "signature_algorithm": algorithm}
             for text in [TEXT, digest]:
-                made = transit.sign_data(name, text, prehashed=text == digest, **how)["signature"]
-                public.verify(raw(made[9:]), b"text", *scheme)
-            self.assertTrue(is_valid(name, signature=made, **how))
-            self.assertFalse(is_valid(name, digest, signature=made, **how))
+                reply = transit.sign_data(name, text, prehashed=text == digest, **options)
+                signed = reply["signature"]
+                public.verify(raw(signed[9:]), b"text", *scheme)
+            self.assertTrue(is_valid(name, signature=signed, **options))
+            self.assertFalse(is_valid(name, digest, signature=signed, **options))
 
     def test_ed25519_and_jws(self):
         name = transit.create("ed25519")
         point = raw(transit.read_key(name)["keys"]["1"]["public_key"])
-        (made,) = transit.sign_data(name, batch_input=[{"input": TEXT}])["batch_results"]
+        (reply,) = transit.sign_data(name, batch_input=[{"input": TEXT}])["batch_results"]
         public = ed25519.Ed25519PublicKey.from_public_bytes(point)
-        public.verify(raw(made["signature"][9:]), b"text")
+        public.verify(raw(reply["signature"][9:]), b"text")
         name = transit.create("ecdsa-p256")
         public = load_pem_public_key(transit.read_key(name)["keys"]["1"]["public_key"].encode())
-        made = transit.sign_data(name, TEXT, marshaling_algorithm="jws")["signature"]
-        r, s = divmod(int.from_bytes(base64.urlsafe_b64decode(made[9:] + "=="), "big"), 1 << 256)
+        signed = transit.sign_data(name, TEXT, marshaling_algorithm="jws")["signature"]
+        r, s = divmod(int.from_bytes(base64.urlsafe_b64decode(signed[9:] + "=="), "big"), 1 << 256)
         public.verify(utils.encode_dss_signature(r, s), b"text", ec.ECDSA(hashes.SHA256()))
-        self.assertTrue(is_valid(name, signature=made, marshaling_algorithm="jws"))
+        self.assertTrue(is_valid(name, signature=signed, marshaling_algorithm="jws"))
 
     def test_signatures_of_both_apis_verify_after_a_rotation(self):
         name = transit.create("ecdsa-p256")
-        how = {"KeyId": f"alias/{name}", "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
-        of_kms, made = kms.Sign(**how)["Signature"], transit.sign_data(name, TEXT)["signature"]
+        options = {"KeyId": f"alias/{name}", "Message": b"m", "SigningAlgorithm": "ECDSA_SHA_256"}
+        of_kms = kms.Sign(**options)["Signature"]
+        signed = transit.sign_data(name, TEXT)["signature"]
         transit.rotate_key(name)
-        self.assertTrue(is_valid(name, signature=made))
-        self.row("ok", kms.Verify, Signature=of_kms, **how)
+        self.assertTrue(is_valid(name, signature=signed))
+        self.row("ok", kms.Verify, Signature=of_kms, **options)
         configure(name, min_decryption_version=2)
-        self.row("KMSInvalidSignature", kms.Verify, Signature=of_kms, **how)
+        self.row("KMSInvalidSignature", kms.Verify, Signature=of_kms, **options)
 
     def test_hmacs(self):
         secret = os.urandom(32)
         hsm(f"kms key adopt {imported_key(secret, 'generic-secret')} --alias alias/known")
         for bits in [224, 256, 384, 512]:
-            made = transit.generate_hmac("known", TEXT, algorithm=f"sha2-{bits}")["hmac"]
-            self.assertEqual(made, "vault:v1:" + b64(hmac.digest(secret, b"text", f"sha{bits}")))
+            mac = transit.generate_hmac("known", TEXT, algorithm=f"sha2-{bits}")["hmac"]
+            self.assertEqual(mac, "vault:v1:" + b64(hmac.digest(secret, b"text", f"sha{bits}")))
         transit("keys/mac", type="hmac", key_size=64)
         for name in ["mac", transit.create(), transit.create("ed25519")]:
             old = transit.generate_hmac(name, TEXT)["hmac"]
             transit.rotate_key(name)
             new = transit.generate_hmac(name, TEXT)["hmac"]
-            valid = [is_valid(name, hmac=it) for it in [old, new, new[:9] + old[9:]]]
+            valid = [is_valid(name, hmac=mac) for mac in [old, new, new[:9] + old[9:]]]
             self.assertEqual(valid, [True, True, False])
         for unread in [{"prehashed": True}, {"key_version": 1}]:
             self.row(BAD, transit, f"verify/{name}", input=TEXT, hmac=new, **unread)
@@ -226,8 +228,8 @@ class Keys(Table):
             name, pair = transit.create(), transit.create("ed25519")
             sealed = transit.seal(name)
             transit.generate_hmac(name, TEXT)
-            for it in [name, pair]:
-                kms(change, KeyId=key_id(it))
+            for alias in [name, pair]:
+                kms(change, KeyId=key_id(alias))
             self.row(BAD, transit.seal, name)
             self.row(BAD, transit.open, name, sealed)
             self.row(BAD, transit.generate_hmac, name, TEXT)
@@ -269,27 +271,29 @@ class Access(Table):
         signature, config = transit.sign_data(pair, TEXT)["signature"], f"keys/{name}/config"
         rotating = {"auto_rotate_period": "24h"}
         rows = {
-            "Encrypt": lambda it: it.seal(name),
-            "Decrypt": lambda it: it.open(name, sealed),
-            "ReEncryptFrom,ReEncryptTo": lambda it: it.rewrap_data(name, sealed),
-            "GenerateDataKey": lambda it: it.generate_data_key(name, "plaintext"),
-            "GenerateDataKeyWithoutPlaintext": lambda it: it.generate_data_key(name, "wrapped"),
-            "Sign": lambda it: it.sign_data(pair, TEXT),
-            "Verify": lambda it: it.verify_signed_data(pair, TEXT, signature),
-            "GenerateMac": lambda it: it.generate_hmac(name, TEXT),
-            "VerifyMac": lambda it: it.verify_signed_data(name, TEXT, hmac=mac),
-            "CreateKey,CreateAlias": lambda it: it.create(),
-            "CreateKey,CreateAlias,EnableKeyRotation": lambda it: it.create(**rotating),
-            "DescribeKey,GetPublicKey": lambda it: it.read_key(pair),
-            "ListAliases": lambda it: it.list_keys(),
-            "RotateKeyOnDemand": lambda it: it.rotate_key(name),
-            "EnableKeyRotation": lambda it: it(config, auto_rotate_period="24h"),
-            "DisableKeyRotation": lambda it: it(config, auto_rotate_period=0),
-            "PutKeyPolicy": lambda it: it(config, deletion_allowed=True),
-            "ScheduleKeyDeletion,DeleteAlias": lambda it: it.delete_key(name),
+            "Encrypt": lambda client: client.seal(name),
+            "Decrypt": lambda client: client.open(name, sealed),
+            "ReEncryptFrom,ReEncryptTo": lambda client: client.rewrap_data(name, sealed),
+            "GenerateDataKey": lambda client: client.generate_data_key(name, "plaintext"),
+            "GenerateDataKeyWithoutPlaintext": lambda client: client.generate_data_key(
+                name, "wrapped"
+            ),
+            "Sign": lambda client: client.sign_data(pair, TEXT),
+            "Verify": lambda client: client.verify_signed_data(pair, TEXT, signature),
+            "GenerateMac": lambda client: client.generate_hmac(name, TEXT),
+            "VerifyMac": lambda client: client.verify_signed_data(name, TEXT, hmac=mac),
+            "CreateKey,CreateAlias": lambda client: client.create(),
+            "CreateKey,CreateAlias,EnableKeyRotation": lambda client: client.create(**rotating),
+            "DescribeKey,GetPublicKey": lambda client: client.read_key(pair),
+            "ListAliases": lambda client: client.list_keys(),
+            "RotateKeyOnDemand": lambda client: client.rotate_key(name),
+            "EnableKeyRotation": lambda client: client(config, auto_rotate_period="24h"),
+            "DisableKeyRotation": lambda client: client(config, auto_rotate_period=0),
+            "PutKeyPolicy": lambda client: client(config, deletion_allowed=True),
+            "ScheduleKeyDeletion,DeleteAlias": lambda client: client.delete_key(name),
         }
         every, outsider = set(",".join(rows).split(",")), Transit(gateway, keys="own,alias/other")
-        without = {it: Transit(gateway, actions=",".join(every - {it})) for it in every}
+        without = {action: Transit(gateway, actions=",".join(every - {action})) for action in every}
         for actions, call in rows.items():
             with self.subTest(actions=actions):
                 self.row("ok" if actions == "ListAliases" else "Forbidden", call, outsider)

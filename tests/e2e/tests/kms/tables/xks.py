@@ -24,12 +24,15 @@ class Endpoints(Table):
         engines = reply.pop("ekmFleetDetails")
         self.assertEqual(reply.pop("xksProxyFleetSize"), 3)
         self.assertEqual(set(reply), {"xksProxyVendor", "xksProxyModel", "ekmVendor"})
-        self.assertEqual([set(it) for it in engines], [{"id", "model", "healthStatus"}] * 2)
+        self.assertEqual([set(entry) for entry in engines], [{"id", "model", "healthStatus"}] * 2)
         self.assertNotEqual(engines[0]["id"], engines[1]["id"])
-        until(lambda: {it["healthStatus"] for it in xks("health")["ekmFleetDetails"]} == {"ACTIVE"})
+        until(
+            lambda: {entry["healthStatus"] for entry in xks("health")["ekmFleetDetails"]}
+            == {"ACTIVE"}
+        )
 
     def test_metadata(self):
-        without_arn = {name: it for name, it in METADATA.items() if name != "kmsKeyArn"}
+        without_arn = {name: value for name, value in METADATA.items() if name != "kmsKeyArn"}
         self.assertEqual(
             xks(f"keys/{key}/metadata", requestMetadata=without_arn),
             {"keySpec": "AES_256", "keyUsage": ["ENCRYPT", "DECRYPT"], "keyStatus": "ENABLED"},
@@ -61,7 +64,7 @@ class Endpoints(Table):
 class Errors(Table):
     def test_fields(self):
         for name in METADATA:
-            rest = {other: it for other, it in METADATA.items() if other != name}
+            rest = {other: value for other, value in METADATA.items() if other != name}
             self.row("400 Validation", xks.seal, key, requestMetadata=rest)
         for expected, name, values in [
             ("400 Validation", "requestMetadata", [None, "text"]),
@@ -130,7 +133,8 @@ class Errors(Table):
                 self.row(expected, xks.seal, name)
         for path in ["", "health/", "health?a=b", f"keys/{key}", f"keys/{key}/sign"]:
             self.row("404 InvalidUriPath", xks, path)
-        for path in ["health", *(f"keys/{key}/{it}" for it in ["metadata", "encrypt", "decrypt"])]:
+        actions = ["metadata", "encrypt", "decrypt"]
+        for path in ["health", *(f"keys/{key}/{action}" for action in actions)]:
             self.assertEqual(send(xks.root + path)[0], 405)
 
 
@@ -138,8 +142,8 @@ class Access(Table):
     def test_signatures(self):
         failed, url = "401 AuthenticationFailed", xks.root + "health"
         self.row("ok", xks.post, "health", BODY, region="ap-south-2", skew=200)
-        for how in [{"skew": 600}, {"skew": -600}, {"service": "kms"}]:
-            self.row(failed, xks.post, "health", BODY, **how)
+        for options in [{"skew": 600}, {"skew": -600}, {"service": "kms"}]:
+            self.row(failed, xks.post, "health", BODY, **options)
         for other in [{"secret": "0" * 64}, {"id": "A" * 20}, access_key(), access_key("transit")]:
             self.row(failed, Xks(gateway, xks.key | other), "health")
         fields = signed(xks.key, url, BODY, "kms-xks-proxy")

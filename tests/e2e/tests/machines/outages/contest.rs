@@ -48,7 +48,8 @@ impl Contest {
         let mut client =
             Client::connect(&fixture::endpoints(cluster.machine(1)), DEFAULT_TIMEOUT).unwrap();
         wait::eventually("web logs in", || client.login(&identity).is_ok());
-        let changes = cluster.machines().iter().map(|it| (it.number(), 0.into())).collect();
+        let changes =
+            cluster.machines().iter().map(|machine| (machine.number(), 0.into())).collect();
         Self { began: Instant::now(), identity, histories: Mutex::default(), changes }
     }
 
@@ -81,7 +82,7 @@ impl Contest {
                     Event { began: last_change, ended, operation }
                 }
                 Outcome::Answered(operation) => {
-                    if matches!(operation, Step::Made(_) | Step::Deleted(_)) {
+                    if matches!(operation, Step::Created(_) | Step::Deleted(_)) {
                         last_change = began;
                         self.changes[&machine.number()].fetch_add(1, Ordering::Relaxed);
                     }
@@ -113,7 +114,7 @@ impl Contest {
             Connection::open(&machine.sockets()[0], self.identity.token().unwrap())
         });
         let mut histories = self.histories.lock().unwrap();
-        let mut wrong = 0;
+        let mut violations = 0;
         for (&epoch, history) in &mut *histories {
             let began = self.now();
             let operation =
@@ -124,28 +125,28 @@ impl Contest {
             history.push(Event { began, ended: Some(self.now()), operation });
             let verdict = label::check(history);
             if verdict != Verdict::Linearizable {
-                wrong += 1;
+                violations += 1;
                 println!("FAILED: the history of {}: {verdict:?}", label_of(epoch));
                 history.iter().for_each(|event| println!("{event:?}"));
             }
         }
         let events = || histories.values().flatten();
         println!(
-            "{} requests about {} labels, {} without an answer, changes by host {:?}: {wrong} \
+            "{} requests about {} labels, {} without an answer, changes by host {:?}: {violations} \
              histories are not linearizable",
             events().count(),
             histories.len(),
             events().filter(|event| event.ended.is_none()).count(),
             self.changes,
         );
-        assert_eq!(wrong, 0);
+        assert_eq!(violations, 0);
     }
 
     /// Returns the newest key with the epoch's label that any client has seen.
     fn newest_key(&self, epoch: u64) -> Option<KeyId> {
         let histories = self.histories.lock().unwrap();
         histories.get(&epoch)?.iter().rev().find_map(|event| match event.operation {
-            Step::Made(key) | Step::Found(key) => key,
+            Step::Created(key) | Step::Found(key) => key,
             _ => None,
         })
     }
@@ -159,21 +160,21 @@ fn create_key(engine: &mut Connection, epoch: u64, rng: &mut Rng) -> Outcome {
     let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
     let idempotency_key = random_idempotency_key(rng);
     let algorithm = KeyAlgorithm::Ed25519;
-    let answer = engine.call(&GenerateKey { idempotency_key, algorithm, template });
-    let no = (RefusalCode::AlreadyExists, Step::Taken);
-    outcome(answer, |key| Step::Made(Some(key.id)), no, Some(Step::Made(None)))
+    let result = engine.call(&GenerateKey { idempotency_key, algorithm, template });
+    let on_refusal = (RefusalCode::AlreadyExists, Step::LabelTaken);
+    outcome(result, |key| Step::Created(Some(key.id)), on_refusal, Some(Step::Created(None)))
 }
 
 fn delete(engine: &mut Connection, key: KeyId) -> Outcome {
-    let yes = Step::Deleted(key);
-    let no = (RefusalCode::NotFound, Step::Gone(key));
-    outcome(engine.call(&DeleteKey { key }), |_| yes, no, Some(yes))
+    let on_success = Step::Deleted(key);
+    let on_refusal = (RefusalCode::NotFound, Step::NotFound(key));
+    outcome(engine.call(&DeleteKey { key }), |_| on_success, on_refusal, Some(on_success))
 }
 
 fn find(engine: &mut Connection, epoch: u64) -> Outcome {
-    let answer = engine.call(&FindKey { key: KeySelector::Label(label_of(epoch)) });
+    let result = engine.call(&FindKey { key: KeySelector::Label(label_of(epoch)) });
     outcome(
-        answer,
+        result,
         |key| Step::Found(Some(key.id)),
         (RefusalCode::NotFound, Step::Found(None)),
         None,
@@ -183,15 +184,15 @@ fn find(engine: &mut Connection, epoch: u64) -> Outcome {
 /// Classifies a reply. A refusal that no outage explains fails the test.
 #[track_caller]
 fn outcome<T>(
-    answer: Option<Result<T, Refusal>>,
-    yes: impl FnOnce(T) -> Step,
-    no: (RefusalCode, Step),
+    result: Option<Result<T, Refusal>>,
+    on_success: impl FnOnce(T) -> Step,
+    on_refusal: (RefusalCode, Step),
     possible_step: Option<Step>,
 ) -> Outcome {
-    match answer {
-        Some(Ok(reply)) => Outcome::Answered(yes(reply)),
+    match result {
+        Some(Ok(reply)) => Outcome::Answered(on_success(reply)),
         Some(Err(refusal)) => match refusal.code {
-            code if code == no.0 => Outcome::Answered(no.1),
+            code if code == on_refusal.0 => Outcome::Answered(on_refusal.1),
             RefusalCode::StoreUnavailable => Outcome::Indeterminate(possible_step),
             // The other refusals guarantee that nothing changed, and the history check verifies
             // that.

@@ -17,34 +17,34 @@ const MAX_ATTEMPTS: usize = 8;
 /// Handshake statistics.
 #[derive(Default)]
 pub(super) struct Tally {
-    made: u64,
+    completed: u64,
     failed: u64,
-    elsewhere: u64,
+    fallbacks: u64,
     longest_ms: f64,
 }
 
 impl Tally {
     pub(super) fn all_succeeded(&self) -> bool {
-        self.made > 0 && self.failed == 0
+        self.completed > 0 && self.failed == 0
     }
 }
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { made, failed, elsewhere, longest_ms } = self;
+        let Self { completed, failed, fallbacks, longest_ms } = self;
         write!(
             f,
-            "{made} handshakes, {failed} failed, {elsewhere} at another proxy than the first, the \
-             longest {longest_ms:.0} ms"
+            "{completed} handshakes, {failed} failed, {fallbacks} at another proxy than the first, \
+             the longest {longest_ms:.0} ms"
         )
     }
 }
 
 /// Makes handshakes from the client host with these proxies in turn, until `stop` is set.
-pub(super) fn make(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBool) -> Tally {
-    let tries = if proxies.len() > 1 { MAX_ATTEMPTS } else { 1 };
+pub(super) fn run_until(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBool) -> Tally {
+    let attempts = if proxies.len() > 1 { MAX_ATTEMPTS } else { 1 };
     let addresses: Vec<_> =
-        proxies.repeat(tries).iter().map(|proxy| format!("{}:443", proxy.address())).collect();
+        proxies.repeat(attempts).iter().map(|proxy| format!("{}:443", proxy.address())).collect();
     let addresses = addresses.join(" --fallback ");
     let line = format!("handshakes {RUN} --server-name {SITE} --connect {addresses}");
     let mut tally = Tally::default();
@@ -55,9 +55,9 @@ pub(super) fn make(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBool) -
         if count("failed") > 0 {
             println!("FAILED handshakes: {}", output.stderr);
         }
-        tally.made += count("handshakes");
+        tally.completed += count("handshakes");
         tally.failed += count("failed");
-        tally.elsewhere += count("elsewhere");
+        tally.fallbacks += count("elsewhere");
         tally.longest_ms = tally.longest_ms.max(report["latency_ms"]["max"].as_f64().unwrap());
     }
     tally

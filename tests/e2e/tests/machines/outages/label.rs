@@ -3,17 +3,17 @@
 use hsm_history::{Event, Model, Verdict};
 use keycore_wire::KeyId;
 
-/// A request with its answer.
+/// A request with its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// A key with the label was made. Its id is unknown if the answer was lost.
-    Made(Option<KeyId>),
-    /// None was made, because the label is taken.
-    Taken,
+    /// A key with the label was created. Its id is unknown if the reply was lost.
+    Created(Option<KeyId>),
+    /// No key was created, because the label is taken.
+    LabelTaken,
     /// The key was deleted.
     Deleted(KeyId),
     /// The key was not deleted, because it does not exist.
-    Gone(KeyId),
+    NotFound(KeyId),
     /// The label was looked up.
     Found(Option<KeyId>),
 }
@@ -42,14 +42,14 @@ impl Model for Label<'_> {
     fn apply(&self, &holder: &Holder, &step: &Step) -> Option<Holder> {
         let is_free = holder == Holder::Nobody;
         let was_acknowledged =
-            |key| self.history.iter().any(|it| it.operation == Step::Made(Some(key)));
+            |key| self.history.iter().any(|event| event.operation == Step::Created(Some(key)));
         let holds =
             |key| holder == Holder::Key(key) || holder == Holder::Unknown && !was_acknowledged(key);
         match step {
-            Step::Made(key) => is_free.then_some(key.map_or(Holder::Unknown, Holder::Key)),
-            Step::Taken => (!is_free).then_some(holder),
+            Step::Created(key) => is_free.then_some(key.map_or(Holder::Unknown, Holder::Key)),
+            Step::LabelTaken => (!is_free).then_some(holder),
             Step::Deleted(key) => holds(key).then_some(Holder::Nobody),
-            Step::Gone(key) => (holder != Holder::Key(key)).then_some(holder),
+            Step::NotFound(key) => (holder != Holder::Key(key)).then_some(holder),
             Step::Found(None) => is_free.then_some(holder),
             Step::Found(Some(key)) => holds(key).then_some(Holder::Key(key)),
         }
@@ -58,28 +58,29 @@ impl Model for Label<'_> {
 
 #[test]
 fn non_linearizable_histories_are_detected() {
-    use Step::{Deleted, Found, Gone, Made, Taken};
+    use Step::{Created, Deleted, Found, LabelTaken, NotFound};
 
     let one = KeyId([1; 16]);
     let other = KeyId([2; 16]);
-    let after_making_one = |steps: &[Step]| {
+    let check_after_create = |steps: &[Step]| {
         let event = |(&operation, began)| Event {
             began,
-            ended: (operation != Made(None)).then_some(began),
+            ended: (operation != Created(None)).then_some(began),
             operation,
         };
-        check(&[Made(Some(one))].iter().chain(steps).zip(0..).map(event).collect::<Vec<_>>())
+        check(&[Created(Some(one))].iter().chain(steps).zip(0..).map(event).collect::<Vec<_>>())
     };
-    let right = [Taken, Deleted(one), Gone(one), Made(None), Found(None), Found(Some(other))];
-    assert_eq!(after_making_one(&right), Verdict::Linearizable);
-    for wrong in [
-        &[Made(Some(other))][..],
+    let valid =
+        [LabelTaken, Deleted(one), NotFound(one), Created(None), Found(None), Found(Some(other))];
+    assert_eq!(check_after_create(&valid), Verdict::Linearizable);
+    for invalid in [
+        &[Created(Some(other))][..],
         &[Found(None)],
-        &[Gone(one)],
+        &[NotFound(one)],
         &[Deleted(one), Deleted(one)],
-        &[Deleted(one), Taken],
-        &[Deleted(one), Made(None), Found(Some(one))],
+        &[Deleted(one), LabelTaken],
+        &[Deleted(one), Created(None), Found(Some(one))],
     ] {
-        assert_eq!(after_making_one(wrong), Verdict::Not, "{wrong:?}");
+        assert_eq!(check_after_create(invalid), Verdict::Not, "{invalid:?}");
     }
 }

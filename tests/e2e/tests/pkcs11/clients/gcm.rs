@@ -15,9 +15,9 @@ fn round_trip(token: &Token, program: &Path, arguments: &[&str], iv: &str) -> Fi
 /// By default every IV is refused with advice. Following the advice makes a random IV work.
 fn check_binding(token: &Token, name: &str, program: &Path, arguments: &[&str]) {
     let refused = |iv, reason: &str| {
-        let done = round_trip(token, program, arguments, iv);
-        assert!(done.code != Some(0) && !done.stdout.contains("encrypted"), "{done:?}");
-        assert!(done.stderr.contains(reason) && done.stderr.contains(CALLER), "{done:?}");
+        let output = round_trip(token, program, arguments, iv);
+        assert!(output.code != Some(0) && !output.stdout.contains("encrypted"), "{output:?}");
+        assert!(output.stderr.contains(reason) && output.stderr.contains(CALLER), "{output:?}");
     };
     refused("zero", &format!("{name} can't return"));
     refused("random", "this token generates");

@@ -15,8 +15,13 @@ fn openssh_certifies_users_and_logs_them_in() {
     machine.follow(&PAGES, "## OpenSSH", &[]);
     let login = |options: &str| {
         // No password is typed.
-        let done = machine.type_line(&format!("{SSH} {options} root@127.0.0.1 echo inside"), "");
-        assert!(done.stdout.contains("inside"), "{options}: {}\n{}", done.stdout, machine.log());
+        let output = machine.type_line(&format!("{SSH} {options} root@127.0.0.1 echo inside"), "");
+        assert!(
+            output.stdout.contains("inside"),
+            "{options}: {}\n{}",
+            output.stdout,
+            machine.log()
+        );
     };
     login("-i alice");
 

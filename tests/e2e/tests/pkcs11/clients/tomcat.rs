@@ -57,8 +57,14 @@ fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one
         (page(8443, "1.2").code == Some(0)).then_some(())
     });
     for (port, version) in [(443, "1.2"), (443, "1.3"), (8443, "1.2"), (8443, "1.3")] {
-        let got = page(port, version);
-        assert_eq!(got.stdout, "404", "{port} {version}: {}\n{}", got.stderr, machine.log());
+        let response = page(port, version);
+        assert_eq!(
+            response.stdout,
+            "404",
+            "{port} {version}: {}\n{}",
+            response.stderr,
+            machine.log()
+        );
     }
     // The TLS key signs nothing else.
     let sign = "pkcs11-tool --module /usr/local/lib/libhsm_pkcs11.so --token-label tomcat \

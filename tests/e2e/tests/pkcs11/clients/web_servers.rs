@@ -13,11 +13,11 @@ const HSM: &str = "hsm --user www --password-file /etc/hsm/www.password";
 
 /// Generates an unrestricted signing key, which OpenSSL's engine needs, and its certificate.
 fn make_signing_key(machine: &Machine) {
-    let make = format!(
+    let generate = format!(
         "{HSM} key generate-asymmetric-pair rsa --label site && {HSM} cert csr --key site --dns \
          www.example.org --out site.csr"
     );
-    machine.run(&make).success();
+    machine.run(&generate).success();
     certify(machine, "site.csr", "/etc/ssl/site.pem");
 }
 
@@ -35,7 +35,7 @@ fn kill_engines(machine: &Machine) {
 ///
 /// The worker is killed between two load runs, because its connections would fail with any token.
 #[track_caller]
-fn disturb(machine: &Machine, service: &str) {
+fn kill_engines_and_worker(machine: &Machine, service: &str) {
     let main = || machine.run(&format!("systemctl show -P MainPID {service}")).success();
     let before = main();
     kill_engines(machine);
@@ -45,10 +45,10 @@ fn disturb(machine: &Machine, service: &str) {
 }
 
 #[track_caller]
-fn load(machine: &Machine, what: &str) {
-    let done = machine.run(&format!("target/shipped/hsm-loadtest {what} {LOAD}"));
+fn load(machine: &Machine, arguments: &str) {
+    let output = machine.run(&format!("target/shipped/hsm-loadtest {arguments} {LOAD}"));
     let log = "cat /run/services.log /var/log/*/error.log | tail -n 30";
-    assert_eq!(done.code, Some(0), "{what}: {}\n{}", done.stdout, machine.run(log).stdout);
+    assert_eq!(output.code, Some(0), "{arguments}: {}\n{}", output.stdout, machine.run(log).stdout);
 }
 
 /// No handshake may fail during repeated reloads. The pause keeps starting workers from starving
@@ -119,7 +119,7 @@ fn web_servers_lose_no_handshake() {
 fn nginx(machine: &Machine) {
     install(machine, "nginx", "mkdir -p /var/log/nginx /var/lib/nginx");
     machine.follow(&PAGES, "### nginx", &[]);
-    disturb(machine, "nginx");
+    kill_engines_and_worker(machine, "nginx");
     reload(machine, "nginx");
     assert_bound_to_tls(machine);
     change_password(machine);
@@ -130,7 +130,7 @@ fn nginx(machine: &Machine) {
                      /etc/nginx/conf.d/www.conf && systemctl daemon-reload && systemctl restart \
                      nginx";
     machine.run(by_engine).success();
-    disturb(machine, "nginx");
+    kill_engines_and_worker(machine, "nginx");
     reload(machine, "nginx");
     machine.run("systemctl stop nginx").success();
 }
@@ -138,7 +138,7 @@ fn nginx(machine: &Machine) {
 fn apache(machine: &Machine) {
     install(machine, "apache2", "mkdir /var/log/apache2");
     machine.follow(&PAGES, "### Apache", &[]);
-    disturb(machine, "apache2");
+    kill_engines_and_worker(machine, "apache2");
     reload(machine, "apache2");
 
     let by_engine = "sed -i 's/hsm.cnf/hsm-engine.cnf/' /etc/apache2/envvars && sed -i -e \
@@ -147,7 +147,7 @@ fn apache(machine: &Machine) {
                      /etc/apache2/sites-available/www.conf && a2dismod mpm_event && a2enmod \
                      mpm_prefork && systemctl restart apache2";
     machine.run(by_engine).success();
-    disturb(machine, "apache2");
+    kill_engines_and_worker(machine, "apache2");
     reload(machine, "apache2");
     machine.run("systemctl stop apache2").success();
 }

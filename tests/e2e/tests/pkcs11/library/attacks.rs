@@ -33,7 +33,7 @@ const ATTACKS: [fn(&Attacker<'_>); 9] = [
     wrap_with_a_key_that_is_known_outside,
     unwrap_again_with_weaker_attributes,
     change_attributes_back,
-    conjure_keys_out_of_noise,
+    unwrap_random_data,
     derive_keys_that_can_be_guessed_or_that_wrap,
 ];
 
@@ -74,29 +74,29 @@ impl Attacker<'_> {
         self.session.create_object(&template).expect("a key")
     }
 
-    fn wrap(&self, by: ObjectHandle, key: ObjectHandle) -> Result<Vec<u8>, Error> {
-        self.session.wrap_key(&Mechanism::AesKeyWrapPad, by, key)
+    fn wrap(&self, wrapping_key: ObjectHandle, key: ObjectHandle) -> Result<Vec<u8>, Error> {
+        self.session.wrap_key(&Mechanism::AesKeyWrapPad, wrapping_key, key)
     }
 
     fn unwrap(
         &self,
-        by: ObjectHandle,
+        wrapping_key: ObjectHandle,
         wrapped: &[u8],
         extra: &[Attribute],
     ) -> Result<ObjectHandle, Error> {
-        self.unwrap_by(&Mechanism::AesKeyWrapPad, by, wrapped, extra)
+        self.unwrap_by(&Mechanism::AesKeyWrapPad, wrapping_key, wrapped, extra)
     }
 
     fn unwrap_by(
         &self,
         mechanism: &Mechanism<'_>,
-        by: ObjectHandle,
+        wrapping_key: ObjectHandle,
         wrapped: &[u8],
         extra: &[Attribute],
     ) -> Result<ObjectHandle, Error> {
         let aes = [Attribute::Class(ObjectClass::SECRET_KEY), Attribute::KeyType(KeyType::AES)];
         let template = self.template(&[&aes, extra].concat());
-        self.session.unwrap_key(mechanism, by, wrapped, &template)
+        self.session.unwrap_key(mechanism, wrapping_key, wrapped, &template)
     }
 
     fn set_attribute(&self, key: ObjectHandle, attribute: Attribute) -> Result<(), Error> {
@@ -105,8 +105,8 @@ impl Attacker<'_> {
 
     /// Returns the value of a boolean attribute.
     fn has(&self, key: ObjectHandle, attribute: AttributeType) -> bool {
-        let found = self.session.get_attributes(key, &[attribute]).expect("attributes");
-        match found[..] {
+        let actual = self.session.get_attributes(key, &[attribute]).expect("attributes");
+        match actual[..] {
             [
                 Attribute::Wrap(on)
                 | Attribute::Unwrap(on)
@@ -120,14 +120,14 @@ impl Attacker<'_> {
                 | Attribute::WrapWithTrusted(on)
                 | Attribute::Local(on),
             ] => on,
-            _ => panic!("{attribute}: {found:?}"),
+            _ => panic!("{attribute}: {actual:?}"),
         }
     }
 
     /// Marks a key as trusted, as an admin.
     fn trust(&self, key: ObjectHandle) {
-        let found = self.session.get_attributes(key, &[AttributeType::Id]).expect("attributes");
-        let [Attribute::Id(id)] = &found[..] else { panic!("{found:?}") };
+        let actual = self.session.get_attributes(key, &[AttributeType::Id]).expect("attributes");
+        let [Attribute::Id(id)] = &actual[..] else { panic!("{actual:?}") };
         let id: String = id.iter().map(|byte| format!("{byte:02x}")).collect();
         let command = format!("key set-attribute {id} --on trusted");
         self.token.site().as_user("alice", &command).success();
@@ -144,7 +144,7 @@ fn oaep() -> Mechanism<'static> {
 #[track_caller]
 fn refused(result: Result<impl Sized, Error>, expected: RvError) {
     match result.map(|_| ()) {
-        Err(Error::Pkcs11(found, _)) if found == expected => {}
+        Err(Error::Pkcs11(actual, _)) if actual == expected => {}
         other => panic!("{other:?}, not {expected:?}"),
     }
 }
@@ -299,7 +299,7 @@ fn change_attributes_back(attacker: &Attacker<'_>) {
 
 /// Clulow 2.3: unwrap random data as keys, until one is weak. Every mechanism authenticates, so
 /// this fails.
-fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
+fn unwrap_random_data(attacker: &Attacker<'_>) {
     let aes = attacker.generate(&WRAPS);
     let (_public, rsa) = attacker
         .session
@@ -309,7 +309,7 @@ fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
             &attacker.template(&[Attribute::Unwrap(true)]),
         )
         .expect("a key");
-    for (by, mechanism, lengths) in [
+    for (wrapping_key, mechanism, lengths) in [
         (aes, Mechanism::AesKeyWrap, &[24, 32, 40][..]),
         (aes, Mechanism::AesKeyWrapPad, &[24, 32, 40]),
         (rsa, oaep(), &[256]),
@@ -317,7 +317,7 @@ fn conjure_keys_out_of_noise(attacker: &Attacker<'_>) {
         for &length in lengths.iter().cycle().take(30) {
             let noise = attacker.session.generate_random_vec(length).expect("bytes");
             refused(
-                attacker.unwrap_by(&mechanism, by, &noise, &ENCRYPTS),
+                attacker.unwrap_by(&mechanism, wrapping_key, &noise, &ENCRYPTS),
                 RvError::WrappedKeyInvalid,
             );
         }

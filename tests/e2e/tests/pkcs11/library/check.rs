@@ -12,10 +12,10 @@ fn check(token: &Token, options: &str) -> Finished {
 
 #[track_caller]
 fn assert_reports(token: &Token, options: &str, expected: &[&str]) {
-    let done = check(token, options);
-    assert_eq!(done.code, Some(1), "{done:?}");
-    for words in expected {
-        assert!(done.stderr.contains(words), "no {words:?} in {done:?}");
+    let output = check(token, options);
+    assert_eq!(output.code, Some(1), "{output:?}");
+    for fragment in expected {
+        assert!(output.stderr.contains(fragment), "no {fragment:?} in {output:?}");
     }
 }
 

@@ -85,21 +85,21 @@ static void sign(word in) {
     CHECK(length, sizeof signature);
 }
 
-static pthread_barrier_t begun;
+static pthread_barrier_t threads_started;
 
 static void *sign_forever(void *nothing) {
     word own = open_session();
     sign(own);
-    pthread_barrier_wait(&begun);
+    pthread_barrier_wait(&threads_started);
     for (;;) sign(own);
     return nothing;
 }
 
-static void begin_threads(void) {
+static void start_threads(void) {
     pthread_t thread;
-    pthread_barrier_init(&begun, NULL, THREADS + 1);
+    pthread_barrier_init(&threads_started, NULL, THREADS + 1);
     for (int n = 0; n < THREADS; n++) pthread_create(&thread, NULL, sign_forever, NULL);
-    pthread_barrier_wait(&begun);
+    pthread_barrier_wait(&threads_started);
 }
 
 /* Threads that used the library exit after dlclose, possibly after the next dlopen. */
@@ -146,7 +146,7 @@ static void leave(void) {
     load();
     CHECK(C(Initialize, NULL), OK);
     log_in();
-    begin_threads();
+    start_threads();
     exit(0);
 }
 
@@ -156,7 +156,7 @@ static void children(void) {
     load();
     CHECK(C(Initialize, NULL), OK);
     log_in();
-    begin_threads();
+    start_threads();
     for (int n = 0; n < 40; n++) {
         pid_t child = fork();
         if (child == 0) {
@@ -200,10 +200,10 @@ static void survive(void) {
 
 static _Atomic word started;
 
-int pthread_create(pthread_t *thread, const pthread_attr_t *how, void *(*run)(void *), void *with) {
+int pthread_create(pthread_t *thread, const pthread_attr_t *attr, void *(*run)(void *), void *arg) {
     __typeof__(pthread_create) *real_create = dlsym(RTLD_NEXT, "pthread_create");
     started++;
-    return real_create(thread, how, run, with);
+    return real_create(thread, attr, run, arg);
 }
 
 static void alone(void) {
@@ -303,8 +303,8 @@ static void combinations(void) {
             !works_always(tried) && !is(tried, "C_GetInfo") && !is(tried, "C_CloseSession");
         for (int pattern = 0; pattern < 1 << 10; pattern++) {
             word a[10];
-            for (int at = 0; at < 10; at++)
-                a[at] = pattern >> at & 1 ? (word)(memory + 1 + 800 * at) : 0;
+            for (int index = 0; index < 10; index++)
+                a[index] = pattern >> index & 1 ? (word)(memory + 1 + 800 * index) : 0;
             memset(memory, 0, USED);
             if (has_session && pattern & 1) a[0] = opened;
             tried(a[0], a[1], a[2], a[3], a[4], a[5], a[6], a[7], a[8], a[9]);

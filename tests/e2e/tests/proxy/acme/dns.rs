@@ -20,15 +20,15 @@ const OWN_ZONE: &str = "challenges.example";
 /// The TSIG key, and the same in base64.
 const SECRET: (&[u8], &str) = (&[0xff; 24], "////////////////////////////////");
 
-fn start_knot(knotd: &Path, home: &Path, at: SocketAddr, more: &str) -> Program {
+fn start_knot(knotd: &Path, home: &Path, listen: SocketAddr, extra: &str) -> Program {
     std::fs::create_dir_all(home).unwrap();
-    let ip = at.ip();
-    let port = at.port();
+    let ip = listen.ip();
+    let port = listen.port();
     let path = home.display();
     let text = format!(
         "server:\n  rundir: {path}\n  listen: {ip}@{port}\ndatabase:\n  storage: {path}\n\
          log:\n- target: stderr\n  any: info\n\
-         key:\n- id: acme.\n  algorithm: hmac-sha256\n  secret: {}\n{more}  storage: {path}\n\
+         key:\n- id: acme.\n  algorithm: hmac-sha256\n  secret: {}\n{extra}  storage: {path}\n\
          zone:\n- domain: {HOST}\n- domain: {OWN_ZONE}\n",
         SECRET.1
     );
@@ -36,7 +36,7 @@ fn start_knot(knotd: &Path, home: &Path, at: SocketAddr, more: &str) -> Program 
     let mut command = Command::new(knotd);
     command.arg("-c").arg(home.join("knot.conf")).stderr(File::create(home.join("log")).unwrap());
     let program = Program::start(&mut command);
-    address::await_port("Knot", at);
+    address::await_port("Knot", listen);
     program
 }
 
@@ -54,14 +54,14 @@ impl NameServers {
         let home = self.directory.join("primary");
         std::fs::create_dir(&home).unwrap();
         let alias = format!("_acme-challenge CNAME site.{OWN_ZONE}.\n");
-        for (zone, more) in [(HOST, &*alias), (OWN_ZONE, "")] {
+        for (zone, extra) in [(HOST, &*alias), (OWN_ZONE, "")] {
             let text = format!(
                 "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\n@ NS ns2\n\
-                 ns A 127.0.0.1\nns2 A 127.0.0.2\n{more}"
+                 ns A 127.0.0.1\nns2 A 127.0.0.2\n{extra}"
             );
             std::fs::write(home.join(format!("{zone}.zone")), text).unwrap();
         }
-        let more = format!(
+        let extra = format!(
             "remote:\n- id: secondary\n  address: 127.0.0.2@{}\n\
              acl:\n- id: update\n  key: acme.\n  action: update\n  update-type: [TXT]\n  \
              update-owner: name\n  update-owner-name: [site.{OWN_ZONE}.]\n\
@@ -69,17 +69,17 @@ impl NameServers {
              template:\n- id: default\n  acl: [update, transfer]\n  notify: secondary\n",
             self.secondary.port()
         );
-        start_knot(&self.knotd, &home, self.primary, &more)
+        start_knot(&self.knotd, &home, self.primary, &extra)
     }
 
     fn start_secondary(&self) -> Program {
-        let more = format!(
+        let extra = format!(
             "remote:\n- id: primary\n  address: 127.0.0.1@{}\n\
              acl:\n- id: notify\n  address: 127.0.0.1\n  action: notify\n\
              template:\n- id: default\n  acl: notify\n  master: primary\n",
             self.primary.port()
         );
-        start_knot(&self.knotd, &self.directory.join("secondary"), self.secondary, &more)
+        start_knot(&self.knotd, &self.directory.join("secondary"), self.secondary, &extra)
     }
 
     /// Returns the number of challenge records on the primary.
@@ -97,19 +97,19 @@ impl NameServers {
 /// Starts a resolver for the CA, because neither pebble nor Knot follows a CNAME into another zone.
 /// It rewrites each query to the CNAME's target and forwards it to `server`.
 fn start_cname_resolver(server: SocketAddr) -> SocketAddr {
-    let [own, outgoing] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
-    let address = own.local_addr().unwrap();
+    let [listener, outgoing] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    let address = listener.local_addr().unwrap();
     outgoing.set_read_timeout(Some(std::time::Duration::from_secs(1))).unwrap();
     std::thread::spawn(move || {
         let mut buffer = [0; 4096];
-        while let Ok((length, client)) = own.recv_from(&mut buffer) {
+        while let Ok((length, client)) = listener.recv_from(&mut buffer) {
             let (header, question) = buffer[..length].split_at(12);
-            let asked = b"\x0f_acme-challenge\x09by-itself\x07example";
-            let Some(rest) = question.strip_prefix(asked) else { continue };
+            let challenge_name = b"\x0f_acme-challenge\x09by-itself\x07example";
+            let Some(rest) = question.strip_prefix(challenge_name) else { continue };
             let query = [header, b"\x04site\x0achallenges\x07example", rest].concat();
             outgoing.send_to(&query, server).unwrap();
             if let Ok(length) = outgoing.recv(&mut buffer) {
-                own.send_to(&buffer[..length], client).unwrap();
+                listener.send_to(&buffer[..length], client).unwrap();
             }
         }
     });
@@ -150,10 +150,10 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
     import(&stack, home.path(), "wrong", &[0xfe; 24]);
-    let configure = |front: &Front, key: &str, name: &str, more: &str| {
+    let configure = |front: &Front, key: &str, name: &str, extra: &str| {
         let acme = format!(
             "{}challenge = \"dns-01\"\ndns-tsig-key = \"{key}\"\ndns-tsig-name = \"{name}\"\n\
-             dns-resolvers = [\"127.0.0.1\"]\n{more}",
+             dns-resolvers = [\"127.0.0.1\"]\n{extra}",
             authority.settings()
         );
         front.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));
@@ -180,9 +180,9 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     assert_eq!(servers.records(), 0);
 
     let load = Load::with_full_handshakes(front.tls, "any.by-itself.example", &root);
-    wait::until("it is renewed", TIMEOUT, || {
+    wait::until("the certificate is renewed", TIMEOUT, || {
         load.await_progress();
-        front.certificate().filter(|now| *now != first)
+        front.certificate().filter(|current| *current != first)
     });
     load.await_requests(500);
     load.end();

@@ -25,7 +25,7 @@ class Client(QuicConnectionProtocol):
             if part.stream_ended:
                 done.set_result((pieces[0].decode(), b"".join(pieces[1:]).decode()))
 
-    def ask(self, path, body=b"", fields=()):
+    def request(self, path, body=b"", fields=()):
         stream = self._quic.get_next_available_stream_id()
         head = [(b":method", b"POST" if body else b"GET"), (b":scheme", b"https")]
         head += [(b":authority", b"localhost"), (b":path", path), *fields]
@@ -53,9 +53,9 @@ async def main(port, ca):
         ) as client:
             print("resumed:", client._quic.tls.session_resumed)
             upload, download, (status, head) = await asyncio.gather(
-                client.ask(b"/upload", b"u" * 300_000),
-                client.ask(b"/bytes/5"),
-                client.ask(b"/head", fields=[(b"cookie", b"a=1"), (b"cookie", b"b=2")]),
+                client.request(b"/upload", b"u" * 300_000),
+                client.request(b"/bytes/5"),
+                client.request(b"/head", fields=[(b"cookie", b"a=1"), (b"cookie", b"b=2")]),
             )
             print(upload[0], upload[1].strip())
             print(*download)

@@ -1,4 +1,4 @@
-//! Three other implementations of QUIC.
+//! Interoperability with three other QUIC implementations.
 
 use std::process::Command;
 
@@ -17,7 +17,7 @@ fn ngtcp2_downloads_over_both_versions_of_ip_with_loss_new_keys_and_a_new_addres
         &["--key-update=5ms", "--change-local-addr=10ms", "--delay-stream=20ms"],
     ];
     for (address, impairment) in
-        site.addresses().iter().flat_map(|at| impairments.map(|one| (at, one)))
+        site.addresses().iter().flat_map(|address| impairments.map(|one| (address, one)))
     {
         let into = tempfile::tempdir().unwrap();
         run(Command::new("timeout")

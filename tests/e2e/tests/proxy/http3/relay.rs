@@ -20,7 +20,7 @@ impl Relay {
         tokio::spawn(async move {
             let mut buffer = vec![0; 1 << 16];
             let mut client = server;
-            let mut late = None;
+            let mut delayed = None;
             // The first datagram of each side is among those that are lost.
             let mut counts = [0_u64; 2];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
@@ -31,11 +31,11 @@ impl Relay {
                 *count += 1;
                 match *count % 23 {
                     1 => drop(lost.fetch_add(1, Relaxed)),
-                    4 | 15 if late.is_none() => late = Some((datagram.to_vec(), to)),
-                    place => {
-                        let again = (place == 9).then(|| (datagram.to_vec(), to));
+                    4 | 15 if delayed.is_none() => delayed = Some((datagram.to_vec(), to)),
+                    position => {
+                        let duplicate = (position == 9).then(|| (datagram.to_vec(), to));
                         let _ = socket.send_to(datagram, to).await;
-                        for (datagram, to) in late.take().into_iter().chain(again) {
+                        for (datagram, to) in delayed.take().into_iter().chain(duplicate) {
                             let _ = socket.send_to(&datagram, to).await;
                         }
                     }

@@ -36,7 +36,7 @@ async fn echo(site: &Site, address: SocketAddr, length: usize) {
     let mut received = Context::new(&SHA256);
     let send = async {
         // No two parts are the same.
-        for part in (0..length / PART).map(|at| random.slice(at..at + PART)) {
+        for part in (0..length / PART).map(|index| random.slice(index..index + PART)) {
             sent.update(&part);
             to.send_data(part).await.unwrap();
         }
@@ -88,9 +88,9 @@ async fn abort(connection: &quinn::Connection, count: usize) {
     let head = raw::head(raw::GET, "localhost", &[]);
     for batch in 0..count / BATCH {
         let mut streams = Vec::new();
-        for at in 0..BATCH {
+        for index in 0..BATCH {
             let (mut to, from) = connection.open_bi().await.unwrap();
-            to.write_all(&head[..[0, 4, head.len()][(batch + at) % 3]]).await.unwrap();
+            to.write_all(&head[..[0, 4, head.len()][(batch + index) % 3]]).await.unwrap();
             streams.push((to, from));
         }
         // What was written is sent before the resets are.

@@ -21,22 +21,22 @@ def with_requests():
     with requests.Session() as session:
         session.verify, session.trust_env = CA, False
         for _ in range(3):
-            answer = session.get(f"{URL}/head", headers={"X-Mark": "1"}, timeout=30)
-            assert answer.status_code == 200 and "x-mark" in answer.text.lower(), answer.text
+            response = session.get(f"{URL}/head", headers={"X-Mark": "1"}, timeout=30)
+            assert response.status_code == 200 and "x-mark" in response.text.lower(), response.text
             passed += 1
         # Of known length, then chunked.
-        answer = session.post(f"{URL}/", data=b"y" * SIZE, timeout=60)
-        assert answer.text == f"took {SIZE} bytes\n", answer.text
+        response = session.post(f"{URL}/", data=b"y" * SIZE, timeout=60)
+        assert response.text == f"took {SIZE} bytes\n", response.text
         passed += 1
         for _ in range(2):
-            answer = session.post(f"{URL}/", data=pieces(), timeout=60)
-            assert answer.text == f"took {SIZE} bytes\n", answer.text
+            response = session.post(f"{URL}/", data=pieces(), timeout=60)
+            assert response.text == f"took {SIZE} bytes\n", response.text
         passed += 1
-        with session.get(f"{URL}/bytes/{SIZE}", stream=True, timeout=60) as answer:
-            assert sum(len(piece) for piece in answer.iter_content(65536)) == SIZE
+        with session.get(f"{URL}/bytes/{SIZE}", stream=True, timeout=60) as response:
+            assert sum(len(piece) for piece in response.iter_content(65536)) == SIZE
         passed += 1
-        answer = session.get(f"{URL}/with?query=1&query=2#fragment", timeout=30)
-        assert answer.text.startswith("GET /with?query=1&query=2 HTTP/1.1\r\n"), answer.text
+        response = session.get(f"{URL}/with?query=1&query=2#fragment", timeout=30)
+        assert response.text.startswith("GET /with?query=1&query=2 HTTP/1.1\r\n"), response.text
         passed += 1
     print(f"requests: {passed} of 7")
 
@@ -44,9 +44,10 @@ def with_requests():
 async def with_httpx():
     passed = 0
     async with httpx.AsyncClient(http2=True, verify=CA, trust_env=False, timeout=60) as client:
-        answers = await asyncio.gather(*(client.get(f"{URL}/{n}") for n in range(100)))
-        for n, answer in enumerate(answers):
-            assert answer.http_version == "HTTP/2" and answer.text.startswith(f"GET /{n} "), answer.text
+        responses = await asyncio.gather(*(client.get(f"{URL}/{n}") for n in range(100)))
+        for n, response in enumerate(responses):
+            assert response.http_version == "HTTP/2", response.text
+            assert response.text.startswith(f"GET /{n} "), response.text
         passed += 1
         assert (await client.post(f"{URL}/", content=b"z" * SIZE)).text == f"took {SIZE} bytes\n"
         passed += 1
@@ -58,15 +59,15 @@ async def with_httpx():
 
         assert (await client.post(f"{URL}/", content=slowly())).text == f"took {SIZE} bytes\n"
         passed += 1
-        async with client.stream("GET", f"{URL}/bytes/{SIZE}") as answer:
+        async with client.stream("GET", f"{URL}/bytes/{SIZE}") as response:
             length = 0
-            async for piece in answer.aiter_bytes():
+            async for piece in response.aiter_bytes():
                 length += len(piece)
             assert length == SIZE
         passed += 1
         # The proxy refuses this request without closing the connection.
-        answer = await client.get(f"{URL}/", headers={"Host": "other.example"})
-        assert answer.status_code == 421, answer.status_code
+        response = await client.get(f"{URL}/", headers={"Host": "other.example"})
+        assert response.status_code == 421, response.status_code
         passed += 1
     # Without the test's CA, verification fails.
     async with httpx.AsyncClient(http2=True, trust_env=False, timeout=60) as client:

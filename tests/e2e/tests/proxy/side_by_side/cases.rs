@@ -19,14 +19,14 @@ impl Case {
 
     /// The request for the document: control characters as symbols, and cut if it is long.
     pub(crate) fn shown(&self) -> String {
-        let picture = |c: char| match c {
+        let control_picture = |c: char| match c {
             '\0'..='\x1f' => char::from_u32(0x2400 + u32::from(c)).unwrap_or(c),
             other => other,
         };
         let text = self.raw.replace("Host: localhost\r\n", "…");
-        let shown: String = text.chars().take(120).map(picture).collect();
-        let cut = if text.chars().count() > 120 { "…" } else { "" };
-        format!("`{shown}{cut}`")
+        let shown: String = text.chars().take(120).map(control_picture).collect();
+        let ellipsis = if text.chars().count() > 120 { "…" } else { "" };
+        format!("`{shown}{ellipsis}`")
     }
 }
 
@@ -180,18 +180,18 @@ fn framing() -> Rows {
 
 fn chunks() -> Rows {
     let post = |chunks: &str| post(CHUNKED, chunks);
-    let sent = "RFC 9112 requires CR LF; servers disagree about a bare LF";
+    let bare_lf = "RFC 9112 requires CR LF; servers disagree about a bare LF";
     vec![
         ("an extension", post("5;a=b\r\nhello\r\n0\r\n\r\n"), REBUILT),
         ("a trailer", post("2\r\nhi\r\n0\r\nX-T: y\r\n\r\n"), REBUILT),
-        ("LF after a chunk size", post("5\nhello\r\n0\r\n\r\n"), sent),
-        ("LF in an extension", post("5;a\nhello\r\n0\r\n\r\n"), sent),
+        ("LF after a chunk size", post("5\nhello\r\n0\r\n\r\n"), bare_lf),
+        ("LF in an extension", post("5;a\nhello\r\n0\r\n\r\n"), bare_lf),
         ("a space after a chunk size", post("5 \r\nhello\r\n0\r\n\r\n"), STRICT),
-        ("0x5", post("0x5\r\nhello\r\n0\r\n\r\n"), sent),
-        ("a negative size", post("-1\r\nhello\r\n0\r\n\r\n"), sent),
-        ("a size beyond 64 bits", post("10000000000000005\r\nhello\r\n0\r\n\r\n"), sent),
-        ("no size", post("\r\nhello\r\n0\r\n\r\n"), sent),
-        ("more data than the size", post("3\r\nhello\r\n0\r\n\r\n"), sent),
+        ("0x5", post("0x5\r\nhello\r\n0\r\n\r\n"), bare_lf),
+        ("a negative size", post("-1\r\nhello\r\n0\r\n\r\n"), bare_lf),
+        ("a size beyond 64 bits", post("10000000000000005\r\nhello\r\n0\r\n\r\n"), bare_lf),
+        ("no size", post("\r\nhello\r\n0\r\n\r\n"), bare_lf),
+        ("more data than the size", post("3\r\nhello\r\n0\r\n\r\n"), bare_lf),
         ("LF in a trailer", post("2\r\nhi\r\n0\r\nX-T: y\n\r\n"), STRICT),
     ]
 }

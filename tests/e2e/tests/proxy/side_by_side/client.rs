@@ -36,17 +36,17 @@ impl Client {
         let mut stream = rustls::StreamOwned::new(connection, socket);
         // A proxy that refuses a request may close the connection before it has read everything.
         let _closed = stream.write_all(bytes).and_then(|()| stream.flush());
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut buffer = [0; 16 * 1024];
-        let waits = loop {
+        let timed_out = loop {
             match stream.read(&mut buffer) {
                 Ok(0) => break false,
-                Ok(count) => answer.extend_from_slice(&buffer[..count]),
+                Ok(count) => response.extend_from_slice(&buffer[..count]),
                 Err(error) => break error.kind() == std::io::ErrorKind::WouldBlock,
             }
         };
-        let mut statuses = statuses(&answer);
-        if waits {
+        let mut statuses = statuses(&response);
+        if timed_out {
             statuses.push("waits".to_owned());
         }
         statuses
@@ -55,8 +55,8 @@ impl Client {
 
 /// Finds responses by their version at the beginning of a line. The bodies of the recorder don't
 /// contain that.
-fn statuses(answer: &[u8]) -> Vec<String> {
-    let text = String::from_utf8_lossy(answer);
+fn statuses(response: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(response);
     let heads = text.split("HTTP/1.").skip(1).filter_map(|head| head.get(2..5));
     heads.map(str::to_owned).collect()
 }

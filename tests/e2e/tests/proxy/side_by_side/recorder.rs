@@ -15,13 +15,13 @@ impl Recorder {
         let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let address = listener.local_addr().unwrap();
         let seen = Arc::<Mutex<Vec<String>>>::default();
-        let noted = Arc::clone(&seen);
+        let records = Arc::clone(&seen);
         // The thread ends with the test's process.
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let noted = Arc::clone(&noted);
+                let records = Arc::clone(&records);
                 std::thread::spawn(move || {
-                    let _front_gone = serve(&stream, &noted);
+                    let _front_gone = serve(&stream, &records);
                 });
             }
         });
@@ -36,7 +36,7 @@ impl Recorder {
 
 /// Answers with an empty body, so that no body can be taken for a response. `/range` and `/early`
 /// have special answers.
-fn serve(stream: &TcpStream, noted: &Mutex<Vec<String>>) -> std::io::Result<()> {
+fn serve(stream: &TcpStream, records: &Mutex<Vec<String>>) -> std::io::Result<()> {
     let mut reader = BufReader::new(stream);
     let mut writer = stream;
     loop {
@@ -58,7 +58,7 @@ fn serve(stream: &TcpStream, noted: &Mutex<Vec<String>>) -> std::io::Result<()> 
         let body = body(&head, &mut reader)?;
         // Only whole requests are recorded, and before the response is sent. So after the response,
         // the record exists.
-        noted.lock().unwrap_or_else(PoisonError::into_inner).push(note(&head, &line, body));
+        records.lock().unwrap_or_else(PoisonError::into_inner).push(summarize(&head, &line, body));
         let path = line.split(' ').nth(1).unwrap_or_default();
         writer.write_all(match path {
             "/range" if field(&head, "range").is_some() => {
@@ -80,17 +80,17 @@ fn serve(stream: &TcpStream, noted: &Mutex<Vec<String>>) -> std::io::Result<()> 
 }
 
 /// Method, target, length of the body, and the headers that some cases test. Long targets are cut.
-fn note(head: &str, line: &str, body: u64) -> String {
+fn summarize(head: &str, line: &str, body: u64) -> String {
     let mut words = line.split(' ');
     let method = words.next().unwrap_or_default();
     let target = words.next().unwrap_or_default();
     let target: String =
         target.chars().take(24).map(|c| if c.is_ascii() { c } else { '?' }).collect();
-    let mut note = format!("{method} {target}");
+    let mut summary = format!("{method} {target}");
     if body > 0 {
-        note.push_str(&format!(" +{body} B"));
+        summary.push_str(&format!(" +{body} B"));
     }
-    for shown in [
+    for header in [
         "transfer-encoding",
         "upgrade",
         "x_under",
@@ -101,20 +101,20 @@ fn note(head: &str, line: &str, body: u64) -> String {
         "x-nul",
         "proxy",
     ] {
-        for value in fields(head, shown) {
+        for value in fields(head, header) {
             let value = if value.contains("6.6.6.6") { "forged" } else { value };
-            if shown != "x-forwarded-for" || value == "forged" {
-                note.push_str(&format!(" {shown}={value}"));
+            if header != "x-forwarded-for" || value == "forged" {
+                summary.push_str(&format!(" {header}={value}"));
             }
         }
     }
-    note
+    summary
 }
 
 fn fields<'a>(head: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     head.lines().filter_map(move |line| {
-        let (found, value) = line.split_once(':')?;
-        found.trim().eq_ignore_ascii_case(name).then(|| value.trim())
+        let (key, value) = line.split_once(':')?;
+        key.trim().eq_ignore_ascii_case(name).then(|| value.trim())
     })
 }
 
@@ -127,7 +127,7 @@ fn body(head: &str, reader: &mut impl BufRead) -> std::io::Result<u64> {
     if field(head, "transfer-encoding").is_none() {
         let length =
             field(head, "content-length").and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
-        return exactly(length, reader);
+        return discard_exactly(length, reader);
     }
     let mut total = 0;
     loop {
@@ -146,12 +146,12 @@ fn body(head: &str, reader: &mut impl BufRead) -> std::io::Result<u64> {
             }
             return Ok(total);
         }
-        total += exactly(size, reader)?;
-        exactly(2, reader)?;
+        total += discard_exactly(size, reader)?;
+        discard_exactly(2, reader)?;
     }
 }
 
-fn exactly(length: u64, reader: &mut impl BufRead) -> std::io::Result<u64> {
-    let taken = std::io::copy(&mut reader.take(length), &mut std::io::sink())?;
-    if taken == length { Ok(length) } else { Err(std::io::ErrorKind::UnexpectedEof.into()) }
+fn discard_exactly(length: u64, reader: &mut impl BufRead) -> std::io::Result<u64> {
+    let copied = std::io::copy(&mut reader.take(length), &mut std::io::sink())?;
+    if copied == length { Ok(length) } else { Err(std::io::ErrorKind::UnexpectedEof.into()) }
 }

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use super::cases::Case;
 
-const MARK: &str = "<!-- The rest is written by cargo xtask test --manual write_the_table. -->\n";
+const MARKER: &str = "<!-- The rest is written by cargo xtask test --manual write_the_table. -->\n";
 
 /// A row of the table in the document.
 pub(crate) struct Row {
     pub(crate) name: String,
-    pub(crate) here: String,
+    pub(crate) ours: String,
 }
 
 fn file() -> PathBuf {
@@ -19,24 +19,24 @@ fn file() -> PathBuf {
 
 pub(crate) fn read() -> Vec<Row> {
     let text = std::fs::read_to_string(file()).unwrap();
-    let (_, rows) = text.split_once(MARK).unwrap();
+    let (_, rows) = text.split_once(MARKER).unwrap();
     let cells =
         rows.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| request |"));
     cells
         .map(|line| {
             let cells: Vec<&str> = line.trim_matches('|').split(" | ").map(str::trim).collect();
-            Row { name: cells[0].to_owned(), here: cells[2].to_owned() }
+            Row { name: cells[0].to_owned(), ours: cells[2].to_owned() }
         })
         .collect()
 }
 
-pub(crate) fn write(cases: &[Case], here: &[String], nginx: &[String], haproxy: &[String]) {
+pub(crate) fn write(cases: &[Case], ours: &[String], nginx: &[String], haproxy: &[String]) {
     let text = std::fs::read_to_string(file()).unwrap();
-    let (introduction, _) = text.split_once(MARK).unwrap();
-    let mut text = format!("{introduction}{MARK}");
+    let (introduction, _) = text.split_once(MARKER).unwrap();
+    let mut text = format!("{introduction}{MARKER}");
     let mut group = "";
     let mut unexplained = Vec::new();
-    for (at, case) in cases.iter().enumerate() {
+    for (index, case) in cases.iter().enumerate() {
         if case.group != group {
             group = case.group;
             write!(
@@ -46,13 +46,16 @@ pub(crate) fn write(cases: &[Case], here: &[String], nginx: &[String], haproxy: 
             )
             .unwrap();
         }
-        let same = here[at] == nginx[at] && here[at] == haproxy[at];
+        let same = ours[index] == nginx[index] && ours[index] == haproxy[index];
         if !same && case.why.is_empty() {
-            unexplained
-                .push(format!("{}: {} / {} / {}", case.name, here[at], nginx[at], haproxy[at]));
+            unexplained.push(format!(
+                "{}: {} / {} / {}",
+                case.name, ours[index], nginx[index], haproxy[index]
+            ));
         }
         let why = if same { "" } else { case.why };
-        let row = [case.name, &case.shown(), &here[at], &nginx[at], &haproxy[at], why].join(" | ");
+        let row = [case.name, &case.shown(), &ours[index], &nginx[index], &haproxy[index], why]
+            .join(" | ");
         writeln!(text, "| {} |", row.trim_end()).unwrap();
     }
     std::fs::write(file(), text).unwrap();

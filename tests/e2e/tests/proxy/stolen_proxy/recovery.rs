@@ -308,7 +308,10 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
         assert!(key.is_confined(), "{key:?}");
         if label == "localhost" {
             assert_eq!(site_key, key.id.to_string());
-            assert!(!key.attributes.has(keycore_wire::Attribute::Destroyable), "it is not deleted");
+            assert!(
+                !key.attributes.has(keycore_wire::Attribute::Destroyable),
+                "the site's key must not be destroyable"
+            );
         } else if label == kept {
             assert!(!key.attributes.has_any(keycore_wire::Attributes::USAGES), "{key:?}");
         } else {
@@ -368,7 +371,7 @@ fn undeletable_ticket_keys_are_reported_and_renamed_site_keys_survive() {
     fixture.web(&format!("key set-attribute localhost --label {renamed}"));
 
     let front = fixture.start_logging_proxy();
-    wait::until("the proxy has looked at all three periods", TIMEOUT, || {
+    wait::until("the proxy has checked all three periods", TIMEOUT, || {
         (fixture.keys().len() == 3).then_some(())
     });
     assert!(fixture.log().contains("and can't be deleted"), "{}", fixture.log());

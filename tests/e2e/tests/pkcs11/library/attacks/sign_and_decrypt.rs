@@ -17,13 +17,16 @@ const ALLOWED: &str = "rsa-sign-and-decrypt = true\n";
 const SHA256: &[u8] =
     b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
 
-fn allowing() -> Token {
+fn permissive_token() -> Token {
     let site = SiteOptions { configuration: ALLOWED, ..SiteOptions::default() };
     Token::with(TokenOptions { site, ..TokenOptions::default() })
 }
 
 /// Requests a pair that signs and decrypts, and optionally wraps. Returns `(public, private)`.
-fn make_pair(attacker: &Attacker<'_>, wraps: bool) -> Result<(ObjectHandle, ObjectHandle), Error> {
+fn generate_pair(
+    attacker: &Attacker<'_>,
+    wraps: bool,
+) -> Result<(ObjectHandle, ObjectHandle), Error> {
     let public = [Attribute::ModulusBits(2048.into()), Attribute::Wrap(wraps)];
     let private = [
         Attribute::Sign(true),
@@ -38,7 +41,7 @@ fn make_pair(attacker: &Attacker<'_>, wraps: bool) -> Result<(ObjectHandle, Obje
 
 #[test]
 fn all_attacks_are_still_refused() {
-    let token = allowing();
+    let token = permissive_token();
     let library = token.open();
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
     for attack in ATTACKS {
@@ -51,7 +54,7 @@ fn all_attacks_are_still_refused() {
 /// Clulow's attacks with such a key. It can't wrap or unwrap, even if its template asks for that.
 fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts(attacker: &Attacker<'_>) {
     let session = &attacker.session;
-    let (public, private) = make_pair(attacker, true).unwrap();
+    let (public, private) = generate_pair(attacker, true).unwrap();
     assert!(attacker.has(private, AttributeType::Sign));
     let known = session.encrypt(&oaep(), public, &KNOWN).unwrap();
     assert_eq!(session.decrypt(&oaep(), private, &known).unwrap(), KNOWN);
@@ -71,14 +74,16 @@ fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts(attacker: &Attacker<'_>) {
 /// to get its signature, and to "sign" a ciphertext to get its plaintext.
 fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
     let session = &attacker.session;
-    let (public, private) = make_pair(attacker, false).unwrap();
+    let (public, private) = generate_pair(attacker, false).unwrap();
     let info = [SHA256, &[0x5a; 32]].concat();
     let padded = [&[0, 1][..], &vec![0xff; 256 - 3 - info.len()], &[0], &info].concat();
     let signature = session.sign(&Mechanism::RsaPkcs, private, &info).unwrap();
     // Implicit rejection: invalid padding yields pseudorandom bytes, which reveal nothing.
-    let got = session.decrypt(&Mechanism::RsaPkcs, private, &padded).unwrap();
-    assert!(got.len() < signature.len() - 10);
-    assert!(got.len() < 8 || !signature.windows(got.len()).any(|part| part == got));
+    let plaintext = session.decrypt(&Mechanism::RsaPkcs, private, &padded).unwrap();
+    assert!(plaintext.len() < signature.len() - 10);
+    assert!(
+        plaintext.len() < 8 || !signature.windows(plaintext.len()).any(|part| part == plaintext)
+    );
     refused(session.decrypt(&oaep(), private, &padded), RvError::EncryptedDataInvalid);
     refused(session.decrypt(&Mechanism::RsaX509, private, &padded), RvError::MechanismInvalid);
 
@@ -91,10 +96,10 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
 /// lose usages.
 #[test]
 fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
-    let mut token = allowing();
+    let mut token = permissive_token();
     let library = token.open();
     let attacker = Attacker { token: &token, session: library.session(), keys: Cell::new(0) };
-    let (public, private) = make_pair(&attacker, false).unwrap();
+    let (public, private) = generate_pair(&attacker, false).unwrap();
     let Attacker { session, keys, .. } = attacker;
     token.site_mut().stop_engines(Signal::TERM);
     let file = token.site().path("engine.toml");
@@ -106,7 +111,7 @@ fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let decrypt = |key| attacker.session.decrypt(&Mechanism::RsaPkcs, key, &secret);
     assert_eq!(decrypt(private).unwrap(), KNOWN);
     attacker.set_attribute(private, Attribute::Decrypt(false)).unwrap();
-    let (_, narrowed) = make_pair(&attacker, false).unwrap();
+    let (_, narrowed) = generate_pair(&attacker, false).unwrap();
     for key in [private, narrowed] {
         refused(attacker.set_attribute(key, Attribute::Decrypt(true)), RvError::AttributeReadOnly);
         refused(decrypt(key), RvError::KeyFunctionNotPermitted);
