@@ -252,8 +252,8 @@ fn send_backup(client: &mut Client, path: &Path) -> Result<BackupContent, CliErr
 
 /// Uploads a file in chunks.
 fn send_chunks(client: &mut Client, path: &Path) -> Result<(), CliError> {
-    let failed = |source| CliError::Read { path: path.to_owned(), source };
-    let mut file = keycore_files::open(path).map_err(failed)?;
+    let read_error = |source| CliError::Read { path: path.to_owned(), source };
+    let mut file = keycore_files::open(path).map_err(read_error)?;
     let mut chunk = vec![0; MAX_BACKUP_CHUNK];
     let mut offset = 0;
     loop {
@@ -261,7 +261,7 @@ fn send_chunks(client: &mut Client, path: &Path) -> Result<(), CliError> {
             Ok(0) => break,
             Ok(length) => length,
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(read_error(error)),
         };
         client
             .call(&BackupChunk { offset, bytes: &chunk[..length] })

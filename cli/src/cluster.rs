@@ -85,7 +85,7 @@ impl ClusterCommand {
     pub(crate) fn run(&self, connection: &Connection) -> Result<Output, CliError> {
         match self {
             Self::Init(method) => method.initialize(connection),
-            Self::Unseal(part) => part.submit(connection),
+            Self::Unseal(input) => input.submit(connection),
             Self::ChangeUnseal(change) => change.run(connection),
             Self::RotateKey => {
                 let status = connection.as_user(|user| user.call(&RotateClusterKey))?;
@@ -167,11 +167,11 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
             engine
         })
         .collect();
-    let head = [
+    let headers = [
         "ENGINE", "STATE", "REPLICA", "ZONE", "PID", "VERSION", "STARTED", "REVISION", "SESSIONS",
         "USERS", "KEYS",
     ];
-    let mut text = table(head, &rows);
+    let mut text = table(headers, &rows);
     for (endpoint, reply) in endpoints.iter().zip(&replies) {
         match reply {
             Ok(ClusterStatus { failed_self_test: Some(test), .. }) => {

@@ -160,8 +160,8 @@ impl UserClient {
                     Some(RefusalCode::DecryptionFailed | RefusalCode::WrongSignature)
                 ) =>
             {
-                let found = self.call(&FindKey { key: KeySelector::Id(old) }).ok();
-                CliError::Advised { error, advice: rotation_advice(old, found.as_ref()).into() }
+                let old_key = self.call(&FindKey { key: KeySelector::Id(old) }).ok();
+                CliError::Advised { error, advice: rotation_advice(old, old_key.as_ref()).into() }
             }
             (failure, _) => failure,
         })
@@ -176,8 +176,8 @@ impl UserClient {
     }
 }
 
-fn rotation_advice(old: KeyId, found: Option<&KeyInfo>) -> String {
-    match found {
+fn rotation_advice(old: KeyId, old_key: Option<&KeyInfo>) -> String {
+    match old_key {
         Some(KeyInfo { retired_until: Some(end), .. }) if *end != KEPT_FOR_EVER => format!(
             "this key replaced id:{old}: use that key for older data and signatures. It is \
              deleted on {}",
@@ -238,8 +238,8 @@ impl Connection {
 
     /// Returns the name to verify remote engines against, if one is configured.
     fn tls_name(&self) -> Result<Option<TlsName>, CliError> {
-        let named = std::env::var_os("HSM_TLS_NAME").filter(|name| !name.is_empty());
-        match (&self.tls_name, named) {
+        let from_env = std::env::var_os("HSM_TLS_NAME").filter(|name| !name.is_empty());
+        match (&self.tls_name, from_env) {
             (Some(name), _) => Ok(Some(name.clone())),
             (None, Some(name)) => name
                 .to_string_lossy()
@@ -260,10 +260,10 @@ impl Connection {
     /// A reload restarts the engines one at a time, and the only socket may belong to one that is
     /// about to exit. If an engine closes the connection, the sockets are therefore listed again.
     pub(crate) fn connect(&self) -> Result<Client, CliError> {
-        for pause in RECONNECT_DELAYS {
+        for delay in RECONNECT_DELAYS {
             match Client::connect(&self.endpoints()?, self.timeout()) {
                 Err(Error::NoEngine { engines }) if any_closed_connection(&engines) => {
-                    std::thread::sleep(pause);
+                    std::thread::sleep(delay);
                 }
                 other => return Ok(other?),
             }

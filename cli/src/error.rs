@@ -282,15 +282,15 @@ const SHARED_STORE_ADVICE: &str = "run this on another machine, or name one with
 
 /// Returns whether an engine accepted a connection and closed it without replying.
 pub(crate) fn any_closed_connection(engines: &[EngineFailure]) -> bool {
-    let words = ["Connection reset", "Broken pipe", "closed the connection"];
-    engines.iter().any(|engine| words.iter().any(|word| engine.reason.contains(word)))
+    let patterns = ["Connection reset", "Broken pipe", "closed the connection"];
+    engines.iter().any(|engine| patterns.iter().any(|pattern| engine.reason.contains(pattern)))
 }
 
 /// Returns advice on connecting. Errors from engines that responded take precedence, because they
 /// are more specific.
 fn connection_advice(engines: &[EngineFailure]) -> &'static str {
-    let any = |words: &[&str]| {
-        engines.iter().any(|engine| words.iter().any(|word| engine.reason.contains(word)))
+    let any = |patterns: &[&str]| {
+        engines.iter().any(|engine| patterns.iter().any(|pattern| engine.reason.contains(pattern)))
     };
     if any(&["invalid peer certificate"]) {
         "is --tls-ca the trust anchor of this cluster, and is its certificate for the name in \
@@ -431,7 +431,7 @@ mod tests {
             let engines = vec![EngineFailure { endpoint, reason: reason.to_owned() }];
             CliError::Engine(ClientError::NoEngine { engines }).text()
         };
-        for (reason, word) in [
+        for (reason, pattern) in [
             ("can't connect: invalid peer certificate: UnknownIssuer", "--tls-ca"),
             ("the connection broke: received fatal alert: UnknownCA", "--tls-certificate"),
             ("the connection broke: Connection reset by peer (os error 104)", "allow-uids"),
@@ -439,7 +439,7 @@ mod tests {
             ("can't connect: Permission denied (os error 13)", "socket-access"),
             ("can't connect: Connection refused (os error 111)", "is hsm-engine running"),
         ] {
-            assert!(advice(reason).contains(word), "{}", advice(reason));
+            assert!(advice(reason).contains(pattern), "{}", advice(reason));
         }
     }
 

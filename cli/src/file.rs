@@ -45,15 +45,15 @@ pub(crate) fn read_checked(
     limit: usize,
     check: impl FnOnce(&Metadata) -> Result<(), CliError>,
 ) -> Result<Zeroizing<Vec<u8>>, CliError> {
-    let failed = |source| CliError::Read { path: path.to_owned(), source };
+    let read_error = |source| CliError::Read { path: path.to_owned(), source };
     let file = open(path)?;
     if !is_standard_input(path) {
-        check(&file.metadata().map_err(failed)?)?;
+        check(&file.metadata().map_err(read_error)?)?;
     }
     // Allocate once, because reallocation would leave copies in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 2));
     let read_limit = u64::try_from(limit).unwrap_or(u64::MAX).saturating_add(1);
-    file.take(read_limit).read_to_end(&mut bytes).map_err(failed)?;
+    file.take(read_limit).read_to_end(&mut bytes).map_err(read_error)?;
     if bytes.len() > limit { Err(too_long(path, limit)) } else { Ok(bytes) }
 }
 
@@ -133,8 +133,8 @@ mod tests {
         std::fs::set_permissions(&path, PermissionsExt::from_mode(0o600)).unwrap();
         std::fs::write(&other, b"another's").unwrap();
         let mut mode = 0;
-        let read = read_checked(&path, 100, |found| {
-            mode = found.permissions().mode() & 0o777;
+        let read = read_checked(&path, 100, |metadata| {
+            mode = metadata.permissions().mode() & 0o777;
             std::fs::rename(&other, &path).unwrap();
             Ok(())
         });

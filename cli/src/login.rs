@@ -176,10 +176,10 @@ fn log_in(connection: &Connection, method: LoginMethod) -> Result<Output, CliErr
         }
     };
     sessions.save(cluster, &location, &user, &grant)?;
-    let ends = timestamp(grant.expires_at);
+    let expires_at = timestamp(grant.expires_at);
     let output = Output::new(
-        format!("logged in as {user} ({}) until {ends}; hsm logout ends it", grant.role),
-        json!({ "user": user, "role": grant.role.name(), "expires_at": ends }),
+        format!("logged in as {user} ({}) until {expires_at}; hsm logout ends it", grant.role),
+        json!({ "user": user, "role": grant.role.name(), "expires_at": expires_at }),
     );
     let proposals =
         if previous.is_empty() { 0 } else { count_orphaned_proposals(&mut client, &user) };

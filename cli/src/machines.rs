@@ -22,7 +22,7 @@ impl SkippedMachines {
         let Some(MachineList { own, machines, .. }) = list(engine)? else {
             return Ok(Self::default());
         };
-        let advised = |machine: MachineStatus| {
+        let with_advice = |machine: MachineStatus| {
             let advice = match Member::from(&machine).addresses().first() {
                 Some(address) => {
                     format!("run this there, or with --engine {}", shell_quote(address.to_string()))
@@ -31,7 +31,9 @@ impl SkippedMachines {
             };
             (machine, advice)
         };
-        Ok(Self(machines.into_iter().filter(|it| it.machine != own).map(advised).collect()))
+        Ok(Self(
+            machines.into_iter().filter(|status| status.machine != own).map(with_advice).collect(),
+        ))
     }
 
     /// Returns one line per machine.
@@ -44,9 +46,9 @@ impl SkippedMachines {
         if self.0.is_empty() {
             return output;
         }
-        let views = self.0.iter().map(
-            |(it, reason)| json!({ "machine": it.machine, "name": it.name, "reason": reason }),
-        );
+        let views = self.0.iter().map(|(MachineStatus { machine, name, .. }, reason)| {
+            json!({ "machine": machine, "name": name, "reason": reason })
+        });
         let output = output.with("machines_not_asked", views.collect());
         self.describe().iter().fold(output, |output, machine| {
             output.note(format!("not queried, so its {items} are missing: {machine}"))
@@ -75,8 +77,10 @@ pub(crate) fn all_engines(
     let Some(list) = list(engine)? else { return Ok((endpoints, SkippedMachines::default())) };
     let local = matches!(engine.endpoint(), Endpoint::Unix(_)).then_some(list.own);
     let access = connection.remote_access();
-    for machine in
-        list.machines.into_iter().filter(|it| Some(it.machine) != local && !it.has_left())
+    for machine in list
+        .machines
+        .into_iter()
+        .filter(|status| Some(status.machine) != local && !status.has_left())
     {
         let reason = match access.as_ref().map(|access| Member::from(&machine).endpoints(access)) {
             // Querying it would take the whole timeout.
@@ -84,10 +88,10 @@ pub(crate) fn all_engines(
                 format!("it has been silent for {} s", machine.silent_secs)
             }
             Err(failure) => failure.to_string(),
-            Ok(found) if found.is_empty() => "it advertises no address".to_owned(),
-            Ok(mut found) => {
-                found.retain(|endpoint| !endpoints.contains(endpoint));
-                endpoints.extend(found);
+            Ok(addresses) if addresses.is_empty() => "it advertises no address".to_owned(),
+            Ok(mut addresses) => {
+                addresses.retain(|endpoint| !endpoints.contains(endpoint));
+                endpoints.extend(addresses);
                 continue;
             }
         };

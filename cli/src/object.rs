@@ -186,8 +186,8 @@ fn id_of_key(engine: &UserClient, spki: &[u8]) -> Result<GivenId, CliError> {
     let Some(KeyInfo { id: key, .. }) = key_by_spki(engine, spki)? else {
         return Ok(GivenId::default());
     };
-    let own = || key.0.to_vec().try_into().unwrap_or_default();
-    Ok(fetch_names(engine, key)?.id.unwrap_or_else(own))
+    let key_id = || key.0.to_vec().try_into().unwrap_or_default();
+    Ok(fetch_names(engine, key)?.id.unwrap_or_else(key_id))
 }
 
 fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliError> {
@@ -195,8 +195,8 @@ fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliE
         ObjectArgument::Id(id) => ObjectsWanted::One(*id),
         ObjectArgument::Label(label) => ObjectsWanted::WithLabel(label.clone()),
     };
-    let mut found = engine.call(&ListObjects { which, after: None, limit: 2 })?.objects;
-    match (found.pop(), found.is_empty()) {
+    let mut matches = engine.call(&ListObjects { which, after: None, limit: 2 })?.objects;
+    match (matches.pop(), matches.is_empty()) {
         (Some(object), true) => Ok(object),
         (Some(_), false) => Err(CliError::Declined {
             what: "several objects have this label",
@@ -238,8 +238,8 @@ fn show(object: &ObjectInfo, out: &OutputFile) -> Result<Output, CliError> {
         ObjectClass::Data => {
             let text = BASE64.encode(value);
             data["value"] = text.clone().into();
-            let created = CryptoResult { what: "the data", bytes: value, text, is_secret: false };
-            return out.write_bytes(&created, data);
+            let result = CryptoResult { what: "the data", bytes: value, text, is_secret: false };
+            return out.write_bytes(&result, data);
         }
     };
     let pem = to_pem(label, value);

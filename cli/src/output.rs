@@ -223,12 +223,12 @@ pub(crate) fn json_text(value: &Value) -> String {
 }
 
 /// Formats a time as RFC 3339 in UTC, to the second.
-pub(crate) fn timestamp(at: UnixMillis) -> String {
-    let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
+pub(crate) fn timestamp(millis: UnixMillis) -> String {
+    let seconds = i64::try_from(millis.0 / 1000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds)
         .ok()
         .and_then(|time| time.format(&Rfc3339).ok())
-        .unwrap_or_else(|| format!("{} ms after 1970", at.0))
+        .unwrap_or_else(|| format!("{} ms after 1970", millis.0))
 }
 
 #[cfg(test)]

@@ -64,18 +64,18 @@ pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, CliError>
         other => other,
     };
     if let Some(path) = file {
-        let private = |found: &std::fs::Metadata| match found.mode() & 0o077 {
+        let check_private = |metadata: &std::fs::Metadata| match metadata.mode() & 0o077 {
             0 => Ok(()),
             _ => Err(CliError::Exposed {
                 problem: format!(
                     "holds an unseal secret and has mode {:04o}",
-                    found.mode() & 0o7777
+                    metadata.mode() & 0o7777
                 ),
                 advice: format!("only its owner may read it: chmod 600 {}", shell_path(path)),
                 path: path.to_owned(),
             }),
         };
-        return read_unseal(path, private);
+        return read_unseal(path, check_private);
     }
     prompt_twice("New unseal secret: ", "secrets").map_err(no_terminal)
 }
@@ -102,7 +102,8 @@ fn read_unseal(
 
 /// Removes trailing line endings. Other whitespace is part of the secret.
 fn trim_line_endings(text: &[u8]) -> &[u8] {
-    let end = text.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |at| at + 1);
+    let end =
+        text.iter().rposition(|byte| !matches!(byte, b'\n' | b'\r')).map_or(0, |index| index + 1);
     &text[..end]
 }
 
@@ -272,11 +273,11 @@ mod tests {
     fn a_descriptor_is_read_to_its_end() {
         use std::os::fd::AsRawFd;
         let number = |reader: &io::PipeReader| u32::try_from(reader.as_raw_fd()).unwrap();
-        for by in [from_fd, |fd| from_reader(duplicate(fd).unwrap(), Path::new("pipe"))] {
+        for read in [from_fd, |fd| from_reader(duplicate(fd).unwrap(), Path::new("pipe"))] {
             let (reader, mut writer) = io::pipe().unwrap();
             io::Write::write_all(&mut writer, b"from a pipe\n").unwrap();
             drop(writer);
-            assert_eq!(by(number(&reader)).unwrap().expose(), b"from a pipe");
+            assert_eq!(read(number(&reader)).unwrap().expose(), b"from a pipe");
         }
         assert!(from_fd(u32::MAX).is_err());
     }

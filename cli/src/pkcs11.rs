@@ -116,7 +116,7 @@ impl Check {
         if let Some(path) = &self.library {
             // The dynamic loader would block on a FIFO. It searches for a name without a slash.
             let is_path = path.components().count() > 1;
-            if is_path && path.metadata().is_ok_and(|found| !found.is_file()) {
+            if is_path && path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
                 let problem = format!("{} is not a regular file", path.display());
                 return Err(check_error(problem, "name the library's file with --library"));
             }
@@ -141,7 +141,7 @@ impl Check {
         let mut labels = Vec::new();
         for slot in library.get_slots_with_token().map_err(list_error)? {
             let token = library.get_token_info(slot).map_err(list_error)?;
-            if self.token.as_deref().is_none_or(|wanted| wanted == token.label()) {
+            if self.token.as_deref().is_none_or(|label| label == token.label()) {
                 return Ok((slot, token));
             }
             labels.push(token.label().to_owned());
@@ -154,10 +154,10 @@ impl Check {
     }
 
     fn sign(&self, session: &Session) -> Result<String, CliError> {
-        let mut wanted = vec![Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Sign(true)];
-        wanted.extend(self.key.iter().map(|label| Attribute::Label(label.as_bytes().to_vec())));
+        let mut template = vec![Attribute::Class(ObjectClass::PRIVATE_KEY), Attribute::Sign(true)];
+        template.extend(self.key.iter().map(|label| Attribute::Label(label.as_bytes().to_vec())));
         let keys = session
-            .find_objects(&wanted)
+            .find_objects(&template)
             .map_err(|error| library_error("can't search for keys", &error, LOG_ADVICE))?;
         for key in keys {
             let Some((name, mechanism)) = signing_mechanism(session, key)? else { continue };
@@ -320,9 +320,9 @@ fn verify(
     message: &[u8],
     signature: &[u8],
 ) -> Result<(), LibraryError> {
-    let mut wanted = session.get_attributes(key, &[AttributeType::Id])?;
-    wanted.push(Attribute::Class(ObjectClass::PUBLIC_KEY));
-    let public = session.find_objects(&wanted)?;
+    let mut template = session.get_attributes(key, &[AttributeType::Id])?;
+    template.push(Attribute::Class(ObjectClass::PUBLIC_KEY));
+    let public = session.find_objects(&template)?;
     let public = *public.first().ok_or(LibraryError::NotSupported)?;
     session.verify(mechanism, public, message, signature)
 }

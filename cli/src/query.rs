@@ -18,7 +18,7 @@ pub(crate) fn key_by_spki(engine: &UserClient, spki: &[u8]) -> Result<Option<Key
         Err(CliError::Engine(Error::Refused(refusal))) if refusal.code == RefusalCode::NotFound => {
             Ok(None)
         }
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) enum QuorumCommand {
         #[arg(long, value_name = "NAME")]
         approver: Option<UserName>,
         #[command(flatten)]
-        by: SignatureSource,
+        signer: SignatureSource,
     },
 }
 
@@ -96,16 +96,16 @@ impl QuorumCommand {
     ) -> Result<Output, CliError> {
         match self {
             Self::TokenSign(command) => command.run(connection, parse),
-            Self::Approve { token, approver, by } => connection.as_user(|engine| {
+            Self::Approve { token, approver, signer } => connection.as_user(|engine| {
                 let tokens = engine.call(&QuorumList)?.tokens;
-                let found = tokens.into_iter().find(|found| found.id == *token);
-                let found = found.ok_or_else(|| {
+                let proposal = tokens.into_iter().find(|proposal| proposal.id == *token);
+                let proposal = proposal.ok_or_else(|| {
                     CliError::Usage(format!("no token {token} is awaiting approval"))
                 })?;
                 // Show the text on standard error before signing it.
-                eprint(&found.text);
+                eprint(&proposal.text);
                 let approver = approver.clone().unwrap_or_else(|| engine.user.clone());
-                let signature = by.sign(&found.text)?;
+                let signature = signer.sign(&proposal.text)?;
                 let token = engine.call(&QuorumApprove {
                     token: *token,
                     approver: approver.clone(),
@@ -217,8 +217,8 @@ fn listing(tokens: &[QuorumToken], is_orphaned: impl Fn(&QuorumToken) -> bool) -
             view
         })
         .collect();
-    let head = ["TOKEN", "PROPOSER", "OPERATION", "APPROVALS", "EXPIRES"];
-    let output = Output::new(table(head, &rows), json!({ "tokens": views }));
+    let headers = ["TOKEN", "PROPOSER", "OPERATION", "APPROVALS", "EXPIRES"];
+    let output = Output::new(table(headers, &rows), json!({ "tokens": views }));
     tokens.iter().filter(|token| is_orphaned(token)).fold(output, |output, token| {
         output.note(format!(
             "{} belongs to another of your sessions, and can only be used there: propose it again \
@@ -261,7 +261,7 @@ fn single_admin_warning(rules: &QuorumRules) -> Option<String> {
     if unprotected.is_empty() || unprotected.len() == values.len() {
         return None;
     }
-    let abilities: Vec<_> = unprotected.iter().map(|(_, _, can)| *can).collect();
+    let abilities: Vec<_> = unprotected.iter().map(|(_, _, ability)| *ability).collect();
     let set: Vec<_> = unprotected
         .iter()
         .map(|(service, ..)| {

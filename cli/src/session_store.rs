@@ -104,7 +104,7 @@ impl SessionStore {
         user: &UserName,
         grant: &SessionGrant,
     ) -> Result<(), CliError> {
-        self.make_directory()?;
+        self.create_directory()?;
         let _lock = DirectoryLock::wait(&self.directory);
         write(
             &self.path(cluster, location, user),
@@ -122,11 +122,12 @@ impl SessionStore {
         location: &Location,
         user: Option<&UserName>,
     ) -> Result<Vec<Session>, CliError> {
-        let mut found = self.all(cluster, location, user)?;
-        found.sort_by_key(|session| (session.is_from_other_address, Reverse(session.expires_at)));
+        let mut sessions = self.all(cluster, location, user)?;
+        sessions
+            .sort_by_key(|session| (session.is_from_other_address, Reverse(session.expires_at)));
         // Users that are logged in at this address take precedence.
-        let here = found.iter().filter(|session| !session.is_from_other_address).count();
-        let candidates = if here > 0 { &found[..here] } else { &found[..] };
+        let local_count = sessions.iter().filter(|session| !session.is_from_other_address).count();
+        let candidates = if local_count > 0 { &sessions[..local_count] } else { &sessions[..] };
         let mut users: Vec<_> = candidates.iter().map(|session| session.user.clone()).collect();
         users.sort_unstable();
         users.dedup();
@@ -137,8 +138,8 @@ impl SessionStore {
                 users.join(" or ")
             )));
         }
-        found.retain(|session| users.first() == Some(&session.user));
-        Ok(found)
+        sessions.retain(|session| users.first() == Some(&session.user));
+        Ok(sessions)
     }
 
     fn all(
@@ -149,22 +150,22 @@ impl SessionStore {
     ) -> Result<Vec<Session>, CliError> {
         let Ok(entries) = std::fs::read_dir(&self.directory) else { return Ok(Vec::new()) };
         let prefix = prefix(cluster);
-        let mut found = Vec::new();
+        let mut sessions = Vec::new();
         for entry in entries.flatten() {
             let name = entry.file_name();
             let Some(name) = name.to_str().and_then(|name| name.strip_prefix(&prefix)) else {
                 continue;
             };
             // Earlier versions stored one file for all addresses.
-            let (name, created_at) = name.split_once('+').unwrap_or((name, ""));
-            let Ok(named) = name.parse::<UserName>() else { continue };
-            if user.is_none_or(|user| *user == named)
-                && let Some(session) = read(&entry.path(), &named)?
+            let (name, origin) = name.split_once('+').unwrap_or((name, ""));
+            let Ok(owner) = name.parse::<UserName>() else { continue };
+            if user.is_none_or(|user| *user == owner)
+                && let Some(session) = read(&entry.path(), &owner)?
             {
-                found.push(Session { is_from_other_address: created_at != location.0, ..session });
+                sessions.push(Session { is_from_other_address: origin != location.0, ..session });
             }
         }
-        Ok(found)
+        Ok(sessions)
     }
 
     fn path(&self, cluster: ClusterId, location: &Location, user: &UserName) -> PathBuf {
@@ -172,11 +173,11 @@ impl SessionStore {
         self.directory.join(format!("{}{user}+{}", prefix(cluster), location.0))
     }
 
-    fn make_directory(&self) -> Result<(), CliError> {
+    fn create_directory(&self) -> Result<(), CliError> {
         let path = &self.directory;
-        let failed = |source| CliError::Write { path: path.clone(), source };
-        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
-        let metadata = path.symlink_metadata().map_err(failed)?;
+        let io_error = |source| CliError::Write { path: path.clone(), source };
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error)?;
+        let metadata = path.symlink_metadata().map_err(io_error)?;
         if metadata.is_dir() && is_private(&metadata) {
             return Ok(());
         }
@@ -231,7 +232,7 @@ impl Session {
     }
 
     fn remove(&self) -> Result<(), CliError> {
-        let failed = |source| CliError::Write { path: self.path.clone(), source };
+        let io_error = |source| CliError::Write { path: self.path.clone(), source };
         let wiped = open(&self.path, File::options().write(true)).and_then(|mut file| {
             let length = file.metadata()?.len().min(MAX_FILE_LEN);
             file.write_all(&vec![0; usize::try_from(length).unwrap_or(0)])?;
@@ -239,7 +240,7 @@ impl Session {
         });
         match std::fs::remove_file(&self.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.and(wiped).map_err(failed),
+            removed => removed.and(wiped).map_err(io_error),
         }
     }
 }
@@ -288,19 +289,19 @@ fn read(path: &Path, user: &UserName) -> Result<Option<Session>, CliError> {
     match parse_file(path)? {
         Some(session) if session.user != *user => Ok(None),
         Some(session) if now() >= session.expires_at => session.delete_if_current().map(|()| None),
-        found => Ok(found),
+        result => Ok(result),
     }
 }
 
 /// Reads a session, whether it has expired or not.
 fn parse_file(path: &Path) -> Result<Option<Session>, CliError> {
-    let failed = |source| CliError::Read { path: path.to_owned(), source };
+    let io_error = |source| CliError::Read { path: path.to_owned(), source };
     let file = match open(path, File::options().read(true)) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(io_error(error)),
     };
-    let metadata = file.metadata().map_err(failed)?;
+    let metadata = file.metadata().map_err(io_error)?;
     if !metadata.is_file() || !is_private(&metadata) {
         return Err(CliError::Exposed {
             path: path.to_owned(),
@@ -309,7 +310,7 @@ fn parse_file(path: &Path) -> Result<Option<Session>, CliError> {
         });
     }
     let mut content = Zeroizing::new(Vec::with_capacity(MAX_FILE_LEN as usize + 1));
-    file.take(MAX_FILE_LEN).read_to_end(&mut content).map_err(failed)?;
+    file.take(MAX_FILE_LEN).read_to_end(&mut content).map_err(io_error)?;
     let session = serde_json::from_slice::<SessionFile>(&content).ok().and_then(|stored| {
         let token = Zeroizing::new(BASE64.decode(stored.token.as_bytes()).ok()?);
         Some(Session {

@@ -105,9 +105,9 @@ fn list(
     {
         return Err(error.into());
     }
-    let rows: Vec<_> = merged.values().filter_map(|parts| row(parts)).collect();
-    let sessions: Vec<_> = merged.values().filter_map(|parts| view(parts)).collect();
-    let head = ["SESSION", "USER", "ROLE", "BEGAN", "ENDS", "LAST USED", "CONNECTIONS", "PEERS"];
+    let rows: Vec<_> = merged.values().filter_map(|reports| row(reports)).collect();
+    let sessions: Vec<_> = merged.values().filter_map(|reports| view(reports)).collect();
+    let headers = ["SESSION", "USER", "ROLE", "BEGAN", "ENDS", "LAST USED", "CONNECTIONS", "PEERS"];
     let unreachable: Vec<_> = errors
         .iter()
         .map(|(endpoint, error)| {
@@ -118,7 +118,7 @@ fn list(
         })
         .collect();
     let output = Output::new(
-        table(head, &rows),
+        table(headers, &rows),
         json!({ "sessions": sessions, "unreachable": unreachable }),
     );
     Ok(errors.iter().fold(output, |output, (endpoint, error)| {
@@ -134,15 +134,15 @@ fn sessions_at(
     of: &SessionsOf,
 ) -> Result<(u16, Vec<SessionInfo>), Error> {
     let mut client = logged_in(endpoint, timeout, identity)?;
-    let mut found = Vec::new();
+    let mut sessions = Vec::new();
     let mut after = None;
     loop {
         let page = client.call(&SessionList { of: of.clone(), after, limit: MAX_SESSION_PAGE })?;
         after = page.sessions.last().map(|last| last.handle);
-        found.extend(page.sessions);
+        sessions.extend(page.sessions);
         // Also stop at an empty page, which would otherwise loop forever.
         if !page.more || after.is_none() {
-            return Ok((client.hello().replica, found));
+            return Ok((client.hello().replica, sessions));
         }
     }
 }
@@ -155,8 +155,8 @@ fn end(
     timeout: Duration,
     handle: SessionHandle,
 ) -> Result<Endpoint, CliError> {
-    let mut errors = None;
-    let mut unknown = None;
+    let mut unreachable = None;
+    let mut not_found = None;
     for endpoint in endpoints {
         let result = if engine.proposes {
             // The engine refuses this, because ending a session needs no approval.
@@ -169,15 +169,15 @@ fn end(
         };
         match result {
             Ok(()) => return Ok(endpoint.clone()),
-            Err(failure) if is_not_found(&failure) => unknown = Some(failure),
+            Err(failure) if is_not_found(&failure) => not_found = Some(failure),
             Err(failure) if failure.is_lost_connection() || is_out_of_service(&failure) => {
-                errors = Some(failure);
+                unreachable = Some(failure);
             }
             Err(failure) => return Err(failure),
         }
     }
     // The session may be at an engine that did not respond.
-    let cause = errors.or(unknown);
+    let cause = unreachable.or(not_found);
     Err(cause.unwrap_or_else(|| CliError::Usage("there is no engine to ask".to_owned())))
 }
 
@@ -194,7 +194,9 @@ fn with_skipped_machines(failure: CliError, skipped: &SkippedMachines) -> CliErr
 }
 
 fn is_out_of_service(failure: &CliError) -> bool {
-    failure.refusal().is_some_and(|it| matches!(it.code, RefusalCode::CutOff | RefusalCode::Sealed))
+    failure
+        .refusal()
+        .is_some_and(|refusal| matches!(refusal.code, RefusalCode::CutOff | RefusalCode::Sealed))
 }
 
 fn is_not_found(failure: &CliError) -> bool {
@@ -211,35 +213,35 @@ fn logged_in(
     Ok(client)
 }
 
-fn row(parts: &[(&Endpoint, SessionInfo)]) -> Option<[String; 8]> {
-    let (_, first) = parts.first()?;
+fn row(reports: &[(&Endpoint, SessionInfo)]) -> Option<[String; 8]> {
+    let (_, first) = reports.first()?;
     let mut peers: Vec<_> =
-        parts.iter().flat_map(|(_, part)| part.peers.iter().map(peer)).collect();
+        reports.iter().flat_map(|(_, report)| report.peers.iter().map(peer)).collect();
     peers.sort_unstable();
     peers.dedup();
-    let current = if is_current(parts) { " (this one)" } else { "" };
+    let current = if is_current(reports) { " (this one)" } else { "" };
     Some([
         format!("{}{current}", first.handle),
         first.user.to_string(),
         first.role.to_string(),
         timestamp(first.issued_at),
         timestamp(first.expires_at),
-        timestamp(parts.iter().map(|(_, part)| part.last_used_at).max()?),
-        parts.iter().map(|(_, part)| part.connections).sum::<u32>().to_string(),
+        timestamp(reports.iter().map(|(_, report)| report.last_used_at).max()?),
+        reports.iter().map(|(_, report)| report.connections).sum::<u32>().to_string(),
         peers.join(", "),
     ])
 }
 
-fn view(parts: &[(&Endpoint, SessionInfo)]) -> Option<Value> {
-    let (_, first) = parts.first()?;
-    let engines: Vec<_> = parts
+fn view(reports: &[(&Endpoint, SessionInfo)]) -> Option<Value> {
+    let (_, first) = reports.first()?;
+    let engines: Vec<_> = reports
         .iter()
-        .map(|(endpoint, part)| {
+        .map(|(endpoint, report)| {
             json!({
                 "engine": endpoint.to_string(),
-                "connections": part.connections,
-                "last_used_at": timestamp(part.last_used_at),
-                "peers": part.peers.iter().map(peer_view).collect::<Vec<_>>(),
+                "connections": report.connections,
+                "last_used_at": timestamp(report.last_used_at),
+                "peers": report.peers.iter().map(peer_view).collect::<Vec<_>>(),
             })
         })
         .collect();
@@ -249,14 +251,14 @@ fn view(parts: &[(&Endpoint, SessionInfo)]) -> Option<Value> {
         "role": first.role.name(),
         "issued_at": timestamp(first.issued_at),
         "expires_at": timestamp(first.expires_at),
-        "last_used_at": timestamp(parts.iter().map(|(_, part)| part.last_used_at).max()?),
-        "current": is_current(parts),
+        "last_used_at": timestamp(reports.iter().map(|(_, report)| report.last_used_at).max()?),
+        "current": is_current(reports),
         "engines": engines,
     }))
 }
 
-fn is_current(parts: &[(&Endpoint, SessionInfo)]) -> bool {
-    parts.iter().any(|(_, part)| part.current)
+fn is_current(reports: &[(&Endpoint, SessionInfo)]) -> bool {
+    reports.iter().any(|(_, report)| report.current)
 }
 
 fn peer(peer: &SessionPeer) -> String {

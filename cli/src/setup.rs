@@ -83,9 +83,9 @@ impl Setup {
         if let Some(path) = &self.answers {
             return Answers::read(path);
         }
-        let kept = Path::new(SAVED_ANSWERS);
-        files::ensure(kept, files::PUBLIC, report, interview::run)?;
-        Answers::read(kept)
+        let path = Path::new(SAVED_ANSWERS);
+        files::ensure(path, files::PUBLIC, report, interview::run)?;
+        Answers::read(path)
     }
 }
 

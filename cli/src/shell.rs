@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_and_scripts_are_made() {
+    fn manual_pages_and_completions_are_generated() {
         let directory = tempfile::tempdir().unwrap();
         man_pages(directory.path()).unwrap();
         let page = std::fs::read_to_string(directory.path().join("hsm-key-import.1")).unwrap();

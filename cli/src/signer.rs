@@ -146,19 +146,19 @@ pub(crate) fn read_public(path: &Path) -> Result<Vec<u8>, CliError> {
 }
 
 fn run_signer(command: &str, text: &str) -> Result<Vec<u8>, CliError> {
-    let failed = |source| CliError::Read { path: command.into(), source };
+    let read_error = |source| CliError::Read { path: command.into(), source };
     let mut child = Command::new("sh")
         .args(["-c", command])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .map_err(failed)?;
+        .map_err(read_error)?;
     if let Some(mut input) = child.stdin.take() {
         // A command that doesn't read its input may get the text from elsewhere. Its signature is
         // verified in any case.
         let _ = input.write_all(text.as_bytes());
     }
-    let output = child.wait_with_output().map_err(failed)?;
+    let output = child.wait_with_output().map_err(read_error)?;
     if !output.status.success() {
         return Err(CliError::Usage(format!("{command}: {}", output.status)));
     }

@@ -102,20 +102,20 @@ impl NewSites {
             .as_deref()
             .map(|path| CertificateFile::read(path, &self.names))
             .transpose()?;
-        let ordered = |name: &DnsName| StoredSite {
+        let acme_site = |name: &DnsName| StoredSite {
             name: name.clone(),
             chain: Vec::new(),
             renewal: Some(Renewal::default()),
         };
-        let mut wanted = match &file {
+        let mut new_sites = match &file {
             Some(file) => file.sites.clone(),
-            None => self.names.iter().map(ordered).collect(),
+            None => self.names.iter().map(acme_site).collect(),
         };
-        wanted.sort_by(|a, b| a.name.cmp(&b.name));
-        wanted.dedup();
+        new_sites.sort_by(|a, b| a.name.cmp(&b.name));
+        new_sites.dedup();
         connection.as_user(|engine| {
             file.iter().try_for_each(|file| file.require_key(engine))?;
-            let mut sites = wanted.clone();
+            let mut sites = new_sites.clone();
             for site in &sites {
                 content(site)?;
                 if !self.replace && !site_objects(engine, &site.name)?.is_empty() {
@@ -241,10 +241,10 @@ fn remove(
     let mut sites = Vec::new();
     let mut objects = Vec::new();
     for name in &names {
-        let found = site_objects(engine, name)?;
-        sites.push(view(&first_site(&found).ok_or(NOT_FOUND)?));
+        let labelled = site_objects(engine, name)?;
+        sites.push(view(&first_site(&labelled).ok_or(NOT_FOUND)?));
         // The served object is deleted last, so that no proxy switches to a duplicate.
-        objects.extend(found.into_iter().rev());
+        objects.extend(labelled.into_iter().rev());
     }
     let names = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
     connection.confirm(yes, &format!("Stop serving {names}? Type yes: "))?;
@@ -315,7 +315,7 @@ fn show(site: &StoredSite) -> Output {
     let [name, source, expires, state] = row(site);
     let mut properties =
         vec![("name", name), ("source", source), ("expires", expires), ("state", state)];
-    properties.extend(due(site).map(|due| ("next attempt", due)));
+    properties.extend(next_attempt(site).map(|time| ("next attempt", time)));
     let failure = site.renewal.as_ref().and_then(|renewal| renewal.failure.as_deref());
     properties.extend(failure.map(|failure| ("last failure", printable(failure))));
     let pem: String = site.chain.iter().map(|der| to_pem("CERTIFICATE", der)).collect();
@@ -335,7 +335,7 @@ fn view(site: &StoredSite) -> Value {
         "source": source(site),
         "state": state(site),
         "not_after": expires(site),
-        "next_attempt": due(site),
+        "next_attempt": next_attempt(site),
         "failure": site.renewal.as_ref().and_then(|renewal| renewal.failure.as_deref()),
     })
 }
@@ -358,7 +358,7 @@ fn expires(site: &StoredSite) -> Option<String> {
     Some(format_seconds(site.not_after()?.unix_timestamp().try_into().ok()?))
 }
 
-fn due(site: &StoredSite) -> Option<String> {
+fn next_attempt(site: &StoredSite) -> Option<String> {
     site.renewal
         .as_ref()
         .filter(|renewal| renewal.due > 0)

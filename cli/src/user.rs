@@ -211,12 +211,12 @@ fn change_password(
     password: &NewPassword,
     mut waiter: Waiter<'_>,
 ) -> Result<Output, CliError> {
-    let own = name.is_none_or(|name| *name == engine.user);
+    let is_self = name.is_none_or(|name| *name == engine.user);
     let target = name.unwrap_or(&engine.user);
-    let current = if own { Some(engine.password()?) } else { None };
+    let current = if is_self { Some(engine.password()?) } else { None };
     let new = password.read(target.as_str())?;
-    waiter.new_login = own.then(|| Identity::with_password(target.clone(), new.duplicate()));
-    engine.call(&UserChangePassword { name: name.filter(|_| !own).cloned(), current, new })?;
+    waiter.new_login = is_self.then(|| Identity::with_password(target.clone(), new.duplicate()));
+    engine.call(&UserChangePassword { name: name.filter(|_| !is_self).cloned(), current, new })?;
     waiter.finish(Output::new(
         format!("{target} has a new password; older sessions were ended"),
         json!({ "name": target }),

@@ -21,13 +21,13 @@ pub(crate) struct Registration {
     #[arg(long)]
     print_text: bool,
     #[command(flatten)]
-    by: SignatureSource,
+    signer: SignatureSource,
 }
 
 impl Registration {
     /// Registers the key for the user that is logged in.
     pub(crate) fn run(&self, engine: &UserClient, purpose: KeyPurpose) -> Result<Output, CliError> {
-        let spki = self.by.public_key(self.public_key.as_deref())?;
+        let spki = self.signer.public_key(self.public_key.as_deref())?;
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &spki);
         let hash = SpkiSha256(hash.as_ref().try_into().map_err(|_| CliError::NoRandom)?);
         let cluster = engine.client.borrow().hello().cluster;
@@ -37,7 +37,7 @@ impl Registration {
         if self.print_text {
             return Ok(Output::new(text.clone(), json!({ "text": text })));
         }
-        let proof = self.by.sign(&text)?;
+        let proof = self.signer.sign(&text)?;
         let current = Some(engine.password()?);
         engine.call(&UserRegisterKey { purpose, spki, proof, current })?;
         Ok(Output::new(

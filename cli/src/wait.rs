@@ -107,7 +107,7 @@ impl Waiter<'_> {
                 waited?;
             }
         }
-        let stopped: Vec<_> = progress.stopped().iter().map(|it| it.machine).collect();
+        let stopped: Vec<_> = progress.stopped().iter().map(|status| status.machine).collect();
         let waited = json!({ "revision": target.revision, "stopped_machines": stopped });
         let names = progress.stopped().iter().map(crate::machines::describe);
         Ok(names.fold(output.with("waited", waited), |output, name| {
@@ -170,13 +170,13 @@ fn poll(
             return Ok(());
         }
         let lines: Vec<_> = pending.iter().map(Pending::describe).collect();
-        if pending.iter().all(|it| it.stops_in.is_some()) {
+        if pending.iter().all(|item| item.stops_in.is_some()) {
             timeout_start = Instant::now();
         } else if timeout_start.elapsed() >= timeout {
             return Err(CliError::Unconfirmed(lines.join("; ")));
         }
         let status: Vec<_> =
-            pending.into_iter().map(|it| (it.name, it.stops_in.is_some())).collect();
+            pending.into_iter().map(|item| (item.name, item.stops_in.is_some())).collect();
         if started.elapsed() >= PROGRESS_DELAY
             && (status != reported || reported_at.elapsed() >= PROGRESS_INTERVAL)
         {

@@ -58,7 +58,7 @@ pub(super) struct TrustedAnchors {
     pub(super) logs: LogScope,
 }
 
-/// The machines whose logs a directory has.
+/// The machines whose logs are in a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogScope {
     /// All machines of the cluster.
@@ -116,20 +116,20 @@ impl TrustArguments {
     pub(super) fn load(&self, connection: &Connection) -> Result<TrustedAnchors, CliError> {
         let pinned = self.public_key.as_deref().map(read_key).transpose()?;
         let mut logs = self.machine.unwrap_or(LogScope::All);
-        let (source, found) = match &self.anchors {
+        let (source, fetched) = match &self.anchors {
             Some(path) => (path.as_path(), Some(read_anchors(path)?)),
             None if self.live => {
-                let found = connection.as_user(|user| {
+                let fetched = connection.as_user(|user| {
                     if self.machine.is_none() {
                         logs = local_log_scope(user)?;
                     }
                     fetch_anchors(user)
                 })?;
-                (Path::new("the engine's anchors"), Some(found))
+                (Path::new("the engine's anchors"), Some(fetched))
             }
             None => (Path::new(""), None),
         };
-        let Some((cluster, live_key, anchors)) = found else {
+        let Some((cluster, live_key, anchors)) = fetched else {
             return Ok(TrustedAnchors { key: pinned, anchors: Vec::new(), logs });
         };
         let key = pinned.unwrap_or(live_key);
@@ -158,9 +158,9 @@ fn fetch_anchors(user: &UserClient) -> Result<Anchors, CliError> {
             Some(page) => page,
             None => AnchorPage { list: user.call(&AuditAnchors)?, more: false },
         };
-        let AuditAnchorList { cluster, public_key, anchors: found } = page.list;
-        after = found.last().map(|last| last.replica);
-        anchors.extend(found);
+        let AuditAnchorList { cluster, public_key, anchors: page_anchors } = page.list;
+        after = page_anchors.last().map(|last| last.replica);
+        anchors.extend(page_anchors);
         if !page.more {
             return Ok((cluster, AuditKey(public_key), anchors));
         }
@@ -296,8 +296,8 @@ fn read_anchors(path: &Path) -> Result<Anchors, CliError> {
 }
 
 fn from_pem(text: &[u8]) -> Option<AuditKey> {
-    let found = keycore_files::pem_of_kind(text, keycore_files::Kind::PublicKey).ok()?;
-    AuditKey::from_spki(found.first()?)
+    let blocks = keycore_files::pem_of_kind(text, keycore_files::Kind::PublicKey).ok()?;
+    AuditKey::from_spki(blocks.first()?)
 }
 
 fn not_a_key(path: &Path) -> CliError {

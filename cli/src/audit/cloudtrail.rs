@@ -82,36 +82,36 @@ pub(super) fn event(record: &Record<'_>) -> Value {
 /// Describes the event in the client's terms, and moves the engine's description to
 /// `additionalEventData`. A client can't make the event source look like the engine's.
 fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext<'_>) {
-    let RecordedContext { said, error, whole_sha256 } = *context;
+    let RecordedContext { said: client, error, whole_sha256 } = *context;
     let entry = &record.entry;
     event["additionalEventData"]["operation"] = entry.operation.into();
     event["additionalEventData"]["subject"] = event["requestParameters"].take();
-    event["eventSource"] = match said.service {
+    event["eventSource"] = match client.service {
         "" => "hsm-client".into(),
         service => format!("{service}.hsm-client").into(),
     };
     if entry.opcode == RecordEvent::OPCODE {
         event["eventType"] = "HsmClientEvent".into();
     }
-    if !said.action.is_empty() {
-        event["eventName"] = said.action.into();
+    if !client.action.is_empty() {
+        event["eventName"] = client.action.into();
     }
-    if !said.principal.is_empty() {
-        event["userIdentity"]["arn"] = said.principal.into();
+    if !client.principal.is_empty() {
+        event["userIdentity"]["arn"] = client.principal.into();
     }
-    if !said.request_id.is_empty() {
-        event["requestID"] = said.request_id.into();
+    if !client.request_id.is_empty() {
+        event["requestID"] = client.request_id.into();
     }
     if entry.outcome == Outcome::Done && !error.is_empty() {
         event["errorCode"] = error.into();
     }
     // CloudTrail consumers expect an object or null, which truncated parameters are not.
-    match serde_json::from_str(said.parameters) {
+    match serde_json::from_str(client.parameters) {
         Ok(parameters @ Value::Object(_)) if !is_too_deep(&parameters, MAX_DEPTH) => {
             event["requestParameters"] = parameters;
         }
-        _ if said.parameters.is_empty() => {}
-        _ => event["additionalEventData"]["parametersText"] = said.parameters.into(),
+        _ if client.parameters.is_empty() => {}
+        _ => event["additionalEventData"]["parametersText"] = client.parameters.into(),
     }
     if let Some(hash) = whole_sha256 {
         event["additionalEventData"]["contextSha256"] = hash.into();

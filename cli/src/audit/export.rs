@@ -8,7 +8,7 @@ use keycore_audit::{Merged, Record};
 
 use super::cloudtrail;
 use super::filter::Filter;
-use super::record::line;
+use super::record::format_record;
 use super::syslog::Syslog;
 use crate::error::CliError;
 use crate::output::{Output, json_text};
@@ -29,14 +29,14 @@ pub(crate) enum ExportFormat {
 impl ExportFormat {
     fn text(self, record: &Record<'_>, syslog: &Syslog<'_>) -> String {
         match self {
-            Self::Jsonl => json_text(&line(record).view),
+            Self::Jsonl => json_text(&format_record(record).view),
             Self::Cloudtrail | Self::CloudtrailFile => json_text(&cloudtrail::event(record)),
             Self::Syslog => syslog.line(record),
         }
     }
 
     /// Returns the prefix, record separator, record terminator and suffix of the format.
-    fn frame(self) -> [&'static str; 4] {
+    fn delimiters(self) -> [&'static str; 4] {
         match self {
             Self::CloudtrailFile => ["{\"Records\":[", ",", "\n", "]}\n"],
             Self::Jsonl | Self::Cloudtrail | Self::Syslog => ["", "", "\n", ""],
@@ -89,7 +89,7 @@ fn write(
     let mut records = Merged::new(dir, filter.replicas(), false).map_err(log_error)?;
     let mut read = 0;
     let mut written = 0;
-    let [prefix, separator, terminator, suffix] = format.frame();
+    let [prefix, separator, terminator, suffix] = format.delimiters();
     let mut emit = |text: &str| out.write_all(text.as_bytes()).map_err(ExportError::Out);
     emit(prefix)?;
     while let Some(record) = records.next().map_err(log_error)? {

@@ -85,12 +85,12 @@ impl FromStr for TimeArgument {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let at = OffsetDateTime::parse(text, &Rfc3339).ok().or_else(|| {
+        let date_time = OffsetDateTime::parse(text, &Rfc3339).ok().or_else(|| {
             let date = Date::parse(text, format_description!("[year]-[month]-[day]")).ok()?;
             Some(date.with_time(time!(0:00)).assume_utc())
         });
-        let micros = match at {
-            Some(at) => u64::try_from(at.unix_timestamp_nanos() / 1000).ok(),
+        let micros = match date_time {
+            Some(date_time) => u64::try_from(date_time.unix_timestamp_nanos() / 1000).ok(),
             None => ago(text),
         };
         micros.map(|micros| Self { micros }).ok_or(

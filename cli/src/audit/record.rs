@@ -18,7 +18,7 @@ pub(super) struct FormattedRecord {
 pub(super) const HEADERS: [&str; 7] =
     ["TIME", "RECORD", "USER", "OPERATION", "SUBJECT", "OUTCOME", "DETAIL"];
 
-pub(super) fn line(record: &Record<'_>) -> FormattedRecord {
+pub(super) fn format_record(record: &Record<'_>) -> FormattedRecord {
     let entry = &record.entry;
     let outcome = outcome(entry.outcome);
     let user = entry.user.as_ref().map_or("-", |user| user.name);
@@ -51,13 +51,13 @@ pub(super) fn line(record: &Record<'_>) -> FormattedRecord {
         "detail": detail,
         "head": HEXLOWER.encode(&record.head.0),
     });
-    if let Some(RecordedContext { said, error, whole_sha256 }) = context {
+    if let Some(RecordedContext { said: client, error, whole_sha256 }) = context {
         view["context"] = json!({
-            "service": said.service,
-            "action": said.action,
-            "principal": said.principal,
-            "request_id": said.request_id,
-            "parameters": said.parameters,
+            "service": client.service,
+            "action": client.action,
+            "principal": client.principal,
+            "request_id": client.request_id,
+            "parameters": client.parameters,
             "error": error,
             "whole_sha256": whole_sha256,
         });
@@ -68,8 +68,10 @@ pub(super) fn line(record: &Record<'_>) -> FormattedRecord {
 /// Returns the engine's detail text, followed by the context that the client supplied.
 pub(super) fn describe_detail(entry: &Entry<'_>) -> String {
     let (context, detail) = entry.context_and_detail();
-    let Some(RecordedContext { said, error, .. }) = context else { return detail.to_owned() };
-    let mut parts = vec![said.service, said.action, said.principal, error];
+    let Some(RecordedContext { said: client, error, .. }) = context else {
+        return detail.to_owned();
+    };
+    let mut parts = vec![client.service, client.action, client.principal, error];
     parts.retain(|part| !part.is_empty());
     let separator = if detail.is_empty() { "" } else { "; " };
     format!("{detail}{separator}the client says: {}", parts.join(" "))

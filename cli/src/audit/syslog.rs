@@ -54,7 +54,7 @@ impl Syslog<'_> {
             record.boot,
             message_id(entry.operation),
         );
-        structured(record, &mut line);
+        write_structured_data(record, &mut line);
         let user = entry.user.as_ref().map_or("-", |user| user.name);
         let user = printable(user);
         let operation = printable(entry.operation);
@@ -67,15 +67,15 @@ impl Syslog<'_> {
             }
         }
         // Non-ASCII text must begin with a byte order mark (section 6.4).
-        let mark = if text.is_ascii() { "" } else { "\u{feff}" };
+        let bom = if text.is_ascii() { "" } else { "\u{feff}" };
         line.push(' ');
-        line.push_str(mark);
+        line.push_str(bom);
         line.push_str(&text);
         line
     }
 }
 
-fn structured(record: &Record<'_>, line: &mut String) {
+fn write_structured_data(record: &Record<'_>, line: &mut String) {
     let entry = &record.entry;
     line.push('[');
     line.push_str(SD_ID);
@@ -132,14 +132,14 @@ fn structured(record: &Record<'_>, line: &mut String) {
     parameter("outcome", outcome(entry.outcome));
     let (context, detail) = entry.context_and_detail();
     parameter("detail", detail);
-    if let Some(RecordedContext { said, error, whole_sha256 }) = context {
-        parameter("service", said.service);
-        parameter("action", said.action);
-        parameter("principal", said.principal);
-        parameter("requestId", said.request_id);
+    if let Some(RecordedContext { said: client, error, whole_sha256 }) = context {
+        parameter("service", client.service);
+        parameter("action", client.action);
+        parameter("principal", client.principal);
+        parameter("requestId", client.request_id);
         parameter("error", error);
         parameter("contextSha256", whole_sha256.unwrap_or_default());
-        parameter("parameters", said.parameters);
+        parameter("parameters", client.parameters);
     }
     line.push(']');
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::filter::Filter;
-use super::record::{FormattedRecord, HEADERS, line};
+use super::record::{FormattedRecord, HEADERS, format_record};
 use crate::error::CliError;
 use crate::output::{Format, Output, json_text, table};
 
@@ -29,7 +29,7 @@ pub(super) fn tail(
     output: Format,
 ) -> Result<Output, CliError> {
     let (mut records, latest) = latest(dir, count, follow, filter)?;
-    let lines = latest.iter().filter_map(|record| Some(line(&record.record()?)));
+    let lines = latest.iter().filter_map(|record| Some(format_record(&record.record()?)));
     let (rows, views): (Vec<_>, Vec<_>) = lines.map(|line| (line.row, line.view)).unzip();
     if !follow {
         return Ok(Output::new(table(HEADERS, &rows), json!({ "records": views })));
@@ -58,7 +58,7 @@ pub(super) fn tail(
             && let Some(record) = records.next()?
         {
             if filter.matches(&record) {
-                let FormattedRecord { row, view } = line(&record);
+                let FormattedRecord { row, view } = format_record(&record);
                 widen(&mut widths, &row);
                 written = match output {
                     Format::Table => writeln!(out, "{}", aligned(&widths, &row)),
@@ -81,7 +81,7 @@ fn latest(
     let mut segments = 1;
     loop {
         let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?;
-        let latest = last(&mut records, count, filter)?;
+        let latest = last_matching(&mut records, count, filter)?;
         let first = latest.front().and_then(|first| Some(first.record()?.entry.time_micros));
         let is_enough = latest.len() == count
             && first.is_none_or(|first| records.complete_since() <= Some(first));
@@ -92,7 +92,7 @@ fn latest(
     }
 }
 
-fn last(
+fn last_matching(
     records: &mut Merged,
     count: usize,
     filter: &Filter<'_>,

@@ -7,22 +7,22 @@ use keycore_audit::{Changes, ReplicaReport, Trust};
 use serde_json::json;
 
 use super::anchors::TrustedAnchors;
-use super::record::{FormattedRecord, HEADERS, format_micros, line};
+use super::record::{FormattedRecord, HEADERS, format_micros, format_record};
 use crate::error::CliError;
 use crate::output::{Output, table};
 
 pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, CliError> {
-    let own = trusted.logs.engines();
+    let local = trusted.logs.engines();
     let trust = Trust { key: trusted.key, anchors: &trusted.anchors };
-    let report = keycore_audit::verify_own(dir, trust, &own)?;
+    let report = keycore_audit::verify_own(dir, trust, &local)?;
     let others: Vec<u16> = report
         .replicas
         .iter()
         .map(|report| report.replica)
-        .filter(|replica| !own.contains(replica))
+        .filter(|replica| !local.contains(replica))
         .collect();
-    let time = |at: Option<u64>| at.map_or_else(|| "-".to_owned(), format_micros);
-    let head =
+    let time = |micros: Option<u64>| micros.map_or_else(|| "-".to_owned(), format_micros);
+    let headers =
         ["REPLICA", "SEGMENTS", "RECORDS", "FROM", "SIGNED TO", "BOOT", "FIRST", "LAST", "HEAD"];
     let rows: Vec<_> = report
         .replicas
@@ -77,7 +77,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
     };
     let text = format!(
         "{}\n{} records, each in its place and unchanged; {signatures}; {anchored}.\n{}{}",
-        table(head, &rows),
+        table(headers, &rows),
         report.records(),
         describe_others(&others),
         describe_changes(&report.replicas)
@@ -86,7 +86,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         "records": report.records(),
         "signatures_checked": trusted.key.is_some(),
         "anchors_checked":
-            trusted.anchors.iter().filter(|anchor| own.contains(&anchor.replica)).count(),
+            trusted.anchors.iter().filter(|anchor| local.contains(&anchor.replica)).count(),
         "chain_only": others,
         "replicas": views,
     });
@@ -108,7 +108,7 @@ fn describe_others(others: &[u16]) -> String {
 
 /// Returns the changes without a recorded outcome that the report lists.
 fn unfinished(replica: &ReplicaReport) -> impl Iterator<Item = FormattedRecord> {
-    replica.changes.named.iter().filter_map(|begun| Some(line(&begun.record()?)))
+    replica.changes.named.iter().filter_map(|begun| Some(format_record(&begun.record()?)))
 }
 
 /// Summarizes the changes, and lists those without a recorded outcome.
@@ -155,12 +155,12 @@ mod tests {
         for (user, outcome) in
             [("ann", Outcome::Begun), ("ann", Outcome::Done), ("ben", Outcome::Begun)]
         {
-            let at = user.len() as u64 + u64::from(user.as_bytes()[0]);
+            let micros = user.len() as u64 + u64::from(user.as_bytes()[0]);
             log.append(&Entry {
                 command: Command::Management,
                 opcode: 0x20,
                 outcome,
-                ..Entry::by_engine(at, "UserCreate", Subject::User(user), "")
+                ..Entry::by_engine(micros, "UserCreate", Subject::User(user), "")
             })
             .unwrap();
         }

@@ -73,8 +73,8 @@ impl ClientRequest {
         file::write(&self.key_out, private.as_bytes(), 0o600, false)
             .map_err(CliError::without_force_hint)?;
         let data = json!({ "request": request, "key_file": self.key_out });
-        let write_certificate = self.out.write("the request", &request, data)?;
-        Ok(write_certificate.note(format!(
+        let output = self.out.write("the request", &request, data)?;
+        Ok(output.note(format!(
             "The private key is in {} and stays on this machine; only the request goes to the CA.",
             self.key_out.display()
         )))

@@ -18,7 +18,7 @@ pub(super) fn lines<'a>(replies: impl Iterator<Item = &'a ClusterStatus>) -> Str
     }
     if let Some(BackupHealth { made_at, name, failures, failure }) = status.backups.as_deref() {
         match made_at {
-            Some(at) => text.push_str(&format!("\nlast backup {}: {name}", timestamp(*at))),
+            Some(time) => text.push_str(&format!("\nlast backup {}: {name}", timestamp(*time))),
             None => text.push_str("\nno backup was made yet"),
         }
         if *failures > 0 {

@@ -77,8 +77,8 @@ fn print_shares(prepared: &PreparedCustodians, split: Split) -> Output {
     let shares: Vec<_> =
         prepared.shares.iter().map(|share| String::from_utf8_lossy(share.expose())).collect();
     let mut text = String::new();
-    for (at, share) in shares.iter().enumerate() {
-        text.push_str(&format!("share {}: {share}\n", at + 1));
+    for (index, share) in shares.iter().enumerate() {
+        text.push_str(&format!("share {}: {share}\n", index + 1));
     }
     let until = timestamp(prepared.expires_at);
     text.push_str(&format!(

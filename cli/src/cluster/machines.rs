@@ -24,7 +24,7 @@ pub(super) fn info(
         Ok(None) => Output::new(text, data),
         Ok(Some(list)) => Output::new(format!("{}\n\n{}", text.trim_end(), lines(&list)), data)
             .with("contact", contact(&list))
-            .with("machines", list.machines.iter().map(|it| view(&list, it)).collect()),
+            .with("machines", list.machines.iter().map(|status| view(&list, status)).collect()),
         Err(failure) => Output::new(text, data)
             .with("machines_error", failure.to_string().into())
             .note(format!("the machines are not shown, because that requires a login: {failure}")),
@@ -35,8 +35,8 @@ pub(super) fn info(
 pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result<Output, CliError> {
     connection.as_user(|engine| {
         let all = machines::list(engine)?.map(|list| list.machines).unwrap_or_default();
-        let found = all.iter().find(|it| it.machine == machine);
-        let name = found.map_or_else(|| format!("machine {machine}"), describe);
+        let listed = all.iter().find(|status| status.machine == machine);
+        let name = listed.map_or_else(|| format!("machine {machine}"), describe);
         let question = format!(
             "Forget {name} permanently? Its audit logs can't be verified against the cluster \
              afterwards. Type yes: "
@@ -56,11 +56,11 @@ pub(super) fn forget(connection: &Connection, machine: u16, yes: bool) -> Result
                 other => other,
             }
         })?;
-        let text = match found {
+        let text = match listed {
             Some(_) => format!("forgot {name}"),
             None => format!("{name} is not listed; whatever was left of it is forgotten"),
         };
-        Ok(Output::new(text, json!({ "machine": machine, "was_listed": found.is_some() })))
+        Ok(Output::new(text, json!({ "machine": machine, "was_listed": listed.is_some() })))
     })
 }
 
@@ -78,9 +78,9 @@ fn fetch(connection: &Connection, endpoints: &[Endpoint]) -> Result<Option<Machi
 }
 
 fn lines(list: &MachineList) -> String {
-    let head = ["MACHINE", "NAME", "ZONE", "STATE", "ENGINES", "APPLIED", "CLOCK", "ADDRESSES"];
+    let headers = ["MACHINE", "NAME", "ZONE", "STATE", "ENGINES", "APPLIED", "CLOCK", "ADDRESSES"];
     let rows: Vec<_> = list.machines.iter().map(|machine| row(list, machine)).collect();
-    let mut lines = vec![table(head, &rows).trim_end().to_owned()];
+    let mut lines = vec![table(headers, &rows).trim_end().to_owned()];
     let own = list.own;
     match &list.contact {
         Contact::Alone | Contact::InTouch => {}

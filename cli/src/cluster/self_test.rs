@@ -43,9 +43,9 @@ fn line(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> String {
         Ok(report) => {
             let module = if report.fips { ", FIPS module" } else { "" };
             let count = report.tests.len();
-            let at = timestamp(report.ran_at);
+            let time = timestamp(report.ran_at);
             let mut text = format!(
-                "{endpoint}: {count} self-tests passed at {at}; {}{module}\n",
+                "{endpoint}: {count} self-tests passed at {time}; {}{module}\n",
                 report.library
             );
             for test in &report.tests {

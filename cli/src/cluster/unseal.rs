@@ -69,8 +69,8 @@ impl UnsealOptions {
                 CliError::Engine(error)
             }
         })?;
-        let head = format!("{} is initialized; {next}", name_of(&created.status));
-        Ok(self.deliver_shares(head, &created, files, LOST_OUTPUT_ADVICE))
+        let heading = format!("{} is initialized; {next}", name_of(&created.status));
+        Ok(self.deliver_shares(heading, &created, files, LOST_OUTPUT_ADVICE))
     }
 
     /// Returns the method that the options select, if any.
@@ -104,24 +104,24 @@ impl UnsealOptions {
     }
 
     /// Writes the shares to their files, or prints them. A share that can't be written is also
-    /// printed, because there is no other copy. `lost` is the advice if printing fails.
+    /// printed, because there is no other copy. `lost_advice` is shown if printing fails.
     pub(crate) fn deliver_shares(
         &self,
-        head: String,
+        heading: String,
         created: &NewUnseal,
         files: Vec<ReservedFile>,
-        lost: &'static str,
+        lost_advice: &'static str,
     ) -> Output {
         let mut data = json!({ "status": view(&created.status) });
         let Some(Split { threshold, count }) = self.custodians else {
-            return Output::new(format!("{head}\n{SAFEKEEPING_ADVICE}"), data);
+            return Output::new(format!("{heading}\n{SAFEKEEPING_ADVICE}"), data);
         };
-        let mut text = head;
+        let mut text = heading;
         let mut files = files.into_iter();
         let mut written_files = Vec::new();
         let mut printed = Vec::new();
         let mut failed = false;
-        for (at, share) in created.shares.iter().enumerate() {
+        for (index, share) in created.shares.iter().enumerate() {
             let share = String::from_utf8_lossy(share.expose());
             let file =
                 files.next().map(|file| (file.path().display().to_string(), write(file, &share)));
@@ -133,7 +133,7 @@ impl UnsealOptions {
                     printed.push(share.into_owned());
                 }
                 None => {
-                    text.push_str(&format!("\nshare {}: {share}", at + 1));
+                    text.push_str(&format!("\nshare {}: {share}", index + 1));
                     printed.push(share.into_owned());
                 }
             }
@@ -153,7 +153,7 @@ impl UnsealOptions {
         let has_printed_shares = !printed.is_empty();
         let mut output = Output::new(text, data);
         if has_printed_shares {
-            output = output.shown_once(lost);
+            output = output.shown_once(lost_advice);
         }
         if failed { output.partly_failed() } else { output }
     }

@@ -118,11 +118,14 @@ pub(super) fn decrypt(
 /// Hashes a file. Files that exceed the engine's limit are hashed locally.
 pub(super) fn digest(engine: &UserClient, hash: Hash, data: &Data) -> Result<Output, CliError> {
     let mut rest = file::open(&data.data_file)?;
-    let failed = |source| CliError::Read { path: data.data_file.clone(), source };
+    let read_error = |source| CliError::Read { path: data.data_file.clone(), source };
     let mut content = Vec::with_capacity(MAX_CRYPTO_INPUT + 1);
-    rest.by_ref().take(MAX_CRYPTO_INPUT as u64 + 1).read_to_end(&mut content).map_err(failed)?;
+    rest.by_ref()
+        .take(MAX_CRYPTO_INPUT as u64 + 1)
+        .read_to_end(&mut content)
+        .map_err(read_error)?;
     let digest = if content.len() > MAX_CRYPTO_INPUT {
-        hash_stream(hash, &content, rest).map_err(failed)?
+        hash_stream(hash, &content, rest).map_err(read_error)?
     } else {
         engine.call(&Digest { hash, data: &content })?.bytes
     };
@@ -178,9 +181,9 @@ impl Cipher {
     }
 
     fn argument(&self, key: &KeyInfo) -> CipherArgument {
-        let best =
+        let default =
             if key.algorithm.is_rsa() { CipherArgument::RsaOaep } else { CipherArgument::AesGcm };
-        self.mechanism.unwrap_or(best)
+        self.mechanism.unwrap_or(default)
     }
 
     fn mechanism<'a>(&self, key: &KeyInfo, aad: &'a [u8]) -> CipherMechanism<'a> {
@@ -196,7 +199,9 @@ mod tests {
     fn every_cipher_has_an_argument() {
         let hashes = Hash::ALL.into_iter();
         let offered: Vec<_> = hashes
-            .flat_map(|hash| CipherArgument::value_variants().iter().map(move |it| (hash, it)))
+            .flat_map(|hash| {
+                CipherArgument::value_variants().iter().map(move |argument| (hash, argument))
+            })
             .map(|(hash, argument)| argument.mechanism(hash, &[]))
             .collect();
         assert!(CipherMechanism::all().all(|mechanism| offered.contains(&mechanism)));

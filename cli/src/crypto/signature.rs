@@ -103,12 +103,12 @@ pub(super) fn verify(
 ) -> Result<Output, CliError> {
     let data = message(data, verification.prehashed)?;
     let signature = file::read_bytes_or_base64(signature, MAX_SIGNATURE)?;
-    let found = match verification.key {
+    let key_info = match verification.key {
         Some(key) => Some(engine.find(key)?),
         None => None,
     };
     let spki = verification.public_key.map(signer::read_public).transpose()?;
-    let (signer, best) = match (&found, &spki) {
+    let (signer, best) = match (&key_info, &spki) {
         (Some(key), _) => (Signer::Key(key.id), Some(SignMechanism::best(key.algorithm))),
         (None, Some(spki)) => (Signer::PublicKey(spki), None),
         (None, None) => {
@@ -127,7 +127,7 @@ pub(super) fn verify(
         data: &data,
         signature: &signature,
     };
-    match &found {
+    match &key_info {
         Some(key) => engine.call_with_key(key, &verify)?,
         None => engine.call(&verify)?,
     };

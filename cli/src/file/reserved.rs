@@ -18,15 +18,19 @@ impl ReservedFile {
     /// Creates a file that only its owner can read, writes `size` bytes to reserve the space, and
     /// syncs it and its directory.
     pub(crate) fn new(path: &Path, size: usize) -> Result<Self, CliError> {
-        let failed = |source: io::Error| match source.kind() {
+        let write_error = |source: io::Error| match source.kind() {
             io::ErrorKind::AlreadyExists => CliError::KeyExists { path: path.to_owned() },
             _ => CliError::Write { path: path.to_owned(), source },
         };
-        let file =
-            File::options().write(true).create_new(true).mode(0o600).open(path).map_err(failed)?;
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)
+            .map_err(write_error)?;
         let reserved = Self { path: path.to_owned(), file, filled: false };
-        reserved.file.write_all_at(&vec![b'\n'; size], 0).map_err(failed)?;
-        reserved.sync().map_err(failed)?;
+        reserved.file.write_all_at(&vec![b'\n'; size], 0).map_err(write_error)?;
+        reserved.sync().map_err(write_error)?;
         Ok(reserved)
     }
 

@@ -73,13 +73,14 @@ pub(super) fn share(
         json!({ "id": key.to_string(), "with": with }),
     );
     // The key is shared by now, so a failed lookup must not fail the command.
-    let found = fetch_versions(engine, key).ok().flatten().filter(|found| found.current.id != key);
-    let Some(found) = found else { return Ok(output.with("versions_left_out", json!([]))) };
-    let others = found.versions.iter().filter(|version| version.id != key);
+    let history =
+        fetch_versions(engine, key).ok().flatten().filter(|history| history.current.id != key);
+    let Some(history) = history else { return Ok(output.with("versions_left_out", json!([]))) };
+    let others = history.versions.iter().filter(|version| version.id != key);
     let others: Vec<_> = others.map(|version| version.id.to_string()).collect();
     Ok(output.with("versions_left_out", json!(others)).note(format!(
         "This applies to this older version only. To share all versions, use the newest: id:{}.",
-        found.current.id
+        history.current.id
     )))
 }
 

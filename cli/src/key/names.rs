@@ -38,8 +38,8 @@ pub(super) fn set_names(
     key: &KeyArgument,
     change: &Names,
 ) -> Result<Output, CliError> {
-    let found = engine.find(key)?;
-    let key = found.id;
+    let info = engine.find(key)?;
+    let key = info.id;
     let before = fetch_names(engine, key)?;
     let names = GivenNames {
         id: change.id.clone().or(before.id.filter(|_| !change.own_id)),
@@ -50,7 +50,7 @@ pub(super) fn set_names(
     add_to(&mut data, &names);
     let text = format!("PKCS#11 programs find key {key} by {names}");
     let advice = "Repeat the command with id:ID for each version that should have these names.";
-    let older = OlderVersions::find(engine, &found);
+    let older = OlderVersions::find(engine, &info);
     Ok(older.report(Output::new(text, data), "were not changed", advice))
 }
 

@@ -239,17 +239,17 @@ impl Form {
             return Ok((PlainKey::Pkcs8(private_key::read(path)?), None));
         }
         let bytes = file::read_secret(path, usize::from(MAX_GENERIC_SECRET))?;
-        let text =
+        let decode_command =
             text_decoding_command(&bytes).map(|command| command.replace("FILE", &shell_path(path)));
         match self {
             Self::Aes if !matches!(bytes.len(), 16 | 24 | 32) => Err(CliError::Content {
                 path: path.to_owned(),
                 problem: format!("an AES key has 16, 24 or 32 bytes, not {}", bytes.len()),
-                advice: text
+                advice: decode_command
                     .map(|command| format!("the file holds text; convert it to bytes: {command}")),
             }),
             _ => {
-                let warning = text.map(|command| {
+                let warning = decode_command.map(|command| {
                     format!(
                         "{} holds text, and all {} characters, including any line ending, were \
                          imported as the key. If other programs use\n\
@@ -272,7 +272,7 @@ impl Form {
 /// with a probability of 1 in 2^19.
 fn text_decoding_command(bytes: &[u8]) -> Option<&'static str> {
     let text = keycore_files::line(bytes);
-    let all = |fits: fn(&u8) -> bool| text.len() >= 14 && text.iter().all(fits);
+    let all = |predicate: fn(&u8) -> bool| text.len() >= 14 && text.iter().all(predicate);
     if all(u8::is_ascii_hexdigit) {
         Some("xxd -r -p FILE >key")
     } else if all(|byte| {

@@ -66,10 +66,10 @@ impl VersionsCommand {
         match self {
             Self::Versions { key } => connection.as_user(|engine| list(engine, key)),
             Self::Disable { key, wait } => {
-                wait.as_user(connection, |engine| set(engine, key, StateChange::Disable))
+                wait.as_user(connection, |engine| set_state(engine, key, StateChange::Disable))
             }
             Self::Enable { key, wait } => {
-                wait.as_user(connection, |engine| set(engine, key, StateChange::Enable))
+                wait.as_user(connection, |engine| set_state(engine, key, StateChange::Enable))
             }
             Self::ScheduleDeletion { key, after, yes, wait } => {
                 if after.is_zero() {
@@ -80,10 +80,10 @@ impl VersionsCommand {
                     )?;
                 }
                 let change = StateChange::ScheduleDeletion { after_secs: after.seconds };
-                wait.as_user(connection, |engine| set(engine, key, change))
+                wait.as_user(connection, |engine| set_state(engine, key, change))
             }
             Self::CancelDeletion { key } => {
-                connection.as_user(|engine| set(engine, key, StateChange::CancelDeletion))
+                connection.as_user(|engine| set_state(engine, key, StateChange::CancelDeletion))
             }
         }
     }
@@ -103,9 +103,9 @@ impl States {
         for key in keys {
             if !key.attributes.has_any(Attributes::USAGES)
                 && !states.contains_key(&key.id)
-                && let Some(found) = fetch_versions(engine, key.id)?
+                && let Some(history) = fetch_versions(engine, key.id)?
             {
-                states.extend(found.versions.iter().map(|version| (version.id, found.state)));
+                states.extend(history.versions.iter().map(|version| (version.id, history.state)));
             }
         }
         Ok(Self(states))
@@ -127,8 +127,8 @@ impl OlderVersions {
     /// key. If the user can't list the versions, like an admin, only the predecessor is returned.
     pub(super) fn find(engine: &UserClient, key: &KeyInfo) -> Self {
         let Some(predecessor) = key.predecessor else { return Self(Vec::new()) };
-        if let Ok(Some(found)) = fetch_versions(engine, key.id) {
-            let ids = found.versions.iter().map(|version| version.id);
+        if let Ok(Some(history)) = fetch_versions(engine, key.id) {
+            let ids = history.versions.iter().map(|version| version.id);
             return Self(ids.take_while(|id| *id != key.id).collect());
         }
         match engine.find(&KeyArgument(KeySelector::Id(predecessor))) {
@@ -163,8 +163,8 @@ pub(super) fn with_state(
     key: KeyInfo,
 ) -> Result<(KeyInfo, KeyState), CliError> {
     Ok(match fetch_versions(engine, key.id)? {
-        Some(found) if found.current.id == key.id => (found.current, found.state),
-        Some(found) => (key, found.state),
+        Some(history) if history.current.id == key.id => (history.current, history.state),
+        Some(history) => (key, history.state),
         None => (key, KeyState::Enabled),
     })
 }
@@ -194,11 +194,15 @@ pub(super) fn fetch_versions(
         {
             Ok(None)
         }
-        found => found.map(Some),
+        history => history.map(Some),
     }
 }
 
-fn set(engine: &UserClient, key: &KeyArgument, change: StateChange) -> Result<Output, CliError> {
+fn set_state(
+    engine: &UserClient,
+    key: &KeyArgument,
+    change: StateChange,
+) -> Result<Output, CliError> {
     let key = resolve_id(engine, key)?;
     let seen = engine.call(&ListKeyVersions { key: KeySelector::Id(key) })?.revision;
     let key = engine.call(&SetKeyState { key, change, seen })?;
@@ -220,7 +224,9 @@ fn list(engine: &UserClient, key: &KeyArgument) -> Result<Output, CliError> {
     let key = engine.call(&ListKeyVersions { key: KeySelector::Id(resolve_id(engine, key)?) })?;
     let rows: Vec<_> = (1u32..)
         .zip(&key.versions)
-        .map(|(number, one)| [number.to_string(), timestamp(one.created_at), one.id.to_string()])
+        .map(|(number, version)| {
+            [number.to_string(), timestamp(version.created_at), version.id.to_string()]
+        })
         .collect();
     let text = format!("{}\n\n{}", summary(&key), table(["VERSION", "CREATED", "ID"], &rows));
     Ok(Output::new(text, view(&key)))
@@ -234,9 +240,9 @@ fn view(key: &KeyVersions) -> Value {
     let mut data = view_with_state(&key.current, key.state);
     data["versions"] = (1u32..)
         .zip(&key.versions)
-        .map(|(number, one)| {
-            let created_at = timestamp(one.created_at);
-            json!({ "version": number, "id": one.id.to_string(), "created_at": created_at })
+        .map(|(number, version)| {
+            let created_at = timestamp(version.created_at);
+            json!({ "version": number, "id": version.id.to_string(), "created_at": created_at })
         })
         .collect();
     data

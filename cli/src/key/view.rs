@@ -44,12 +44,12 @@ fn state_name(state: KeyState) -> &'static str {
     }
 }
 
-fn is_kept(key: &KeyInfo) -> bool {
+fn is_kept_version(key: &KeyInfo) -> bool {
     key.retired_until == Some(KEPT_FOR_EVER)
 }
 
 fn end_of_grace(key: &KeyInfo) -> Option<UnixMillis> {
-    key.retired_until.filter(|_| !is_kept(key))
+    key.retired_until.filter(|_| !is_kept_version(key))
 }
 
 fn deleted_at(key: &KeyInfo, state: KeyState) -> Option<UnixMillis> {
@@ -77,7 +77,7 @@ fn properties(key: &KeyInfo) -> Vec<(&'static str, String)> {
         end_of_grace(key)
             .map(|end| ("retired", format!("until {}; then it is deleted", timestamp(end)))),
     );
-    rows.extend(is_kept(key).then(|| ("retired", "kept as an old version".to_owned())));
+    rows.extend(is_kept_version(key).then(|| ("retired", "kept as an old version".to_owned())));
     rows.push(("created", timestamp(key.created_at)));
     rows
 }
@@ -103,7 +103,7 @@ pub(crate) fn view(key: &KeyInfo) -> Value {
         "unwrap_template": key.unwrap_template.map(template),
         "predecessor": key.predecessor.map(|id| id.to_string()),
         "retired_until": end_of_grace(key).map(timestamp),
-        "kept_version": is_kept(key),
+        "kept_version": is_kept_version(key),
         "owner": key.owner.to_string(),
         "created_at": timestamp(key.created_at),
     })
@@ -126,8 +126,9 @@ fn template(template: AttributeTemplate) -> Value {
 }
 
 fn describe(template: AttributeTemplate) -> String {
-    let signed = |sign: char, set: Attributes| set.iter().map(move |one| format!("{sign}{one}"));
-    signed('+', template.on).chain(signed('-', template.off)).collect::<Vec<_>>().join(" ")
+    let prefixed =
+        |sign: char, set: Attributes| set.iter().map(move |attribute| format!("{sign}{attribute}"));
+    prefixed('+', template.on).chain(prefixed('-', template.off)).collect::<Vec<_>>().join(" ")
 }
 
 /// Formats keys as a table. The columns for the deletion date and the state only appear if a key
@@ -136,11 +137,11 @@ pub(super) fn listing(keys: &[KeyInfo], states: &States) -> String {
     const HEADERS: [&str; 8] =
         ["LABEL", "ALGORITHM", "USAGE", "ORIGIN", "CREATED", "ID", "DELETED AT", "STATE"];
     fn columns<const N: usize>(rows: &[[String; 8]]) -> String {
-        let rows: Vec<_> = rows.iter().map(|row| from_fn(|at| row[at].clone())).collect();
-        table::<N>(from_fn(|at| HEADERS[at]), &rows)
+        let rows: Vec<_> = rows.iter().map(|row| from_fn(|column| row[column].clone())).collect();
+        table::<N>(from_fn(|column| HEADERS[column]), &rows)
     }
     let rows: Vec<_> = keys.iter().map(|key| row(key, states.get(key))).collect();
-    if keys.iter().any(|key| is_kept(key) || states.get(key) != KeyState::Enabled) {
+    if keys.iter().any(|key| is_kept_version(key) || states.get(key) != KeyState::Enabled) {
         columns::<8>(&rows)
     } else if keys.iter().any(|key| key.retired_until.is_some()) {
         columns::<7>(&rows)
@@ -158,6 +159,6 @@ fn row(key: &KeyInfo, state: KeyState) -> [String; 8] {
         timestamp(key.created_at),
         key.id.to_string(),
         deleted_at(key, state).map(timestamp).unwrap_or_default(),
-        format!("{}{}", state_name(state), if is_kept(key) { ", old version" } else { "" }),
+        format!("{}{}", state_name(state), if is_kept_version(key) { ", old version" } else { "" }),
     ]
 }

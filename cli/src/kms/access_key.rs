@@ -47,7 +47,7 @@ pub(crate) struct NewAccessKey {
     #[arg(long, value_name = "PATH")]
     prefix: Option<XksPrefix>,
     #[command(flatten)]
-    rights: Permissions,
+    permissions: Permissions,
     /// Write it to a new file that only you can read, and print no secret
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
@@ -66,17 +66,17 @@ impl AccessKeyCommand {
             Self::Create(new) => new.run(connection),
             Self::List => connection.as_user(list),
             Self::Delete { id, yes } => connection.as_user(|engine| {
-                let found = records::find::<AccessKey>(engine, id.as_str())?.ok_or_else(|| {
+                let stored = records::find::<AccessKey>(engine, id.as_str())?.ok_or_else(|| {
                     declined("there is no such access key", "see hsm kms access-key list")
                 })?;
-                let what = format!("the access key {id} of {}", found.record.principal);
+                let what = format!("the access key {id} of {}", stored.record.principal);
                 connection.confirm(*yes, &format!("Delete {what}? Type yes: "))?;
                 // Delete the record last, so that an interrupted command can be repeated.
-                if let Some(key) = found.record.credential.secret() {
+                if let Some(key) = stored.record.credential.secret() {
                     ignore_refusal(RefusalCode::NotFound, engine.call(&DeleteKey { key }))?;
                 }
-                engine.call(&DeleteObject { object: found.object })?;
-                Ok(Output::new(format!("deleted {what}"), view(&found.record)))
+                engine.call(&DeleteObject { object: stored.object })?;
+                Ok(Output::new(format!("deleted {what}"), view(&stored.record)))
             }),
         }
     }
@@ -87,14 +87,14 @@ impl NewAccessKey {
         if self.prefix.is_some() && self.api != Api::Xks {
             return Err(CliError::Usage("--prefix needs --for xks".to_owned()));
         }
-        if self.rights.has_xks_filter() && self.api != Api::Xks {
+        if self.permissions.has_xks_filter() && self.api != Api::Xks {
             return Err(CliError::Usage(
                 "--aws-principals and --via-services need --for xks: they would not restrict this \
                  access key"
                     .to_owned(),
             ));
         }
-        if self.api == Api::Xks && self.rights.excludes_external_keys() {
+        if self.api == Api::Xks && self.permissions.excludes_external_keys() {
             return Err(CliError::Usage(
                 "--for xks needs --keys like 'xks/LABEL', or '*'".to_owned(),
             ));
@@ -111,15 +111,16 @@ impl NewAccessKey {
                     "delete the new access key (hsm kms access-key list), and create another",
                 ));
         };
-        let done = format!("wrote the access key {} to {}", access_key.id, file.path().display());
+        let message =
+            format!("wrote the access key {} to {}", access_key.id, file.path().display());
         file.fill(text.as_bytes())?;
-        Ok(Output::new(done, view(&access_key)))
+        Ok(Output::new(message, view(&access_key)))
     }
 
     /// Creates the access key, and returns it with its secret. For Transit, the secret is the whole
     /// token.
     fn create(&self, engine: &UserClient) -> Result<(AccessKey, Zeroizing<String>), CliError> {
-        let principal = self.rights.apply(engine, &self.name, false)?.name;
+        let principal = self.permissions.apply(engine, &self.name, false)?.name;
         let mut random = Zeroizing::new([0; 42]);
         aws_lc_rs::rand::fill(&mut *random).map_err(|_| CliError::NoRandom)?;
         let (id, secret) = random.split_at(10);

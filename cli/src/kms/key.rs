@@ -46,12 +46,12 @@ impl KmsKeyCommand {
             Self::List => list(engine),
             Self::Adopt { label, alias, force } => adopt(engine, label, alias.as_ref(), *force),
             Self::ResetPolicy { id } => {
-                let mut found = records::find::<KeyRecord>(engine, &id.to_string())?
+                let mut stored = records::find::<KeyRecord>(engine, &id.to_string())?
                     .ok_or_else(|| declined("there is no such KMS key", "see hsm kms key list"))?;
-                let old = found.record.policy.take();
-                engine.call(&found.replacement())?;
-                let done = format!("the KMS key {id} has the default policy");
-                Ok(Output::new(done, json!({ "key_id": id, "old_policy": old })))
+                let old = stored.record.policy.take();
+                engine.call(&stored.replacement())?;
+                let message = format!("the KMS key {id} has the default policy");
+                Ok(Output::new(message, json!({ "key_id": id, "old_policy": old })))
             }
         }
     }
@@ -135,7 +135,7 @@ fn adopt(
 ) -> Result<Output, CliError> {
     let key = engine.call(&ListKeyVersions { key: KeySelector::Label(label.clone()) })?;
     let first = key.versions.first().map_or(key.current.id, |version| version.id);
-    let id = match label.as_str().split_once('/').map(|(area, rest)| (area, rest.parse())) {
+    let id = match label.as_str().split_once('/').map(|(prefix, rest)| (prefix, rest.parse())) {
         Some(("kms", Ok(id))) => id,
         Some(("kms" | "sigv4", _)) => {
             return Err(declined("hsm-kms needs this key for itself", "name another key"));
@@ -161,9 +161,9 @@ fn adopt(
             "keep all versions by hsm key rotate --keep, and adopt the key then",
         ));
     }
-    let known =
+    let existing_alias =
         alias.map(|name| records::find::<Alias>(engine, name.as_str())).transpose()?.flatten();
-    if known.as_ref().is_some_and(|alias| alias.record.key != id) {
+    if existing_alias.as_ref().is_some_and(|alias| alias.record.key != id) {
         return Err(declined("another key has this alias", "choose another one"));
     }
     if !force && is_offered_by_xks(engine, &key.current)? {
@@ -179,9 +179,9 @@ fn adopt(
     if records::find::<KeyRecord>(engine, &id.to_string())?.is_none() {
         records::create(engine, &KeyRecord::new(id, first, records::now()))?;
     }
-    if let (Some(name), None) = (alias, known) {
+    if let (Some(name), None) = (alias, existing_alias) {
         records::create(engine, &Alias::new(name.clone(), id, records::now()))?;
     }
-    let done = format!("{label} is the KMS key {id}, and has the label {}", id.label());
-    Ok(Output::new(done, json!({ "key_id": id, "alias": alias })))
+    let message = format!("{label} is the KMS key {id}, and has the label {}", id.label());
+    Ok(Output::new(message, json!({ "key_id": id, "alias": alias })))
 }

@@ -124,7 +124,7 @@ fn replace_if_given<T: Clone>(old: &mut Vec<T>, given: &[T]) {
 }
 
 fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError> {
-    let found = records::find::<Principal>(engine, name.as_str())?
+    let stored = records::find::<Principal>(engine, name.as_str())?
         .ok_or_else(|| declined("there is no such principal", "see hsm kms principal list"))?;
     // Remaining access keys would be valid for the next principal with this name.
     let access_keys = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
@@ -142,15 +142,21 @@ fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError>
             )));
         }
     }
-    engine.call(&DeleteObject { object: found.object })?;
-    Ok(Output::new(format!("deleted the principal {name}"), found.record))
+    engine.call(&DeleteObject { object: stored.object })?;
+    Ok(Output::new(format!("deleted the principal {name}"), stored.record))
 }
 
 fn describe(principals: &[Principal]) -> String {
-    let row = |it: &Principal| {
-        let actions = joined(&it.actions);
-        let keys = joined(&it.keys);
-        [it.name.to_string(), actions, keys, joined(&it.aws_principals), joined(&it.via_services)]
+    let row = |principal: &Principal| {
+        let actions = joined(&principal.actions);
+        let keys = joined(&principal.keys);
+        [
+            principal.name.to_string(),
+            actions,
+            keys,
+            joined(&principal.aws_principals),
+            joined(&principal.via_services),
+        ]
     };
     let rows: Vec<_> = principals.iter().map(row).collect();
     table(["NAME", "ACTIONS", "KEYS", "AWS PRINCIPALS", "VIA SERVICES"], &rows)

@@ -14,10 +14,10 @@ pub(super) fn list<R: Record>(
     engine: &UserClient,
     which: &ObjectsWanted,
 ) -> Result<Vec<Stored<R>>, CliError> {
-    let found = Stored::<R>::among(&list_objects(engine, which)?).collect::<Result<Vec<_>, _>>();
-    let mut found = found.map_err(|error| CliError::Usage(error.to_string()))?;
-    found.sort_by_cached_key(|stored| stored.record.name());
-    Ok(found)
+    let records = Stored::<R>::among(&list_objects(engine, which)?).collect::<Result<Vec<_>, _>>();
+    let mut records = records.map_err(|error| CliError::Usage(error.to_string()))?;
+    records.sort_by_cached_key(|stored| stored.record.name());
+    Ok(records)
 }
 
 pub(super) fn find<R: Record>(

@@ -46,8 +46,8 @@ fn an_ec_file_without_its_curve_is_refused() {
     let bare = p256().to_sec1_der().unwrap();
     let named = named_curve(&bare).unwrap();
     if named.is_none() {
-        let refused = convert(pem("EC PRIVATE KEY", &bare).as_bytes()).unwrap_err();
-        assert!(refused.advice.unwrap().contains("openssl pkcs8"));
+        let error = convert(pem("EC PRIVATE KEY", &bare).as_bytes()).unwrap_err();
+        assert!(error.advice.unwrap().contains("openssl pkcs8"));
     }
     assert_eq!(named_curve(&[0x30, 0x05, 2, 1, 1, 4, 0]).unwrap(), None);
 }
@@ -68,9 +68,9 @@ fn encrypted_keys_are_rejected_with_advice() {
                   DEK-Info: AES-128-CBC,00\n\nAAAA\n\
                   -----END RSA PRIVATE KEY-----\n";
     for file in [pem("ENCRYPTED PRIVATE KEY", b"x"), legacy.to_owned()] {
-        let refused = convert(file.as_bytes()).unwrap_err();
-        assert!(refused.problem.contains("encrypted"));
-        assert!(refused.advice.unwrap().contains("openssl pkcs8 -topk8 -nocrypt -in FILE"));
+        let error = convert(file.as_bytes()).unwrap_err();
+        assert!(error.problem.contains("encrypted"));
+        assert!(error.advice.unwrap().contains("openssl pkcs8 -topk8 -nocrypt -in FILE"));
     }
 }
 
@@ -87,8 +87,8 @@ fn files_without_exactly_one_valid_key_are_rejected() {
         (pem("PRIVATE KEY", &[0; MAX_PKCS8 + 1]), "bytes"),
         (pem("OPENSSH PRIVATE KEY", b"x"), "damaged"),
     ] {
-        let refused = convert(file.as_bytes()).unwrap_err();
-        assert!(refused.problem.contains(problem), "{}: {}", problem, refused.problem);
+        let error = convert(file.as_bytes()).unwrap_err();
+        assert!(error.problem.contains(problem), "{}: {}", problem, error.problem);
     }
     let keystore = convert(b"\xfe\xed\xfe\xed\0\0\0\x02").unwrap_err();
     assert!(keystore.problem.contains("Java") && keystore.advice.unwrap().contains("keytool"));
@@ -118,20 +118,20 @@ fn keys_are_read_in_any_encoding() {
 #[ignore = "needs ssh-keygen"]
 fn openssh_keys_are_read() {
     let directory = tempfile::tempdir().unwrap();
-    let make = |kind: &str, bits: &str, password: &str| {
+    let generate = |kind: &str, bits: &str, password: &str| {
         let path = directory.path().join(format!("{kind}{bits}{password}"));
-        let mut make = std::process::Command::new("ssh-keygen");
-        make.args(["-q", "-t", kind, "-N", password, "-f"]).arg(&path);
+        let mut keygen = std::process::Command::new("ssh-keygen");
+        keygen.args(["-q", "-t", kind, "-N", password, "-f"]).arg(&path);
         if !bits.is_empty() {
-            make.args(["-b", bits]);
+            keygen.args(["-b", bits]);
         }
-        assert!(make.status().expect("ssh-keygen is installed").success());
+        assert!(keygen.status().expect("ssh-keygen is installed").success());
         path
     };
     for (kind, bits) in
         [("ed25519", "256"), ("ecdsa", "256"), ("ecdsa", "384"), ("ecdsa", "521"), ("rsa", "2048")]
     {
-        let path = make(kind, bits, "");
+        let path = generate(kind, bits, "");
         let pkcs8 = directory.path().join("pkcs8");
         std::fs::write(&pkcs8, read(&path).unwrap().expose()).unwrap();
         let mut openssl = std::process::Command::new("openssl");
@@ -144,8 +144,8 @@ fn openssh_keys_are_read() {
         let end = &public[public.len() - 32..];
         assert!(spki.windows(32).any(|part| part == end), "{kind} {bits}");
     }
-    let refused = read(&make("ed25519", "", "password")).unwrap_err().text();
-    assert!(refused.contains("ssh-keygen -p -N ''"), "{refused}");
+    let error = read(&generate("ed25519", "", "password")).unwrap_err().text();
+    assert!(error.contains("ssh-keygen -p -N ''"), "{error}");
 }
 
 #[test]

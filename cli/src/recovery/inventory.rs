@@ -162,22 +162,23 @@ impl Inventory<'_> {
         let hsm = &self.hsm;
         let id = key.id;
         // Kept versions, and those of a key that is not enabled, can only be deleted together.
-        let inseparable = versions.filter(|found| {
-            let keeps = found.versions.iter().any(|version| self.kept.contains(&version.id));
-            found.versions.len() > 1 && (keeps || found.state != KeyState::Enabled)
+        let inseparable = versions.filter(|history| {
+            let has_kept_version =
+                history.versions.iter().any(|version| self.kept.contains(&version.id));
+            history.versions.len() > 1 && (has_kept_version || history.state != KeyState::Enabled)
         });
         if key.quorum_management > 1 {
             finding.details.push(format!("changes need {} approvals", key.quorum_management));
         }
         if key.created_at >= self.since
-            && inseparable.is_some_and(|found| {
-                found.versions.iter().any(|version| version.created_at < self.since)
+            && inseparable.is_some_and(|history| {
+                history.versions.iter().any(|version| version.created_at < self.since)
             })
         {
             finding.details.push("can't be deleted without its older versions".to_owned());
             return;
         }
-        let newest = inseparable.map_or(id, |found| found.current.id);
+        let newest = inseparable.map_or(id, |history| history.current.id);
         if !key.attributes.has(Attribute::Destroyable) {
             if !key.attributes.has(Attribute::Modifiable) {
                 finding.details.push("can't be deleted, only disabled".to_owned());
@@ -242,7 +243,8 @@ impl Inventory<'_> {
     }
 }
 
-/// Returns the versions and the state of a key, unless it is plainly a single enabled version.
+/// Returns the versions and the state of a key, or `None` if it is enabled and has never been
+/// rotated.
 fn versions(client: &mut Client, key: &KeyInfo) -> Result<Option<KeyVersions>, Error> {
     use RefusalCode::{LimitReached, NotFound, UnknownOperation};
     // Keys that are not enabled are listed without usages.
@@ -256,7 +258,7 @@ fn versions(client: &mut Client, key: &KeyInfo) -> Result<Option<KeyVersions>, E
         {
             Ok(None)
         }
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 

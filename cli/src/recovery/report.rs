@@ -121,7 +121,8 @@ impl Report<'_> {
 
 fn describe(finding: &Finding) -> Vec<String> {
     let Finding { kind, id, label, created_at, details, remove, restore, .. } = finding;
-    let created = created_at.map(|at| format!("; created {}", timestamp(at))).unwrap_or_default();
+    let created =
+        created_at.map(|time| format!("; created {}", timestamp(time))).unwrap_or_default();
     let mut lines = vec![
         format!("  {kind} {} ({id})", printable(label)),
         format!("      {}{created}", details.join("; ")),

@@ -53,8 +53,8 @@ impl TicketKeys {
         ticket_keys: &HashSet<KeyId>,
         reason: String,
     ) -> Result<(), Error> {
-        let found = match client.call(&ListKeyVersions { key: KeySelector::Id(key.id) }) {
-            Ok(found) => found,
+        let history = match client.call(&ListKeyVersions { key: KeySelector::Id(key.id) }) {
+            Ok(history) => history,
             Err(error) => {
                 match refusal_reason::<()>(Err(error))? {
                     None => self.deleted.push(key),
@@ -64,13 +64,13 @@ impl TicketKeys {
             }
         };
         // A state applies to all versions, including one that was renamed and may have another use.
-        if !found.versions.iter().all(|version| ticket_keys.contains(&version.id)) {
+        if !history.versions.iter().all(|version| ticket_keys.contains(&version.id)) {
             self.remaining.push((key, format!("{reason}; another version has a different label")));
             return Ok(());
         }
-        let newest = found.current.id;
-        let mut seen = found.revision;
-        if matches!(found.state, KeyState::PendingDeletion { .. }) {
+        let newest = history.current.id;
+        let mut seen = history.revision;
+        if matches!(history.state, KeyState::PendingDeletion { .. }) {
             // A pending deletion keeps its date, which the intruder may have chosen.
             let cancel = SetKeyState { key: newest, change: StateChange::CancelDeletion, seen };
             seen = client.call(&cancel).map_or(seen, |canceled| canceled.revision);
@@ -89,7 +89,8 @@ impl TicketKeys {
     }
 }
 
-/// Keys can be renamed, so the label alone could match the key of a site.
+/// Returns whether this is a ticket key. The algorithm is checked too, because a site's key could
+/// have been given such a label.
 fn is_ticket_key(key: &KeyInfo) -> bool {
     let period = key.label.as_str().strip_prefix(LABEL_PREFIX);
     matches!(key.algorithm, KeyAlgorithm::GenericSecret(_))

@@ -55,7 +55,7 @@ impl Answers {
         let parsed: AnswersFile = files::read_toml(path)?;
         let absolute = std::path::absolute(path)
             .map_err(|source| CliError::Read { path: path.to_owned(), source })?;
-        let beside = |file: PathBuf| absolute.with_file_name(file);
+        let resolve = |file: PathBuf| absolute.with_file_name(file);
 
         let hosts = parsed.host.names().iter().map(|name| name.parse::<DnsName>());
         let hosts = hosts.collect::<Result<Vec<_>, _>>();
@@ -86,14 +86,14 @@ impl Answers {
                 Source::Acme(acme)
             }
             SourceName::OwnCa => {
-                Source::OwnCa { password_file: parsed.ca_password_file.map(beside) }
+                Source::OwnCa { password_file: parsed.ca_password_file.map(resolve) }
             }
             SourceName::Files => {
                 let (certificate, key) = parsed
                     .certificate_file
                     .zip(parsed.key_file)
                     .ok_or_else(|| invalid("\"files\" needs `certificate-file` and `key-file`"))?;
-                Source::Files { certificate: beside(certificate), key: beside(key) }
+                Source::Files { certificate: resolve(certificate), key: resolve(key) }
             }
         };
         let admin = parsed.admin.as_deref().unwrap_or(DEFAULT_ADMIN).parse();
@@ -103,7 +103,7 @@ impl Answers {
             to: parsed.to,
             source,
             admin: admin.map_err(|error| invalid(&format!("`admin`: {error}")))?,
-            admin_password_file: parsed.admin_password_file.map(beside),
+            admin_password_file: parsed.admin_password_file.map(resolve),
             listen: parsed.listen,
             redirect_listen: parsed.redirect_listen,
             admin_listen: parsed.admin_listen,

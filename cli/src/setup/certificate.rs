@@ -154,8 +154,10 @@ fn import(
     }
     let spki = chain.public_key()?.spki();
     let hash = SpkiSha256(sha256(&spki));
-    if let Some(found) = cluster.as_proxy(|session| find(session, KeySelector::SpkiSha256(hash)))? {
-        cluster.report.kept(format_args!("key {}", found.label));
+    if let Some(existing) =
+        cluster.as_proxy(|session| find(session, KeySelector::SpkiSha256(hash)))?
+    {
+        cluster.report.kept(format_args!("key {}", existing.label));
         return Ok(chain);
     }
     let pkcs8 = private_key::read(files::trusted(key, Kind::File)?)?;
@@ -191,7 +193,7 @@ fn read_chain(path: &Path) -> Result<Certificate, CliError> {
 fn find(session: &Session, key: KeySelector) -> Result<Option<KeyInfo>, CliError> {
     match session.borrow_mut().call(&FindKey { key }).map_err(CliError::from) {
         Err(failure) if failure.is_refusal(RefusalCode::NotFound) => Ok(None),
-        found => found.map(Some),
+        existing => existing.map(Some),
     }
 }
 

@@ -92,10 +92,10 @@ fn audit_limit(state: &Path) -> u64 {
 
 /// Connects to the first responding engine in a directory.
 pub(super) fn connect(directory: &Path, timeout: Duration) -> Result<Client, CliError> {
-    let none = |source| CliError::NoSocket { directory: directory.to_owned(), source };
-    let sockets = sockets_in(directory).map_err(|error| none(Some(error)))?;
+    let no_socket = |source| CliError::NoSocket { directory: directory.to_owned(), source };
+    let sockets = sockets_in(directory).map_err(|error| no_socket(Some(error)))?;
     if sockets.is_empty() {
-        return Err(none(None));
+        return Err(no_socket(None));
     }
     let endpoints: Vec<_> = sockets.into_iter().map(Endpoint::Unix).collect();
     Ok(Client::connect(&endpoints, timeout)?)

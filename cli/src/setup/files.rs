@@ -39,11 +39,11 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
 ) -> Result<(), CliError> {
     let kind = if mode == PRIVATE { Kind::Secret } else { Kind::File };
     // Test for existence before checking, because another user may create the file at any moment.
-    let is_kept = exists(path);
+    let already_exists = exists(path);
     if !is_inherited(path) {
         owners.check(path, kind)?;
     }
-    if is_kept {
+    if already_exists {
         report.kept(path.display());
         return Ok(());
     }
@@ -54,7 +54,9 @@ pub(super) fn ensure_owned_by<T: AsRef<[u8]>>(
     owners.check(path, kind)?;
     file::write(path, content.as_ref(), mode, false).map_err(CliError::without_force_hint)?;
     owners.check(path, kind)?;
-    File::open(directory).and_then(|it| it.sync_all()).map_err(unwritable(directory))?;
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(unwritable(directory))?;
     report.created(path.display());
     Ok(())
 }
@@ -98,7 +100,8 @@ pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, CliError>
     toml::from_str(&text).map_err(|error| {
         let message = error.message();
         let span = error.span().filter(|_| !message.starts_with("missing field"));
-        let line = span.and_then(|span| text.get(..span.start)).map(|it| it.split('\n').count());
+        let line =
+            span.and_then(|span| text.get(..span.start)).map(|before| before.split('\n').count());
         let location = line.map(|line| format!("line {line}: ")).unwrap_or_default();
         let suggestion = keycore_files::unknown_key(message)
             .and_then(|(key, known)| keycore_files::nearest(key, known));

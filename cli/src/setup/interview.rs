@@ -38,8 +38,8 @@ pub(super) fn run() -> Result<String, CliError> {
     })?;
     set("host", hosts.iter().map(DnsName::as_str).collect::<Vec<_>>().into());
     set("to", question("Your web server", "http://127.0.0.1:3000", parse_upstream)?);
-    let has_ports = files::exists(PROXY_CONFIGURATION.as_ref());
-    if !has_ports && ports::wildcard_addresses(ports::HTTPS).iter().any(ports::is_in_use) {
+    let has_configuration = files::exists(PROXY_CONFIGURATION.as_ref());
+    if !has_configuration && ports::wildcard_addresses(ports::HTTPS).iter().any(ports::is_in_use) {
         let port = question("Port 443 is in use. Another port", "8443", str::parse::<NonZeroU16>)?;
         set("listen", ports::to_toml(&ports::wildcard_addresses(port.get())));
     }
@@ -102,8 +102,8 @@ fn question<T, E: Display>(
     let mut error_line = String::new();
     loop {
         let mut line = String::new();
-        let asked = write!(io::stderr(), "{error_line}{text}{hint}: ");
-        if !matches!(asked.and_then(|()| io::stdin().read_line(&mut line)), Ok(1..)) {
+        let prompted = write!(io::stderr(), "{error_line}{text}{hint}: ");
+        if !matches!(prompted.and_then(|()| io::stdin().read_line(&mut line)), Ok(1..)) {
             return Err(CliError::Declined { what: "a question was not answered", advice: None });
         }
         let answer = [line.trim(), default].into_iter().find(|answer| !answer.is_empty());

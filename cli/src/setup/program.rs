@@ -33,12 +33,13 @@ pub(super) fn has_credentials() -> bool {
 
 /// Finds a service's executable next to this one or in `$PATH`.
 pub(super) fn find(name: &str) -> Result<PathBuf, CliError> {
-    let beside = std::env::current_exe().ok().map(|own| own.with_file_name(name));
+    let sibling = std::env::current_exe().ok().map(|hsm| hsm.with_file_name(name));
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain(std::env::split_paths(SYSTEM_PATH));
-    let candidates = beside.into_iter().chain(directories.map(|directory| directory.join(name)));
-    let found: Vec<_> = candidates.filter(|path| path.is_absolute() && path.is_file()).collect();
-    match (found.iter().find(|path| services_can_run(path)), found.first()) {
+    let candidates = sibling.into_iter().chain(directories.map(|directory| directory.join(name)));
+    let executables: Vec<_> =
+        candidates.filter(|path| path.is_absolute() && path.is_file()).collect();
+    match (executables.iter().find(|path| services_can_run(path)), executables.first()) {
         // The executable must be trusted, because root runs its `check` command.
         (Some(path), _) => files::trusted(path, Kind::File).map(Path::to_owned),
         (None, Some(path)) => Err(CliError::setup(
@@ -59,9 +60,10 @@ pub(super) fn find(name: &str) -> Result<PathBuf, CliError> {
 
 fn services_can_run(program: &Path) -> bool {
     let Ok(program) = program.canonicalize() else { return false };
-    let is_open = |path: &Path| path.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
+    let is_world_executable =
+        |path: &Path| path.metadata().is_ok_and(|metadata| metadata.mode() & 0o001 != 0);
     let is_hidden = has_systemd() && HIDDEN.iter().any(|hidden| program.starts_with(hidden));
-    program.ancestors().all(is_open) && !is_hidden
+    program.ancestors().all(is_world_executable) && !is_hidden
 }
 
 /// Returns a command with a clean environment, so that no service inherits root's.

@@ -135,22 +135,27 @@ impl<'a> Proxy<'a> {
         };
         let Listeners { listen, redirect_listen, admin_listen } = &existing.proxy;
         let has_acme = match &answers.source {
-            Source::Acme(acme) => acme.iter().all(|(key, it)| existing.acme.get(key) == Some(it)),
+            Source::Acme(acme) => {
+                acme.iter().all(|(key, value)| existing.acme.get(key) == Some(value))
+            }
             Source::OwnCa { .. } | Source::Files { .. } => true,
         };
         let keys = [
             ("host", answers.hosts.iter().all(|host| site.has(host))),
             ("to", site.to.as_ref() == Some(&answers.to)),
             ("cert", site.cert == Some(self.cert())),
-            ("listen", answers.listen.iter().flatten().all(|it| listen.contains(it))),
+            ("listen", answers.listen.iter().flatten().all(|address| listen.contains(address))),
             (
                 "redirect-listen",
-                answers.redirect_listen.iter().all(|it| redirect_listen.contains(it)),
+                answers.redirect_listen.iter().all(|address| redirect_listen.contains(address)),
             ),
-            ("admin-listen", answers.admin_listen.is_none_or(|it| *admin_listen == Some(it))),
+            (
+                "admin-listen",
+                answers.admin_listen.is_none_or(|address| *admin_listen == Some(address)),
+            ),
             ("[acme]", has_acme),
         ];
-        for (key, _) in keys.iter().filter(|(_, agrees)| !agrees) {
+        for (key, _) in keys.iter().filter(|(_, matches)| !matches) {
             let path = path.display();
             report.warn(format_args!(
                 "`{key}` in {path} differs from the answers, and was not changed"
@@ -202,10 +207,12 @@ fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
     let listen = answers.listen.clone().unwrap_or_else(|| ports::wildcard_addresses(ports::HTTPS));
     let admin = [answers.admin_listen.unwrap_or(ADMIN_LISTEN)];
     // systemd passes the sockets of this unit to the proxy.
-    let own: &[SocketAddr] = if is_active("hsm-proxy.socket") { &[] } else { &listen };
-    for (key, addresses) in
-        [("listen", own), ("redirect-listen", &answers.redirect_listen), ("admin-listen", &admin)]
-    {
+    let to_bind: &[SocketAddr] = if is_active("hsm-proxy.socket") { &[] } else { &listen };
+    for (key, addresses) in [
+        ("listen", to_bind),
+        ("redirect-listen", &answers.redirect_listen),
+        ("admin-listen", &admin),
+    ] {
         if let Some(address) = addresses.iter().find(|address| ports::is_in_use(address)) {
             return Err(CliError::setup(
                 CliError::REFUSED,

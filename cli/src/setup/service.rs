@@ -73,12 +73,12 @@ impl<'a> Service<'a> {
         }
         let deadline = Instant::now() + timeout;
         let mut interval = MIN_PROBE_INTERVAL;
-        let found = loop {
+        let ready = loop {
             if !is_running && !has_systemd() && process.is_none() {
                 process = self.start_process()?;
             }
             let reason = match probe() {
-                Ok(found) => break found,
+                Ok(ready) => break ready,
                 Err(reason) => reason,
             };
             if let Some(Ok(Some(status))) = process.as_mut().map(Child::try_wait) {
@@ -96,7 +96,7 @@ impl<'a> Service<'a> {
         } else {
             report.created(format_args!("{name} run; its log: {}", self.log_location()));
         }
-        Ok(found)
+        Ok(ready)
     }
 
     /// Enables the unit, so that a manually started service also starts at boot.

@@ -70,26 +70,26 @@ impl Owners {
                 other => resolved.push(other),
             }
             rest = components.as_path().to_owned();
-            let found = match resolved.symlink_metadata() {
+            let metadata = match resolved.symlink_metadata() {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                found => found.map_err(unreadable)?,
+                metadata => metadata.map_err(unreadable)?,
             };
-            self.check_owner(&found).map_err(|error| error.for_path(&resolved, path))?;
-            if found.is_symlink() {
+            self.check_owner(&metadata).map_err(|error| error.for_path(&resolved, path))?;
+            if metadata.is_symlink() {
                 links += 1;
                 if links > MAX_LINKS {
                     return Err(unreadable(rustix::io::Errno::LOOP.into()));
                 }
                 rest = fs::read_link(&resolved).map_err(unreadable)?.join(rest);
                 resolved.pop();
-            } else if found.is_dir() && found.mode() & STICKY == 0 {
+            } else if metadata.is_dir() && metadata.mode() & STICKY == 0 {
                 // In a sticky directory, users can't replace the entries of others.
-                self.check_writers(&found).map_err(|error| error.for_path(&resolved, path))?;
+                self.check_writers(&metadata).map_err(|error| error.for_path(&resolved, path))?;
             }
         }
-        let found = resolved.symlink_metadata().map_err(unreadable)?;
+        let metadata = resolved.symlink_metadata().map_err(unreadable)?;
         let parent = resolved.parent().unwrap_or(&resolved).metadata().map_err(unreadable)?;
-        self.check_entry(&found, kind, parent.mode() & 0o022 != 0)
+        self.check_entry(&metadata, kind, parent.mode() & 0o022 != 0)
             .map_err(|error| error.for_path(&resolved, path))?;
         Ok(Some(resolved))
     }
@@ -105,8 +105,9 @@ impl Owners {
             Err(_) if path.is_symlink() => return Err(TrustError::Link.for_path(path, path)),
             opened => opened.map_err(unwritable)?,
         };
-        let found = file.metadata().map_err(unwritable)?;
-        self.check_entry(&found, Kind::File, true).map_err(|error| error.for_path(path, path))?;
+        let metadata = file.metadata().map_err(unwritable)?;
+        self.check_entry(&metadata, Kind::File, true)
+            .map_err(|error| error.for_path(path, path))?;
         Ok(file)
     }
 
@@ -120,8 +121,8 @@ impl Owners {
         let unwritable = |source| CliError::Write { path: path.to_owned(), source };
         let Some(resolved) = self.check(path, kind)? else { return Ok(()) };
         let file = open_no_follow(&resolved, OFlags::RDONLY, 0).map_err(unwritable)?;
-        let found = file.metadata().map_err(unwritable)?;
-        if found.uid() != 0 {
+        let metadata = file.metadata().map_err(unwritable)?;
+        if metadata.uid() != 0 {
             return Ok(());
         }
         // The service may own a parent directory, and could have replaced it since the check.
@@ -129,32 +130,37 @@ impl Owners {
         if opened.map_err(unwritable)? != resolved {
             return Err(TrustError::Link.for_path(&resolved, path));
         }
-        self.check_entry(&found, kind, true).map_err(|error| error.for_path(&resolved, path))?;
+        self.check_entry(&metadata, kind, true).map_err(|error| error.for_path(&resolved, path))?;
         fchown(&file, Some(uid), Some(gid)).map_err(unwritable)
     }
 
     /// Checks the last component. `is_shared` is true if others can add entries to its directory.
-    fn check_entry(self, found: &Metadata, kind: Kind, is_shared: bool) -> Result<(), TrustError> {
+    fn check_entry(
+        self,
+        metadata: &Metadata,
+        kind: Kind,
+        is_shared: bool,
+    ) -> Result<(), TrustError> {
         match kind {
-            Kind::Directory if !found.is_dir() => return Err(TrustError::Type("a directory")),
-            Kind::File | Kind::Secret if !found.is_file() => {
+            Kind::Directory if !metadata.is_dir() => return Err(TrustError::Type("a directory")),
+            Kind::File | Kind::Secret if !metadata.is_file() => {
                 return Err(TrustError::Type("a regular file"));
             }
             _ => {}
         }
-        self.check_owner(found)?;
-        if is_shared && found.is_file() && found.nlink() > 1 {
+        self.check_owner(metadata)?;
+        if is_shared && metadata.is_file() && metadata.nlink() > 1 {
             return Err(TrustError::Link);
         }
-        if kind == Kind::Secret && found.mode() & 0o077 != 0 {
-            return Err(TrustError::Readable(found.mode() & 0o7777));
+        if kind == Kind::Secret && metadata.mode() & 0o077 != 0 {
+            return Err(TrustError::Readable(metadata.mode() & 0o7777));
         }
-        self.check_writers(found)
+        self.check_writers(metadata)
     }
 
-    fn check_owner(self, found: &Metadata) -> Result<(), TrustError> {
-        let uid = found.uid();
-        let is_service = self.service == Some(uid) && !found.is_symlink();
+    fn check_owner(self, metadata: &Metadata) -> Result<(), TrustError> {
+        let uid = metadata.uid();
+        let is_service = self.service == Some(uid) && !metadata.is_symlink();
         if uid == 0 || uid == self.operator || is_service {
             Ok(())
         } else {
@@ -162,11 +168,11 @@ impl Owners {
         }
     }
 
-    fn check_writers(self, found: &Metadata) -> Result<(), TrustError> {
-        let others = if self.operator_group == Some(found.gid()) { 0o002 } else { 0o022 };
-        match found.mode() & others {
+    fn check_writers(self, metadata: &Metadata) -> Result<(), TrustError> {
+        let others = if self.operator_group == Some(metadata.gid()) { 0o002 } else { 0o022 };
+        match metadata.mode() & others {
             0 => Ok(()),
-            _ => Err(TrustError::Writable(found.mode() & 0o7777)),
+            _ => Err(TrustError::Writable(metadata.mode() & 0o7777)),
         }
     }
 }

@@ -15,8 +15,8 @@ const MARGIN_SECS: u64 = 2;
 pub(super) struct Progress {
     revision: u64,
     first_poll: Option<Instant>,
-    /// When each machine first reported no engines. They may still be running without its store
-    /// link.
+    /// When each machine first reported no engines. Its engines may still be running while its
+    /// `hsm-store-link` is down.
     without_engines: BTreeMap<u16, Instant>,
     stopped: Vec<MachineStatus>,
 }
@@ -39,16 +39,18 @@ impl Progress {
                 "it is the machine being queried, but has no contact with the others".to_owned();
             return vec![Pending { name: format!("machine {}", list.own), reason, stops_in: None }];
         }
-        let max_stale_secs = list.machines.iter().map(|it| it.stale_for_secs).max().unwrap_or(0);
+        let max_stale_secs =
+            list.machines.iter().map(|machine| machine.stale_for_secs).max().unwrap_or(0);
         let mut pending = Vec::new();
         self.stopped.clear();
         // A report that predates the change can't include it, however high its revision: the shared
         // store must have been restored to an earlier state since.
         let waited = now.duration_since(*self.first_poll.get_or_insert(now)).as_secs();
         let revision = self.revision;
-        let lacks_change = |it: &&MachineStatus| {
-            let predates_change = is_silent(it) && u64::from(it.silent_secs) > waited + MARGIN_SECS;
-            it.applied < revision || predates_change && !it.has_left()
+        let lacks_change = |machine: &&MachineStatus| {
+            let predates_change =
+                is_silent(machine) && u64::from(machine.silent_secs) > waited + MARGIN_SECS;
+            machine.applied < revision || predates_change && !machine.has_left()
         };
         for machine in list.machines.iter().filter(lacks_change) {
             let silent = u64::from(machine.silent_secs);
@@ -104,7 +106,11 @@ mod tests {
         }
         assert_eq!(progress.stopped().len(), 1);
         list.contact = Contact::CutOff { since_secs: 62, signs_for_secs: 100 };
-        assert_eq!(stops_in(&mut progress, &list, now), [None], "the silence proves nothing");
+        assert_eq!(
+            stops_in(&mut progress, &list, now),
+            [None],
+            "a cut-off machine can't judge the others"
+        );
     }
 
     #[test]

@@ -19,9 +19,9 @@ pub(super) fn with_sibling_sockets(mut endpoints: Vec<Endpoint>) -> Vec<Endpoint
         Endpoint::Unix(path) => sockets_in(std::path::absolute(path).ok()?.parent()?).ok(),
         _ => None,
     };
-    let found: Vec<_> =
+    let discovered: Vec<_> =
         endpoints.iter().filter_map(siblings).flatten().map(Endpoint::from).collect();
-    for endpoint in found {
+    for endpoint in discovered {
         if !endpoints.contains(&endpoint) {
             endpoints.push(endpoint);
         }
@@ -57,6 +57,8 @@ fn is_not_running(error: &Error) -> bool {
     let Error::NoEngine { engines } = error else { return false };
     engines.iter().all(|engine| {
         matches!(engine.endpoint, Endpoint::Unix(_))
-            && ["Connection refused", "No such file"].iter().any(|it| engine.reason.contains(it))
+            && ["Connection refused", "No such file"]
+                .iter()
+                .any(|pattern| engine.reason.contains(pattern))
     })
 }

@@ -107,7 +107,7 @@ fn wrong_arguments_exit_with_2_and_passwords_have_no_option() {
 }
 
 #[test]
-fn completions_and_manual_pages_are_made() {
+fn completions_and_manual_pages_are_generated() {
     let hsm = Hsm::new();
     for shell in ["bash", "zsh", "fish"] {
         let output = hsm.run(&["completions", shell]);
@@ -135,7 +135,7 @@ fn existing_secret_is_not_replaced_and_force_is_not_suggested() {
         assert_eq!(output.status.code(), Some(73));
         assert!(stderr(&output).contains("name another file"), "{}", stderr(&output));
         assert!(!stderr(&output).contains("--force"), "{}", stderr(&output));
-        assert!(!hsm.path().join("new-1.share").exists(), "a set is whole or not there");
+        assert!(!hsm.path().join("new-1.share").exists(), "no partial set of shares");
     }
 }
 
@@ -183,7 +183,7 @@ fn serve_until_cluster_creation(listener: &UnixListener) {
 fn lost_reply_with_shares_is_reported() {
     let hsm = Hsm::new();
     assert!(hsm.run(&["backup", "keygen", "--out", "identity"]).status.success());
-    std::fs::write(hsm.path().join("backup"), "as good as any for this engine").unwrap();
+    std::fs::write(hsm.path().join("backup"), "the fake engine accepts any content").unwrap();
     let restore = ["backup", "restore", "backup", "--identity", "identity", "--custodians", "2/3"];
     for command in [&["cluster", "init", "--custodians", "2/3"][..], &restore] {
         let socket = hsm.path().join("engine-0.sock");

@@ -105,7 +105,8 @@ impl Client {
     /// Uses `engines` for future failovers. Does nothing unless they include the current engine.
     pub fn fail_over_to(&mut self, engines: &Arc<Engines>) {
         if !Arc::ptr_eq(&self.engines, engines)
-            && let Some(index) = engines.endpoints().iter().position(|it| it == self.endpoint())
+            && let Some(index) =
+                engines.endpoints().iter().position(|endpoint| endpoint == self.endpoint())
         {
             self.engines = Arc::clone(engines);
             self.current = index;
@@ -120,7 +121,7 @@ impl Client {
     /// and the connection errors of [`Client::call`].
     pub fn login(&mut self, identity: &Arc<Identity>) -> Result<(), Error> {
         let deadline = Instant::now() + self.timeout;
-        let before = self.identity.replace(Arc::clone(identity));
+        let previous = self.identity.replace(Arc::clone(identity));
         // An open connection is either not logged in, or logged in as another user.
         let mut retry = RetryState::default();
         if let Some(connection) = &mut self.connection {
@@ -129,12 +130,12 @@ impl Client {
                 Err(cause) => retry.record_error(&self.engines.endpoints()[self.current], &cause),
             }
             if let Some(error) = retry.login.take() {
-                self.identity = before;
+                self.identity = previous;
                 return Err(error);
             }
             self.connection = None;
         }
-        self.reconnect(deadline, &mut retry).inspect_err(|_| self.identity = before)
+        self.reconnect(deadline, &mut retry).inspect_err(|_| self.identity = previous)
     }
 
     /// Sends a request and waits for the reply.
@@ -340,8 +341,8 @@ fn attempt_deadline(deadline: Instant, engines: usize) -> Instant {
     let now = Instant::now();
     let remaining = deadline.saturating_duration_since(now);
     let engines = u32::try_from(engines).unwrap_or(u32::MAX).max(1);
-    let part = remaining / engines;
-    now + if engines > 1 { part.min(Duration::from_secs(1)) } else { part }
+    let share = remaining / engines;
+    now + if engines > 1 { share.min(Duration::from_secs(1)) } else { share }
 }
 
 fn engine_failure(endpoint: &Endpoint, cause: &ConnectionError) -> EngineFailure {

@@ -24,16 +24,16 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The resolver's error, or `NotFound` if the name has no address.
 #[cfg(feature = "pool")]
 pub async fn lookup(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
-    let mut found: Vec<SocketAddr> = Vec::new();
+    let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in tokio::net::lookup_host((host, port)).await? {
-        if !found.contains(&address) {
-            found.push(address);
+        if !addresses.contains(&address) {
+            addresses.push(address);
         }
     }
-    if found.is_empty() {
+    if addresses.is_empty() {
         Err(io::ErrorKind::NotFound.into())
     } else {
-        Ok(interleave_families(found))
+        Ok(interleave_families(addresses))
     }
 }
 
@@ -157,7 +157,7 @@ mod tests {
         let start = Instant::now();
         let (_, answered) = connect(&[refusing, silent.address, good.1]).await.unwrap();
         assert_eq!(answered, good.1);
-        assert!(start.elapsed() >= ATTEMPT_DELAY, "the silent one has its time");
+        assert!(start.elapsed() >= ATTEMPT_DELAY, "the unreachable address is tried first");
         assert_eq!(connect(&[good.1, silent.address]).await.unwrap().1, good.1);
         let refused = connect(&[refusing, refusing]).await.unwrap_err();
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);

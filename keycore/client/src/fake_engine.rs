@@ -63,7 +63,7 @@ type Script = Box<dyn FnMut(&Request<'_>) -> Action>;
 
 pub(crate) struct Behaviour {
     pub(crate) script: RefCell<Script>,
-    pub(crate) seen: RefCell<Vec<&'static str>>,
+    pub(crate) requests: RefCell<Vec<&'static str>>,
     pub(crate) max_in_flight: Cell<u16>,
     pub(crate) connections: Cell<usize>,
     pub(crate) reads: Cell<usize>,
@@ -71,7 +71,7 @@ pub(crate) struct Behaviour {
 
 impl Behaviour {
     pub(crate) fn count(&self, name: &str) -> usize {
-        self.seen.borrow().iter().filter(|seen| **seen == name).count()
+        self.requests.borrow().iter().filter(|request| **request == name).count()
     }
 }
 
@@ -97,7 +97,7 @@ impl FakeEngine {
             endpoint: Endpoint::Unix(dir.join(name)),
             behaviour: Rc::new(Behaviour {
                 script: RefCell::new(Box::new(|_| Action::Reply)),
-                seen: RefCell::default(),
+                requests: RefCell::default(),
                 max_in_flight: Cell::new(256),
                 connections: Cell::new(0),
                 reads: Cell::new(0),
@@ -213,27 +213,27 @@ fn handle_request(
     frame: &RequestFrame,
 ) -> Vec<(Duration, Vec<u8>)> {
     let request = frame.decode();
-    behaviour.seen.borrow_mut().push(request.name());
+    behaviour.requests.borrow_mut().push(request.name());
     let action = (behaviour.script.borrow_mut())(&request);
     let mut reply = Vec::new();
-    let mut wait = Duration::ZERO;
+    let mut reply_delay = Duration::ZERO;
     let mut times = 1;
     match action {
         Action::Ignore => return Vec::new(),
-        Action::Bytes(bytes) => return vec![(wait, bytes)],
-        Action::Body(body) => return vec![(wait, frame.raw_reply(&body))],
+        Action::Bytes(bytes) => return vec![(reply_delay, bytes)],
+        Action::Body(body) => return vec![(reply_delay, frame.raw_reply(&body))],
         Action::Refuse(code) => Reply::encode(&Err(Refusal::new(code, "as scripted")), &mut reply),
         Action::Reply => {}
-        Action::Delay(delay) => wait = delay,
+        Action::Delay(delay) => reply_delay = delay,
         Action::Duplicate => times = 2,
     }
     if reply.is_empty() {
         if let Request::Login(_) = request {
-            wait += cluster.hash_time.get();
+            reply_delay += cluster.hash_time.get();
         }
         Reply::encode(&reply_to(behaviour, cluster, user, &request), &mut reply);
     }
-    (0..times).map(|_| (wait, frame.raw_reply(&reply))).collect()
+    (0..times).map(|_| (reply_delay, frame.raw_reply(&reply))).collect()
 }
 
 fn reply_to(

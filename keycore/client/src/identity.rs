@@ -244,7 +244,7 @@ impl Identity {
         let mut state = self.state();
         let resume = state
             .live_token(now)
-            .map(|token| (token.credential(), token.refresh_at.is_some_and(|at| at <= now)));
+            .map(|token| (token.credential(), token.refresh_at.is_some_and(|time| time <= now)));
         let fallback = match resume {
             Some((resume, false)) => return resume,
             Some((resume, true)) => Some(resume),
@@ -397,7 +397,7 @@ impl Token {
 
 impl State {
     fn live_token(&self, now: Instant) -> Option<&Token> {
-        self.token.as_ref().filter(|token| token.expires_at.is_none_or(|at| now < at))
+        self.token.as_ref().filter(|token| token.expires_at.is_none_or(|time| now < time))
     }
 
     /// Returns whether a login without a token is possible.

@@ -56,7 +56,8 @@ impl Members {
         let address = from.address();
         let was_listed = self.by_address(&address).is_some();
         if is_usable {
-            let reported = list.machines.iter().filter(|it| !it.has_left()).take(MAX_MACHINES);
+            let reported =
+                list.machines.iter().filter(|machine| !machine.has_left()).take(MAX_MACHINES);
             self.machines = reported.map(|status| self.merge_status(status)).collect();
         }
         self.aliases.retain(|(alias, _)| *alias != address);

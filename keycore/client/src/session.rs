@@ -94,7 +94,7 @@ impl<T> Session<T> {
             generation: 0,
             limits: None,
         };
-        let end = (0..=64).rev().find(|&at| client_name.is_char_boundary(at)).unwrap_or(0);
+        let end = (0..=64).rev().find(|&index| client_name.is_char_boundary(index)).unwrap_or(0);
         let name = client_name.get(..end).unwrap_or(client_name);
         session.send(Expected::Hello, &encode(&Hello::new(name)), false);
         session

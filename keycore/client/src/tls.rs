@@ -103,11 +103,11 @@ impl TlsFiles {
     /// `variable` returns the value of an environment variable.
     #[must_use]
     pub fn or_from_variables(self, variable: impl Fn(&str) -> Option<OsString>) -> Self {
-        let named = |name| variable(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+        let from_env = |name| variable(name).filter(|path| !path.is_empty()).map(PathBuf::from);
         Self {
-            ca: self.ca.or_else(|| named("HSM_TLS_CA")),
-            certificate: self.certificate.or_else(|| named("HSM_TLS_CERTIFICATE")),
-            key: self.key.or_else(|| named("HSM_TLS_KEY")),
+            ca: self.ca.or_else(|| from_env("HSM_TLS_CA")),
+            certificate: self.certificate.or_else(|| from_env("HSM_TLS_CERTIFICATE")),
+            key: self.key.or_else(|| from_env("HSM_TLS_KEY")),
         }
     }
 
@@ -153,12 +153,12 @@ impl TlsFiles {
     }
 
     fn load(&self) -> Result<ClientTls, TlsError> {
-        let named = |path: &'_ Option<PathBuf>, missing| {
+        let required = |path: &'_ Option<PathBuf>, missing| {
             path.clone().ok_or(TlsError::Incomplete { missing })
         };
-        let ca = named(&self.ca, "CA")?;
-        let certificate = named(&self.certificate, "client certificate")?;
-        let key = named(&self.key, "key")?;
+        let ca = required(&self.ca, "CA")?;
+        let certificate = required(&self.certificate, "client certificate")?;
+        let key = required(&self.key, "key")?;
         let mut roots = RootCertStore::empty();
         for anchor in certificates("CA certificate", &ca)? {
             roots.add(anchor).map_err(unusable("CA certificate", &ca))?;
@@ -214,8 +214,8 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     {
         return Err(TlsError::Encrypted(path.to_owned()));
     }
-    let found = pem_of_kind(&text, Kind::PrivateKey).map_err(not_pem)?;
-    let der = found.first().map_or(&[][..], |der| der);
+    let contents = pem_of_kind(&text, Kind::PrivateKey).map_err(not_pem)?;
+    let der = contents.first().map_or(&[][..], |der| der);
     match PrivateKeyDer::try_from(der) {
         Ok(key) => Ok(key.clone_key()),
         Err(reason) => {
@@ -227,12 +227,12 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 /// Reads all certificates in a file, which must contain at least one.
 fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(what, path, Readers::Anyone)?;
-    let found = pem_of_kind(&text, Kind::Certificate).map_err(|source| TlsError::NotPem {
+    let contents = pem_of_kind(&text, Kind::Certificate).map_err(|source| TlsError::NotPem {
         what,
         path: path.to_owned(),
         source,
     })?;
-    Ok(found.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
+    Ok(contents.into_iter().map(|der| CertificateDer::from(der.to_vec())).collect())
 }
 
 fn read(what: &'static str, path: &Path, readers: Readers) -> Result<Zeroizing<Vec<u8>>, TlsError> {

@@ -38,7 +38,7 @@ pub fn password_hint(given: &[u8]) -> Option<&'static str> {
             "it is not in UTF-8, but perhaps in a code page of Windows: save its file in UTF-8",
         );
     };
-    let quoted = |mark: char| text.len() > 1 && text.starts_with(mark) && text.ends_with(mark);
+    let quoted = |quote: char| text.len() > 1 && text.starts_with(quote) && text.ends_with(quote);
     let invisible =
         |c: char| c.is_control() || matches!(c, '\u{a0}' | '\u{200b}'..='\u{200f}' | '\u{feff}');
     if text.is_empty() {

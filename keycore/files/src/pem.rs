@@ -260,8 +260,8 @@ pub fn pem_blocks(bytes: &[u8]) -> Result<Vec<PemBlock>, PemError> {
     let mut blocks = Vec::new();
     let mut open: Option<Boundary> = None;
     let mut lines = LineCounter::default();
-    for at in memchr::memchr_iter(b'N', &bytes) {
-        let Some(mut boundary) = Boundary::parse_at(&bytes, at) else { continue };
+    for position in memchr::memchr_iter(b'N', &bytes) {
+        let Some(mut boundary) = Boundary::parse_at(&bytes, position) else { continue };
         let line = lines.line_at(&bytes, boundary.start);
         boundary.line = line;
         if !boundary.is_well_formed {
@@ -332,9 +332,9 @@ impl Boundary {
     /// The maximum length of a label in bytes. The longest known label has 23.
     const MAX_LABEL_LEN: usize = 64;
 
-    /// Returns the boundary whose `BEGIN` or `END` has its N at `at`.
-    fn parse_at(bytes: &[u8], at: usize) -> Option<Self> {
-        let (before, after) = bytes.split_at(at);
+    /// Returns the boundary whose `BEGIN` or `END` has its N at `position`.
+    fn parse_at(bytes: &[u8], position: usize) -> Option<Self> {
+        let (before, after) = bytes.split_at(position);
         let (is_begin, before) = if let Some(before) = before.strip_suffix(b"BEGI") {
             (true, before)
         } else {
@@ -385,10 +385,11 @@ struct LineCounter {
 }
 
 impl LineCounter {
-    fn line_at(&mut self, bytes: &[u8], at: usize) -> usize {
+    fn line_at(&mut self, bytes: &[u8], position: usize) -> usize {
         self.newlines +=
-            memchr::memchr_iter(b'\n', bytes.get(self.offset..at).unwrap_or_default()).count();
-        self.offset = self.offset.max(at);
+            memchr::memchr_iter(b'\n', bytes.get(self.offset..position).unwrap_or_default())
+                .count();
+        self.offset = self.offset.max(position);
         self.newlines + 1
     }
 }

@@ -127,9 +127,9 @@ mod system {
 
     fn wait_readable(file: &File, deadline: Instant) -> io::Result<bool> {
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let left = Timespec::try_from(left).map_err(io::Error::other)?;
-            match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&left)) {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let remaining = Timespec::try_from(remaining).map_err(io::Error::other)?;
+            match poll(&mut [PollFd::new(file, PollFlags::IN)], Some(&remaining)) {
                 Err(Errno::INTR) => {}
                 ready => return Ok(ready? > 0),
             }

@@ -59,7 +59,8 @@ fn is_unsupported(error: &io::Error) -> bool {
 }
 
 fn is_same_file(one: &Path, other: &Path) -> bool {
-    let identity = |path| fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()));
+    let identity =
+        |path| fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
     matches!((identity(one), identity(other)), (Ok(one), Ok(other)) if one == other)
 }
 
@@ -84,7 +85,7 @@ mod tests {
         let cases: [(&str, Step, Step); 5] = [
             ("ext4", rename, unsupported),
             ("NFS", unsupported, link),
-            ("NFS, and a lost answer", unsupported, reply_lost),
+            ("NFS, and a lost reply", unsupported, reply_lost),
             ("NFS, and the old name can't be removed", unsupported, old_name_gone),
             ("neither", unsupported, forbidden),
         ];

@@ -19,13 +19,17 @@ pub struct NotText {
 /// recognized by its byte order mark or by zero bytes between ASCII characters. Anything else is
 /// returned unchanged.
 pub fn utf8(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
-    let little = |pair: [u8; 2]| u16::from_le_bytes(pair);
-    let big = |pair: [u8; 2]| u16::from_be_bytes(pair);
+    let little_endian = |pair: [u8; 2]| u16::from_le_bytes(pair);
+    let big_endian = |pair: [u8; 2]| u16::from_be_bytes(pair);
     let decoded = match bytes {
-        [0xff, 0xfe, rest @ ..] => from_utf16(rest, little),
-        [0xfe, 0xff, rest @ ..] => from_utf16(rest, big),
-        [first, 0, second, 0, ..] if *first != 0 && *second != 0 => from_ascii_utf16(bytes, little),
-        [0, first, 0, second, ..] if *first != 0 && *second != 0 => from_ascii_utf16(bytes, big),
+        [0xff, 0xfe, rest @ ..] => from_utf16(rest, little_endian),
+        [0xfe, 0xff, rest @ ..] => from_utf16(rest, big_endian),
+        [first, 0, second, 0, ..] if *first != 0 && *second != 0 => {
+            from_ascii_utf16(bytes, little_endian)
+        }
+        [0, first, 0, second, ..] if *first != 0 && *second != 0 => {
+            from_ascii_utf16(bytes, big_endian)
+        }
         _ => None,
     };
     decoded
@@ -92,15 +96,19 @@ fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
 fn start_of_utf16(bytes: &[u8]) -> usize {
     memchr::memchr_iter(0, bytes)
         .map(|zero| zero.saturating_sub(1))
-        .find(|&at| at > 0 && detect_utf16(&bytes[at..]).is_some())
-        .map_or(bytes.len(), |at| if bytes[..at].ends_with(b"\xff\xfe") { at - 2 } else { at })
+        .find(|&position| position > 0 && detect_utf16(&bytes[position..]).is_some())
+        .map_or(bytes.len(), |position| {
+            if bytes[..position].ends_with(b"\xff\xfe") { position - 2 } else { position }
+        })
 }
 
 /// Returns the offset at which an appended ASCII line starts, or the length if there is none.
 fn end_of_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> usize {
     let (pairs, _) = bytes.as_chunks::<2>();
     let ends = pairs.iter().enumerate().filter(|(_, pair)| unit(**pair) == u16::from(b'\n'));
-    ends.map(|(at, _)| 2 * at + 2).find(|&at| is_ascii_line(&bytes[at..])).unwrap_or(bytes.len())
+    ends.map(|(position, _)| 2 * position + 2)
+        .find(|&position| is_ascii_line(&bytes[position..]))
+        .unwrap_or(bytes.len())
 }
 
 /// Returns whether the first line is ASCII. In UTF-16, a line has zero bytes between its characters
@@ -163,14 +171,14 @@ mod tests {
 
     #[test]
     fn mixed_encodings_are_decoded() {
-        let little = |text: &str| utf16(text, b"", u16::to_le_bytes);
+        let little_endian = |text: &str| utf16(text, b"", u16::to_le_bytes);
         let first = "# Größe\r\na = 1\r\n";
         let second = "b = \"ü\"\r\n[c]\r\n";
         let expected = format!("{first}{second}");
         for saved in [
-            [first.as_bytes(), &little(second)].concat(),
-            [first.as_bytes(), b"\xff\xfe", &little(second)].concat(),
-            [b"\xff\xfe", &little(&expected)[..]].concat(),
+            [first.as_bytes(), &little_endian(second)].concat(),
+            [first.as_bytes(), b"\xff\xfe", &little_endian(second)].concat(),
+            [b"\xff\xfe", &little_endian(&expected)[..]].concat(),
         ] {
             assert_eq!(*text(&saved).unwrap(), expected, "{saved:02x?}");
         }
@@ -188,10 +196,10 @@ mod tests {
 
     #[test]
     fn partial_utf16_newline_is_tolerated() {
-        let big = utf16("secret\r\n", b"\xfe\xff", u16::to_be_bytes);
-        assert_eq!(*utf8(&big[..big.len() - 1]), *b"secret\r");
-        let little = utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes);
-        assert_eq!(*utf8(&[&little[..], b"\n"].concat()), *b"secret\r\n");
+        let big_endian = utf16("secret\r\n", b"\xfe\xff", u16::to_be_bytes);
+        assert_eq!(*utf8(&big_endian[..big_endian.len() - 1]), *b"secret\r");
+        let little_endian = utf16("secret\r\n", b"\xff\xfe", u16::to_le_bytes);
+        assert_eq!(*utf8(&[&little_endian[..], b"\n"].concat()), *b"secret\r\n");
     }
 
     #[test]

@@ -9,7 +9,8 @@ use std::process::Command;
 
 use proc_macro::TokenStream;
 
-/// Fixed, unlike git's own abbreviation, so that every clone builds the same program.
+/// The length of the commit hash. git's own abbreviation varies between clones, which would make
+/// builds irreproducible.
 const COMMIT_DIGITS: usize = 12;
 
 /// Expands to a `&'static str` like `0.2.0 (commit 0123456789ab)`.
@@ -19,8 +20,8 @@ const COMMIT_DIGITS: usize = 12;
 #[proc_macro]
 pub fn version(_input: TokenStream) -> TokenStream {
     let package = PathBuf::from(std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default());
-    let given = || std::env::var("HSM_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let commit = head(&package).or_else(given).unwrap_or_else(|| "unknown".to_owned());
+    let from_env = || std::env::var("HSM_COMMIT").ok().filter(|commit| !commit.is_empty());
+    let commit = head(&package).or_else(from_env).unwrap_or_else(|| "unknown".to_owned());
     let commit: String = commit.chars().take(COMMIT_DIGITS).collect();
     // The compiler reports these files and the variable to cargo, which rebuilds when they change.
     let mut code = String::from("{ const _: Option<&str> = option_env!(\"HSM_COMMIT\");");
@@ -37,7 +38,7 @@ fn head(package: &Path) -> Option<String> {
     git(package, &["rev-parse", "HEAD"])
 }
 
-/// Returns the files of which at least one changes when the current commit does.
+/// Returns the files to watch: at least one of them changes with every new commit.
 fn head_files(package: &Path) -> Vec<PathBuf> {
     let branch = git(package, &["symbolic-ref", "--quiet", "HEAD"]);
     ["HEAD", "logs/HEAD", "reftable/tables.list"]
@@ -78,7 +79,7 @@ mod tests {
         for before in ["status", "pack-refs --all", "checkout --detach"] {
             run(before);
             let files = head_files(root);
-            let contents = || files.iter().map(|it| std::fs::read(it).ok()).collect::<Vec<_>>();
+            let contents = || files.iter().map(|file| std::fs::read(file).ok()).collect::<Vec<_>>();
             let old = contents();
             run("commit --allow-empty -m next");
             assert_ne!(contents(), old, "{before}");

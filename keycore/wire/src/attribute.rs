@@ -171,10 +171,10 @@ impl Attributes {
     /// Returns the set of these attributes.
     pub const fn of(attributes: &[Attribute]) -> Self {
         let mut bits = 0;
-        let mut at = 0;
-        while at < attributes.len() {
-            bits |= 1 << attributes[at] as u8;
-            at += 1;
+        let mut index = 0;
+        while index < attributes.len() {
+            bits |= 1 << attributes[index] as u8;
+            index += 1;
         }
         Self(bits)
     }
@@ -215,8 +215,8 @@ impl Attributes {
     /// Returns the set with `attribute` on or off.
     #[must_use]
     pub const fn set(self, attribute: Attribute, on: bool) -> Self {
-        let one = Self::of(&[attribute]);
-        if on { self.with(one) } else { self.without(one) }
+        let single = Self::of(&[attribute]);
+        if on { self.with(single) } else { self.without(single) }
     }
 
     /// Whether the set is empty.
@@ -284,10 +284,10 @@ mod tests {
         for &attribute in Attribute::ALL {
             assert_eq!(attribute.name().parse(), Ok(attribute));
             assert_eq!(Attribute::try_from(attribute as u8), Ok(attribute));
-            let one = Attributes::of(&[attribute]);
-            assert_eq!(Attributes::try_from(u32::from(one)), Ok(one));
-            assert_eq!(one.iter().collect::<Vec<_>>(), [attribute]);
-            assert_eq!(one.set(attribute, false), Attributes::NONE);
+            let single = Attributes::of(&[attribute]);
+            assert_eq!(Attributes::try_from(u32::from(single)), Ok(single));
+            assert_eq!(single.iter().collect::<Vec<_>>(), [attribute]);
+            assert_eq!(single.set(attribute, false), Attributes::NONE);
         }
         assert!(Attribute::try_from(10).is_err() && Attributes::try_from(1 << 10).is_err());
     }

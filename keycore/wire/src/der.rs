@@ -80,7 +80,7 @@ impl<'a> Reader<'a> {
     ///
     /// As [`take`](Self::take).
     pub fn take_whole(&mut self, tag: u8) -> Result<(&'a [u8], &'a [u8]), NotDer> {
-        let (&found, rest) = self.0.split_first().ok_or(NotDer)?;
+        let (&actual_tag, rest) = self.0.split_first().ok_or(NotDer)?;
         let (&first, rest) = rest.split_first().ok_or(NotDer)?;
         let (length, header) = match first {
             short @ 0..=0x7f => (usize::from(short), 2),
@@ -95,12 +95,12 @@ impl<'a> Reader<'a> {
             // No message here has 64 KiB or more, and DER has no indefinite length.
             _ => return Err(NotDer),
         };
-        let whole = self.0.get(..header + length).ok_or(NotDer)?;
-        if found != tag {
+        let element = self.0.get(..header + length).ok_or(NotDer)?;
+        if actual_tag != tag {
             return Err(NotDer);
         }
-        self.0 = &self.0[whole.len()..];
-        Ok((whole, &whole[header..]))
+        self.0 = &self.0[element.len()..];
+        Ok((element, &element[header..]))
     }
 
     /// Returns the tag of the next element.

@@ -60,13 +60,13 @@ pub fn split(buffer: &[u8], limit: usize) -> Result<Option<(Frame<'_>, usize)>, 
     if length < HEADER - 4 + 1 {
         return Err(FrameError::TooShort(length));
     }
-    let whole = length.saturating_add(4);
-    if whole > limit {
-        return Err(FrameError::TooLong { length: whole, limit });
+    let frame_len = length.saturating_add(4);
+    if frame_len > limit {
+        return Err(FrameError::TooLong { length: frame_len, limit });
     }
     let Some(content) = rest.get(..length) else { return Ok(None) };
     let Some((id, body)) = content.split_first_chunk::<4>() else { return Ok(None) };
-    Ok(Some((Frame { id: u32::from_be_bytes(*id), body }, whole)))
+    Ok(Some((Frame { id: u32::from_be_bytes(*id), body }, frame_len)))
 }
 
 /// Appends a frame to `out`, calling `write` to append the body.

@@ -23,14 +23,14 @@ where
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
-            let mut found = Vec::new();
+            let mut list = Vec::new();
             while let Some(entry) = entries.next_element()? {
-                if found.len() == MAX {
+                if list.len() == MAX {
                     return Err(A::Error::invalid_length(MAX + 1, &self));
                 }
-                found.push(entry);
+                list.push(entry);
             }
-            Ok(found)
+            Ok(list)
         }
     }
 

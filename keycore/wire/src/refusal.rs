@@ -198,11 +198,11 @@ codes! {
     /// This engine has been cut off from the other machines for too long, so it may not know what
     /// was deleted. Try another engine.
     CutOff = 108, Engine, true;
-    /// The machine's clock differs from those of most other machines, so the engine sets no
-    /// deletion date and deletes nothing by time. Nothing was done: try another engine.
+    /// The machine's clock differs from those of most other machines, so the engine neither
+    /// schedules deletions nor runs those that are due. Nothing was done: try another engine.
     ClockOff = 109, Engine, true;
-    /// This engine can't reach the shared store, so it changes nothing and checks no password. It
-    /// still uses the keys that it knows. Nothing was done: try another engine.
+    /// This engine can't reach the shared store, so it refuses changes and password logins. It
+    /// still uses the keys that it has. Nothing was done: try another engine.
     ReadOnly = 110, Engine, true;
 }
 
@@ -230,8 +230,10 @@ impl Refusal {
     pub fn new(code: RefusalCode, detail: impl Into<String>) -> Self {
         let mut detail = detail.into();
         if detail.len() > Self::MAX_DETAIL {
-            let end =
-                (0..=Self::MAX_DETAIL).rev().find(|&at| detail.is_char_boundary(at)).unwrap_or(0);
+            let end = (0..=Self::MAX_DETAIL)
+                .rev()
+                .find(|&index| detail.is_char_boundary(index))
+                .unwrap_or(0);
             detail.truncate(end);
         }
         Self { code, detail }

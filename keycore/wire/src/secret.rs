@@ -18,7 +18,7 @@ impl Secret {
         Self(bytes)
     }
 
-    /// Returns the bytes, for the one place that needs them.
+    /// Returns the bytes. Call this only where they are needed.
     pub fn expose(&self) -> &[u8] {
         &self.0
     }

@@ -62,9 +62,9 @@ fn exported(dir: &Path, format: ExportFormat) -> (Vec<String>, Option<String>) {
 #[test]
 fn replicas_are_merged_by_time() {
     let dir = tempfile::tempdir().unwrap();
-    let at = |time, detail| entry(time, "Login", Subject::None, detail);
-    append(dir.path(), 0, &[at(10, "a"), at(30, "c"), at(20, "d")]);
-    append(dir.path(), 3, &[at(15, "b"), at(40, "e")]);
+    let login = |time, detail| entry(time, "Login", Subject::None, detail);
+    append(dir.path(), 0, &[login(10, "a"), login(30, "c"), login(20, "d")]);
+    append(dir.path(), 3, &[login(15, "b"), login(40, "e")]);
     let (lines, log_error) = exported(dir.path(), ExportFormat::Jsonl);
     let detail = |line: &String| serde_json::from_str::<Value>(line).unwrap()["detail"].clone();
     let details: Vec<_> = lines.iter().map(detail).collect();
@@ -167,7 +167,7 @@ fn parse_syslog(line: &str) -> Option<Parsed<'_>> {
         let mut chars = value.char_indices();
         let end = loop {
             match chars.next()? {
-                (at, '"') => break at + 1,
+                (index, '"') => break index + 1,
                 (_, '\\') => text.push(chars.next()?.1),
                 (_, ']') => return None,
                 (_, c) => text.push(c),

@@ -99,7 +99,7 @@ fn owners_are_checked_along_the_path() {
         lchown(root.join(name), Some(0), None).unwrap();
     }
     owners.chown_from_root(&link, Kind::Secret, (OTHER, OTHER)).unwrap();
-    let uids = [link.symlink_metadata(), link.metadata()].map(|found| found.unwrap().uid());
+    let uids = [link.symlink_metadata(), link.metadata()].map(|metadata| metadata.unwrap().uid());
     assert_eq!(uids, [0, OTHER]);
     assert_refused(owners.open_append(&root.join("dir/file"), 0o600), "belongs to uid 54321");
 }

@@ -172,8 +172,9 @@ impl Connection {
         let mut pinged = false;
         let mut sent = false;
         loop {
-            let until =
-                Instant::now().checked_add(silence_limit).map_or(deadline, |at| at.min(deadline));
+            let until = Instant::now()
+                .checked_add(silence_limit)
+                .map_or(deadline, |limit| limit.min(deadline));
             let received = self.drive(until);
             sent |= self.session.unwritten().is_empty();
             match received.map_err(|cause| RequestError::Lost { cause, sent })? {
@@ -216,8 +217,9 @@ impl Connection {
         let started = Instant::now();
         let mut pinged = false;
         while pending > 0 {
-            let until =
-                Instant::now().checked_add(silence_limit).map_or(deadline, |at| at.min(deadline));
+            let until = Instant::now()
+                .checked_add(silence_limit)
+                .map_or(deadline, |limit| limit.min(deadline));
             match self.drive(until)? {
                 Received::Reply(Tag::Call(call), body) if call >= first => {
                     let index = usize::try_from(call - first).unwrap_or(usize::MAX);

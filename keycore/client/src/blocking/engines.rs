@@ -234,7 +234,7 @@ mod tests {
         assert!(health.rank(11) == Rank::Avoided);
         let later = 10 + millis(AVOID_DURATION);
         assert!(health.rank(later) == Rank::Due);
-        assert!(health.rank(later) == Rank::Avoided, "one client is enough");
+        assert!(health.rank(later) == Rank::Avoided, "only one client retries");
         health.mark_healthy();
         assert!(health.rank(later) == Rank::Healthy);
     }

@@ -232,14 +232,14 @@ fn slow_operation_is_awaited_while_the_engine_responds() {
 #[test]
 fn non_repeatable_request_is_sent_once() {
     let deletions = Arc::new(AtomicUsize::new(0));
-    let seen = Arc::clone(&deletions);
+    let counter = Arc::clone(&deletions);
     run(
         2,
         move |_, engine, _| {
-            let seen = Arc::clone(&seen);
+            let counter = Arc::clone(&counter);
             engine.script(move |request| {
                 if let Request::DeleteKey(_) = request {
-                    seen.fetch_add(1, Ordering::Relaxed);
+                    counter.fetch_add(1, Ordering::Relaxed);
                 }
                 protocol_violation(request)
             });

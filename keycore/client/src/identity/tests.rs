@@ -126,7 +126,7 @@ fn one_connection_uses_the_password_while_others_wait_for_its_token() {
     assert_eq!(token(&identity.credential(now)), b"token");
     let late = now + Duration::from_secs(95);
     let renewal = identity.credential(late);
-    assert_eq!(password(&renewal), b"password", "nine tenths of its time are over");
+    assert_eq!(password(&renewal), b"password", "90% of the lifetime has passed");
     assert_eq!(token(&identity.credential(late)), b"token", "others keep using it");
     drop(renewal);
     assert_eq!(password(&identity.credential(now + Duration::from_secs(101))), b"password");
@@ -173,7 +173,7 @@ fn password_backoff_grows_and_resets_when_the_file_changes() {
     write(&path, b"another", 0o600);
     assert_eq!(password(&identity.credential(now)), b"another");
     fs::remove_file(&path).unwrap();
-    assert_eq!(password(&identity.credential(now)), b"another", "what was read once is kept");
+    assert_eq!(password(&identity.credential(now)), b"another", "the password is cached");
 }
 
 #[test]

@@ -15,7 +15,7 @@ fn access() -> RemoteAccess {
     RemoteAccess { tls: ClientTls(Arc::new(config)), name: None }
 }
 
-fn at(address: &str) -> Endpoint {
+fn endpoint_at(address: &str) -> Endpoint {
     access().endpoint(address.parse().unwrap())
 }
 
@@ -38,12 +38,13 @@ fn list(zones: &[&str]) -> MachineList {
 
 fn learned(from: &str, list: &MachineList) -> Members {
     let mut members = Members::default();
-    members.learn(&at(from), list);
+    members.learn(&endpoint_at(from), list);
     members
 }
 
 fn used(members: &Members, configured: &str, zone: &str) -> Vec<String> {
-    let engines = members.engines(&[at(configured)], &access(), zone.parse().ok().as_ref());
+    let engines =
+        members.engines(&[endpoint_at(configured)], &access(), zone.parse().ok().as_ref());
     engines.iter().map(|(endpoint, distance)| format!("{endpoint} {distance:?}")).collect()
 }
 
@@ -74,13 +75,13 @@ fn only_an_up_to_date_list_removes_a_machine() {
     stopped.machines[1].engines = 0;
     stopped.machines[1].addresses = Vec::new();
     for reported in [&cut_off, &stopped, &list(&[])] {
-        members.learn(&at("/e"), reported);
+        members.learn(&endpoint_at("/e"), reported);
         assert_eq!(members, before, "{reported:?}");
     }
-    members.learn(&at("/e"), &list(&["a"]));
+    members.learn(&endpoint_at("/e"), &list(&["a"]));
     assert_eq!(used(&members, "/e", ""), ["/e Near"]);
     assert_eq!(learned("/e", &cut_off), members, "an old list is better than none");
-    members.learn(&at("/e"), &MachineList { contact: Contact::Alone, ..list(&[]) });
+    members.learn(&endpoint_at("/e"), &MachineList { contact: Contact::Alone, ..list(&[]) });
     assert_eq!(members, Members::default());
 }
 
@@ -102,5 +103,5 @@ fn peer_login_is_never_sent_to_a_remote_engine() {
     let now = std::time::Instant::now();
     assert!(identity.credential_for(&engines[0].0, now).is_none());
     assert!(identity.take_token_request());
-    assert!(identity.credential_for(&at("/e"), now).is_some());
+    assert!(identity.credential_for(&endpoint_at("/e"), now).is_some());
 }

@@ -20,17 +20,19 @@ const MAX_READS_PER_POLL: usize = 16;
 /// Keeps the pool connected to one engine, until the engine is removed.
 pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
     let endpoint = dispatch.borrow().engines()[index].endpoint().clone();
-    let limit = dispatch.borrow().connect_timeout();
+    let connect_timeout = dispatch.borrow().connect_timeout();
     let mut backoff = Backoff::new();
     while !dispatch.borrow_mut().finish_removal(index) {
         dispatch.borrow_mut().connecting(index);
-        let cause = match timeout(limit, AsyncStream::connect(&endpoint)).await {
+        let cause = match timeout(connect_timeout, AsyncStream::connect(&endpoint)).await {
             Ok(Ok(mut stream)) => {
                 dispatch.borrow_mut().opened(index, Instant::now());
                 poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), index, cx)).await
             }
             Ok(Err(error)) => ConnectionError::Connect(error),
-            Err(_elapsed) => ConnectionError::Timeout { what: "the connection", after: limit },
+            Err(_elapsed) => {
+                ConnectionError::Timeout { what: "the connection", after: connect_timeout }
+            }
         };
         if dispatch.borrow_mut().lost(index, &cause, Instant::now()) {
             backoff = Backoff::new();
@@ -51,8 +53,8 @@ fn pump(
 ) -> Poll<ConnectionError> {
     dispatch.set_writer(index, None);
     let mut stream = Pin::new(stream);
-    for turn in 0.. {
-        if turn == MAX_READS_PER_POLL {
+    for reads in 0.. {
+        if reads == MAX_READS_PER_POLL {
             cx.waker().wake_by_ref();
             break;
         }

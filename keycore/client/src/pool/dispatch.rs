@@ -51,6 +51,7 @@ pub(super) struct Dispatch {
     /// The engine that wins the next tie.
     rotation: usize,
     counters: PoolCounters,
+    /// The deadline of the timer, if it is set.
     armed: Option<Instant>,
     ticker: Option<Waker>,
     waiting_for_usable: Vec<Waker>,
@@ -260,14 +261,14 @@ impl Dispatch {
                             let call = self.calls.get_mut(key.slot as usize);
                             let call = call.filter(|call| call.generation == key.generation);
                             call.and_then(|call| {
-                                let sample = deliver_reply(
+                                let outcome = deliver_reply(
                                     call,
                                     index,
                                     body,
                                     now,
                                     &mut self.counters.hedge_wins,
                                 );
-                                match sample {
+                                match outcome {
                                     ReplyOutcome::Completed(latency) => elapsed = latency,
                                     ReplyOutcome::Refused(refusal) => return Some((key, refusal)),
                                 }
@@ -366,8 +367,9 @@ impl Dispatch {
     fn best_engine(&mut self, key: CallKey, avoid: Option<usize>) -> Option<usize> {
         let healthy =
             self.best_of(key, |index, engine| engine.is_healthy() && Some(index) != avoid);
-        let again = |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
-        healthy.or_else(|| self.best_of(key, again)).or_else(|| {
+        let is_avoided =
+            |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
+        healthy.or_else(|| self.best_of(key, is_avoided)).or_else(|| {
             // If all are frozen, send it to one anyway: it may recover first.
             let is_unsent = self.call(key)?.attempts().next().is_none();
             if is_unsent { self.best_of(key, |_, engine| engine.is_ready()) } else { None }
@@ -447,8 +449,8 @@ impl Dispatch {
 
     /// Handles a refusal, and retries the call if the operation and the refusal code allow it.
     fn refused(&mut self, key: CallKey, index: usize, refusal: Refusal, now: Instant) {
-        let ended = requires_login(refusal.code);
-        if ended {
+        let session_ended = requires_login(refusal.code);
+        if session_ended {
             self.engines[index].session_ended(&self.options, &refusal, now);
         }
         let can_log_in = self.options.identity.is_some();
@@ -459,7 +461,7 @@ impl Dispatch {
             self.engines[index].store_failed(changes, &refusal, now);
         }
         let Some(call) = self.call(key) else { return };
-        let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !ended);
+        let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !session_ended);
         if !may_retry || call.tries >= MAX_TRIES {
             // Another attempt in flight may still succeed, unless the request itself is invalid.
             if !may_retry || call.attempts().next().is_none() {
@@ -476,11 +478,11 @@ impl Dispatch {
         let other = self.best_of(key, |other, engine| other != index && engine.is_healthy());
         match other {
             Some(other) if tries < u32::from(MAX_TRIES) / 2 => self.send(key, other, now),
-            _ if ended => self.send_or_queue(key, Some(index), now),
+            _ if session_ended => self.send_or_queue(key, Some(index), now),
             _ => {
-                let again = now + timing::RETRY_DELAY * (1 << tries.min(6));
-                self.retries.push(Reverse((again, key)));
-                self.arm(again);
+                let retry_at = now + timing::RETRY_DELAY * (1 << tries.min(6));
+                self.retries.push(Reverse((retry_at, key)));
+                self.arm(retry_at);
             }
         }
     }

@@ -90,8 +90,8 @@ pub(super) struct Engine {
     /// The waker of the I/O task. It is taken on use, so the task is woken only once.
     writer: Option<Waker>,
     /// The number of quick requests in flight.
-    quick: usize,
-    /// When data last arrived, or when `quick` last became nonzero if that was later.
+    quick_in_flight: usize,
+    /// When data last arrived, or when `quick_in_flight` last became nonzero if that was later.
     silent_since: Instant,
     last_received: Instant,
     /// Serial number of the token that this connection logged in with.
@@ -144,7 +144,7 @@ impl Engine {
             session: None,
             cause: None,
             writer: None,
-            quick: 0,
+            quick_in_flight: 0,
             silent_since: now,
             last_received: now,
             token_serial: None,
@@ -230,7 +230,7 @@ impl Engine {
     pub(super) fn is_logging_in(&self) -> bool {
         let in_progress = match self.login {
             Login::Idle { .. } => false,
-            Login::Due { .. } => self.last_error.is_none(),
+            Login::Due(_) => self.last_error.is_none(),
             Login::InFlight { .. } => true,
         };
         in_progress && matches!(self.phase, Phase::Open) && self.is_member()
@@ -332,7 +332,7 @@ impl Engine {
         self.store.due = Some(now);
         self.login = Login::Idle { refresh_at: None };
         self.cause = None;
-        self.quick = 0;
+        self.quick_in_flight = 0;
         self.last_received = now;
         self.no_changes_until = None;
         self.no_requests_until = None;
@@ -381,7 +381,7 @@ impl Engine {
     /// Records a reply.
     pub(super) fn reply_received(&mut self, tag: Tag) {
         if tag.is_quick() {
-            self.quick = self.quick.saturating_sub(1);
+            self.quick_in_flight = self.quick_in_flight.saturating_sub(1);
         }
         if let Tag::Call { .. } = tag {
             self.counters.answers += 1;
@@ -405,7 +405,7 @@ impl Engine {
 
     /// Returns how long the engine has been silent with quick requests in flight.
     pub(super) fn silence(&self, now: Instant) -> Option<Duration> {
-        (self.ready && self.quick > 0).then(|| now.duration_since(self.silent_since))
+        (self.ready && self.quick_in_flight > 0).then(|| now.duration_since(self.silent_since))
     }
 
     /// Closes the connection, so that no more requests are sent on it.
@@ -442,7 +442,7 @@ impl Engine {
         self.ready = false;
         self.suspect = false;
         self.cause = None;
-        self.quick = 0;
+        self.quick_in_flight = 0;
         self.login = Login::Idle { refresh_at: None };
         self.token_serial = None;
         (self.session.take().map(Session::into_pending).unwrap_or_default(), was_stable)
@@ -465,7 +465,7 @@ impl Engine {
                     after: options.login_timeout,
                 });
             }
-            (Phase::Open, Login::Due { at: due } | Login::Idle { refresh_at: Some(due) })
+            (Phase::Open, Login::Due(due) | Login::Idle { refresh_at: Some(due) })
                 if *due <= now =>
             {
                 if let Some(identity) = &options.identity {
@@ -482,7 +482,7 @@ impl Engine {
             });
         }
         if self.ready
-            && self.quick == 0
+            && self.quick_in_flight == 0
             && now.duration_since(self.last_received) >= options.ping_interval
         {
             let pinged = self
@@ -512,11 +512,11 @@ impl Engine {
         let login = match (&self.phase, &self.login) {
             (Phase::AwaitingHello { until }, _) => Some(*until),
             (Phase::Open, Login::InFlight { until, .. }) => Some(*until),
-            (Phase::Open, Login::Due { at }) => Some(*at),
+            (Phase::Open, Login::Due(due)) => Some(*due),
             (Phase::Open, Login::Idle { refresh_at }) => *refresh_at,
             _ => None,
         };
-        let silence = match (self.ready, self.quick) {
+        let silence = match (self.ready, self.quick_in_flight) {
             (false, _) => None,
             (true, 0) => Some(self.last_received + options.ping_interval),
             (true, _) => {
@@ -548,10 +548,10 @@ impl Engine {
 
     fn sent(&mut self, quick: bool, now: Instant) {
         if quick {
-            if self.quick == 0 {
+            if self.quick_in_flight == 0 {
                 self.silent_since = now;
             }
-            self.quick += 1;
+            self.quick_in_flight += 1;
         }
         self.wake_writer();
     }

@@ -153,7 +153,7 @@ mod tests {
         for _ in 0..20_000 {
             latency.add(Duration::from_micros(100));
         }
-        assert!(latency.p99().unwrap() < Duration::from_micros(200), "the past fades");
+        assert!(latency.p99().unwrap() < Duration::from_micros(200), "old samples decay");
         assert_eq!(latency.hedge_delay(&hedging), hedging.floor);
         for _ in 0..5_000 {
             latency.add(Duration::from_secs(2));

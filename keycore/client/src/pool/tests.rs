@@ -94,7 +94,7 @@ async fn sign(pool: &Pool, message: &[u8], within: Duration) -> Result<(), Error
         message,
     };
     let signature = pool.call(&request, Instant::now() + within).await?;
-    assert_eq!(signature.bytes, message, "the reply of another request");
+    assert_eq!(signature.bytes, message, "got the reply to another request");
     Ok(())
 }
 
@@ -131,7 +131,7 @@ fn ten_thousand_pipelined_calls_get_their_own_answers() {
         assert_eq!(status.iter().map(|engine| engine.counters.answers).sum::<u64>(), 10_000);
         assert!(
             status.iter().all(|engine| engine.counters.answers > 4_000),
-            "least outstanding: {status:?}"
+            "the load is balanced: {status:?}"
         );
         assert_eq!(setup.pool.counters().calls, 10_000);
         assert_eq!(setup.pool.counters().waiting, 0);
@@ -145,7 +145,7 @@ fn concurrent_requests_are_batched_into_one_write() {
         let before = setup.engines[0].behaviour.reads.get();
         assert!(sign_many(&setup.pool, 50).await.1.is_empty());
         let reads = setup.engines[0].behaviour.reads.get() - before;
-        assert!(reads <= 3, "the runtime takes its tasks in turns of 61, so two or three: {reads}");
+        assert!(reads <= 3, "tokio polls I/O after every 61 tasks, so up to three reads: {reads}");
     });
 }
 
@@ -172,7 +172,7 @@ fn in_flight_limit_is_respected() {
         assert_eq!(
             engines[0].behaviour.count("TlsSign"),
             3,
-            "two of five are kept back for pings and logins"
+            "two of five slots are reserved for pings and logins"
         );
         assert_eq!(calls.await.unwrap(), 20);
     });
@@ -203,7 +203,7 @@ fn a_dropped_pool_closes_its_connections() {
         let Setup { engines, pool, .. } = setup;
         assert_eq!(engines[0].behaviour.connections.get(), 1);
         drop(pool);
-        wait_until("they are closed", || {
+        wait_until("the connections are closed", || {
             engines.iter().all(|engine| engine.behaviour.connections.get() == 0)
         })
         .await;

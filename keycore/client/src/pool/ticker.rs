@@ -17,9 +17,9 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>) {
         poll_fn(|cx| {
             let mut dispatch = dispatch.borrow_mut();
             dispatch.wake_when_armed(cx.waker());
-            let Some(at) = dispatch.armed() else { return Poll::Pending };
-            if sleep.deadline() != at {
-                sleep.as_mut().reset(at);
+            let Some(deadline) = dispatch.armed() else { return Poll::Pending };
+            if sleep.deadline() != deadline {
+                sleep.as_mut().reset(deadline);
             }
             ready!(sleep.as_mut().poll(cx));
             Poll::Ready(())

@@ -64,11 +64,11 @@ fn feed(
             return Ok(replies);
         }
         let space = session.read_buffer();
-        let now = bytes.len().min(space.len());
-        assert!(now > 0, "no space to read into");
-        space[..now].copy_from_slice(&bytes[..now]);
-        session.received(now);
-        bytes = &bytes[now..];
+        let length = bytes.len().min(space.len());
+        assert!(length > 0, "no space to read into");
+        space[..length].copy_from_slice(&bytes[..length]);
+        session.received(length);
+        bytes = &bytes[length..];
     }
 }
 
@@ -112,7 +112,7 @@ fn respects_the_engine_limits() {
     assert_eq!(session.in_flight(), 7);
     let mut unanswered = session.into_pending();
     unanswered.sort_unstable();
-    assert_eq!(unanswered, [0, 1, 2, 4, 5, 7], "the login is nobody's");
+    assert_eq!(unanswered, [0, 1, 2, 4, 5, 7], "a login has no tag");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn an_engine_that_announces_absurd_limits_is_still_usable_and_bounded() {
     let mut session = established(Limits { max_frame: u32::MAX, max_in_flight: u16::MAX });
     let body = vec![0; MAX_FRAME - 8];
     let taken = (0..100).take_while(|&tag| session.request(tag, &body, false).is_ok()).count();
-    assert_eq!(taken, 8, "a megabyte waits to be written at most");
+    assert_eq!(taken, 8, "at most 1 MiB is buffered");
     assert!(matches!(
         session.request(9, &vec![0; MAX_FRAME], false),
         Err(SendError::TooLong { .. })
@@ -144,10 +144,10 @@ fn duplicate_reply_does_not_match_the_next_request() {
 
 #[test]
 fn invalid_hello_replies_are_reported() {
-    let response = |make: &dyn Fn(u32) -> Vec<u8>| {
+    let response = |encode_reply: &dyn Fn(u32) -> Vec<u8>| {
         let mut session = Session::<usize>::new("test");
         let id = written(&mut session)[0];
-        feed(&mut session, &make(id)).unwrap_err()
+        feed(&mut session, &encode_reply(id)).unwrap_err()
     };
     let refusal = Refusal::new(RefusalCode::UnsupportedVersion, "version 2 or nothing");
     let refused = response(&|id| reply(id, &Err(refusal.clone())));
@@ -212,8 +212,8 @@ proptest! {
         let mut cuts = cuts.iter().cycle();
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(rest.len().min(*cuts.next().unwrap()));
-            replies.extend(feed(&mut session, now).unwrap());
+            let (chunk, later) = rest.split_at(rest.len().min(*cuts.next().unwrap()));
+            replies.extend(feed(&mut session, chunk).unwrap());
             rest = later;
         }
         let expected: Vec<_> = order.iter().map(|&index| (index, 1 + lengths[index])).collect();

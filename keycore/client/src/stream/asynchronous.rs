@@ -34,8 +34,8 @@ impl AsyncStream {
     }
 
     async fn connect_tcp(engine: &TcpEndpoint) -> io::Result<Self> {
-        let found = eyeballs::lookup(&engine.host.to_str(), engine.port).await?;
-        let (socket, _) = eyeballs::connect(&found).await?;
+        let addresses = eyeballs::lookup(&engine.host.to_str(), engine.port).await?;
+        let (socket, _) = eyeballs::connect(&addresses).await?;
         socket.set_nodelay(true)?;
         let connector = TlsConnector::from(Arc::clone(&engine.tls.0));
         let name = engine.server_name().clone();

@@ -45,12 +45,16 @@ pub(crate) fn local_socket() -> io::Result<LocalStream> {
     Ok(socket_with(AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC, None)?.into())
 }
 
-pub(crate) fn connect_local(socket: &LocalStream, path: &Path, limit: Duration) -> io::Result<()> {
+pub(crate) fn connect_local(
+    socket: &LocalStream,
+    path: &Path,
+    timeout: Duration,
+) -> io::Result<()> {
     // Zero would mean no time limit.
-    let limit = limit.max(Duration::from_millis(1));
+    let timeout = timeout.max(Duration::from_millis(1));
     // connect() waits for space in the backlog for as long as the send timeout, although unix(7)
     // does not document this.
-    set_socket_timeout(socket, Timeout::Send, Some(limit))?;
+    set_socket_timeout(socket, Timeout::Send, Some(timeout))?;
     Ok(connect(socket, &SocketAddrUnix::new(path)?)?)
 }
 

@@ -53,9 +53,9 @@ impl Socket for TcpStream {
     }
 }
 
-fn becomes_readable(socket: &TcpStream, limit: Option<Duration>) -> io::Result<bool> {
-    let limit = limit.map(Timespec::try_from).transpose().map_err(io::Error::other)?;
-    Ok(poll(&mut [PollFd::new(socket, PollFlags::RDNORM)], limit.as_ref())? > 0)
+fn becomes_readable(socket: &TcpStream, timeout: Option<Duration>) -> io::Result<bool> {
+    let timeout = timeout.map(Timespec::try_from).transpose().map_err(io::Error::other)?;
+    Ok(poll(&mut [PollFd::new(socket, PollFlags::RDNORM)], timeout.as_ref())? > 0)
 }
 
 pub(crate) fn local_socket() -> io::Result<LocalStream> {

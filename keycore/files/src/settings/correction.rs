@@ -25,10 +25,12 @@ pub fn correction(
     }
     let written = text.get(value.clone()).filter(|written| written.len() <= MAX_VALUE_LEN)?;
     let expected = Expected::from_message(message)?;
-    if let Some((form, how)) = expected.alternative_form(written) {
+    if let Some((form, change)) = expected.alternative_form(written) {
         let changed = [&text[..value.start], &form, &text[value.end..]].concat();
         match parse(&changed) {
-            Err((at, reason)) if (value.start..value.start + form.len()).contains(&at) => {
+            Err((position, reason))
+                if (value.start..value.start + form.len()).contains(&position) =>
+            {
                 // An error in the value itself says what the key accepts.
                 if Expected::from_message(&reason).is_none() {
                     return Some(reason);
@@ -37,7 +39,7 @@ pub fn correction(
             // `true` and `false` are not meant as text, so no quotes are suggested.
             Ok(()) if matches!((&expected, written), (Expected::Text, "true" | "false")) => {}
             // An error elsewhere in the file is reported the next time.
-            Ok(()) | Err(_) => return Some(format!("write it {how}: {form}")),
+            Ok(()) | Err(_) => return Some(format!("write it {change}: {form}")),
         }
     }
     Some(format!("expected {}, not {written}", expected.description()))
@@ -60,10 +62,10 @@ impl<'a> Expected<'a> {
         if message.starts_with("wanted string") {
             return Some(Self::Text);
         }
-        let found = message
+        let details = message
             .strip_prefix("invalid type: ")
             .or_else(|| message.strip_prefix("invalid value: "))?;
-        let (_, expected) = found.rsplit_once(", expected ")?;
+        let (_, expected) = details.rsplit_once(", expected ")?;
         Some(match expected {
             "u8" => Self::Number("a whole number from 0 to 255"),
             "u16" => Self::Number("a whole number from 0 to 65535"),
@@ -137,9 +139,9 @@ mod tests {
         assert_eq!(corrected("1.3", version, |_| Ok(())).unwrap(), "write it in quotes: \"1.3\"");
         let list = "invalid type: string \"a\", expected a sequence";
         assert_eq!(corrected("\"a\"", list, |_| Ok(())).unwrap(), "write it in brackets: [\"a\"]");
-        let truth = "invalid type: string \"true\", expected a boolean";
+        let boolean = "invalid type: string \"true\", expected a boolean";
         assert_eq!(
-            corrected("\"true\"", truth, |_| Ok(())).unwrap(),
+            corrected("\"true\"", boolean, |_| Ok(())).unwrap(),
             "write it without quotes: true"
         );
     }
@@ -157,9 +159,9 @@ mod tests {
             corrected("-1", below, |_| Ok(())).unwrap(),
             "expected a whole number from 0, not -1"
         );
-        let truth = "invalid type: boolean `true`, expected a string";
+        let boolean = "invalid type: boolean `true`, expected a string";
         assert_eq!(
-            corrected("true", truth, |_| Ok(())).unwrap(),
+            corrected("true", boolean, |_| Ok(())).unwrap(),
             "expected text in quotes, not true"
         );
         let own = "invalid type: integer `5`, expected a server, as in \"http://a\"";

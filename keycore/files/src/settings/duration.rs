@@ -17,10 +17,10 @@ pub enum InvalidDuration {
     )]
     Form(String),
     /// Shorter than the minimum.
-    #[error("{0:?} is too short: write \"{least}\" or more", least = duration_text(*.1))]
+    #[error("{0:?} is too short: write \"{min}\" or more", min = duration_text(*.1))]
     TooShort(String, Duration),
     /// Longer than the maximum.
-    #[error("{0:?} is too long: write \"{most}\" or less", most = duration_text(*.1))]
+    #[error("{0:?} is too long: write \"{max}\" or less", max = duration_text(*.1))]
     TooLong(String, Duration),
 }
 
@@ -34,8 +34,10 @@ pub fn duration(text: &str, bounds: RangeInclusive<Duration>) -> Result<Duration
     let invalid = || InvalidDuration::Form(text.to_owned());
     let trimmed = text.trim();
     let trimmed = trimmed.strip_prefix('+').unwrap_or(trimmed);
-    let digits =
-        trimmed.find(|c: char| !c.is_ascii_digit()).filter(|&at| at > 0).ok_or_else(invalid)?;
+    let digits = trimmed
+        .find(|c: char| !c.is_ascii_digit())
+        .filter(|&position| position > 0)
+        .ok_or_else(invalid)?;
     let (number, unit) = trimmed.split_at(digits);
     let unit = unit.trim_start();
     let (_, unit_millis) = UNITS.iter().find(|(name, _)| *name == unit).ok_or_else(invalid)?;

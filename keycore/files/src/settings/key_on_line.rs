@@ -1,9 +1,9 @@
 //! Finds the TOML key that an error position belongs to.
 
-/// Returns the bare key at the start of the TOML line that contains the byte offset `at`, if there
-/// is one.
-pub fn key_on_line(text: &str, at: usize) -> Option<&str> {
-    let begin = text.get(..at)?.rfind('\n').map_or(0, |end| end + 1);
+/// Returns the bare key at the start of the TOML line that contains the byte offset `position`, if
+/// there is one.
+pub fn key_on_line(text: &str, position: usize) -> Option<&str> {
+    let begin = text.get(..position)?.rfind('\n').map_or(0, |end| end + 1);
     let (key, _) = text[begin..].lines().next()?.split_once('=')?;
     let key = key.trim();
     let is_bare = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';

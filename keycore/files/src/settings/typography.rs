@@ -17,11 +17,11 @@ pub fn typed_as(character: char) -> Option<&'static str> {
         .map(|(_, ascii)| *ascii)
 }
 
-/// Returns advice if the TOML line at offset `at` shows signs of pasting: a typographic or
+/// Returns advice if the TOML line at offset `position` shows signs of pasting: a typographic or
 /// invisible character outside a string, a curly quote in an unterminated string, or a Markdown
 /// code fence.
-pub(super) fn pasted_character_advice(text: &str, at: usize) -> Option<String> {
-    let start = text.get(..at)?.rfind('\n').map_or(0, |end| end + 1);
+pub(super) fn pasted_character_advice(text: &str, position: usize) -> Option<String> {
+    let start = text.get(..position)?.rfind('\n').map_or(0, |end| end + 1);
     let line = text[start..].lines().next()?;
     if line.trim_start().starts_with("```") {
         return Some(

@@ -24,8 +24,8 @@ where
 struct Bounds<const MIN: usize, const MAX: usize>;
 
 impl<const MIN: usize, const MAX: usize> Bounds<MIN, MAX> {
-    fn error<E: Error>(found: impl fmt::Display) -> E {
-        E::custom(format_args!("expected {Self}, got {found}"))
+    fn error<E: Error>(value: impl fmt::Display) -> E {
+        E::custom(format_args!("expected {Self}, got {value}"))
     }
 }
 
@@ -43,13 +43,13 @@ impl<const MIN: usize, const MAX: usize> Visitor<'_> for Bounds<MIN, MAX> {
         fmt::Display::fmt(self, f)
     }
 
-    fn visit_i64<E: Error>(self, found: i64) -> Result<usize, E> {
-        let number = usize::try_from(found).ok();
-        number.filter(|number| (MIN..=MAX).contains(number)).ok_or_else(|| Self::error(found))
+    fn visit_i64<E: Error>(self, value: i64) -> Result<usize, E> {
+        let number = usize::try_from(value).ok();
+        number.filter(|number| (MIN..=MAX).contains(number)).ok_or_else(|| Self::error(value))
     }
 
-    fn visit_u64<E: Error>(self, found: u64) -> Result<usize, E> {
-        i64::try_from(found).map_err(|_| Self::error(found)).and_then(|found| self.visit_i64(found))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<usize, E> {
+        i64::try_from(value).map_err(|_| Self::error(value)).and_then(|value| self.visit_i64(value))
     }
 }
 

@@ -10,8 +10,8 @@ use crate::refusal::{Refusal, RefusalCode};
 // Columns that no type below explains:
 //   secret    request or reply holds a secret, so their buffers are wiped
 //   quick     a healthy engine answers within milliseconds, so clients hedge a late request
-//   health    which engines answer besides healthy ones: those that failed a self-test, sealed
-//             ones, either of these; also those that can't follow the cluster; always
+//   health    which unhealthy engines also answer: `failed` (a self-test), `sealed`, `either` of
+//             these, `behind` (also those that can't follow the cluster), or `always` (all)
 //   who may   Nobody (an unauthenticated client), Pre-officer (the first admin of a cluster that
 //             has no users yet), Admin, Crypto user, appliance User. Keys are always the acting
 //             user's own, or shared with it. docs/permissions.md has the same table, and a test

@@ -497,7 +497,10 @@ fn every_operation_with_a_secret_is_marked_in_the_table() {
         .filter(|(_, has_secret, marked)| *has_secret && !marked)
         .map(|(name, ..)| name)
         .collect();
-    assert!(unmarked.is_empty(), "{unmarked:?} hold a secret: write so in the table of operations");
+    assert!(
+        unmarked.is_empty(),
+        "{unmarked:?} hold a secret: mark them in the table of operations"
+    );
     assert_eq!(
         secret_flags.iter().filter(|(_, has_secret, _)| *has_secret).count(),
         22,

@@ -47,5 +47,5 @@ fn index_matches_the_table_of_operations() {
 
 #[test]
 fn opcodes_are_sorted_and_unique() {
-    assert!(Request::ROWS.is_sorted_by(|one, next| one.opcode < next.opcode));
+    assert!(Request::ROWS.is_sorted_by(|row, next| row.opcode < next.opcode));
 }

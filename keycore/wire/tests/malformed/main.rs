@@ -275,7 +275,7 @@ fn random_and_mutated_frame_streams() {
             seen += 1;
         });
     }
-    assert!(seen > 50_000, "only {seen} frames were whole");
+    assert!(seen > 50_000, "only {seen} frames were complete");
 }
 
 #[test]
@@ -292,8 +292,8 @@ fn the_unchanged_samples_are_accepted() {
 fn huge_declared_list_length_is_not_preallocated() {
     // A success whose list claims to have 2^32 - 1 entries, with the claim at each position.
     for (opcode, body) in documented_bodies("reply") {
-        for at in 1..=body.len() {
-            let claims = [&body[..at], &[0xff, 0xff, 0xff, 0xff, 0x0f]].concat();
+        for offset in 1..=body.len() {
+            let claims = [&body[..offset], &[0xff, 0xff, 0xff, 0xff, 0x0f]].concat();
             check_reply(opcode, &claims);
         }
     }

@@ -25,16 +25,16 @@ impl Random {
 /// length.
 pub(crate) fn mutate(random: &mut Random, body: &mut Vec<u8>) {
     for _ in 0..=random.below(4) {
-        let at = random.below(body.len().max(1));
+        let offset = random.below(body.len().max(1));
         match random.below(6) {
-            0 => body.truncate(at),
-            1 => body.insert(at.min(body.len()), random.byte()),
-            2 => body.extend_from_within(at.min(body.len())..),
+            0 => body.truncate(offset),
+            1 => body.insert(offset.min(body.len()), random.byte()),
+            2 => body.extend_from_within(offset.min(body.len())..),
             // A varint that declares a huge length.
-            3 if at + 6 < body.len() => {
-                body[at..at + 5].copy_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
+            3 if offset + 6 < body.len() => {
+                body[offset..offset + 5].copy_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
             }
-            _ if at < body.len() => body[at] ^= 1 << random.below(8),
+            _ if offset < body.len() => body[offset] ^= 1 << random.below(8),
             _ => {}
         }
     }

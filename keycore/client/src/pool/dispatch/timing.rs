@@ -79,7 +79,7 @@ impl Dispatch {
     }
 
     fn suspect_silent_engines(&mut self, now: Instant) {
-        let (silent, answering): (Vec<_>, Vec<_>) = (0..self.engines.len())
+        let (silent, responsive): (Vec<_>, Vec<_>) = (0..self.engines.len())
             .filter(|&index| self.engines[index].is_healthy())
             .partition(|&index| {
                 self.engines[index]
@@ -87,7 +87,7 @@ impl Dispatch {
                     .is_some_and(|silence| silence >= self.suspect_after(index))
             });
         // If no engine responds, the cause is more likely on this machine.
-        if silent.is_empty() || answering.is_empty() {
+        if silent.is_empty() || responsive.is_empty() {
             return;
         }
         for index in silent {

@@ -33,7 +33,7 @@ pub(super) enum Login {
     /// The login is complete or not needed.
     Idle { refresh_at: Option<Instant> },
     /// The login is scheduled for this time.
-    Due { at: Instant },
+    Due(Instant),
     /// The login is in flight. It uses a token unless there is a `permit`.
     InFlight { until: Instant, permit: Option<LoginPermit> },
 }
@@ -51,7 +51,8 @@ impl Engine {
         self.logged_in_at = Some(now);
         self.login_refusal = None;
         // If the token is already due for renewal, delay the next attempt.
-        let refresh_at = refresh_at.map(|at| Instant::from_std(at).max(now + MIN_REFRESH_INTERVAL));
+        let refresh_at =
+            refresh_at.map(|time| Instant::from_std(time).max(now + MIN_REFRESH_INTERVAL));
         self.login = Login::Idle { refresh_at };
         self.become_ready(now);
     }
@@ -64,7 +65,7 @@ impl Engine {
     ) {
         let Some(identity) = &options.identity else { return };
         let previous =
-            core::mem::replace(&mut self.login, Login::Due { at: now + REFUSED_RETRY_INTERVAL });
+            core::mem::replace(&mut self.login, Login::Due(now + REFUSED_RETRY_INTERVAL));
         let with_password = matches!(previous, Login::InFlight { permit: Some(_), .. });
         let refusal = if with_password { identity.with_password_hint(refusal) } else { refusal };
         if with_password && is_password_refusal(refusal.code) {
@@ -100,12 +101,12 @@ impl Engine {
         if let Some(serial) = self.token_serial.take() {
             identity.token_refused(serial, refusal, now.into_std());
         }
-        let earliest = self.logged_in_at.map_or(now, |at| at + MIN_LOGIN_INTERVAL);
+        let earliest = self.logged_in_at.map_or(now, |time| time + MIN_LOGIN_INTERVAL);
         if matches!(self.login, Login::InFlight { .. }) {
         } else if earliest <= now {
             self.log_in(identity, options, now);
         } else {
-            self.login = Login::Due { at: earliest };
+            self.login = Login::Due(earliest);
         }
     }
 
@@ -115,13 +116,13 @@ impl Engine {
         warn!(engine = %self.endpoint, %refusal, "engine stopped");
         self.ready = false;
         self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
-        self.login = Login::Due { at: now + REFUSED_RETRY_INTERVAL };
+        self.login = Login::Due(now + REFUSED_RETRY_INTERVAL);
     }
 
     /// Logs in again by uid if remote connections need a new token.
     pub(super) fn renew_token_for_remote(&mut self, options: &PoolOptions, now: Instant) {
         if let (Some(identity), Endpoint::Unix(_)) = (&options.identity, &self.endpoint)
-            && self.logged_in_at.is_some_and(|at| at + MIN_REFRESH_INTERVAL <= now)
+            && self.logged_in_at.is_some_and(|time| time + MIN_REFRESH_INTERVAL <= now)
             && identity.take_token_request()
         {
             self.log_in(identity, options, now);
@@ -131,7 +132,7 @@ impl Engine {
     pub(super) fn log_in(&mut self, identity: &Arc<Identity>, options: &PoolOptions, now: Instant) {
         let Some(session) = &mut self.session else { return };
         let Some(credential) = identity.credential_for(&self.endpoint, now.into_std()) else {
-            self.login = Login::Due { at: now + TOKEN_POLL_INTERVAL };
+            self.login = Login::Due(now + TOKEN_POLL_INTERVAL);
             self.last_error = Some(ConnectionError::NoLocalSession.to_string());
             return;
         };
@@ -142,17 +143,17 @@ impl Engine {
             }
             Credential::Login { login, permit } => (session.login(&login), Some(permit)),
             Credential::Wait => {
-                self.login = Login::Due { at: now + LOGIN_POLL_INTERVAL };
+                self.login = Login::Due(now + LOGIN_POLL_INTERVAL);
                 return;
             }
             Credential::Refused(refusal) => {
-                self.login = Login::Due { at: now + REFUSED_RETRY_INTERVAL };
+                self.login = Login::Due(now + REFUSED_RETRY_INTERVAL);
                 self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
                 self.login_refusal = Some(refusal);
                 return;
             }
             Credential::Unavailable(error) => {
-                self.login = Login::Due { at: now + REFUSED_RETRY_INTERVAL };
+                self.login = Login::Due(now + REFUSED_RETRY_INTERVAL);
                 self.last_error = Some(ConnectionError::Identity(error).to_string());
                 return;
             }

@@ -31,11 +31,11 @@ impl Engine {
             self.store.due = None;
             self.wake_writer();
         }
-        let (mut status, at) = self.store.last.clone().filter(|_| self.is_member())?;
+        let (mut status, received_at) = self.store.last.clone().filter(|_| self.is_member())?;
         if status.problem.is_none() && !self.is_healthy() {
             return None;
         }
-        let age = u32::try_from(now.duration_since(at).as_secs()).unwrap_or(u32::MAX);
+        let age = u32::try_from(now.duration_since(received_at).as_secs()).unwrap_or(u32::MAX);
         status.signs_for_secs = status.signs_for_secs.map(|secs| secs.saturating_sub(age));
         Some(status)
     }

@@ -51,10 +51,14 @@ fn frozen_engine_is_bypassed_and_reused_after_recovery() {
         let requests = setup.pool.status()[0].counters.requests;
         let (slowest, errors) = sign_many(&setup.pool, 40).await;
         assert!(errors.is_empty() && slowest < Duration::from_millis(2), "{slowest:?} {errors:?}");
-        assert_eq!(setup.pool.status()[0].counters.requests, requests, "a suspect is not asked");
+        assert_eq!(
+            setup.pool.status()[0].counters.requests,
+            requests,
+            "a suspected engine is skipped"
+        );
 
         setup.engines[0].freeze(false);
-        wait_until("it is used again", || {
+        wait_until("the engine is used again", || {
             setup.state(0) == EngineState::Connected { in_flight: 0 }
         })
         .await;
@@ -64,7 +68,7 @@ fn frozen_engine_is_bypassed_and_reused_after_recovery() {
         assert_eq!(
             (status.counters.losses, status.counters.suspicions),
             (0, 1),
-            "late answers are dropped quietly"
+            "late replies are ignored"
         );
     });
 }
@@ -79,7 +83,7 @@ fn calls_of_a_suspected_engine_are_reassigned_without_budget() {
         assert!(errors.is_empty(), "{errors:?}");
         assert!(
             slowest < Duration::from_millis(110),
-            "five times the delay of an unknown engine: {slowest:?}"
+            "five times the initial hedge delay: {slowest:?}"
         );
         let counters = setup.pool.counters();
         assert_eq!((counters.hedges, counters.failovers), (2, 18));
@@ -108,7 +112,7 @@ fn hedging_stays_within_the_budget() {
             assert!(errors.is_empty(), "{errors:?}");
         }
         let hedges = setup.pool.counters().hedges;
-        assert!((20..=25).contains(&hedges), "five at once, then one in ten of 200: {hedges}");
+        assert!((20..=25).contains(&hedges), "a burst of 5, plus 10% of 200 calls: {hedges}");
     });
 }
 
@@ -166,7 +170,7 @@ fn calls_fail_fast_with_reasons_when_all_engines_are_down() {
         for engine in &mut setup.engines {
             engine.kill();
         }
-        wait_until("it shows", || setup.usable() == 0).await;
+        wait_until("both engines are down", || setup.usable() == 0).await;
         let start = Instant::now();
         let error = sign(&setup.pool, b"nobody", Duration::from_secs(5)).await.unwrap_err();
         assert!((495..=520).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
@@ -206,9 +210,9 @@ fn an_engine_that_comes_back_is_used_within_200_ms() {
         sleep(Duration::from_secs(15)).await;
         setup.engines[0].restart();
         let back = Instant::now();
-        wait_until("it is used again", || setup.usable() == 2).await;
+        wait_until("the engine is used again", || setup.usable() == 2).await;
         assert!(back.elapsed() <= Duration::from_millis(205), "{:?}", back.elapsed());
-        assert_eq!(setup.cluster.passwords_tried.get(), 1, "the token served");
+        assert_eq!(setup.cluster.passwords_tried.get(), 1, "the token was reused");
     });
 }
 
@@ -236,12 +240,16 @@ fn pings_detect_and_disconnect_an_idle_frozen_engine() {
         let setup = Setup::new(2).await;
         setup.engines[1].freeze(true);
         let start = Instant::now();
-        wait_until("it is suspect", || matches!(setup.state(1), EngineState::Suspect { .. })).await;
+        wait_until("the engine is suspected", || {
+            matches!(setup.state(1), EngineState::Suspect { .. })
+        })
+        .await;
         assert!(start.elapsed() < Duration::from_millis(1_500), "{:?}", start.elapsed());
-        wait_until("it is dropped", || setup.pool.status()[1].counters.losses == 1).await;
+        wait_until("the connection is closed", || setup.pool.status()[1].counters.losses == 1)
+            .await;
         assert!((10..12).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
         setup.engines[1].freeze(false);
-        wait_until("it is used again", || setup.usable() == 2).await;
+        wait_until("the engine is used again", || setup.usable() == 2).await;
     });
 }
 
@@ -270,7 +278,7 @@ fn engine_specific_refusals_fail_over() {
         );
         let after: usize =
             setup.engines.iter().map(|engine| engine.behaviour.count("TlsSign")).sum();
-        assert_eq!(after - before, 8, "a bounded number of tries");
+        assert_eq!(after - before, 8, "retries are limited");
     });
 }
 
@@ -299,7 +307,7 @@ fn assert_engine_gets_no_calls(code: RefusalCode) {
         assert!(!setup.state(0).is_usable(), "{:?}", setup.state(0));
 
         setup.engines[0].script(|_| Action::Reply);
-        wait_until("it is used again after a restart", || setup.state(0).is_usable()).await;
+        wait_until("the engine is used again after a restart", || setup.state(0).is_usable()).await;
         assert!(sign_many(&setup.pool, 50).await.1.is_empty());
     });
 }

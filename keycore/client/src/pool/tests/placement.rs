@@ -50,7 +50,7 @@ fn far_engines_are_used_when_near_ones_are_busy_down_or_cut_off() {
         assert_eq!(setup.sign_sequentially(40).await, [20, 20, 0]);
 
         assert!(sign_many(&setup.pool, 200).await.1.is_empty());
-        assert!(setup.signatures()[2] > 40, "they had many requests: {:?}", setup.signatures());
+        assert!(setup.signatures()[2] > 40, "the near engines were busy: {:?}", setup.signatures());
 
         refuse(&setup.engines[0], RefusalCode::CutOff);
         let requested = setup.sign_sequentially(40).await;
@@ -59,7 +59,7 @@ fn far_engines_are_used_when_near_ones_are_busy_down_or_cut_off() {
         assert_eq!(setup.sign_sequentially(40).await, [0, 0, 40]);
 
         setup.engines[0].script(|_| Action::Reply);
-        wait_until("a near one is back", || setup.state(0).is_usable()).await;
+        wait_until("a near engine has recovered", || setup.state(0).is_usable()).await;
         assert_eq!(setup.sign_sequentially(40).await, [40, 0, 0]);
     });
 }
@@ -125,7 +125,7 @@ fn cross_zone_latency_does_not_trigger_hedges() {
         let before = setup.pool.counters().hedges;
         let requested = setup.signatures()[1];
         assert!(sign_many(&setup.pool, 64).await.1.is_empty());
-        assert!(setup.signatures()[1] > requested, "the near one was full");
+        assert!(setup.signatures()[1] > requested, "the near engine was busy");
         assert_eq!(setup.pool.counters().hedges, before);
     });
 }
@@ -172,7 +172,7 @@ fn adding_and_removing_engines_loses_no_call() {
         let name = setup.pool.engine_name(engine).unwrap();
         assert!(name.ends_with("0.sock") || name.ends_with("2.sock"), "{name}");
         setup.set_engines(&[(1, false)]);
-        wait_until("it is back", || setup.usable() == 1).await;
+        wait_until("the engine is connected again", || setup.usable() == 1).await;
         assert_eq!(setup.sign_sequentially(10).await, [0, 10, 0]);
     });
 }

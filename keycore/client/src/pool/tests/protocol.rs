@@ -2,11 +2,11 @@
 
 use super::*;
 
-async fn with_broken_engine(what: Action) -> Setup {
-    let mut what = Some(what);
+async fn with_broken_engine(action: Action) -> Setup {
+    let mut action = Some(action);
     let setup = Setup::new(2).await;
     setup.engines[0].script(move |request| match request {
-        Request::TlsSign(_) => what.take().unwrap_or(Action::Reply),
+        Request::TlsSign(_) => action.take().unwrap_or(Action::Reply),
         _ => Action::Reply,
     });
     let (_, errors) = sign_many(&setup.pool, 20).await;
@@ -18,18 +18,19 @@ async fn with_broken_engine(what: Action) -> Setup {
 fn protocol_violation_closes_the_connection_without_failing_calls() {
     let unknown_id = [0, 0, 0, 5, 9, 9, 9, 9, 0].to_vec();
     let endless = [0xff; 8].to_vec();
-    for (what, action) in [
-        ("an answer to nothing", Action::Bytes(unknown_id)),
+    for (case, action) in [
+        ("a reply to an unknown request", Action::Bytes(unknown_id)),
         ("a frame of 4 GiB", Action::Bytes(endless)),
         ("a body that is not a reply", Action::Body(vec![77, 1, 2])),
-        ("a signature without its end", Action::Body(vec![0, 64, 1, 2])),
-        ("an answer given twice", Action::Duplicate),
+        ("a truncated signature", Action::Body(vec![0, 64, 1, 2])),
+        ("a duplicate reply", Action::Duplicate),
     ] {
         run(async {
             let setup = with_broken_engine(action).await;
-            wait_until("the loss shows", || setup.pool.status()[0].counters.losses == 1).await;
+            wait_until("the connection is closed", || setup.pool.status()[0].counters.losses == 1)
+                .await;
             wait_until("it is connected again", || setup.usable() == 2).await;
-            assert_eq!(setup.pool.counters().failures, 0, "{what}");
+            assert_eq!(setup.pool.counters().failures, 0, "{case}");
         });
     }
 }
@@ -56,7 +57,7 @@ fn hello_timeout_causes_a_reconnect() {
         let engines = [FakeEngine::start(dir.path(), "0.sock", &Cluster::new())];
         engines[0].script(|_| Action::Ignore);
         let pool = Pool::start(options(&engines, |_| {}));
-        wait_until("it is given up", || pool.status()[0].counters.losses == 2).await;
+        wait_until("two hellos have timed out", || pool.status()[0].counters.losses == 2).await;
         let error = pool.status()[0].last_error.clone().unwrap();
         assert_eq!(error, "no answer to the hello within 2000 ms");
         engines[0].script(|_| Action::Reply);

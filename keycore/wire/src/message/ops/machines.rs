@@ -25,7 +25,7 @@ pub struct ListMachines;
 pub struct MachineList {
     /// The machine of the answering engine.
     pub own: u16,
-    /// The newest change that the answering engine has applied.
+    /// The latest revision that the answering engine has applied.
     pub revision: u64,
     /// Whether the answering engine receives updates from other machines.
     pub contact: Contact,
@@ -66,7 +66,7 @@ pub struct MachineStatus {
     pub zone: Option<ZoneName>,
     /// Addresses of its engines, as `tcp://host:port`.
     pub addresses: Vec<String>,
-    /// All its engines have applied the changes up to this one.
+    /// The revision up to which all its engines have applied changes.
     pub applied: u64,
     /// Number of its engines that are in contact with the shared store.
     pub engines: u16,
