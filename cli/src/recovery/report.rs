@@ -77,6 +77,9 @@ impl Report<'_> {
             String::new(),
             "Remove only what you do not recognize: a site whose key is deleted stops working."
                 .to_owned(),
+            "The `restore` and `remove` commands with --user require a login as that user:"
+                .to_owned(),
+            format!("  hsm login --user={}", self.user.name),
             "To see what was changed or deleted, run this on each machine:".to_owned(),
             format!("  {}", self.audit_command()),
         ]);

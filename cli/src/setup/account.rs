@@ -53,7 +53,7 @@ impl Account {
                 MANUAL_ADVICE,
             )?;
             account.groups.push(other.gid);
-            report.created(format_args!("{name} a member of the group {}", other.name));
+            report.created(format_args!("membership of {name} in group {}", other.name));
         }
         Ok(account)
     }

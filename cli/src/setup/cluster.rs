@@ -123,7 +123,7 @@ impl Cluster<'_> {
         let password = admin.new_password(self.report)?;
         let request = ActivateCluster { admin: admin.name.clone(), password: password.duplicate() };
         let outcome = self.connect()?.call(&request);
-        let what = format!("admin {}", admin.name);
+        let what = format!("user {} (role: admin)", admin.name);
         self.report.record_creation(RefusalCode::WrongClusterState, outcome, what)?;
         Ok(password)
     }
@@ -170,7 +170,7 @@ impl Cluster<'_> {
         self.report.record_creation(
             RefusalCode::AlreadyExists,
             outcome,
-            format!("crypto user {name}"),
+            format!("user {name} (role: crypto-user)"),
         )
     }
 }

@@ -92,9 +92,9 @@ impl<'a> Service<'a> {
             interval = MAX_PROBE_INTERVAL.min(2 * interval);
         };
         if is_running {
-            report.kept(format_args!("{name} running"));
+            report.kept(format_args!("service {name} (already running)"));
         } else {
-            report.created(format_args!("{name} run; its log: {}", self.log_location()));
+            report.created(format_args!("service {name} (started; log: {})", self.log_location()));
         }
         Ok(ready)
     }
@@ -104,7 +104,7 @@ impl<'a> Service<'a> {
         let name = self.account.name;
         if query("systemctl", &["is-enabled", name]).is_none() {
             run(command("systemctl").args(["enable", name]), "fix that, and run hsm setup again")?;
-            report.created(format_args!("{name} start at boot"));
+            report.created(format_args!("autostart entry for {name}"));
         }
         Ok(())
     }

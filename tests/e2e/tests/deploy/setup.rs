@@ -113,7 +113,7 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert!(again["warnings"].to_string().contains("`to` in"), "{again}");
 
     machine.run("systemctl disable hsm-proxy").success();
-    assert_eq!(set_up(&machine)["made"], json!(["hsm-proxy start at boot"]));
+    assert_eq!(set_up(&machine)["made"], json!(["autostart entry for hsm-proxy"]));
     machine.run("systemctl is-enabled hsm-proxy").success();
 
     // A renewal.
