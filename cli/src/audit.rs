@@ -31,9 +31,9 @@ pub(crate) enum AuditCommand {
     /// Check the hash chain of every replica's log; reports the first record that was changed,
     /// removed or moved
     #[command(
-        after_help = "With a key, every checkpoint's signature is checked; with anchors, also that \
-                      no log was cut off or put \
-                            back: hsm audit verify --public-key audit.pem --live"
+        after_help = "With a key, every checkpoint's signature is checked; with anchors, also \
+                      that no log was truncated or rolled back: hsm audit verify --public-key \
+                      audit.pem --live"
     )]
     Verify {
         #[command(flatten)]

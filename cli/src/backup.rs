@@ -75,8 +75,11 @@ impl BackupCommand {
         match self {
             Self::Create => connection.as_user(|user| {
                 let created = user.call(&BackupCreate)?;
-                let text =
-                    format!("made and verified {}: {}", created.name, describe(&created.content));
+                let text = format!(
+                    "created and verified {}: {}",
+                    created.name,
+                    describe(&created.content)
+                );
                 Ok(Output::new(text, view(&created)))
             }),
             Self::List => list(connection),

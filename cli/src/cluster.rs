@@ -51,11 +51,11 @@ pub(crate) enum ClusterCommand {
     /// Replace the cluster key, and re-encrypt everything with the new one in the background;
     /// admins only
     RotateKey,
-    /// Create the CSR for the engines' network certificate; before activation without a login, then
-    /// admins only
+    /// Create the CSR for the engines' network certificate; needs no login before activation, and
+    /// an admin afterwards
     Csr(certificate::Csr),
-    /// Install the engines' network certificate, which a CA has issued for the CSR; before
-    /// activation without a login, then admins only
+    /// Install the engines' network certificate, which a CA has issued for the CSR; needs no login
+    /// before activation, and an admin afterwards
     SetCertificate(certificate::SetCertificate),
     /// Show the state of every engine, waiting for at most 5 seconds; without a login. With one,
     /// also the machines that share the store
@@ -92,9 +92,9 @@ impl ClusterCommand {
                 let generation =
                     status.unseal.as_ref().and_then(|unseal| unseal.generation).unwrap_or_default();
                 let text = format!(
-                    "generation {generation} of the cluster key seals from now on; all records \
-                     are re-encrypted in the background; hsm cluster info shows the progress. \
-                     Earlier sessions end with it."
+                    "generation {generation} of the cluster key is now active; all records are \
+                     re-encrypted in the background; hsm cluster info shows the progress. Earlier \
+                     sessions end when it completes."
                 );
                 Ok(Output::new(text, view(&status)))
             }

@@ -128,8 +128,8 @@ impl UserClient {
             (CliError::Engine(error), _) => match refusal_code(&error) {
                 Some(RefusalCode::PermissionDenied) => CliError::Advised {
                     error,
-                    advice: "crypto users have keys: is this the right --user? An admin, who sets \
-                             trusted, names a key by its id"
+                    advice: "crypto users have keys: is this the right --user? To set the \
+                             attribute trusted, an admin must specify the key by its id"
                         .into(),
                 },
                 Some(RefusalCode::NotFound) => CliError::Advised {

@@ -83,7 +83,7 @@ pub(crate) enum KeyCommand {
     },
     /// Change an attribute or the label of a key
     SetAttribute {
-        /// Label, id or hash of the public key; an admin, who sets trusted, names it by id
+        /// Label, id or hash of the public key; an admin who sets trusted must use the id
         key: KeyArgument,
         #[command(flatten)]
         change: Change,
@@ -310,7 +310,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
         text.push_str(&listing(&shared, &states));
     }
     if !session.is_empty() {
-        text.push_str("\n\nOf this session:\n");
+        text.push_str("\n\nSession keys:\n");
         text.push_str(&listing(&session, &states));
     }
     Ok(Output::new(text, data))
@@ -343,7 +343,7 @@ fn delete(
     let older = OlderVersions::find(engine, &key);
     let old = older
         .newest()
-        .map(|old| format!("; the key before it, id:{old}, stays"))
+        .map(|old| format!("; its previous version, id:{old}, is kept"))
         .unwrap_or_default();
     let question = format!(
         "Delete {} key {} ({}) permanently? No copy is kept{old}. Type yes: ",

@@ -212,7 +212,7 @@ fn log_in(
     };
     if token.protected_authentication_path() {
         session.login(UserType::User, None).map_err(refused)?;
-        return Ok("by the settings, without a PIN".to_owned());
+        return Ok("with the configured credentials, without a PIN".to_owned());
     }
     let pin = match connection.configured_password()? {
         Some(pin) => pin,
@@ -330,7 +330,7 @@ fn verify(
 fn library_error(what: &str, error: &LibraryError, advice: &'static str) -> CliError {
     let reason = match error {
         // cryptoki's description of a return code is long and rarely matches the cause.
-        LibraryError::Pkcs11(code, function) => format!("C_{function:?} says {code:?}"),
+        LibraryError::Pkcs11(code, function) => format!("C_{function:?} returned {code:?}"),
         other => other.to_string(),
     };
     check_error(format!("{what}: {reason}"), advice)

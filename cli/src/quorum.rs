@@ -77,7 +77,7 @@ pub(crate) enum TokenSignCommand {
     },
     /// Set whether users may approve their own proposals (admins only)
     SetSelfApproval {
-        /// on or off; off unless set
+        /// on or off; initially off
         allowed: Switch,
     },
 }

@@ -183,7 +183,7 @@ impl SessionStore {
         }
         Err(CliError::Exposed {
             path: path.clone(),
-            problem: "keeps sessions and must be a directory of yours with mode 0700".to_owned(),
+            problem: "stores sessions and must be a directory of yours with mode 0700".to_owned(),
             advice: format!("chmod 700 {}", shell_path(path)),
         })
     }

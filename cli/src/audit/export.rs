@@ -68,7 +68,7 @@ pub(super) fn export(
         (Ok(counts), Ok(())) => counts,
     };
     Ok(Output::streamed()
-        .note(format!("exported {written} of {read} records, each in its place and unchanged")))
+        .note(format!("exported {written} of {read} records, all in order and unchanged")))
 }
 
 /// An error that aborts an export.

@@ -76,7 +76,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         _ => "each log agrees with its anchor",
     };
     let text = format!(
-        "{}\n{} records, each in its place and unchanged; {signatures}; {anchored}.\n{}{}",
+        "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}",
         table(headers, &rows),
         report.records(),
         describe_others(&others),
@@ -99,8 +99,8 @@ fn describe_others(others: &[u16]) -> String {
     match &numbers[..] {
         [] => String::new(),
         _ => format!(
-            "Only the chain was checked of logs that are not this machine's, such as those from \
-             before it joined the cluster: {}.\n",
+            "Only the hash chain was checked for logs that don't belong to this machine, such as \
+             those from before it joined the cluster: {}.\n",
             numbers.join(", ")
         ),
     }
@@ -123,9 +123,7 @@ fn describe_changes(replicas: &[ReplicaReport]) -> String {
         running => format!(", {running} in progress"),
     };
     if unfinished_count == 0 {
-        return format!(
-            "{begun} changes{running}; each that has ended has a record of its outcome."
-        );
+        return format!("{begun} changes{running}; every finished change has a recorded outcome.");
     }
     let rows: Vec<_> = replicas.iter().flat_map(unfinished).map(|line| line.row).collect();
     let more = match unfinished_count - rows.len() as u64 {
@@ -133,9 +131,8 @@ fn describe_changes(replicas: &[ReplicaReport]) -> String {
         more => format!("and {more} more\n"),
     };
     format!(
-        "{begun} changes{running}; {unfinished_count} have no record of their outcome: the \
-         engine was killed in between, or could not write it. Check whether they were \
-         made:\n{}{more}",
+        "{begun} changes{running}; {unfinished_count} have no record of their outcome: the engine \
+         was killed in between, or could not write it. Check whether they took effect:\n{}{more}",
         table(HEADERS, &rows)
     )
 }
@@ -173,7 +170,7 @@ mod tests {
         };
         assert_eq!(
             shown(dir.path()),
-            "2 changes, 1 in progress; each that has ended has a record of its outcome."
+            "2 changes, 1 in progress; every finished change has a recorded outcome."
         );
         drop(log);
         let text = shown(dir.path());

@@ -90,7 +90,9 @@ impl Keygen {
         let files: Vec<_> = secrets.iter().map(|(path, _)| path.display().to_string()).collect();
         let what = match self.shares {
             None => "the identity".to_owned(),
-            Some(Split { threshold, .. }) => format!("shares, {threshold} of which open backups,"),
+            Some(Split { threshold, .. }) => {
+                format!("shares, {threshold} of which can decrypt backups,")
+            }
         };
         Ok(Output::new(format!("wrote {what} to {}\n{configure}", files.join(", ")), data(&files)))
     }

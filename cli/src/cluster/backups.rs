@@ -22,7 +22,9 @@ pub(super) fn lines<'a>(replies: impl Iterator<Item = &'a ClusterStatus>) -> Str
             None => text.push_str("\nno backup was made yet"),
         }
         if *failures > 0 {
-            text.push_str(&format!("\nbackups fail ({failures} since then): {failure}"));
+            text.push_str(&format!(
+                "\nbackups are failing ({failures} failures since the last success): {failure}"
+            ));
         }
     }
     text

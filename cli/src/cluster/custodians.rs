@@ -50,8 +50,8 @@ pub(super) fn change(
     let status = send_shares(connection, shares, RUN_AGAIN_ADVICE)?;
     let written: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
     let text = format!(
-        "{}\nthe shares are in {}: give each custodian one; {} of the {} unseal an engine: hsm \
-         cluster unseal",
+        "{}\nthe shares are in {}: give each custodian one; any {} of the {} shares unseal an \
+         engine: hsm cluster unseal",
         confirmed(&status),
         written.join(", "),
         split.threshold,
@@ -82,9 +82,8 @@ fn print_shares(prepared: &PreparedCustodians, split: Split) -> Output {
     }
     let until = timestamp(prepared.expires_at);
     text.push_str(&format!(
-        "Nothing is changed yet. Give each custodian one; they are shown this once. Then, until \
-         {until}, with {} of the {}: \
-         hsm cluster change-unseal --confirm",
+        "Nothing is changed yet. Give each custodian one; they are shown only once. Then confirm \
+         {} of the {} before {until}: hsm cluster change-unseal --confirm",
         split.threshold, split.count
     ));
     let data = json!({ "shares": shares, "expires_at": until, "confirmed": false });
@@ -193,7 +192,7 @@ fn send_shares(
 
 fn confirmed(status: &ClusterStatus) -> String {
     format!(
-        "custodians unseal {}; set unseal = \"custodians\" in every engine's configuration. \
+        "custodians now unseal {}; set unseal = \"custodians\" in every engine's configuration. \
          Running engines keep running. Without enough of the shares every key is lost.",
         name_of(status)
     )

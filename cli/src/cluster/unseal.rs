@@ -146,9 +146,9 @@ impl UnsealOptions {
             data["shares"] = json!(printed);
         }
         text.push_str(&format!(
-            "\nGive each custodian one; {threshold} of the {count} unseal an engine: hsm cluster \
-             unseal. They are shown \
-             this once, and without {threshold} of them every key is lost.",
+            "\nGive each custodian one; any {threshold} of the {count} shares unseal an engine: \
+             hsm cluster unseal. They are shown only once, and without {threshold} of them every \
+             key is lost.",
         ));
         let has_printed_shares = !printed.is_empty();
         let mut output = Output::new(text, data);
@@ -196,8 +196,8 @@ impl Change {
         let secret = Some(password::new_unseal_secret(self.new_secret_file.as_deref())?);
         let changed = connection.as_user(|user| user.call(&ChangeUnseal { method, secret }))?;
         let text = format!(
-            "another {} unseals {}; put it into the unseal-file of every engine. Running engines \
-             keep running.\n{SAFEKEEPING_ADVICE}",
+            "a new {} now unseals {}; put it into the unseal-file of every engine. Running \
+             engines keep running.\n{SAFEKEEPING_ADVICE}",
             method.name(),
             name_of(&changed.status)
         );

@@ -63,7 +63,8 @@ pub(super) fn wrap(
     let what = format!("key {}, wrapped,", key.label);
     let result = CryptoResult { what: &what, bytes: &wrapped, text, is_secret: true };
     let output = out.write_bytes(&result, data)?;
-    let advice = "What they encrypted needs them. Repeat the command with id:ID for each.";
+    let advice = "Data that they encrypted still requires them. Repeat the command with id:ID for \
+                  each.";
     Ok(OlderVersions::find(engine, &key).report(output, "were not exported", advice))
 }
 

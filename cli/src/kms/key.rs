@@ -29,7 +29,8 @@ pub(crate) enum KmsKeyCommand {
         /// Give it this alias, such as alias/orders
         #[arg(long)]
         alias: Option<AliasName>,
-        /// Also if AWS KMS may be using it as an external key, which it then no longer finds
+        /// Adopt it even if AWS KMS may be using it as an external key; AWS KMS then no longer
+        /// finds it
         #[arg(long)]
         force: bool,
     },
@@ -100,7 +101,7 @@ pub(crate) fn check_may_lose_version(engine: &UserClient, key: KeyId) -> Result<
     {
         "this is a KMS key, and its ciphertexts would be lost after the grace period"
     } else if is_offered_by_xks(engine, &key)? {
-        "AWS KMS may use this key by XKS, and its data would be lost after the grace period"
+        "AWS KMS may use this key through XKS, and its data would be lost after the grace period"
     } else {
         return Ok(());
     };
@@ -145,7 +146,7 @@ fn adopt(
     };
     if KeySpec::of(&key.current).is_none() || key.current.quorum_usage > 1 {
         return Err(declined(
-            "KMS has no such keys",
+            "KMS does not support this kind of key",
             "use AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
              28, 32, 48 or 64 bytes that signs, without a quorum for its use",
         ));
@@ -158,7 +159,7 @@ fn adopt(
     {
         return Err(declined(
             "an older version of this key will be deleted when its grace period ends",
-            "keep all versions by hsm key rotate --keep, and adopt the key then",
+            "keep all versions with hsm key rotate --keep, then adopt the key",
         ));
     }
     let existing_alias =
@@ -168,7 +169,7 @@ fn adopt(
     }
     if !force && is_offered_by_xks(engine, &key.current)? {
         return Err(declined(
-            "AWS KMS may use this key by XKS, and would not find it under its new label",
+            "AWS KMS may use this key through XKS, and would not find it under its new label",
             "if it does not use it, add --force",
         ));
     }

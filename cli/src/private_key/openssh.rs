@@ -44,7 +44,7 @@ pub(super) fn to_pkcs8(bytes: &[u8]) -> Result<Zeroizing<Vec<u8>>, KeyFileError>
         b"ecdsa-sha2-nistp521" => ("1.3.132.0.35", 66),
         _ => {
             return Err(KeyFileError {
-                problem: "a key of OpenSSH that is neither RSA, ECDSA nor Ed25519".to_owned(),
+                problem: "an OpenSSH key that is neither RSA, ECDSA nor Ed25519".to_owned(),
                 advice: None,
             });
         }

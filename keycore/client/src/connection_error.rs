@@ -30,7 +30,7 @@ pub(crate) enum ConnectionError {
         "a remote engine can't see the uid, so it needs a password or a session from a local engine"
     )]
     NoLocalSession,
-    #[error("the engine's limits leave no room for a login")]
+    #[error("the engine's request limits don't allow a login")]
     NoCapacity,
     #[error("the engine was removed from the pool")]
     Removed,

@@ -59,7 +59,7 @@ pub enum PemError {
     },
     /// An `END` line has no `BEGIN` line.
     #[error(
-        "line {line}: -----END {label}----- ends nothing; the line -----BEGIN {label}----- is \
+        "line {line}: -----END {label}----- closes no block; the line -----BEGIN {label}----- is \
          missing"
     )]
     NoBegin {
@@ -80,7 +80,8 @@ pub enum PemError {
     },
     /// The content is shorter than its DER header states.
     #[error(
-        "line {line}: the block {label} is damaged: only {length} of its {expected} bytes are there"
+        "line {line}: the block {label} is damaged: only {length} of its {expected} bytes are \
+         present"
     )]
     Short {
         /// The line on which the block begins, counted from 1.
@@ -121,7 +122,7 @@ fn not_base64(found: Option<char>) -> String {
 }
 
 fn advice(found: Foreign) -> String {
-    found.advice().map(|command| format!("; make PEM of it: {command}")).unwrap_or_default()
+    found.advice().map(|command| format!("; convert it to PEM: {command}")).unwrap_or_default()
 }
 
 /// Returns the advice for PKCS#7, which contains certificates.

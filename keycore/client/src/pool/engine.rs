@@ -296,7 +296,7 @@ impl Engine {
     pub(super) fn failure(&self) -> EngineFailure {
         let reason = match (&self.last_error, &self.phase) {
             (Some(error), _) => error.clone(),
-            (None, Phase::Open) => "is silent".to_owned(),
+            (None, Phase::Open) => "not responding".to_owned(),
             (None, _) => "not connected yet".to_owned(),
         };
         EngineFailure { endpoint: self.endpoint.clone(), reason }

@@ -136,8 +136,8 @@ fn error_names_the_actual_content() {
         (KEY.as_bytes(), "it holds no certificate, but PRIVATE KEY"),
         (
             b"\x30\x82\x03\x01\x30\x82\x02\x01\xa0\x03\x02\x01\x02",
-            "it holds no certificate: it is a certificate in DER; \
-             make PEM of it: openssl x509 -inform DER -in FILE -out new.pem",
+            "it holds no certificate: it is a certificate in DER; convert it to PEM: openssl x509 \
+             -inform DER -in FILE -out new.pem",
         ),
         (b"hello", "it holds no certificate: no line begins with -----BEGIN"),
         (

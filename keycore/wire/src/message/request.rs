@@ -284,7 +284,7 @@ pub(crate) fn decode_content<'a, T: serde::Deserialize<'a>>(
         Ok((operation, [])) => Ok(operation),
         Ok((_, rest)) => Err(Refusal::new(
             RefusalCode::Malformed,
-            format!("{name}: {} bytes too many", rest.len()),
+            format!("{name}: {} trailing bytes", rest.len()),
         )),
         Err(error) => Err(Refusal::new(RefusalCode::Malformed, format!("{name}: {error}"))),
     }

@@ -210,7 +210,7 @@ class Commands(Table):
             (f"access-key delete {'A' * 20} --yes", "no such access key"),
             (f"key reset-policy {uuid.uuid4()}", "no such KMS key"),
             (f"key adopt sigv4/{admin.key['id']}", "for itself"),
-            (f"key adopt {external_key('--key-length-bytes 16')}", "no such keys"),
+            (f"key adopt {external_key('--key-length-bytes 16')}", "kind of key"),
         ]:
             self.refused(f"kms {line}", expected)
 
