@@ -191,7 +191,7 @@ impl Account {
             let signature = keys.sign(key, scheme, unsigned.message().as_bytes())?;
             unsigned
                 .with_signature(&signature)
-                .ok_or_else(|| AcmeError::WrongKey("of the account".to_owned()))
+                .ok_or_else(|| AcmeError::WrongKey("by acme.account-key".to_owned()))
         })
         .await
     }
