@@ -1,6 +1,5 @@
 //! The configuration file: TOML with keys in kebab-case. Unknown keys are refused.
 
-use std::io;
 use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -246,12 +245,7 @@ impl Config {
 
     /// Reads a configuration file in any encoding that editors use.
     pub(crate) fn load(path: &Path) -> Result<Self, LoadError> {
-        let unreadable = |source| LoadError::Unreadable { path: path.to_owned(), source };
-        let bytes =
-            keycore_files::read(path, keycore_files::MAX_CONFIG_FILE).map_err(unreadable)?;
-        let text = keycore_files::text(&bytes)
-            .map_err(|error| unreadable(io::Error::new(io::ErrorKind::InvalidData, error)))?;
-        Self::parse(&text).map_err(|source| LoadError::Invalid { path: path.to_owned(), source })
+        keycore_files::load_config(path, Self::parse)
     }
 
     /// Parses the text of a configuration file. Opens none of the files that it names.

@@ -40,8 +40,8 @@ pub use regular::open_regular;
 pub use rename::rename_to_new;
 pub use secret_file::{Readers, SecretFileError, open_secret_file, read_credential_file};
 pub use settings::{
-    InvalidDuration, TomlError, UnknownLogLevel, correction, duration, duration_text, key_on_line,
-    log_filter, nearest, typed_as, unknown_key, whole_number,
+    InvalidDuration, LoadError, TomlError, UnknownLogLevel, correction, duration, duration_text,
+    key_on_line, load_config, log_filter, nearest, typed_as, unknown_key, whole_number,
 };
 pub use shell::{is_unprintable, shell_path, shell_quote};
 pub use stamp::FileStamp;

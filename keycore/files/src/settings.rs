@@ -4,6 +4,7 @@
 mod correction;
 mod duration;
 mod key_on_line;
+mod load;
 mod log_filter;
 mod nearest;
 mod toml_error;
@@ -14,6 +15,7 @@ mod whole_number;
 pub use correction::correction;
 pub use duration::{InvalidDuration, duration, duration_text};
 pub use key_on_line::key_on_line;
+pub use load::{LoadError, load_config};
 pub use log_filter::{UnknownLogLevel, log_filter};
 pub use nearest::nearest;
 pub use toml_error::TomlError;

@@ -1,20 +1,11 @@
 //! Errors in the configuration file.
 
-use std::io;
-use std::path::PathBuf;
-
 use keycore_files::TomlError;
 
 use super::Config;
 
 /// The configuration file can't be loaded.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum LoadError {
-    #[error("{path}: {source}", path = path.display())]
-    Invalid { path: PathBuf, source: ConfigError },
-    #[error("can't read the configuration {path}: {source}", path = path.display())]
-    Unreadable { path: PathBuf, source: io::Error },
-}
+pub(crate) type LoadError = keycore_files::LoadError<ConfigError>;
 
 /// A configuration that can't be used until the file is corrected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
