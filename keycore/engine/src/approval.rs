@@ -108,7 +108,7 @@ impl Approval {
         Ok(())
     }
 
-    /// Returns who approved, for the audit log.
+    /// Returns the names of the approvers, for the audit log.
     pub(crate) fn audit_note(&self) -> Option<String> {
         let token = QuorumTokenId(self.proposal?.0);
         let names: Vec<_> = self.approvers.iter().map(UserName::as_str).collect();
@@ -184,8 +184,8 @@ pub(crate) fn check_still_valid(
     }
 }
 
-/// Returns the approvers whose signatures count: they may approve, and still have this role and the
-/// key that they signed with.
+/// Returns the approvers whose signatures count: those who pass `may_approve`, have `role`, and
+/// still have the key that they signed with.
 pub(crate) fn approvers(
     records: &mut Transaction<'_>,
     proposal: &QuorumProposal,
@@ -254,8 +254,8 @@ pub(crate) fn required(reason: &'static str) -> Denial {
         .because(reason)
 }
 
-/// Refuses because this session has not proposed the operation. Says so if the user proposed it in
-/// another session.
+/// Refuses because this session has not proposed the operation. If the user proposed it in another
+/// session, the refusal names that token.
 pub(crate) fn not_proposed_in_session(
     records: &mut Transaction<'_>,
     mut proposals: impl Iterator<Item = (RecordId, QuorumProposal)>,
@@ -263,12 +263,12 @@ pub(crate) fn not_proposed_in_session(
     operation: &[u8; 32],
     now: Now,
 ) -> Denial {
-    let elsewhere = proposals.find(|(_, proposal)| {
+    let in_other_session = proposals.find(|(_, proposal)| {
         proposal.proposer == session.user
             && proposal.operation == *operation
             && check_still_valid(records, proposal, now).is_ok()
     });
-    let Some((id, _)) = elsewhere else { return required("no token") };
+    let Some((id, _)) = in_other_session else { return required("no token") };
     let detail = format!(
         "Quorum approval is required for this operation: its token {} belongs to another login of \
          yours, and only that one can use it; propose the operation again in this one",

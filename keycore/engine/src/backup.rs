@@ -125,12 +125,12 @@ fn write(
     }
     writer.add(&Item::End { records })?;
     archive.end_export();
-    let (mut file, written) = writer.finish()?;
+    let (mut file, summary) = writer.finish()?;
     file.sync()?;
     file.seek(SeekFrom::Start(0))?;
-    let manifest = read_back(&mut *file, Opener::FileKey(written.file_key))?;
+    let manifest = read_back(&mut *file, Opener::FileKey(summary.file_key))?;
     file.publish(&name)?;
-    Ok(info(name, written.size, &manifest))
+    Ok(info(name, summary.size, &manifest))
 }
 
 /// Reads a whole backup, and decrypts every record of it.

@@ -81,10 +81,10 @@ impl Denial {
     }
 
     /// Refuses because the engine can no longer follow its cluster.
-    pub(crate) fn left_behind(why: &LeftBehind) -> Self {
-        let detail = "this engine can't follow its cluster any more and does nothing until it is \
-                      restarted; use another engine";
-        Self::new(RefusalCode::ShuttingDown, detail).because(why.to_string())
+    pub(crate) fn left_behind(reason: &LeftBehind) -> Self {
+        let detail = "this engine can no longer follow its cluster and refuses requests until it \
+                      is restarted; use another engine";
+        Self::new(RefusalCode::ShuttingDown, detail).because(reason.to_string())
     }
 
     /// Refuses because the shared store is unreachable.
@@ -128,8 +128,8 @@ impl From<StoreError> for Denial {
     fn from(error: StoreError) -> Self {
         match error {
             StoreError::Full { .. } => {
-                let detail = "the disk of the engine's store is full, so nothing is changed until \
-                     space is freed";
+                let detail = "the disk of the engine's store is full, so changes are refused \
+                              until space is freed";
                 Self::new(RefusalCode::StoreUnavailable, detail).because(error.to_string())
             }
             StoreError::Unreachable => Self::unreachable(),

@@ -117,7 +117,7 @@ impl Engine {
                     && !self.backups.uploads.has(caller.connection) =>
             {
                 let max = self.max_len_before_login(&request);
-                let detail = format!("before a login this request has at most {max} bytes");
+                let detail = format!("before login this request is limited to {max} bytes");
                 Step::Answer(self.refuse(
                     connection,
                     now,
@@ -220,8 +220,8 @@ impl Engine {
     }
 
     /// Refuses a request that does not reach the pipeline (queues are full, too many in flight, not
-    /// decodable), and counts it for the audit log. Before the hello, the daemon has to close the
-    /// connection.
+    /// decodable), and counts it for the audit log. If the hello has not completed, the daemon must
+    /// close the connection.
     pub fn refuse(&self, connection: &mut Connection, now: Now, refusal: Refusal) -> Answer {
         let due = connection.throttle.count(now);
         if let Some(unrecorded) =
@@ -243,9 +243,10 @@ impl Engine {
     pub fn disconnect(&self, connection: Connection, now: Now) {
         self.backups.uploads.disconnect(connection.number);
         self.connection_counts.on_close(connection.session.is_some());
-        let Some(before) = connection.throttle.unrecorded().checked_sub(1) else { return };
-        if let Some(before) = self.audit.admit_refusal(now, before) {
-            let detail = format!("{} requests more were refused since the last record", before + 1);
+        let Some(unrecorded) = connection.throttle.unrecorded().checked_sub(1) else { return };
+        if let Some(unrecorded) = self.audit.admit_refusal(now, unrecorded) {
+            let detail =
+                format!("{} requests more were refused since the last record", unrecorded + 1);
             let refusal = Refusal::new(RefusalCode::Malformed, "");
             let entry =
                 audit_writer::entry("-", &connection.caller(), now, Some(&refusal), &detail);
@@ -288,7 +289,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// Those of that method.
+    /// As [`Self::run_maintenance`].
     #[deprecated(note = "renamed to `run_maintenance`")]
     pub fn tidy(&self, now: Now) -> Result<(), String> {
         self.run_maintenance(now)

@@ -82,8 +82,8 @@ pub enum UnsealError {
     AnotherCluster,
     /// The record is wrapped with a key that this engine does not have.
     #[error(
-        "what unseals the cluster was changed while this engine was not following the store; \
-        restart it"
+        "the unseal method or secret was changed while this engine was not following the store; \
+         restart it"
     )]
     MethodChanged,
     /// The cryptographic library or locked memory failed.
@@ -115,13 +115,10 @@ pub enum LeftBehind {
 /// The audit log does not contain its anchored record: it was truncated, rolled back or replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the audit log of replica {replica} is not the one that the store knows: it {found}, and was \
-     anchored at record \
-     {anchored}. It was cut off, put back or replaced, or the store is of another state than the \
-     log. Keep its directory as \
-     evidence. To continue with the log as it is, set accept-audit-loss = \
-     [\"{replica}@{anchored}\"] \
-     in the engine's \
+    "the audit log of replica {replica} does not match its anchor in the store: it {found}, and \
+     was anchored at record {anchored}. It was truncated, rolled back or replaced, or the store \
+     and the log are from different times. Keep its directory as evidence. To continue with the \
+     log as it is, set accept-audit-loss = [\"{replica}@{anchored}\"] in the engine's \
      configuration: the loss is then recorded"
 )]
 pub struct RolledBack {

@@ -280,8 +280,8 @@ pub(crate) fn check_pair_is_new(
     let tag = spki_tag(records.keys(), &scope(key.info.owner, key.session), &spki);
     match records.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == Some(spki))? {
         None => Ok(()),
-        Some(same) => {
-            Err(Denial::new(RefusalCode::AlreadyExists, describe_duplicate(&same.content.info)))
+        Some(existing) => {
+            Err(Denial::new(RefusalCode::AlreadyExists, describe_duplicate(&existing.content.info)))
         }
     }
 }

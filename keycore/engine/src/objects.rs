@@ -70,11 +70,14 @@ pub(crate) fn replace(
         let PlainRecord { version, content: mut object, .. } =
             find(records, owner, request.object)?.ok_or_else(no_object)?;
         if object.info.version != request.expected {
-            let detail = "the object was changed meanwhile; read it again";
+            let detail = "the object was changed concurrently; read it again";
             return Err(Denial::new(RefusalCode::ChangedMeanwhile, detail));
         }
         if object.info.content.class != request.content.class {
-            let detail = format!("the object stays a {}", object.info.content.class.name());
+            let detail = format!(
+                "the class of an object can't be changed; this one is a {}",
+                object.info.content.class.name()
+            );
             return Err(Denial::new(RefusalCode::InvalidAttributes, detail));
         }
         object.info.version = records.revision().next().0;
@@ -183,7 +186,7 @@ fn chunk(
         name_index::find(records, kind, owner.0, name, after.map(|after| after.0), CHUNK_SIZE)?;
     let objects = named.into_iter().map(|id| {
         // If it was deleted since its name was read, the transaction runs again.
-        let missing = || Denial::internal("a name in the store leads to no object of its user");
+        let missing = || Denial::internal("a name in the store refers to no object of its user");
         find(records, owner, ObjectId(id))?.ok_or_else(missing)
     });
     objects.collect()

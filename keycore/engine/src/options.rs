@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn a_configured_cost_is_raised_to_the_minimum() {
         assert_eq!(PasswordCost::new(1, 1), PasswordCost::default());
-        let dear = PasswordCost::new(64 * 1024, 3);
-        assert_eq!((dear.memory_kib(), dear.passes()), (64 * 1024, 3));
+        let expensive = PasswordCost::new(64 * 1024, 3);
+        assert_eq!((expensive.memory_kib(), expensive.passes()), (64 * 1024, 3));
     }
 }

@@ -183,9 +183,9 @@ fn decide(
     record::announce(engine, request, caller, now, executor, &permission, facts)?;
     let context = Context { engine, caller, now, executor, query: &query };
     let executed = execute(&context, &permission, action, request, facts);
-    if let Some(by) = query.approved.take() {
+    if let Some(approvers) = query.approved.take() {
         let separator = if facts.note.is_empty() { "" } else { "; " };
-        facts.note = format!("{}{separator}{by}", facts.note);
+        facts.note = format!("{}{separator}{approvers}", facts.note);
     }
     executed
 }
@@ -505,13 +505,14 @@ fn zeroize_keys(
 fn end_backup_by(
     context: &Context<'_>,
     permission: &Permission,
-    by: BackupEndBy,
+    request: BackupEndBy,
     facts: &mut AuditFacts,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
-    let (content, created) = backup::end_by(engine, permission, caller.connection, by.method, now)?;
-    facts.note = format!("{}; {}", content.summary(), by.method);
-    facts.reply(&by, Ok(created))
+    let (content, created) =
+        backup::end_by(engine, permission, caller.connection, request.method, now)?;
+    facts.note = format!("{}; {}", content.summary(), request.method);
+    facts.reply(&request, Ok(created))
 }
 
 /// Checks that an operation would succeed if it were approved, so that nobody is asked to approve

@@ -37,7 +37,7 @@ use crate::store::user_index::{admins, check_exists, find};
 
 pub(crate) mod key_proposals;
 
-/// Range of the time that a token lasts, in seconds.
+/// Allowed token lifetimes, in seconds.
 const TIMEOUT_RANGE: core::ops::RangeInclusive<u32> = 60..=86_400;
 
 /// Creates a proposal, or returns this session's existing one for the same operation. `dry_run`
@@ -242,14 +242,14 @@ pub(crate) fn set_value(
     })
 }
 
-/// Sets how long tokens last, and who may approve.
+/// Sets the token lifetime, and whether proposers may approve their own proposals.
 pub(crate) fn set_policy(
     engine: &Engine,
     permission: &Permission,
     request: QuorumSetPolicy,
 ) -> Result<QuorumRules, Denial> {
     if request.timeout_secs.is_some_and(|secs| !TIMEOUT_RANGE.contains(&secs)) {
-        return Err(Denial::malformed("a token lasts 60 to 86,400 seconds"));
+        return Err(Denial::malformed("the token lifetime must be 60 to 86,400 seconds"));
     }
     change(engine, permission, |settings| {
         settings.timeout_secs = request.timeout_secs.unwrap_or(settings.timeout_secs);

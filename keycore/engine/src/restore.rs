@@ -52,7 +52,7 @@ impl From<BackupTaskError> for Denial {
                 unavailable(format!("the backup directory: {error}"))
             }
             BackupTaskError::Backup(error) => Self::new(RefusalCode::BadBackup, error.to_string()),
-            BackupTaskError::Content(what) => Self::new(RefusalCode::BadBackup, what),
+            BackupTaskError::Content(detail) => Self::new(RefusalCode::BadBackup, detail),
             BackupTaskError::NotEmpty => {
                 Self::cluster_state("a backup is restored into an uninitialized cluster only")
             }

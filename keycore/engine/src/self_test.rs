@@ -10,8 +10,8 @@
 //!
 //! **The error state** begins with the first failure and lasts as long as the process. The engine
 //! then refuses everything but hello, ping, cluster information, health checks and the report of
-//! its self-tests. The refusal is `SelfTestFailed`, at which clients use another engine. The
-//! process is not restarted automatically, because a broken machine would fail again.
+//! its self-tests. The refusal is `SelfTestFailed`, which makes clients fail over to another
+//! engine. The process is not restarted automatically, because a broken machine would fail again.
 
 use core::time::Duration;
 use std::sync::{Mutex, OnceLock};

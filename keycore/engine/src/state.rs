@@ -246,8 +246,8 @@ impl Engine {
         let mut handles = Handles::new(&self.store, self.writer.as_ref());
         let store = handles.reader();
         let known = self.snapshot().revision;
-        let found = store.revision()?;
-        check_not_rolled_back(known, found).map_err(|error| Denial::store(&error))?;
+        let current = store.revision()?;
+        check_not_rolled_back(known, current).map_err(|error| Denial::store(&error))?;
         let outcome =
             transact(&mut handles, keys, decide).map_err(|denial| self.with_cause(denial));
         self.record_store_outcome(&outcome);

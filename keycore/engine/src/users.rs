@@ -256,7 +256,7 @@ fn set_password(
     Ok(user.content.credential)
 }
 
-/// Refuses because the user could not log in.
+/// Refuses because the user would have no way to log in.
 fn no_credential() -> Denial {
     Denial::new(RefusalCode::NoCredential, "a user needs a password or a peer uid")
 }

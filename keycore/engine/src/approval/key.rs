@@ -1,7 +1,7 @@
-//! Approvals to use or change a single key. Its users give them, and the key's own values say how
-//! many are needed.
+//! Approvals to use or change a single key. The key's users give them, and its own thresholds
+//! determine how many are needed.
 //!
-//! The values are part of the key, so using a key that needs no approvals costs one comparison.
+//! The thresholds are part of the key, so using a key that needs no approvals costs one comparison.
 //! Otherwise the proposal is found before the key is used, and deleted before the result is
 //! returned. If the result is stored, both happen in one transaction.
 
@@ -23,7 +23,7 @@ use crate::store::transaction::Transaction;
 /// the cluster's limit.
 pub(crate) const MAX_USER_PROPOSALS: usize = 16;
 
-/// Returns which of a key's values applies to an operation, as the table in docs/quorum.md says.
+/// Returns which of a key's thresholds applies to an operation; see the table in docs/quorum.md.
 pub(crate) fn service_of(request: &Request<'_>) -> Option<QuorumService> {
     request.action(None).rule().approvals.filter(|service| service.is_of_key())
 }
@@ -113,8 +113,9 @@ impl KeyApproval {
         let names = self.check_approvals(records, &found.content.proposal, query)?;
         records.delete::<KeyProposal>(found.id, found.version);
         let names: Vec<_> = names.iter().map(UserName::as_str).collect();
-        let by = format!("approved by {} (token {})", names.join(", "), QuorumTokenId(id.0));
-        *query.approved.borrow_mut() = Some(by);
+        let audit_note =
+            format!("approved by {} (token {})", names.join(", "), QuorumTokenId(id.0));
+        *query.approved.borrow_mut() = Some(audit_note);
         Ok(())
     }
 
@@ -137,18 +138,18 @@ impl KeyApproval {
             return Err(required("its token is no longer valid"));
         }
         let settings = settings(records)?;
-        let mut all = Vec::new();
+        let mut all_names = Vec::new();
         for key in &self.keys {
             let key = key_index::load_existing(records, *key)?.content;
             let names = approving_users(records, proposal, &key, &settings)?;
             if names.len() < usize::from(required_approvals(&key.info, proposal.service)) {
                 return Err(required("too few approvals"));
             }
-            all.extend(names);
+            all_names.extend(names);
         }
-        all.sort_unstable();
-        all.dedup();
-        Ok(all)
+        all_names.sort_unstable();
+        all_names.dedup();
+        Ok(all_names)
     }
 }
 

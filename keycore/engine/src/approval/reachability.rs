@@ -57,16 +57,18 @@ pub(crate) fn check_key(
 /// approval key.
 fn check(info: &KeyInfo, owner: bool, sharees: &[bool]) -> Result<(), Denial> {
     // Only the owner proposes changes of the key; each of its users can propose to use it.
-    let managing = count(sharees);
+    let management_approvers = count(sharees);
     let all_can_approve = owner && sharees.iter().all(|can_approve| *can_approve);
-    let using = (usize::from(owner) + count(sharees)).saturating_sub(usize::from(all_can_approve));
-    for (needed, reachable, what) in
-        [(info.quorum_management, managing, "change"), (info.quorum_usage, using, "use")]
-    {
+    let usage_approvers =
+        (usize::from(owner) + count(sharees)).saturating_sub(usize::from(all_can_approve));
+    for (needed, reachable, action) in [
+        (info.quorum_management, management_approvers, "change"),
+        (info.quorum_usage, usage_approvers, "use"),
+    ] {
         let needed = usize::from(needed);
         if needed > 1 && reachable < needed {
             let detail = format!(
-                "{needed} approvals would be needed to {what} the key {}, and {reachable} \
+                "{needed} approvals would be needed to {action} the key {}, and {reachable} \
                  are possible: share it with more users who registered keys for approvals \
                  first",
                 info.label
@@ -151,8 +153,8 @@ fn can_approve(
     Ok(can_approve && loss != Some(Loss::ApprovalKey(user)))
 }
 
-fn count(signing: &[bool]) -> usize {
-    signing.iter().filter(|can_approve| **can_approve).count()
+fn count(approvers: &[bool]) -> usize {
+    approvers.iter().filter(|can_approve| **can_approve).count()
 }
 
 fn member_record(key: KeyId, user: UserId) -> RecordId {

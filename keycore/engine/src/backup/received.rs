@@ -53,7 +53,7 @@ pub(crate) fn chunk(
     engine.backups.uploads.push(&engine.backups.archive, connection, chunk)
 }
 
-/// Ends the backup that is verified or restored.
+/// Finishes the upload of a backup that is being verified or restored.
 pub(crate) fn end(
     engine: &Engine,
     _permission: &Permission,
@@ -63,7 +63,7 @@ pub(crate) fn end(
     finish(engine, connection, None, now)
 }
 
-/// Ends the backup that is restored, with the unseal method for the restored cluster.
+/// Finishes a restore, and sets the unseal method of the restored cluster.
 pub(crate) fn end_by(
     engine: &Engine,
     permission: &Permission,
@@ -94,9 +94,9 @@ fn finish(
 ) -> Result<BackupContent, Denial> {
     let configured =
         UnsealSource::Configured(engine.unsealing.secret().ok(), engine.options.unseal_cost);
-    let by = method.map_or(configured, UnsealSource::Method);
+    let source = method.map_or(configured, UnsealSource::Method);
     let backups = &engine.backups;
-    let finished = backups.uploads.finish(&backups.archive, connection, by, now);
+    let finished = backups.uploads.finish(&backups.archive, connection, source, now);
     // Load the restored state. If that fails now, the next request does it.
     let _followed = engine.follow(now);
     finished

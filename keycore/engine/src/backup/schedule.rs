@@ -33,12 +33,12 @@ impl BackupState {
 
 impl Engine {
     /// Makes a backup if one is due and no other replica makes it. The daemon calls it every few
-    /// seconds, on a thread that may be busy as long as a backup takes. The audit log has the
-    /// result.
+    /// seconds, on a thread that may block for the duration of a backup. The result is recorded in
+    /// the audit log.
     ///
     /// # Errors
     ///
-    /// Why the backup failed. It is tried again after a quarter of an hour.
+    /// Returns the reason if the backup failed. It is retried after at most 15 minutes.
     pub fn backup_if_due(&self, now: Now) -> Result<Option<BackupInfo>, Refusal> {
         let Some(every) = self.backups.plan.as_ref().and_then(|plan| plan.every) else {
             return Ok(None);
@@ -125,7 +125,7 @@ mod tests {
     fn a_backup_is_due_when_the_last_one_is_old_and_none_is_running() {
         let every = Duration::from_hours(24);
         let hour = 3_600_000;
-        let at = |hours: u64| Some(UnixMillis(hours * hour));
+        let at_hour = |hours: u64| Some(UnixMillis(hours * hour));
         let now = Now { wall: UnixMillis(100 * hour), mono: Duration::ZERO };
         let state = BackupState::default;
         let failed = |minutes_ago: u64| BackupState {
@@ -134,13 +134,13 @@ mod tests {
         };
         for (state, due) in [
             (state(), true),
-            (BackupState { made_at: at(77), ..state() }, false),
-            (BackupState { made_at: at(76), ..state() }, true),
-            (BackupState { made_at: at(101), ..state() }, false),
+            (BackupState { made_at: at_hour(77), ..state() }, false),
+            (BackupState { made_at: at_hour(76), ..state() }, true),
+            (BackupState { made_at: at_hour(101), ..state() }, false),
             // Made while the clock was wrong.
-            (BackupState { made_at: at(124), ..state() }, true),
-            (BackupState { claimed_at: at(100), ..state() }, false),
-            (BackupState { claimed_at: at(99), ..state() }, true),
+            (BackupState { made_at: at_hour(124), ..state() }, true),
+            (BackupState { claimed_at: at_hour(100), ..state() }, false),
+            (BackupState { claimed_at: at_hour(99), ..state() }, true),
             (failed(14), false),
             (failed(15), true),
         ] {

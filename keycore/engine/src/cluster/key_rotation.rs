@@ -46,7 +46,7 @@ pub(crate) struct Rotation {
     walks: u32,
     /// Whether this pass found a record to seal again.
     found: bool,
-    /// Records that the first pass has done, and the number of all records at its beginning.
+    /// Number of records that the first pass has processed, and the total when it began.
     done: u64,
     total: u64,
     /// The replica that works on it, and the time of its last batch.
@@ -69,15 +69,16 @@ impl Rotation {
     }
 
     fn is_claimed_by_other(&self, replica: u16, now: Now) -> bool {
-        self.claim
-            .is_some_and(|(claimed, at)| claimed != replica && !now.has_passed(at, CLAIM_TIMEOUT))
+        self.claim.is_some_and(|(claimant, claimed_at)| {
+            claimant != replica && !now.has_passed(claimed_at, CLAIM_TIMEOUT)
+        })
     }
 }
 
 /// The result of [`Engine::reseal`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resealed {
-    /// There is nothing to do, or another replica does it.
+    /// No rotation is in progress, or another replica is working on it.
     Idle,
     /// A batch is done, and there is more to do.
     Batch,
@@ -105,7 +106,7 @@ pub(crate) fn rotate(
         let ring = records.keys().ring();
         if !ring.has_one_generation() {
             return Err(Denial::cluster_state(
-                "the cluster key is being rotated; hsm cluster info shows how far",
+                "the cluster key is being rotated; hsm cluster info shows the progress",
             ));
         }
         let next = ring.with_next(&key).map_err(|error| Denial::internal(error.to_string()))?;
@@ -135,8 +136,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// Why the rotation does not continue, for the engine's log: the store failed, or a record is
-    /// damaged. Nothing is lost, and the next call tries again.
+    /// Returns a message for the engine's log if the store failed or a record is damaged. Nothing
+    /// is lost, and the next call tries again.
     pub fn reseal(&self, now: Now) -> Result<Resealed, String> {
         let Some(keys) = self.sealing.get() else { return Ok(Resealed::Idle) };
         if keys.ring().has_one_generation()

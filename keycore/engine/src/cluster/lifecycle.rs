@@ -114,7 +114,7 @@ pub(crate) fn initialize_by(
         set_commit_key(Some(&ring))?;
         let committed = store.commit(base, &[change]);
         if committed.is_err() {
-            // The cluster may be one that another engine has made, with another key.
+            // Another engine may have created the cluster, with a different key.
             set_commit_key(None)?;
         }
         match committed {

@@ -36,11 +36,11 @@ pub(crate) fn forget(
     let admin = permission.actor()?;
     let machine = request.machine;
     let Some(sharing) = &engine.sharing else {
-        let detail = "the store is this machine's own: there are no others";
+        let detail = "the store is not shared, so there are no other machines";
         return Err(Denial::new(RefusalCode::NotFound, detail));
     };
     if machine > MAX_MACHINE || machine == engine.options.machine() {
-        return Err(Denial::new(RefusalCode::NotFound, "there is no other machine of this number"));
+        return Err(Denial::new(RefusalCode::NotFound, "no other machine has this number"));
     }
     let known = sharing.link().machines();
     let found = known.iter().find(|seen| seen.machine.number == machine);

@@ -165,8 +165,8 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
         Err(UnsealError::WrongSecret) if wrapped.split().is_some() => {
             engine.unsealing.forget_shares();
             return Err(wrong_part(
-                "the shares don't open the cluster, one of them is forged; all were wiped, \
-                 start again",
+                "the shares do not unseal the cluster: one of them is forged; all were \
+                 discarded, so start again",
             ));
         }
         Err(UnsealError::WrongSecret) => {

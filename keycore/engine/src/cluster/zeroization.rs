@@ -28,13 +28,12 @@ pub(crate) fn zeroize_cluster(
     }
     let admin = permission.actor()?;
     engine.transact_as(permission, |records| user_index::check_exists(records, admin))?;
-    // Locked until the end: [`Engine::follow`] needs the store, and this process ends soon after it
-    // has seen that the store is empty.
+    // Locked until the end: [`Engine::follow`] needs the store, and this process exits soon after
+    // `follow` sees an empty store.
     let mut store = locked(&engine.store);
     store.erase()?;
     engine.clear_cluster_state();
-    // A backup that is being made still reads the old store. It stops now, here and at the other
-    // replicas.
+    // A backup in progress still reads the old store. It now aborts, on this replica or any other.
     if store.purge(PURGE_TIMEOUT)? {
         return Ok(());
     }

@@ -7,10 +7,10 @@ pub(crate) const fn is_broken(_name: &str) -> bool {
 }
 
 #[cfg(test)]
-pub(crate) use breaking::{break_test, is_broken};
+pub(crate) use injection::{break_test, is_broken};
 
 #[cfg(test)]
-mod breaking {
+mod injection {
     use core::cell::Cell;
 
     thread_local! {

@@ -126,8 +126,8 @@ pub(crate) fn hmac(hash: Hash) -> Result<hmac::Algorithm, Denial> {
 }
 
 /// Refuses because the table has no such algorithm with this hash.
-pub(crate) fn not_offered_with(what: &str, hash: Hash) -> Denial {
-    not_offered(format!("{what} is not offered with {hash}"))
+pub(crate) fn not_offered_with(algorithm: &str, hash: Hash) -> Denial {
+    not_offered(format!("{algorithm} is not offered with {hash}"))
 }
 
 /// Hashes `data`.

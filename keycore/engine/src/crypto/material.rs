@@ -32,7 +32,7 @@ impl Material {
         SecretKey::new(algorithm, Secret::from(bytes)).map(Self::Secret)
     }
 
-    /// Imports a key that was made elsewhere. Refuses one that is invalid, or of an unsupported
+    /// Imports an externally generated key. Refuses one that is invalid, or of an unsupported
     /// algorithm, with `InvalidKey`.
     pub(crate) fn import(key: &PlainKey) -> Result<Self, Denial> {
         let secret = |algorithm, bytes: &Secret| {
@@ -63,7 +63,7 @@ impl Material {
             return PrivateKey::load(algorithm, stored.expose()).map(Self::Private);
         }
         SecretKey::new(algorithm, stored).map(Self::Secret).map_err(|denial| {
-            Denial::internal(format!("a stored key does not load: {}", denial.refusal))
+            Denial::internal(format!("a stored key can't be loaded: {}", denial.refusal))
         })
     }
 
@@ -148,8 +148,8 @@ fn first_three(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
     bytes.first_chunk().copied().ok_or(Unspecified)
 }
 
-fn invalid(what: &str) -> Denial {
-    Denial::new(RefusalCode::InvalidKey, format!("the key can't be imported: {what}"))
+fn invalid(reason: &str) -> Denial {
+    Denial::new(RefusalCode::InvalidKey, format!("the key can't be imported: {reason}"))
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@ pub(crate) fn hash(password: &[u8], cost: PasswordCost) -> Result<PasswordHash, 
         return Err(Denial::password_length());
     }
     if text.chars().any(char::is_control) {
-        let detail = "a password has no control characters, such as tabs and line breaks: nobody \
-                      can type them at every login";
+        let detail = "a password must not contain control characters, such as tabs and line \
+                      breaks: they can't be typed at every login";
         return Err(Denial::new(RefusalCode::InvalidPassword, detail));
     }
     let mut salt = [0; 16];

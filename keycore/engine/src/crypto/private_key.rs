@@ -44,7 +44,7 @@ pub(crate) enum Pair {
 }
 
 impl PrivateKey {
-    /// Generates a key pair, and tests that its halves belong together.
+    /// Generates a key pair, and runs the pairwise consistency test.
     pub(crate) fn generate(algorithm: KeyAlgorithm) -> Result<Self, Denial> {
         let pair = match algorithm {
             KeyAlgorithm::Rsa2048 => Pair::Rsa(RsaKeyPair::generate(KeySize::Rsa2048)?),
@@ -70,7 +70,7 @@ impl PrivateKey {
         if consistent { Ok(key) } else { Err(Denial::self_test_failed(PAIRWISE_CONSISTENCY)) }
     }
 
-    /// Imports a key that was made elsewhere. Refuses one that is invalid, or of an unsupported
+    /// Imports an externally generated key. Refuses one that is invalid, or of an unsupported
     /// algorithm, with `InvalidKey`.
     pub(crate) fn import(pkcs8: &[u8]) -> Result<Self, Denial> {
         let algorithm = algorithm_of(pkcs8)?;
@@ -90,7 +90,7 @@ impl PrivateKey {
     /// Loads a private key from the store.
     pub(crate) fn load(algorithm: KeyAlgorithm, pkcs8: &[u8]) -> Result<Self, Denial> {
         Self::parse(algorithm, pkcs8).map_err(|denial| {
-            Denial::internal(format!("a stored key does not load: {}", denial.refusal))
+            Denial::internal(format!("a stored key can't be loaded: {}", denial.refusal))
         })
     }
 
@@ -203,10 +203,11 @@ impl PrivateKey {
         let outer = header(OCTET_STRING, inner.len() + expanded.len());
         let length =
             [&version, &algorithm, &outer, &inner].iter().map(|part| part.len()).sum::<usize>();
-        let whole = header(SEQUENCE, length + expanded.len());
+        let sequence_header = header(SEQUENCE, length + expanded.len());
         // Reserve the full length, because reallocation would leave copies of the key in memory.
-        let mut pkcs8 = Zeroizing::new(Vec::with_capacity(whole.len() + length + expanded.len()));
-        for part in [&*whole, &*version, &*algorithm, &*outer, &*inner, expanded] {
+        let mut pkcs8 =
+            Zeroizing::new(Vec::with_capacity(sequence_header.len() + length + expanded.len()));
+        for part in [&*sequence_header, &*version, &*algorithm, &*outer, &*inner, expanded] {
             pkcs8.extend_from_slice(part);
         }
         Ok(pkcs8)
@@ -320,14 +321,14 @@ impl<'a> PrivateKeyInfo<'a> {
 fn rsa_pair(key: &[u8]) -> Result<RsaKeyPair, Denial> {
     let modulus = || {
         let mut outer = Reader::new(key);
-        let mut numbers = Reader::new(outer.take(SEQUENCE)?);
+        let mut fields = Reader::new(outer.take(SEQUENCE)?);
         outer.end()?;
-        numbers.take(INTEGER)?;
-        numbers.take(INTEGER)
+        fields.take(INTEGER)?;
+        fields.take(INTEGER)
     };
     rsa_size(modulus().map_err(|NotDer| invalid("it does not contain a valid RSA key"))?)?;
     RsaKeyPair::from_der(key)
-        .map_err(|error| invalid(&format!("its numbers make no RSA key ({error})")))
+        .map_err(|error| invalid(&format!("its components do not form a valid RSA key ({error})")))
 }
 
 /// Returns an RSA key's modulus, big-endian without leading zeros, if its public exponent is 65537.
@@ -340,7 +341,7 @@ fn rsa_modulus(pair: &RsaKeyPair) -> Result<&[u8], Denial> {
         Ok::<_, NotDer>((public.take(INTEGER)?, public.take(INTEGER)?))
     };
     let (modulus, exponent) =
-        read().map_err(|NotDer| Denial::internal("aws-lc wrote no RSAPublicKey"))?;
+        read().map_err(|NotDer| Denial::internal("aws-lc returned an invalid RSAPublicKey"))?;
     if exponent != PUBLIC_EXPONENT {
         return Err(invalid("the public exponent of an RSA key must be 65537"));
     }
@@ -386,11 +387,11 @@ fn ml_dsa_signing(algorithm: KeyAlgorithm) -> Result<&'static PqdsaSigningAlgori
 }
 
 fn not_a_pair() -> Denial {
-    Denial::internal("a secret key was taken for a key pair")
+    Denial::internal("a secret key was used as a key pair")
 }
 
-fn invalid(what: &str) -> Denial {
-    Denial::new(RefusalCode::InvalidKey, format!("the private key can't be imported: {what}"))
+fn invalid(reason: &str) -> Denial {
+    Denial::new(RefusalCode::InvalidKey, format!("the private key can't be imported: {reason}"))
 }
 
 #[cfg(test)]

@@ -88,9 +88,7 @@ impl<'a> PublicKey<'a> {
             (ML_DSA_65, None) => PublicKind::MlDsa(MlDsa::MlDsa65),
             (ML_DSA_87, None) => PublicKind::MlDsa(MlDsa::MlDsa87),
             _ => {
-                return Err(invalid(
-                    "the public key's algorithm is not one of those that keys here have",
-                ));
+                return Err(invalid("the public key's algorithm is not supported"));
             }
         };
         Ok(Self { kind, bits })

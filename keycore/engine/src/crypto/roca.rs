@@ -41,9 +41,9 @@ mod tests {
             let shifted: Vec<u8> = number.iter().copied().chain([0, 0]).collect();
             let mut sum = Vec::new();
             let mut carry = 0;
-            for at in 0..shifted.len() {
-                let low = number.iter().rev().nth(at).copied().unwrap_or(0);
-                let total = u16::from(shifted[shifted.len() - 1 - at]) + u16::from(low) + carry;
+            for index in 0..shifted.len() {
+                let low = number.iter().rev().nth(index).copied().unwrap_or(0);
+                let total = u16::from(shifted[shifted.len() - 1 - index]) + u16::from(low) + carry;
                 sum.push(total.to_le_bytes()[0]);
                 carry = total >> 8;
             }
@@ -67,11 +67,11 @@ mod tests {
 
     #[test]
     fn the_false_positive_rate_is_27_bits() {
-        let share = |prime: u32| {
+        let inverse_probability = |prime: u32| {
             let powers = (1..prime).filter(|residue| is_power(*residue, prime)).count();
             f64::from(prime - 1) / f64::from(u32::try_from(powers).unwrap())
         };
-        let bits: f64 = PRIMES.iter().map(|prime| share(*prime).log2()).sum();
+        let bits: f64 = PRIMES.iter().map(|prime| inverse_probability(*prime).log2()).sum();
         assert!((27.0..28.0).contains(&bits), "{bits}");
     }
 }

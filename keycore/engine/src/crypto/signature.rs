@@ -25,32 +25,32 @@ pub(crate) fn verify(
     signature: &[u8],
 ) -> Result<(), Denial> {
     use SignMechanism as Mechanism;
-    let by = |algorithm| UnparsedPublicKey::new(algorithm, public.bits);
+    let public_key = |algorithm| UnparsedPublicKey::new(algorithm, public.bits);
     let verified = match (public.kind, mechanism) {
         (PublicKind::Rsa, Mechanism::RsaPkcs1(hash)) => {
-            by(pkcs1(hash)?).verify_digest(&digest_of(hash, prehashed, data)?, signature)
+            public_key(pkcs1(hash)?).verify_digest(&digest_of(hash, prehashed, data)?, signature)
         }
         (PublicKind::Rsa, Mechanism::RsaPss(hash)) => {
             let digest = digest_of(hash, prehashed, data)?;
-            let verified = by(pss(hash)?).verify_digest(&digest, signature);
+            let verified = public_key(pss(hash)?).verify_digest(&digest, signature);
             return verified
                 .or_else(|_| verify_with_any_salt(public.bits, hash, &digest, signature));
         }
         (PublicKind::Rsa, Mechanism::RsaPkcs1DigestInfo) => {
             let (hash, digest) = digest_info(data)?;
-            by(pkcs1(hash)?).verify_digest(&digest_of(hash, true, digest)?, signature)
+            public_key(pkcs1(hash)?).verify_digest(&digest_of(hash, true, digest)?, signature)
         }
         (PublicKind::Ec(curve), Mechanism::Ecdsa(hash, encoding)) => {
             let digest = curve_digest(curve, digest_of(hash, prehashed, data)?.as_ref())?;
-            by(ecdsa(curve, encoding)).verify_digest(&digest, signature)
+            public_key(ecdsa(curve, encoding)).verify_digest(&digest, signature)
         }
         (PublicKind::Ed25519, Mechanism::Ed25519) => {
             reject_prehashed(prehashed)?;
-            by(&signature::ED25519).verify(data, signature)
+            public_key(&signature::ED25519).verify(data, signature)
         }
         (PublicKind::MlDsa(set), Mechanism::MlDsa) => {
             reject_prehashed(prehashed)?;
-            by(ml_dsa(set)).verify(data, signature)
+            public_key(ml_dsa(set)).verify(data, signature)
         }
         (
             _,
@@ -144,8 +144,8 @@ pub(crate) fn native_hash(curve: Curve) -> Hash {
 }
 
 /// Brings a digest of any length to the length that aws-lc signs on this curve. ECDSA uses the
-/// leftmost bits, as many as the order has (FIPS 186-5, section 6.4.1), as a number. So bits that
-/// are cut off at the end have no effect, and neither have zeros that are added in front.
+/// leftmost bits, as many as the order has (FIPS 186-5, section 6.4.1), as a number. So truncating
+/// a longer digest, or padding a shorter one with leading zeros, does not change the result.
 pub(crate) fn curve_digest(curve: Curve, digest: &[u8]) -> Result<Digest, Denial> {
     let hash = native_hash(curve);
     let length = hash.digest_len();
@@ -183,7 +183,7 @@ pub(crate) fn unsupported_rsa_hash(hash: Hash) -> Denial {
 
 pub(crate) fn reject_prehashed(prehashed: bool) -> Result<(), Denial> {
     if prehashed {
-        Err(not_offered("this mechanism takes the message, not its digest"))
+        Err(not_offered("this mechanism requires the message, not its digest"))
     } else {
         Ok(())
     }

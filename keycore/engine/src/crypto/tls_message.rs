@@ -59,7 +59,7 @@ pub(crate) enum TlsMessageError {
          that also offers TLS 1.3"
     )]
     Unrecognised,
-    #[error("no TLS 1.3 client CertificateVerify")]
+    #[error("not a TLS 1.3 client CertificateVerify")]
     NotClientCertificateVerify,
     #[error("the transcript hash of a TLS 1.3 CertificateVerify has 32 or 48 bytes")]
     TranscriptHash,

@@ -35,9 +35,10 @@ pub(crate) type DeletionCountdown = Countdown<30>;
 pub(crate) struct Countdown<const KIND: u8> {
     /// Milliseconds that were left at `revision`.
     left: u64,
-    /// The commit that wrote this. The record's version changes with the cluster key, too.
+    /// The commit that wrote this. The record's version can't serve instead, because resealing
+    /// changes it.
     revision: Revision,
-    /// The machine that wrote this, and the end by its clock.
+    /// The machine that wrote this, and the deadline according to its wall clock.
     machine: u16,
     ends_at: UnixMillis,
 }
@@ -107,10 +108,10 @@ impl<const KIND: u8> Countdown<KIND> {
 
     /// Returns the actual remaining time, if the stored date disagrees with it.
     fn correction(&self, engine: &Engine, now: Now) -> Option<Duration> {
-        let by_date = |shift: Duration| {
+        let left_by_wall_clock = |shift: Duration| {
             Duration::from_millis(self.ends_at.plus(shift).0.saturating_sub(now.wall.0))
         };
-        let left = by_date(Duration::ZERO);
+        let left = left_by_wall_clock(Duration::ZERO);
         if let Some((earliest, latest)) = engine.clock.written_between(self.revision, now) {
             let min_left = (earliest + self.period()).saturating_sub(now.mono);
             let max_left = (latest + self.period()).saturating_sub(now.mono);
@@ -125,7 +126,7 @@ impl<const KIND: u8> Countdown<KIND> {
                 return Some(min_left);
             }
         }
-        let shifted = by_date(engine.clock.clock_lag(self.machine)?).min(self.period());
+        let shifted = left_by_wall_clock(engine.clock.clock_lag(self.machine)?).min(self.period());
         (shifted > left + TOLERANCE).then_some(shifted)
     }
 

@@ -177,7 +177,7 @@ pub(crate) fn zeroize_user(
             let user = user_index::find(records, &request.user)?.ok_or_else(Denial::no_user)?;
             let group = records.keys().group_tag(TagKind::KeyOwner, &user.id.0);
             let page = records.scan::<PublicKeyPart>(Some(&group), None, BATCH_SIZE)?;
-            let found = page.len();
+            let page_len = page.len();
             let mut deleted = 0;
             for key in page {
                 // A key that is shared with many users has many records.
@@ -187,7 +187,7 @@ pub(crate) fn zeroize_user(
                 keys::remove(records, key)?;
                 deleted += 1;
             }
-            Ok((deleted, user.id, deleted == found && found < BATCH_SIZE))
+            Ok((deleted, user.id, deleted == page_len && page_len < BATCH_SIZE))
         })?;
         keys_deleted += deleted as u64;
         if is_last {

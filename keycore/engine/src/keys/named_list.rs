@@ -48,7 +48,7 @@ pub(crate) fn list(
         let shares = records.count::<KeyShare>(Some(&shared))?;
         let total = records.count::<PublicKeyPart>(Some(&own))? + shares;
         let mut list = KeyLister { records, permission, user, after: request.after };
-        let found = match &request.which {
+        let results = match &request.which {
             KeysWanted::All => list.all()?,
             KeysWanted::ChangedSince(since) => list.changed(Revision(*since))?,
             KeysWanted::One(id) => list.visible([*id])?,
@@ -60,7 +60,7 @@ pub(crate) fn list(
         };
         let mut page = Page::new(request.limit);
         let mut revision = records.revision();
-        for ListEntry { version, id, key } in found {
+        for ListEntry { version, id, key } in results {
             let key = match key {
                 Some(key) => key,
                 None => load(records, id)?,
@@ -92,50 +92,50 @@ impl KeyLister<'_, '_> {
         let Self { records, user, after, .. } = self;
         let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
         let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
-        let mut found: Vec<_> = records
+        let mut results: Vec<_> = records
             .scan::<PublicKeyPart>(Some(&own), after.map(key_record), SCAN_LIMIT)?
             .into_iter()
             .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
         let cursor = after.map(|after| pair_record(after, *user));
         let shares = records.scan::<KeyShare>(Some(&shared), cursor, SCAN_LIMIT)?;
-        found.extend(
+        results.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
         );
-        found.sort_by_key(|listed| listed.id);
-        Ok(found)
+        results.sort_by_key(|listed| listed.id);
+        Ok(results)
     }
 
     fn changed(&mut self, since: Revision) -> Result<Vec<ListEntry>, Denial> {
         let Self { records, user, after, .. } = self;
         let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
         let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
-        let mut found: Vec<_> = records
+        let mut results: Vec<_> = records
             .scan_changed::<PublicKeyPart>(&own, since, after.map(key_record), SCAN_LIMIT)?
             .into_iter()
             .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
         let cursor = after.map(|after| pair_record(after, *user));
         let shares = records.scan_changed::<KeyShare>(&shared, since, cursor, SCAN_LIMIT)?;
-        found.extend(
+        results.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
         );
         // Leave changes made since this transaction began to the next list. Otherwise the returned
         // revision could skip changes that this list lacks.
-        found.retain(|listed| listed.version <= records.revision());
-        found.sort_by_key(|listed| (listed.version, listed.id));
-        Ok(found)
+        results.retain(|listed| listed.version <= records.revision());
+        results.sort_by_key(|listed| (listed.version, listed.id));
+        Ok(results)
     }
 
     /// Finds keys by their given id, and the key with this key id if it has no given id.
     fn with_id(&mut self, id: &GivenId) -> Result<Vec<ListEntry>, Denial> {
-        let mut found = self.by_name(TagKind::KeyGivenId, id.as_bytes())?;
+        let mut results = self.by_name(TagKind::KeyGivenId, id.as_bytes())?;
         if let Ok(own_id) = <[u8; 16]>::try_from(id.as_bytes())
             && given_names::load(self.records, KeyId(own_id))?.id.is_none()
         {
-            found.push(KeyId(own_id));
+            results.push(KeyId(own_id));
         }
-        self.visible(found)
+        self.visible(results)
     }
 
     /// Finds keys by their given label, or by their own label if they have no given one. Own labels
@@ -145,18 +145,18 @@ impl KeyLister<'_, '_> {
         label: &GivenLabel,
         others: &[UserId],
     ) -> Result<Vec<ListEntry>, Denial> {
-        let mut found = self.by_name(TagKind::KeyGivenLabel, label.as_str().as_bytes())?;
-        let Ok(label) = label.as_str().parse::<KeyLabel>() else { return self.visible(found) };
+        let mut results = self.by_name(TagKind::KeyGivenLabel, label.as_str().as_bytes())?;
+        let Ok(label) = label.as_str().parse::<KeyLabel>() else { return self.visible(results) };
         for scope in self.scopes().chain(others.iter().map(|other| other.0)) {
             let tag = label_tag(self.records.keys(), &scope, &label);
             let key = self.records.find(&tag, |key: &PublicKeyPart| key.info.label == label)?;
             if let Some(key) = key
                 && given_names::load(self.records, key.content.info.id)?.label.is_none()
             {
-                found.push(key.content.info.id);
+                results.push(key.content.info.id);
             }
         }
-        self.visible(found)
+        self.visible(results)
     }
 
     fn session_keys(&mut self) -> Result<Vec<ListEntry>, Denial> {
@@ -172,27 +172,27 @@ impl KeyLister<'_, '_> {
 
     fn by_name(&mut self, kind: TagKind, name: &[u8]) -> Result<Vec<KeyId>, Denial> {
         let after = self.after.map(|after| after.0);
-        let mut found = Vec::new();
+        let mut results = Vec::new();
         for scope in self.scopes() {
-            found.extend(name_index::find(self.records, kind, scope, name, after, SCAN_LIMIT)?);
+            results.extend(name_index::find(self.records, kind, scope, name, after, SCAN_LIMIT)?);
         }
-        Ok(found.into_iter().map(KeyId).collect())
+        Ok(results.into_iter().map(KeyId).collect())
     }
 
     /// Loads the keys that the user may use, except those of other sessions.
     fn visible(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<Vec<ListEntry>, Denial> {
         let mut ids: Vec<_> = ids.into_iter().filter(|id| Some(*id) > self.after).collect();
         ids.sort_unstable();
-        let mut found = Vec::with_capacity(ids.len());
+        let mut results = Vec::with_capacity(ids.len());
         for id in ids {
             let Some(key) = key_index::load(self.records, id)? else { continue };
             let is_in_session =
                 key.content.session.is_none_or(|id| self.permission.session_id() == Some(id));
             if may_use(&key.content, self.user) && is_in_session {
-                found.push(ListEntry::loaded(key.version, key.content));
+                results.push(ListEntry::loaded(key.version, key.content));
             }
         }
-        Ok(found)
+        Ok(results)
     }
 }
 
@@ -209,7 +209,7 @@ impl ListEntry {
 /// Reads a shared key. If it was deleted since its share was read, the transaction runs again.
 fn load(records: &mut Transaction<'_>, id: KeyId) -> Result<PublicKeyPart, Denial> {
     let key = key_index::load(records, id)?;
-    let missing = || Denial::internal("a share in the store is of no key");
+    let missing = || Denial::internal("a share in the store refers to a missing key");
     Ok(key.ok_or_else(missing)?.content)
 }
 

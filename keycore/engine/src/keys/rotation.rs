@@ -80,7 +80,7 @@ pub(crate) fn rotate(
         Ok(old) => old.key.content.info,
         Err(created) => return replay(created, request),
     };
-    let seen = old.attributes;
+    let old_attributes = old.attributes;
     // The template that the old key was created with. `trusted` is not inherited.
     let assigned_by_engine =
         [Attribute::Local, Attribute::AlwaysSensitive, Attribute::NeverExtractable]
@@ -89,7 +89,7 @@ pub(crate) fn rotate(
     let template = KeyTemplate {
         label: old.label,
         attributes: assigned_by_engine
-            .fold(old.attributes, |attributes, one| attributes.set(one, false)),
+            .fold(old.attributes, |attributes, attribute| attributes.set(attribute, false)),
         quorum_management: old.quorum_management,
         quorum_usage: old.quorum_usage,
         wrap_template: old.wrap_template,
@@ -119,7 +119,7 @@ pub(crate) fn rotate(
         user_index::check_exists(records, owner)?;
         let mut old = find(records)?;
         keys::check_limits(records, engine, owner)?;
-        if old.key.content.info.attributes != seen {
+        if old.key.content.info.attributes != old_attributes {
             let detail = "the key was changed while its successor was being generated; try again";
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
@@ -169,12 +169,15 @@ fn list_versions(
     let older = if old.lifecycle.kept { Vec::new() } else { lineage.older(records)? };
     lineage.versions.push(KeyVersion::from(new));
     match lineage.check_length(new.algorithm) {
-        // Rotations with a grace period have no limit. The new version is then in no list.
+        // The version limit does not apply to rotations with a grace period. Beyond it, the new
+        // version is left unlisted.
         Err(_) if !keep => return Ok(None),
         checked => checked?,
     }
     let (id, expect) = lineage.list.map_or((new.id, None), |(id, stored)| (id, Some(stored)));
-    for mut version in older.into_iter().filter(|one| keep || one.lifecycle.list != Some(id)) {
+    for mut version in
+        older.into_iter().filter(|version| keep || version.lifecycle.list != Some(id))
+    {
         version.lifecycle.list = Some(id);
         if keep {
             check_not_due(version.info(), new.created_at)?;
@@ -230,8 +233,8 @@ fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
     }
     states::check_enabled(old.lifecycle.state)?;
     if old.lifecycle.kept && request.grace.is_some() {
-        let detail =
-            "the key keeps its versions, so none has a grace period: hsm key rotate --keep";
+        let detail = "the key keeps its versions, so it can't have a grace period; use hsm key \
+                      rotate --keep";
         return Err(Denial::new(RefusalCode::AttributeFixed, detail));
     }
     let needed = REQUIRED_ATTRIBUTES.set(Attribute::Destroyable, request.grace.is_some());
@@ -239,7 +242,7 @@ fn check(old: &Version, request: &RotationRequest) -> Result<(), Denial> {
     if !missing.is_empty() {
         return Err(Denial::new(
             RefusalCode::AttributeFixed,
-            format!("to be rotated a key has to be {missing}"),
+            format!("rotation requires these attributes: {missing}"),
         ));
     }
     Ok(())

@@ -128,17 +128,17 @@ pub(crate) fn end(records: &mut Transaction<'_>, session: RecordId) -> Result<u6
     let Some(PlainRecord { id, version, content }) = records.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
-    let mut ended = 0;
+    let mut deleted = 0;
     for key in content.keys {
         let key = key_index::load_existing(records, key)?;
         keys::delete_records(records, &key)?;
-        ended += 1;
+        deleted += 1;
     }
     records.delete::<SessionKeys>(id, version);
     if let Some(ties) = records.load::<SessionTies>(session)? {
         records.delete::<SessionTies>(session, ties.version);
     }
-    Ok(ended)
+    Ok(deleted)
 }
 
 /// Deletes the keys of a session if it has ended according to the store. The engine's memory may be
@@ -151,13 +151,13 @@ pub(crate) fn end_if_over(
     let Some(PlainRecord { version, content, .. }) = records.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
-    let over = clock.is_over(content.expires_at, version)
+    let has_ended = clock.is_over(content.expires_at, version)
         || records.load::<Revocation>(session)?.is_some()
         || {
             let user = records.load::<User>(user_record(content.user))?;
             user.is_none_or(|user| user.content.credential != content.credential)
         };
-    if over { end(records, session) } else { Ok(0) }
+    if has_ended { end(records, session) } else { Ok(0) }
 }
 
 impl SessionKeys {

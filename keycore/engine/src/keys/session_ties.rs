@@ -49,12 +49,12 @@ pub(crate) fn tie(
 }
 
 impl Engine {
-    /// Ends the sessions that no process has tied to a connection any more.
+    /// Ends the sessions whose last tied connection has closed.
     pub(crate) fn end_untied_sessions(&self, now: Now) -> Result<(), Denial> {
         let due = self.closed_ties.take_due(now);
-        for (at, tie) in due.iter().enumerate() {
+        for (index, tie) in due.iter().enumerate() {
             if let Err(denial) = self.untie(tie, now) {
-                self.closed_ties.requeue(&due[at..]);
+                self.closed_ties.requeue(&due[index..]);
                 return Err(denial);
             }
         }

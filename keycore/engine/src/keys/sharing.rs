@@ -139,10 +139,10 @@ fn sharee(
     key: &PublicKeyPart,
     name: &UserName,
 ) -> Result<UserId, Denial> {
-    let with = user_index::find(records, name)?.ok_or_else(Denial::no_user)?;
-    let user = UserId(with.id.0);
-    let is_someone_else = with.content.role == Role::CryptoUser && user != key.info.owner;
-    if is_someone_else && key.session.is_none() {
+    let record = user_index::find(records, name)?.ok_or_else(Denial::no_user)?;
+    let user = UserId(record.id.0);
+    let is_other_crypto_user = record.content.role == Role::CryptoUser && user != key.info.owner;
+    if is_other_crypto_user && key.session.is_none() {
         return Ok(user);
     }
     let detail = "a key can only be shared with another crypto user, and must not be a session key";
@@ -239,7 +239,7 @@ pub(crate) fn put_share(
     if let Some(spki) = &info.spki_sha256
         && records.is_taken(KeyShare::KIND, &spki_tag(records.keys(), user, spki))?
     {
-        let detail = "another user shares the same key pair with this user already";
+        let detail = "another user already shares the same key pair with this user";
         return Err(Denial::new(RefusalCode::AlreadyExists, detail));
     }
     write_share(records, None, info, user)?;

@@ -91,7 +91,7 @@ pub(crate) fn check_deletable_alone(
         && Lineage::load(records, version)?.versions.len() > 1;
     if version.lifecycle.kept || holds_state {
         return Err(attribute_fixed(
-            "the versions of this key are only deleted together: hsm key schedule-deletion",
+            "the versions of this key can only be deleted together: hsm key schedule-deletion",
         ));
     }
     Ok(())
@@ -100,7 +100,7 @@ pub(crate) fn check_deletable_alone(
 pub(crate) fn pending_deletion() -> Denial {
     Denial::new(
         RefusalCode::KeyPendingDeletion,
-        "the key is going to be deleted; its owner can cancel that: hsm key cancel-deletion",
+        "the key is scheduled for deletion; its owner can cancel that: hsm key cancel-deletion",
     )
 }
 
@@ -111,7 +111,8 @@ fn check_has_state(key: &Version, lineage: &Lineage) -> Result<(), Denial> {
     // If the newest version was deleted, the one before it holds the state.
     if !lineage.ends_with(key.info().id) {
         return Err(attribute_fixed(
-            "the key was rotated: name its newest version, whose state it has",
+            "the key was rotated: specify its newest version, which holds the state of all \
+             versions",
         ));
     }
     lineage.check_length(key.info().algorithm)
@@ -159,7 +160,8 @@ fn schedule(
     }
     if let Some(deletion) = records.load::<ScheduledDeletion>(record)? {
         if deletion.content.begun {
-            let detail = "it is too late: some versions of the key are deleted already";
+            let detail =
+                "the deletion can't be cancelled: some versions of the key are already deleted";
             return Err(Denial::new(RefusalCode::KeyPendingDeletion, detail));
         }
         records.delete::<ScheduledDeletion>(record, deletion.version);

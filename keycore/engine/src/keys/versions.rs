@@ -139,11 +139,11 @@ pub(crate) fn list(
 ) -> Result<KeyVersions, Denial> {
     let user = permission.actor()?;
     engine.transact(|records| {
-        let named = keys::find(records, permission, &request.key)?;
-        let named = Version::from_key(records, named)?;
-        let lineage = Lineage::load(records, &named)?;
-        lineage.check_length(named.info().algorithm)?;
-        let is_owner = named.info().owner == user;
+        let selected = keys::find(records, permission, &request.key)?;
+        let selected = Version::from_key(records, selected)?;
+        let lineage = Lineage::load(records, &selected)?;
+        lineage.check_length(selected.info().algorithm)?;
+        let is_owner = selected.info().owner == user;
         let mut versions = Vec::with_capacity(lineage.versions.len());
         for version in lineage.versions {
             if is_owner
@@ -154,7 +154,7 @@ pub(crate) fn list(
             }
         }
         let newest = match versions.last() {
-            Some(newest) if newest.id == named.info().id => Some(named),
+            Some(newest) if newest.id == selected.info().id => Some(selected),
             Some(newest) => Version::load(records, newest.id)?,
             None => None,
         };
@@ -182,7 +182,8 @@ pub(crate) fn other_versions(
     key: KeyId,
 ) -> Result<Vec<Version>, Denial> {
     let Some(version) = Version::load(records, key)? else { return Ok(Vec::new()) };
-    let others = Lineage::load(records, &version)?.versions.into_iter().filter(|it| it.id != key);
+    let others =
+        Lineage::load(records, &version)?.versions.into_iter().filter(|other| other.id != key);
     others.filter_map(|other| Version::load(records, other.id).transpose()).collect()
 }
 
@@ -251,16 +252,16 @@ fn existing(
     // Kept versions are only deleted together, so if one exists, all older ones do.
     let are_together =
         lifecycle.kept && !matches!(lifecycle.state, KeyState::PendingDeletion { .. });
-    let mut found = Vec::with_capacity(listed.len());
+    let mut remaining = Vec::with_capacity(listed.len());
     for version in listed.into_iter().rev() {
-        if (are_together && !found.is_empty())
+        if (are_together && !remaining.is_empty())
             || records.load_sealed(PublicKeyPart::KIND, key_record(version.id))?.is_some()
         {
-            found.push(version);
+            remaining.push(version);
         }
     }
-    found.reverse();
-    Ok(found)
+    remaining.reverse();
+    Ok(remaining)
 }
 
 /// Loads a record that must be consistent with those already read. If another replica has written

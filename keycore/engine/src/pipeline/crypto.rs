@@ -278,8 +278,8 @@ pub(super) fn with_predecessor_hint(denial: Denial, key: &LoadedKey) -> Denial {
             if matches!(code, RefusalCode::DecryptionFailed | RefusalCode::WrongSignature) =>
         {
             let detail = format!(
-                "{}; if it is from before the rotation, name the old key: id:{old}, as long as it \
-                 is kept",
+                "{}; for data from before the rotation, use the old key id:{old}, if it still \
+                 exists",
                 denial.refusal.detail
             );
             Denial { refusal: Refusal::new(code, detail), ..denial }

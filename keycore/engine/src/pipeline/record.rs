@@ -113,7 +113,7 @@ pub(super) fn announce(
         return Ok(());
     }
     let rule = request.action(facts.name.as_deref()).rule();
-    let possible = match request {
+    let may_change = match request {
         Request::BackupEnd(_) | Request::BackupEndBy(_) => {
             backup::is_restoring(engine, caller.connection)
         }
@@ -125,7 +125,7 @@ pub(super) fn announce(
             ClusterState::Active | ClusterState::Sealed => false,
         },
     };
-    if !possible {
+    if !may_change {
         return Ok(());
     }
     let about = request.about(None);
@@ -164,12 +164,13 @@ pub(super) fn audit(
             let reason = if denial.reason.is_empty() { &*refusal.detail } else { &*denial.reason };
             let mut details = Cow::Borrowed(reason);
             if ConnectionThrottle::applies_to(refusal.code) && !facts.announced {
-                let due = match executor {
+                let admitted = match executor {
                     Executor::EventLoop(throttle, _) => throttle.count(now),
                     Executor::Worker => Some(0),
                 };
-                let due = due.and_then(|unrecorded| engine.audit.admit_refusal(now, unrecorded));
-                let Some(unrecorded) = due else { return Ok(()) };
+                let admitted =
+                    admitted.and_then(|unrecorded| engine.audit.admit_refusal(now, unrecorded));
+                let Some(unrecorded) = admitted else { return Ok(()) };
                 details = Cow::Owned(throttled_detail(reason, unrecorded));
             }
             (request.about(None), Some(refusal), details)

@@ -4,7 +4,7 @@
 //! and Steel 2010, "Tookan"). *One purpose per key*: a key that unwraps does not decrypt, so a
 //! wrapped key can't be decrypted to plain text. *One direction*: an attribute that was given up
 //! can't be set again, so a key can't have several purposes one after the other. *No second handle
-//! with more rights*: keys that wrap, unwrap or derive are not extractable, so none of them can be
+//! with more usages*: keys that wrap, unwrap or derive are not extractable, so none of them can be
 //! unwrapped again as a key that decrypts; and an unwrapped key does none of the three.
 //!
 //! There is one exception to the first rule, which an operator has to enable: an RSA key that signs
@@ -142,7 +142,7 @@ pub(crate) fn for_new_key(
     if let Some(rule) =
         ATTRIBUTE_RULES.iter().find(|rule| !rule.chosen && requested.has(rule.attribute))
     {
-        return Err(invalid(format!("{} can't be asked for", rule.attribute)));
+        return Err(invalid(format!("{} can't be set in a template", rule.attribute)));
     }
     check_compatible(algorithm, requested, rsa)?;
     if template.quorum_management.max(template.quorum_usage) > MAX_QUORUM {
@@ -190,23 +190,23 @@ pub(crate) fn check_compatible(
             RsaPurposes::SignAndDecrypt if signs_and_decrypts => {}
             RsaPurposes::One if signs_and_decrypts => {
                 return Err(invalid(format!(
-                    "an RSA key is {usage} only where the engine's configuration has \
+                    "an RSA key can be {usage} only if the engine's configuration has \
                      rsa-sign-and-decrypt = true"
                 )));
             }
-            _ => return Err(invalid(format!("a key has one purpose, not {usage}"))),
+            _ => return Err(invalid(format!("a key must have one purpose, not {usage}"))),
         }
     }
     if usage.has_any(PKCS1) && !usage.has_any(ENCRYPT.with(WRAP)) {
         return Err(invalid("pkcs1-decrypt requires decrypt or unwrap"));
     }
     if attributes.has(Attribute::Extractable) && attributes.has_any(NEVER_WITH_EXTRACTABLE) {
-        return Err(invalid(format!("a key that is {usage} is not extractable")));
+        return Err(invalid(format!("a key with {usage} must not be extractable")));
     }
     if attributes.has(Attribute::Sensitive) || !attributes.has_any(NEVER_WITH_EXTRACTABLE) {
         Ok(())
     } else {
-        Err(invalid(format!("a key that is {usage} is sensitive")))
+        Err(invalid(format!("a key with {usage} must be sensitive")))
     }
 }
 
@@ -229,9 +229,9 @@ pub(crate) fn check_change(
         Change::Both => !by_admin,
         Change::Admin => by_admin,
     };
-    let who = if by_admin { "an admin" } else { "its owner" };
-    let to = if on { "on" } else { "off" };
-    if allowed { Ok(()) } else { Err(fixed(format!("{who} can't turn {attribute} {to}"))) }
+    let actor = if by_admin { "an admin" } else { "its owner" };
+    let state = if on { "on" } else { "off" };
+    if allowed { Ok(()) } else { Err(fixed(format!("{actor} can't turn {attribute} {state}"))) }
 }
 
 /// Checks that the owner may change the key at all.

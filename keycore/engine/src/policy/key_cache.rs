@@ -78,7 +78,7 @@ impl LoadedKey {
 }
 
 /// The cache. When it is full, the least recently used key is removed. Keys are found by id, or by
-/// user and public key, as handshakes name them.
+/// user and public key, which is how handshake requests identify them.
 pub(crate) struct KeyCache {
     keys: LruCache<KeyId, Arc<LoadedKey>>,
     names: HashMap<(UserId, SpkiSha256), KeyId>,

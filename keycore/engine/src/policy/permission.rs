@@ -78,18 +78,18 @@ pub(crate) fn authorize(action: Action, requester: Requester) -> Result<Authoriz
 }
 
 impl Authorized {
-    /// Returns the service whose value says how many approvals are needed. Returns `None` if the
-    /// operation needs none, or if the key has a value of its own, which is checked once the key is
-    /// found.
+    /// Returns the service whose threshold applies. Returns `None` if the
+    /// operation needs none, or if the key has a threshold of its own, which is checked once the
+    /// key is found.
     pub(crate) fn service(&self) -> Option<QuorumService> {
         self.approvals.filter(|service| !service.is_of_key())
     }
 
     /// Finds the approvals that the action needs. Reads the store if there is a
     /// [`service`](Self::service).
-    pub(crate) fn approve(self, proposal: &ApprovalQuery<'_>) -> Result<Permission, Denial> {
+    pub(crate) fn approve(self, query: &ApprovalQuery<'_>) -> Result<Permission, Denial> {
         let approval = match self.service() {
-            Some(service) => Some(Approval::find(service, proposal)?),
+            Some(service) => Some(Approval::find(service, query)?),
             None => None,
         };
         Ok(Permission { requester: self.requester, approval })
@@ -141,7 +141,7 @@ impl Permission {
         self.approval.as_ref().map_or(Ok(()), |approval| approval.consume(records))
     }
 
-    /// Returns who approved the operation, for the audit log.
+    /// Returns the approvers of the operation, for the audit log.
     pub(crate) fn approved_by(&self) -> Option<String> {
         self.approval.as_ref().and_then(Approval::audit_note)
     }

@@ -1,4 +1,4 @@
-//! Messages that a key may sign. Only this module can make such a value, after it checked the
+//! Messages that a key may sign. Only this module can construct a [`Signable`], after checking the
 //! message.
 
 use keycore_wire::{Attribute, Attributes, RefusalCode, SignMechanism, SignatureScheme};
@@ -38,8 +38,8 @@ impl<'a> Signable<'a> {
         }
     }
 
-    /// Checks any other message. A key with the attribute `sign` may sign all; a TLS-bound key only
-    /// its own certification request.
+    /// Checks any other message. A key with the attribute `sign` may sign anything; a TLS-bound key
+    /// only its own certification request.
     pub(crate) fn message(
         key: &LoadedKey,
         scheme: SignatureScheme,
@@ -49,8 +49,8 @@ impl<'a> Signable<'a> {
             certification_request::check(message, &key.spki).map_err(|_| {
                 Denial::new(
                     RefusalCode::NotATlsHandshake,
-                    "a tls-server or tls-client key signs handshakes of its end and the \
-                     certification request of its own public key only",
+                    "a tls-server or tls-client key signs only the handshakes of its own side \
+                     and the certification request for its own public key",
                 )
             })?;
             return Self::with_any_curve(key, scheme, message);

@@ -1,9 +1,9 @@
 //! Rules for wrapping keys, and for the attributes of unwrapped and derived keys.
 //!
-//! A wrapped key has no attributes with it, and the same derivation yields the same key again. So a
-//! user could have one key under two handles, with rights that exclude each other (Clulow 2003,
-//! "key conjuring" and re-import). Therefore unwrapped and derived keys can't wrap, unwrap or
-//! derive, and they are always sensitive.
+//! A wrapped key carries no attributes, and the same derivation yields the same key again. So a
+//! user could have one key under two handles, with conflicting usages (Clulow 2003, "key conjuring"
+//! and re-import). Therefore unwrapped and derived keys can't wrap, unwrap or derive, and they are
+//! always sensitive.
 
 use keycore_wire::{Attribute, Attributes, KeyAlgorithm, KeyInfo, KeyTemplate, RefusalCode};
 
@@ -21,19 +21,22 @@ const FORBIDDEN_USAGES: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
 /// `KeyNotSuitable`, with the rule that was broken.
 pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Denial> {
     attributes::require(wrapping, Attribute::Wrap)?;
-    let by = wrapping.attributes;
-    let what = target.attributes;
+    let wrapping_attributes = wrapping.attributes;
+    let target_attributes = target.attributes;
     let refused = |detail: &str| Err(Denial::new(RefusalCode::KeyNotSuitable, detail));
-    if !what.has(Attribute::Extractable) {
+    if !target_attributes.has(Attribute::Extractable) {
         return refused("the key to be wrapped is not extractable");
     }
-    if what.has(Attribute::WrapWithTrusted) && !by.has(Attribute::Trusted) {
+    if target_attributes.has(Attribute::WrapWithTrusted)
+        && !wrapping_attributes.has(Attribute::Trusted)
+    {
         return refused(
-            "the key is wrapped by trusted keys only, and an admin did not set trusted on this one",
+            "the key can only be wrapped by a trusted key, and no admin has marked the wrapping \
+             key as trusted",
         );
     }
-    if what.has(Attribute::Sensitive)
-        && !by.has_any(Attributes::of(&[Attribute::Local, Attribute::Trusted]))
+    if target_attributes.has(Attribute::Sensitive)
+        && !wrapping_attributes.has_any(Attributes::of(&[Attribute::Local, Attribute::Trusted]))
     {
         return refused(
             "the wrapping key has existed outside the HSM: it can wrap sensitive keys only \
@@ -41,7 +44,7 @@ pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Den
         );
     }
     match wrapping.wrap_template {
-        Some(template) if !template.fits(what) => {
+        Some(template) if !template.fits(target_attributes) => {
             refused("the key does not match the wrapping key's template")
         }
         _ => Ok(()),
@@ -96,7 +99,7 @@ pub(crate) fn attributes_of_derived(
 pub(crate) fn check_purpose(attributes: Attributes) -> Result<(), Denial> {
     if attributes.has_any(FORBIDDEN_USAGES) {
         return Err(attributes::invalid(
-            "a key that was unwrapped or derived neither wraps, unwraps nor derives",
+            "an unwrapped or derived key can't wrap, unwrap or derive",
         ));
     }
     Ok(())

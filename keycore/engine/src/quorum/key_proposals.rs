@@ -51,8 +51,8 @@ pub(super) fn propose(
     let digest = sha256(description.as_bytes());
     engine.transact(|records| {
         user_index::check_exists(records, proposer)?;
-        let guarded = keys_needing_approval(records, permission, operation, service)?;
-        if guarded.is_empty() {
+        let protected_keys = keys_needing_approval(records, permission, operation, service)?;
+        if protected_keys.is_empty() {
             return Err(not_needed());
         }
         let settings = settings(records)?;
@@ -74,7 +74,7 @@ pub(super) fn propose(
                 return Err(too_many());
             }
         }
-        let needs = guarded.iter().map(|key| {
+        let needs = protected_keys.iter().map(|key| {
             let count = required_approvals(key, service);
             let id = key.id;
             let label = &key.label;
@@ -83,7 +83,8 @@ pub(super) fn propose(
         let needs = needs.collect::<String>();
         let new = NewProposal { service, proposer, session, operation: digest, now };
         let (id, proposal) = new.write(records, &settings, &(needs + &description))?;
-        let stored = KeyProposal { keys: guarded.iter().map(|key| key.id).collect(), proposal };
+        let stored =
+            KeyProposal { keys: protected_keys.iter().map(|key| key.id).collect(), proposal };
         let group = proposer_group(records.keys(), proposer);
         records.put(id, None, &stored, vec![tag], Some(group))?;
         token(records, id, &stored, &settings)
@@ -150,16 +151,16 @@ fn keys_needing_approval(
     service: QuorumService,
 ) -> Result<Vec<KeyInfo>, Denial> {
     let (used, owned) = keys_of(operation);
-    let mut found = Vec::new();
+    let mut infos = Vec::new();
     for selector in used {
-        found.push(keys::find(records, permission, &selector)?.content.info);
+        infos.push(keys::find(records, permission, &selector)?.content.info);
     }
     if let Some(id) = owned {
-        found.push(keys::find_own(records, permission, &KeySelector::Id(id))?.content.info);
+        infos.push(keys::find_own(records, permission, &KeySelector::Id(id))?.content.info);
     }
-    found.retain(|key| required_approvals(key, service) > 1);
-    found.dedup_by_key(|key| key.id);
-    Ok(found)
+    infos.retain(|key| required_approvals(key, service) > 1);
+    infos.dedup_by_key(|key| key.id);
+    Ok(infos)
 }
 
 /// Returns the keys of an operation that can need a key's approvals: those that it uses, and the
@@ -187,7 +188,9 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
         Request::Decrypt(decrypt) => uses(decrypt.key),
         Request::DecryptInContext(decrypt) => uses(decrypt.request.key),
         Request::GenerateDataKey(generate) => uses(generate.key),
-        Request::ReEncrypt(again) => ([again.from.key, again.to].map(KeySelector::Id).into(), None),
+        Request::ReEncrypt(re_encrypt) => {
+            ([re_encrypt.from.key, re_encrypt.to].map(KeySelector::Id).into(), None)
+        }
         Request::DeriveKey(derive) => uses(derive.key),
         _ => (Vec::new(), None),
     }

@@ -31,7 +31,7 @@ impl ContentCheck {
     /// Checks an item, and returns the record if it is one.
     pub(crate) fn push(&mut self, item: Item) -> Result<Option<SealedRecord>, BackupTaskError> {
         if self.ended {
-            return Err(bad("it has data after its end"));
+            return Err(invalid("it has data after its end"));
         }
         match (item, &self.header) {
             (Item::Cluster { cluster, revision, keys }, None) => {
@@ -41,23 +41,23 @@ impl ContentCheck {
             }
             (Item::Record(record), Some(header)) => {
                 check_record(&record, header)?;
-                let here = (record.kind, record.id);
-                if self.last.is_some_and(|last| last >= here) {
-                    return Err(bad("its records are not in order"));
+                let position = (record.kind, record.id);
+                if self.last.is_some_and(|last| last >= position) {
+                    return Err(invalid("its records are not in order"));
                 }
-                self.last = Some(here);
+                self.last = Some(position);
                 *self.counts.entry(record.kind).or_default() += 1;
                 Ok(Some(record))
             }
             (Item::End { records }, Some(_)) => {
                 if records != self.counts.values().sum::<u64>() {
-                    return Err(bad("it has another number of records than it says"));
+                    return Err(invalid("its record count does not match its end marker"));
                 }
                 self.ended = true;
                 Ok(None)
             }
             (Item::Cluster { .. } | Item::Record(_) | Item::End { .. }, _) => {
-                Err(bad("its content does not begin with the cluster"))
+                Err(invalid("its content does not begin with the cluster"))
             }
         }
     }
@@ -65,14 +65,14 @@ impl ContentCheck {
     /// Checks after the last item that the content is complete and matches the manifest.
     pub(crate) fn finish(self, manifest: &Manifest) -> Result<BackupHeader, BackupTaskError> {
         let Some(header) = self.header.filter(|_| self.ended) else {
-            return Err(bad("its end is missing"));
+            return Err(invalid("its end is missing"));
         };
         if self.counts != manifest.counts.iter().copied().collect() {
-            return Err(bad("it holds other records than its manifest says"));
+            return Err(invalid("its records do not match its manifest"));
         }
-        let same: (ClusterId, u64) = (header.keys.cluster(), header.revision);
-        if same != (manifest.cluster, manifest.revision) {
-            return Err(bad("its cluster or revision does not match its manifest"));
+        let actual: (ClusterId, u64) = (header.keys.cluster(), header.revision);
+        if actual != (manifest.cluster, manifest.revision) {
+            return Err(invalid("its cluster or revision does not match its manifest"));
         }
         Ok(header)
     }
@@ -100,7 +100,7 @@ fn build_ring(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, Backup
         all => (None, all),
     };
     let generations: Vec<_> =
-        generations.iter().map(|it| (it.generation, it.key.expose())).collect();
+        generations.iter().map(|entry| (entry.generation, entry.key.expose())).collect();
     Keyring::from_parts(cluster, tags, &generations).map_err(|error| {
         BackupTaskError::Content(format!("its cluster keys are unusable: {error}"))
     })
@@ -110,9 +110,9 @@ fn build_ring(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, Backup
 fn check_record(record: &SealedRecord, header: &BackupHeader) -> Result<(), BackupTaskError> {
     let SealedRecord { kind, id, version, .. } = record;
     let address = Address { kind: Kind(*kind), id: RecordId(*id), version: Revision(*version) };
-    let damaged = |what: &str| {
+    let damaged = |problem: &str| {
         let id = data_encoding::HEXLOWER.encode(id);
-        BackupTaskError::Content(format!("its record {id} of kind {kind} {what}"))
+        BackupTaskError::Content(format!("its record {id} of kind {kind} {problem}"))
     };
     if *version > header.revision {
         return Err(damaged("is newer than the backup"));
@@ -124,8 +124,8 @@ fn check_record(record: &SealedRecord, header: &BackupHeader) -> Result<(), Back
     Ok(())
 }
 
-fn bad(what: &str) -> BackupTaskError {
-    BackupTaskError::Content(what.to_owned())
+fn invalid(problem: &str) -> BackupTaskError {
+    BackupTaskError::Content(problem.to_owned())
 }
 
 #[cfg(test)]
@@ -163,39 +163,39 @@ mod tests {
     }
 
     /// Checks these items against a manifest that lists `counted` records.
-    fn verdict(items: Vec<Item>, counted: u64) -> Result<(), String> {
+    fn check_items(items: Vec<Item>, record_count: u64) -> Result<(), String> {
         let manifest = Manifest {
             cluster: CLUSTER_ID,
             revision: 9,
             made_at: UnixMillis(0),
             engine: "0".to_owned(),
-            counts: vec![(4, counted)],
+            counts: vec![(4, record_count)],
             recipients: Vec::new(),
             payload_sha256: [0; 32],
         };
         let mut check = ContentCheck::default();
-        let taken = items.into_iter().try_for_each(|item| check.push(item).map(drop));
-        taken
+        let pushed = items.into_iter().try_for_each(|item| check.push(item).map(drop));
+        pushed
             .and_then(|()| check.finish(&manifest).map(drop))
             .map_err(|failure| failure.to_string())
     }
 
     #[test]
     fn items_must_be_ordered_complete_and_match_the_manifest() {
-        assert_eq!(verdict(vec![cluster(), record(1, 3), record(2, 9), end(2)], 2), Ok(()));
-        for (items, counted, wrong) in [
+        assert_eq!(check_items(vec![cluster(), record(1, 3), record(2, 9), end(2)], 2), Ok(()));
+        for (items, record_count, expected) in [
             (vec![record(1, 3), end(1)], 1, "does not begin with the cluster"),
             (vec![cluster(), cluster(), end(0)], 0, "does not begin with the cluster"),
             (vec![cluster(), record(1, 3)], 1, "its end is missing"),
-            (vec![cluster(), record(1, 3), end(2)], 2, "another number of records"),
+            (vec![cluster(), record(1, 3), end(2)], 2, "record count does not match"),
             (vec![cluster(), record(1, 3), end(1), record(2, 3)], 2, "data after its end"),
             (vec![cluster(), record(2, 3), record(1, 3), end(2)], 2, "not in order"),
             (vec![cluster(), record(1, 3), record(1, 3), end(2)], 2, "not in order"),
             (vec![cluster(), record(1, 10), end(1)], 1, "newer than the backup"),
-            (vec![cluster(), record(1, 3), end(1)], 2, "other records than its manifest"),
+            (vec![cluster(), record(1, 3), end(1)], 2, "records do not match its manifest"),
         ] {
-            let message = verdict(items, counted).unwrap_err();
-            assert!(message.contains(wrong), "{wrong}: {message}");
+            let message = check_items(items, record_count).unwrap_err();
+            assert!(message.contains(expected), "{expected}: {message}");
         }
     }
 }

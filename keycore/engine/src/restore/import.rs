@@ -117,8 +117,8 @@ impl Restore {
         }
         let revision = Revision(header.revision).max(self.begin(archive)?).next();
         let keys = &header.keys;
-        let failed = |what: &dyn core::fmt::Display| {
-            BackupTaskError::Content(format!("can't be sealed here: {what}"))
+        let failed = |cause: &dyn core::fmt::Display| {
+            BackupTaskError::Content(format!("can't be sealed here: {cause}"))
         };
         let configured;
         let method = match unseal {
@@ -199,7 +199,7 @@ fn restored_anchor(
 ) -> Result<ArchivedRecord, BackupTaskError> {
     let &ArchivedRecord { id, version, ref sealed, .. } = anchor;
     let unusable =
-        || BackupTaskError::Content("an anchor of an audit log in it can't be read".to_owned());
+        || BackupTaskError::Content("it contains an unreadable audit log anchor".to_owned());
     let header = open::<AuditAnchor>(keys, Record { id, version, sealed: sealed.clone() });
     let marker = RestoredAnchor { head: header.map_err(|_| unusable())?.content.head };
     let address = Address { kind: RestoredAnchor::KIND, id, version };

@@ -39,7 +39,8 @@ impl Uploads {
         locked(&self.connections).contains(&connection)
     }
 
-    /// Records the end of the connection. The next [`Uploads::drop_orphans`] aborts its restore.
+    /// Records that the connection has closed. The next [`Uploads::drop_orphans`] aborts its
+    /// restore.
     pub(crate) fn disconnect(&self, connection: u64) {
         locked(&self.connections).remove(&connection);
     }
@@ -147,11 +148,11 @@ impl Upload {
         chunk: &BackupChunk<'_>,
     ) -> Result<(), BackupTaskError> {
         if chunk.offset != self.offset {
-            let what = format!(
+            let detail = format!(
                 "the bytes at {} were expected, not those at {}",
                 self.offset, chunk.offset
             );
-            return Err(BackupTaskError::Content(what));
+            return Err(BackupTaskError::Content(detail));
         }
         self.offset += chunk.bytes.len() as u64;
         let Self { reader, check, restore, .. } = self;

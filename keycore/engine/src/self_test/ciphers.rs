@@ -296,7 +296,7 @@ fn round_trip(
 fn wrapped(mechanism: WrapMechanism, plain: &[u8]) -> Result<Vec<u8>, Unspecified> {
     let key = material(
         KeyAlgorithm::Aes256,
-        &core::array::from_fn::<u8, 32, _>(|at| at.to_le_bytes()[0]),
+        &core::array::from_fn::<u8, 32, _>(|index| index.to_le_bytes()[0]),
     )?;
     let no_nonce = || Err(Denial::internal("no mode with a nonce"));
     let wrapped = mechanism::wrap(&key, mechanism, plain, no_nonce).map_err(|_| Unspecified)?;

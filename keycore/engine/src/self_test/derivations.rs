@@ -64,7 +64,7 @@ pub(super) const DERIVATIONS: &[KnownAnswer] = &[
         compute: || {
             let key = material(
                 KeyAlgorithm::GenericSecret(32),
-                &core::array::from_fn::<u8, 32, _>(|at| at.to_le_bytes()[0]),
+                &core::array::from_fn::<u8, 32, _>(|index| index.to_le_bytes()[0]),
             )?;
             let fixed_input = b"label\0context";
             derived(&key, DeriveMechanism::CounterKdf { hash: Hash::Sha256, fixed_input }, 32)

@@ -21,10 +21,10 @@ pub(super) const SAMPLE_LEN: usize = 64;
 /// Bytes that are tested at start (section 4.3, requirement 4).
 const STARTUP_SAMPLE_LEN: usize = 1024;
 
-/// Repetition count test: this many equal bytes in a row are an alarm, 1 + 64 bits / 8 bits.
+/// Repetition count test: this many equal bytes in a row raise an alarm, 1 + 64 bits / 8 bits.
 const REPETITION_CUTOFF: u32 = 9;
-/// Adaptive proportion test: this many bytes that are equal to the first one of their window are an
-/// alarm.
+/// Adaptive proportion test: this many bytes that are equal to the first one of their window raise
+/// an alarm.
 const PROPORTION_CUTOFF: u32 = 26;
 /// Size of a window, for samples that are not binary.
 const WINDOW_SIZE: u32 = 512;
@@ -113,19 +113,20 @@ mod tests {
             draw(&mut drawn).unwrap();
             drawn
         };
-        assert_eq!(alarm_after(|at| healthy[at]), None, "the generator itself");
+        assert_eq!(alarm_after(|position| healthy[position]), None, "the generator itself");
         assert_eq!(alarm_after(|_| 0), Some(9), "stuck");
         assert_eq!(
-            alarm_after(|at| if at < 700 { healthy[at] } else { 0xff }).map(|after| after > 700),
+            alarm_after(|position| if position < 700 { healthy[position] } else { 0xff })
+                .map(|after| after > 700),
             Some(true)
         );
         assert_eq!(
-            alarm_after(|at| (at % 16).to_le_bytes()[0]),
+            alarm_after(|position| (position % 16).to_le_bytes()[0]),
             Some(25 * 16 + 1),
             "four bits in a byte"
         );
         assert!(
-            alarm_after(|at| if at % 8 == 0 { 7 } else { healthy[at] }).is_some(),
+            alarm_after(|position| if position % 8 == 0 { 7 } else { healthy[position] }).is_some(),
             "one byte in eight is known"
         );
     }

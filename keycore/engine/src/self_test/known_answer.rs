@@ -31,7 +31,7 @@ pub(super) fn verdicts<E, const N: usize>(outcomes: [Result<(), E>; N]) -> Vec<u
     outcomes.into_iter().map(|outcome| if outcome.is_ok() { ACCEPTED } else { REFUSED }).collect()
 }
 
-/// Bytes from hexadecimal digits; a wrong one does not compile.
+/// Decodes hexadecimal digits. In a constant, invalid input is a compile error.
 pub(super) const fn hex<const N: usize>(digits: &str) -> [u8; N] {
     const fn value(digit: u8) -> u8 {
         match digit {
@@ -43,10 +43,10 @@ pub(super) const fn hex<const N: usize>(digits: &str) -> [u8; N] {
     let digits = digits.as_bytes();
     assert!(digits.len() == 2 * N, "not the right number of digits");
     let mut bytes = [0; N];
-    let mut at = 0;
-    while at < N {
-        bytes[at] = value(digits[2 * at]) << 4 | value(digits[2 * at + 1]);
-        at += 1;
+    let mut index = 0;
+    while index < N {
+        bytes[index] = value(digits[2 * index]) << 4 | value(digits[2 * index + 1]);
+        index += 1;
     }
     bytes
 }

@@ -17,7 +17,7 @@ const MESSAGE: &[u8] = b"sample";
 
 /// An RSA key in PKCS#8, which was made for these tests and is public.
 const RSA_2048: &[u8] = include_bytes!("known_keys/rsa-2048.pk8");
-/// Its public half, as RSAPublicKey.
+/// Its public key, as RSAPublicKey.
 const RSA_2048_PUBLIC: &[u8] = include_bytes!("known_keys/rsa-2048.pub");
 /// By OpenSSL 3.
 const RSA_PSS_SIGNATURE: [u8; 256] = hex(concat!(
@@ -76,7 +76,7 @@ const P521_SIGNATURE: [u8; 138] = hex(concat!(
     "43997f1ee0e44da4a67a",
 ));
 
-/// The key of P-256 on another curve.
+/// The public key for the private scalar of [`P256`] on secp256k1.
 const SECP256K1_PUBLIC: [u8; 65] = hex(concat!(
     "042c8c31fc9f990c6b55e3865a184a4ce50e09481f2eaeb3e60ec1cea13a6ae6",
     "4564b95e4fdb6948c0386e189b006a29f686769b011704275e4459822dc33280",

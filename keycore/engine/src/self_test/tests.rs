@@ -63,7 +63,7 @@ impl Fixture {
             unseal_cost: PasswordCost::insecure_for_tests(),
             ..Options::new(0, 1)
         };
-        let engine = Engine::open(store(), store(), log, unseal, options, at(1000)).unwrap();
+        let engine = Engine::open(store(), store(), log, unseal, options, now_at(1000)).unwrap();
         let connection = engine.connect(Peer::Local { uid: 1, gid: 1, pid: 1 });
         let mut fixture = Self { engine, connection, audit, seconds: 1000 };
         fixture.call(&Hello::new("test")).unwrap();
@@ -94,7 +94,7 @@ impl Fixture {
     fn call<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Refusal> {
         let mut request = Vec::new();
         encode_request(operation, &mut request).unwrap();
-        let now = at(self.seconds);
+        let now = now_at(self.seconds);
         let answer =
             match self.engine.begin(&mut self.connection, now, &request, crate::LoopLoad::Busy) {
                 Step::Answer(answer) => answer,
@@ -140,11 +140,11 @@ impl Fixture {
         self.engine.flush_audit().unwrap();
         let written = self.audit.0.lock().unwrap();
         let recorded = written.windows(test.len()).any(|bytes| bytes == test.as_bytes());
-        assert!(recorded, "the audit log does not tell that {test} failed");
+        assert!(recorded, "the audit log does not record the failure of {test}");
     }
 }
 
-fn at(seconds: u64) -> Now {
+fn now_at(seconds: u64) -> Now {
     Now { wall: UnixMillis(1_790_000_000_000 + seconds * 1000), mono: Duration::from_secs(seconds) }
 }
 
@@ -184,13 +184,16 @@ fn each_test_that_fails_at_start_stops_the_engine_before_it_unseals_anything() {
             "nothing was unsealed"
         );
         fixture.assert_stopped_by(test.name);
-        assert!(!fixture.engine.follow(at(2000)).unwrap(), "and nothing is later");
+        assert!(
+            !fixture.engine.follow(now_at(2000)).unwrap(),
+            "following must not unseal the engine"
+        );
         fixture.assert_stopped_by(test.name);
     }
     assert_eq!(
         Fixture::open(directory.path()).engine.cluster_state(),
         ClusterState::Active,
-        "nothing was harmed"
+        "the store is intact"
     );
 }
 

@@ -73,9 +73,7 @@ impl AuditWriter {
             Err(TryLockError::Poisoned(log)) => log.into_inner().append(entry),
             Err(TryLockError::WouldBlock) if self.enqueue(entry) => Ok(()),
             Err(TryLockError::WouldBlock) => {
-                return Err(unavailable(
-                    "the disk takes too long, and too many records wait for it",
-                ));
+                return Err(unavailable("the disk is too slow, and too many records are queued"));
             }
         }
         .map_err(|error| unwritable(&error))
@@ -111,7 +109,7 @@ impl AuditWriter {
         let mut log = locked(&self.log);
         let appended = self.drain(&mut log).and_then(|()| log.append(entry));
         if appended.is_err() && !self.enqueue(entry) {
-            return Err(unavailable("too many records wait for the disk"));
+            return Err(unavailable("too many records are queued for the disk"));
         }
         appended.and_then(|()| log.sync()).map_err(|error| unwritable(&error))
     }
@@ -146,7 +144,7 @@ impl AuditWriter {
         locked(&self.log).next_sequence() - 1
     }
 
-    /// Returns the head of the log after an earlier record.
+    /// Returns the log's hash chain head as of record `sequence`.
     pub(crate) fn head_at(&self, sequence: u64) -> Result<HeadLookup, AuditError> {
         locked(&self.log).head_at(sequence)
     }
@@ -267,15 +265,19 @@ pub(crate) fn entry<'a>(
 /// gets the system's error.
 fn unwritable(error: &AuditError) -> Denial {
     if error.is_storage_full() {
-        let detail = "the disk of the audit log is full, so nothing is done until space is freed";
+        let detail =
+            "the disk of the audit log is full, so requests are refused until space is freed";
         return Denial::new(RefusalCode::AuditUnavailable, detail).because(error.to_string());
     }
     unavailable(error.to_string())
 }
 
 fn unavailable(reason: impl Into<Cow<'static, str>>) -> Denial {
-    Denial::new(RefusalCode::AuditUnavailable, "the audit log can't be written, so nothing is done")
-        .because(reason)
+    Denial::new(
+        RefusalCode::AuditUnavailable,
+        "the audit log can't be written, so requests are refused",
+    )
+    .because(reason)
 }
 
 #[cfg(test)]
@@ -295,8 +297,8 @@ mod tests {
     /// A sink that signals the start of a sync, and then blocks until it is released.
     struct SlowDisk {
         written: Arc<Mutex<Vec<u8>>>,
-        began: Sender<()>,
-        may_end: Receiver<()>,
+        sync_started: Sender<()>,
+        released: Receiver<()>,
     }
 
     impl Sink for SlowDisk {
@@ -306,17 +308,17 @@ mod tests {
         }
 
         fn sync(&mut self) -> io::Result<()> {
-            self.began.send(()).map_err(io::Error::other)?;
-            self.may_end.recv().map_err(io::Error::other)
+            self.sync_started.send(()).map_err(io::Error::other)?;
+            self.released.recv().map_err(io::Error::other)
         }
     }
 
     #[test]
     fn an_entry_does_not_wait_for_the_disk_and_is_not_lost() {
-        let (began, syncing) = channel();
-        let (end, may_end) = channel();
+        let (sync_started, syncing) = channel();
+        let (end, released) = channel();
         let written = Arc::new(Mutex::new(Vec::new()));
-        let disk = SlowDisk { written: Arc::clone(&written), began, may_end };
+        let disk = SlowDisk { written: Arc::clone(&written), sync_started, released };
         let audit = AuditWriter::new(Log::new(Chain::new(0), Box::new(disk)));
         let peer = Peer::Local { uid: 0, gid: 0, pid: 0 };
         let caller = Caller { connection: 1, peer: Some(peer), session: None };
@@ -339,10 +341,11 @@ mod tests {
         audit.append(&entry("third", &caller, NOW, None, "")).unwrap();
         audit.flush().unwrap();
         let written = locked(&written);
-        let at = |operation: &str| {
+        let position_of = |operation: &str| {
             written.windows(operation.len()).position(|bytes| bytes == operation.as_bytes())
         };
-        let order = ["Login", "first", "second", "third"].map(|operation| at(operation).unwrap());
+        let order =
+            ["Login", "first", "second", "third"].map(|operation| position_of(operation).unwrap());
         assert!(order.is_sorted(), "{order:?}");
     }
 }

@@ -17,7 +17,7 @@ pub struct Connection {
     pub(crate) session: Option<Session>,
     /// Its entry in the registry of sessions, as long as it is logged in.
     pub(crate) registration: Option<Registration>,
-    /// Set if its session ends with it.
+    /// Set if the session ends when this connection closes.
     pub(crate) tie: Option<Tie>,
     pub(crate) throttle: ConnectionThrottle,
     pub(crate) max_frame: usize,

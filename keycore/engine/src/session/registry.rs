@@ -103,7 +103,7 @@ impl SessionRegistry {
     ) -> Result<Registration, Denial> {
         let handle = SessionHandle(session.id);
         let mut entries = locked(&self.entries);
-        let mut counted = false;
+        let mut is_already_counted = false;
         let mut others = 0;
         let mut last = None;
         // A user with fewer than `max` connections can't have `max` sessions. So sessions are
@@ -116,7 +116,7 @@ impl SessionRegistry {
                 continue;
             }
             if key.session == handle {
-                counted = true;
+                is_already_counted = true;
                 break;
             }
             if entry.connection != caller.connection && last != Some(key.session) {
@@ -124,10 +124,10 @@ impl SessionRegistry {
                 last = Some(key.session);
             }
         }
-        if !counted && others >= max {
+        if !is_already_counted && others >= max {
             let detail = format!(
-                "this user has {others} sessions at this engine, and may have {max}: end one, or \
-                 ask another engine"
+                "this user has {others} sessions on this engine, and the limit is {max}: end \
+                 one, or use another engine"
             );
             return Err(Denial::new(RefusalCode::TooManySessions, detail));
         }
@@ -152,7 +152,7 @@ impl SessionRegistry {
         limits: SessionLimits,
         current: Option<[u8; 16]>,
     ) -> Vec<SessionInfo> {
-        let mut found: Vec<SessionInfo> = Vec::new();
+        let mut sessions: Vec<SessionInfo> = Vec::new();
         for (key, entry) in user_entries(&locked(&self.entries).all, user) {
             let Ok((principal, name)) = entry.session.check(snapshot, now) else { continue };
             if entry.is_idle_expired(now, limits) {
@@ -160,8 +160,8 @@ impl SessionRegistry {
             }
             let last_used_at = UnixMillis(entry.last_use.wall.load(Ordering::Relaxed));
             let peer = entry.peer.map(to_session_peer);
-            if found.last().is_none_or(|last| last.handle != key.session) {
-                found.push(SessionInfo {
+            if sessions.last().is_none_or(|last| last.handle != key.session) {
+                sessions.push(SessionInfo {
                     handle: key.session,
                     user: (*name).clone(),
                     role: principal.role,
@@ -173,7 +173,7 @@ impl SessionRegistry {
                     peers: Vec::new(),
                 });
             }
-            let Some(info) = found.last_mut() else { continue };
+            let Some(info) = sessions.last_mut() else { continue };
             info.connections += 1;
             info.last_used_at = info.last_used_at.max(last_used_at);
             if let Some(peer) = peer.filter(|peer| !info.peers.contains(peer))
@@ -182,8 +182,8 @@ impl SessionRegistry {
                 info.peers.push(peer);
             }
         }
-        found.sort_unstable_by_key(|info| info.handle);
-        found
+        sessions.sort_unstable_by_key(|info| info.handle);
+        sessions
     }
 
     /// Finds a valid session by its handle, among those of one user, or of all.

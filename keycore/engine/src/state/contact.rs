@@ -86,8 +86,9 @@ impl Engine {
         {
             return Ok(());
         }
-        let why = self.no_updates_reason();
-        let detail = format!("not known here, but another machine may have made it: {why}");
+        let reason = self.no_updates_reason();
+        let detail =
+            format!("not found on this machine, but another machine may have created it: {reason}");
         Err(Denial::new(RefusalCode::ReadOnly, detail))
     }
 
@@ -120,8 +121,8 @@ impl Engine {
     /// Returns the state of this engine's contact with other machines.
     pub(crate) fn contact(&self, now: Now) -> Contact {
         let Some(age) = self.freshness.age(now) else { return Contact::Alone };
-        if let Some(why) = self.link_problem() {
-            return Contact::Parted { why };
+        if let Some(reason) = self.link_problem() {
+            return Contact::Parted { why: reason };
         }
         if age < MAX_CONTACT_AGE {
             return Contact::InTouch;
@@ -164,8 +165,8 @@ impl Engine {
     }
 
     fn read_only(&self) -> Denial {
-        let why = self.no_updates_reason();
-        let detail = format!("this engine changes nothing and checks no password: {why}");
+        let reason = self.no_updates_reason();
+        let detail = format!("this engine changes nothing and checks no password: {reason}");
         Denial::new(RefusalCode::ReadOnly, detail)
     }
 
@@ -183,8 +184,8 @@ impl Engine {
         {
             return denial;
         }
-        self.link_problem().or_else(|| self.link_failure()).map_or(denial, |why| {
-            Denial::new(RefusalCode::StoreUnavailable, format!("nothing was changed: {why}"))
+        self.link_problem().or_else(|| self.link_failure()).map_or(denial, |reason| {
+            Denial::new(RefusalCode::StoreUnavailable, format!("nothing was changed: {reason}"))
         })
     }
 

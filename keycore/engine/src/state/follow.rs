@@ -132,7 +132,7 @@ impl Engine {
             Ok(()) => {}
             Err(FollowError::Store(error)) => return Err(OpenError::Store(error)),
             Err(FollowError::Unseal(error)) => return Err(OpenError::Unseal(error)),
-            Err(FollowError::Damaged(what)) => return Err(OpenError::Damaged(what)),
+            Err(FollowError::Damaged(detail)) => return Err(OpenError::Damaged(detail)),
             Err(
                 error @ (FollowError::PutBack { .. }
                 | FollowError::ClusterKeyPutBack { .. }
@@ -333,16 +333,16 @@ fn read_changes(
         match kind {
             User::KIND => match load::<User>(store, keys, id) {
                 Ok(user) => update.user(id, user.as_ref().map(|user| &user.content)),
-                Err(LoadError::Damaged(what)) => {
+                Err(LoadError::Damaged(detail)) => {
                     update.undecryptable(id);
-                    outcome = Err(FollowError::Damaged(what));
+                    outcome = Err(FollowError::Damaged(detail));
                 }
                 Err(LoadError::Store(error)) => return Err(error.into()),
             },
             // A revocation whose record can't be decrypted any more stays in force.
             Revocation::KIND => match load::<Revocation>(store, keys, id) {
                 Ok(revocation) => update.revocation(id, revocation.as_ref()),
-                Err(LoadError::Damaged(what)) => outcome = Err(FollowError::Damaged(what)),
+                Err(LoadError::Damaged(detail)) => outcome = Err(FollowError::Damaged(detail)),
                 Err(LoadError::Store(error)) => return Err(error.into()),
             },
             IdentityKey::KIND | ClusterCertificate::KIND => identity_changed = true,
@@ -364,8 +364,8 @@ fn read_identity(
 ) -> Result<Option<ClusterIdentity>, FollowError> {
     match identity::load(store, keys) {
         Ok(found) => Ok(found),
-        Err(LoadError::Damaged(what)) => {
-            *outcome = Err(FollowError::Damaged(what));
+        Err(LoadError::Damaged(detail)) => {
+            *outcome = Err(FollowError::Damaged(detail));
             Ok(None)
         }
         Err(LoadError::Store(error)) => Err(error.into()),

@@ -71,14 +71,14 @@ impl ClusterIdentity {
         self.revision
     }
 
-    /// The part of it that cluster information shows.
+    /// The certificate's summary, for cluster information.
     pub fn status(&self) -> &ClusterCertificateStatus {
         &self.certificate.status
     }
 
     /// Signs a message that is not hashed yet: ECDSA on P-256 with SHA-256 (FIPS 186-5), in DER, as
-    /// TLS has it (`ecdsa_secp256r1_sha256`). For the handshakes of the daemon's own listeners; no
-    /// request reaches it.
+    /// TLS requires (`ecdsa_secp256r1_sha256`). For the handshakes of the daemon's own listeners;
+    /// no request can invoke it.
     ///
     /// # Errors
     ///
@@ -117,11 +117,11 @@ pub(crate) fn load(
     let Some(certificate) = read::load::<ClusterCertificate>(store, keys, SINGLETON_ID)? else {
         return Ok(None);
     };
-    let damaged = |what| LoadError::Damaged(format!("the cluster's identity key {what}"));
+    let damaged = |problem| LoadError::Damaged(format!("the cluster's identity key {problem}"));
     let key = read::load::<IdentityKey>(store, keys, SINGLETON_ID)?
         .ok_or_else(|| damaged("is missing"))?;
     let key = PrivateKey::load(ALGORITHM, key.content.pkcs8.expose())
-        .map_err(|_| damaged("does not load"))?;
+        .map_err(|_| damaged("can't be loaded"))?;
     let revision = certificate.version.0;
     Ok(Some(ClusterIdentity { key, certificate: certificate.content, revision }))
 }

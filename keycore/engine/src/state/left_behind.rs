@@ -10,8 +10,8 @@ use crate::error::{FollowError, LeftBehind, UnsealError};
 use crate::state::Engine;
 
 impl Engine {
-    /// Why this engine can no longer follow its cluster, if that is so. It then refuses everything
-    /// but hellos, pings and health checks until its process is restarted.
+    /// Returns the reason if this engine can no longer follow its cluster. It then refuses
+    /// everything but hellos, pings and health checks until its process is restarted.
     pub fn left_behind(&self) -> Option<&LeftBehind> {
         self.left_behind.get()
     }
@@ -22,7 +22,7 @@ impl Engine {
         if self.sealing.get().is_none() {
             return;
         }
-        let why = match error {
+        let reason = match error {
             // The engine's cluster was destroyed.
             FollowError::Unseal(UnsealError::AnotherCluster) => return self.clear_cluster_state(),
             FollowError::Unseal(UnsealError::MethodChanged) => LeftBehind::MethodChanged,
@@ -31,15 +31,15 @@ impl Engine {
             }
             _ => return,
         };
-        let _ = self.left_behind.set(why);
+        let _ = self.left_behind.set(reason);
         self.set_identity(None);
     }
 
     /// Refuses the request if the engine can no longer follow its cluster.
     pub(crate) fn check_not_left_behind(&self, request: &Request<'_>) -> Result<(), Denial> {
         match self.left_behind() {
-            Some(why) if !request.row().health.allows_left_behind() => {
-                Err(Denial::left_behind(why))
+            Some(reason) if !request.row().health.allows_left_behind() => {
+                Err(Denial::left_behind(reason))
             }
             _ => Ok(()),
         }

@@ -1,6 +1,6 @@
 //! Protects this replica's audit log: signs checkpoints, keeps the newest one in the store as the
 //! log's anchor, and compares the log with its anchor when the engine starts. `docs/audit-log.md`
-//! says what that proves.
+//! describes the guarantees.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -102,7 +102,7 @@ impl Engine {
     /// Signs a checkpoint of the audit log if there are new records, and keeps it in the store as
     /// the log's anchor. Then deletes old segments by
     /// [`Options::audit_retention`](crate::Options::audit_retention). The daemon calls it about
-    /// every second, on a thread that may wait for the store, and before it ends. It costs a write
+    /// every second, on a thread that may wait for the store, and at shutdown. It costs a write
     /// and an fdatasync of the log, and a commit.
     ///
     /// # Errors

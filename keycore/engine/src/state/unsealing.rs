@@ -175,7 +175,7 @@ pub(crate) fn wrong_part(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::WrongUnsealPart, detail)
 }
 
-/// Refuses a secret that does not suit the unseal method.
+/// Refuses a secret that is unsuitable for the unseal method.
 pub(crate) fn unsuitable_secret(detail: &str) -> Denial {
     Denial::new(RefusalCode::UnsealSecretUnfit, detail)
 }

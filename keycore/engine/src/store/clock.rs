@@ -75,10 +75,10 @@ pub(crate) struct ClockTrust {
 }
 
 impl Now {
-    /// Whether `span` has passed since `then`. Also true if `then` is further in the future than
-    /// `span`: it was written while a clock was wrong.
-    pub(crate) fn has_passed(self, then: UnixMillis, span: Duration) -> bool {
-        self.wall.0.abs_diff(then.0) >= millis(span)
+    /// Whether `span` has passed since `timestamp`. Also true if `timestamp` is further in the
+    /// future than `span`: it was written while a clock was wrong.
+    pub(crate) fn has_passed(self, timestamp: UnixMillis, span: Duration) -> bool {
+        self.wall.0.abs_diff(timestamp.0) >= millis(span)
     }
 
     /// Whether a period of length `span` that ends at `end` is still running. False if more than
@@ -109,15 +109,16 @@ impl WallClock {
             .filter(|seen| seen.machine.number != *own && is_in_contact(seen))
             .map(|seen| seen.ahead_millis)
             .collect();
-        let mut off = others.clone();
-        off.retain(|ahead| ahead.unsigned_abs() > MAX_DIFFERENCE_MILLIS);
-        off.sort_unstable();
-        let ahead = *off.get(off.len() / 2).filter(|_| 2 * off.len() > others.len())?;
+        let mut outliers = others.clone();
+        outliers.retain(|ahead| ahead.unsigned_abs() > MAX_DIFFERENCE_MILLIS);
+        outliers.sort_unstable();
+        let ahead =
+            *outliers.get(outliers.len() / 2).filter(|_| 2 * outliers.len() > others.len())?;
         let secs = ahead.unsigned_abs() / 1000;
         let direction = if ahead < 0 { "ahead of" } else { "behind" };
         let detail = format!(
-            "this machine's clock is {secs} s {direction} most others, so it neither schedules nor \
-             carries out deletions: correct the clock"
+            "this machine's clock is {secs} s {direction} most others, so it neither schedules \
+             nor executes deletions: correct the clock"
         );
         Some(Denial::new(RefusalCode::ClockOff, detail))
     }
@@ -254,13 +255,14 @@ mod tests {
     fn a_time_too_far_ahead_is_treated_as_a_clock_error() {
         let now = at(1000 * HOUR, 0);
         let hour = Duration::from_hours(1);
-        let then = |hours: u64| UnixMillis(hours * HOUR);
+        let at_hour = |hours: u64| UnixMillis(hours * HOUR);
         assert!(
-            !now.has_passed(then(1000), hour) && !now.has_passed(UnixMillis(now.wall.0 + 1), hour)
+            !now.has_passed(at_hour(1000), hour)
+                && !now.has_passed(UnixMillis(now.wall.0 + 1), hour)
         );
-        assert!(now.has_passed(then(999), hour) && now.has_passed(then(2000), hour));
-        assert!(now.is_before(then(1001), hour) && now.is_before(then(1002), hour));
-        assert!(!now.is_before(then(1000), hour) && !now.is_before(then(1003), hour));
+        assert!(now.has_passed(at_hour(999), hour) && now.has_passed(at_hour(2000), hour));
+        assert!(now.is_before(at_hour(1001), hour) && now.is_before(at_hour(1002), hour));
+        assert!(!now.is_before(at_hour(1000), hour) && !now.is_before(at_hour(1003), hour));
     }
 
     #[test]

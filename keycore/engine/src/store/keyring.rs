@@ -65,7 +65,7 @@ pub(crate) enum DeriveError {
     Crypto(#[from] Unspecified),
     #[error(transparent)]
     Memory(#[from] SecmemError),
-    #[error("the cluster key is of an unknown form")]
+    #[error("the cluster key has an unknown format")]
     Format,
 }
 
@@ -92,9 +92,13 @@ impl Keyring {
         generations: &[(u32, &[u8])],
     ) -> Result<Self, DeriveError> {
         let is_ordered = generations.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        let keys =
+        let are_keys_valid =
             generations.iter().all(|(number, key)| *number >= FIRST_GENERATION && key.len() == 32);
-        if generations.is_empty() || generations.len() > MAX_GENERATIONS || !is_ordered || !keys {
+        if generations.is_empty()
+            || generations.len() > MAX_GENERATIONS
+            || !is_ordered
+            || !are_keys_valid
+        {
             return Err(DeriveError::Format);
         }
         let tags =
@@ -151,13 +155,13 @@ impl Keyring {
         &self.tags
     }
 
-    /// The key that authenticates the commits of a shared store. It comes from the key of the index
-    /// tags, because the sum over all records has to outlast a rotation.
+    /// The key that authenticates the commits of a shared store. It is derived from the index tag
+    /// key, because the checksum over all records must stay valid across a rotation.
     pub(crate) fn commit_key(&self) -> Result<CommitKey, Unspecified> {
         derive_key(&self.cluster.0, self.tags.expose(), b"keycore commits v1").map(CommitKey::new)
     }
 
-    /// The generation that seals.
+    /// The generation that seals new records.
     pub(crate) fn newest(&self) -> &Generation {
         let Some(newest) = self.generations.last() else {
             unreachable!("a ring is made with a generation")
@@ -165,7 +169,7 @@ impl Keyring {
         newest
     }
 
-    /// The oldest one that something may still be sealed with.
+    /// The oldest generation that records may still be sealed with.
     pub(crate) fn oldest(&self) -> &Generation {
         let Some(oldest) = self.generations.first() else {
             unreachable!("a ring is made with a generation")

@@ -53,8 +53,8 @@ pub(crate) fn info(
 }
 
 /// Stages a change: sets or removes the uid that logs in as this user on a machine. Refuses a uid
-/// that is another user's there. The user's record is changed in `user` only, and the caller writes
-/// it.
+/// that belongs to another user on that machine. The user's record is changed in `user` only, and
+/// the caller writes it.
 pub(crate) fn set(
     records: &mut Transaction<'_>,
     machine: u16,

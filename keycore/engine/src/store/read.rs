@@ -28,7 +28,7 @@ impl From<LoadError> for Denial {
     fn from(error: LoadError) -> Self {
         match error {
             LoadError::Store(error) => error.into(),
-            LoadError::Damaged(what) => Self::internal(what),
+            LoadError::Damaged(detail) => Self::internal(detail),
         }
     }
 }
@@ -37,7 +37,7 @@ impl From<LoadError> for FollowError {
     fn from(error: LoadError) -> Self {
         match error {
             LoadError::Store(error) => Self::Store(error),
-            LoadError::Damaged(what) => Self::Damaged(what),
+            LoadError::Damaged(detail) => Self::Damaged(detail),
         }
     }
 }
@@ -72,14 +72,12 @@ pub(super) fn unexpected_record<T: Content>(id: RecordId) -> LoadError {
     let kind = T::KIND.0;
     let id = data_encoding::HEXLOWER.encode(&id.0);
     LoadError::Damaged(format!(
-        "the store gave record {id} of kind {kind} when it was asked for another"
+        "the store returned record {id} of kind {kind} instead of the requested one"
     ))
 }
 
 pub(super) fn damaged(kind: Kind, id: RecordId) -> LoadError {
     let kind = kind.0;
     let id = data_encoding::HEXLOWER.encode(&id.0);
-    LoadError::Damaged(format!(
-        "the store's record {id} of kind {kind} is damaged, or not where it was written"
-    ))
+    LoadError::Damaged(format!("the store's record {id} of kind {kind} is damaged, or was moved"))
 }

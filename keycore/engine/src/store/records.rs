@@ -34,7 +34,7 @@ pub(crate) struct User {
     pub(crate) role: Role,
     pub(crate) password: Option<PasswordHash>,
     /// The uid whose processes on machine 0 log in without a password. Other machines have a
-    /// [`MachineUid`], because the same uid is another program there.
+    /// [`MachineUid`], because the same uid may belong to a different program there.
     pub(crate) peer_uid: Option<u32>,
     /// The public keys that verify login challenges and approvals.
     pub(crate) second_factor: Option<VerifyingKey>,
@@ -94,7 +94,8 @@ impl Content for MachineUid {
     const KIND: Kind = Kind(7);
 }
 
-/// A user's public key, as DER SubjectPublicKeyInfo. The user has proved to have the private key.
+/// A user's public key, as DER SubjectPublicKeyInfo. The user has proved possession of the private
+/// key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VerifyingKey(#[serde(with = "serde_bytes")] pub(crate) Vec<u8>);
 
@@ -373,7 +374,7 @@ pub(crate) struct BackupState {
 }
 
 impl BackupState {
-    /// Returns the part of it that cluster information shows.
+    /// Returns the summary for cluster information.
     pub(crate) fn health(self) -> BackupHealth {
         let Self { made_at, name, failures, failure, .. } = self;
         BackupHealth { made_at, name, failures, failure }

@@ -272,12 +272,12 @@ mod tests {
     fn a_record_opens_only_at_its_own_address() {
         let sealed = keys(1).seal(ADDRESS, b"content").unwrap();
         assert_eq!(&**keys(1).open(ADDRESS, &sealed).unwrap(), b"content");
-        for elsewhere in [
+        for other_address in [
             Address { kind: Kind(4), ..ADDRESS },
             Address { id: RecordId([6; 16]), ..ADDRESS },
             Address { version: Revision(8), ..ADDRESS },
         ] {
-            assert_eq!(keys(1).open(elsewhere, &sealed).err(), Some(DecryptError));
+            assert_eq!(keys(1).open(other_address, &sealed).err(), Some(DecryptError));
         }
         assert_eq!(keys(2).open(ADDRESS, &sealed).err(), Some(DecryptError));
     }

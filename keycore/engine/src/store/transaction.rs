@@ -72,7 +72,7 @@ impl dyn Transact + '_ {
             decided = Some(decide(records)?);
             Ok(())
         })?;
-        decided.ok_or_else(|| Denial::internal("a transaction decided nothing"))
+        decided.ok_or_else(|| Denial::internal("a transaction returned no result"))
     }
 }
 

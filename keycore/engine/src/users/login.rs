@@ -250,7 +250,8 @@ fn check_once(
     let credential = user.content.credential;
     let reset = engine.transact(|records| {
         let current = records.load::<User>(user.id)?;
-        let Some(mut current) = current.filter(|it| it.content.credential == credential) else {
+        let Some(mut current) = current.filter(|record| record.content.credential == credential)
+        else {
             return Err(Denial::bad_credentials(
                 "the user was deleted or the credentials changed meanwhile",
             ));
@@ -293,20 +294,24 @@ pub(crate) fn refund_attempts(engine: &Engine) -> Result<(), Denial> {
 /// accepts one more attempt after a pause: otherwise anybody who reaches the socket could lock out
 /// all admins forever.
 fn check_not_locked(user: &User, now: Now) -> Result<(), Denial> {
-    let Some(more) = user.attempts.checked_sub(User::MAX_ATTEMPTS) else { return Ok(()) };
+    let Some(excess_attempts) = user.attempts.checked_sub(User::MAX_ATTEMPTS) else {
+        return Ok(());
+    };
     let locked = |detail: String| Err(Denial::new(RefusalCode::AccountLocked, detail));
     if user.role != Role::Admin {
         return locked(
-            "too many wrong passwords; an admin unlocks the account with a new password".into(),
+            "too many wrong passwords; an admin can unlock the account by setting a new \
+             password"
+                .into(),
         );
     }
-    let lockout = (ADMIN_LOCKOUT * (1 << more.min(8))).min(MAX_ADMIN_LOCKOUT);
+    let lockout = (ADMIN_LOCKOUT * (1 << excess_attempts.min(8))).min(MAX_ADMIN_LOCKOUT);
     if now.has_passed(user.last_attempt, lockout) {
         return Ok(());
     }
     locked(format!(
-        "too many wrong passwords; {} minutes after the last one another can be tried, or another \
-         admin sets a new password",
+        "too many wrong passwords; try again {} minutes after the last attempt, or have another \
+         admin set a new password",
         lockout.as_secs() / 60
     ))
 }

@@ -126,8 +126,8 @@ fn verify_challenge(
     if challenge.len() > MAX_CHALLENGE_LEN {
         return Err(invalid());
     }
-    let at = challenge.find("mac: ").ok_or_else(invalid)?;
-    let (text, mac) = challenge.split_at(at);
+    let mac_start = challenge.find("mac: ").ok_or_else(invalid)?;
+    let (text, mac) = challenge.split_at(mac_start);
     let mac =
         mac.strip_prefix("mac: ").and_then(|mac| mac.strip_suffix('\n')).ok_or_else(invalid)?;
     let mac = HEXLOWER.decode(mac.as_bytes()).map_err(|_| invalid())?;

@@ -14,8 +14,8 @@ use crate::session::Session;
 use crate::state::Engine;
 use crate::users::login;
 
-/// Returns a page of sessions. Those of other users need an admin, which was checked by the table
-/// of permissions.
+/// Returns a page of sessions. Listing other users' sessions requires an admin, which the
+/// permission table has already checked.
 pub(crate) fn list(
     engine: &Engine,
     permission: &Permission,

@@ -4,24 +4,24 @@ use keycore_wire::{Attributes, KeyAlgorithm, MAX_QUORUM, UnixMillis};
 
 use super::*;
 
-const KEY: bool = true;
-const NONE: bool = false;
+const HAS_KEY: bool = true;
+const NO_KEY: bool = false;
 
 #[test]
 fn a_key_quorum_is_reachable_if_enough_of_its_users_can_approve() {
     // Whether the owner and the sharees have a registered key, then the most approvals that are
     // possible for changing and for using the key.
     for (owner, sharees, change, use_) in [
-        (KEY, &[][..], 0, 0),
-        (NONE, &[KEY], 1, 1),
-        (KEY, &[KEY], 1, 1),
-        (KEY, &[NONE], 0, 1),
-        (NONE, &[NONE, NONE], 0, 0),
-        (NONE, &[KEY, KEY], 2, 2),
-        (KEY, &[KEY, KEY], 2, 2),
-        (KEY, &[KEY, NONE], 1, 2),
-        (KEY, &[KEY, KEY, NONE], 2, 3),
-        (KEY, &[KEY; 8], 8, 8),
+        (HAS_KEY, &[][..], 0, 0),
+        (NO_KEY, &[HAS_KEY], 1, 1),
+        (HAS_KEY, &[HAS_KEY], 1, 1),
+        (HAS_KEY, &[NO_KEY], 0, 1),
+        (NO_KEY, &[NO_KEY, NO_KEY], 0, 0),
+        (NO_KEY, &[HAS_KEY, HAS_KEY], 2, 2),
+        (HAS_KEY, &[HAS_KEY, HAS_KEY], 2, 2),
+        (HAS_KEY, &[HAS_KEY, NO_KEY], 1, 2),
+        (HAS_KEY, &[HAS_KEY, HAS_KEY, NO_KEY], 2, 3),
+        (HAS_KEY, &[HAS_KEY; 8], 8, 8),
     ] {
         for value in 0..=MAX_QUORUM {
             let members = format!("{value} of owner {owner}, sharees {sharees:?}");
@@ -60,15 +60,15 @@ fn a_cluster_quorum_is_reachable_if_enough_admins_can_approve() {
     // Whether the admins have a registered key, whether self-approval is on, and the most approvals
     // that are possible.
     for (admins, self_approval, max) in [
-        (&[KEY][..], false, 0),
-        (&[KEY], true, 1),
-        (&[KEY, NONE], false, 1),
-        (&[KEY, KEY], false, 1),
-        (&[KEY, KEY], true, 2),
-        (&[KEY, KEY, NONE], false, 2),
-        (&[KEY, KEY, KEY], false, 2),
-        (&[KEY, KEY, KEY], true, 3),
-        (&[NONE, NONE], true, 0),
+        (&[HAS_KEY][..], false, 0),
+        (&[HAS_KEY], true, 1),
+        (&[HAS_KEY, NO_KEY], false, 1),
+        (&[HAS_KEY, HAS_KEY], false, 1),
+        (&[HAS_KEY, HAS_KEY], true, 2),
+        (&[HAS_KEY, HAS_KEY, NO_KEY], false, 2),
+        (&[HAS_KEY, HAS_KEY, HAS_KEY], false, 2),
+        (&[HAS_KEY, HAS_KEY, HAS_KEY], true, 3),
+        (&[NO_KEY, NO_KEY], true, 0),
     ] {
         for value in 2..=MAX_QUORUM {
             let settings =

@@ -38,7 +38,7 @@ pub(super) struct ValidCertificate {
     pub(super) spki: Vec<u8>,
 }
 
-/// Checks that a chain leads to the CA's certificate, and is valid now.
+/// Checks that the certificate chains to the trust anchor, and is valid now.
 pub(super) fn validate(
     chain: &[Vec<u8>],
     anchor: &[u8],
@@ -119,13 +119,13 @@ fn verification_algorithm(
     let key = anchor.public_key();
     let curve = key.algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
     let curve = curve.as_ref().map(x509_parser::asn1_rs::Oid::as_bytes);
-    let signed = anchor.signature_algorithm.algorithm.as_bytes();
-    Some(match (key.algorithm.algorithm.as_bytes(), curve, signed) {
-        (RSA_ENCRYPTION, _, signed) => {
+    let signature_oid = anchor.signature_algorithm.algorithm.as_bytes();
+    Some(match (key.algorithm.algorithm.as_bytes(), curve, signature_oid) {
+        (RSA_ENCRYPTION, _, signature_oid) => {
             if !key.parsed().is_ok_and(|key| RSA_BITS.contains(&key.key_size())) {
                 return None;
             }
-            match signed {
+            match signature_oid {
                 RSA_SHA256 => &signature::RSA_PKCS1_2048_8192_SHA256,
                 RSA_SHA384 => &signature::RSA_PKCS1_2048_8192_SHA384,
                 RSA_SHA512 => &signature::RSA_PKCS1_2048_8192_SHA512,
@@ -174,11 +174,11 @@ fn check_path(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<(), Denial> 
     let untrusted = |error: webpki::Error| {
         let detail = match error {
             webpki::Error::UnknownIssuer => {
-                "the certificate does not lead to the trust anchor; include the intermediate \
+                "the certificate does not chain to the trust anchor; include the intermediate \
                  CAs in the chain"
                     .to_owned()
             }
-            other => format!("the certificate does not lead to the trust anchor: {other}"),
+            other => format!("the certificate does not chain to the trust anchor: {other}"),
         };
         Denial::new(RefusalCode::UntrustedCertificate, detail)
     };
@@ -197,24 +197,28 @@ fn check_path(chain: &[Vec<u8>], anchor: &[u8], now: Now) -> Result<(), Denial> 
         .map_err(untrusted)
 }
 
-fn check_validity(certificate: &X509Certificate<'_>, what: &str, now: Now) -> Result<(), Denial> {
+fn check_validity(
+    certificate: &X509Certificate<'_>,
+    description: &str,
+    now: Now,
+) -> Result<(), Denial> {
     let now = i64::try_from(now.wall.0 / 1000).unwrap_or(i64::MAX);
     let validity = certificate.validity();
     if now < validity.not_before.timestamp() {
-        return Err(invalid(format!("{what} is not valid before {}", validity.not_before)));
+        return Err(invalid(format!("{description} is not valid before {}", validity.not_before)));
     }
     if now > validity.not_after.timestamp() {
-        return Err(invalid(format!("{what} was valid until {}", validity.not_after)));
+        return Err(invalid(format!("{description} was valid until {}", validity.not_after)));
     }
     Ok(())
 }
 
 /// Reads one X.509 certificate of version 3. Refuses bytes after it.
-fn parse<'a>(der: &'a [u8], what: &str) -> Result<X509Certificate<'a>, Denial> {
+fn parse<'a>(der: &'a [u8], description: &str) -> Result<X509Certificate<'a>, Denial> {
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], certificate)) if certificate.version() == X509Version::V3 => Ok(certificate),
-        Ok(([], _)) => Err(invalid(format!("{what} is not X.509 version 3"))),
-        _ => Err(invalid(format!("{what} is not X.509 in DER"))),
+        Ok(([], _)) => Err(invalid(format!("{description} is not X.509 version 3"))),
+        _ => Err(invalid(format!("{description} is not X.509 in DER"))),
     }
 }
 

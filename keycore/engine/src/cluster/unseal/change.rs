@@ -105,13 +105,14 @@ fn check_no_handover(records: &mut Transaction<'_>) -> Result<(), Denial> {
 
 /// Refuses because the record of the cluster key can't be changed now.
 pub(crate) fn handover_in_progress(handover: &Handover) -> Denial {
-    let what = if handover.changes_unseal_method() { "unseal method" } else { "cluster key" };
-    let detail = format!("replicas are being notified of a new {what}; try again in half a minute");
+    let subject = if handover.changes_unseal_method() { "unseal method" } else { "cluster key" };
+    let detail =
+        format!("replicas are being notified of a new {subject}; try again in half a minute");
     Denial::new(RefusalCode::Overloaded, detail)
 }
 
 impl Engine {
-    /// Deletes the record of the handover when its time is over.
+    /// Deletes the handover record once the handover is complete.
     pub(crate) fn end_handover(&self, now: Now) -> Result<(), Denial> {
         self.transact(|records| {
             if let Some(found) = records.load::<Handover>(SINGLETON_ID)?

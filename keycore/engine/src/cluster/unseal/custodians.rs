@@ -68,9 +68,9 @@ pub(crate) fn confirm(
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
     let shares = parse(&request.shares)?;
-    let [first, ..] = &shares[..] else { return Err(Denial::malformed("there is no share")) };
+    let [first, ..] = &shares[..] else { return Err(Denial::malformed("no share was given")) };
     let split = first.of();
-    // If there are more shares than needed, all of them have to fit together.
+    // If there are more shares than needed, all of them must be consistent.
     let secret = Share::combine(&shares).map_err(|error| wrong_part(error.to_string()))?;
     let admin = permission.actor()?;
     let internal = |error: crate::error::UnsealError| Denial::internal(error.to_string());
@@ -92,8 +92,8 @@ pub(crate) fn confirm(
         });
         let Some(prepared) = prepared else {
             return Err(Denial::cluster_state(
-                "these shares can't be confirmed any more: they expired after a day, others \
-                 were prepared since, or another method was chosen; start again",
+                "these shares can no longer be confirmed: they expired after a day, newer shares \
+                 were prepared, or another method was chosen; start again",
             ));
         };
         let method =

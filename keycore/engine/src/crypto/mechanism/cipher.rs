@@ -198,6 +198,6 @@ fn require_whole_blocks(data: &[u8]) -> Result<(), Denial> {
     if !data.is_empty() && data.len().is_multiple_of(BLOCK_LEN) {
         Ok(())
     } else {
-        Err(bad_input("this mechanism takes whole blocks of 16 bytes"))
+        Err(bad_input("this mechanism requires whole blocks of 16 bytes"))
     }
 }

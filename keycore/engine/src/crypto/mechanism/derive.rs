@@ -50,7 +50,7 @@ pub(crate) fn derive(
             let prk = Salt::new(algorithm, salt).extract(secret.expose());
             prk.expand(&info, Length(length))
                 .and_then(|okm| okm.fill(&mut out))
-                .map_err(|_| bad_input("HKDF gives at most 255 digests"))?;
+                .map_err(|_| bad_input("HKDF output is limited to 255 times the hash length"))?;
             Ok(out)
         }
         (
@@ -83,18 +83,18 @@ fn ecdh<T>(
         KeyAlgorithm::P521 => &agreement::ECDH_P521,
         other => return Err(not_offered(format!("a key of type {other} has no ECDH"))),
     };
-    let wrong = || bad_input("the peer's public key is none of this curve");
+    let invalid_peer_key = || bad_input("the peer's public key is not on this curve");
     let point = match peer {
         // Only named curves are accepted: explicit parameters could describe any curve.
-        [SEQUENCE, ..] => match PublicKey::from_spki(peer).map_err(|_| wrong())? {
+        [SEQUENCE, ..] => match PublicKey::from_spki(peer).map_err(|_| invalid_peer_key())? {
             PublicKey { kind: PublicKind::Ec(curve), bits } if Some(curve) == key.curve() => bits,
-            _ => return Err(wrong()),
+            _ => return Err(invalid_peer_key()),
         },
         point => point,
     };
     let private = agreement::PrivateKey::from_private_key_der(algorithm, &key.to_pkcs8()?)
         .map_err(|_| Denial::internal("key agreement failed with a stored key"))?;
-    agree(&private, UnparsedPublicKey::new(algorithm, point), wrong(), kdf)
+    agree(&private, UnparsedPublicKey::new(algorithm, point), invalid_peer_key(), kdf)
 }
 
 /// ANSI X9.63's KDF (SEC 1, section 3.6.1): the concatenated digests of secret, counter and

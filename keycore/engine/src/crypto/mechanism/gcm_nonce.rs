@@ -8,18 +8,17 @@ use keycore_wire::{KeyId, RefusalCode};
 
 use crate::denial::Denial;
 
-/// Maximum number of encryptions by this engine under one key until its process is restarted. SP
-/// 800-38D, section 8.3, allows this number for random nonces in all: then two nonces are equal
-/// with a probability of 2^-33. The encryptions of other engines and of earlier processes are not
-/// counted.
+/// Maximum number of encryptions under one key during the life of this process. SP 800-38D, section
+/// 8.3, allows this many in total with random nonces, which gives a collision probability of 2^-33.
+/// The encryptions of other engines and of earlier processes are not counted.
 const MAX_INVOCATIONS: u64 = 1 << 32;
 
 /// The construction of SP 800-38D, section 8.2.2: 96 random bits for each nonce.
 ///
 /// A counter would need fewer bits, but a virtual machine may be cloned or restored from a
 /// snapshot. Then the counter would repeat, and two texts would be encrypted with one nonce, which
-/// reveals both and the authentication key. aws-lc mixes random bits of the processor into each
-/// nonce, so that machines with equal memory still draw different ones.
+/// reveals both and the authentication key. aws-lc mixes the CPU's hardware randomness into each
+/// nonce, so that clones with identical memory still generate different nonces.
 pub(crate) struct GcmNonces {
     invocations: HashMap<KeyId, u64>,
 }

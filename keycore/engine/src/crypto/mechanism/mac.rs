@@ -44,19 +44,19 @@ pub(crate) fn verify_mac(
     verified.map_err(|_| wrong_signature())
 }
 
-/// Calls `by_hmac` or `by_cmac` with the aws-lc-rs key for `mechanism`. That key is passed by
+/// Calls `with_hmac` or `with_cmac` with the aws-lc-rs key for `mechanism`. That key is passed by
 /// reference and never moved: it holds the expanded secret, and a move would leave a copy that is
 /// not wiped.
 fn with_key<T>(
     key: &SecretKey,
     mechanism: SignMechanism,
-    by_hmac: impl FnOnce(&hmac::Key) -> Result<T, Unspecified>,
-    by_cmac: impl FnOnce(&cmac::Key) -> Result<T, Unspecified>,
+    with_hmac: impl FnOnce(&hmac::Key) -> Result<T, Unspecified>,
+    with_cmac: impl FnOnce(&cmac::Key) -> Result<T, Unspecified>,
 ) -> Result<Result<T, Unspecified>, Denial> {
     use SignMechanism as Mechanism;
     match mechanism {
         Mechanism::Hmac(hash) if !key.algorithm().is_aes() => {
-            Ok(by_hmac(&hmac::Key::new(hash::hmac(hash)?, key.expose())))
+            Ok(with_hmac(&hmac::Key::new(hash::hmac(hash)?, key.expose())))
         }
         Mechanism::AesCmac if key.algorithm().is_aes() => {
             let algorithm = match key.expose().len() {
@@ -64,7 +64,7 @@ fn with_key<T>(
                 24 => cmac::AES_192,
                 _ => cmac::AES_256,
             };
-            Ok(by_cmac(&cmac::Key::new(algorithm, key.expose())?))
+            Ok(with_cmac(&cmac::Key::new(algorithm, key.expose())?))
         }
         Mechanism::Hmac(_)
         | Mechanism::AesCmac

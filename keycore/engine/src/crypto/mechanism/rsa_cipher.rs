@@ -46,7 +46,7 @@ impl<'a> Padding<'a> {
     }
 }
 
-/// Encrypts under the public half.
+/// Encrypts with the public key.
 pub(super) fn encrypt(
     key: &PrivateKey,
     padding: Padding<'_>,
@@ -95,10 +95,10 @@ pub(super) fn decrypt(
         }
         Padding::Pkcs1 => {
             let mut substitute = substitute(&pkcs8, data, size - PKCS1_OVERHEAD);
-            let found = Pkcs1PrivateDecryptingKey::new(private)?
+            let decrypted_len = Pkcs1PrivateDecryptingKey::new(private)?
                 .decrypt(data, &mut out)
-                .map(|found| found.len());
-            if let Ok(length) = found {
+                .map(|plaintext| plaintext.len());
+            if let Ok(length) = decrypted_len {
                 out.truncate(length);
                 core::mem::swap(&mut out, &mut substitute);
             }

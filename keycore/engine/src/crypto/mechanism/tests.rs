@@ -11,7 +11,7 @@ use crate::crypto::material::Material;
 const PAGE: &str = include_str!("../../../../../docs/mechanisms.md");
 
 /// The assertion message for a mismatch.
-const DIFFERS: &str = "keycore_wire's is_of and what the key does differ";
+const MISMATCH: &str = "keycore_wire's is_of disagrees with the implementation";
 
 fn is_offered<T>(outcome: &Result<T, Denial>) -> bool {
     !matches!(outcome, Err(denial) if denial.refusal.code == RefusalCode::MechanismNotOffered)
@@ -26,19 +26,19 @@ fn declared_mechanisms_match_the_implementation() {
         for mechanism in SignMechanism::all() {
             let signed = sign(&key, mechanism, false, b"data");
             let declared = check_sign(algorithm, mechanism).is_ok();
-            assert_eq!(is_offered(&signed), declared, "{DIFFERS}: {algorithm}, {mechanism}");
+            assert_eq!(is_offered(&signed), declared, "{MISMATCH}: {algorithm}, {mechanism}");
         }
         for mechanism in CipherMechanism::all() {
             let encrypted = encrypt(&key, mechanism, b"", &[0; 16], || Ok([0; 12]));
             let declared = check_cipher(algorithm, mechanism).is_ok();
-            assert_eq!(is_offered(&encrypted), declared, "{DIFFERS}: {algorithm}, {mechanism}");
+            assert_eq!(is_offered(&encrypted), declared, "{MISMATCH}: {algorithm}, {mechanism}");
         }
         for mechanism in DeriveMechanism::all() {
             let derived = derive(&key, mechanism, 16);
             assert_eq!(
                 is_offered(&derived),
                 mechanism.is_of(algorithm),
-                "{DIFFERS}: {algorithm}, {mechanism}"
+                "{MISMATCH}: {algorithm}, {mechanism}"
             );
         }
         for mechanism in WrapMechanism::all() {
@@ -46,7 +46,7 @@ fn declared_mechanisms_match_the_implementation() {
             assert_eq!(
                 is_offered(&wrapped),
                 mechanism.is_of(algorithm),
-                "{DIFFERS}: {algorithm}, {mechanism}"
+                "{MISMATCH}: {algorithm}, {mechanism}"
             );
         }
     }
@@ -100,13 +100,16 @@ fn rows<T: Copy>(
         let name = name(mechanism);
         let hashes = Hash::ALL.into_iter().map(Hash::name).filter(|hash| name.contains(hash));
         let hash = hashes.max_by_key(|hash| hash.len());
-        let general = hash.map_or(name.clone(), |hash| name.replace(hash, "HASH"));
-        match rows.iter_mut().find(|(name, ..)| *name == general) {
-            Some((_, of_others, hashes)) => {
-                assert_eq!(*of_others, keys, "{general} has other keys with another hash");
+        let generic_name = hash.map_or(name.clone(), |hash| name.replace(hash, "HASH"));
+        match rows.iter_mut().find(|(name, ..)| *name == generic_name) {
+            Some((_, row_keys, hashes)) => {
+                assert_eq!(
+                    *row_keys, keys,
+                    "{generic_name} supports different keys depending on the hash"
+                );
                 hashes.extend(hash);
             }
-            None => rows.push((general, keys, Vec::from_iter(hash))),
+            None => rows.push((generic_name, keys, Vec::from_iter(hash))),
         }
     }
     rows.into_iter().fold(String::new(), |mut text, (name, keys, hashes)| {

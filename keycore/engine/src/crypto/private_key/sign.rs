@@ -97,7 +97,7 @@ fn ecdsa(curve: Curve, encoding: EcdsaEncoding, der: &[u8]) -> Result<Vec<u8>, D
     match encoding {
         EcdsaEncoding::Der => Ok(der.to_vec()),
         EcdsaEncoding::Fixed => ecdsa_numbers(der, order_len(curve))
-            .map_err(|NotDer| Denial::internal("aws-lc wrote no ECDSA signature")),
+            .map_err(|NotDer| Denial::internal("aws-lc returned an invalid ECDSA signature")),
     }
 }
 

@@ -4,14 +4,14 @@ use super::*;
 use keycore_wire::der::NULL;
 
 /// Encodes an RSA key as PKCS#8 with this AlgorithmIdentifier.
-fn rsa_named(identifier: &[&[u8]], key: &[u8]) -> Vec<u8> {
+fn rsa_pkcs8(identifier: &[&[u8]], key: &[u8]) -> Vec<u8> {
     let parts =
         [element(INTEGER, &[&[0]]), element(SEQUENCE, identifier), element(OCTET_STRING, &[key])];
     element(SEQUENCE, &[&parts[0], &parts[1], &parts[2]])
 }
 
 fn refusal(pkcs8: &[u8]) -> String {
-    let Err(denial) = PrivateKey::import(pkcs8) else { panic!("it was taken in") };
+    let Err(denial) = PrivateKey::import(pkcs8) else { panic!("the key was imported") };
     assert_eq!(denial.refusal.code, RefusalCode::InvalidKey);
     denial.refusal.to_string()
 }
@@ -24,14 +24,14 @@ fn an_rsa_key_imports_with_or_without_null_parameters() {
     let oid = element(OBJECT_IDENTIFIER, &[RSA_ENCRYPTION]);
     let null = element(NULL, &[]);
 
-    let usual = PrivateKey::import(&rsa_named(&[&oid, &null], key)).unwrap();
-    let without_null = PrivateKey::import(&rsa_named(&[&oid], key)).unwrap();
-    assert_eq!(usual.spki().unwrap(), generated.spki().unwrap());
+    let with_null = PrivateKey::import(&rsa_pkcs8(&[&oid, &null], key)).unwrap();
+    let without_null = PrivateKey::import(&rsa_pkcs8(&[&oid], key)).unwrap();
+    assert_eq!(with_null.spki().unwrap(), generated.spki().unwrap());
     assert_eq!(without_null.spki().unwrap(), generated.spki().unwrap());
     assert_eq!(without_null.to_pkcs8().unwrap(), pkcs8);
 
     let pss = element(OBJECT_IDENTIFIER, &[RSASSA_PSS]);
-    assert!(refusal(&rsa_named(&[&pss], key)).contains("RSA-PSS"));
+    assert!(refusal(&rsa_pkcs8(&[&pss], key)).contains("RSA-PSS"));
 }
 
 #[test]
@@ -41,10 +41,10 @@ fn an_unsupported_rsa_size_is_reported() {
         let mut modulus = vec![0x80; bits / 8 + 1];
         modulus[0] = 0;
         let key = element(SEQUENCE, &[&element(INTEGER, &[&[0]]), &element(INTEGER, &[&modulus])]);
-        let message = refusal(&rsa_named(&[&oid], &key));
+        let message = refusal(&rsa_pkcs8(&[&oid], &key));
         assert!(message.contains(&format!("this one has {bits}")), "{message}");
     }
-    assert!(refusal(&rsa_named(&[&oid], b"no key")).contains("no RSA key"));
+    assert!(refusal(&rsa_pkcs8(&[&oid], b"no key")).contains("does not contain a valid RSA key"));
 }
 
 #[test]

@@ -14,7 +14,7 @@ const MODULUS: core::ops::RangeInclusive<usize> = 2048..=8192;
 /// The last byte of an encoded message.
 const TRAILER: u8 = 0xbc;
 
-/// Whether `signature` is that of a digest by a public key, given as RSAPublicKey (RFC 8017,
+/// Verifies `signature` over `digest`. `public` is an RSAPublicKey (RFC 8017,
 /// appendix A.1.1).
 pub(super) fn verify(public: &[u8], hash: Hash, digest: &Digest, signature: &[u8]) -> bool {
     let Some(key) = read(public) else { return false };

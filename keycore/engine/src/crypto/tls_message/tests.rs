@@ -15,7 +15,7 @@ fn server_key_exchange(group: u16, point: &[u8]) -> Vec<u8> {
     [&[1; 56][..], DOWNGRADE_SENTINEL, &[NAMED_CURVE, high, low, length], point].concat()
 }
 
-/// The public half of a new key, as a server sends it.
+/// The public key of a new key pair, as a server sends it.
 fn point_of(curve: &'static Algorithm) -> Vec<u8> {
     PrivateKey::generate(curve).unwrap().compute_public_key().unwrap().as_ref().to_vec()
 }
@@ -54,7 +54,7 @@ fn accepts_tls12_server_key_exchanges_on_each_group() {
 #[test]
 fn refuses_everything_near_a_tls13_handshake() {
     let good = certificate_verify(SERVER_CONTEXT, 32);
-    let mut seen = vec![
+    let mut messages = vec![
         certificate_verify(b"TLS 1.3, client CertificateVerify", 32),
         certificate_verify(b"TLS 1.3, server CertificateVerifz", 32),
         certificate_verify(SERVER_CONTEXT, 0),
@@ -73,9 +73,9 @@ fn refuses_everything_near_a_tls13_handshake() {
     for byte in 0..PADDING_LEN + SERVER_CONTEXT.len() + 1 {
         let mut flipped = good.clone();
         flipped[byte] ^= 1;
-        seen.push(flipped);
+        messages.push(flipped);
     }
-    for message in seen {
+    for message in messages {
         assert!(
             TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err(),
             "{message:02x?}"
@@ -87,9 +87,9 @@ fn refuses_everything_near_a_tls13_handshake() {
 fn refuses_everything_near_a_tls12_key_exchange() {
     let point = point_of(&ECDH_P256);
     let good = server_key_exchange(23, &point);
-    let with = |at: usize, value: u8| {
+    let with = |index: usize, value: u8| {
         let mut changed = good.clone();
-        changed[at] = value;
+        changed[index] = value;
         changed
     };
     let mut another_form = point.clone();

@@ -32,13 +32,13 @@ fn body<T: Operation>(operation: &T) -> Vec<u8> {
 fn requests() -> Vec<Vec<u8>> {
     let mut requests: Vec<_> = Request::TABLE.iter().map(|(_, name)| sample(name)).collect();
     requests.sort_unstable_by_key(|body| body[0]);
-    requests.extend(variants_of_management());
-    requests.extend(variants_of_use());
-    requests.extend(variants_of_new_keys());
+    requests.extend(management_variants());
+    requests.extend(key_usage_variants());
+    requests.extend(key_creation_variants());
     requests
 }
 
-fn variants_of_management() -> Vec<Vec<u8>> {
+fn management_variants() -> Vec<Vec<u8>> {
     let key = KeyId([0xaa; 16]);
     let name = || -> UserName { "web".parse().unwrap() };
     vec![
@@ -63,7 +63,7 @@ fn variants_of_management() -> Vec<Vec<u8>> {
     ]
 }
 
-fn variants_of_use() -> Vec<Vec<u8>> {
+fn key_usage_variants() -> Vec<Vec<u8>> {
     let key = KeyId([0xaa; 16]);
     let sign = |mechanism, prehashed| body(&SignData { key, mechanism, prehashed, data: b"data" });
     let encrypt = |mechanism, iv| body(&Encrypt { key, mechanism, iv, data: b"data" });
@@ -95,7 +95,7 @@ fn variants_of_use() -> Vec<Vec<u8>> {
     ]
 }
 
-fn variants_of_new_keys() -> Vec<Vec<u8>> {
+fn key_creation_variants() -> Vec<Vec<u8>> {
     let key = KeyId([0xaa; 16]);
     let idempotency_key = IdempotencyKey([2; 16]);
     let plain = || KeyTemplate::new("derived".parse().unwrap(), Attributes::SIGN);

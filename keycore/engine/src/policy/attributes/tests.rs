@@ -104,21 +104,23 @@ const USAGES: &[(KeyAlgorithm, &str)] = &[
 /// keys that may sign and decrypt. That setting must allow nothing else.
 #[test]
 fn usages_must_belong_to_one_purpose_of_the_key_type() {
-    let more = set("sign verify encrypt decrypt pkcs1-decrypt");
+    let sign_and_decrypt = set("sign verify encrypt decrypt pkcs1-decrypt");
     for (algorithm, purposes) in USAGES {
         let purposes: Vec<_> = purposes.split('|').map(set).collect();
         for bits in 0..1024_u32 {
             let usage = Attributes::try_from(bits).unwrap();
             let is_pkcs1_alone = usage.has(Attribute::Pkcs1Decrypt)
                 && !usage.has_any(set("encrypt decrypt wrap unwrap"));
-            let one = purposes.iter().any(|purpose| purpose.has_all(usage)) && !is_pkcs1_alone;
-            let both = algorithm.is_rsa() && more.has_all(usage) && !is_pkcs1_alone;
+            let has_one_purpose =
+                purposes.iter().any(|purpose| purpose.has_all(usage)) && !is_pkcs1_alone;
+            let signs_and_decrypts =
+                algorithm.is_rsa() && sign_and_decrypt.has_all(usage) && !is_pkcs1_alone;
             let requested = usage.with(Attributes::DEFAULT);
             let is_allowed = |rsa| check_compatible(*algorithm, requested, rsa).is_ok();
-            assert_eq!(is_allowed(RsaPurposes::One), one, "{algorithm}: {usage}");
+            assert_eq!(is_allowed(RsaPurposes::One), has_one_purpose, "{algorithm}: {usage}");
             assert_eq!(
                 is_allowed(RsaPurposes::SignAndDecrypt),
-                one || both,
+                has_one_purpose || signs_and_decrypts,
                 "{algorithm}: {usage}"
             );
         }
@@ -127,7 +129,7 @@ fn usages_must_belong_to_one_purpose_of_the_key_type() {
 
 #[test]
 fn wrapping_and_derivation_keys_are_sensitive_and_not_extractable() {
-    for (usage, may_leave) in [
+    for (usage, may_be_extractable) in [
         ("sign verify", true),
         ("encrypt decrypt", true),
         ("wrap unwrap", false),
@@ -135,12 +137,12 @@ fn wrapping_and_derivation_keys_are_sensitive_and_not_extractable() {
         ("unwrap", false),
         ("derive", false),
     ] {
-        let check = |besides| {
-            check_compatible(KeyAlgorithm::Aes256, set(usage).with(set(besides)), RsaPurposes::One)
+        let check = |extra| {
+            check_compatible(KeyAlgorithm::Aes256, set(usage).with(set(extra)), RsaPurposes::One)
                 .is_ok()
         };
-        assert_eq!(check("sensitive extractable"), may_leave, "{usage}");
-        assert_eq!(check(""), may_leave, "{usage}");
+        assert_eq!(check("sensitive extractable"), may_be_extractable, "{usage}");
+        assert_eq!(check(""), may_be_extractable, "{usage}");
         assert!(check("sensitive"), "{usage}");
     }
     for bound in ["tls-server sensitive extractable", "tls-client sensitive extractable"] {
@@ -150,10 +152,10 @@ fn wrapping_and_derivation_keys_are_sensitive_and_not_extractable() {
 
 #[test]
 fn attributes_reflect_the_origin_of_a_key() {
-    let of = |origin, names| {
+    let attributes_for = |origin, names| {
         for_new_key(origin, KeyAlgorithm::Aes256, &template(set(names)), RsaPurposes::One).ok()
     };
-    for (origin, requested, got) in [
+    for (origin, requested, expected_names) in [
         (
             Origin::Generated,
             "sign sensitive",
@@ -168,7 +170,11 @@ fn attributes_reflect_the_origin_of_a_key() {
         (Origin::Imported, "sign sensitive", "sign sensitive private"),
         (Origin::Imported, "wrap sensitive", "wrap sensitive private"),
     ] {
-        assert_eq!(of(origin, requested), Some(set(got)), "{origin:?} {requested}");
+        assert_eq!(
+            attributes_for(origin, requested),
+            Some(set(expected_names)),
+            "{origin:?} {requested}"
+        );
     }
 }
 
@@ -203,8 +209,8 @@ fn templates_are_for_keys_that_wrap() {
 fn attributes_change_in_the_direction_of_the_table() {
     for rule in ATTRIBUTE_RULES {
         for on in [false, true] {
-            let now = Attributes::NONE.set(rule.attribute, !on);
-            let may = |by_admin| check_change(now, rule.attribute, on, by_admin).is_ok();
+            let current = Attributes::NONE.set(rule.attribute, !on);
+            let is_allowed = |by_admin| check_change(current, rule.attribute, on, by_admin).is_ok();
             let expected = match rule.change {
                 Change::Never => (false, false),
                 Change::On => (on, false),
@@ -212,7 +218,12 @@ fn attributes_change_in_the_direction_of_the_table() {
                 Change::Both => (true, false),
                 Change::Admin => (false, true),
             };
-            assert_eq!((may(false), may(true)), expected, "{} to {on}", rule.attribute);
+            assert_eq!(
+                (is_allowed(false), is_allowed(true)),
+                expected,
+                "{} to {on}",
+                rule.attribute
+            );
         }
     }
 }

@@ -37,7 +37,7 @@ fn requested(names: &str) -> KeyTemplate {
 
 #[test]
 fn wrapping_requires_compatible_attributes() {
-    for (wrapping, target, may) in [
+    for (wrapping, target, allowed) in [
         ("wrap local", "extractable sensitive", true),
         ("wrap local", "extractable", true),
         ("wrap local", "sensitive", false),
@@ -49,7 +49,11 @@ fn wrapping_requires_compatible_attributes() {
         ("wrap local", "extractable wrap-with-trusted", false),
         ("wrap local trusted", "extractable wrap-with-trusted", true),
     ] {
-        assert_eq!(check_wrap(&key(wrapping), &key(target)).is_ok(), may, "{wrapping} | {target}");
+        assert_eq!(
+            check_wrap(&key(wrapping), &key(target)).is_ok(),
+            allowed,
+            "{wrapping} | {target}"
+        );
     }
     let template = AttributeTemplate { on: Attributes::SIGN, off: set("decrypt") };
     let with_template = KeyInfo { wrap_template: Some(template), ..key("wrap local") };
