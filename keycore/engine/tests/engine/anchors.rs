@@ -108,12 +108,12 @@ fn a_rolled_back_log_is_refused_until_the_loss_is_accepted() {
     // An older copy of the log and a missing log are both refused. Accepting a loss is valid for
     // one anchor only.
     copy_log(old.path(), dir.path());
-    let Err(OpenError::AuditRolledBack(lost)) = run_engine(&[], 1) else {
+    let Err(OpenError::AuditRolledBack(rollback)) = run_engine(&[], 1) else {
         panic!("the engine started")
     };
-    assert_eq!((lost.replica, lost.anchored), (0, 10));
-    assert!(lost.to_string().contains("ends at record 4"), "{lost}");
-    assert!(lost.to_string().contains("accept-audit-loss = [\"0@10\"]"), "{lost}");
+    assert_eq!((rollback.replica, rollback.anchored), (0, 10));
+    assert!(rollback.to_string().contains("ends at record 4"), "{rollback}");
+    assert!(rollback.to_string().contains("accept-audit-loss = [\"0@10\"]"), "{rollback}");
     std::fs::remove_dir_all(dir.path().join("engine-0")).unwrap();
     assert!(matches!(run_engine(&[], 1), Err(OpenError::AuditRolledBack(_))));
     assert!(matches!(run_engine(&[(0, 9), (1, 10)], 1), Err(OpenError::AuditRolledBack(_))));
@@ -155,10 +155,10 @@ fn a_rewritten_log_does_not_match_its_anchor() {
     write_records(&forged_world, &engine, 9);
     engine.sync_audit().unwrap();
     drop(engine);
-    let Err(OpenError::AuditRolledBack(lost)) = open(&world, forged.path(), &[]) else {
+    let Err(OpenError::AuditRolledBack(rollback)) = open(&world, forged.path(), &[]) else {
         panic!("the engine started")
     };
-    assert!(lost.to_string().contains("has another record there"), "{lost}");
+    assert!(rollback.to_string().contains("has another record there"), "{rollback}");
     assert!(verify(forged.path(), Trust::default()).is_ok());
 }
 
@@ -199,8 +199,8 @@ fn nothing_is_served_until_the_log_is_checked_against_a_late_anchor() {
     other.engine.checkpoint_audit(other.now()).unwrap();
     let refused = late.client().login("root", PASSWORD).unwrap_err();
     assert_eq!(refused.code, RefusalCode::AuditUnavailable);
-    let lost = late.engine.checkpoint_audit(late.now()).unwrap_err();
-    assert!(matches!(lost, NotaryError::RolledBack(_)), "{lost}");
+    let rollback = late.engine.checkpoint_audit(late.now()).unwrap_err();
+    assert!(matches!(rollback, NotaryError::RolledBack(_)), "{rollback}");
 }
 
 /// Appending to a mismatched log would prove nothing, and would make it look like the right one.

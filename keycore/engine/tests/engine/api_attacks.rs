@@ -133,9 +133,9 @@ fn wrap_and_unwrap_into_conflicting_roles() {
     let (_world, replica) = target_engine();
     let mut web = replica.client_of("web");
     // A key that wraps is not extractable, so it can't get a second handle.
-    let leaving = Attributes::WRAP.with(EXTRACTABLE);
+    let extractable_wrap = Attributes::WRAP.with(EXTRACTABLE);
     assert_eq!(
-        web.refused(&generate(KeyAlgorithm::Aes256, leaving, "w")),
+        web.refused(&generate(KeyAlgorithm::Aes256, extractable_wrap, "w")),
         RefusalCode::InvalidAttributes
     );
     let kek = generate_aes(&mut web, Attributes::WRAP, "kek");
@@ -407,10 +407,13 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext() {
 
     let decrypt = |mechanism, data| Decrypt { key, mechanism, iv: &[], data };
     for _ in 0..2 {
-        let got = web.call(&decrypt(CipherMechanism::RsaPkcs1, &padded)).unwrap().bytes;
-        let got = got.expose();
-        assert!(got.len() < signature.len() - 10);
-        assert!(got.len() < 8 || !signature.windows(got.len()).any(|part| part == got));
+        let decrypted = web.call(&decrypt(CipherMechanism::RsaPkcs1, &padded)).unwrap().bytes;
+        let decrypted = decrypted.expose();
+        assert!(decrypted.len() < signature.len() - 10);
+        assert!(
+            decrypted.len() < 8
+                || !signature.windows(decrypted.len()).any(|part| part == decrypted)
+        );
     }
     let oaep = CipherMechanism::RsaOaep { hash: Hash::Sha256, label: &[] };
     assert_eq!(web.refused(&decrypt(oaep, &padded)), RefusalCode::DecryptionFailed);

@@ -22,10 +22,10 @@ fn both_records_of_a_change_have_the_same_connection_operation_and_time() {
     });
     let begun: Vec<_> = records.iter().filter(|(begun, _)| *begun).collect();
     assert!(begun.len() >= 3, "the cluster, the first admin, a user and a key: {}", begun.len());
-    for (_, of) in begun {
+    for (_, fields) in begun {
         assert!(
-            records.iter().any(|(begun, other)| !begun && other == of),
-            "{of:?} has no outcome"
+            records.iter().any(|(begun, other)| !begun && other == fields),
+            "{fields:?} has no outcome"
         );
     }
 }

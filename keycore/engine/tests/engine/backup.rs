@@ -26,7 +26,7 @@ use crate::quorum::{OwnKey, propose, register};
 use crate::{named_keys, objects};
 
 /// Records that mark audit logs as being on another machine after a restore.
-const ELSEWHERE: Kind = Kind(56);
+const RESTORED_ANCHOR: Kind = Kind(56);
 
 /// An in-memory backup directory.
 #[derive(Clone, Default)]
@@ -211,8 +211,8 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
         (&page.backups[..], &page.damaged[..], page.more),
         (&[info.clone()][..], &[][..], false)
     );
-    let kept_session = web.login("web", PASSWORD).unwrap_err().code;
-    assert_eq!(kept_session, RefusalCode::AccountLocked);
+    let login_refusal = web.login("web", PASSWORD).unwrap_err().code;
+    assert_eq!(login_refusal, RefusalCode::AccountLocked);
     let token = old.client().login("root", PASSWORD).unwrap().token;
 
     let (world, new) = fresh();
@@ -272,15 +272,16 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
     let token = later.client().login("web", PASSWORD).unwrap().token;
     new.client().call(&Resume { token }).unwrap();
 
-    let what =
+    let recorded =
         new.audit.map(&new.engine, |entry| (entry.operation.to_owned(), entry.detail.to_owned()));
     assert!(
-        what.iter()
+        recorded
+            .iter()
             .any(|(operation, detail)| operation == "AuditRestored"
                 && detail.contains("anchored at"))
     );
     let expected = format!("cluster {} at revision {}", content.cluster, content.revision);
-    assert!(what.contains(&("BackupEnd".to_owned(), expected)), "{what:?}");
+    assert!(recorded.contains(&("BackupEnd".to_owned(), expected)), "{recorded:?}");
 }
 
 fn verify_p256(spki: &[u8], message: &[u8], signature: &[u8]) {
@@ -300,15 +301,15 @@ fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
     let (_, file) = backup(&old, &backups);
     let (_world, new) = fresh();
     let mut client = new.client();
-    let flipped = |at: usize| {
+    let flipped = |index: usize| {
         let mut file = file.clone();
-        file[at] ^= 1;
+        file[index] ^= 1;
         file
     };
     // A digit whose last bit is flipped is still a digit.
     let time = file.windows(8).position(|bytes| bytes == b"time-ms=").unwrap() + 10;
-    for (what, file, fill, code, expected) in [
-        ("another's", file.clone(), 2, RefusalCode::WrongIdentity, "does not open"),
+    for (case, file, fill, code, expected) in [
+        ("wrong identity", file.clone(), 2, RefusalCode::WrongIdentity, "does not open"),
         ("header", flipped(time), 1, RefusalCode::BadBackup, "header was changed"),
         ("first chunk", flipped(900), 1, RefusalCode::BadBackup, "at 0 bytes"),
         ("second chunk", flipped(70_000), 1, RefusalCode::BadBackup, "at 65552 bytes"),
@@ -319,14 +320,14 @@ fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
         ("empty", Vec::new(), 1, RefusalCode::BadBackup, "truncated"),
     ] {
         let refusal = restore(&mut client, &file, fill).unwrap_err();
-        assert_eq!(refusal.code, code, "{what}: {refusal}");
-        assert!(refusal.detail.contains(expected), "{what}: {refusal}");
+        assert_eq!(refusal.code, code, "{case}: {refusal}");
+        assert!(refusal.detail.contains(expected), "{case}: {refusal}");
         assert_eq!(
             client.refused(&BackupEnd),
             RefusalCode::BadBackup,
-            "{what}: the restore was aborted"
+            "{case}: the restore was aborted"
         );
-        assert_eq!(state(&new).state, ClusterState::Uninitialized, "{what}");
+        assert_eq!(state(&new).state, ClusterState::Uninitialized, "{case}");
     }
     let begin = BackupRestore { identity: identity_text(1), rehearse: false };
     client.call(&begin).unwrap();
@@ -347,7 +348,7 @@ fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
     }
     client.call(&begin).unwrap();
     let rest = BackupChunk { offset: sent.len() as u64, bytes: &file[sent.len()..] };
-    assert_eq!(abandoned.refused(&rest), RefusalCode::BadBackup, "another has taken its place");
+    assert_eq!(abandoned.refused(&rest), RefusalCode::BadBackup, "a newer restore replaced it");
     restore(&mut client, &file, 1).unwrap();
     assert_eq!(abandoned.refused(&BackupEnd), RefusalCode::BadBackup);
     assert_eq!(state(&new).keys, 300);
@@ -459,7 +460,7 @@ fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
         replica.engine.backup_if_due(replica.now())
     };
     let mut first = run_schedule(0).unwrap().unwrap();
-    assert_eq!(run_schedule(1).unwrap(), None, "the other one has made it");
+    assert_eq!(run_schedule(1).unwrap(), None, "the other replica made the backup");
     world.advance(hour * 23);
     assert_eq!((run_schedule(0).unwrap(), run_schedule(1).unwrap()), (None, None));
     for day in 1..6 {
@@ -523,11 +524,11 @@ fn a_backup_on_demand_is_made_once_when_it_is_approved() {
     root.call(&QuorumSetValue { service: QuorumService::Cluster, value: 2 }).unwrap();
     assert_eq!(root.refused(&BackupCreate), RefusalCode::QuorumRequired);
     let token = propose(&mut root, &BackupCreate).unwrap();
-    for (at, (user, key)) in keys.iter().enumerate() {
+    for (approvals, (user, key)) in keys.iter().enumerate() {
         assert_eq!(
             (backups.names().len(), root.refused(&BackupCreate)),
             (0, RefusalCode::QuorumRequired),
-            "{at}"
+            "{approvals}"
         );
         let signature = key.sign(&token.text);
         root.call(&QuorumApprove { token: token.id, approver: name(user), signature }).unwrap();
@@ -544,7 +545,7 @@ fn finish_rotation(replica: &Replica) {
             return;
         }
     }
-    panic!("the rotation does not end");
+    panic!("the rotation did not complete");
 }
 
 #[test]
@@ -601,8 +602,8 @@ fn anchored() -> (World, Replica, MemoryDirectory) {
 fn check_logs(world: &World) {
     let fifth = world.open(world.store(), 5, 99).unwrap();
     assert_eq!(state(&fifth).state, ClusterState::Active);
-    let cut_off = world.open(world.store(), 0, 99).err().unwrap();
-    assert!(matches!(cut_off, OpenError::AuditRolledBack(_)), "{cut_off}");
+    let error = world.open(world.store(), 0, 99).err().unwrap();
+    assert!(matches!(error, OpenError::AuditRolledBack(_)), "{error}");
 }
 
 #[test]
@@ -611,10 +612,10 @@ fn local_and_remote_anchors_stay_distinct_throughout_a_rotation() {
     let (_, file) = backup(&old, &backups);
     let (world, new) = fresh();
     restore(&mut new.client(), &file, 1).unwrap();
-    let elsewhere = || world.store().scan(ELSEWHERE, None, None, 9).unwrap().len();
-    assert_eq!(elsewhere(), 2);
+    let restored_anchors = || world.store().scan(RESTORED_ANCHOR, None, None, 9).unwrap().len();
+    assert_eq!(restored_anchors(), 2);
     new.engine.checkpoint_audit(new.now()).unwrap();
-    assert_eq!(elsewhere(), 1, "the log of replica 0 is here now");
+    assert_eq!(restored_anchors(), 1, "the log of replica 0 is here now");
     new.client_of("root").call(&RotateClusterKey).unwrap();
     check_logs(&world);
     let mut batches = 0;

@@ -113,7 +113,7 @@ fn every_page_is_found_from_the_index() {
         .filter_map(|page| Some(page.strip_prefix("docs/")?.to_owned()))
         .filter(|page| page != "README.md" && !index.contains(page))
         .collect();
-    assert!(missing.is_empty(), "docs/README.md does not lead to {missing:?}");
+    assert!(missing.is_empty(), "docs/README.md does not link to {missing:?}");
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn the_security_claims_cover_every_actor_and_asset() {
         .collect();
     let heading = overview.lines().find(|line| line.starts_with("| actor |")).unwrap();
     assert_eq!(cells(heading)[2..], ASSETS);
-    let mut answered = 0;
+    let mut cell_count = 0;
     for (actor, line) in &actors {
         let row = cells(line);
         assert_eq!(row.len(), 2 + ASSETS.len(), "{line}");
@@ -140,17 +140,20 @@ fn the_security_claims_cover_every_actor_and_asset() {
         let assets: Vec<_> = table[1..].iter().map(|row| row[0]).collect();
         assert_eq!(assets, ASSETS, "{actor}");
         for (cell, row) in row[2..].iter().zip(&table[1..]) {
-            let [asset, stops, nothing_stops] = row[..] else { panic!("{actor}: {row:?}") };
-            assert!(!stops.is_empty(), "{actor}, {asset}: name the mitigation, or write `nothing`");
-            // Bold text marks an unmitigated risk, which the section has to describe.
-            let open = cell.contains("**") && stops != "nothing";
+            let [asset, mitigation, residual_risk] = row[..] else { panic!("{actor}: {row:?}") };
             assert!(
-                !open || !nothing_stops.is_empty(),
-                "{actor}, {asset}: {cell}, and nothing is named"
+                !mitigation.is_empty(),
+                "{actor}, {asset}: name the mitigation, or write `nothing`"
             );
-            answered += 1;
+            // Bold text marks an unmitigated risk, which the section has to describe.
+            let open = cell.contains("**") && mitigation != "nothing";
+            assert!(
+                !open || !residual_risk.is_empty(),
+                "{actor}, {asset}: {cell}, but no risk is described"
+            );
+            cell_count += 1;
         }
     }
-    assert_eq!(sections.next(), None, "a section of somebody who is not in the overview");
-    assert!(answered >= 13 * ASSETS.len(), "{answered} cells");
+    assert_eq!(sections.next(), None, "a section for an actor who is not in the overview");
+    assert!(cell_count >= 13 * ASSETS.len(), "{cell_count} cells");
 }

@@ -93,9 +93,9 @@ fn a_hello_comes_first_and_once() {
         body
     };
     let mut raw = replica.raw_client();
-    let answered = raw.send(&[2]);
+    let reply = raw.send(&[2]);
     assert_eq!(
-        (answered.body[..2].to_vec(), answered.close),
+        (reply.body[..2].to_vec(), reply.close),
         (vec![1, RefusalCode::HelloExpected.code()], true)
     );
     assert!(replica.raw_client().send(&body(*b"GET ")).close);
@@ -119,8 +119,8 @@ fn bad_requests_are_refused_without_closing_the_connection() {
         (&[0x42, 1, 2, 3, 4], RefusalCode::Malformed),
         (&[0x02, 0], RefusalCode::Malformed),
     ] {
-        let answered = client.send(body);
-        assert_eq!((answered.body[1], answered.close), (code.code(), false));
+        let reply = client.send(body);
+        assert_eq!((reply.body[1], reply.close), (code.code(), false));
     }
     assert_eq!(client.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::NotLoggedIn);
     assert_eq!(client.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
@@ -156,8 +156,8 @@ fn random_bodies_never_panic_or_close_the_connection() {
     runner
         .run(&bodies, |(opcode, content)| {
             let body = [&[opcode], &content[..]].concat();
-            let answered = client.borrow_mut().send(&body);
-            proptest::prop_assert!(!answered.close && !answered.body.is_empty());
+            let reply = client.borrow_mut().send(&body);
+            proptest::prop_assert!(!reply.close && !reply.body.is_empty());
             Ok(())
         })
         .unwrap();

@@ -21,18 +21,18 @@ const RESTORED: Kind = Kind(44);
 /// Returns the generations of the cluster key that records were sealed with.
 fn generations(store: &mut dyn Store) -> Vec<u32> {
     let sealed = store.walk(None, 10_000).unwrap();
-    let of = |sealed: &[u8]| match sealed[0] {
+    let generation_of = |sealed: &[u8]| match sealed[0] {
         1 => 1,
         _ => u32::from_be_bytes(sealed[1..5].try_into().unwrap()),
     };
     let kept = sealed.iter().filter(|(kind, _)| *kind != CLUSTER);
-    let mut generations: Vec<_> = kept.map(|(_, record)| of(&record.sealed)).collect();
+    let mut generations: Vec<_> = kept.map(|(_, record)| generation_of(&record.sealed)).collect();
     generations.sort_unstable();
     generations.dedup();
     generations
 }
 
-fn make_keys(replica: &Replica, labels: core::ops::Range<usize>) {
+fn generate_keys(replica: &Replica, labels: core::ops::Range<usize>) {
     let mut web = replica.client_of("web");
     for n in labels {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("key-{n}"));
@@ -66,10 +66,10 @@ fn finish(replica: &Replica) {
         match reseal(replica) {
             Resealed::Batch => {}
             Resealed::Complete => return,
-            Resealed::Idle => panic!("it is not its turn"),
+            Resealed::Idle => panic!("another replica holds the claim"),
         }
     }
-    panic!("it does not end");
+    panic!("the rotation did not complete");
 }
 
 fn generation(replica: &Replica) -> u32 {
@@ -80,7 +80,7 @@ fn generation(replica: &Replica) -> u32 {
 fn all_records_are_resealed_while_two_replicas_serve() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    make_keys(&first, 0..200);
+    generate_keys(&first, 0..200);
     let mut first_client = first.client_of("web");
     let mut second_client = second.client_of("web");
     assert_eq!(generations(&mut *world.store()), [1]);
@@ -91,7 +91,7 @@ fn all_records_are_resealed_while_two_replicas_serve() {
     assert_eq!((status.generation, progress.done), (Some(2), 0));
     assert_eq!(root.refused(&RotateClusterKey), RefusalCode::WrongClusterState);
     // The sibling has not seen the rotation yet, but reads and writes with the new generation, too.
-    make_keys(&second, 200..210);
+    generate_keys(&second, 200..210);
     assert_eq!(generations(&mut *world.store()), [1, 2]);
     let mut batches = 0;
     while reseal(&first) == Resealed::Batch {
@@ -99,7 +99,10 @@ fn all_records_are_resealed_while_two_replicas_serve() {
         assert_eq!(reseal(&second), Resealed::Idle, "one at a time");
         assert_eq!(sign_with_all(&mut first_client), 210 + batches - 1);
         assert_eq!(sign_with_all(&mut second_client), 210 + batches - 1);
-        make_keys(if batches % 2 == 0 { &first } else { &second }, 1000 + batches..1001 + batches);
+        generate_keys(
+            if batches % 2 == 0 { &first } else { &second },
+            1000 + batches..1001 + batches,
+        );
         let reported =
             first.client().call(&ClusterInfo).unwrap().unseal.unwrap().resealing.unwrap();
         assert!(
@@ -163,7 +166,7 @@ fn tokens_last_until_the_old_generation_is_dropped() {
 #[test]
 fn another_replica_resumes_a_dead_replicas_rotation() {
     let (world, first) = World::active();
-    make_keys(&first, 0..100);
+    generate_keys(&first, 0..100);
     first.client_of("root").call(&RotateClusterKey).unwrap();
     assert_eq!(reseal(&first), Resealed::Batch);
     drop(first);
@@ -178,7 +181,7 @@ fn another_replica_resumes_a_dead_replicas_rotation() {
 #[test]
 fn a_damaged_record_keeps_the_old_generation_and_is_named() {
     let (world, replica) = World::active();
-    make_keys(&replica, 0..3);
+    generate_keys(&replica, 0..3);
     let mut store = world.store();
     let secret = Kind(5);
     let damaged = store.scan(secret, None, None, 1).unwrap().remove(0);
@@ -197,7 +200,7 @@ fn a_damaged_record_keeps_the_old_generation_and_is_named() {
 fn the_unseal_method_changes_while_replicas_serve() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    make_keys(&first, 0..3);
+    generate_keys(&first, 0..3);
     let mut root = first.client_of("root");
     let change = |method, secret: Option<&[u8]>| ChangeUnseal {
         method,
@@ -227,7 +230,7 @@ fn the_unseal_method_changes_while_replicas_serve() {
     assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded);
     // Both replicas keep running. The second one receives the new key, so it can follow a rotation.
     second.follow();
-    make_keys(&second, 3..5);
+    generate_keys(&second, 3..5);
     let run_maintenance =
         |replica: &Replica| replica.engine.run_maintenance(replica.now()).unwrap();
     run_maintenance(&first);
@@ -254,7 +257,7 @@ fn the_unseal_method_changes_while_replicas_serve() {
 fn an_unseal_change_waits_for_replicas_to_follow_a_rotation() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    make_keys(&first, 0..1);
+    generate_keys(&first, 0..1);
     let mut root = first.client_of("root");
     root.call(&RotateClusterKey).unwrap();
     let secret = || Some(Secret::new(b"correct horse battery staple".to_vec()));
@@ -307,7 +310,7 @@ fn a_failure_to_build_the_reply_keeps_the_old_unseal_method() {
 fn a_replica_that_missed_the_handover_stops_serving() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    make_keys(&first, 0..1);
+    generate_keys(&first, 0..1);
     let mut second_client = second.client_of("web");
     assert_eq!(sign_with_all(&mut second_client), 1);
     let key = second_client.call(&ListKeys { after: None, limit: 1 }).unwrap().keys[0].id;
@@ -356,7 +359,7 @@ fn a_replica_that_missed_the_handover_stops_serving() {
 fn a_replica_that_was_left_behind_neither_reseals_nor_presents_a_certificate() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    make_keys(&first, 0..1);
+    generate_keys(&first, 0..1);
     let mut root = first.client_of("root");
     let request = csr(&mut root);
     Ca::new().set(&mut root, &request).unwrap();
@@ -392,7 +395,7 @@ fn a_replica_that_was_left_behind_neither_reseals_nor_presents_a_certificate() {
 fn a_stalled_replica_forgets_a_cluster_that_was_replaced() {
     let (world, first) = World::active();
     let second = world.replica(1);
-    make_keys(&first, 0..1);
+    generate_keys(&first, 0..1);
     let mut second_client = second.client_of("web");
     assert_eq!(sign_with_all(&mut second_client), 1);
     let cluster = first.client().call(&ClusterInfo).unwrap().cluster.unwrap();

@@ -25,7 +25,7 @@ mod history;
 mod recording;
 
 use check::Expected;
-use disk::{Disk, Left};
+use disk::{Disk, Survivors};
 use recording::Event;
 
 /// Number of random subsets of the unsynced writes to try per cut. `KEYCORE_CRASH_SEEDS` overrides
@@ -47,7 +47,7 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
     let (queue, cuts) = mpsc::sync_channel(4 * workers);
     let cuts = Mutex::new(cuts);
     let failed = AtomicBool::new(false);
-    let created = std::thread::scope(|scope| {
+    let image_count = std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 let next = || cuts.lock().ok()?.recv().ok();
@@ -59,18 +59,18 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
                 }
             });
         }
-        let created = make_cuts(&events, seeds, &queue);
+        let image_count = make_cuts(&events, seeds, &queue);
         drop(queue);
-        created
+        image_count
     });
     assert!(!failed.into_inner(), "see above");
-    println!("{writes} writes and {syncs} syncs, {created} different disks after a power cut");
+    println!("{writes} writes and {syncs} syncs, {image_count} different disks after a power cut");
 }
 
 /// A disk image after a power cut, and its expected state.
 struct Cut {
     /// Description for the failure message: the interrupted call and the surviving writes.
-    what: String,
+    description: String,
     image: disk::Image,
     expected: Expected,
 }
@@ -80,18 +80,18 @@ fn make_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Cut>) -> usi
     let mut disk = Disk::default();
     let mut expected = Expected::default();
     let mut seen = HashSet::new();
-    for (at, event) in events.iter().enumerate() {
+    for (index, event) in events.iter().enumerate() {
         if let Event::Acknowledged(line) = event {
             expected.acknowledge(line);
             continue;
         }
         disk.apply(event);
-        let picks = (0..seeds).map(|seed| Left::Picked(seed << 32 | at as u64));
-        for left in [Left::Nothing, Left::Everything].into_iter().chain(picks) {
-            let image = disk.after_power_cut(left);
+        let picks = (0..seeds).map(|seed| Survivors::Picked(seed << 32 | index as u64));
+        for survivors in [Survivors::Nothing, Survivors::Everything].into_iter().chain(picks) {
+            let image = disk.after_power_cut(survivors);
             if seen.insert((image.digest(), expected.acknowledged())) {
-                let what = format!("event {at}, {event}: {left:?}");
-                queue.send(Cut { what, image, expected: expected.clone() }).unwrap();
+                let description = format!("event {index}, {event}: {survivors:?}");
+                queue.send(Cut { description, image, expected: expected.clone() }).unwrap();
             }
         }
     }
@@ -104,8 +104,8 @@ fn check_cut(cut: &Cut) -> bool {
     let good = catch_unwind(AssertUnwindSafe(|| cut.expected.check(directory.path()))).is_ok();
     if !good {
         eprintln!(
-            "that was a power cut at {}; acknowledged: {}",
-            cut.what,
+            "failed after a power cut at {}; acknowledged: {}",
+            cut.description,
             cut.expected.acknowledged()
         );
     }

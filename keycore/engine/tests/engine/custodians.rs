@@ -81,11 +81,11 @@ fn the_old_method_is_valid_until_the_shares_are_confirmed() {
         2
     );
 
-    let assert_audited = |replica: &Replica, what: &str| {
+    let assert_audited = |replica: &Replica, expected: &str| {
         let lines = replica
             .audit
             .map(&replica.engine, |entry| format!("{} {}", entry.operation, entry.detail));
-        assert!(lines.iter().any(|line| line == what), "{lines:?}");
+        assert!(lines.iter().any(|line| line == expected), "{lines:?}");
         assert!(!lines.iter().any(|line| line.contains("hsm-unseal-share")), "{lines:?}");
     };
     assert_audited(&first, "PrepareCustodians 2 of 3 custodians");
@@ -117,13 +117,13 @@ fn confirmation_needs_valid_shares_of_the_latest_preparation() {
     let replaced = prepare(&mut root);
     let shares = prepare(&mut root);
     assert_eq!(root.refused(&confirmation(&replaced)), RefusalCode::WrongClusterState);
-    let ours = Share::parse(SharePurpose::Unseal, shares[0].expose()).unwrap();
-    let forged = Share::split(SharePurpose::Unseal, ours.of(), &[1; 32], 2, 3).unwrap();
+    let genuine = Share::parse(SharePurpose::Unseal, shares[0].expose()).unwrap();
+    let forged = Share::split(SharePurpose::Unseal, genuine.of(), &[1; 32], 2, 3).unwrap();
     let forged: Vec<_> =
         forged.iter().map(|share| Secret::new(share.as_bytes().to_vec())).collect();
-    let of_four = Share::split(SharePurpose::Unseal, ours.of(), &[1; 32], 2, 4).unwrap();
+    let of_four = Share::split(SharePurpose::Unseal, genuine.of(), &[1; 32], 2, 4).unwrap();
     let from_other_split = Secret::new(of_four[3].as_bytes().to_vec());
-    let copy = |at: usize| shares[at].duplicate();
+    let copy = |index: usize| shares[index].duplicate();
     for wrong in [
         vec![copy(0)],
         vec![copy(0), copy(0)],

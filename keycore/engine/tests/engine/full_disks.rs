@@ -79,7 +79,11 @@ fn the_outcome_of_a_change_is_recorded_once_space_is_freed() {
         }
         let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
         assert_eq!(web.refused(&request), RefusalCode::AuditUnavailable);
-        assert_eq!(web.refused(&request), RefusalCode::AuditUnavailable, "none of this is begun");
+        assert_eq!(
+            web.refused(&request),
+            RefusalCode::AuditUnavailable,
+            "the retry is not started"
+        );
         replica.audit.broken.store(false, Ordering::SeqCst);
         replica.engine.flush_audit().unwrap();
         assert_eq!(outcomes(&replica, "GenerateKey"), [Outcome::Begun, outcome]);

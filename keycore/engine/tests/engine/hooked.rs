@@ -58,11 +58,11 @@ impl Hook {
     fn read(&self, kind: Kind) -> Result<(), StoreError> {
         // The callback is taken out while it runs, because it may read this store, too.
         let Some(mut callback) = self.0.lock().unwrap().take() else { return Ok(()) };
-        let then = callback(kind);
-        if !matches!(then, Ok(Next::Remove)) {
+        let next = callback(kind);
+        if !matches!(next, Ok(Next::Remove)) {
             *self.0.lock().unwrap() = Some(callback);
         }
-        then.map(|_| ())
+        next.map(|_| ())
     }
 }
 

@@ -49,7 +49,7 @@ impl Ca {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "a CA below");
+        params.distinguished_name.push(DnType::CommonName, "an intermediate CA");
         let der = params.signed_by(&key, &self.issuer).unwrap().der().to_vec();
         Self { der, issuer: Issuer::new(params, key) }
     }
@@ -204,8 +204,8 @@ fn invalid_certificates_are_refused_and_change_nothing() {
     let anchored = |change: fn(&mut CertificateParams)| {
         Ca::with(change, &rcgen::PKCS_ECDSA_P256_SHA256).certificate(&csr)
     };
-    let (_another, elsewhere) = World::active();
-    let foreign_csr = self::csr(&mut elsewhere.client_of("root"));
+    let (_another, other_cluster) = World::active();
+    let foreign_csr = self::csr(&mut other_cluster.client_of("root"));
     let mut forged = ca.certificate(&csr);
     *forged.chain[0].last_mut().unwrap() ^= 1;
     let mut forged_anchor = ca.certificate(&csr);
@@ -326,14 +326,14 @@ fn an_engine_that_stays_sealed_shows_no_certificate() {
         );
         world.advance(core::time::Duration::from_secs(2));
     }
-    let maker = world.unsealed_by(0, None).unwrap();
+    let creator = world.unsealed_by(0, None).unwrap();
     let method = UnsealMethod::Custodians { needed: 2, of: 2 };
-    let NewUnseal { shares, .. } = maker.client().call(&InitializeBy { method }).unwrap();
+    let NewUnseal { shares, .. } = creator.client().call(&InitializeBy { method }).unwrap();
     let ca = Ca::new();
-    let mut client = maker.client();
+    let mut client = creator.client();
     let csr = csr(&mut client);
     ca.set(&mut client, &csr).unwrap();
-    maker.engine.checkpoint_audit(maker.now()).unwrap();
+    creator.engine.checkpoint_audit(creator.now()).unwrap();
 
     sealed.follow();
     let mut custodian = sealed.client();

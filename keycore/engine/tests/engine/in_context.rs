@@ -30,11 +30,11 @@ pub(crate) fn data_key(key: KeyId, length: u16, with_plaintext: bool) -> Generat
 fn recorded<T: Operation>(client: &mut Client, request: &T) -> Result<T::Reply, RefusalCode> {
     let answer = client.call(request).map_err(|refusal| refusal.code);
     let outcome = answer.as_ref().map_or_else(|code| Outcome::Refused(*code), |_| Outcome::Done);
-    let fits = client.replica.audit.map(&client.replica.engine, |entry| {
+    let matches = client.replica.audit.map(&client.replica.engine, |entry| {
         (entry.operation, entry.command, entry.outcome) == (T::NAME, Command::Data, outcome)
             && entry.context_and_detail().0.is_some_and(|context| context.said == CONTEXT)
     });
-    assert_eq!(fits.last(), Some(&true), "{}", T::NAME);
+    assert_eq!(matches.last(), Some(&true), "{}", T::NAME);
     if answer.is_ok() {
         assert!(client.call_with_inline(request).1, "{} needs a worker for a cached key", T::NAME);
     }
@@ -135,15 +135,15 @@ fn a_long_context_is_truncated_and_hashed() {
     };
     for size in [MAX_RECORDED_CONTEXT, MAX_RECORDED_CONTEXT + 2, MAX_AUDIT_CONTEXT] {
         web.call(&event(size)).unwrap();
-        let whole = format!("0: 0: 2:me 0: 0: {}:{} ", size - 2, &long[..size - 2]);
-        let hash = data_encoding::HEXLOWER.encode(&<sha2::Sha256 as sha2::Digest>::digest(whole));
-        let fits = replica.audit.map(&replica.engine, |entry| {
+        let encoded = format!("0: 0: 2:me 0: 0: {}:{} ", size - 2, &long[..size - 2]);
+        let hash = data_encoding::HEXLOWER.encode(&<sha2::Sha256 as sha2::Digest>::digest(encoded));
+        let matches = replica.audit.map(&replica.engine, |entry| {
             entry.context_and_detail().0.is_some_and(|found| {
                 found.said == event(MAX_RECORDED_CONTEXT).context
                     && found.whole_sha256 == (size > MAX_RECORDED_CONTEXT).then_some(&*hash)
             })
         });
-        assert_eq!(fits.last(), Some(&true), "{size}");
+        assert_eq!(matches.last(), Some(&true), "{size}");
     }
     assert_eq!(web.refused(&event(MAX_AUDIT_CONTEXT + 2)), RefusalCode::Malformed);
 }

@@ -1,4 +1,4 @@
-//! Keys that are deleted with their session, after a rotation, or by an admin's order.
+//! Keys that are deleted with their session, after a rotation, or by an admin.
 
 use std::time::Duration;
 
@@ -231,19 +231,19 @@ fn an_admin_deletes_all_keys_of_a_user() {
     for n in 0..150 {
         web.call(&generate(KeyAlgorithm::Aes128, Attributes::WRAP, &format!("k{n}"))).unwrap();
     }
-    let mut stays = generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "stays");
-    stays.template.attributes = stays
+    let mut protected = generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "stays");
+    protected.template.attributes = protected
         .template
         .attributes
         .set(Attribute::Destroyable, false)
         .set(Attribute::Modifiable, false);
-    let stays = web.call(&stays).unwrap().id;
-    web.call(&ShareKey { key: stays, with: name("app") }).unwrap();
+    let protected = web.call(&protected).unwrap().id;
+    web.call(&ShareKey { key: protected, with: name("app") }).unwrap();
     let session_key_id = web.call(&session_key("s")).unwrap().id;
     let others =
         app.call(&generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k0")).unwrap().id;
     remote.follow();
-    app.call(&mac(stays)).unwrap();
+    app.call(&mac(protected)).unwrap();
 
     let zeroize = ZeroizeKeys { user: name("web") };
     assert_eq!(web.refused(&zeroize), RefusalCode::PermissionDenied);
@@ -253,7 +253,7 @@ fn an_admin_deletes_all_keys_of_a_user() {
     remote.follow();
     assert!(own(&mut web).is_empty());
     assert_eq!(web.refused(&mac(session_key_id)), RefusalCode::NotFound);
-    assert_eq!(app.refused(&mac(stays)), RefusalCode::NotFound);
+    assert_eq!(app.refused(&mac(protected)), RefusalCode::NotFound);
     app.call(&mac(others)).unwrap();
 }
 
@@ -267,9 +267,9 @@ fn session_keys_survive_an_unreadable_user_record() {
     let mut web = local.client_of("web");
     let key = web.call(&session_key("k")).unwrap().id;
     let mut store = world.store();
-    let whole = store.scan(USER, None, None, 9).unwrap();
+    let users = store.scan(USER, None, None, 9).unwrap();
     let mut change_all = |damage: u8| {
-        for user in &whole {
+        for user in &users {
             let expect = store.load(USER, user.id).unwrap().unwrap().version;
             let mut sealed = user.sealed.clone();
             *sealed.last_mut().unwrap() ^= damage;
@@ -281,8 +281,8 @@ fn session_keys_survive_an_unreadable_user_record() {
     };
     change_all(1);
     remote.engine.follow(remote.now()).unwrap_err();
-    let recorded = remote.engine.run_maintenance(remote.now()).unwrap_err();
-    assert!(recorded.contains("of kind 2 is damaged"), "{recorded}");
+    let error = remote.engine.run_maintenance(remote.now()).unwrap_err();
+    assert!(error.contains("of kind 2 is damaged"), "{error}");
     assert_eq!(keys_in_store(&local), 1);
     local.engine.follow(local.now()).unwrap_err();
     assert_eq!(web.refused(&mac(key)), RefusalCode::SessionEnded);
@@ -296,6 +296,6 @@ fn the_revision_includes_a_deletion_that_came_just_after_the_commit_of_another_r
     let key = web.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "k")).unwrap().id;
     remote.client_of("web").call(&generate(KeyAlgorithm::P256, Attributes::SIGN, "l")).unwrap();
     web.call(&DeleteKey { key }).unwrap();
-    let recorded = web.call(&keycore_wire::ClusterInfo).unwrap().revision;
-    assert_eq!(recorded, world.store().revision().unwrap().0);
+    let revision = web.call(&keycore_wire::ClusterInfo).unwrap().revision;
+    assert_eq!(revision, world.store().revision().unwrap().0);
 }

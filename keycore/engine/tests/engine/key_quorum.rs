@@ -120,19 +120,19 @@ struct Keys {
 
 impl Keys {
     fn new(web: &mut Client, management: u8, using: u8) -> Self {
-        let mut make = |algorithm, usage: Attributes, label| {
+        let mut generate_shared = |algorithm, usage: Attributes, label| {
             let mut request = shared(algorithm, usage, label, management, using);
             request.template.share_with.push(name("dan"));
             web.call(&request).unwrap()
         };
         let extractable = Attributes::SIGN.with(Attributes::of(&[Attribute::Extractable]));
         Self {
-            secret: make(KeyAlgorithm::GenericSecret(32), extractable, "secret"),
-            pair: make(KeyAlgorithm::P256, Attributes::SIGN, "pair"),
-            tls: make(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls"),
-            cipher: make(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "cipher"),
-            base: make(KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base"),
-            wrapping: make(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping"),
+            secret: generate_shared(KeyAlgorithm::GenericSecret(32), extractable, "secret"),
+            pair: generate_shared(KeyAlgorithm::P256, Attributes::SIGN, "pair"),
+            tls: generate_shared(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls"),
+            cipher: generate_shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "cipher"),
+            base: generate_shared(KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base"),
+            wrapping: generate_shared(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping"),
             free: web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "free"),
         }
     }
@@ -313,11 +313,11 @@ fn an_approval_signs_the_approved_data_once() {
     assert_eq!(web.refused(&sign(key.id, b"pay 5")), REQUIRED);
     assert!(web.call(&QuorumList).unwrap().tokens.is_empty());
 
-    let notes = fixture.replica.audit.map(&fixture.replica.engine, |entry| {
+    let records = fixture.replica.audit.map(&fixture.replica.engine, |entry| {
         (entry.operation.to_owned(), entry.detail.to_owned())
     });
-    let note = format!("hmac-sha256; approved by ann, ben (token {})", token.id);
-    assert!(notes.contains(&("SignData".to_owned(), note)), "{notes:?}");
+    let expected_detail = format!("hmac-sha256; approved by ann, ben (token {})", token.id);
+    assert!(records.contains(&("SignData".to_owned(), expected_detail)), "{records:?}");
     // A user who shares the key can propose, too, and then can't approve.
     let mut ann = fixture.replica.client_of("ann");
     let token = propose(&mut ann, &sign(key.id, b"pay 5")).unwrap();
@@ -565,8 +565,8 @@ fn a_keys_proposals_end_with_their_session_and_are_limited_for_each_user() {
     web.call(&Logout).unwrap();
     let mut web = fixture.replica.client_of("web");
     propose(&mut web, &sign(key.id, &[16])).unwrap();
-    let needless = propose(&mut web, &DeleteKey { key: key.id }).unwrap_err();
-    assert_eq!(needless.code, RefusalCode::QuorumNotNeeded);
+    let refusal = propose(&mut web, &DeleteKey { key: key.id }).unwrap_err();
+    assert_eq!(refusal.code, RefusalCode::QuorumNotNeeded);
 }
 
 #[test]
@@ -621,7 +621,7 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
     refused(body(&encrypt), RefusalCode::KeyNotSuitable);
     refused(body(&sign(keys.cipher.id, b"data")), RefusalCode::KeyNotSuitable);
     refused(body(&derive("pair")), RefusalCode::AlreadyExists);
-    assert_eq!(fixture.world.store().revision().unwrap(), revision, "nothing of it was done");
+    assert_eq!(fixture.world.store().revision().unwrap(), revision, "the store is unchanged");
     // Operations that would succeed can be proposed. That does not carry them out.
     for row in ["DeleteKey", "Decrypt", "Sign", "RotateKey", "UnwrapKey", "DeriveKey", "TlsSign"] {
         web.call(&keycore_wire::QuorumPropose {
@@ -647,8 +647,8 @@ fn encrypting_again_needs_the_approvals_of_either_key() {
         let again = ReEncrypt { context, from, to, mechanism: GCM };
         assert_eq!(web.refused(&again), REQUIRED);
         fixture.get_approval(&mut web, &again);
-        let elsewhere = if to == one { two } else { one };
-        assert_eq!(web.refused(&ReEncrypt { to: elsewhere, ..again.clone() }), REQUIRED);
+        let other_target = if to == one { two } else { one };
+        assert_eq!(web.refused(&ReEncrypt { to: other_target, ..again.clone() }), REQUIRED);
         let moved = web.call(&again).unwrap();
         assert_eq!(web.refused(&again), REQUIRED);
         sealed = moved;

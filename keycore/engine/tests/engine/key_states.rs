@@ -220,7 +220,7 @@ fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
     run_maintenance(&replica);
     assert_eq!(records_of_keys(&world), 0);
     let deletions = replica.audit.map(&replica.engine, |entry| entry.operation == "DeleteKey");
-    assert_eq!(deletions.into_iter().filter(|is_one| *is_one).count(), 2);
+    assert_eq!(deletions.into_iter().filter(|is_deletion| *is_deletion).count(), 2);
 }
 
 #[test]

@@ -57,9 +57,9 @@ fn old_ciphertexts_open_after_ten_rotations_and_two_centuries() {
     let mut web = replica.client_of("web");
     let mut all = vec![aes(&mut web, "k")];
     let mut sealed = Vec::new();
-    for at in 0..10 {
-        sealed.push(web.call(&encrypt(all[at])).unwrap());
-        let rotate = keep(all[at]);
+    for index in 0..10 {
+        sealed.push(web.call(&encrypt(all[index])).unwrap());
+        let rotate = keep(all[index]);
         let created = web.call(&rotate).unwrap();
         assert_eq!(web.call(&rotate).unwrap(), created, "sent twice");
         assert_eq!(versions(&mut web, all[0]).current, created);

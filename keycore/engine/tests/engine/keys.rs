@@ -78,7 +78,7 @@ fn other_users_keys_do_not_exist() {
     }
     let details = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
     let owner = format!("the key belongs to user {}", info.owner);
-    assert!(details.contains(&owner), "the audit log tells whose key it is");
+    assert!(details.contains(&owner), "the audit log names the key's owner");
     // Mallory can use the same label.
     mallory.generate(KeyAlgorithm::P256, Attributes::SIGN, "mine");
 }
@@ -150,7 +150,7 @@ fn refuses_to_import_anything_else() {
     let mut web = replica.client_of("web");
     let good = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();
     let good = good.as_bytes();
-    // This key has the public half of another one.
+    // This key has the public key of another key pair.
     let other = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();
     let mut mixed = good.to_vec();
     let half = mixed.len() - 65;

@@ -86,9 +86,9 @@ fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
 /// so all checks overlap.
 #[test]
 fn right_passwords_at_many_replicas_at_once_lock_nobody_out() {
-    let real = |options: &mut Options| options.password_cost = PasswordCost::default();
-    let (world, first) = World::active_with(real);
-    let others = (1..12).map(|number| world.limited(number, real));
+    let production_cost = |options: &mut Options| options.password_cost = PasswordCost::default();
+    let (world, first) = World::active_with(production_cost);
+    let others = (1..12).map(|number| world.limited(number, production_cost));
     let replicas: Vec<_> = core::iter::once(first).chain(others).collect();
     let begin = Barrier::new(replicas.len());
     std::thread::scope(|scope| {

@@ -51,10 +51,11 @@ fn a_uid_logs_in_on_the_machine_that_it_was_set_on() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
     let third = world.replica(THIRD);
-    let [mut local, mut remote, mut far] = [&first, &second, &third].map(|r| r.client_of("root"));
+    let [mut local, mut remote, mut third_admin] =
+        [&first, &second, &third].map(|r| r.client_of("root"));
     local.call(&create("proxy", Some(UID))).unwrap();
     assert!(logs_in(&first, "proxy") && logs_in(&world.replica(1), "proxy"));
-    assert!(!logs_in(&second, "proxy"), "the same uid is another program there");
+    assert!(!logs_in(&second, "proxy"), "uids are per machine");
 
     // Another user can have the uid there, and only one.
     let created = remote.call(&create("mail", Some(UID))).unwrap();
@@ -62,12 +63,13 @@ fn a_uid_logs_in_on_the_machine_that_it_was_set_on() {
     assert!(logs_in(&second, "mail") && !logs_in(&first, "mail") && !logs_in(&third, "mail"));
     assert_eq!(remote.refused(&set("proxy", Some(UID))), RefusalCode::AlreadyExists);
     assert_eq!(remote.refused(&create("other", Some(UID))), RefusalCode::AlreadyExists);
-    far.call(&set("proxy", Some(UID))).unwrap();
+    third_admin.call(&set("proxy", Some(UID))).unwrap();
     assert!(logs_in(&third, "proxy"));
 
-    // Each machine shows its own.
+    // Each machine lists only its own uid.
     remote.call(&set("proxy", Some(UID + 1))).unwrap();
-    let uids = [&mut local, &mut remote, &mut far].map(|root| listed(root, "proxy").peer_uid);
+    let uids =
+        [&mut local, &mut remote, &mut third_admin].map(|root| listed(root, "proxy").peer_uid);
     assert_eq!(uids, [Some(UID), Some(UID + 1), Some(UID)]);
     remote.call(&set("proxy", Some(UID + 1))).unwrap();
     remote.call(&set("proxy", Some(UID + 2))).unwrap();

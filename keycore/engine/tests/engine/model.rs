@@ -390,8 +390,8 @@ fn done<T>(result: Result<T, Refusal>) -> Response {
     map_response(result, |_| Response::Done)
 }
 
-fn map_response<T>(result: Result<T, Refusal>, what: impl FnOnce(T) -> Response) -> Response {
-    result.map_or_else(|refusal| Response::Refused(refusal.code), what)
+fn map_response<T>(result: Result<T, Refusal>, on_success: impl FnOnce(T) -> Response) -> Response {
+    result.map_or_else(|refusal| Response::Refused(refusal.code), on_success)
 }
 
 fn keys(client: &mut Client) -> Result<BTreeSet<KeyId>, Refusal> {
@@ -428,7 +428,7 @@ proptest! {
     fn two_replicas_do_what_the_model_says(steps in vec((0..CONNECTIONS, step()), 1..80)) {
         let mut model = Model::new();
         let mut replicas = Replicas::new();
-        for (at, (connection, step)) in steps.into_iter().enumerate() {
+        for (index, (connection, step)) in steps.into_iter().enumerate() {
             replicas.follow();
             let response = replicas.apply(&model, connection, step);
             let (created, response) = match (step, response) {
@@ -440,7 +440,7 @@ proptest! {
                 response,
                 expected,
                 "step {}: {:?} on connection {}",
-                at,
+                index,
                 step,
                 connection
             );

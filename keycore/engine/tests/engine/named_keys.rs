@@ -81,9 +81,9 @@ fn a_key_is_found_by_its_current_names_by_all_its_users() {
     }
     let mut both = [one, two];
     both.sort_unstable();
-    let mut elsewhere = world.replica(1).client_of("web");
+    let mut remote = world.replica(1).client_of("web");
     for which in [with_id(&[1]), with_label("Größe 1")] {
-        assert_eq!(ids(&mut elsewhere, &which), both);
+        assert_eq!(ids(&mut remote, &which), both);
         assert_eq!(listed(&mut web, &which, 1).len(), 2);
         let shared = listed(&mut app, &which, 9);
         assert_eq!((shared.len(), shared[0].info.id, &shared[0].names), (1, one, &given));
@@ -243,12 +243,12 @@ fn a_session_key_is_private_to_its_session_until_made_permanent() {
     web.call(&Logout).unwrap();
     world.advance(Duration::from_secs(20));
     replica.engine.run_maintenance(replica.now()).unwrap();
-    let mut elsewhere = world.replica(1).client_of("web");
+    let mut remote = world.replica(1).client_of("web");
     for which in [with_id(b"alias"), with_label("kept")] {
-        assert_eq!(ids(&mut elsewhere, &which), [key], "{which:?}");
+        assert_eq!(ids(&mut remote, &which), [key], "{which:?}");
     }
     let scheme = SignatureScheme::EcdsaP256Sha256;
-    elsewhere.call(&Sign { key, scheme, message: b"m" }).unwrap();
+    remote.call(&Sign { key, scheme, message: b"m" }).unwrap();
     let left = NAMES.map(|kind| world.store().count(kind, None).unwrap());
     assert_eq!(left, [1, 1], "the session key's names were deleted with its session");
 }

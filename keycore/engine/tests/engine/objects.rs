@@ -52,15 +52,15 @@ fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_re
     let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
     let mut web = this_replica.client_of("web");
-    let mut elsewhere = other_replica.client_of("web");
+    let mut remote = other_replica.client_of("web");
     let mut created: Vec<_> =
         (0..40).map(|n| web.call(&certificate(&[n % 2], "CA", &[n; 100])).unwrap()).collect();
     created.sort_by_key(|object| object.id);
     for limit in [1, 7, 256] {
-        assert_eq!(listed(&mut elsewhere, &ObjectsWanted::All, limit), created);
-        assert_eq!(listed(&mut elsewhere, &with_label("CA"), limit), created);
-        let of_one = created.iter().filter(|object| object.content.id.as_bytes() == [1]);
-        assert!(listed(&mut elsewhere, &with_id(&[1]), limit).iter().eq(of_one));
+        assert_eq!(listed(&mut remote, &ObjectsWanted::All, limit), created);
+        assert_eq!(listed(&mut remote, &with_label("CA"), limit), created);
+        let with_id_one = created.iter().filter(|object| object.content.id.as_bytes() == [1]);
+        assert!(listed(&mut remote, &with_id(&[1]), limit).iter().eq(with_id_one));
     }
     assert_eq!(listed(&mut web, &ObjectsWanted::One(created[3].id), 9), created[3..4]);
     assert!(listed(&mut web, &with_id(&[]), 9).is_empty());
@@ -68,10 +68,10 @@ fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_re
     let new = certificate(b"new", "", b"renewed").content;
     let replace =
         ReplaceObject { object: created[3].id, expected: created[3].version, content: new };
-    let replaced = elsewhere.call(&replace).unwrap();
+    let replaced = remote.call(&replace).unwrap();
     assert_eq!((replaced.id, &replaced.content), (created[3].id, &replace.content));
-    for by in [with_id(b"new"), with_label("")] {
-        assert_eq!(listed(&mut web, &by, 9), core::slice::from_ref(&replaced));
+    for filter in [with_id(b"new"), with_label("")] {
+        assert_eq!(listed(&mut web, &filter, 9), core::slice::from_ref(&replaced));
     }
     assert_eq!(listed(&mut web, &with_label("CA"), 256).len(), 39);
     // A client that still has the previous version would undo the change.
@@ -81,9 +81,9 @@ fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_re
     assert_eq!(web.refused(&data), RefusalCode::InvalidAttributes);
 
     web.call(&DeleteObject { object: replaced.id }).unwrap();
-    assert_eq!(elsewhere.refused(&DeleteObject { object: replaced.id }), RefusalCode::NotFound);
+    assert_eq!(remote.refused(&DeleteObject { object: replaced.id }), RefusalCode::NotFound);
     assert!(listed(&mut web, &with_id(b"new"), 9).is_empty());
-    assert_eq!(page(&mut elsewhere, ObjectsWanted::All, None).total, 39);
+    assert_eq!(page(&mut remote, ObjectsWanted::All, None).total, 39);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_list_of_changes_continues_while_objects_change() {
         created[n].id
     };
     let mut expected: Vec<_> = [9, 3, 5, 4].map(|n| change(&mut web, n)).to_vec();
-    let ask = |web: &mut Client, since, after| {
+    let list_changes = |web: &mut Client, since, after| {
         let which = ObjectsWanted::ChangedSince(since);
         web.call(&ListObjects { which, after, limit: 2 }).unwrap()
     };
@@ -139,7 +139,7 @@ fn a_list_of_changes_continues_while_objects_change() {
     let mut after = None;
     let mut since = start;
     loop {
-        let page = ask(&mut web, since, after);
+        let page = list_changes(&mut web, since, after);
         seen.extend(page.objects.iter().map(|object| object.id));
         (since, after) = (page.revision, page.objects.last().map(|last| last.id));
         if !page.more {
@@ -151,7 +151,7 @@ fn a_list_of_changes_continues_while_objects_change() {
         }
     }
     assert_eq!(seen, expected);
-    let page = ask(&mut web, since, None);
+    let page = list_changes(&mut web, since, None);
     assert_eq!((page.objects.len(), page.more, page.revision), (0, false, since));
 }
 

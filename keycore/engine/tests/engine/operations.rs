@@ -322,7 +322,7 @@ fn a_gcm_nonce_is_never_the_callers_and_never_the_same() {
     for mut client in [web, sibling.client_of("web")] {
         for _ in 0..100 {
             let output = client.call(&Encrypt { key, mechanism, iv: &[], data: b"m" }).unwrap();
-            assert!(seen.insert(output.iv), "two encryptions have one nonce");
+            assert!(seen.insert(output.iv), "a nonce was reused");
         }
     }
 }
@@ -348,15 +348,11 @@ fn pkcs1_decryption_needs_its_attribute_and_hides_padding_errors() {
         wrong[255] ^= changed + 1;
         let first = decrypt(&wrong);
         let again = decrypt(&wrong);
-        assert_eq!(
-            first.expose(),
-            again.expose(),
-            "a wrong padding decrypts to the same each time"
-        );
+        assert_eq!(first.expose(), again.expose(), "implicit rejection must be deterministic");
         assert_ne!(first.expose(), MESSAGE);
         lengths.insert(first.expose().len());
     }
-    assert!(lengths.len() > 10, "lengths look as if they were chosen: {lengths:?}");
+    assert!(lengths.len() > 10, "substitute lengths must vary: {lengths:?}");
 }
 
 #[test]
@@ -401,7 +397,7 @@ fn both_sides_derive_the_same_key() {
     let template = template("short", Attributes::SIGN);
     let short =
         DeriveKey { idempotency_key: random_key(), key: base, mechanism, algorithm, template };
-    assert_eq!(web.refused(&short), RefusalCode::WrongInput, "13 bytes can be found by trying");
+    assert_eq!(web.refused(&short), RefusalCode::WrongInput, "13 bytes can be brute-forced");
 }
 
 #[test]
@@ -471,13 +467,13 @@ fn every_operation_needs_its_attribute() {
     let encrypt = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "encrypt");
     let wrap = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::WRAP, "wrap");
     let derive = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::DERIVE, "derive");
-    let suits = |code| code != RefusalCode::KeyNotSuitable;
+    let is_suitable = |code| code != RefusalCode::KeyNotSuitable;
     let iv = &[0; 16][..];
     let data = &[0; 16][..];
     for key in [sign, encrypt, wrap, derive] {
         let mechanism = SignMechanism::AesCmac;
         let output = web.call(&SignData { key, mechanism, prehashed: false, data });
-        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == sign);
+        assert_eq!(output.err().is_none_or(|refusal| is_suitable(refusal.code)), key == sign);
         let verify = VerifyData {
             signer: Signer::Key(key),
             mechanism,
@@ -485,15 +481,15 @@ fn every_operation_needs_its_attribute() {
             data,
             signature: &[0; 16],
         };
-        assert_eq!(suits(web.refused(&verify)), key == sign);
+        assert_eq!(is_suitable(web.refused(&verify)), key == sign);
         let mechanism = CipherMechanism::AesCtr;
         let output = web.call(&Encrypt { key, mechanism, iv, data });
-        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == encrypt);
+        assert_eq!(output.err().is_none_or(|refusal| is_suitable(refusal.code)), key == encrypt);
         let output = web.call(&Decrypt { key, mechanism, iv, data });
-        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == encrypt);
+        assert_eq!(output.err().is_none_or(|refusal| is_suitable(refusal.code)), key == encrypt);
         let output =
             web.call(&WrapKey { wrapping: key, key: sign, mechanism: WrapMechanism::AesKw });
-        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == wrap);
+        assert_eq!(output.err().is_none_or(|refusal| is_suitable(refusal.code)), key == wrap);
         let unwrap = UnwrapKey {
             idempotency_key: random_key(),
             unwrapping: key,
@@ -502,7 +498,7 @@ fn every_operation_needs_its_attribute() {
             wrapped: &[0; 24],
             template: template("x", Attributes::SIGN),
         };
-        assert_eq!(suits(web.refused(&unwrap)), key == wrap);
+        assert_eq!(is_suitable(web.refused(&unwrap)), key == wrap);
         let derived = DeriveKey {
             idempotency_key: random_key(),
             key,
@@ -511,7 +507,7 @@ fn every_operation_needs_its_attribute() {
             template: template("derived", Attributes::SIGN),
         };
         let output = web.call(&derived);
-        assert_eq!(output.err().is_none_or(|refusal| suits(refusal.code)), key == derive);
+        assert_eq!(output.err().is_none_or(|refusal| is_suitable(refusal.code)), key == derive);
     }
     let kept = WrapKey { wrapping: wrap, key: encrypt, mechanism: WrapMechanism::AesKw };
     assert_eq!(web.refused(&kept), RefusalCode::KeyNotSuitable, "it is not extractable");

@@ -80,9 +80,9 @@ impl Link for FakeLink {
 }
 
 /// A store wrapper that reports other machines.
-struct Beside(Box<dyn Store>, FakeLink);
+struct SharedStore(Box<dyn Store>, FakeLink);
 
-impl Store for Beside {
+impl Store for SharedStore {
     delegate!(0: revision, load, find, scan, scan_changed, count);
     delegate!(0: walk, total, erase, purge, changes_since);
 
@@ -107,7 +107,7 @@ impl Store for Beside {
 fn two_machines() -> (World, Replica, Replica, FakeLink) {
     let (world, first) = World::active();
     let link = FakeLink::default();
-    let second = world.open(Box::new(Beside(world.store(), link.clone())), 64, 7).unwrap();
+    let second = world.open(Box::new(SharedStore(world.store(), link.clone())), 64, 7).unwrap();
     (world, first, second, link)
 }
 
@@ -123,13 +123,13 @@ fn a_machine_that_is_ahead_keeps_the_new_wrapping_key_until_all_have_it() {
     let secret = Some(secret("correct horse battery staple"));
     root.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
     let changed = world.store().revision().unwrap();
-    let mut is_there = |why: &str| {
+    let mut assert_handover_pending = |reason: &str| {
         second.engine.run_maintenance(ahead(second.now(), Duration::from_secs(20))).unwrap();
-        assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded, "{why}");
+        assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded, "{reason}");
     };
-    is_there("its clock is 20 s ahead, and no second has passed");
+    assert_handover_pending("its clock is 20 s ahead, and no second has passed");
     world.advance(Duration::from_secs(11));
-    is_there("machine 0 has not applied it");
+    assert_handover_pending("machine 0 has not applied it");
     // Machine 0 catches up late, and keeps running without the new secret.
     first.follow();
     first.client_of("web").call(&Random { length: 1 }).unwrap();
@@ -158,7 +158,7 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
     let old = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
     web.call(&RotateKey { idempotency_key: random_key(), key: old, grace_secs: 8 }).unwrap();
     world.advance(Duration::from_secs(8));
-    let mut is_there = |key: KeyId| {
+    let mut exists = |key: KeyId| {
         let keys = web.call(&ListKeys { after: None, limit: 9 }).unwrap().keys;
         keys.iter().any(|info| info.id == key)
     };
@@ -173,12 +173,12 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
     link.set(2, -41_000, Revision(0), 0);
     let error = second.engine.run_maintenance(second.now()).unwrap_err();
     assert!(error.contains("clock is 40 s ahead of most others"), "{error}");
-    assert!(is_there(old));
+    assert!(exists(old));
     assert_eq!(problems(), [RefusalCode::ClockOff]);
     // Only one of two others differs: that one is wrong.
     link.set(2, 29_000, Revision(0), 0);
     second.engine.run_maintenance(second.now()).unwrap();
-    assert!(!is_there(old));
+    assert!(!exists(old));
     assert_eq!(problems(), []);
 }
 
@@ -206,7 +206,7 @@ fn a_date_from_a_machine_that_turns_out_to_be_behind_is_postponed() {
     let link = FakeLink::default();
     link.set(0, -172_800_000, Revision(0), 0);
     link.set(2, 0, Revision(0), 0);
-    let second = world.open(Box::new(Beside(world.store(), link.clone())), 64, 7).unwrap();
+    let second = world.open(Box::new(SharedStore(world.store(), link.clone())), 64, 7).unwrap();
     let exists_after = |hours| {
         world.advance(Duration::from_hours(hours));
         second.engine.run_maintenance(second.now()).unwrap();

@@ -112,21 +112,21 @@ fn answers(operation: &str, body: &[u8]) -> [bool; 5] {
         "Hello" => active.raw_client(),
         _ => active.client(),
     };
-    let nobody_may = may(&mut nobody, body);
+    let anonymous_allowed = is_allowed(&mut nobody, body);
     if !operation.starts_with("Initialize") {
         initialized.client().call(&InitializeCluster).unwrap();
     }
     [
-        nobody_may,
-        may(&mut initialized.client(), body),
-        may(&mut active.client_of("root"), body),
-        may(&mut active.client_of("crypto"), body),
-        may(&mut active.client_of("appliance"), body),
+        anonymous_allowed,
+        is_allowed(&mut initialized.client(), body),
+        is_allowed(&mut active.client_of("root"), body),
+        is_allowed(&mut active.client_of("crypto"), body),
+        is_allowed(&mut active.client_of("appliance"), body),
     ]
 }
 
-fn may(client: &mut Client, body: &[u8]) -> bool {
-    const NO: [u8; 3] = [
+fn is_allowed(client: &mut Client, body: &[u8]) -> bool {
+    const DENIED: [u8; 3] = [
         RefusalCode::NotLoggedIn.code(),
         RefusalCode::PermissionDenied.code(),
         RefusalCode::WrongClusterState.code(),
@@ -137,7 +137,7 @@ fn may(client: &mut Client, body: &[u8]) -> bool {
             // `Request` is non-exhaustive, so the compiler does not check this.
             let unknown = RefusalCode::UnknownOperation.code();
             assert_ne!(code, unknown, "opcode {:#04x} has no arm in `execute`", body[0]);
-            !NO.contains(&code)
+            !DENIED.contains(&code)
         }
         ref other => panic!("{other:?} is not a reply"),
     }

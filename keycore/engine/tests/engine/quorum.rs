@@ -139,7 +139,7 @@ fn delete(user: &str) -> UserDelete {
 
 const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
 
-/// Each operation of an admin, and the service whose value it needs.
+/// Each operation of an admin, and the service whose threshold applies to it.
 #[test]
 fn admin_operations_need_approvals_as_documented() {
     type Send = fn(&mut Client) -> Result<(), Refusal>;
@@ -214,9 +214,9 @@ fn admin_operations_need_approvals_as_documented() {
 fn proposals_show_the_unseal_method_but_not_the_secret() {
     let committee = Committee::needing(QuorumService::Cluster, 2);
     let mut root = committee.replica.client_of("root");
-    let change = |words: &str| ChangeUnseal {
+    let change = |passphrase: &str| ChangeUnseal {
         method: UnsealMethod::Passphrase,
-        secret: Some(secret(words)),
+        secret: Some(secret(passphrase)),
     };
     let token = propose(&mut root, &change("correct horse battery staple")).unwrap();
     assert!(
@@ -284,15 +284,15 @@ fn an_approved_operation_is_done_once_with_its_own_arguments() {
     assert_eq!(root.refused(&create("carol", random_key())), REQUIRED);
     assert!(root.call(&QuorumList).unwrap().tokens.is_empty());
 
-    let notes = committee.replica.audit.map(&committee.replica.engine, |entry| {
+    let records = committee.replica.audit.map(&committee.replica.engine, |entry| {
         (entry.operation.to_owned(), entry.detail.to_owned())
     });
     let id = token.id;
     let done = ("UserCreate".to_owned(), format!("approved by alice, bob (token {id})"));
-    assert!(notes.contains(&done), "{notes:?}");
+    assert!(records.contains(&done), "{records:?}");
     let approvals = other.audit.map(&other.engine, |entry| entry.detail.to_owned());
     assert!(
-        approvals.iter().any(|note| note.starts_with("bob approves UserCreate,name: carol")),
+        approvals.iter().any(|detail| detail.starts_with("bob approves UserCreate,name: carol")),
         "{approvals:?}"
     );
 }
@@ -384,9 +384,9 @@ fn cluster_operations_that_would_fail_cannot_be_proposed() {
         SetClusterCertificate { chain: vec![vec![0x30, 0]], trust_anchor: vec![0x30, 0] };
     refused(propose(&mut root, &certificate), RefusalCode::InvalidCertificate);
     refused(propose(&mut root, &PrepareCustodians { needed: 3, of: 2 }), RefusalCode::Malformed);
-    let far = QuorumSetValue { service: QuorumService::User, value: 8 };
-    refused(propose(&mut root, &far), RefusalCode::QuorumUnreachable);
-    assert_eq!(committee.world.store().revision().unwrap(), revision, "nothing of it was done");
+    let unreachable = QuorumSetValue { service: QuorumService::User, value: 8 };
+    refused(propose(&mut root, &unreachable), RefusalCode::QuorumUnreachable);
+    assert_eq!(committee.world.store().revision().unwrap(), revision, "the store is unchanged");
 
     // Operations that would succeed can be proposed. That does not carry them out.
     let cluster = root.call(&ClusterInfo).unwrap().cluster.unwrap();
@@ -469,7 +469,7 @@ fn a_token_ends_with_its_time_its_session_and_its_approvers_keys() {
             bob.call(&QuorumSetValue { service: QuorumService::User, value: 3 }).unwrap();
         }),
     ];
-    for (what, end) in ends {
+    for (case, end) in ends {
         let committee = Committee::needing(QuorumService::User, 2);
         let mut root = committee.replica.client_of("root");
         let token = propose(&mut root, &operation()).unwrap();
@@ -477,7 +477,7 @@ fn a_token_ends_with_its_time_its_session_and_its_approvers_keys() {
             committee.approve(&mut root, approver, &token).unwrap();
         }
         end(&committee, &mut root);
-        assert_eq!(root.refused(&operation()), REQUIRED, "{what}");
+        assert_eq!(root.refused(&operation()), REQUIRED, "{case}");
     }
 }
 
@@ -549,8 +549,9 @@ fn quorum_values_stay_reachable() {
         assert_eq!(proposed.unwrap_err().code, RefusalCode::QuorumUnreachable);
     }
     // Operations that need no approval can't be proposed.
-    let needless = propose(&mut root, &QuorumSetValue { service: QuorumService::User, value: 1 });
-    assert_eq!(needless.unwrap_err().code, RefusalCode::QuorumNotNeeded);
+    let unnecessary =
+        propose(&mut root, &QuorumSetValue { service: QuorumService::User, value: 1 });
+    assert_eq!(unnecessary.unwrap_err().code, RefusalCode::QuorumNotNeeded);
     assert_eq!(
         propose(&mut root, &UserList { after: None, limit: 1 }).unwrap_err().code,
         RefusalCode::QuorumNotNeeded
@@ -583,12 +584,13 @@ fn a_second_factor_is_required_and_single_use() {
             client.refused(&PeerLogin { user: name("root") }),
             RefusalCode::SecondFactorRequired
         );
-        let ask = |password| LoginChallenge { user: name("root"), password: secret(password) };
-        assert_eq!(client.refused(&ask("wrong one")), RefusalCode::BadCredentials);
-        let challenge = client.call(&ask(PASSWORD)).unwrap().text;
-        let signed = |text: &str, by: &OwnKey| SignedLogin {
+        let challenge_request =
+            |password| LoginChallenge { user: name("root"), password: secret(password) };
+        assert_eq!(client.refused(&challenge_request("wrong one")), RefusalCode::BadCredentials);
+        let challenge = client.call(&challenge_request(PASSWORD)).unwrap().text;
+        let signed = |text: &str, signer: &OwnKey| SignedLogin {
             challenge: text.to_owned(),
-            signature: by.sign(text),
+            signature: signer.sign(text),
         };
         assert_eq!(client.refused(&signed(&challenge, &OwnKey::p256())), RefusalCode::BadSignature);
         let later = challenge.replace("expires: 1", "expires: 9");
@@ -597,10 +599,10 @@ fn a_second_factor_is_required_and_single_use() {
         // Any replica accepts the signed challenge, but only once.
         first.client().call(&signed(&challenge, &key)).unwrap();
         assert_eq!(client.refused(&signed(&challenge, &key)), RefusalCode::SessionEnded);
-        let old = client.call(&ask(PASSWORD)).unwrap().text;
+        let old = client.call(&challenge_request(PASSWORD)).unwrap().text;
         world.advance(Duration::from_mins(5));
         assert_eq!(client.refused(&signed(&old, &key)), RefusalCode::SessionEnded);
-        let fresh = client.call(&ask(PASSWORD)).unwrap().text;
+        let fresh = client.call(&challenge_request(PASSWORD)).unwrap().text;
         client.call(&signed(&fresh, &key)).unwrap();
         let remove = UserRemoveKey { name: name("root"), purpose: KeyPurpose::SecondFactor };
         client.call(&remove).unwrap();

@@ -24,7 +24,7 @@ fn rotate(replica: &Replica) {
             return;
         }
     }
-    panic!("it does not end");
+    panic!("the rotation did not complete");
 }
 
 fn open(world: &World, hook: &Hook) -> Replica {
@@ -59,20 +59,20 @@ fn changes_are_followed_while_the_key_is_rotated() {
 #[test]
 fn an_engine_is_unsealed_while_the_key_is_rotated() {
     let world = World::new();
-    let maker = world.unsealed_by(0, None).unwrap();
+    let creator = world.unsealed_by(0, None).unwrap();
     let method = UnsealMethod::Custodians { needed: 2, of: 2 };
-    let NewUnseal { shares, .. } = maker.client().call(&InitializeBy { method }).unwrap();
-    maker
+    let NewUnseal { shares, .. } = creator.client().call(&InitializeBy { method }).unwrap();
+    creator
         .client()
         .call(&ActivateCluster { admin: name("root"), password: secret(PASSWORD) })
         .unwrap();
-    maker.client_of("root").create_user("web", Role::CryptoUser).unwrap();
+    creator.client_of("root").create_user("web", Role::CryptoUser).unwrap();
     let hook = Hook::default();
     let sealed = open(&world, &hook);
     assert_eq!(sealed.engine.cluster_state(), ClusterState::Sealed);
     let mut custodian = sealed.client();
     custodian.call(&UnsealCluster { part: shares[0].duplicate() }).unwrap();
-    hook.once(USER, move || rotate(&maker));
+    hook.once(USER, move || rotate(&creator));
     custodian.call(&UnsealCluster { part: shares[1].duplicate() }).unwrap();
     assert!(hook.is_done());
     sealed.client_of("web");

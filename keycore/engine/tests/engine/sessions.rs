@@ -83,14 +83,14 @@ fn a_modified_token_is_refused() {
     let mut client = replica.client();
     let token = client.login("web", PASSWORD).unwrap().token;
     let bytes = token.0.expose();
-    for at in 0..bytes.len() {
+    for index in 0..bytes.len() {
         let mut changed = bytes.to_vec();
-        changed[at] ^= 1;
+        changed[index] ^= 1;
         let changed = SessionToken(Secret::new(changed));
         assert_eq!(
             replica.client().refused(&resume(&changed)),
             RefusalCode::SessionEnded,
-            "byte {at}"
+            "byte {index}"
         );
     }
     for length in [0, 1, bytes.len() - 1] {
@@ -334,14 +334,14 @@ fn the_session_limit_refuses_logins_instead_of_evicting_sessions() {
     // counts like a login.
     let mut again = replica.client();
     again.call(&resume(&token)).unwrap();
-    let elsewhere = first.client().login("web", PASSWORD).unwrap().token;
-    assert_eq!(replica.client().refused(&resume(&elsewhere)), RefusalCode::TooManySessions);
+    let remote_token = first.client().login("web", PASSWORD).unwrap().token;
+    assert_eq!(replica.client().refused(&resume(&remote_token)), RefusalCode::TooManySessions);
     // Other users are not affected. A new login on the same connection replaces its session, and
     // ended sessions don't count.
     replica.client_of("root");
     other.login("web", PASSWORD).unwrap();
     other.call(&Logout).unwrap();
-    replica.client().call(&resume(&elsewhere)).unwrap();
+    replica.client().call(&resume(&remote_token)).unwrap();
     // A refused login does not count, nor does one whose connection is gone.
     let _third = replica.client_of("web");
     assert_eq!(list(&mut proxy, SessionsOf::Own).unwrap().len(), 2);
@@ -368,8 +368,8 @@ fn idle_sessions_expire_and_active_ones_do_not() {
         idle.call(&Ping).unwrap();
         let listed =
             used.call(&SessionList { of: SessionsOf::Own, after: None, limit: 9 }).unwrap();
-        let idles = listed.sessions.iter().filter(|session| !session.current).count();
-        assert_eq!(idles, usize::from(replica.now().mono < Duration::from_secs(1000) + IDLE));
+        let idle_count = listed.sessions.iter().filter(|session| !session.current).count();
+        assert_eq!(idle_count, usize::from(replica.now().mono < Duration::from_secs(1000) + IDLE));
     }
     assert!(!works(&mut idle));
     // Another request does not bring the session back.
@@ -431,14 +431,14 @@ fn logging_out_an_idle_session_also_ends_its_renewed_token() {
     let (world, _) = World::active();
     let first = with_idle_timeout(&world, 1);
     let second = with_idle_timeout(&world, 2);
-    let owners = first.client().login("web", PASSWORD).unwrap().token;
+    let owner_token = first.client().login("web", PASSWORD).unwrap().token;
     let mut thief = second.client();
     world.advance(IDLE / 2);
-    let copy = thief.call(&resume(&owners)).unwrap().token;
+    let copy = thief.call(&resume(&owner_token)).unwrap().token;
     world.advance(IDLE / 2);
 
     let mut owner = first.client();
-    assert_eq!(owner.refused(&resume(&owners)), RefusalCode::SessionEnded);
+    assert_eq!(owner.refused(&resume(&owner_token)), RefusalCode::SessionEnded);
     // The session allows nothing but a logout, and does not count as an open one.
     assert!(!works(&mut owner));
     let own = SessionList { of: SessionsOf::Own, after: None, limit: 9 };
@@ -454,8 +454,8 @@ fn logging_out_an_idle_session_also_ends_its_renewed_token() {
         RefusalCode::SessionEnded
     );
     let mut root = first.client_of("root");
-    assert_eq!(root.refused(&resume(&owners)), RefusalCode::SessionEnded);
-    assert!(works(&mut root), "the session that was there stays");
+    assert_eq!(root.refused(&resume(&owner_token)), RefusalCode::SessionEnded);
+    assert!(works(&mut root), "the connection keeps its existing session");
     assert!(works(&mut thief));
 
     owner.call(&Logout).unwrap();
@@ -488,7 +488,7 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     let (world, _) = World::active();
     let long = world.limited(1, |options| options.session_lifetime = 30 * 24 * HOUR);
     let short = world.limited(2, |options| options.session_lifetime = HOUR);
-    let others = |token: &SessionToken| {
+    let assert_revoked_everywhere = |token: &SessionToken| {
         world.advance(3 * HOUR);
         // Each logout also deletes revocations that are no longer needed.
         short.client_of("root").call(&Logout).unwrap();
@@ -501,9 +501,9 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     let issued = long.client().login("web", PASSWORD).unwrap().token;
     let mut client = short.client();
     let resumed = client.call(&resume(&issued)).unwrap();
-    assert_eq!(resumed.lifetime_secs, 3600, "no longer here than sessions last here");
+    assert_eq!(resumed.lifetime_secs, 3600, "capped at this replica's session lifetime");
     client.call(&Logout).unwrap();
-    others(&issued);
+    assert_revoked_everywhere(&issued);
 
     // The next session is resumed with a token from the replica with short sessions, and an admin
     // ends it.
@@ -513,22 +513,26 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     client.call(&resume(&given)).unwrap();
     let session = own(&mut client).handle;
     short.client_of("root").call(&SessionEnd { session }).unwrap();
-    others(&issued);
+    assert_revoked_everywhere(&issued);
 }
 
 #[test]
 fn a_token_is_of_version_1_until_it_is_renewed_for_a_later_use() {
     let (world, without_timeout) = World::active();
     let second = with_idle_timeout(&world, 1);
-    let shown = |token: &SessionToken| (token.0.expose()[0], token.0.expose().len());
+    let version_and_length = |token: &SessionToken| (token.0.expose()[0], token.0.expose().len());
     for replica in [&without_timeout, &second] {
         let token = replica.client().login("web", PASSWORD).unwrap().token;
-        assert_eq!(shown(&token), (1, 89), "the format that replicas without session-idle know");
+        assert_eq!(
+            version_and_length(&token),
+            (1, 89),
+            "the format that replicas without session-idle know"
+        );
         let same = without_timeout.client().call(&resume(&token)).unwrap().token;
         assert_eq!(same.0.expose(), token.0.expose());
         world.advance(IDLE / 2);
         let renewed = second.client().call(&resume(&token)).unwrap().token;
-        assert_eq!(shown(&renewed), (2, 97));
+        assert_eq!(version_and_length(&renewed), (2, 97));
         world.advance(IDLE / 2);
         // The token counts as last used when it was issued.
         assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);

@@ -71,9 +71,9 @@ fn a_session_ended_elsewhere_cannot_write_before_updates_arrive() {
 #[test]
 fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     let cluster = Cluster::active(1);
-    let alone = &cluster.engines[1];
+    let isolated = &cluster.engines[1];
     let uid = UserSetPeerUid { name: name("web"), peer_uid: Some(1000) };
-    alone.client_of("root").call(&uid).unwrap();
+    isolated.client_of("root").call(&uid).unwrap();
     let [mut local, mut remote, _] = clients(&cluster);
     let deleted = new_key(&mut local, "deleted");
     let kept = new_key(&mut local, "kept");
@@ -84,11 +84,11 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
 
     cluster.advance(STALE_FOR - Duration::from_secs(1));
     remote.call(&sign(deleted)).unwrap();
-    alone.client().call(&resume).unwrap();
+    isolated.client().call(&resume).unwrap();
     assert_eq!(remote.refused(&DeleteKey { key: kept }), RefusalCode::ReadOnly);
     assert_eq!(remote.refused(&Logout), RefusalCode::ReadOnly);
-    assert_eq!(alone.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ReadOnly);
-    assert_eq!(problems(alone), [RefusalCode::ReadOnly]);
+    assert_eq!(isolated.client().login("web", PASSWORD).unwrap_err().code, RefusalCode::ReadOnly);
+    assert_eq!(problems(isolated), [RefusalCode::ReadOnly]);
     let contact = remote.call(&ListMachines).unwrap().contact;
     assert_eq!(contact, Contact::CutOff { since_secs: 29, signs_for_secs: 1 });
 
@@ -102,9 +102,9 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     cluster.advance(Duration::from_secs(1));
     assert_eq!(remote.refused(&sign(deleted)), RefusalCode::CutOff);
     assert_eq!(late.refused(&sign(kept)), RefusalCode::CutOff);
-    assert_eq!(alone.client().refused(&resume), RefusalCode::CutOff);
-    assert_eq!(problems(alone), [RefusalCode::CutOff]);
-    alone.client().call(&ClusterInfo).unwrap();
+    assert_eq!(isolated.client().refused(&resume), RefusalCode::CutOff);
+    assert_eq!(problems(isolated), [RefusalCode::CutOff]);
+    isolated.client().call(&ClusterInfo).unwrap();
     local.call(&sign(kept)).unwrap();
 
     // The copy has caught up, but the engine still has the deleted key in its cache.
@@ -112,7 +112,7 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     assert!(cluster.machines[1].follow());
     assert_eq!(remote.refused(&sign(deleted)), RefusalCode::NotFound);
     remote.call(&sign(kept)).unwrap();
-    assert_eq!(problems(alone), []);
+    assert_eq!(problems(isolated), []);
 }
 
 #[test]
@@ -154,7 +154,8 @@ fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
     let mut max_checks = 0;
     for seed in 0..12 {
         let cluster = Cluster::active(seed);
-        let checks = || cluster.engines.iter().map(|of| of.engine.password_checks()).sum::<u64>();
+        let checks =
+            || cluster.engines.iter().map(|replica| replica.engine.password_checks()).sum::<u64>();
         let before = checks();
         cluster.network.set_faults(keycore_store::simulation::Faults::MANY);
         for round in 0..8 {
@@ -215,8 +216,8 @@ fn only_one_concurrent_initialization_succeeds() {
         let created = &Mutex::new(0);
         let tasks = cluster.engines.iter().map(|engine| {
             Box::new(move || {
-                let is_made = engine.client().call(&InitializeCluster).is_ok();
-                *created.lock().unwrap() += u8::from(is_made);
+                let initialized = engine.client().call(&InitializeCluster).is_ok();
+                *created.lock().unwrap() += u8::from(initialized);
             }) as _
         });
         cluster.network.run_concurrently(tasks.collect());
@@ -259,14 +260,15 @@ fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
 
 #[test]
 fn a_diverged_machine_adopts_a_history_of_any_length() {
-    for theirs in 1..=3 {
+    for remote_commits in 1..=3 {
         let cluster = Cluster::active(1);
         let [mut local, mut remote, _] = clients(&cluster);
         cluster.advance(POLL_INTERVAL);
         let lost = ["one", "two"].map(|label| new_key(&mut local, label))[0];
         local.call(&sign(lost)).unwrap();
         cluster.network.forget_commits(2);
-        let keys: Vec<_> = (0..theirs).map(|n| new_key(&mut remote, &format!("key-{n}"))).collect();
+        let keys: Vec<_> =
+            (0..remote_commits).map(|n| new_key(&mut remote, &format!("key-{n}"))).collect();
         cluster.advance(POLL_INTERVAL);
         assert!(matches!(local.call(&ListMachines).unwrap().contact, Contact::Parted { .. }));
         assert_eq!(local.refused(&DeleteKey { key: lost }), RefusalCode::ReadOnly);
@@ -274,7 +276,7 @@ fn a_diverged_machine_adopts_a_history_of_any_length() {
 
         cluster.machines[0].join(&cluster.links[0]).unwrap();
         cluster.advance(POLL_INTERVAL);
-        assert_eq!(local.refused(&sign(lost)), RefusalCode::NotFound, "{theirs}");
+        assert_eq!(local.refused(&sign(lost)), RefusalCode::NotFound, "{remote_commits}");
         local.call(&DeleteKey { key: keys[0] }).unwrap();
     }
 }

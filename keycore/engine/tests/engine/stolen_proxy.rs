@@ -57,11 +57,11 @@ fn a_tls_key_signs_handshakes_and_its_own_request_only() {
         ("handshake with trailing data", [&handshake()[..], &[0]].concat()),
         ("nothing", Vec::new()),
     ];
-    for (what, message) in &forbidden {
+    for (case, message) in &forbidden {
         let tls = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message };
-        assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake, "{what}");
+        assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake, "{case}");
         let sign = Sign { key: info.id, scheme, message };
-        assert_eq!(thief.refused(&sign), RefusalCode::NotATlsHandshake, "{what}");
+        assert_eq!(thief.refused(&sign), RefusalCode::NotATlsHandshake, "{case}");
     }
     // Each operation signs its own kind of message only.
     let message = handshake();
@@ -155,7 +155,7 @@ fn a_clients_key_signs_its_own_handshakes_and_request_only() {
     let mut tls12_server = [&[7; 56][..], b"DOWNGRD\x01", &[3, 0, 29, 32]].concat();
     tls12_server.extend([9; 32]);
     let tls12_client = [&[1, 0, 0, 60, 3, 3][..], &[7; 300]].concat();
-    for (what, message) in [
+    for (case, message) in [
         ("server CertificateVerify", verify("server")),
         ("TLS 1.2 ServerKeyExchange", tls12_server),
         ("TLS 1.2 client CertificateVerify", tls12_client),
@@ -164,9 +164,9 @@ fn a_clients_key_signs_its_own_handshakes_and_request_only() {
         ("nothing", Vec::new()),
     ] {
         let tls = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "up", message: &message };
-        assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake, "{what}");
+        assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake, "{case}");
         let sign = Sign { key: info.id, scheme, message: &message };
-        assert_eq!(thief.refused(&sign), RefusalCode::NotATlsHandshake, "{what}");
+        assert_eq!(thief.refused(&sign), RefusalCode::NotATlsHandshake, "{case}");
     }
     let message = verify("client");
     thief

@@ -126,7 +126,7 @@ fn swapped_modified_or_replayed_records_do_not_open() {
             hidden_commits: Arc::default(),
         })
     };
-    for (what, kind, tampered) in [
+    for (case, kind, tampered) in [
         (
             "another key's private half",
             PRIVATE,
@@ -135,13 +135,13 @@ fn swapped_modified_or_replayed_records_do_not_open() {
         ("the same with its version", PRIVATE, Record { id: mine, ..other_private }),
         ("another key's public half", PUBLIC, Record { id: mine, ..other_public.clone() }),
         ("the public half as the private one", PRIVATE, public.clone()),
-        ("another record whole", PUBLIC, other_public),
+        ("another key's whole record", PUBLIC, other_public),
         (
             "another version",
             PUBLIC,
             Record { version: Revision(public.version.0 + 1), ..public.clone() },
         ),
-        ("a bit", PRIVATE, flipped),
+        ("a flipped bit", PRIVATE, flipped),
         ("nothing", PRIVATE, Record { sealed: Vec::new(), ..private }),
     ] {
         overrides.lock().unwrap().insert((kind, mine), tampered);
@@ -149,10 +149,10 @@ fn swapped_modified_or_replayed_records_do_not_open() {
         let mut web = replica.client_of("web");
         let sign = Sign { key: one.id, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
         let code = web.refused(&sign);
-        assert!(matches!(code, RefusalCode::Internal | RefusalCode::NotFound), "{what}: {code:?}");
+        assert!(matches!(code, RefusalCode::Internal | RefusalCode::NotFound), "{case}: {code:?}");
         if kind == PUBLIC {
             let find = FindKey { key: KeySelector::Label(one.label.clone()) };
-            assert_eq!(web.refused(&find), RefusalCode::Internal, "{what}");
+            assert_eq!(web.refused(&find), RefusalCode::Internal, "{case}");
         }
         overrides.lock().unwrap().clear();
     }

@@ -35,7 +35,7 @@ fn custodian_cluster() -> (World, Replica, Vec<Secret>) {
 
 /// A sealed replica of an active cluster.
 pub(crate) fn sealed() -> (World, Replica) {
-    let (world, _maker, _shares) = custodian_cluster();
+    let (world, _creator, _shares) = custodian_cluster();
     let sealed = world.unsealed_by(1, None).unwrap();
     (world, sealed)
 }
@@ -130,7 +130,7 @@ fn any_two_of_three_shares_unseal_one_replica_and_only_that_one() {
 
 #[test]
 fn wrong_shares_are_refused_and_a_failed_set_is_wiped() {
-    let (world, _maker, shares) = custodian_cluster();
+    let (world, _creator, shares) = custodian_cluster();
     let (_other, _, others) = custodian_cluster();
     let replica = world.unsealed_by(1, None).unwrap();
     let mut client = replica.client();
@@ -146,12 +146,12 @@ fn wrong_shares_are_refused_and_a_failed_set_is_wiped() {
         assert_eq!(progress(&client.call(&ClusterInfo).unwrap()).1, 0);
     }
     // A share that its custodian forged, with a valid check value.
-    let ours =
+    let genuine =
         keycore_backup::Share::parse(keycore_backup::SharePurpose::Unseal, shares[0].expose())
             .unwrap();
     let forged = keycore_backup::Share::split(
         keycore_backup::SharePurpose::Unseal,
-        ours.of(),
+        genuine.of(),
         &[1; 32],
         2,
         3,
@@ -169,7 +169,7 @@ fn wrong_shares_are_refused_and_a_failed_set_is_wiped() {
 
 #[test]
 fn shares_are_kept_for_ten_minutes() {
-    let (world, _maker, shares) = custodian_cluster();
+    let (world, _creator, shares) = custodian_cluster();
     let replica = world.unsealed_by(1, None).unwrap();
     let mut client = replica.client();
     submit(&mut client, shares[0].expose()).unwrap();
@@ -199,7 +199,7 @@ fn a_sealed_engine_forgets_a_zeroized_cluster() {
 
 #[test]
 fn unseal_progress_is_audited_without_the_shares() {
-    let (world, _maker, shares) = custodian_cluster();
+    let (world, _creator, shares) = custodian_cluster();
     let replica = world.unsealed_by(1, None).unwrap();
     let mut client = replica.client();
     submit(&mut client, shares[0].expose()).unwrap();
@@ -278,13 +278,13 @@ fn guesses_at_a_passphrase_are_throttled() {
 
 #[test]
 fn forged_shares_are_throttled_so_that_they_do_not_fill_the_audit_log() {
-    let (world, _maker, shares) = custodian_cluster();
+    let (world, _creator, shares) = custodian_cluster();
     let sealed = world.unsealed_by(1, None).unwrap();
     let mut client = sealed.client();
     let refused: Vec<_> =
         (0..200).map(|_| submit(&mut client, b"hsm-unseal-share-forged").unwrap_err()).collect();
-    let taken = refused.iter().filter(|code| **code == RefusalCode::WrongUnsealPart).count();
-    assert!((1..=40).contains(&taken), "{taken} of 200 were checked");
+    let checked = refused.iter().filter(|code| **code == RefusalCode::WrongUnsealPart).count();
+    assert!((1..=40).contains(&checked), "{checked} of 200 were checked");
     assert_eq!(refused.last(), Some(&RefusalCode::LoginThrottled));
     let records = sealed.audit.map(&sealed.engine, |entry| entry.operation == "UnsealCluster");
     assert!(records.iter().filter(|unseal| **unseal).count() <= 80, "{}", records.len());
@@ -297,7 +297,7 @@ fn forged_shares_are_throttled_so_that_they_do_not_fill_the_audit_log() {
 /// Nobody should have to call the custodians again because a disk was slow.
 #[test]
 fn shares_are_kept_until_the_cluster_is_open() {
-    let (world, _maker, shares) = custodian_cluster();
+    let (world, _creator, shares) = custodian_cluster();
     let hook = Hook::default();
     let store = Box::new(Hooked { store: world.store(), hook: hook.clone() });
     let replica = world.open(store, 1, 7).unwrap();

@@ -194,7 +194,7 @@ fn an_unknown_user_gets_the_same_refusal_as_a_wrong_password() {
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "what a hash costs is real time")]
+#[expect(clippy::disallowed_methods, reason = "the test measures the real duration of a hash")]
 fn a_locked_account_costs_a_hash() {
     let (world, cheap) = World::active();
     for _ in 0..6 {

@@ -45,11 +45,11 @@ impl Expected {
     pub(super) fn check(&self, directory: &Path) {
         check_store(directory);
         let replica = World::on_disk(directory, 0);
-        let found = found(&replica, self);
-        let under_way = self.steps.get(self.acknowledged).map(|&step| self.known.after(step));
+        let found = observed_state(&replica, self);
+        let in_progress = self.steps.get(self.acknowledged).map(|&step| self.known.after(step));
         assert!(
-            found == self.known || Some(&found) == under_way.as_ref(),
-            "found {found:?}\nacknowledged {:?}\nunder way {under_way:?}",
+            found == self.known || Some(&found) == in_progress.as_ref(),
+            "found {found:?}\nacknowledged {:?}\nin progress {in_progress:?}",
             self.known
         );
         sign_with_every_key(&replica, &found);
@@ -59,7 +59,7 @@ impl Expected {
             was_interrupted = true;
         }
         if was_interrupted {
-            assert_eq!(found, self::found(&replica, self));
+            assert_eq!(found, observed_state(&replica, self));
             sign_with_every_key(&replica, &found);
         }
         drop(replica);
@@ -86,7 +86,7 @@ impl Expected {
         for replica in [0, 1] {
             let steps = self.steps[..self.acknowledged].iter().enumerate();
             let acknowledged: Vec<_> = steps
-                .filter(|(at, _)| replica_of(*at) == replica)
+                .filter(|(index, _)| replica_of(*index) == replica)
                 .filter_map(|(_, &step)| recorded_as(step))
                 .collect();
             let recorded = &done[usize::from(replica)];
@@ -107,13 +107,13 @@ fn check_store(directory: &Path) {
         assert_eq!(store.count(kind, None).unwrap(), records.len() as u64, "{kind:?}");
         assert!(
             records.iter().all(|record| record.version <= revision),
-            "{kind:?} from the future"
+            "{kind:?} has a record newer than the store's revision"
         );
     }
 }
 
 /// Returns the state that clients can observe through requests.
-fn found(replica: &Replica, expected: &Expected) -> Known {
+fn observed_state(replica: &Replica, expected: &Expected) -> Known {
     let state = replica.client().call(&ClusterInfo).unwrap().state;
     let mut found = Known { initialized: state != ClusterState::Uninitialized, ..Known::default() };
     if state != ClusterState::Active {
@@ -148,14 +148,14 @@ fn found(replica: &Replica, expected: &Expected) -> Known {
         }
         assert!(
             found.users.contains_key(info.name.as_str()),
-            "nobody's password opens {}",
+            "no known password works for {}",
             info.name
         );
     }
     found
 }
 
-/// Checks that both halves of every key are there and fit together.
+/// Checks that the public and secret records of every key exist and match.
 fn sign_with_every_key(replica: &Replica, found: &Known) {
     for (user, _) in found.users.iter().filter(|(_, account)| !account.keys.is_empty()) {
         let mut client = client_of(replica, found, user);

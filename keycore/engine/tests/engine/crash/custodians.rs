@@ -10,7 +10,7 @@ use keycore_wire::{
     KeyAlgorithm, ListKeys, PrepareCustodians, Role, Secret, UnsealCluster, UnsealMethod,
 };
 
-use super::disk::{Disk, Left};
+use super::disk::{Disk, Survivors};
 use super::recording::{self, ACKNOWLEDGEMENTS, DIRECTORY, Event};
 use crate::harness::{PASSWORD, Replica, World, name, secret};
 
@@ -47,7 +47,7 @@ fn a_power_cut_leaves_the_secret_or_the_acknowledged_shares_valid() {
     let mut replies = Replies::default();
     let mut by_shares = 0;
     let mut by_secret = 0;
-    for (at, event) in events.iter().enumerate() {
+    for (index, event) in events.iter().enumerate() {
         if let Event::Acknowledged(line) = event {
             replies.record(line);
             continue;
@@ -57,9 +57,11 @@ fn a_power_cut_leaves_the_secret_or_the_acknowledged_shares_valid() {
         if !replies.has_key {
             continue;
         }
-        for left in [Left::Nothing, Left::Everything, Left::Picked(at as u64)] {
+        for survivors in
+            [Survivors::Nothing, Survivors::Everything, Survivors::Picked(index as u64)]
+        {
             let directory = recording::fast_directory();
-            disk.after_power_cut(left).write_to(directory.path());
+            disk.after_power_cut(survivors).write_to(directory.path());
             match recover(directory.path(), &replies) {
                 UnsealMethod::Custodians { .. } => by_shares += 1,
                 _ => by_secret += 1,
@@ -82,13 +84,13 @@ fn recover(directory: &Path, replies: &Replies) -> UnsealMethod {
             assert!(!replies.shares.is_empty(), "nobody has the shares");
             unseal(&replica, &replies.shares);
         }
-        _ => assert!(!replies.confirmed, "the old secret opens what was given to custodians"),
+        _ => assert!(!replies.confirmed, "the old secret still works after the confirmation"),
     }
     check_key(&replica);
     if replies.shares.is_empty() {
         return method;
     }
-    // Repeating the confirmation completes the change, however far it was.
+    // Repeating the confirmation completes the change, wherever it was interrupted.
     let mut root = replica.client_of("root");
     let status = root.call(&replies.confirmation()).unwrap();
     assert_eq!(status.unseal.unwrap().method, UnsealMethod::Custodians { needed: 2, of: 3 });

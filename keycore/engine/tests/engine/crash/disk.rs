@@ -18,7 +18,7 @@ const SECTOR: usize = 512;
 
 /// The unsynced writes that survive a power cut.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Left {
+pub(super) enum Survivors {
     Nothing,
     Everything,
     /// The sectors that this seed picks.
@@ -87,15 +87,15 @@ impl Disk {
     }
 
     /// Returns the disk's content after a power cut.
-    pub(super) fn after_power_cut(&self, left: Left) -> Image {
-        let mut rng = Rng(match left {
-            Left::Picked(seed) => seed,
-            Left::Nothing | Left::Everything => 0,
+    pub(super) fn after_power_cut(&self, survivors: Survivors) -> Image {
+        let mut rng = Rng(match survivors {
+            Survivors::Picked(seed) => seed,
+            Survivors::Nothing | Survivors::Everything => 0,
         });
-        let changes = match left {
-            Left::Nothing => 0,
-            Left::Everything => self.name_changes.len(),
-            Left::Picked(_) => rng.below(self.name_changes.len() + 1),
+        let changes = match survivors {
+            Survivors::Nothing => 0,
+            Survivors::Everything => self.name_changes.len(),
+            Survivors::Picked(_) => rng.below(self.name_changes.len() + 1),
         };
         let mut names = self.durable_names.clone();
         for (path, node) in &self.name_changes[..changes] {
@@ -108,7 +108,7 @@ impl Disk {
                 (path, Some(garbage))
             }
             Node::File(number) => {
-                let content = self.files[number].after_power_cut(left, &mut rng);
+                let content = self.files[number].after_power_cut(survivors, &mut rng);
                 (path, Some(content))
             }
         };
@@ -127,11 +127,11 @@ impl Disk {
             _ => {
                 let durable = &mut self.durable_names;
                 self.name_changes.retain(|(name, node)| {
-                    let elsewhere = name.parent() != Some(path);
-                    if !elsewhere {
+                    let is_in_other_directory = name.parent() != Some(path);
+                    if !is_in_other_directory {
                         rename(durable, name, *node);
                     }
-                    elsewhere
+                    is_in_other_directory
                 });
             }
         }
@@ -169,14 +169,14 @@ fn rename(names: &mut BTreeMap<PathBuf, Node>, path: &Path, node: Option<Node>) 
 }
 
 impl File {
-    fn after_power_cut(&self, left: Left, rng: &mut Rng) -> Vec<u8> {
+    fn after_power_cut(&self, survivors: Survivors, rng: &mut Rng) -> Vec<u8> {
         let mut content = self.durable.clone();
-        match left {
-            Left::Nothing => {}
-            Left::Everything => {
+        match survivors {
+            Survivors::Nothing => {}
+            Survivors::Everything => {
                 self.pending.iter().for_each(|change| change.apply_to(&mut content));
             }
-            Left::Picked(_) => {
+            Survivors::Picked(_) => {
                 // Vary the probability, to cover both sparse and nearly complete writes.
                 let eighths = rng.below(9);
                 for change in &self.pending {
@@ -196,18 +196,18 @@ impl Change {
         }
     }
 
-    /// Applies each sector with a chance of `eighths` in eight.
+    /// Applies each sector with a probability of `eighths` / 8.
     fn apply_some_to(&self, content: &mut Vec<u8>, rng: &mut Rng, eighths: usize) {
         match self {
             Self::Write { offset, bytes } => {
-                let mut at = 0;
-                while at < bytes.len() {
-                    let sector_end = ((offset + at) / SECTOR + 1) * SECTOR - offset;
+                let mut start = 0;
+                while start < bytes.len() {
+                    let sector_end = ((offset + start) / SECTOR + 1) * SECTOR - offset;
                     let end = sector_end.min(bytes.len());
                     if rng.below(8) < eighths {
-                        write(content, offset + at, &bytes[at..end]);
+                        write(content, offset + start, &bytes[start..end]);
                     }
-                    at = end;
+                    start = end;
                 }
             }
             Self::Resize(length) if rng.below(8) < eighths => content.resize(*length, 0),

@@ -80,10 +80,12 @@ pub(super) fn script() -> Vec<Step> {
             0 if round > 0 => steps.push(RotateClusterKey),
             1 => steps.push(Restart),
             3 => {
-                let made_for_mail = [(round - 3, 1), (round - 2, 2), (round - 1, 1), (round, 2)];
+                let mail_keys = [(round - 3, 1), (round - 2, 2), (round - 1, 1), (round, 2)];
                 steps.extend(
-                    made_for_mail
-                        .map(|(round, at)| DeleteKey { user: "mail", number: round * 4 + at }),
+                    mail_keys.map(|(round, index)| DeleteKey {
+                        user: "mail",
+                        number: round * 4 + index,
+                    }),
                 );
                 steps.push(DeleteUser { user: "mail" });
             }
@@ -154,8 +156,8 @@ pub(super) fn recorded_as(step: Step) -> Option<&'static str> {
 }
 
 /// Returns the number of the replica that a step goes to.
-pub(super) fn replica_of(at: usize) -> u16 {
-    u16::from(at % 3 == 1)
+pub(super) fn replica_of(index: usize) -> u16 {
+    u16::from(index % 3 == 1)
 }
 
 pub(super) fn label(number: usize) -> String {
@@ -180,16 +182,16 @@ fn recorded() {
     let mut acknowledgements = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
     let mut replicas = Some([0, 1].map(|number| World::on_disk(directory, number)));
     let mut known = Known::default();
-    for (at, step) in script().into_iter().enumerate() {
+    for (index, step) in script().into_iter().enumerate() {
         if step == Step::Restart {
             drop(replicas.take());
             replicas = Some([0, 1].map(|number| World::on_disk(directory, number)));
         }
-        let replica = &replicas.as_ref().unwrap()[usize::from(replica_of(at))];
+        let replica = &replicas.as_ref().unwrap()[usize::from(replica_of(index))];
         replica.follow();
         run_step(step, replica, &known);
         known = known.after(step);
-        let line = format!("{at}");
+        let line = format!("{index}");
         assert_eq!(acknowledgements.write(line.as_bytes()).unwrap(), line.len());
     }
 }

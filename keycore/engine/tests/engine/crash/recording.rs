@@ -56,7 +56,8 @@ impl fmt::Display for Event {
 
 /// Returns the number of writes and of syncs.
 pub(super) fn count_writes_and_syncs(events: &[Event]) -> (usize, usize) {
-    let count = |is: fn(&Event) -> bool| events.iter().filter(|event| is(event)).count();
+    let count =
+        |predicate: fn(&Event) -> bool| events.iter().filter(|event| predicate(event)).count();
     (
         count(|event| matches!(event, Event::Written { .. })),
         count(|event| matches!(event, Event::Synced(_))),
@@ -107,9 +108,9 @@ fn event(line: &str, directory: &Path) -> Option<Event> {
         return None;
     }
     let fields: Vec<_> = arguments.split(", ").collect();
-    let number = |at: usize| fields.get(at).and_then(|field| field.parse::<u64>().ok());
-    let bytes = |at: usize| {
-        unescape_bytes(fields.get(at).and_then(|field| field.split('"').nth(1)).unwrap())
+    let number = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
+    let bytes = |index: usize| {
+        unescape_bytes(fields.get(index).and_then(|field| field.split('"').nth(1)).unwrap())
     };
     match name {
         "openat" => {
@@ -144,8 +145,8 @@ fn event(line: &str, directory: &Path) -> Option<Event> {
             to: string_path(fields.get(1)?)?,
         }),
         unknown => {
-            let ours = descriptor_path(fields.first()?).or_else(|| string_path(arguments));
-            assert!(ours.is_none(), "{unknown} on {ours:?} is not understood");
+            let traced_path = descriptor_path(fields.first()?).or_else(|| string_path(arguments));
+            assert!(traced_path.is_none(), "{unknown} on {traced_path:?} is not simulated");
             None
         }
     }

@@ -28,7 +28,7 @@ const ROUNDS: usize = 5;
 #[derive(Debug, Clone, Copy)]
 enum Observation {
     /// The key was created. Without a reply, its id is unknown.
-    Made(Option<KeyId>),
+    Created(Option<KeyId>),
     Deleted(KeyId),
     /// This key exists; with `None`, some key exists.
     Present(Option<KeyId>),
@@ -54,7 +54,7 @@ impl Model for OneLabel {
     fn apply(&self, &key: &Key, observation: &Observation) -> Option<Key> {
         let may_be = |id| key == Key::Unseen || key == Key::Is(id);
         match *observation {
-            Observation::Made(id) => {
+            Observation::Created(id) => {
                 (key == Key::Absent).then_some(id.map_or(Key::Unseen, Key::Is))
             }
             Observation::Deleted(id) => may_be(id).then_some(Key::Absent),
@@ -68,7 +68,7 @@ impl Model for OneLabel {
 
 #[derive(Clone, Copy)]
 enum Action {
-    Make,
+    Create,
     Delete,
     Sign,
     Find,
@@ -93,13 +93,13 @@ impl History<'_> {
         let tick = || nanos(now) + self.ticks.fetch_add(1, Ordering::SeqCst);
         let sent_at = tick();
         let newest = *self.newest.lock().unwrap();
-        let (answer, change, about) = match (action, newest) {
-            (Action::Make, _) | (Action::Delete, None) => {
+        let (answer, change, target) = match (action, newest) {
+            (Action::Create, _) | (Action::Delete, None) => {
                 let created =
                     client.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, &self.label));
                 (
-                    created.map(|key| Observation::Made(Some(key.id))),
-                    Some(Observation::Made(None)),
+                    created.map(|key| Observation::Created(Some(key.id))),
+                    Some(Observation::Created(None)),
                     None,
                 )
             }
@@ -123,7 +123,7 @@ impl History<'_> {
             Ok(observation) => (observation, Some(tick())),
             Err(Refusal { code, detail }) => match code {
                 RefusalCode::AlreadyExists => (Observation::Present(None), Some(tick())),
-                RefusalCode::NotFound => (Observation::Missing(about), Some(tick())),
+                RefusalCode::NotFound => (Observation::Missing(target), Some(tick())),
                 RefusalCode::StoreUnavailable if detail.contains("may have been made") => {
                     (change.unwrap(), None)
                 }
@@ -142,7 +142,7 @@ impl History<'_> {
             Observation::Present(_) => nanos(now),
             _ => sent_at,
         };
-        if let Observation::Made(Some(key)) | Observation::Present(Some(key)) = operation {
+        if let Observation::Created(Some(key)) | Observation::Present(Some(key)) = operation {
             *self.newest.lock().unwrap() = Some(key);
         }
         self.events.lock().unwrap().push(Event { began, ended, operation });
@@ -161,7 +161,7 @@ impl History<'_> {
             cluster.advance([POLL_INTERVAL, STALE_FOR * 2 / 3][random.below(2)]);
             let tasks = clients.iter_mut().enumerate().map(|(machine, client)| {
                 let action =
-                    [Action::Make, Action::Delete, Action::Sign, Action::Find][random.below(4)];
+                    [Action::Create, Action::Delete, Action::Sign, Action::Find][random.below(4)];
                 Box::new(move || self.send(client, action, is_cut && machine == victim)) as _
             });
             cluster.network.run_concurrently(tasks.collect());
@@ -210,7 +210,9 @@ fn client_histories_are_linearizable() {
     let mut unanswered = 0;
     let mut deleted = 0;
     for seed in 0..u64::div_ceil(histories, HISTORIES_PER_CLUSTER) {
-        for event in check(seed, None).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}")) {
+        for event in
+            check(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
+        {
             *if event.ended.is_some() { &mut answered } else { &mut unanswered } += 1;
             deleted += u64::from(matches!(event.operation, Observation::Deleted(_)));
         }
