@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write;
 
-use disk::{Disk, Left};
+use disk::{Disk, Survivors};
 use keycore_link::CommitId;
 use recording::{ACKNOWLEDGEMENTS, DIRECTORY, Event};
 
@@ -35,13 +35,16 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
             continue;
         }
         disk.apply(event);
-        for left in [Left::Nothing, Left::Everything, Left::Picked(index as u64)] {
-            let image = disk.after_power_cut(left);
+        for survivors in
+            [Survivors::Nothing, Survivors::Everything, Survivors::Picked(index as u64)]
+        {
+            let image = disk.after_power_cut(survivors);
             if seen.insert((image.digest(), acknowledged)) {
                 let directory = recording::fast_directory();
                 image.write_to(directory.path());
                 println!(
-                    "power cut at {index}, {event}; on disk: {left:?}; acknowledged: {acknowledged}"
+                    "power cut at {index}, {event}; on disk: {survivors:?}; \
+                     acknowledged: {acknowledged}"
                 );
                 states.insert(check(&directory.path().join("store.db"), acknowledged));
             }
