@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use hsm_e2e::wait;
 use hsm_e2e::writers::{Rng, random_idempotency_key};
-use keycore_wire::{FindKey, KeyId, KeySelector, RotateKey};
+use keycore_wire::{AuditAnchors, FindKey, KeyId, KeySelector, RotateKey};
 use tempfile::TempDir;
 
 use crate::loopback::{Etcd, Node};
@@ -72,21 +72,38 @@ fn any_sequence_of_mistakes_is_survived() {
     simulate([RESTORES, MISCONFIGURATIONS].concat().repeat(2));
 }
 
+#[test]
+#[ignore = "needs etcd, sqlite3"]
+fn a_restored_machine_that_serves_before_its_link_starts_rewrites_no_anchor() {
+    let mut world = World::start(1);
+    world.take_snapshots(0);
+    let key = world.nodes[0].generate();
+    (0..200).for_each(|_| assert!(world.nodes[0].signs(key)));
+    // The engine anchors its log when it stops.
+    world.nodes[0].stop_engines();
+    world.nodes[0].stop_link();
+    world.commit_without(0);
+    let anchor = |world: &World| {
+        let anchors = world.nodes[1].call(&AuditAnchors).unwrap().anchors;
+        anchors.into_iter().find(|anchor| anchor.replica == 0).unwrap()
+    };
+    let before = anchor(&world);
+    assert!(before.sequence > 200, "{before:?}");
+
+    world.nodes[0].restore(&world.snapshot("machine"));
+    world.nodes[0].start_engines();
+    world.nodes[0].await_engines();
+    world.nodes[0].start_link();
+    wait::eventually("the engine reports that its audit log is older", || {
+        world.nodes[0].log("engine").contains("accept-audit-loss = [")
+    });
+    assert_eq!(anchor(&world), before);
+    world.converge();
+}
+
 fn simulate(mut actions: Vec<Action>) {
     let seed = std::env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let etcd = Etcd::start(&[]);
-    let mut world = World {
-        nodes: Node::cluster(&etcd),
-        etcd,
-        stray: Etcd::start(&[]),
-        snapshots: tempfile::tempdir().unwrap(),
-        rng: Rng::seeded(seed),
-        live: Vec::new(),
-        retired: Vec::new(),
-        deleted: Vec::new(),
-        reported_rollbacks: 0,
-    };
-    world.converge();
+    let mut world = World::start(seed);
     while !actions.is_empty() {
         let action = actions.swap_remove(world.below(actions.len()));
         let machine = world.below(3);
@@ -99,6 +116,23 @@ fn simulate(mut actions: Vec<Action>) {
 }
 
 impl World {
+    fn start(seed: u64) -> Self {
+        let etcd = Etcd::start(&[]);
+        let mut world = Self {
+            nodes: Node::cluster(&etcd),
+            etcd,
+            stray: Etcd::start(&[]),
+            snapshots: tempfile::tempdir().unwrap(),
+            rng: Rng::seeded(seed),
+            live: Vec::new(),
+            retired: Vec::new(),
+            deleted: Vec::new(),
+            reported_rollbacks: 0,
+        };
+        world.converge();
+        world
+    }
+
     fn below(&mut self, bound: usize) -> usize {
         usize::try_from(self.rng.below(bound as u64)).unwrap()
     }
