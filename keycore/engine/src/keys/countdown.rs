@@ -119,10 +119,11 @@ impl<const KIND: u8> Countdown<KIND> {
                 return Some(max_left);
             }
         } else if let Some(start) = engine.clock.start() {
-            // The date is older than this process. A forward jump since startup does not count.
+            // The date is older than this process. A forward jump since startup does not count,
+            // unless the clock at startup was behind the one that set the date.
             let left_at_start = Duration::from_millis(self.ends_at.0.saturating_sub(start.wall.0));
-            let min_left = (start.mono + left_at_start.min(self.period())).saturating_sub(now.mono);
-            if left + TOLERANCE < min_left {
+            let min_left = (start.mono + left_at_start).saturating_sub(now.mono);
+            if left_at_start <= self.period() + TOLERANCE && left + TOLERANCE < min_left {
                 return Some(min_left);
             }
         }

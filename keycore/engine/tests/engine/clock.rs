@@ -92,6 +92,23 @@ fn a_waiting_period_survives_a_restart_and_then_the_correction_of_a_slow_clock()
     correct_a_slow_clock(true);
 }
 
+#[test]
+fn a_boot_with_a_reset_clock_does_not_restart_a_waiting_period() {
+    let (world, replica) = World::active();
+    world.set_ahead(10 * DAY);
+    let old = rotate(&mut replica.client_of("web"), "key", DAY);
+    world.advance(22 * HOUR);
+    drop(replica);
+    world.set_ahead(Duration::ZERO);
+    let restarted = world.replica(1);
+    world.set_ahead(10 * DAY);
+    let exists =
+        || keys_after_maintenance(&restarted, &mut restarted.client_of("web")).contains(&old);
+    assert!(exists());
+    world.advance(3 * HOUR);
+    assert!(!exists());
+}
+
 fn correct_a_slow_clock(restarts_first: bool) {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
