@@ -92,7 +92,7 @@ pub(super) fn unshare(
     let key = resolve_id(engine, key)?;
     engine.call(&UnshareKey { key, with: with.clone() })?;
     Ok(Output::new(
-        format!("{with} may no longer use key {key}"),
+        format!("{with} may no longer use key {key} or its other versions"),
         json!({ "id": key.to_string(), "with": with }),
     ))
 }
