@@ -3,11 +3,11 @@
 //! The last machine to leave a cluster keeps the records, including the anchors of its audit logs,
 //! which contain its number. It therefore keeps the number. All other standalone machines have 0.
 
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
-use keycore_files::{MAX_STATE_FILE, read_to_string};
+use keycore_files::{MAX_STATE_FILE, open_regular, read_to_string};
 use keycore_link::MAX_MACHINE;
 
 const FILE: &str = "machine-number";
@@ -22,7 +22,8 @@ pub(crate) fn load(state_dir: &Path) -> u16 {
 pub(super) fn save(state_dir: &Path, number: u16) -> io::Result<()> {
     let path = state_dir.join(FILE);
     if number != 0 {
-        return fs::write(path, format!("{number}\n"));
+        let mut file = open_regular(path, File::options().write(true).create(true).truncate(true))?;
+        return file.write_all(format!("{number}\n").as_bytes());
     }
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),

@@ -1,6 +1,11 @@
 //! The PID file.
 
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
+
+use rustix::fs::OFlags;
 
 use super::StartError;
 
@@ -14,7 +19,15 @@ impl PidFile {
     }
 
     pub(super) fn write(&self) -> Result<(), StartError> {
-        std::fs::write(&self.0, Self::content())
+        // Non-blocking, so that a FIFO is an error. /dev/null is allowed.
+        let flags = OFlags::NONBLOCK.bits().cast_signed();
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .custom_flags(flags)
+            .open(&self.0)
+            .and_then(|mut file| file.write_all(Self::content().as_bytes()))
             .map_err(|source| StartError::PidFile { path: self.0.clone(), source })
     }
 
@@ -35,5 +48,18 @@ impl PidFile {
 impl Drop for PidFile {
     fn drop(&mut self) {
         self.remove();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fifo_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("proxy.pid");
+        rustix::fs::mkfifoat(rustix::fs::CWD, &path, 0o600.into()).unwrap();
+        assert!(matches!(PidFile::new(path).write(), Err(StartError::PidFile { .. })));
     }
 }
