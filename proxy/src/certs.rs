@@ -1,7 +1,6 @@
 //! Site and client certificates: loading, selection, OCSP stapling and health checks.
 
 pub(crate) mod chain;
-pub(crate) mod choice;
 pub(crate) mod client_auth;
 pub(crate) mod directory;
 pub(crate) mod files;
@@ -10,4 +9,5 @@ pub(crate) mod kept;
 pub(crate) mod metrics;
 pub(crate) mod ocsp;
 pub(crate) mod pinned;
+pub(crate) mod selection;
 pub(crate) mod served;

@@ -37,8 +37,8 @@ mod worker;
 pub use crate::http::compression::Compression;
 pub use crate::http::policy::{ErrorPageError, HttpPolicy};
 pub use certs::chain::{Chain, ChainError};
-pub use certs::choice::{Certificates, NeverChosen};
 pub use certs::client_auth::{ClientAuthError, ClientCertificates};
+pub use certs::selection::{Certificates, NeverChosen};
 pub use commands::check::{Report, SiteReport, check};
 pub use commands::cli;
 pub use config::{

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::certs::choice::Certificates;
+use crate::certs::selection::Certificates;
 use crate::challenges::Challenges;
 use crate::config::{Destination, HostPattern};
 use crate::http::alt_svc::AltSvc;

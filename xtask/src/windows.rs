@@ -107,7 +107,7 @@ impl Architecture {
     /// Makes cargo compile the standard library, which the toolchain lacks for this target.
     fn build_standard_library(&self, cargo: &mut Command, directory: &Path) -> Result<(), Error> {
         const SOURCE: &str = "lib/rustlib/src/rust/library";
-        let root = with_component("rust-src", SOURCE, directory)?;
+        let root = sysroot_with_component("rust-src", SOURCE, directory)?;
         let source = root.ok_or(Error::MissingTarget(self.target))?.join(SOURCE);
         println!(
             "xtask: compiling Rust's standard library, which Rust does not support. For a DLL that \
@@ -158,7 +158,7 @@ fn lint(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     let mut target = ARCHITECTURES[0].target;
     if !has_target(target)? {
         let component = format!("rust-std-{MSVC}");
-        let root = with_component(&component, &format!("lib/rustlib/{MSVC}"), directory)?;
+        let root = sysroot_with_component(&component, &format!("lib/rustlib/{MSVC}"), directory)?;
         let root = root.ok_or(Error::MissingTarget(target))?;
         command.env("CARGO_ENCODED_RUSTFLAGS", format!("--sysroot={}", root.display()));
         target = MSVC;
@@ -178,18 +178,22 @@ fn has_target(target: &str) -> Result<bool, Error> {
     Ok(sysroot()?.join("lib/rustlib").join(target).is_dir())
 }
 
-/// Returns a sysroot that contains `path` from a component matching the compiler's version: the
-/// toolchain's, or else one in `directory` with conda-forge's package.
-fn with_component(component: &str, path: &str, directory: &Path) -> Result<Option<PathBuf>, Error> {
+/// Returns a sysroot that contains `path`. If the toolchain lacks `component`, installs the
+/// matching version from conda-forge into `directory`.
+fn sysroot_with_component(
+    component: &str,
+    path: &str,
+    directory: &Path,
+) -> Result<Option<PathBuf>, Error> {
     let mut rustc = Command::new("rustc");
     rustc.arg("--version");
     let version = output_of(rustc)?.split(' ').nth(1).unwrap_or_default().to_owned();
-    let own = directory.join(format!("{component}-{version}"));
-    let roots = [sysroot()?, own.clone()];
+    let conda_sysroot = directory.join(format!("{component}-{version}"));
+    let roots = [sysroot()?, conda_sysroot.clone()];
     if !roots.iter().any(|root| root.join(path).is_dir()) && find("micromamba").is_some() {
         let mut command = Command::new("micromamba");
         command.args(["create", "-qy", "--no-deps", "--override-channels", "-c", "conda-forge"]);
-        command.arg("-p").arg(&own).arg(format!("{component}={version}"));
+        command.arg("-p").arg(&conda_sysroot).arg(format!("{component}={version}"));
         // The package declares that it needs Windows.
         command.env("CONDA_OVERRIDE_WIN", "10");
         run(command, &format!("the installation of {component}"))?;

@@ -48,7 +48,7 @@ pub(crate) struct Numbered {
     stride: u64,
     /// The name with the greatest number, which is the longest.
     longest: ServerName<'static>,
-    turn: AtomicU64,
+    counter: AtomicU64,
 }
 
 impl ServerNames {
@@ -76,8 +76,8 @@ impl ServerNames {
         let longest = valid(format!("{before}{}{after}", numbers.end - 1))?;
         let numbers = numbers.clone();
         let stride = stride(numbers.end - numbers.start);
-        let turn = AtomicU64::new(skip);
-        Ok(Self::Numbered(Arc::new(Numbered { before, after, numbers, stride, longest, turn })))
+        let counter = AtomicU64::new(skip);
+        Ok(Self::Numbered(Arc::new(Numbered { before, after, numbers, stride, longest, counter })))
     }
 
     /// The name for the next handshake.
@@ -91,10 +91,10 @@ impl ServerNames {
 
 impl Numbered {
     fn next(&self) -> ServerName<'static> {
-        let Self { before, after, numbers, stride, longest, turn } = self;
-        let turn = turn.fetch_add(1, Ordering::Relaxed);
+        let Self { before, after, numbers, stride, longest, counter } = self;
+        let counter = counter.fetch_add(1, Ordering::Relaxed);
         let count = numbers.end - numbers.start;
-        let offset = u128::from(turn) * u128::from(*stride) % u128::from(count);
+        let offset = u128::from(counter) * u128::from(*stride) % u128::from(count);
         // The offset is less than `count`, so it fits.
         let number = numbers.start + u64::try_from(offset).unwrap_or_default();
         // Can't fail: the longest name was validated.

@@ -423,7 +423,7 @@ impl AcmeClient {
             if !key.info.is_confined() {
                 return Err(AcmeError::UnconfinedKey { label, id: key.info.id });
             }
-            if !site_key::has_type(&key.info, algorithm) {
+            if !site_key::is_tls_server_key(&key.info, algorithm) {
                 return Err(AcmeError::WrongKey(label.to_string()));
             }
             match certified {

@@ -19,9 +19,9 @@ pub(super) fn find(
     let must_skip = |key: &KeyInfo| {
         !key.attributes.has(Attribute::Modifiable)
             && !key.attributes.has(Attribute::Destroyable)
-            && (needs_rotation || !key.is_confined() || !has_type(key, algorithm))
+            && (needs_rotation || !key.is_confined() || !is_tls_server_key(key, algorithm))
     };
-    // Terminates because each key has one label, and the first is not derived from an id.
+    // The labels can't form a cycle: each key has one, and the initial one contains no key id.
     loop {
         match keys.find(&label)? {
             Some(key) if must_skip(&key.info) => {
@@ -35,6 +35,6 @@ pub(super) fn find(
 }
 
 /// Whether `key` is an enabled TLS server key of this algorithm.
-pub(super) fn has_type(key: &KeyInfo, algorithm: KeyAlgorithm) -> bool {
+pub(super) fn is_tls_server_key(key: &KeyInfo, algorithm: KeyAlgorithm) -> bool {
     key.algorithm == algorithm && key.attributes.has(Attribute::TlsServer)
 }

@@ -18,7 +18,7 @@ use time::OffsetDateTime;
 use x509_parser::prelude::X509Certificate;
 
 use crate::certs::chain::{Chain, parse};
-use crate::certs::choice::Certificates;
+use crate::certs::selection::Certificates;
 use crate::config::SiteSettings;
 use der::{Malformed, Reader, tag};
 

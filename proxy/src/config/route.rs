@@ -81,7 +81,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         let reason = match config.sites.iter().position(|settings| settings.host.contains(site)) {
             None => "no [[site]] has this host",
             Some(_) if route.strip_prefix && route.rewrite.is_some() => {
-                "strip-prefix and rewrite exclude each other: rewrite = \"/\" strips"
+                "strip-prefix and rewrite are mutually exclusive; rewrite = \"/\" also strips \
+                 the prefix"
             }
             Some(owner) if !seen.insert((owner, path)) => {
                 "this path of the site has a route already"

@@ -138,7 +138,7 @@ fn rules_between_keys_are_checked() {
         (
             site("\"a.example\"")
                 + &route("a.example", "/x", "strip-prefix = true\nrewrite = \"/\""),
-            "exclude each other",
+            "are mutually exclusive",
         ),
         (
             site("[\"a.example\", \"b.example\"]")

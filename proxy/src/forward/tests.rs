@@ -40,7 +40,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::recorder::Recorder;
 use super::{ClientStream, Forwarder, NewConnection, Role};
-use crate::certs::choice::Certificates;
+use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::shutdown::{Shutdown, ShutdownHandle};

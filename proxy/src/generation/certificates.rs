@@ -11,10 +11,10 @@ use time::OffsetDateTime;
 
 use super::{Generation, SharedResources, SiteDirectory, StartError};
 use crate::certs::chain::ChainError;
-use crate::certs::choice::{Certificates, NeverChosen};
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate};
 use crate::certs::health::{KeyState, Problem};
+use crate::certs::selection::{Certificates, NeverChosen};
 use crate::certs::served::{Candidate, HeldBack, ServedCertificate, SiteCertificates};
 use crate::config::{Config, SiteSettings};
 use crate::outgoing::trust::TrustError;

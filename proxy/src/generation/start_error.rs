@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use crate::certs::chain::ChainError;
-use crate::certs::choice::NeverChosen;
 use crate::certs::client_auth::ClientAuthError;
+use crate::certs::selection::NeverChosen;
 use crate::http::policy::ErrorPageError;
 use crate::observe::traces::TracesError;
 use crate::outgoing::trust::TrustError;

@@ -15,7 +15,7 @@ use crate::operation::OperationInfo;
 
 /// The maximum number of concurrent attempts: the first, its hedge, and one more if both engines
 /// have problems.
-const MAX_ATTEMPTS: usize = 3;
+const MAX_IN_FLIGHT: usize = 3;
 
 /// Identifies a call. A later call in the same slot has another generation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,11 +34,11 @@ pub(super) struct Call {
     /// When the call was queued because no engine had capacity.
     pub(super) queued_since: Option<Instant>,
     /// Requests sent so far.
-    pub(super) tries: u8,
+    pub(super) requests_sent: u8,
     /// The engine that received the hedged request.
     pub(super) hedge: Option<usize>,
     pub(super) outcome: Option<Result<usize, Error>>,
-    attempts: [Option<Attempt>; MAX_ATTEMPTS],
+    attempts: [Option<Attempt>; MAX_IN_FLIGHT],
     waker: Option<Waker>,
 }
 
@@ -62,10 +62,10 @@ impl Call {
             body,
             deadline,
             queued_since: None,
-            tries: 0,
+            requests_sent: 0,
             hedge: None,
             outcome: None,
-            attempts: [None; MAX_ATTEMPTS],
+            attempts: [None; MAX_IN_FLIGHT],
             waker: None,
         }
     }
@@ -84,7 +84,7 @@ impl Call {
     }
 
     pub(super) fn add_attempt(&mut self, attempt: Attempt) {
-        self.tries = self.tries.saturating_add(1);
+        self.requests_sent = self.requests_sent.saturating_add(1);
         if let Some(free) = self.attempts.iter_mut().find(|attempt| attempt.is_none()) {
             *free = Some(attempt);
         }

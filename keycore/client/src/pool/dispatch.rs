@@ -31,7 +31,7 @@ use crate::session::{Event, ProtocolError, SendError, Session};
 mod timing;
 
 /// The maximum number of requests per call, including hedges and retries.
-const MAX_TRIES: u8 = 8;
+const MAX_REQUESTS_SENT: u8 = 8;
 
 /// State of one pool.
 pub(super) struct Dispatch {
@@ -319,7 +319,7 @@ impl Dispatch {
             if !call.info.repeatable {
                 let operation = call.info.name;
                 self.fail(key, Error::OutcomeUnknown { operation });
-            } else if call.tries >= MAX_TRIES {
+            } else if call.requests_sent >= MAX_REQUESTS_SENT {
                 let error = self.no_engine();
                 self.fail(key, error);
             } else {
@@ -462,7 +462,7 @@ impl Dispatch {
         }
         let Some(call) = self.call(key) else { return };
         let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !session_ended);
-        if !may_retry || call.tries >= MAX_TRIES {
+        if !may_retry || call.requests_sent >= MAX_REQUESTS_SENT {
             // Another attempt in flight may still succeed, unless the request itself is invalid.
             if !may_retry || call.attempts().next().is_none() {
                 self.fail(key, Error::Refused(refusal));
@@ -472,15 +472,17 @@ impl Dispatch {
         if call.attempts().next().is_some() {
             return;
         }
-        let tries = u32::from(call.tries);
+        let requests_sent = u32::from(call.requests_sent);
         self.engines[index].counters.refusals_retried += 1;
         self.counters.failovers += 1;
         let other = self.best_of(key, |other, engine| other != index && engine.is_healthy());
         match other {
-            Some(other) if tries < u32::from(MAX_TRIES) / 2 => self.send(key, other, now),
+            Some(other) if requests_sent < u32::from(MAX_REQUESTS_SENT) / 2 => {
+                self.send(key, other, now)
+            }
             _ if session_ended => self.send_or_queue(key, Some(index), now),
             _ => {
-                let retry_at = now + timing::RETRY_DELAY * (1 << tries.min(6));
+                let retry_at = now + timing::RETRY_DELAY * (1 << requests_sent.min(6));
                 self.retries.push(Reverse((retry_at, key)));
                 self.arm(retry_at);
             }

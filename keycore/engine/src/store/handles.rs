@@ -17,7 +17,8 @@ pub(crate) struct Handles<'a> {
     reader: &'a Handle,
     reading: Option<MutexGuard<'a, Box<dyn Store>>>,
     writer: Option<&'a Handle>,
-    /// Kept after a conflict, so that no other thread of this engine causes the next one.
+    /// Stays locked after a commit conflict, so that the retry can't conflict with another thread
+    /// of this engine.
     writing: Option<MutexGuard<'a, Box<dyn Store>>>,
 }
 

@@ -56,7 +56,7 @@ async fn h2c() -> (String, Rc<Cell<u32>>) {
 }
 
 /// An upstream with TLS for the name `upstream.test` and these protocols, and the configuration
-/// keys that make the proxy trust it.
+/// settings that make the proxy trust it.
 async fn tls(
     protocols: &'static [&'static str],
     directory: &tempfile::TempDir,
@@ -100,15 +100,15 @@ async fn tls(
     (format!("https://{address}"), format!("tls-ca = {ca:?}\n"))
 }
 
-fn proxy(server: &str, keys: &str) -> Proxy {
-    let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{keys}");
+fn proxy(server: &str, settings: &str) -> Proxy {
+    let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{settings}");
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     let group = ServerGroup::from_settings(&settings, None).unwrap();
     Proxy::to_group(group, &Timeouts::default(), &Limits::default())
 }
 
-fn closing(method: &str, fields: &str) -> String {
-    format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n{fields}\r\n")
+fn request_with_close(method: &str, headers: &str) -> String {
+    format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n{headers}\r\n")
 }
 
 #[test]
@@ -155,7 +155,10 @@ fn http1_clients_reach_http2_upstreams() {
         let (server, _) = h2c().await;
         let proxy = proxy(&server, "");
         let answer = proxy
-            .raw(closing("POST", "Content-Length: 4\r\nExpect: 100-continue\r\n") + "body")
+            .raw(
+                request_with_close("POST", "Content-Length: 4\r\nExpect: 100-continue\r\n")
+                    + "body",
+            )
             .await;
         assert!(
             answer.starts_with("HTTP/1.1 100 ")
@@ -163,7 +166,8 @@ fn http1_clients_reach_http2_upstreams() {
                 && answer.ends_with("body"),
             "{answer}"
         );
-        let chunked = closing("POST", "Transfer-Encoding: chunked\r\n") + "4\r\nbody\r\n0\r\n\r\n";
+        let chunked =
+            request_with_close("POST", "Transfer-Encoding: chunked\r\n") + "4\r\nbody\r\n0\r\n\r\n";
         assert!(proxy.raw(chunked).await.ends_with("\r\n\r\nbody"));
         let websocket = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: upgrade\r\n\
                          Upgrade: websocket\r\n\r\n";
@@ -182,24 +186,25 @@ fn a_tls_upstream_is_verified_and_chooses_its_protocol() {
         let name = "tls-name = \"upstream.test\"\n";
         let (server, trust) = tls(&["h2", "http/1.1"], &directory).await;
         let answer = proxy(&server, &format!("{trust}{name}"))
-            .raw(closing("POST", "Content-Length: 2\r\n") + "hi")
+            .raw(request_with_close("POST", "Content-Length: 2\r\n") + "hi")
             .await;
         assert!(
             answer.contains("HTTP/1.1 200 OK\r\n") && answer.contains("x-te: none"),
             "{answer}"
         );
         let (old, old_trust) = tls(&["http/1.1"], &directory).await;
-        let answer = proxy(&old, &format!("{old_trust}{name}")).raw(closing("GET", "")).await;
+        let answer =
+            proxy(&old, &format!("{old_trust}{name}")).raw(request_with_close("GET", "")).await;
         assert!(answer.ends_with("one"), "{answer}");
         // From now on, the file contains the other server's certificate.
-        for keys in [format!("{trust}{name}"), old_trust] {
-            let answer = proxy(&server, &keys).raw(closing("GET", "")).await;
+        for settings in [format!("{trust}{name}"), old_trust] {
+            let answer = proxy(&server, &settings).raw(request_with_close("GET", "")).await;
             assert!(
                 answer.starts_with("HTTP/1.1 502 ") && answer.contains("is unreachable"),
                 "{answer}"
             );
         }
-        let answer = proxy(&old, "").raw(closing("GET", "")).await;
+        let answer = proxy(&old, "").raw(request_with_close("GET", "")).await;
         assert!(
             answer.starts_with("HTTP/1.1 502 "),
             "the system roots don't include the test certificate: {answer}"
@@ -213,7 +218,7 @@ fn websockets_use_http1_even_if_http2_is_available() {
         let directory = tempfile::tempdir().unwrap();
         let (server, trust) = tls(&["h2", "http/1.1"], &directory).await;
         let proxy = proxy(&server, &format!("{trust}tls-name = \"upstream.test\"\n"));
-        assert!(proxy.raw(closing("GET", "")).await.contains("x-te: none"), "HTTP/2");
+        assert!(proxy.raw(request_with_close("GET", "")).await.contains("x-te: none"), "HTTP/2");
         let websocket = "GET / HTTP/1.1\r\nHost: example.org\r\nConnection: upgrade\r\n\
                          Upgrade: websocket\r\n\r\n";
         let (mut client, _) = proxy.connect(Protocol::Http1);
@@ -222,7 +227,10 @@ fn websockets_use_http1_even_if_http2_is_available() {
         client.read_exact(&mut answer).await.unwrap();
         assert_eq!(&answer, b"HTTP/1.1 101");
         drop(client);
-        assert!(proxy.raw(closing("GET", "")).await.contains("x-te: none"), "HTTP/2 still");
+        assert!(
+            proxy.raw(request_with_close("GET", "")).await.contains("x-te: none"),
+            "HTTP/2 still"
+        );
     });
 }
 
@@ -230,12 +238,12 @@ fn websockets_use_http1_even_if_http2_is_available() {
 fn missing_websocket_support_does_not_affect_health() {
     on_worker(async {
         let directory = tempfile::tempdir().unwrap();
-        let (only_http2, keys) = tls(&["h2"], &directory).await;
+        let (only_http2, settings) = tls(&["h2"], &directory).await;
         let (other, _) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nother").await;
         let text = format!(
             "[[upstream]]\nname = \"a\"\nservers = [{only_http2:?}, \"http://{other}\"]\n\
              max-failures = 1\n\
-             balance = \"round-robin\"\ntls-name = \"upstream.test\"\n{keys}"
+             balance = \"round-robin\"\ntls-name = \"upstream.test\"\n{settings}"
         );
         let settings = Config::parse(&text).unwrap().upstreams.remove(0);
         let group = ServerGroup::from_settings(&settings, None).unwrap();
@@ -247,7 +255,7 @@ fn missing_websocket_support_does_not_affect_health() {
         }
         let mut from_other = 0;
         for _ in 0..8 {
-            let answer = proxy.raw(closing("GET", "")).await;
+            let answer = proxy.raw(request_with_close("GET", "")).await;
             assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
             from_other += usize::from(answer.ends_with("other"));
         }

@@ -12,8 +12,8 @@ const BURST: u64 = 50;
 /// The interval between lines once the burst is used up. That allows about 20 MB per day.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Writes a line for each failed handshake. Each category has its own throttle. So a port scan
-/// can't hide an engine that doesn't sign, and no flood fills the disk.
+/// Writes a line for each failed handshake. Each category has its own throttle, so a port scan
+/// can neither suppress the lines about signing failures nor fill the disk.
 pub(crate) struct FailureLog {
     throttles: [Throttle; Category::ALL.len()],
 }

@@ -79,8 +79,8 @@ impl MechanismArgument {
 ///
 /// # Safety
 ///
-/// The `length` bytes at `buffer` may be overwritten. `length` is at most 256, up to which
-/// getrandom(2) writes less than requested only at a fault.
+/// The `length` bytes at `buffer` may be overwritten. `length` is at most 256; up to that size,
+/// a short write from getrandom(2) means a fault.
 unsafe fn probe_writable(buffer: *mut u8, length: usize) -> bool {
     // SAFETY: guaranteed by this function's contract. glibc's wrapper may use the vDSO, which would
     // not catch a fault.
@@ -247,7 +247,7 @@ unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
             return None;
         }
         let first = part(0).filter(|part| part.type_ == CK_SP800_108_ITERATION_VARIABLE)?;
-        let format: CK_SP800_108_COUNTER_FORMAT = exact(first.pValue, first.ulValueLen)?;
+        let format: CK_SP800_108_COUNTER_FORMAT = read_struct_at(first.pValue, first.ulValueLen)?;
         (format.bLittleEndian == 0 && format.ulWidthInBits == 32).then_some(())?;
         let mut fixed_input = Vec::new();
         for index in 1..count {
@@ -285,11 +285,11 @@ unsafe fn context(given: &CK_MECHANISM, hashed: bool) -> Option<Parameter> {
 /// As for [`parameter`]. Every bit pattern must be a valid `T`.
 unsafe fn structure<T: Copy>(given: &CK_MECHANISM) -> Option<T> {
     // SAFETY: guaranteed by this function's contract.
-    unsafe { exact(given.pParameter, given.ulParameterLen) }
+    unsafe { read_struct_at(given.pParameter, given.ulParameterLen) }
 }
 
 /// Like [`structure`], but for a structure that another one points to.
-unsafe fn exact<T: Copy>(pointer: *const c_void, length: CK_ULONG) -> Option<T> {
+unsafe fn read_struct_at<T: Copy>(pointer: *const c_void, length: CK_ULONG) -> Option<T> {
     (length == size_of::<T>() as CK_ULONG).then(|| In(pointer.cast()).read()).flatten()
 }
 

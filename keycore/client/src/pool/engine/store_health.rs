@@ -11,7 +11,8 @@ use crate::operation::requires_login;
 /// The polling interval for an engine with a shared store.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The polling interval for other engines, whose store may become shared or whose session may end.
+/// The polling interval for other engines, to detect a switch to a shared store or an expired
+/// session.
 const SLOW_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
