@@ -478,7 +478,7 @@ impl Dispatch {
         let other = self.best_of(key, |other, engine| other != index && engine.is_healthy());
         match other {
             Some(other) if requests_sent < u32::from(MAX_REQUESTS_SENT) / 2 => {
-                self.send(key, other, now)
+                self.send(key, other, now);
             }
             _ if session_ended => self.send_or_queue(key, Some(index), now),
             _ => {
