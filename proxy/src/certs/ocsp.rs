@@ -7,7 +7,6 @@ mod der;
 
 use std::fs::OpenOptions;
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -92,15 +91,8 @@ impl OcspResponse {
     pub(crate) fn load(path: &Path) -> Result<Self, OcspError> {
         let failed = |source| OcspError::File { path: path.to_owned(), source };
         // Opening a pipe must not block a reload, and the file may grow while it is read.
-        let nonblock = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let file =
-            OpenOptions::new().read(true).custom_flags(nonblock).open(path).map_err(failed)?;
-        if !file.metadata().map_err(failed)?.is_file() {
-            return Err(failed(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "it is not a regular file",
-            )));
-        }
+            keycore_files::open_regular(path, OpenOptions::new().read(true)).map_err(failed)?;
         let mut der = Vec::new();
         file.take(MAX_FILE_SIZE + 1).read_to_end(&mut der).map_err(failed)?;
         if der.len() as u64 > MAX_FILE_SIZE {
