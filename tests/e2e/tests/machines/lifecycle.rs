@@ -122,14 +122,20 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
     );
     assert_eq!(first.store("status").code, Some(69));
 
+    // Only a machine with the latest changes may publish, and each machine commits audit anchors at
+    // any time. So give the second machine a change that the first one can't have.
+    first.stop_link();
+    cluster.start_etcd();
+    create_key(second, "made-last");
     with_etcd_stopped(&cluster, "rm -r etcd");
+    first.start_link();
     await_problem(first, "has lost this cluster");
     await_problem(second, "has lost this cluster");
     second.curl(first, "/").success();
     assert!(second.store("leave").stderr.contains("may have records that no other has"));
 
     second.publish();
-    assert!(has_key(first, "made-before"));
+    assert!(has_key(first, "made-before") && has_key(first, "made-last"));
     create_key(first, "made-after");
     assert!(has_key(second, "made-after"));
 }
