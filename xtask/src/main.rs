@@ -2,6 +2,7 @@
 
 mod bench;
 mod cargo;
+mod certificate;
 mod dev;
 mod dist;
 mod engines;

@@ -2,13 +2,10 @@
 //! into our engines.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-
-use hsm_hosts::tool::find;
 
 use super::scenario::Site;
+use crate::certificate::{Algorithm, Authority, CertificateFiles};
 use crate::error::Error;
-use crate::process::run;
 
 /// The CA and the certificates that it has issued.
 pub(crate) struct Certificates {
@@ -28,15 +25,10 @@ pub(crate) struct Certificate {
 
 impl Certificates {
     pub(crate) fn generate(directory: &Path) -> Result<Self, Error> {
-        let openssl = find("openssl").ok_or(Error::MissingTool("openssl"))?;
-        let ca_key = directory.join("ca.key");
-        let ca = directory.join("ca.pem");
-        let extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"];
-        request(&openssl, &P256, "/CN=benchmark CA", &ca_key, &ca, &extensions, None)?;
-        let leaf = |site: Site| Certificate::generate(&openssl, directory, site, (&ca, &ca_key));
-        let p256 = leaf(Site::P256)?;
-        let rsa2048 = leaf(Site::Rsa2048)?;
-        Ok(Self { p256, rsa2048, ca })
+        let ca = Authority::generate(directory, "benchmark CA", 2)?;
+        let p256 = Certificate::generate(&ca, Site::P256, Algorithm::P256)?;
+        let rsa2048 = Certificate::generate(&ca, Site::Rsa2048, Algorithm::Rsa2048)?;
+        Ok(Self { ca: ca.certificate().to_owned(), p256, rsa2048 })
     }
 
     pub(crate) fn for_site(&self, site: Site) -> &Certificate {
@@ -48,74 +40,13 @@ impl Certificates {
 }
 
 impl Certificate {
-    fn generate(
-        openssl: &Path,
-        directory: &Path,
-        site: Site,
-        issuer: (&Path, &Path),
-    ) -> Result<Self, Error> {
-        let file = |suffix: &str| directory.join(format!("{}.{suffix}", site.label()));
-        let certificate = Self { chain: file("pem"), key: file("key"), both: file("both.pem") };
-        let name = format!("subjectAltName=DNS:{}", site.host());
-        let extensions = [
-            "basicConstraints=critical,CA:FALSE",
-            "keyUsage=critical,digitalSignature",
-            "extendedKeyUsage=serverAuth",
-            &name,
-        ];
-        let algorithm = match site {
-            Site::P256 => &P256,
-            Site::Rsa2048 => &RSA_2048,
-        };
-        let subject = format!("/CN={}", site.host());
-        request(
-            openssl,
-            algorithm,
-            &subject,
-            &certificate.key,
-            &certificate.chain,
-            &extensions,
-            Some(issuer),
-        )?;
-        let mut both =
-            std::fs::read(&certificate.chain).map_err(Error::file(&certificate.chain))?;
-        both.extend(std::fs::read(&certificate.key).map_err(Error::file(&certificate.key))?);
-        std::fs::write(&certificate.both, both).map_err(Error::file(&certificate.both))?;
-        Ok(certificate)
+    fn generate(ca: &Authority, site: Site, algorithm: Algorithm) -> Result<Self, Error> {
+        let CertificateFiles { certificate: chain, key } =
+            ca.issue(site.label(), site.host(), algorithm, &[])?;
+        let both = chain.with_extension("both.pem");
+        let mut pem = std::fs::read(&chain).map_err(Error::file(&chain))?;
+        pem.extend(std::fs::read(&key).map_err(Error::file(&key))?);
+        std::fs::write(&both, pem).map_err(Error::file(&both))?;
+        Ok(Self { chain, key, both })
     }
-}
-
-const P256: [&str; 4] = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"];
-const RSA_2048: [&str; 4] = ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:2048"];
-
-fn request(
-    openssl: &Path,
-    algorithm: &[&str],
-    subject: &str,
-    key: &Path,
-    out: &Path,
-    extensions: &[&str],
-    issuer: Option<(&Path, &Path)>,
-) -> Result<(), Error> {
-    // Without the system's configuration file, which would add other extensions.
-    let config = out.with_extension("cnf");
-    std::fs::write(&config, "[req]\ndistinguished_name = dn\n[dn]\n")
-        .map_err(Error::file(&config))?;
-    let mut command = Command::new(openssl);
-    command.args(["req", "-x509", "-nodes", "-days", "2"]).args(algorithm);
-    command
-        .args(["-subj", subject, "-config"])
-        .arg(config)
-        .arg("-keyout")
-        .arg(key)
-        .arg("-out")
-        .arg(out);
-    for extension in extensions {
-        command.args(["-addext", extension]);
-    }
-    if let Some((ca, ca_key)) = issuer {
-        command.arg("-CA").arg(ca).arg("-CAkey").arg(ca_key);
-    }
-    command.stdout(Stdio::null()).stderr(Stdio::null());
-    run(command, "openssl req")
 }

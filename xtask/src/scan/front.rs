@@ -4,19 +4,19 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use hsm_hosts::address;
 use hsm_hosts::engines::{EngineDirectory, User};
-use hsm_hosts::tool::find;
 use tempfile::TempDir;
 
 use super::Target;
+use crate::certificate::{Algorithm, Authority};
 use crate::engines::{self, UNSEAL_KEY};
 use crate::error::Error;
-use crate::process::{Server, run};
+use crate::process::Server;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -25,6 +25,11 @@ const PASSWORD: &str = "the scan's password";
 
 /// The name of every site.
 const HOST: &str = "localhost";
+
+/// The certificates resemble those of public CAs: they are valid for ninety days, and have the
+/// address of a revocation list.
+const VALIDITY_DAYS: u16 = 90;
+const CRL_EXTENSION: &str = "crlDistributionPoints=URI:http://localhost/ca.crl";
 
 /// Headers that operators add for browsers, to check that they reach the scanner.
 const HEADERS: &str = r#"hsts = "max-age=31536000; includeSubDomains"
@@ -55,13 +60,14 @@ impl Front {
         let password = engine.path("password").display().to_string();
         engines::initialize(&engine, programs, &password)?;
 
-        let openssl = find("openssl").ok_or(Error::MissingTool("openssl"))?;
-        let ca = Pair::authority(&openssl, directory.path())?;
+        let ca = Authority::generate(directory.path(), "CA of a scan", VALIDITY_DAYS)?;
         let origin = start_upstream()?;
         let mut proxies = Vec::new();
         for target in Target::value_variants() {
-            let pair = Pair::site(&openssl, directory.path(), *target, &ca)?;
-            let key = pair.key.display().to_string();
+            let algorithm =
+                if *target == Target::Rsa { Algorithm::Rsa2048 } else { Algorithm::P256 };
+            let files = ca.issue(target.name(), HOST, algorithm, &[CRL_EXTENSION])?;
+            let key = files.key.display().to_string();
             let import = [
                 "key",
                 "import",
@@ -83,7 +89,7 @@ impl Front {
                  {HEADERS}",
                 preset = target.preset(),
                 sockets = [engine.replica(0).socket(), engine.replica(1).socket()],
-                chain = pair.certificate,
+                chain = files.certificate,
             );
             std::fs::write(&config, text).map_err(Error::file(&config))?;
             let mut command = Command::new(programs.join("hsm-proxy"));
@@ -94,7 +100,12 @@ impl Front {
             proxy.await_ready("hsm-proxy", &address, START_TIMEOUT, accepts)?;
             proxies.push((*target, address, proxy));
         }
-        Ok(Self { proxies, _engines: engines, ca: ca.certificate, _directory: directory })
+        Ok(Self {
+            proxies,
+            _engines: engines,
+            ca: ca.certificate().to_owned(),
+            _directory: directory,
+        })
     }
 
     /// The address that a scanner connects to.
@@ -107,81 +118,6 @@ impl Front {
         &self.ca
     }
 }
-
-/// A certificate and its key, in files.
-struct Pair {
-    certificate: PathBuf,
-    key: PathBuf,
-}
-
-impl Pair {
-    fn authority(openssl: &Path, directory: &Path) -> Result<Self, Error> {
-        let extensions = ["basicConstraints=critical,CA:TRUE", "keyUsage=critical,keyCertSign"];
-        Self::generate(openssl, directory, "ca", "/CN=CA of a scan", &P256, &extensions, None)
-    }
-
-    /// Makes a certificate like those of public CAs: valid for ninety days, with the address of a
-    /// revocation list.
-    fn site(openssl: &Path, directory: &Path, target: Target, ca: &Self) -> Result<Self, Error> {
-        let name = format!("subjectAltName=DNS:{HOST}");
-        let extensions = [
-            "basicConstraints=critical,CA:FALSE",
-            "keyUsage=critical,digitalSignature",
-            "extendedKeyUsage=serverAuth",
-            "crlDistributionPoints=URI:http://localhost/ca.crl",
-            &name,
-        ];
-        let algorithm = if target == Target::Rsa { &RSA_2048 } else { &P256 };
-        let subject = format!("/CN={HOST}");
-        Self::generate(
-            openssl,
-            directory,
-            target.name(),
-            &subject,
-            algorithm,
-            &extensions,
-            Some(ca),
-        )
-    }
-
-    fn generate(
-        openssl: &Path,
-        directory: &Path,
-        name: &str,
-        subject: &str,
-        algorithm: &[&str],
-        extensions: &[&str],
-        issuer: Option<&Self>,
-    ) -> Result<Self, Error> {
-        let file = |suffix: &str| directory.join(format!("{name}.{suffix}"));
-        let pair = Self { certificate: file("pem"), key: file("key") };
-        let config = file("cnf");
-        // Without the system's configuration file, which would add other extensions.
-        std::fs::write(&config, "[req]\ndistinguished_name = dn\n[dn]\n")
-            .map_err(Error::file(&config))?;
-        let mut command = Command::new(openssl);
-        command.args(["req", "-x509", "-nodes", "-days", "90", "-subj", subject]).args(algorithm);
-        command
-            .arg("-config")
-            .arg(config)
-            .arg("-keyout")
-            .arg(&pair.key)
-            .arg("-out")
-            .arg(&pair.certificate);
-        for extension in extensions {
-            command.args(["-addext", extension]);
-        }
-        if let Some(issuer) = issuer {
-            command.arg("-CA").arg(&issuer.certificate).arg("-CAkey").arg(&issuer.key);
-        }
-        command.stdout(Stdio::null()).stderr(Stdio::null());
-        run(command, "openssl req")?;
-        Ok(pair)
-    }
-}
-
-const P256: [&str; 4] = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"];
-const RSA_2048: [&str; 4] = ["-newkey", "rsa", "-pkeyopt", "rsa_keygen_bits:2048"];
 
 /// Starts a web server that always sends the same response. It runs until the process exits.
 fn start_upstream() -> Result<SocketAddr, Error> {
