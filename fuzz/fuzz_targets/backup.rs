@@ -9,8 +9,8 @@ mod checks;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
-    if let Some((&piece, file)) = input.split_first() {
-        checks::backup(file, usize::from(piece) * 64);
+    if let Some((&chunk_size, file)) = input.split_first() {
+        checks::backup(file, usize::from(chunk_size) * 64);
         checks::texts(file);
     }
 });

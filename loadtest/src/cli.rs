@@ -10,15 +10,15 @@ use std::time::Instant;
 
 use serde::Serialize;
 
-use crate::drill::{Disturbance, Drill, DrillError, Moment, Replica};
+use crate::drill::{Drill, DrillError, Fault, Replica, Trigger};
 use crate::load::LoadError;
 use crate::report::Report;
+use crate::shutdown::{ShutdownSignal, wait_for_completion};
 use crate::target::TargetError;
-use crate::time::thousands;
-use crate::wait_for_end::{Interrupt, wait_for_end};
+use crate::time::format_count;
 
 pub use args::Cli;
-use args::{At, Command, DrillArgs, HandshakesArgs};
+use args::{Command, DrillArgs, FaultTime, HandshakesArgs};
 
 /// Runs the command. The exit code is 0 on success, 1 if handshakes or a drill failed, and 2 if the
 /// command could not run.
@@ -58,10 +58,10 @@ fn handshakes(args: &HandshakesArgs) -> Result<bool, Error> {
     let mut load = args.load.load(&args.connect, &args.ca)?;
     load.target = load.target.with_fallbacks(&args.fallback)?;
     let report = runtime()?.block_on(async {
-        let mut interrupt = Interrupt::catch().map_err(Error::Runtime)?;
+        let mut shutdown = ShutdownSignal::install().map_err(Error::Runtime)?;
         let started = Instant::now();
         let mut running = load.clone().start()?;
-        wait_for_end(&mut running, &mut interrupt, String::new()).await?;
+        wait_for_completion(&mut running, &mut shutdown, String::new()).await?;
         Ok::<_, Error>(Report::new(&load, started.elapsed(), running.tally()))
     })?;
     print_text(args.load.json.as_deref(), &report.to_string());
@@ -76,8 +76,8 @@ fn drill(args: &DrillArgs) -> Result<bool, Error> {
     // Each concurrent handshake needs a file descriptor.
     keycore_files::raise_open_files(u64::from(args.load.concurrency) + 64);
     let (number, disturbance) = match (args.kill, args.stop) {
-        (Some(number), _) => (number, Disturbance::Kill),
-        (None, stop) => (stop.unwrap_or(0), Disturbance::Stop(args.frozen)),
+        (Some(number), _) => (number, Fault::Kill),
+        (None, stop) => (stop.unwrap_or(0), Fault::Stop(args.frozen)),
     };
     let replica = Replica::new(&args.state_dir, number);
     // Checked first, because a wrong state directory is the most frequent mistake, and would
@@ -85,16 +85,16 @@ fn drill(args: &DrillArgs) -> Result<bool, Error> {
     replica.process().map_err(DrillError::from)?;
     let ca = args.ca.clone().unwrap_or_else(|| args.state_dir.join("ca.pem"));
     let load = args.load.load(&args.connect, &ca)?;
-    let extent = load.extent;
+    let limit = load.extent;
     let json = args.load.json.as_deref();
     let drill = Drill {
         replica,
         number,
         disturbance,
         at: match args.at {
-            Some(At::After(time)) => Moment::After(time),
-            Some(At::Share(percent)) => percent.to_moment(extent),
-            None => Moment::middle_of(extent),
+            Some(FaultTime::After(time)) => Trigger::After(time),
+            Some(FaultTime::Percentage(percent)) => percent.to_trigger(limit),
+            None => Trigger::midpoint(limit),
         },
         load,
         rounds: args.rounds,
@@ -109,7 +109,7 @@ fn drill(args: &DrillArgs) -> Result<bool, Error> {
             json,
             &format!(
                 "undisturbed: {} handshakes, p99 {} ms\n",
-                thousands(baseline.handshakes),
+                format_count(baseline.handshakes),
                 baseline.latency_ms.p99
             ),
         );
@@ -126,7 +126,7 @@ fn runtime() -> Result<tokio::runtime::Runtime, Error> {
 /// Prints human-readable text to stdout, or to stderr if JSON goes to stdout.
 fn print_text(json: Option<&Path>, text: &str) {
     // Ignore a closed pipe: the exit code still gives the result.
-    let _closed = if json == Some(Path::new("-")) {
+    let _ = if json == Some(Path::new("-")) {
         io::stderr().write_all(text.as_bytes())
     } else {
         io::stdout().write_all(text.as_bytes())

@@ -9,24 +9,24 @@ use tokio::sync::watch;
 
 use crate::load::{Load, LoadError, LoadHandle};
 use crate::report::Report;
-use crate::schedule::Extent;
-use crate::time::{human, millis};
-use crate::wait_for_end::{Interrupt, wait_for_end};
+use crate::schedule::LoadLimit;
+use crate::shutdown::{ShutdownSignal, wait_for_completion};
+use crate::time::{format_duration, millis};
 
 pub use replica::{EngineProcess, Replica, ReplicaError};
 pub use report::{DrillReport, RoundReport};
 
-/// A failover drill: the engine to disturb, the load, and the pass criteria.
+/// A failover drill: the target engine, the fault, the load, and the pass criteria.
 #[derive(Clone)]
 pub struct Drill {
     /// The engine that is killed or frozen.
     pub replica: Replica,
     /// The engine's number, for the report.
     pub number: u16,
-    /// How the engine is disturbed.
-    pub disturbance: Disturbance,
-    /// When the engine is disturbed.
-    pub at: Moment,
+    /// The fault to inject.
+    pub disturbance: Fault,
+    /// When the fault is injected.
+    pub at: Trigger,
     /// The load of each round.
     pub load: Load,
     /// Number of rounds.
@@ -35,25 +35,25 @@ pub struct Drill {
     pub pause: Duration,
     /// Maximum allowed handshake latency.
     pub max_latency: Duration,
-    /// Whether to run an undisturbed round first. The latency limit becomes ten times its p99, if
-    /// that exceeds `max_latency`.
+    /// Whether to run a baseline round without a fault first. The latency limit becomes ten times
+    /// its p99, if that exceeds `max_latency`.
     pub baseline: bool,
     /// Maximum time for a killed engine to serve again.
     pub max_restart: Duration,
 }
 
-/// The failure injected into an engine.
+/// The fault that is injected into an engine.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Disturbance {
+pub enum Fault {
     /// SIGKILL. The supervisor must restart the engine.
     Kill,
     /// SIGSTOP, followed by SIGCONT after this time or when the load ends.
     Stop(Duration),
 }
 
-/// A point in time during a load.
+/// The point during a load at which the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Moment {
+pub enum Trigger {
     /// This long after the start.
     After(Duration),
     /// After this many handshakes have finished.
@@ -71,14 +71,14 @@ pub enum DrillError {
     /// The load could not be generated.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The load ended before the engine was disturbed.
+    /// The load ended before the fault was injected.
     #[error("the load ended after {}, before the engine was disturbed: use a longer load or \
-             an earlier --at", human(*.0))]
+             an earlier --at", format_duration(*.0))]
     EndedEarly(Duration),
-    /// The undisturbed round failed, so there is nothing to compare with.
+    /// The baseline round failed, so there is nothing to compare with.
     #[error("{0} handshakes failed in the undisturbed round, {1}; fix that first")]
     Baseline(u64, String),
-    /// Ctrl-C was pressed during the undisturbed round.
+    /// Ctrl-C was pressed during the baseline round.
     #[error("interrupted before the first round")]
     Interrupted,
     /// The signal handlers can't be installed.
@@ -86,12 +86,14 @@ pub enum DrillError {
     Signals(#[from] std::io::Error),
 }
 
-/// The record of one round's disturbance.
+/// The timing and outcome of one round's fault.
 #[derive(Default)]
-struct DisturbanceRecord {
-    at: Option<Duration>,
+struct FaultRecord {
+    /// The time of the fault, relative to the start of the load.
+    injected_at: Option<Duration>,
     pid: Option<i32>,
     frozen: Option<Duration>,
+    /// The PID of the new process, and how long the restart took.
     restart: Option<(i32, Duration)>,
 }
 
@@ -106,12 +108,12 @@ impl Drill {
         &self,
         mut on_round: impl FnMut(&RoundReport),
     ) -> Result<DrillReport, DrillError> {
-        let mut interrupt = Interrupt::catch()?;
+        let mut shutdown = ShutdownSignal::install()?;
         // Fail early, before the baseline round.
         self.replica.process()?;
         let mut max_latency = self.max_latency;
         let baseline =
-            if self.baseline { Some(self.run_baseline(&mut interrupt).await?) } else { None };
+            if self.baseline { Some(self.run_baseline(&mut shutdown).await?) } else { None };
         if let Some(report) = &baseline {
             max_latency =
                 max_latency.max(Duration::from_secs_f64(report.latency_ms.p99 * 10.0 / 1e3));
@@ -121,7 +123,7 @@ impl Drill {
             if number > 1 {
                 tokio::time::sleep(self.pause).await;
             }
-            let (round, interrupted) = self.round(number, max_latency, &mut interrupt).await?;
+            let (round, interrupted) = self.round(number, max_latency, &mut shutdown).await?;
             on_round(&round);
             rounds.push(round);
             if interrupted {
@@ -130,8 +132,8 @@ impl Drill {
         }
         Ok(DrillReport {
             action: match self.disturbance {
-                Disturbance::Kill => "kill",
-                Disturbance::Stop(_) => "stop",
+                Fault::Kill => "kill",
+                Fault::Stop(_) => "stop",
             },
             replica: self.number,
             max_latency_ms: millis(max_latency),
@@ -141,10 +143,10 @@ impl Drill {
         })
     }
 
-    async fn run_baseline(&self, interrupt: &mut Interrupt) -> Result<Report, DrillError> {
+    async fn run_baseline(&self, shutdown: &mut ShutdownSignal) -> Result<Report, DrillError> {
         let mut running = self.load.clone().start()?;
         let started = Instant::now();
-        if wait_for_end(&mut running, interrupt, "undisturbed: ".to_owned()).await? {
+        if wait_for_completion(&mut running, shutdown, "undisturbed: ".to_owned()).await? {
             return Err(DrillError::Interrupted);
         }
         let report = self.report(started.elapsed(), &running);
@@ -159,79 +161,81 @@ impl Drill {
         &self,
         round: u32,
         max_latency: Duration,
-        interrupt: &mut Interrupt,
+        shutdown: &mut ShutdownSignal,
     ) -> Result<(RoundReport, bool), DrillError> {
         let mut running = self.load.clone().start()?;
         let load = running.handle();
-        let (load_ended, mut ended) = watch::channel(false);
-        let ended_load = async {
+        let (finished_tx, mut finished_rx) = watch::channel(false);
+        let run_load = async {
             let interrupted =
-                wait_for_end(&mut running, interrupt, format!("round {round}: ")).await;
-            load_ended.send_replace(true);
+                wait_for_completion(&mut running, shutdown, format!("round {round}: ")).await;
+            finished_tx.send_replace(true);
             interrupted.map(|interrupted| (interrupted, load.started().elapsed()))
         };
-        let (outcome, disturbed) = tokio::join!(ended_load, self.disturb(&load, &mut ended));
+        let (outcome, record) = tokio::join!(run_load, self.inject_fault(&load, &mut finished_rx));
         let (interrupted, elapsed) = outcome?;
-        let disturbed = match disturbed {
-            Err(DrillError::EndedEarly(_)) if interrupted => DisturbanceRecord::default(),
+        let record = match record {
+            Err(DrillError::EndedEarly(_)) if interrupted => FaultRecord::default(),
             other => other?,
         };
         let report = self.report(elapsed, &running);
         let report = RoundReport {
             round,
-            disturbed_at_ms: disturbed.at.map(millis),
-            pid: disturbed.pid,
-            frozen_ms: disturbed.frozen.map(millis),
-            back_pid: disturbed.restart.map(|(pid, _)| pid),
-            back_after_ms: disturbed.restart.map(|(_, after)| millis(after)),
-            problems: self.problems(&report, &disturbed, interrupted, max_latency),
+            disturbed_at_ms: record.injected_at.map(millis),
+            pid: record.pid,
+            frozen_ms: record.frozen.map(millis),
+            back_pid: record.restart.map(|(pid, _)| pid),
+            back_after_ms: record.restart.map(|(_, after)| millis(after)),
+            problems: self.problems(&report, &record, interrupted, max_latency),
             load: report,
         };
         Ok((report, interrupted))
     }
 
-    /// Waits for the scheduled moment, disturbs the engine, and waits until it serves again.
-    async fn disturb(
+    /// Waits for the trigger, injects the fault, and waits until the engine serves again.
+    async fn inject_fault(
         &self,
         load: &LoadHandle,
-        ended: &mut watch::Receiver<bool>,
-    ) -> Result<DisturbanceRecord, DrillError> {
+        finished_rx: &mut watch::Receiver<bool>,
+    ) -> Result<FaultRecord, DrillError> {
         tokio::select! {
             biased;
-            () = self.at.reached(load) => {}
-            _ = ended.wait_for(|ended| *ended) => {
+            () = self.at.wait(load) => {}
+            _ = finished_rx.wait_for(|finished| *finished) => {
                 return Err(DrillError::EndedEarly(load.started().elapsed()));
             }
         }
         let process = self.replica.process()?;
         let pid = process.pid();
-        let disturbed_at = Instant::now();
-        let mut disturbed = DisturbanceRecord {
-            at: Some(load.started().elapsed()),
+        let fault_start = Instant::now();
+        let mut record = FaultRecord {
+            injected_at: Some(load.started().elapsed()),
             pid: Some(pid),
-            ..DisturbanceRecord::default()
+            ..FaultRecord::default()
         };
         match self.disturbance {
-            Disturbance::Kill => {
+            Fault::Kill => {
                 process.kill()?;
                 let restart =
-                    self.replica.wait_for_restart(pid, disturbed_at + self.max_restart).await;
-                disturbed.restart = restart.map(|pid| (pid, disturbed_at.elapsed()));
+                    self.replica.wait_for_restart(pid, fault_start + self.max_restart).await;
+                record.restart = restart.map(|pid| (pid, fault_start.elapsed()));
             }
-            Disturbance::Stop(frozen) => {
+            Fault::Stop(duration) => {
                 let engine = process.freeze()?;
-                let _elapsed = tokio::time::timeout(frozen, ended.wait_for(|ended| *ended)).await;
+                let _elapsed =
+                    tokio::time::timeout(duration, finished_rx.wait_for(|finished| *finished))
+                        .await;
                 drop(engine);
-                disturbed.frozen = Some(disturbed_at.elapsed());
+                record.frozen = Some(fault_start.elapsed());
             }
         }
-        Ok(disturbed)
+        Ok(record)
     }
 
     fn problems(
         &self,
         report: &Report,
-        disturbed: &DisturbanceRecord,
+        record: &FaultRecord,
         interrupted: bool,
         max_latency: Duration,
     ) -> Vec<String> {
@@ -248,16 +252,19 @@ impl Drill {
             problems.push("no handshake succeeded".to_owned());
         }
         if report.latency_ms.max > millis(max_latency) {
-            let worst = Duration::from_secs_f64(report.latency_ms.max / 1e3);
+            let slowest = Duration::from_secs_f64(report.latency_ms.max / 1e3);
             problems.push(format!(
                 "the worst handshake took {}, the limit is {}",
-                human(worst),
-                human(max_latency)
+                format_duration(slowest),
+                format_duration(max_latency)
             ));
         }
-        let killed = self.disturbance == Disturbance::Kill && disturbed.at.is_some();
-        if killed && disturbed.restart.is_none() {
-            problems.push(format!("the engine was not back within {}", human(self.max_restart)));
+        let killed = self.disturbance == Fault::Kill && record.injected_at.is_some();
+        if killed && record.restart.is_none() {
+            problems.push(format!(
+                "the engine was not back within {}",
+                format_duration(self.max_restart)
+            ));
         }
         problems
     }
@@ -267,8 +274,8 @@ impl Drill {
     }
 }
 
-impl Moment {
-    async fn reached(self, load: &LoadHandle) {
+impl Trigger {
+    async fn wait(self, load: &LoadHandle) {
         match self {
             Self::After(time) => tokio::time::sleep_until((load.started() + time).into()).await,
             Self::Handshakes(count) => {
@@ -284,12 +291,18 @@ impl Moment {
         }
     }
 
-    /// Returns the midpoint of a load.
-    pub fn middle_of(extent: Extent) -> Self {
-        match extent {
-            Extent::Count(count) => Self::Handshakes(count / 2),
-            Extent::Duration(duration) => Self::After(duration / 2),
+    /// Returns a trigger that fires halfway through a load.
+    pub fn midpoint(limit: LoadLimit) -> Self {
+        match limit {
+            LoadLimit::Count(count) => Self::Handshakes(count / 2),
+            LoadLimit::Duration(duration) => Self::After(duration / 2),
         }
+    }
+
+    /// The former name of [`Self::midpoint`].
+    #[deprecated(note = "renamed to `midpoint`")]
+    pub fn middle_of(limit: LoadLimit) -> Self {
+        Self::midpoint(limit)
     }
 }
 

@@ -67,7 +67,7 @@ impl Failure {
             Self::Closed => "closed".to_owned(),
             Self::Timeout => "timeout".to_owned(),
             Self::Io(error) => format!("io: {}", kind(error)),
-            Self::Http(what) => format!("http: {what}"),
+            Self::Http(reason) => format!("http: {reason}"),
             Self::Resumed => "resumed".to_owned(),
             Self::NotResumed => "not resumed".to_owned(),
         }

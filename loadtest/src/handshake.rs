@@ -68,7 +68,7 @@ async fn handshake_at(
 ) -> Result<Connection, Failure> {
     let tcp = TcpStream::connect(address).await.map_err(Failure::Connect)?;
     tcp.set_nodelay(true).map_err(Failure::Io)?;
-    // The client closes last (see `finish`), and with a reset. So no port stays in TIME_WAIT,
+    // The client closes last (see `finish`) and sends a reset, so no port stays in TIME_WAIT,
     // however long the load runs.
     tcp.set_zero_linger().map_err(Failure::Io)?;
     let stream = target.connector.connect(name.clone(), tcp).await.map_err(Failure::from_stream)?;
@@ -146,17 +146,17 @@ impl Connection {
         self.stream.flush().await.map_err(Failure::from_stream)?;
         // Session tickets may still arrive. The buffer is small because thousands of tasks each
         // have one.
-        let mut rest = [0; 512];
-        while self.stream.read(&mut rest).await.map_err(Failure::from_stream)? > 0 {}
+        let mut buffer = [0; 512];
+        while self.stream.read(&mut buffer).await.map_err(Failure::from_stream)? > 0 {}
         // The server's close_notify has arrived; its FIN may follow.
         let tcp = self.stream.get_mut().0;
-        while read_plain(tcp, &mut rest).await? > 0 {}
+        while read_plain(tcp, &mut buffer).await? > 0 {}
         Ok(())
     }
 }
 
-async fn read_plain(tcp: &mut TcpStream, rest: &mut [u8]) -> Result<usize, Failure> {
-    tcp.read(rest).await.map_err(|error| match error.kind() {
+async fn read_plain(tcp: &mut TcpStream, buffer: &mut [u8]) -> Result<usize, Failure> {
+    tcp.read(buffer).await.map_err(|error| match error.kind() {
         io::ErrorKind::UnexpectedEof => Failure::Closed,
         _ => Failure::Io(error),
     })

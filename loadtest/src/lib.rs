@@ -1,7 +1,7 @@
 //! A TLS handshake load generator with failover drills.
 //!
 //! * [`Target`]: the server's address, the trusted CAs and the TLS settings
-//! * [`Load`]: the [`Extent`], rate and concurrency of a run, which produces a [`Tally`]
+//! * [`Load`]: the [`LoadLimit`], rate and concurrency of a run, which produces a [`Tally`]
 //! * [`Report`]: the tally as text and as JSON
 //! * [`Drill`]: kills or freezes an engine under load and checks the result
 //! * [`Cli`]: the program's command line
@@ -14,24 +14,46 @@ mod load;
 mod progress;
 mod report;
 mod schedule;
+mod shutdown;
 mod tally;
 mod target;
 #[cfg(test)]
 mod test_server;
 mod time;
 mod trust;
-mod wait_for_end;
 
 pub use cli::{Cli, run};
 pub use drill::{
-    Disturbance, Drill, DrillError, DrillReport, EngineProcess, Moment, Replica, ReplicaError,
-    RoundReport,
+    Drill, DrillError, DrillReport, EngineProcess, Fault, Replica, ReplicaError, RoundReport,
+    Trigger,
 };
 pub use failure::Failure;
 pub use load::{Load, LoadError, Running};
-pub use report::{Latency, Report, Second};
-pub use schedule::Extent;
+pub use report::{Latency, Report, SecondReport};
+pub use schedule::LoadLimit;
 pub use tally::Tally;
 pub use target::names::{InvalidNumbers, Numbers};
 pub use target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
-pub use time::{InvalidDuration, human, parse_duration};
+pub use time::{InvalidDuration, format_duration, parse_duration};
+
+/// The former name of [`Fault`].
+#[deprecated(note = "renamed to `Fault`")]
+pub type Disturbance = Fault;
+
+/// The former name of [`LoadLimit`].
+#[deprecated(note = "renamed to `LoadLimit`")]
+pub type Extent = LoadLimit;
+
+/// The former name of [`Trigger`].
+#[deprecated(note = "renamed to `Trigger`")]
+pub type Moment = Trigger;
+
+/// The former name of [`SecondReport`].
+#[deprecated(note = "renamed to `SecondReport`")]
+pub type Second = SecondReport;
+
+/// The former name of [`format_duration`].
+#[deprecated(note = "renamed to `format_duration`")]
+pub fn human(duration: std::time::Duration) -> String {
+    format_duration(duration)
+}

@@ -12,7 +12,7 @@ use tokio::task::LocalSet;
 
 use crate::failure::Failure;
 use crate::handshake::handshake;
-use crate::schedule::{Extent, Schedule};
+use crate::schedule::{LoadLimit, Schedule};
 use crate::tally::Tally;
 use crate::target::Target;
 
@@ -21,8 +21,8 @@ use crate::target::Target;
 pub struct Load {
     /// The server.
     pub target: Target,
-    /// When the load ends.
-    pub extent: Extent,
+    /// The number of handshakes or the duration after which the load ends.
+    pub extent: LoadLimit,
     /// Handshakes started per second, regardless of how the server responds (an open loop). If
     /// `None`, each of the `concurrency` tasks starts a handshake when its previous one has
     /// finished.
@@ -93,7 +93,7 @@ impl Load {
             let sender = sender.clone();
             std::thread::Builder::new().name(format!("load-{thread}")).spawn(move || {
                 // Sending fails only if the result is no longer needed.
-                let _unwanted = sender.send(runtime.block_on(run_tasks(&shared, tasks)));
+                let _ = sender.send(runtime.block_on(run_tasks(&shared, tasks)));
             })?;
         }
         Ok(Running { shared, tallies, threads: usize::from(threads), total: Tally::new(started) })

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::load::Load;
 use crate::tally::Tally;
-use crate::time::{human, millis, thousands};
+use crate::time::{format_count, format_duration, millis};
 
 /// The result of a load.
 ///
@@ -37,7 +37,8 @@ pub struct Report {
     pub failed: u64,
     /// Failures caused by the server resuming a session when a full handshake was required.
     pub resumed: u64,
-    /// Handshakes that succeeded at a fallback address.
+    /// The number of fallbacks: handshakes that succeeded at another address than the first one
+    /// tried.
     pub elsewhere: u64,
     /// Handshakes aborted by Ctrl-C.
     pub abandoned: u64,
@@ -48,7 +49,7 @@ pub struct Report {
     /// Time from connecting (in an open loop, from the scheduled start) to the client's Finished.
     pub latency_ms: Latency,
     /// The results of each second.
-    pub timeline: Vec<Second>,
+    pub timeline: Vec<SecondReport>,
 }
 
 /// Latencies in milliseconds; all zero if no handshake succeeded.
@@ -63,16 +64,16 @@ pub struct Latency {
     pub max: f64,
 }
 
-/// One second of the load.
+/// The results of one second of the load.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Second {
+pub struct SecondReport {
     /// Number of the second, from 0.
     pub second: usize,
     /// Handshakes that succeeded.
     pub handshakes: u64,
     /// Handshakes that failed.
     pub failed: u64,
-    /// The longest latency of those that succeeded.
+    /// The maximum latency of the successful handshakes.
     pub worst_ms: f64,
 }
 
@@ -115,11 +116,11 @@ impl Report {
                 .seconds
                 .iter()
                 .enumerate()
-                .map(|(second, tally)| Second {
+                .map(|(second, tally)| SecondReport {
                     second,
                     handshakes: tally.handshakes,
                     failed: tally.failed,
-                    worst_ms: millis(tally.worst),
+                    worst_ms: millis(tally.max_latency),
                 })
                 .collect(),
         }
@@ -135,7 +136,7 @@ impl Latency {
             p90: latency_at(0.9),
             p99: latency_at(0.99),
             p999: latency_at(0.999),
-            max: millis(tally.worst()),
+            max: millis(tally.max_latency()),
         }
     }
 }
@@ -145,11 +146,11 @@ impl fmt::Display for Report {
         writeln!(
             f,
             "{} {} handshakes in {:.1} s: {:.0}/s, {} failed",
-            thousands(self.handshakes),
+            format_count(self.handshakes),
             if self.resume { "resumed" } else { "full" },
             self.seconds,
             self.rate,
-            thousands(self.failed)
+            format_count(self.failed)
         )?;
         if !self.negotiated.is_empty() {
             writeln!(
@@ -161,7 +162,7 @@ impl fmt::Display for Report {
             )?;
         }
         if self.handshakes > 0 {
-            let show = |ms: f64| human(Duration::from_secs_f64(ms / 1e3));
+            let show = |ms: f64| format_duration(Duration::from_secs_f64(ms / 1e3));
             let Latency { p50, p90, p99, p999, max, .. } = self.latency_ms;
             writeln!(
                 f,
@@ -174,13 +175,13 @@ impl fmt::Display for Report {
             )?;
         }
         if self.elsewhere > 0 {
-            writeln!(f, "{} at a fallback address", thousands(self.elsewhere))?;
+            writeln!(f, "{} at a fallback address", format_count(self.elsewhere))?;
         }
         if self.abandoned > 0 {
-            writeln!(f, "{} were aborted", thousands(self.abandoned))?;
+            writeln!(f, "{} were aborted", format_count(self.abandoned))?;
         }
         for (reason, count) in &self.failures {
-            write!(f, "{:>10}  {reason}", thousands(*count))?;
+            write!(f, "{:>10}  {reason}", format_count(*count))?;
             match self.examples.get(reason) {
                 Some(example) if example != reason => writeln!(f, " ({example})")?,
                 _ => writeln!(f)?,

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// When a load ends.
+/// The limit at which a load ends.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Extent {
+pub enum LoadLimit {
     /// After this number of handshakes.
     Count(u64),
     /// After this time. Handshakes in progress are allowed to finish.
@@ -16,7 +16,7 @@ pub enum Extent {
 #[derive(Debug)]
 pub(crate) struct Schedule {
     started: Instant,
-    extent: Extent,
+    limit: LoadLimit,
     /// Handshakes per second in an open loop, or `None` for a closed loop.
     rate: Option<f64>,
     issued: AtomicU64,
@@ -27,8 +27,8 @@ pub(crate) struct Schedule {
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
 impl Schedule {
-    pub(crate) fn new(started: Instant, extent: Extent, rate: Option<f64>) -> Self {
-        Self { started, extent, rate, issued: AtomicU64::new(0), stopped: AtomicBool::new(false) }
+    pub(crate) fn new(started: Instant, limit: LoadLimit, rate: Option<f64>) -> Self {
+        Self { started, limit, rate, issued: AtomicU64::new(0), stopped: AtomicBool::new(false) }
     }
 
     pub(crate) fn started(&self) -> Instant {
@@ -50,16 +50,16 @@ impl Schedule {
             return None;
         }
         let number = self.issued.fetch_add(1, Ordering::Relaxed);
-        if matches!(self.extent, Extent::Count(count) if number >= count) {
+        if matches!(self.limit, LoadLimit::Count(count) if number >= count) {
             return None;
         }
         let Some(rate) = self.rate else {
             let now = Instant::now();
-            return (!self.is_over(now)).then_some(now);
+            return (!self.is_expired(now)).then_some(now);
         };
         #[allow(clippy::cast_precision_loss)] // exact up to 2^53 handshakes
         let scheduled = self.started + Duration::from_secs_f64(number as f64 / rate);
-        if self.is_over(scheduled) {
+        if self.is_expired(scheduled) {
             return None;
         }
         if scheduled <= Instant::now() {
@@ -72,8 +72,9 @@ impl Schedule {
         Some(Instant::now().min(scheduled + TIMER_SLACK))
     }
 
-    fn is_over(&self, time: Instant) -> bool {
-        matches!(self.extent, Extent::Duration(limit) if time.duration_since(self.started) >= limit)
+    fn is_expired(&self, time: Instant) -> bool {
+        let elapsed = time.duration_since(self.started);
+        matches!(self.limit, LoadLimit::Duration(duration) if elapsed >= duration)
     }
 }
 
@@ -90,8 +91,8 @@ mod tests {
     }
 
     #[test]
-    fn a_count_is_exact() {
-        let schedule = Schedule::new(Instant::now(), Extent::Count(3), None);
+    fn a_count_limit_is_exact() {
+        let schedule = Schedule::new(Instant::now(), LoadLimit::Count(3), None);
         block_on(async {
             for _ in 0..3 {
                 assert!(schedule.next().await.is_some());
@@ -103,7 +104,8 @@ mod tests {
     #[test]
     fn an_open_loop_measures_from_the_scheduled_time() {
         let started = Instant::now().checked_sub(Duration::from_secs(2)).unwrap();
-        let schedule = Schedule::new(started, Extent::Duration(Duration::from_secs(1)), Some(10.0));
+        let schedule =
+            Schedule::new(started, LoadLimit::Duration(Duration::from_secs(1)), Some(10.0));
         block_on(async {
             for number in 0..10u32 {
                 assert_eq!(
@@ -116,11 +118,11 @@ mod tests {
     }
 
     #[test]
-    fn nothing_begins_after_the_end_or_a_stop() {
+    fn no_handshake_starts_after_expiry_or_stop() {
         let started = Instant::now().checked_sub(Duration::from_secs(2)).unwrap();
-        let over = Schedule::new(started, Extent::Duration(Duration::from_secs(1)), None);
-        assert_eq!(block_on(over.next()), None);
-        let stopped = Schedule::new(Instant::now(), Extent::Count(10), None);
+        let expired = Schedule::new(started, LoadLimit::Duration(Duration::from_secs(1)), None);
+        assert_eq!(block_on(expired.next()), None);
+        let stopped = Schedule::new(Instant::now(), LoadLimit::Count(10), None);
         stopped.stop();
         assert_eq!(block_on(stopped.next()), None);
     }

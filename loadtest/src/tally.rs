@@ -35,7 +35,7 @@ pub(crate) struct FailureCount {
 pub(crate) struct SecondTally {
     pub(crate) handshakes: u64,
     pub(crate) failed: u64,
-    pub(crate) worst: Duration,
+    pub(crate) max_latency: Duration,
 }
 
 impl Tally {
@@ -55,7 +55,7 @@ impl Tally {
         self.latency.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
         let second = self.second(now);
         second.handshakes += 1;
-        second.worst = second.worst.max(latency);
+        second.max_latency = second.max_latency.max(latency);
     }
 
     pub(crate) fn failed(&mut self, failure: &Failure, now: Instant) {
@@ -79,7 +79,7 @@ impl Tally {
     /// Adds the counts of another thread.
     pub(crate) fn merge(&mut self, other: Self) {
         // Can't fail: both histograms have the same bounds.
-        let _same_bounds = self.latency.add(&other.latency);
+        let _ = self.latency.add(&other.latency);
         for (category, failures) in other.failures {
             let entry = self.failures.entry(category).or_default();
             if entry.count == 0 {
@@ -88,10 +88,10 @@ impl Tally {
             entry.count += failures.count;
         }
         self.seconds.resize(self.seconds.len().max(other.seconds.len()), SecondTally::default());
-        for (mine, theirs) in self.seconds.iter_mut().zip(other.seconds) {
-            mine.handshakes += theirs.handshakes;
-            mine.failed += theirs.failed;
-            mine.worst = mine.worst.max(theirs.worst);
+        for (second_tally, other_tally) in self.seconds.iter_mut().zip(other.seconds) {
+            second_tally.handshakes += other_tally.handshakes;
+            second_tally.failed += other_tally.failed;
+            second_tally.max_latency = second_tally.max_latency.max(other_tally.max_latency);
         }
         self.negotiated = self.negotiated.take().or(other.negotiated);
         self.in_flight += other.in_flight;
@@ -125,8 +125,14 @@ impl Tally {
     }
 
     /// The longest latency of the successful handshakes.
-    pub fn worst(&self) -> Duration {
+    pub fn max_latency(&self) -> Duration {
         Duration::from_micros(self.latency.max())
+    }
+
+    /// The former name of [`Self::max_latency`].
+    #[deprecated(note = "renamed to `max_latency`")]
+    pub fn worst(&self) -> Duration {
+        self.max_latency()
     }
 }
 
@@ -161,8 +167,8 @@ mod tests {
         let by_second: Vec<_> =
             all.seconds.iter().map(|second| (second.handshakes, second.failed)).collect();
         assert_eq!(by_second, [(0, 1), (2, 1)]);
-        assert_eq!(all.seconds[1].worst, Duration::from_millis(20));
-        assert!(all.worst() >= Duration::from_millis(20));
+        assert_eq!(all.seconds[1].max_latency, Duration::from_millis(20));
+        assert!(all.max_latency() >= Duration::from_millis(20));
         assert!(all.latency_at(0.5) < Duration::from_millis(11));
     }
 }

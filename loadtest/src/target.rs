@@ -29,7 +29,7 @@ pub struct Target {
     pub(crate) address: SocketAddr,
     fallbacks: Arc<[SocketAddr]>,
     /// Round-robin counter that selects the first address to try. Unused without fallbacks.
-    turn: Arc<AtomicUsize>,
+    next_address: Arc<AtomicUsize>,
     pub(crate) server_names: ServerNames,
     pub(crate) connector: TlsConnector,
     /// Whether every handshake but a client's first must resume a session.
@@ -94,7 +94,7 @@ pub enum KeyExchange {
     /// NIST P-384.
     #[value(help = None::<&'static str>)]
     Secp384r1,
-    /// The post-quantum hybrid.
+    /// The post-quantum hybrid of X25519 and ML-KEM-768.
     #[value(help = None::<&'static str>)]
     X25519Mlkem768,
 }
@@ -114,7 +114,7 @@ impl Target {
         Ok(Self {
             address: resolve(&options.connect)?,
             fallbacks: Arc::new([]),
-            turn: Arc::default(),
+            next_address: Arc::default(),
             server_names,
             connector: TlsConnector::from(Arc::new(config)),
             resume: options.resume,
@@ -138,7 +138,7 @@ impl Target {
     /// The addresses in the order in which the next handshake tries them.
     pub(crate) fn addresses(&self) -> impl ExactSizeIterator<Item = SocketAddr> + use<'_> {
         let count = 1 + self.fallbacks.len();
-        let first = if count == 1 { 0 } else { self.turn.fetch_add(1, Ordering::Relaxed) };
+        let first = if count == 1 { 0 } else { self.next_address.fetch_add(1, Ordering::Relaxed) };
         (0..count).map(move |attempt| match (first + attempt) % count {
             0 => self.address,
             further => self.fallbacks[further - 1],

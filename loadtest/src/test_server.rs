@@ -17,32 +17,32 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use crate::{Extent, Load, Target, TargetOptions};
+use crate::{Load, LoadLimit, Target, TargetOptions};
 
 /// How the server treats connections.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Behaviour {
-    /// Makes the handshake, answers a request with this status, and closes after the client.
-    Good(u16),
-    /// Like `Good`, but with a self-signed CA certificate, as `openssl req -x509` creates.
+    /// Completes the handshake, answers a request with this status, and closes after the client.
+    Normal(u16),
+    /// Like `Normal`, but with a self-signed CA certificate, as `openssl req -x509` creates.
     SelfSigned,
-    /// Like `Good`, but sends no tickets and stores no sessions.
+    /// Like `Normal`, but sends no tickets and stores no sessions.
     NoResumption,
     /// Signs with a key that does not belong to its certificate.
     WrongKey,
     /// Has no certificate, so it sends a fatal alert.
-    Refuses,
+    FatalAlert,
     /// Accepts connections and sends nothing.
     Silent,
     /// Accepts connections and closes them.
-    Closes,
+    CloseImmediately,
 }
 
 /// Listens on a port of its own until dropped.
 pub(crate) struct TestServer {
     pub(crate) address: SocketAddr,
     directory: TempDir,
-    seen: Arc<Seen>,
+    handshake_counts: Arc<HandshakeCounts>,
     stop: Option<tokio::sync::oneshot::Sender<()>>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
@@ -55,7 +55,7 @@ impl Drop for TestServer {
 }
 
 #[derive(Default)]
-struct Seen {
+struct HandshakeCounts {
     full: AtomicU64,
     resumed: AtomicU64,
 }
@@ -76,10 +76,10 @@ impl TestServer {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();
-        let seen = Arc::new(Seen::default());
+        let handshake_counts = Arc::new(HandshakeCounts::default());
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let acceptor = TlsAcceptor::from(Arc::new(config));
-        let counts = Arc::clone(&seen);
+        let counts = Arc::clone(&handshake_counts);
         let thread = std::thread::spawn(move || {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -91,7 +91,7 @@ impl TestServer {
                 }
             });
         });
-        Self { address, directory, seen, stop: Some(stop), thread: Some(thread) }
+        Self { address, directory, handshake_counts, stop: Some(stop), thread: Some(thread) }
     }
 
     pub(crate) fn ca(&self) -> PathBuf {
@@ -99,8 +99,11 @@ impl TestServer {
     }
 
     /// Numbers of full and of resumed handshakes that the server has completed.
-    pub(crate) fn seen(&self) -> (u64, u64) {
-        (self.seen.full.load(Ordering::SeqCst), self.seen.resumed.load(Ordering::SeqCst))
+    pub(crate) fn handshake_counts(&self) -> (u64, u64) {
+        (
+            self.handshake_counts.full.load(Ordering::SeqCst),
+            self.handshake_counts.resumed.load(Ordering::SeqCst),
+        )
     }
 
     pub(crate) fn options(&self) -> TargetOptions {
@@ -118,12 +121,12 @@ impl TestServer {
         }
     }
 
-    pub(crate) fn load(&self, extent: Extent) -> Load {
+    pub(crate) fn load(&self, extent: LoadLimit) -> Load {
         load(&self.options(), extent)
     }
 }
 
-pub(crate) fn load(options: &TargetOptions, extent: Extent) -> Load {
+pub(crate) fn load(options: &TargetOptions, extent: LoadLimit) -> Load {
     Load {
         target: Target::new(options).unwrap(),
         extent,
@@ -143,7 +146,7 @@ fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
     let leaf =
         CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &ca).unwrap();
     let builder = ServerConfig::builder().with_no_client_auth();
-    if behaviour == Behaviour::Refuses {
+    if behaviour == Behaviour::FatalAlert {
         return builder.with_cert_resolver(Arc::new(NoCertificate));
     }
     if behaviour == Behaviour::SelfSigned {
@@ -154,8 +157,8 @@ fn server_config(directory: &TempDir, behaviour: Behaviour) -> ServerConfig {
         let other = PrivateKeyDer::try_from(KeyPair::generate().unwrap().serialize_der()).unwrap();
         let other = builder.crypto_provider().key_provider.load_private_key(other).unwrap();
         // rustls doesn't check that the key belongs to the certificate.
-        let wrong = CertifiedKey::new(vec![leaf.der().clone()], other);
-        return builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(wrong)));
+        let mismatched = CertifiedKey::new(vec![leaf.der().clone()], other);
+        return builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(mismatched)));
     }
     let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
     let mut config = builder.with_single_cert(vec![leaf.der().clone()], key).unwrap();
@@ -170,32 +173,47 @@ async fn listen(
     listener: TcpListener,
     acceptor: TlsAcceptor,
     behaviour: Behaviour,
-    seen: Arc<Seen>,
+    handshake_counts: Arc<HandshakeCounts>,
 ) {
     let mut silent = Vec::new();
     loop {
         let (tcp, _) = listener.accept().await.unwrap();
         match behaviour {
             Behaviour::Silent => silent.push(tcp),
-            Behaviour::Closes => drop(tcp),
-            Behaviour::Refuses => {
-                drop(tokio::spawn(serve(tcp, acceptor.clone(), 0, Arc::clone(&seen))));
+            Behaviour::CloseImmediately => drop(tcp),
+            Behaviour::FatalAlert => {
+                drop(tokio::spawn(serve(tcp, acceptor.clone(), 0, Arc::clone(&handshake_counts))));
             }
             Behaviour::SelfSigned | Behaviour::NoResumption | Behaviour::WrongKey => {
-                drop(tokio::spawn(serve(tcp, acceptor.clone(), 200, Arc::clone(&seen))));
+                drop(tokio::spawn(serve(
+                    tcp,
+                    acceptor.clone(),
+                    200,
+                    Arc::clone(&handshake_counts),
+                )));
             }
-            Behaviour::Good(status) => {
-                drop(tokio::spawn(serve(tcp, acceptor.clone(), status, Arc::clone(&seen))));
+            Behaviour::Normal(status) => {
+                drop(tokio::spawn(serve(
+                    tcp,
+                    acceptor.clone(),
+                    status,
+                    Arc::clone(&handshake_counts),
+                )));
             }
         }
     }
 }
 
-async fn serve(tcp: TcpStream, acceptor: TlsAcceptor, status: u16, seen: Arc<Seen>) {
+async fn serve(
+    tcp: TcpStream,
+    acceptor: TlsAcceptor,
+    status: u16,
+    handshake_counts: Arc<HandshakeCounts>,
+) {
     let Ok(mut tls) = acceptor.accept(tcp).await else { return };
     let count = match tls.get_ref().1.handshake_kind() {
-        Some(HandshakeKind::Resumed) => &seen.resumed,
-        _ => &seen.full,
+        Some(HandshakeKind::Resumed) => &handshake_counts.resumed,
+        _ => &handshake_counts.full,
     };
     count.fetch_add(1, Ordering::SeqCst);
     let mut request = [0; 4096];

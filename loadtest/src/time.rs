@@ -32,8 +32,8 @@ pub(crate) fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
 }
 
-/// Formats a duration for people, as in `950 µs`, `4.21 ms`, `310 ms` or `1.52 s`.
-pub fn human(duration: Duration) -> String {
+/// Formats a duration for display, as in `950 µs`, `4.21 ms`, `310 ms` or `1.52 s`.
+pub fn format_duration(duration: Duration) -> String {
     let micros = duration.as_micros();
     match micros {
         0..1_000 => format!("{micros} µs"),
@@ -45,7 +45,7 @@ pub fn human(duration: Duration) -> String {
 }
 
 /// Formats a number with thousands separators, as in `64,210`.
-pub(crate) fn thousands(number: u64) -> String {
+pub(crate) fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut grouped = String::with_capacity(digits.len() + digits.len() / 3);
     for (index, digit) in digits.chars().enumerate() {
@@ -66,19 +66,19 @@ mod tests {
         assert_eq!(parse_duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
-        for wrong in ["", "10", "s", "-1s", "1.2.3s", "10 s", "10d", "99999999999999999999h"] {
-            assert_eq!(parse_duration(wrong), Err(InvalidDuration), "{wrong}");
+        for invalid in ["", "10", "s", "-1s", "1.2.3s", "10 s", "10d", "99999999999999999999h"] {
+            assert_eq!(parse_duration(invalid), Err(InvalidDuration), "{invalid}");
         }
     }
 
     #[test]
     fn formats_durations_and_counts() {
-        assert_eq!(human(Duration::from_micros(950)), "950 µs");
-        assert_eq!(human(Duration::from_micros(4_214)), "4.21 ms");
-        assert_eq!(human(Duration::from_millis(310)), "310 ms");
-        assert_eq!(human(Duration::from_millis(1_520)), "1.52 s");
-        assert_eq!(thousands(7), "7");
-        assert_eq!(thousands(640), "640");
-        assert_eq!(thousands(1_064_210), "1,064,210");
+        assert_eq!(format_duration(Duration::from_micros(950)), "950 µs");
+        assert_eq!(format_duration(Duration::from_micros(4_214)), "4.21 ms");
+        assert_eq!(format_duration(Duration::from_millis(310)), "310 ms");
+        assert_eq!(format_duration(Duration::from_millis(1_520)), "1.52 s");
+        assert_eq!(format_count(7), "7");
+        assert_eq!(format_count(640), "640");
+        assert_eq!(format_count(1_064_210), "1,064,210");
     }
 }

@@ -1,8 +1,8 @@
 //! `cargo xtask bench`: compares the work per CPU-second of this proxy and of other servers.
 //!
 //! Every server runs on one core; the client and the upstream run on another. All servers keep
-//! running and are measured in turns, so that noise on the machine affects them equally. CPU time
-//! is user plus system time of all processes of a server, as reported by the scheduler.
+//! running and are measured alternately, so that noise on the machine affects them equally. CPU
+//! time is user plus system time of all processes of a server, as reported by the scheduler.
 
 mod abuse;
 mod bench_clients;
@@ -11,7 +11,6 @@ mod client;
 mod cores;
 mod engine;
 mod engine_process;
-mod figures;
 mod html;
 mod idle;
 mod instructions;
@@ -19,13 +18,14 @@ mod kms;
 mod library;
 mod machine;
 mod machines;
-mod origin;
 mod peers;
+mod results;
 mod rotation;
 mod scale;
 mod scenario;
 mod sites;
 mod tail;
+mod upstream;
 
 use std::path::{Path, PathBuf};
 
@@ -36,8 +36,8 @@ use crate::error::Error;
 use crate::tools;
 use client::Client;
 use cores::Cores;
-use figures::{Comparison, Results};
 use peers::{Peer, Settings, Testbed};
+use results::{Comparison, Results};
 
 use scenario::{HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
 use tail::Tail;
@@ -49,8 +49,8 @@ const DEFAULT_CONCURRENCY: u16 = 64;
 #[derive(Args)]
 pub(crate) struct Bench {
     /// The benchmark to run.
-    #[arg(value_enum, default_value_t = Work::Handshakes)]
-    work: Work,
+    #[arg(value_enum, default_value_t = Benchmark::Handshakes)]
+    benchmark: Benchmark,
     /// Number of measurements of each server.
     #[arg(
         long,
@@ -100,7 +100,7 @@ pub(crate) struct Bench {
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
-enum Work {
+enum Benchmark {
     /// Full handshakes: TLS 1.3 with P-256 and with RSA-2048, TLS 1.2 with P-256.
     Handshakes,
     /// Resumed TLS 1.3 handshakes.
@@ -146,7 +146,7 @@ enum Work {
     All,
 }
 
-impl Work {
+impl Benchmark {
     fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
@@ -215,7 +215,7 @@ fn all_scenarios() -> impl Iterator<Item = &'static Scenario> {
 /// Checks that this machine has the cores and programs that [`run_training_load`] needs.
 pub(crate) fn check_training_tools() -> Result<(), Error> {
     Cores::choose()?;
-    tools::for_load()
+    tools::require_load_tools()
 }
 
 /// Runs the hsm-proxy in this directory under each benchmark load for a few seconds, to collect a
@@ -241,10 +241,10 @@ impl Bench {
         build_shipped: impl FnOnce(&Workspace, &[&'static str], &Path) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let cores = Cores::choose()?;
-        if self.work == Work::Machines {
-            tools::for_hosts()?;
+        if self.benchmark == Benchmark::Machines {
+            tools::require_host_tools()?;
         }
-        if matches!(self.work, Work::Pkcs11 | Work::All) {
+        if matches!(self.benchmark, Benchmark::Pkcs11 | Benchmark::All) {
             tools::program("softhsm2-util", "softhsm2")?;
         }
         let workspace = Workspace::find()?;
@@ -252,11 +252,11 @@ impl Bench {
             Some(directory) => directory.clone(),
             // Use the build of `cargo xtask dev`. A PGO profile differs between runs, and so would
             // the instruction counts.
-            None if self.work == Work::Instructions => {
-                workspace.build_quickly(self.work.packages())?
+            None if self.benchmark == Benchmark::Instructions => {
+                workspace.build_with_quick_profile(self.benchmark.packages())?
             }
             None => {
-                build_shipped(&workspace, self.work.packages(), &workspace.shipped())?;
+                build_shipped(&workspace, self.benchmark.packages(), &workspace.shipped())?;
                 workspace.shipped()
             }
         };
@@ -268,18 +268,20 @@ impl Bench {
             || rotation::run(self, self.keys.unwrap_or(100_000), &programs, root, &cores);
         let abuse = || abuse::run(self, &programs, root, &cores);
         let idle = || idle::run(self, self.connections, &programs, root, &cores);
-        match self.work {
-            Work::Engine => engine(),
-            Work::Pkcs11 => library::run(self, &programs, root, &cores),
-            Work::Scale => scale(),
-            Work::Sites => sites(),
-            Work::Rotation => rotation(),
-            Work::Abuse => abuse(),
-            Work::Idle => idle(),
-            Work::Instructions => instructions::run(self, &programs, root, &cores),
-            Work::Machines => machines::run(self, self.keys.unwrap_or(100_000), &programs, root),
-            Work::Kms => kms::run(self, &programs, &workspace, &cores),
-            Work::All => {
+        match self.benchmark {
+            Benchmark::Engine => engine(),
+            Benchmark::Pkcs11 => library::run(self, &programs, root, &cores),
+            Benchmark::Scale => scale(),
+            Benchmark::Sites => sites(),
+            Benchmark::Rotation => rotation(),
+            Benchmark::Abuse => abuse(),
+            Benchmark::Idle => idle(),
+            Benchmark::Instructions => instructions::run(self, &programs, root, &cores),
+            Benchmark::Machines => {
+                machines::run(self, self.keys.unwrap_or(100_000), &programs, root)
+            }
+            Benchmark::Kms => kms::run(self, &programs, &workspace, &cores),
+            Benchmark::All => {
                 self.compare(root, &programs, &cores)?;
                 engine()?;
                 library::run(self, &programs, root, &cores)?;
@@ -296,11 +298,11 @@ impl Bench {
     /// Compares the servers.
     fn compare(&self, root: &Path, programs: &Path, cores: &Cores) -> Result<(), Error> {
         let testbed = Testbed::new(programs, cores)?;
-        let settings = Settings { http3: self.work == Work::Http3, ..testbed.settings() };
+        let settings = Settings { http3: self.benchmark == Benchmark::Http3, ..testbed.settings() };
         let mut peers = Peer::start_all(&settings, self.haproxy.as_deref())?;
         let client = Client::new(programs, settings.scratch, self.concurrency_or_default(), cores)?;
         let mut results = Results {
-            when: figures::now(),
+            timestamp: results::now(),
             machine: machine::describe(root),
             rounds: self.rounds,
             seconds: self.seconds,
@@ -308,7 +310,7 @@ impl Bench {
             comparisons: Vec::new(),
             tail: None,
         };
-        for scenario in self.work.scenarios() {
+        for scenario in self.benchmark.scenarios() {
             println!("{}", scenario.title);
             let comparison = self.comparison(scenario, &client, &mut peers)?;
             println!("\n{}", comparison.table());
@@ -316,7 +318,7 @@ impl Bench {
         }
         // Write the results so far even if the tail measurement fails.
         let mut tail_error = None;
-        if matches!(self.work, Work::Tail | Work::All) {
+        if matches!(self.benchmark, Benchmark::Tail | Benchmark::All) {
             match Tail::measure(&settings, &client, &mut peers, self.rounds, self.seconds) {
                 Ok(tail) => {
                     println!("\n{}", tail.table());
@@ -326,7 +328,7 @@ impl Bench {
             }
         }
         drop(peers);
-        for path in results.write(&self.work.name(), &self.reports(root))? {
+        for path in results.write(&self.benchmark.name(), &self.report_directory(root))? {
             println!("written: {}", path.display());
         }
         tail_error.map_or(Ok(()), Err)
@@ -346,19 +348,19 @@ impl Bench {
         let mut comparison = Comparison::new(scenario, participants.iter().map(|peer| &**peer));
         for round in 1..=self.rounds {
             for peer in &mut participants {
-                let figure = client.measure(scenario, peer, self.seconds)?;
+                let measurement = client.measure(scenario, peer, self.seconds)?;
                 println!(
                     "round {round}  {:<28} {:>8.0} per CPU-second",
                     peer.name(),
-                    figure.per_cpu_second
+                    measurement.per_cpu_second
                 );
-                comparison.add(scenario, peer.kind(), figure);
+                comparison.add(scenario, peer.kind(), measurement);
             }
         }
         Ok(comparison)
     }
 
-    fn reports(&self, root: &Path) -> PathBuf {
+    fn report_directory(&self, root: &Path) -> PathBuf {
         self.out.clone().unwrap_or_else(|| root.join("loadtest/results"))
     }
 

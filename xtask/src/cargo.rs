@@ -106,9 +106,12 @@ impl Workspace {
     ///
     /// Cargo resolves features for the selected packages. Selecting binaries among the default
     /// members instead gives every choice of programs the same features, so nothing is rebuilt.
-    pub(crate) fn build_quickly(&self, packages: &[&'static str]) -> Result<PathBuf, Error> {
+    pub(crate) fn build_with_quick_profile(
+        &self,
+        packages: &[&'static str],
+    ) -> Result<PathBuf, Error> {
         let mut command = self.cargo(&["build", "--profile=quick", "--locked"]);
-        command.args(packages.iter().flat_map(|package| ["--bin", file_of(package)]));
+        command.args(packages.iter().flat_map(|package| ["--bin", artifact_name(package)]));
         run(command, "the build")?;
         Ok(self.target.join("quick"))
     }
@@ -136,7 +139,7 @@ impl Workspace {
 }
 
 /// The file name of a package's program or library.
-pub(crate) fn file_of(package: &'static str) -> &'static str {
+pub(crate) fn artifact_name(package: &'static str) -> &'static str {
     match package {
         "hsm-cli" => "hsm",
         LIBRARY => "libhsm_pkcs11.so",
@@ -156,8 +159,8 @@ fn rustflags_from_env() -> OsString {
     if let Some(encoded) = std::env::var_os("CARGO_ENCODED_RUSTFLAGS") {
         return encoded;
     }
-    let plain = std::env::var("RUSTFLAGS").unwrap_or_default();
-    plain.split_ascii_whitespace().collect::<Vec<_>>().join("\x1f").into()
+    let rustflags = std::env::var("RUSTFLAGS").unwrap_or_default();
+    rustflags.split_ascii_whitespace().collect::<Vec<_>>().join("\x1f").into()
 }
 
 /// Adds the packages to a cargo command and runs it.

@@ -64,7 +64,7 @@ impl Dev {
             return self.programs(&PACKAGES).map(drop);
         }
         if let Some(machines) = self.machines {
-            tools::for_hosts()?;
+            tools::require_host_tools()?;
             return machines::run(&self.programs(&MACHINE_PACKAGES)?, machines);
         }
         if self.kms {
@@ -100,6 +100,6 @@ impl Dev {
             return engine.metadata().map(|_| directory.clone()).map_err(Error::file(&engine));
         }
         let workspace = Workspace::find()?;
-        workspace.build_quickly(packages)
+        workspace.build_with_quick_profile(packages)
     }
 }

@@ -4,6 +4,7 @@
 mod architecture;
 mod build;
 mod check;
+mod checksums;
 mod crates;
 mod deb;
 mod elf;
@@ -12,7 +13,6 @@ mod package;
 mod revision;
 mod rpm;
 mod sbom;
-mod sums;
 mod tarball;
 mod tree;
 
@@ -86,7 +86,7 @@ impl Dist {
         } else if self.reproduce {
             reproduce(&revision, &out)
         } else if let Some(key) = &self.sign {
-            sums::sign(&revision, &out, key, &self.login)
+            checksums::sign(&revision, &out, key, &self.login)
         } else {
             self.build_packages(&revision, &out)
         }
@@ -102,7 +102,7 @@ impl Dist {
         // Build in a scratch directory, so that a failure keeps the previous packages.
         let staging = revision.scratch()?;
         if let Some(programs) = &self.programs {
-            provide_tools(&self.formats)?;
+            ensure_tools(&self.formats)?;
             let stripped = revision.scratch()?;
             elf::strip(programs, stripped.path())?;
             let host = Architecture::HOST;
@@ -116,7 +116,7 @@ impl Dist {
             let profile = self.profile.as_deref();
             build_and_pack(revision, profile, self.arm64, &self.formats, staging.path())?;
         }
-        print!("{}", sums::publish(staging.path(), out)?);
+        print!("{}", checksums::publish(staging.path(), out)?);
         println!("built: {}", out.display());
         Ok(())
     }
@@ -130,14 +130,14 @@ fn build_and_pack(
     out: &Path,
 ) -> Result<(), Error> {
     // Report missing tools before the builds, which take minutes.
-    provide_tools(formats)?;
+    ensure_tools(formats)?;
     let host = Architecture::HOST;
     let other = Some(Architecture::Arm64).filter(|other| arm64 && *other != host);
-    other.map(build::provide_standard_library).transpose()?;
+    other.map(build::ensure_standard_library).transpose()?;
     let builder = Builder::new(revision)?;
     let published = out.join(revision.profile());
     match profile {
-        Some(given) => files::copy(given, &published, 0o644)?,
+        Some(profile_path) => files::copy(profile_path, &published, 0o644)?,
         None => builder.record_profile(&published)?,
     }
     let native = builder.build(host, Some(&published))?;
@@ -150,7 +150,7 @@ fn build_and_pack(
     Ok(())
 }
 
-fn provide_tools(formats: &[Format]) -> Result<(), Error> {
+fn ensure_tools(formats: &[Format]) -> Result<(), Error> {
     crate::tools::program("readelf", "binutils")?;
     formats.iter().try_for_each(|format| match format {
         Format::Deb => crate::tools::program("dpkg-deb", "dpkg"),
@@ -173,18 +173,18 @@ fn pack(contents: &Contents, formats: &[Format], out: &Path) -> Result<(), Error
 
 /// Rebuilds the commit, reusing only the PGO profile of the first build, and compares the results.
 fn reproduce(revision: &Revision, out: &Path) -> Result<(), Error> {
-    let first = sums::verify(out)?;
+    let first = checksums::verify(out)?;
     let scratch = tempfile::tempdir()?;
     let clone = revision.clone_to(scratch.path())?;
     let staging = clone.scratch()?;
     let profile = out.join(revision.profile());
     let arm64 = first.contains("_arm64.");
     build_and_pack(&clone, Some(&profile), arm64, Format::value_variants(), staging.path())?;
-    let kept = revision.work.join("second");
-    let second = sums::publish(staging.path(), &kept)?;
-    let names = sums::differences(&first, &second).join(", ");
+    let directory = revision.work.join("second");
+    let second = checksums::publish(staging.path(), &directory)?;
+    let names = checksums::differences(&first, &second).join(", ");
     if !names.is_empty() {
-        return Err(Error::NotReproduced { names, kept });
+        return Err(Error::NotReproduced { names, directory });
     }
     println!("ok: all {} files are the same, bit for bit", first.lines().count());
     Ok(())

@@ -58,8 +58,8 @@ pub(crate) enum Error {
     #[error("--check boots a Debian root file system: run this as root")]
     CheckNeedsRoot,
     #[error("the second build, in {}, differs in {names}. Was the first one built from this \
-             commit, without changes, and with the same tools?", kept.display())]
-    NotReproduced { names: String, kept: PathBuf },
+             commit, without changes, and with the same tools?", directory.display())]
+    NotReproduced { names: String, directory: PathBuf },
     #[error("invalid report from a scanner: {0}")]
     ScanReport(String),
     #[error("{0} findings of medium severity or worse, see above")]
@@ -80,10 +80,10 @@ pub(crate) enum Error {
     )]
     NoTest(String),
     #[error(
-        "{test}: {wrong:?} is not valid in the reason of #[ignore]; write `needs NAME, …` with \
+        "{test}: {clause:?} is not valid in the reason of #[ignore]; write `needs NAME, …` with \
              names from xtask/src/test/requirement.rs, `slow`, `manual: WHY` or `helper`"
     )]
-    IgnoreReason { test: String, wrong: String },
+    IgnoreReason { test: String, clause: String },
     #[error("with CI=true, these requirements must be met: {}", .0.join(", "))]
     RequiredInCi(Vec<&'static str>),
 }

@@ -34,7 +34,7 @@ pub(crate) struct KmsStack {
     /// The gateway's plain HTTP address.
     pub(crate) address: SocketAddr,
     /// The proxy's output before `ready_line`.
-    pub(crate) greeting: String,
+    pub(crate) banner: String,
     pub(crate) ready_line: String,
 }
 
@@ -50,7 +50,7 @@ impl KmsStack {
         let mut gateway = supervised_command(&programs.join("hsm-kms"))?;
         let mut proxy = supervised_command(&programs.join("hsm-proxy"))?;
         proxy.args(["dev", "--state-dir"]).arg(state).args(options);
-        let (proxy, greeting, ready_line) = start_proxy(proxy)?;
+        let (proxy, banner, ready_line) = start_proxy(proxy)?;
 
         let state = state.canonicalize().map_err(Error::file(state))?;
         let cluster = Cluster { hsm: programs.join("hsm"), state };
@@ -72,7 +72,7 @@ impl KmsStack {
         let address = || listen_address(&fs::read_to_string(&log).ok()?);
         gateway.await_ready("hsm-kms", &listen, START_TIMEOUT, || address().is_some())?;
         let address = address().unwrap_or(listen);
-        Ok(Self { gateway, proxy, cluster, address, greeting, ready_line })
+        Ok(Self { gateway, proxy, cluster, address, banner, ready_line })
     }
 
     /// Fails if a program has exited.
@@ -124,12 +124,13 @@ impl Cluster {
     }
 
     fn provision(&self) -> Result<(), Error> {
-        let has = |list: Value, name: &str| list.to_string().contains(&format!("\"{name}\""));
-        if !has(self.as_admin("user list")?, "kmsuser") {
+        let contains_name =
+            |list: Value, name: &str| list.to_string().contains(&format!("\"{name}\""));
+        if !contains_name(self.as_admin("user list")?, "kmsuser") {
             let uid = rustix::process::geteuid().as_raw();
             self.as_admin(&format!("user create kmsuser --role crypto-user --peer-uid {uid}"))?;
         }
-        if !has(self.as_kmsuser("key list")?, KEY) {
+        if !contains_name(self.as_kmsuser("key list")?, KEY) {
             self.as_kmsuser(&format!("key generate-symmetric aes --usage encrypt --label {KEY}"))?;
         }
         self.as_kmsuser(&format!("kms key adopt {KEY} --alias alias/dev")).map(drop)
@@ -161,7 +162,7 @@ fn supervised_command(program: &Path) -> Result<Command, Error> {
 fn start_proxy(command: Command) -> Result<(Server, String, String), Error> {
     let (mut proxy, output) = Server::start_piped(command)?;
     let mut output = BufReader::new(output);
-    let mut greeting = String::new();
+    let mut banner = String::new();
     loop {
         let mut line = String::new();
         if output.read_line(&mut line)? == 0 {
@@ -170,9 +171,9 @@ fn start_proxy(command: Command) -> Result<(Server, String, String), Error> {
         if line.starts_with("ready") {
             let rest = output.lines().map_while(Result::ok);
             std::thread::spawn(move || rest.for_each(|line| println!("{line}")));
-            return Ok((proxy, greeting, line));
+            return Ok((proxy, banner, line));
         }
-        greeting.push_str(&line);
+        banner.push_str(&line);
     }
 }
 

@@ -70,21 +70,21 @@ impl ModuleGraph {
     /// A description of the shortest cycle, with the location of each import.
     fn layers(&self) -> Result<Vec<Vec<&str>>, String> {
         let mut layers: Vec<Vec<&str>> = Vec::new();
-        let mut placed: BTreeSet<&str> = BTreeSet::new();
-        while placed.len() < self.modules.len() {
+        let mut assigned: BTreeSet<&str> = BTreeSet::new();
+        while assigned.len() < self.modules.len() {
             let layer: Vec<&str> = self
                 .modules
                 .iter()
                 .filter(|(module, imports)| {
-                    !placed.contains(module.as_str())
-                        && imports.keys().all(|to| placed.contains(to.as_str()))
+                    !assigned.contains(module.as_str())
+                        && imports.keys().all(|to| assigned.contains(to.as_str()))
                 })
                 .map(|(module, _)| module.as_str())
                 .collect();
             if layer.is_empty() {
                 return Err(self.describe_shortest_cycle());
             }
-            placed.extend(&layer);
+            assigned.extend(&layer);
             layers.push(layer);
         }
         Ok(layers)

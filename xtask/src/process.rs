@@ -234,15 +234,15 @@ mod tests {
                 &format!("trap '{script}' TERM; echo up; while :; do sleep 0.01; done"),
             ]);
             let mut server = Server::start(command, &directory.path().join("log")).unwrap();
-            let up =
+            let is_ready =
                 || std::fs::read(directory.path().join("log")).is_ok_and(|text| text == b"up\n");
-            server.await_ready("server", &"address", Duration::from_secs(60), up).unwrap();
+            server.await_ready("server", &"address", Duration::from_secs(60), is_ready).unwrap();
             server
         };
         assert!(start("exit 0").stop("server").is_ok());
-        let ended = start("exit 3").stop("server");
+        let exited = start("exit 3").stop("server");
         assert!(matches!(
-            ended,
+            exited,
             Err(Error::UncleanExit { name, status, .. })
                 if name == "server" && status.code() == Some(3)
         ));
@@ -256,14 +256,14 @@ mod tests {
         sleeper.arg("60");
         let mut server = Server::start(sleeper, &log).unwrap();
         assert!(server.await_ready("server", &"address", Duration::from_secs(1), || true).is_ok());
-        let late = server.await_ready("server", &"address", Duration::ZERO, || false);
+        let timed_out = server.await_ready("server", &"address", Duration::ZERO, || false);
         assert!(matches!(
-            late,
+            timed_out,
             Err(Error::NotReady { name, address, .. }) if name == "server" && address == "address"
         ));
         let mut server = Server::start(Command::new("false"), &log).unwrap();
-        let ended = server.await_ready("server", &"address", Duration::from_secs(60), || false);
-        assert!(matches!(ended, Err(Error::Exited { name, .. }) if name == "server"));
+        let exited = server.await_ready("server", &"address", Duration::from_secs(60), || false);
+        assert!(matches!(exited, Err(Error::Exited { name, .. }) if name == "server"));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::process::Command;
 use clap::Args;
 
 use crate::bench;
-use crate::cargo::{LIBRARY, Workspace, file_of, llvm_tool};
+use crate::cargo::{LIBRARY, Workspace, artifact_name, llvm_tool};
 use crate::error::Error;
 use crate::process::run;
 
@@ -53,29 +53,29 @@ pub(crate) fn build(
     packages: &[&'static str],
     out: &Path,
 ) -> Result<(), Error> {
-    let (pgo_packages, mut plain): (Vec<_>, Vec<_>) =
+    let (pgo_packages, mut other_packages): (Vec<_>, Vec<_>) =
         packages.iter().partition(|package| PGO_PACKAGES.contains(package));
     // Missing tools are reported before the builds, which take minutes.
-    let profiled = if pgo_packages.is_empty() { None } else { Some(Profiled::new(workspace)?) };
+    let profiled = if pgo_packages.is_empty() { None } else { Some(PgoBuilder::new(workspace)?) };
     if profiled.is_some() {
-        plain.extend(LOAD_PACKAGES.iter().filter(|package| !packages.contains(package)));
+        other_packages.extend(LOAD_PACKAGES.iter().filter(|package| !packages.contains(package)));
     }
-    workspace.build_release(&plain)?;
-    copy_programs(&workspace.release(), &plain, out)?;
+    workspace.build_release(&other_packages)?;
+    copy_programs(&workspace.release(), &other_packages, out)?;
     profiled.map_or(Ok(()), |profiled| {
         copy_programs(&profiled.build(&pgo_packages)?, &pgo_packages, out)
     })
 }
 
 /// Builds with profile-guided optimization.
-struct Profiled<'a> {
+struct PgoBuilder<'a> {
     workspace: &'a Workspace,
     directory: PathBuf,
     /// llvm-profdata, which converts the counts to a profile.
     merge: PathBuf,
 }
 
-impl<'a> Profiled<'a> {
+impl<'a> PgoBuilder<'a> {
     /// Fails if a required tool is missing.
     fn new(workspace: &'a Workspace) -> Result<Self, Error> {
         bench::check_training_tools()?;
@@ -100,12 +100,12 @@ impl<'a> Profiled<'a> {
     /// build changes, or xtask, which defines the load.
     fn profile(&self) -> Result<PathBuf, Error> {
         let counts = self.directory.join("counts");
-        let counting = self.workspace.build_release_with(
+        let instrumented = self.workspace.build_release_with(
             &["hsm-proxy"],
             &flag("-Cprofile-generate=", &counts),
             &self.directory.join("counting"),
         )?;
-        let program = counting.join("hsm-proxy");
+        let program = instrumented.join("hsm-proxy");
         let builds = digest(&[&program, Path::new("/proc/self/exe")])?;
         let profile = self.directory.join(format!("{builds:016x}.profdata"));
         if profile.is_file() {
@@ -113,9 +113,9 @@ impl<'a> Profiled<'a> {
         }
         let training = self.directory.join("training");
         copy_programs(&self.workspace.release(), &LOAD_PACKAGES, &training)?;
-        copy_programs(&counting, &["hsm-proxy"], &training)?;
+        copy_programs(&instrumented, &["hsm-proxy"], &training)?;
         // Old profiles are useless and large.
-        empty(&self.optimized())?;
+        clear_directory(&self.optimized())?;
         for entry in fs::read_dir(&self.directory).map_err(Error::file(&self.directory))? {
             let path = entry?.path();
             if path.extension().is_some_and(|extension| extension == "profdata") {
@@ -135,7 +135,7 @@ pub(crate) fn record_profile(
     merge: &Path,
     profile: &Path,
 ) -> Result<(), Error> {
-    empty(counts)?;
+    clear_directory(counts)?;
     println!("hsm-proxy runs under load, for its profile");
     bench::run_training_load(programs)?;
 
@@ -147,11 +147,11 @@ pub(crate) fn record_profile(
         return Err(Error::NoProfile(counts.to_owned()));
     }
     // Written under another name first, so that the file is always complete.
-    let unfinished = profile.with_extension("unfinished");
+    let temporary = profile.with_extension("unfinished");
     let mut command = Command::new(merge);
-    command.args(["merge", "-o"]).arg(&unfinished).args(raw);
+    command.args(["merge", "-o"]).arg(&temporary).args(raw);
     run(command, "llvm-profdata merge")?;
-    fs::rename(&unfinished, profile).map_err(Error::file(profile))
+    fs::rename(&temporary, profile).map_err(Error::file(profile))
 }
 
 fn flag(option: &str, path: &Path) -> OsString {
@@ -170,7 +170,7 @@ pub(crate) fn digest(programs: &[&Path]) -> Result<u64, Error> {
 }
 
 /// Creates the directory, or removes its content.
-fn empty(directory: &Path) -> Result<(), Error> {
+fn clear_directory(directory: &Path) -> Result<(), Error> {
     if directory.exists() {
         fs::remove_dir_all(directory).map_err(Error::file(directory))?;
     }
@@ -185,14 +185,14 @@ pub(crate) fn copy_programs(
 ) -> Result<(), Error> {
     fs::create_dir_all(to).map_err(Error::file(to))?;
     for package in packages {
-        let program = file_of(package);
+        let program = artifact_name(package);
         let source = from.join(program);
         let copy = to.join(program);
         // Copied under another name first, so that the file is always complete, and a running
         // program keeps the old one.
-        let unfinished = to.join(format!("{program}.unfinished"));
-        fs::copy(&source, &unfinished).map_err(Error::file(&source))?;
-        fs::rename(&unfinished, &copy).map_err(Error::file(&copy))?;
+        let temporary = to.join(format!("{program}.unfinished"));
+        fs::copy(&source, &temporary).map_err(Error::file(&source))?;
+        fs::rename(&temporary, &copy).map_err(Error::file(&copy))?;
     }
     Ok(())
 }

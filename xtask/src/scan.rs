@@ -4,7 +4,7 @@
 //! at a time, as it would from the Internet. A finding of medium severity or worse fails the task,
 //! unless [`ALLOWED`] explains it.
 
-mod front;
+mod deployment;
 mod sslyze;
 mod testssl;
 
@@ -17,7 +17,7 @@ use serde::Deserialize;
 use crate::cargo::Workspace;
 use crate::error::Error;
 use crate::tools;
-use front::Front;
+use deployment::Deployment;
 use sslyze::Sslyze;
 
 /// Scans the TLS of a proxy with testssl.sh and sslyze. Takes five minutes or more.
@@ -89,7 +89,7 @@ struct Report {
 /// reason.
 const ALLOWED: [(Scanner, &str, &str); 0] = [];
 
-/// The programs that are needed.
+/// The packages that a scan needs.
 const PACKAGES: [&str; 3] = ["hsm-proxy", "hsm-engine", "hsm-cli"];
 
 impl Scan {
@@ -97,14 +97,17 @@ impl Scan {
         let workspace = Workspace::find()?;
         let programs = match &self.programs {
             Some(programs) => programs.clone(),
-            None => workspace.build_quickly(&PACKAGES)?,
+            None => workspace.build_with_quick_profile(&PACKAGES)?,
         };
-        let wants = |scanner| self.scanner.is_none_or(|only| only == scanner);
-        let testssl = if wants(Scanner::Testssl) { Some(tools::testssl()?) } else { None };
-        let sslyze =
-            if wants(Scanner::Sslyze) { Sslyze::provide(&workspace.scan())? } else { None };
+        let is_selected = |scanner| self.scanner.is_none_or(|only| only == scanner);
+        let testssl = if is_selected(Scanner::Testssl) { Some(tools::testssl()?) } else { None };
+        let sslyze = if is_selected(Scanner::Sslyze) {
+            Sslyze::ensure_installed(&workspace.scan())?
+        } else {
+            None
+        };
 
-        let front = Front::start(&programs)?;
+        let deployment = Deployment::start(&programs)?;
         let mut reports = Vec::new();
         for target in Target::value_variants() {
             if !self.target.is_empty() && !self.target.contains(target) {
@@ -112,16 +115,16 @@ impl Scan {
             }
             if let Some(program) = &testssl {
                 println!("xtask: testssl.sh is scanning {}; this takes minutes", target.name());
-                let findings = testssl::scan(program, &workspace.scan(), &front, *target)?;
+                let findings = testssl::scan(program, &workspace.scan(), &deployment, *target)?;
                 reports.push(Report { target: *target, scanner: Scanner::Testssl, findings });
             }
             if let Some(sslyze) = &sslyze {
                 println!("xtask: sslyze is scanning {}", target.name());
-                let findings = sslyze.scan(&front, *target)?;
+                let findings = sslyze.scan(&deployment, *target)?;
                 reports.push(Report { target: *target, scanner: Scanner::Sslyze, findings });
             }
         }
-        drop(front);
+        drop(deployment);
         evaluate(&reports)
     }
 }
@@ -143,7 +146,7 @@ fn evaluate(reports: &[Report]) -> Result<(), Error> {
             report.findings.len(),
             count(&[Severity::Low]),
             count(&[Severity::Warn]),
-            report.bad().count(),
+            report.serious_findings().count(),
         );
     }
     println!();
@@ -181,7 +184,7 @@ fn allowed(scanner: Scanner, id: &str) -> Option<&'static str> {
 
 impl Report {
     /// The findings of medium severity or worse.
-    fn bad(&self) -> impl Iterator<Item = &Finding> {
+    fn serious_findings(&self) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(|finding| finding.severity >= Severity::Medium)
     }
 }

@@ -65,7 +65,7 @@ impl Test {
         let has_doc_tests = selection.has_doc_tests()
             && (self.names.is_empty() || runner.finds_doc_tests(&self.names)?);
         if plan.tests().is_empty() && !has_doc_tests {
-            return Err(Error::NoTest(plan.left_out()));
+            return Err(Error::NoTest(plan.excluded()));
         }
 
         let needs = plan.needs();
@@ -89,7 +89,7 @@ impl Test {
         }
         require_in_ci(&unmet)?;
         println!("xtask: {}, after {} s", plan.summary(), start.elapsed().as_secs());
-        print!("{}", plan.left_out());
+        print!("{}", plan.excluded());
         Ok(())
     }
 

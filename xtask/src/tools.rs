@@ -11,10 +11,10 @@ use crate::process::run;
 pub(crate) mod pypi;
 
 /// Packages that Debian 12 has in its backports only.
-const IN_BACKPORTS: [&str; 1] = ["pkcs11-provider"];
+const BACKPORTED_PACKAGES: [&str; 1] = ["pkcs11-provider"];
 
 /// The backports of Debian 12, for apt.
-const BACKPORTS: &str = "\ndeb http://deb.debian.org/debian bookworm-backports main\n";
+const BACKPORTS_SOURCE: &str = "\ndeb http://deb.debian.org/debian bookworm-backports main\n";
 
 /// The system's own Python, which has the modules from packages.
 pub(crate) const SYSTEM_PYTHON: &str = "/usr/bin/python3";
@@ -31,7 +31,7 @@ pub(crate) fn valgrind() -> Result<PathBuf, Error> {
 }
 
 /// Checks for the programs that the benchmark loads need.
-pub(crate) fn for_load() -> Result<(), Error> {
+pub(crate) fn require_load_tools() -> Result<(), Error> {
     require(&[
         ("nginx", "nginx"),
         ("wrk", "wrk"),
@@ -41,7 +41,7 @@ pub(crate) fn for_load() -> Result<(), Error> {
 }
 
 /// Checks for the privileges and the programs that hosts in namespaces need.
-pub(crate) fn for_hosts() -> Result<(), Error> {
+pub(crate) fn require_host_tools() -> Result<(), Error> {
     if !hsm_hosts::namespaces::can_create() {
         return Err(Error::NoNamespaces);
     }
@@ -56,8 +56,8 @@ pub(crate) fn for_hosts() -> Result<(), Error> {
 }
 
 /// Checks for 64-bit and 32-bit Wine. Debian has the latter as an i386 package.
-pub(crate) fn for_wine() -> Result<(), Error> {
-    const PARTS: [(&str, &str); 3] = [
+pub(crate) fn require_wine() -> Result<(), Error> {
+    const PROGRAMS: [(&str, &str); 3] = [
         ("wine", "wine"),
         ("/usr/lib/wine/wine64", "wine64"),
         ("/usr/lib/wine/wine", "wine32:i386"),
@@ -65,12 +65,12 @@ pub(crate) fn for_wine() -> Result<(), Error> {
     if find("apt-get").is_none() {
         return program("wine", "wine");
     }
-    if find(PARTS[2].0).is_none() && may_install() {
+    if find(PROGRAMS[2].0).is_none() && may_install() {
         let mut command = Command::new("dpkg");
         command.args(["--add-architecture", "i386"]);
         run(command, "dpkg --add-architecture")?;
     }
-    require(&PARTS)
+    require(&PROGRAMS)
 }
 
 /// Checks for a program, and installs its Debian package if necessary and permitted.
@@ -103,17 +103,18 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), Error> {
     println!("xtask: installing {}", packages.join(", "));
     // The backports are enabled for these commands only; apt's own sources are unchanged.
     let sources = tempfile::NamedTempFile::new()?;
-    let mut with_sources = Vec::new();
-    if packages.iter().any(|package| IN_BACKPORTS.contains(package)) && is_debian_12() {
-        let own = std::fs::read_to_string("/etc/apt/sources.list").unwrap_or_default();
-        std::fs::write(&sources, own + BACKPORTS).map_err(Error::file(sources.path()))?;
-        with_sources.push(format!("--option=Dir::Etc::SourceList={}", sources.path().display()));
+    let mut source_options = Vec::new();
+    if packages.iter().any(|package| BACKPORTED_PACKAGES.contains(package)) && is_debian_12() {
+        let system_sources = std::fs::read_to_string("/etc/apt/sources.list").unwrap_or_default();
+        std::fs::write(&sources, system_sources + BACKPORTS_SOURCE)
+            .map_err(Error::file(sources.path()))?;
+        source_options.push(format!("--option=Dir::Etc::SourceList={}", sources.path().display()));
     }
     let mut update = apt_get(&["update", "-qq"]);
-    update.args(&with_sources);
+    update.args(&source_options);
     run(update, "apt-get update")?;
     let mut command = apt_get(&["install", "-qq", "--yes", "--no-install-recommends"]);
-    command.args(&with_sources).args(packages);
+    command.args(&source_options).args(packages);
     run(command, "apt-get install")
 }
 

@@ -202,7 +202,7 @@ fn sysroot_with_component(
 }
 
 fn check(workspace: &Workspace, built: &Path) -> Result<(), Error> {
-    tools::for_wine()?;
+    tools::require_wine()?;
     // With the features of `cargo xtask test`, so that nothing is built twice.
     run(workspace.cargo(&["build", "--workspace", "--bins", "--test", "provider"]), "the build")?;
     let mut command = workspace.cargo(&["test", "--workspace", "--test", "provider", "--"]);

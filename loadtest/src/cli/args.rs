@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::drill::Moment;
+use crate::drill::Trigger;
 use crate::load::Load;
-use crate::schedule::Extent;
+use crate::schedule::LoadLimit;
 use crate::target::names::Numbers;
 use crate::target::{KeyExchange, Target, TargetError, TargetOptions, TlsVersion};
 use crate::time::parse_duration;
@@ -70,8 +70,8 @@ pub(super) struct DrillArgs {
     pub(super) stop: Option<u16>,
     /// When to kill or freeze the engine: a time after the start of the load (3s), or a percentage
     /// of the load (50%) [default: 50%]
-    #[arg(long, value_name = "TIME|PERCENT", value_parser = At::parse)]
-    pub(super) at: Option<At>,
+    #[arg(long, value_name = "TIME|PERCENT", value_parser = FaultTime::parse)]
+    pub(super) at: Option<FaultTime>,
     /// How long the engine stays frozen. It continues earlier if the load ends earlier.
     #[arg(long = "for", value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
     pub(super) frozen: Duration,
@@ -191,7 +191,7 @@ impl LoadArgs {
         })?;
         Ok(Load {
             target,
-            extent: self.count.map_or(Extent::Duration(self.duration), Extent::Count),
+            extent: self.count.map_or(LoadLimit::Duration(self.duration), LoadLimit::Count),
             rate: self.rate,
             concurrency: self.concurrency,
             threads: self.threads,
@@ -202,22 +202,22 @@ impl LoadArgs {
 
 /// A time such as `3s`, or a percentage such as `50%`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum At {
+pub(super) enum FaultTime {
     After(Duration),
-    Share(Percent),
+    Percentage(Percent),
 }
 
-/// 0 to 100.
+/// A percentage from 0 to 100.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Percent(u8);
 
-impl At {
+impl FaultTime {
     fn parse(text: &str) -> Result<Self, InvalidAt> {
         match text.strip_suffix('%') {
             Some(number) => {
                 let percent =
                     number.parse().ok().filter(|percent| *percent <= 100).ok_or(InvalidAt)?;
-                Ok(Self::Share(Percent(percent)))
+                Ok(Self::Percentage(Percent(percent)))
             }
             None => parse_duration(text).map(Self::After).map_err(|_| InvalidAt),
         }
@@ -225,13 +225,13 @@ impl At {
 }
 
 impl Percent {
-    pub(super) fn to_moment(self, extent: Extent) -> Moment {
+    pub(super) fn to_trigger(self, extent: LoadLimit) -> Trigger {
         match extent {
-            Extent::Count(count) => {
+            LoadLimit::Count(count) => {
                 let share = u128::from(count) * u128::from(self.0) / 100;
-                Moment::Handshakes(u64::try_from(share).unwrap_or(count))
+                Trigger::Handshakes(u64::try_from(share).unwrap_or(count))
             }
-            Extent::Duration(duration) => Moment::After(duration * u32::from(self.0) / 100),
+            LoadLimit::Duration(duration) => Trigger::After(duration * u32::from(self.0) / 100),
         }
     }
 }
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drill_needs_one_disturbance() {
+    fn a_drill_requires_exactly_one_fault() {
         assert!(Cli::try_parse_from(["hsm-loadtest", "drill"]).is_err());
         assert!(
             Cli::try_parse_from(["hsm-loadtest", "drill", "--kill", "0", "--stop", "1"]).is_err()
@@ -272,13 +272,13 @@ mod tests {
 
     #[test]
     fn at_is_a_time_or_a_percentage() {
-        assert_eq!(At::parse("3s"), Ok(At::After(Duration::from_secs(3))));
-        assert_eq!(At::parse("50%"), Ok(At::Share(Percent(50))));
-        assert!(At::parse("101%").is_err());
-        assert_eq!(Percent(50).to_moment(Extent::Count(2000)), Moment::Handshakes(1000));
+        assert_eq!(FaultTime::parse("3s"), Ok(FaultTime::After(Duration::from_secs(3))));
+        assert_eq!(FaultTime::parse("50%"), Ok(FaultTime::Percentage(Percent(50))));
+        assert!(FaultTime::parse("101%").is_err());
+        assert_eq!(Percent(50).to_trigger(LoadLimit::Count(2000)), Trigger::Handshakes(1000));
         assert_eq!(
-            Percent(30).to_moment(Extent::Duration(Duration::from_secs(10))),
-            Moment::After(Duration::from_secs(3))
+            Percent(30).to_trigger(LoadLimit::Duration(Duration::from_secs(10))),
+            Trigger::After(Duration::from_secs(3))
         );
     }
 }

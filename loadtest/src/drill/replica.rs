@@ -1,5 +1,5 @@
-//! Finds an engine's process by PID file or socket, and signals it through a pidfd so that no other
-//! process can be hit.
+//! Finds an engine's process by PID file or socket, and signals it through a pidfd, which is safe
+//! from PID reuse.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,13 +11,13 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::net::UnixStream;
 
-/// The required program name. Any other process is never signalled.
+/// The required program name. No other program is ever signalled.
 const PROGRAM: &str = "hsm-engine";
 
 /// The interval for polling for a restart, and so the resolution of the reported time.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// One of several engines.
+/// An engine replica, identified by its PID file or its socket.
 #[derive(Clone, Debug)]
 pub struct Replica {
     number: u16,
@@ -30,7 +30,7 @@ pub struct Replica {
 enum PidSource {
     PidFile(PathBuf),
     /// From the peer credentials of its socket (`SO_PEERCRED`, `unix(7)`).
-    Listening,
+    PeerCredentials,
 }
 
 /// A handle to a running engine process. Signals go through a pidfd, so they are safe from PID
@@ -43,7 +43,7 @@ pub struct EngineProcess {
 
 /// A stopped engine, resumed on drop.
 #[derive(Debug)]
-pub(crate) struct Frozen(EngineProcess);
+pub(crate) struct FreezeGuard(EngineProcess);
 
 impl Replica {
     /// Refers to engine `number` in the state directory of `hsm-proxy dev`.
@@ -58,7 +58,7 @@ impl Replica {
 
     /// Refers to the engine that listens on `socket`.
     pub fn listening_at(socket: &Path, number: u16) -> Self {
-        Self { number, pid_source: PidSource::Listening, socket: socket.to_owned() }
+        Self { number, pid_source: PidSource::PeerCredentials, socket: socket.to_owned() }
     }
 
     /// Finds the process and checks that it is an engine.
@@ -70,13 +70,13 @@ impl Replica {
     pub fn process(&self) -> Result<EngineProcess, ReplicaError> {
         let pid = match &self.pid_source {
             PidSource::PidFile(path) => read_pid_file(path)?,
-            PidSource::Listening => self.listener()?,
+            PidSource::PeerCredentials => self.listener_pid()?,
         };
         // Open the pidfd before the check, so that a signal reaches either the checked process or
         // none.
-        let gone = || ReplicaError::Gone { pid: pid.as_raw_pid(), number: self.number };
-        let handle = pidfd_open(pid, PidfdFlags::empty()).map_err(|_| gone())?;
-        let name = program(pid).ok_or_else(gone)?;
+        let not_running = || ReplicaError::Gone { pid: pid.as_raw_pid(), number: self.number };
+        let handle = pidfd_open(pid, PidfdFlags::empty()).map_err(|_| not_running())?;
+        let name = program_name(pid).ok_or_else(not_running)?;
         if name == PROGRAM {
             return Ok(EngineProcess { pid, handle });
         }
@@ -84,7 +84,7 @@ impl Replica {
             PidSource::PidFile(path) => {
                 ReplicaError::NotAnEngine { pid: pid.as_raw_pid(), name, path: path.clone() }
             }
-            PidSource::Listening => ReplicaError::OtherListens {
+            PidSource::PeerCredentials => ReplicaError::OtherListens {
                 pid: pid.as_raw_pid(),
                 name,
                 socket: self.socket.clone(),
@@ -94,7 +94,7 @@ impl Replica {
 
     /// Returns the PID of the socket's listener. This works for a stopped process too, because the
     /// kernel accepts the connection.
-    fn listener(&self) -> Result<Pid, ReplicaError> {
+    fn listener_pid(&self) -> Result<Pid, ReplicaError> {
         let socket_error = |source| ReplicaError::Socket { socket: self.socket.clone(), source };
         let connection =
             std::os::unix::net::UnixStream::connect(&self.socket).map_err(socket_error)?;
@@ -140,9 +140,9 @@ impl EngineProcess {
         self.signal(Signal::KILL)
     }
 
-    pub(crate) fn freeze(self) -> Result<Frozen, ReplicaError> {
+    pub(crate) fn freeze(self) -> Result<FreezeGuard, ReplicaError> {
         self.signal(Signal::STOP)?;
-        Ok(Frozen(self))
+        Ok(FreezeGuard(self))
     }
 
     fn signal(&self, signal: Signal) -> Result<(), ReplicaError> {
@@ -151,17 +151,17 @@ impl EngineProcess {
     }
 }
 
-impl Drop for Frozen {
+impl Drop for FreezeGuard {
     fn drop(&mut self) {
         // Ignore the error if the engine has died in the meantime.
-        let _gone = self.0.signal(Signal::CONT);
+        let _ = self.0.signal(Signal::CONT);
     }
 }
 
 /// The name of the program that a live process runs.
 ///
 /// An engine isn't dumpable, so only root can read its `exe` link. Everybody can read its `comm`.
-fn program(pid: Pid) -> Option<String> {
+fn program_name(pid: Pid) -> Option<String> {
     let proc = PathBuf::from(format!("/proc/{}", pid.as_raw_pid()));
     let stat = std::fs::read_to_string(proc.join("stat")).ok()?;
     let state = stat.rsplit(')').next()?.trim_start().chars().next()?;
@@ -206,16 +206,16 @@ pub enum ReplicaError {
     /// The process no longer exists.
     #[error("engine {number} is not running: there is no process {pid}")]
     Gone {
-        /// The process.
+        /// The process id.
         pid: i32,
-        /// The replica.
+        /// The replica's number.
         number: u16,
     },
     /// The pid file is out of date: its process runs another program.
     #[error("process {pid} is {name}, not hsm-engine: {} is out of date; nothing was \
              signalled", path.display())]
     NotAnEngine {
-        /// The process.
+        /// The process id.
         pid: i32,
         /// The program that it runs.
         name: String,
@@ -242,11 +242,11 @@ pub enum ReplicaError {
         /// The socket.
         socket: PathBuf,
     },
-    /// Another program listens at the socket.
+    /// The socket's listener is not an engine.
     #[error("process {pid}, which listens at {}, is {name}, not hsm-engine; nothing was \
              signalled", socket.display())]
     OtherListens {
-        /// The process.
+        /// The process id.
         pid: i32,
         /// The program that it runs.
         name: String,
@@ -256,7 +256,7 @@ pub enum ReplicaError {
     /// The signal could not be sent.
     #[error("process {pid} can't be signalled: {source}")]
     Signal {
-        /// The process.
+        /// The process id.
         pid: i32,
         /// The error.
         source: io::Error,

@@ -6,18 +6,18 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::report::Report;
-use crate::time::{human, thousands};
+use crate::time::{format_count, format_duration};
 
 /// All rounds of a drill.
 #[derive(Clone, Debug, Serialize)]
 pub struct DrillReport {
     /// `kill` or `stop`.
     pub action: &'static str,
-    /// The engine that was disturbed.
+    /// The engine that was killed or frozen.
     pub replica: u16,
     /// The effective latency limit.
     pub max_latency_ms: f64,
-    /// The undisturbed round that set the limit, if there was one.
+    /// The baseline round that set the limit, if there was one.
     pub baseline: Option<Report>,
     /// The rounds.
     pub rounds: Vec<RoundReport>,
@@ -30,7 +30,7 @@ pub struct DrillReport {
 pub struct RoundReport {
     /// Number of the round, from 1.
     pub round: u32,
-    /// When the engine was disturbed, relative to the start of the load. `None` if the load was
+    /// When the fault was injected, relative to the start of the load. `None` if the load was
     /// interrupted first.
     pub disturbed_at_ms: Option<f64>,
     /// The engine's process id at that time.
@@ -39,11 +39,11 @@ pub struct RoundReport {
     pub frozen_ms: Option<f64>,
     /// The PID of the restarted engine.
     pub back_pid: Option<i32>,
-    /// After a kill: how long until a new process accepted connections.
+    /// The restart time: from the kill until a new process accepted connections.
     pub back_after_ms: Option<f64>,
     /// The violated criteria. Empty if the round passed.
     pub problems: Vec<String>,
-    /// The load.
+    /// The results of the round's load.
     pub load: Report,
 }
 
@@ -57,7 +57,7 @@ impl DrillReport {
         self.rounds.iter().map(|round| round.load.failed).sum()
     }
 
-    fn worst(&self) -> f64 {
+    fn slowest_ms(&self) -> f64 {
         self.rounds.iter().map(|round| round.load.latency_ms.max).fold(0.0, f64::max)
     }
 }
@@ -69,19 +69,24 @@ impl fmt::Display for RoundReport {
             f,
             "round {}: {} handshakes at {rate:.0}/s, {failed} failed, worst {}",
             self.round,
-            thousands(*handshakes),
-            show(latency_ms.max)
+            format_count(*handshakes),
+            format_ms(latency_ms.max)
         )?;
-        if let (Some(at), Some(pid)) = (self.disturbed_at_ms, self.pid) {
+        if let (Some(fault_ms), Some(pid)) = (self.disturbed_at_ms, self.pid) {
             match self.frozen_ms {
                 Some(frozen) => {
-                    write!(f, "; engine {pid} frozen after {} for {}", show(at), show(frozen))?;
+                    write!(
+                        f,
+                        "; engine {pid} frozen after {} for {}",
+                        format_ms(fault_ms),
+                        format_ms(frozen)
+                    )?;
                 }
-                None => write!(f, "; engine {pid} killed after {}", show(at))?,
+                None => write!(f, "; engine {pid} killed after {}", format_ms(fault_ms))?,
             }
         }
-        if let (Some(after), Some(pid)) = (self.back_after_ms, self.back_pid) {
-            write!(f, ", back after {} as {pid}", show(after))?;
+        if let (Some(restart_ms), Some(pid)) = (self.back_after_ms, self.back_pid) {
+            write!(f, ", back after {} as {pid}", format_ms(restart_ms))?;
         }
         for problem in &self.problems {
             write!(f, "\n  FAILED: {problem}")?;
@@ -105,14 +110,14 @@ impl fmt::Display for DrillReport {
                 _ => "freezes",
             },
             self.replica,
-            thousands(self.handshakes()),
-            thousands(self.failed()),
-            show(self.worst()),
-            show(self.max_latency_ms)
+            format_count(self.handshakes()),
+            format_count(self.failed()),
+            format_ms(self.slowest_ms()),
+            format_ms(self.max_latency_ms)
         )
     }
 }
 
-fn show(ms: f64) -> String {
-    human(Duration::from_secs_f64(ms / 1e3))
+fn format_ms(ms: f64) -> String {
+    format_duration(Duration::from_secs_f64(ms / 1e3))
 }

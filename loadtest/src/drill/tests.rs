@@ -84,12 +84,12 @@ fn spawn_with_pid_file(directory: &Path) -> Child {
     child
 }
 
-fn drill(replica: Replica, load: Load, disturbance: Disturbance) -> Drill {
+fn drill(replica: Replica, load: Load, disturbance: Fault) -> Drill {
     Drill {
         replica,
         number: 0,
         disturbance,
-        at: Moment::middle_of(load.extent),
+        at: Trigger::midpoint(load.extent),
         load,
         rounds: 1,
         pause: Duration::ZERO,
@@ -100,12 +100,11 @@ fn drill(replica: Replica, load: Load, disturbance: Disturbance) -> Drill {
 }
 
 #[tokio::test]
-async fn kills_are_survived_round_after_round() {
-    let server = TestServer::start(Behaviour::Good(200));
+async fn a_drill_with_repeated_kills_passes() {
+    let server = TestServer::start(Behaviour::Normal(200));
     let engine = FakeEngine::start();
-    let load = server.load(Extent::Count(200));
-    let drill =
-        Drill { rounds: 3, baseline: true, ..drill(engine.replica(), load, Disturbance::Kill) };
+    let load = server.load(LoadLimit::Count(200));
+    let drill = Drill { rounds: 3, baseline: true, ..drill(engine.replica(), load, Fault::Kill) };
     let mut reported = 0;
     let report = drill.run(|_| reported += 1).await.unwrap();
     assert!(report.passed, "{:?}", report.rounds);
@@ -126,10 +125,10 @@ async fn kills_are_survived_round_after_round() {
 
 #[tokio::test]
 async fn a_freeze_ends_after_its_duration() {
-    let server = TestServer::start(Behaviour::Good(200));
+    let server = TestServer::start(Behaviour::Normal(200));
     let engine = FakeEngine::start();
-    let load = server.load(Extent::Duration(Duration::from_millis(300)));
-    let report = drill(engine.replica(), load, Disturbance::Stop(Duration::from_millis(50)))
+    let load = server.load(LoadLimit::Duration(Duration::from_millis(300)));
+    let report = drill(engine.replica(), load, Fault::Stop(Duration::from_millis(50)))
         .run(|_| {})
         .await
         .unwrap();
@@ -140,10 +139,10 @@ async fn a_freeze_ends_after_its_duration() {
 
 #[tokio::test]
 async fn a_freeze_ends_when_the_load_ends() {
-    let server = TestServer::start(Behaviour::Good(200));
+    let server = TestServer::start(Behaviour::Normal(200));
     let engine = FakeEngine::start();
-    let load = server.load(Extent::Count(100));
-    let report = drill(engine.replica(), load, Disturbance::Stop(Duration::from_secs(60)))
+    let load = server.load(LoadLimit::Count(100));
+    let report = drill(engine.replica(), load, Fault::Stop(Duration::from_secs(60)))
         .run(|_| {})
         .await
         .unwrap();
@@ -152,15 +151,15 @@ async fn a_freeze_ends_when_the_load_ends() {
 
 #[tokio::test]
 async fn slow_handshakes_and_restarts_are_reported() {
-    let server = TestServer::start(Behaviour::Good(200));
+    let server = TestServer::start(Behaviour::Normal(200));
     let engine = FakeEngine::start();
-    let load = server.load(Extent::Count(50));
+    let load = server.load(LoadLimit::Count(50));
     // The replica never accepts connections again.
     std::fs::remove_file(engine.socket()).unwrap();
     let drill = Drill {
         max_latency: Duration::from_nanos(1),
         max_restart: Duration::from_millis(50),
-        ..drill(engine.replica(), load, Disturbance::Kill)
+        ..drill(engine.replica(), load, Fault::Kill)
     };
     let report = drill.run(|_| {}).await.unwrap();
     assert!(!report.passed);
@@ -171,29 +170,28 @@ async fn slow_handshakes_and_restarts_are_reported() {
 
 #[tokio::test]
 async fn failed_handshakes_fail_the_round() {
-    let server = TestServer::start(Behaviour::Refuses);
+    let server = TestServer::start(Behaviour::FatalAlert);
     let engine = FakeEngine::start();
     // Refused handshakes are so quick that ten of them could end before the kill.
-    let load = server.load(Extent::Count(500));
-    let report =
-        drill(engine.replica(), load.clone(), Disturbance::Kill).run(|_| {}).await.unwrap();
+    let load = server.load(LoadLimit::Count(500));
+    let report = drill(engine.replica(), load.clone(), Fault::Kill).run(|_| {}).await.unwrap();
     assert!(
         report.rounds[0].problems[0].contains("500 handshakes failed: 500 alert"),
         "{:?}",
         report.rounds
     );
-    let drill = Drill { baseline: true, ..drill(engine.replica(), load, Disturbance::Kill) };
+    let drill = Drill { baseline: true, ..drill(engine.replica(), load, Fault::Kill) };
     assert!(matches!(drill.run(|_| {}).await, Err(DrillError::Baseline(500, _))));
 }
 
 #[tokio::test]
-async fn a_load_that_ends_before_the_disturbance_is_an_error() {
-    let server = TestServer::start(Behaviour::Good(200));
+async fn a_load_that_ends_before_the_fault_is_an_error() {
+    let server = TestServer::start(Behaviour::Normal(200));
     let engine = FakeEngine::start();
-    let load = server.load(Extent::Count(5));
+    let load = server.load(LoadLimit::Count(5));
     let drill = Drill {
-        at: Moment::After(Duration::from_secs(60)),
-        ..drill(engine.replica(), load, Disturbance::Kill)
+        at: Trigger::After(Duration::from_secs(60)),
+        ..drill(engine.replica(), load, Fault::Kill)
     };
     assert!(matches!(drill.run(|_| {}).await, Err(DrillError::EndedEarly(_))));
 }

@@ -23,62 +23,62 @@ fn categories(tally: &Tally) -> Vec<(&str, u64)> {
 }
 
 #[test]
-fn a_count_of_full_handshakes_is_made_and_counted() {
-    let server = TestServer::start(Behaviour::Good(200));
-    let tally = run(Load { threads: 2, ..server.load(Extent::Count(100)) });
+fn a_counted_load_makes_exactly_that_many_full_handshakes() {
+    let server = TestServer::start(Behaviour::Normal(200));
+    let tally = run(Load { threads: 2, ..server.load(LoadLimit::Count(100)) });
     assert_eq!((tally.handshakes(), categories(&tally), tally.abandoned()), (100, vec![], 0));
-    assert_eq!(server.seen(), (100, 0));
+    assert_eq!(server.handshake_counts(), (100, 0));
     assert_eq!(tally.seconds.iter().map(|second| second.handshakes).sum::<u64>(), 100);
     assert_eq!(tally.negotiated.unwrap().version, "TLSv1_3");
 }
 
 #[test]
 fn a_client_falls_back_to_the_next_address() {
-    let server = TestServer::start(Behaviour::Good(200));
+    let server = TestServer::start(Behaviour::Normal(200));
     // One port refuses connections, and the other accepts them but never responds.
-    let refuses = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let refusing = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let others = [refuses, silent.local_addr().unwrap()].map(|address| address.to_string());
+    let others = [refusing, silent.local_addr().unwrap()].map(|address| address.to_string());
     let with_others = |mut load: Load| {
         load.target = load.target.with_fallbacks(&others).unwrap();
         run(load)
     };
-    let tally = with_others(server.load(Extent::Count(30)));
+    let tally = with_others(server.load(LoadLimit::Count(30)));
     assert_eq!((tally.handshakes(), categories(&tally), tally.fallbacks), (30, vec![], 20));
-    assert!(tally.worst() >= Duration::from_secs(1), "it waited for the silent one");
+    assert!(tally.max_latency() >= Duration::from_secs(1), "it waited for the silent one");
     // A TLS failure does not cause a fallback.
     let bad = crate::TargetOptions { server_name: "example.org".to_owned(), ..server.options() };
-    assert_eq!(categories(&with_others(load(&bad, Extent::Count(1)))), [("certificate", 1)]);
+    assert_eq!(categories(&with_others(load(&bad, LoadLimit::Count(1)))), [("certificate", 1)]);
 }
 
 #[test]
-fn tls_1_2_can_be_asked_for() {
-    let server = TestServer::start(Behaviour::Good(200));
+fn tls_1_2_can_be_selected() {
+    let server = TestServer::start(Behaviour::Normal(200));
     let options = crate::TargetOptions { version: Some(TlsVersion::V12), ..server.options() };
-    let tally = run(load(&options, Extent::Count(10)));
+    let tally = run(load(&options, LoadLimit::Count(10)));
     assert_eq!((tally.handshakes(), tally.failed_count()), (10, 0));
-    assert_eq!(server.seen(), (10, 0));
+    assert_eq!(server.handshake_counts(), (10, 0));
     assert_eq!(tally.negotiated.unwrap().version, "TLSv1_2");
 }
 
 #[test]
-fn numbered_names_are_asked_for_in_turn() {
-    let server = TestServer::start(Behaviour::Good(200));
+fn numbered_names_are_requested_in_rotation() {
+    let server = TestServer::start(Behaviour::Normal(200));
     // The certificate is for localhost, so only that one of these names is valid.
     let options = crate::TargetOptions {
         server_name: "local{}host".to_owned(),
         numbers: Some("0..10".parse().unwrap()),
         ..server.options()
     };
-    let tally = run(load(&options, Extent::Count(20)));
+    let tally = run(load(&options, LoadLimit::Count(20)));
     assert_eq!((tally.handshakes(), categories(&tally)), (0, vec![("certificate", 20)]));
 }
 
 #[test]
 fn a_timed_load_ends_after_its_duration() {
-    let server = TestServer::start(Behaviour::Good(200));
+    let server = TestServer::start(Behaviour::Normal(200));
     let started = Instant::now();
-    let tally = run(server.load(Extent::Duration(Duration::from_millis(200))));
+    let tally = run(server.load(LoadLimit::Duration(Duration::from_millis(200))));
     assert!(started.elapsed() >= Duration::from_millis(200));
     assert!(tally.handshakes() > 0);
     assert_eq!((tally.failed_count(), tally.abandoned()), (0, 0));
@@ -86,9 +86,9 @@ fn a_timed_load_ends_after_its_duration() {
 
 #[test]
 fn an_open_loop_follows_its_schedule() {
-    let server = TestServer::start(Behaviour::Good(200));
+    let server = TestServer::start(Behaviour::Normal(200));
     let started = Instant::now();
-    let tally = run(Load { rate: Some(500.0), ..server.load(Extent::Count(100)) });
+    let tally = run(Load { rate: Some(500.0), ..server.load(LoadLimit::Count(100)) });
     // The hundredth handshake is due 198 ms after the first.
     assert!(started.elapsed() >= Duration::from_millis(198));
     assert_eq!((tally.handshakes(), tally.failed_count()), (100, 0));
@@ -96,22 +96,22 @@ fn an_open_loop_follows_its_schedule() {
 
 #[test]
 fn failures_are_categorized() {
-    let good = TestServer::start(Behaviour::Good(200));
-    let other_server = TestServer::start(Behaviour::Good(200));
+    let good = TestServer::start(Behaviour::Normal(200));
+    let other_server = TestServer::start(Behaviour::Normal(200));
     let untrusted = crate::TargetOptions { ca: other_server.ca(), ..good.options() };
-    assert_eq!(categories(&run(load(&untrusted, Extent::Count(3)))), [("certificate", 3)]);
+    assert_eq!(categories(&run(load(&untrusted, LoadLimit::Count(3)))), [("certificate", 3)]);
     let misnamed = crate::TargetOptions { server_name: "example.org".to_owned(), ..good.options() };
-    assert_eq!(categories(&run(load(&misnamed, Extent::Count(3)))), [("certificate", 3)]);
+    assert_eq!(categories(&run(load(&misnamed, LoadLimit::Count(3)))), [("certificate", 3)]);
 
-    let refuses = TestServer::start(Behaviour::Refuses);
-    assert_eq!(categories(&run(refuses.load(Extent::Count(3)))), [("alert: AccessDenied", 3)]);
+    let refusing = TestServer::start(Behaviour::FatalAlert);
+    assert_eq!(categories(&run(refusing.load(LoadLimit::Count(3)))), [("alert: AccessDenied", 3)]);
 
     let silent = TestServer::start(Behaviour::Silent);
-    let load = Load { timeout: Duration::from_millis(50), ..silent.load(Extent::Count(3)) };
+    let load = Load { timeout: Duration::from_millis(50), ..silent.load(LoadLimit::Count(3)) };
     assert_eq!(categories(&run(load)), [("timeout", 3)]);
 
-    let closes = TestServer::start(Behaviour::Closes);
-    let tally = run(closes.load(Extent::Count(3)));
+    let closes = TestServer::start(Behaviour::CloseImmediately);
+    let tally = run(closes.load(LoadLimit::Count(3)));
     assert_eq!(
         tally.failed_by("closed") + tally.failed_by("io: connection reset"),
         3,
@@ -124,22 +124,22 @@ fn failures_are_categorized() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap().to_string()
     };
-    let tally = run(crate::test_server::load(&closed_port, Extent::Count(3)));
+    let tally = run(crate::test_server::load(&closed_port, LoadLimit::Count(3)));
     assert_eq!(categories(&tally), [("connect: connection refused", 3)]);
     assert_eq!(tally.handshakes(), 0);
 }
 
 #[test]
-fn a_self_signed_certificate_can_be_trusted_by_itself() {
+fn a_self_signed_certificate_can_be_pinned() {
     let server = TestServer::start(Behaviour::SelfSigned);
-    let tally = run(server.load(Extent::Count(5)));
+    let tally = run(server.load(LoadLimit::Count(5)));
     assert_eq!((tally.handshakes(), categories(&tally)), (5, vec![]));
     let misnamed =
         crate::TargetOptions { server_name: "example.org".to_owned(), ..server.options() };
-    assert_eq!(categories(&run(load(&misnamed, Extent::Count(3)))), [("certificate", 3)]);
+    assert_eq!(categories(&run(load(&misnamed, LoadLimit::Count(3)))), [("certificate", 3)]);
     let other_server = TestServer::start(Behaviour::SelfSigned);
     let untrusted = crate::TargetOptions { ca: other_server.ca(), ..server.options() };
-    assert_eq!(categories(&run(load(&untrusted, Extent::Count(3)))), [("certificate", 3)]);
+    assert_eq!(categories(&run(load(&untrusted, LoadLimit::Count(3)))), [("certificate", 3)]);
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn wrong_signatures_are_detected_when_verified() {
             let verify_one_in = NonZeroU32::new(one_in).unwrap();
             let options =
                 crate::TargetOptions { verify_one_in, version: Some(version), ..server.options() };
-            let tally = run(load(&options, Extent::Count(8)));
+            let tally = run(load(&options, LoadLimit::Count(8)));
             assert_eq!(
                 (tally.handshakes(), categories(&tally)),
                 (8 - detected, vec![("certificate", detected)])
@@ -161,8 +161,8 @@ fn wrong_signatures_are_detected_when_verified() {
 
 #[test]
 fn unexpected_resumption_is_a_failure() {
-    let server = TestServer::start(Behaviour::Good(200));
-    let mut load = server.load(Extent::Count(5));
+    let server = TestServer::start(Behaviour::Normal(200));
+    let mut load = server.load(LoadLimit::Count(5));
     load.concurrency = 1;
     let mut config = (**load.target.connector.config()).clone();
     config.resumption = Resumption::in_memory_sessions(16);
@@ -175,12 +175,12 @@ fn unexpected_resumption_is_a_failure() {
 #[test]
 fn a_resuming_client_makes_one_full_handshake() {
     for version in [TlsVersion::V12, TlsVersion::V13] {
-        let server = TestServer::start(Behaviour::Good(200));
+        let server = TestServer::start(Behaviour::Normal(200));
         let options =
             crate::TargetOptions { resume: true, version: Some(version), ..server.options() };
-        let tally = run(Load { concurrency: 4, ..load(&options, Extent::Count(40)) });
+        let tally = run(Load { concurrency: 4, ..load(&options, LoadLimit::Count(40)) });
         assert_eq!((tally.handshakes(), categories(&tally)), (40, vec![]));
-        let (full, resumed) = server.seen();
+        let (full, resumed) = server.handshake_counts();
         assert!(full <= 4 && full + resumed == 40, "{full} {resumed}");
     }
 }
@@ -189,16 +189,16 @@ fn a_resuming_client_makes_one_full_handshake() {
 fn missing_resumption_is_a_failure() {
     let server = TestServer::start(Behaviour::NoResumption);
     let options = crate::TargetOptions { resume: true, ..server.options() };
-    let tally = run(Load { concurrency: 1, ..load(&options, Extent::Count(5)) });
+    let tally = run(Load { concurrency: 1, ..load(&options, LoadLimit::Count(5)) });
     assert_eq!((tally.handshakes(), categories(&tally)), (1, vec![("not resumed", 4)]));
 }
 
 #[test]
 fn an_error_status_is_a_failure() {
     for (status, handshakes, failures) in [(200, 4, vec![]), (502, 0, vec![("http: 502", 4)])] {
-        let server = TestServer::start(Behaviour::Good(status));
+        let server = TestServer::start(Behaviour::Normal(status));
         let options = crate::TargetOptions { request: true, ..server.options() };
-        let tally = run(load(&options, Extent::Count(4)));
+        let tally = run(load(&options, LoadLimit::Count(4)));
         assert_eq!((tally.handshakes(), categories(&tally)), (handshakes, failures));
     }
 }
@@ -208,7 +208,7 @@ fn abandoned_handshakes_are_neither_successes_nor_failures() {
     let server = TestServer::start(Behaviour::Silent);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let tally = runtime.block_on(async {
-        let mut running = server.load(Extent::Count(1000)).start().unwrap();
+        let mut running = server.load(LoadLimit::Count(1000)).start().unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
         running.abandon();
         running.finished().await.unwrap();
@@ -219,8 +219,8 @@ fn abandoned_handshakes_are_neither_successes_nor_failures() {
 
 #[test]
 fn no_socket_is_left_in_time_wait() {
-    let server = TestServer::start(Behaviour::Good(200));
-    let tally = run(server.load(Extent::Count(50)));
+    let server = TestServer::start(Behaviour::Normal(200));
+    let tally = run(server.load(LoadLimit::Count(50)));
     assert_eq!(tally.handshakes(), 50);
     let port = format!(":{:04X}", server.address.port());
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();

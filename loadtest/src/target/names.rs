@@ -35,7 +35,7 @@ pub struct InvalidNumbers;
 /// The source of server names. Clones share their position.
 #[derive(Clone, Debug)]
 pub(crate) enum ServerNames {
-    One(ServerName<'static>),
+    Fixed(ServerName<'static>),
     Numbered(Arc<Numbered>),
 }
 
@@ -66,7 +66,9 @@ impl ServerNames {
         let valid = |name: String| {
             ServerName::try_from(name.clone()).map_err(|_| TargetError::ServerName(name))
         };
-        let Some(Numbers(numbers)) = numbers else { return valid(name.to_owned()).map(Self::One) };
+        let Some(Numbers(numbers)) = numbers else {
+            return valid(name.to_owned()).map(Self::Fixed);
+        };
         let (before, after) = match name.split_once(PLACEHOLDER) {
             Some((before, after)) if !after.contains(PLACEHOLDER) => {
                 (before.to_owned(), after.to_owned())
@@ -83,7 +85,7 @@ impl ServerNames {
     /// The name for the next handshake.
     pub(crate) fn next(&self) -> ServerName<'static> {
         match self {
-            Self::One(name) => name.clone(),
+            Self::Fixed(name) => name.clone(),
             Self::Numbered(names) => names.next(),
         }
     }
@@ -129,10 +131,10 @@ mod tests {
         for (from, all) in [(0, 1), (7, 2), (0, 10), (3, 997), (0, 1000)] {
             let names = names("site-{}.example", &format!("{from}..{}", from + all), 0).unwrap();
             let first: Vec<_> = (0..all).map(|_| names.next()).collect();
-            let wanted: HashSet<_> = (from..from + all)
+            let expected: HashSet<_> = (from..from + all)
                 .map(|n| ServerName::try_from(format!("site-{n}.example")).unwrap())
                 .collect();
-            assert_eq!(first.iter().cloned().collect::<HashSet<_>>(), wanted, "{all}");
+            assert_eq!(first.iter().cloned().collect::<HashSet<_>>(), expected, "{all}");
             assert_eq!(names.next(), first[0]);
         }
     }

@@ -16,8 +16,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use hsm_loadtest::{
-    Disturbance, Drill, DrillError, Extent, Load, LoadError, Moment, ReplicaError, Report, Target,
-    TargetError, TargetOptions, human,
+    Drill, DrillError, Fault, Load, LoadError, LoadLimit, ReplicaError, Report, Target,
+    TargetError, TargetOptions, Trigger, format_duration,
 };
 
 use crate::config::{Config, HostPattern, SiteSettings};
@@ -154,7 +154,7 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
     let site = site(options.site.as_deref(), &config.sites)?;
     let load = Load {
         target: target(address, config, site)?,
-        extent: Extent::Duration(options.around),
+        extent: LoadLimit::Duration(options.around),
         rate: Some(f64::from(options.rate)),
         // A frozen engine may stall all handshakes while new ones keep starting.
         concurrency: u16::try_from(options.rate.saturating_mul(2))
@@ -189,11 +189,11 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
             replica: engine.replica.clone(),
             number: engine.number,
             disturbance: match options.kill {
-                Some(_) => Disturbance::Kill,
-                None => Disturbance::Stop(options.time),
+                Some(_) => Fault::Kill,
+                None => Fault::Stop(options.time),
             },
-            at: Moment::After(WARM_UP),
-            load: Load { extent: Extent::Duration(WARM_UP + options.time), ..load.clone() },
+            at: Trigger::After(WARM_UP),
+            load: Load { extent: LoadLimit::Duration(WARM_UP + options.time), ..load.clone() },
             rounds: 1,
             pause: Duration::ZERO,
             max_latency: options.max_latency,
@@ -298,7 +298,7 @@ fn confirm(
     }
     let action = match options.kill {
         Some(_) => "killed".to_owned(),
-        None => format!("frozen for {}", human(options.time)),
+        None => format!("frozen for {}", format_duration(options.time)),
     };
     let mut out = io::stderr().lock();
     // Write errors are ignored: nothing happens without a confirmation.

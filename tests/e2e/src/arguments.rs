@@ -1,7 +1,7 @@
 //! The arguments of a command in a test.
 
-/// A line in which spaces separate the arguments, as in a shell without quotes; or a list, if an
-/// argument contains a space.
+/// Command-line arguments: a string that is split at spaces, or a list. Use a list if an argument
+/// contains a space.
 pub trait Arguments {
     /// The arguments in order.
     fn list(&self) -> Vec<&str>;

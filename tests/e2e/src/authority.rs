@@ -77,9 +77,9 @@ impl Authority {
         directory: &Path,
         options: AuthorityOptions,
     ) -> Self {
-        let at_host = |free: SocketAddr| SocketAddr::from((host, free.port()));
+        let on_host = |free: SocketAddr| SocketAddr::from((host, free.port()));
         let [address, management, dns, dns_management] = address::free();
-        let [address, dns, dns_management] = [address, dns, dns_management].map(at_host);
+        let [address, dns, dns_management] = [address, dns, dns_management].map(on_host);
         let names = format!("DNS:localhost,IP:{host}");
         let (key, certificate) = self_signed_for(&names, &tools.openssl, directory, "acme");
         let configuration = serde_json::json!({ "pebble": {
@@ -190,7 +190,7 @@ impl Authority {
     ///
     /// # Panics
     ///
-    /// If it does not provide one.
+    /// If pebble does not provide one.
     #[track_caller]
     pub fn root(&self) -> PathBuf {
         let root = self.directory.join("acme-root.pem");

@@ -59,8 +59,8 @@ impl Browser {
     /// If the browser fails.
     pub fn screenshot(&self, name: &str, size: &str, url: &str, arguments: &[&str]) -> Vec<u8> {
         let file = self.directory.path().join(name);
-        let to = format!("--screenshot={}", file.display());
-        self.load(size, url, &[&[&*to], arguments].concat()).success();
+        let screenshot_arg = format!("--screenshot={}", file.display());
+        self.load(size, url, &[&[&*screenshot_arg], arguments].concat()).success();
         if let Some(directory) = std::env::var_os("HSM_E2E_SCREENSHOTS") {
             std::fs::copy(&file, Path::new(&directory).join(name))
                 .expect("the screenshot is copied");

@@ -41,7 +41,7 @@ pub fn self_signed(openssl: &Path, directory: &Path, name: &str) -> (PathBuf, Pa
 
 /// Like [`self_signed`], for subject alternative names in openssl's syntax.
 pub(crate) fn self_signed_for(
-    names: &str,
+    alternative_names: &str,
     openssl: &Path,
     directory: &Path,
     name: &str,
@@ -56,7 +56,7 @@ pub(crate) fn self_signed_for(
         "-subj",
         "/CN=localhost",
         "-addext",
-        &format!("subjectAltName={names}"),
+        &format!("subjectAltName={alternative_names}"),
     ]);
     command.args(["-addext", "basicConstraints=critical,CA:FALSE", "-keyout"]).arg(&key);
     run(command.arg("-out").arg(&certificate)).success();

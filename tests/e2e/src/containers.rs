@@ -45,21 +45,21 @@ pub struct Container {
     pid: i32,
     /// PID 1 of the namespaces that it was started in.
     outer: i32,
-    folder: PathBuf,
+    directory: PathBuf,
 }
 
 impl Container {
     /// Starts a container in the network of `outer`, and creates the files `log` and `enter` in
-    /// `folder`. When called in `outer`, the script `enter` runs a command in the container, as the
-    /// user in `$AS` or else as the container's user.
+    /// `directory`. When called in `outer`, the script `enter` runs a command in the container, as
+    /// the user in `$AS` or else as the container's user.
     ///
     /// # Panics
     ///
     /// If a mount fails.
-    pub fn start(outer: &Namespaces, specification: &Specification, folder: &Path) -> Self {
-        fs::create_dir_all(folder).expect("a writable directory");
-        let _ = fs::remove_file(folder.join("pids"));
-        let log = File::options().create(true).append(true).open(folder.join("log"));
+    pub fn start(outer: &Namespaces, specification: &Specification, directory: &Path) -> Self {
+        fs::create_dir_all(directory).expect("a writable directory");
+        let _ = fs::remove_file(directory.join("pids"));
+        let log = File::options().create(true).append(true).open(directory.join("log"));
         let log = log.expect("a writable directory");
         let mut command = Command::new("nsenter");
         command.args(["--net", "--uts", "--pid", "--target", &outer.init_pid().to_string()]);
@@ -70,11 +70,13 @@ impl Container {
         if !specification.has_network {
             command.arg("--net");
         }
-        command.args(["sh", "-euc", &specification.script(folder), "sh"]).arg(&specification.image);
-        command.args(&specification.command).current_dir(folder).env_remove("AS");
+        command
+            .args(["sh", "-euc", &specification.script(directory), "sh"])
+            .arg(&specification.image);
+        command.args(&specification.command).current_dir(directory).env_remove("AS");
         command.stdin(Stdio::null()).stderr(log.try_clone().expect("a file")).stdout(log);
         let mut program = Program::start(&mut command);
-        let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
+        let read = |name| fs::read_to_string(directory.join(name)).unwrap_or_default();
         let pids = wait::until("the container starts", wait::DEFAULT_TIMEOUT, || {
             let status = program.child().try_wait().expect("a child of this process");
             let pids = Some(read("pids")).filter(|pids| pids.ends_with('\n'));
@@ -82,16 +84,17 @@ impl Container {
             pids
         });
         let pids: Vec<i32> = pids.split_whitespace().flat_map(str::parse).collect();
-        let enter = format!("exec nsenter -a -t {} {}\n", pids[1], specification.confine(folder));
-        fs::write(folder.join("enter"), enter).expect("a writable directory");
-        Self { program, pid: pids[0], outer: outer.init_pid(), folder: folder.to_owned() }
+        let enter =
+            format!("exec nsenter -a -t {} {}\n", pids[1], specification.confine(directory));
+        fs::write(directory.join("enter"), enter).expect("a writable directory");
+        Self { program, pid: pids[0], outer: outer.init_pid(), directory: directory.to_owned() }
     }
 
     /// Runs a command in the container to completion.
     pub fn exec(&self, command: &[String]) -> Finished {
         let mut enter = Command::new("nsenter");
         enter.args(["--all", "--target", &self.outer.to_string(), "env", "AS=", "sh"]);
-        run(enter.arg(self.folder.join("enter")).args(command))
+        run(enter.arg(self.directory.join("enter")).args(command))
     }
 
     /// Kills a process, given its id inside the container.
@@ -123,9 +126,9 @@ impl Drop for Container {
         self.signal(Signal::KILL);
         let _ = self.program.child().wait();
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
+            let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
             let last: Vec<_> = log.lines().skip(log.lines().count().saturating_sub(12)).collect();
-            eprintln!("--- {}\n{}", self.folder.display(), last.join("\n"));
+            eprintln!("--- {}\n{}", self.directory.display(), last.join("\n"));
         }
     }
 }
@@ -152,7 +155,7 @@ pub struct Specification {
 }
 
 impl Specification {
-    fn script(&self, folder: &Path) -> String {
+    fn script(&self, directory: &Path) -> String {
         let mut script = ROOT.to_owned();
         for Mount { from, to, is_read_only } in &self.mounts {
             let access = if *is_read_only { "ro" } else { "rw" };
@@ -163,13 +166,13 @@ impl Specification {
             // The user that runs this test may not be allowed to raise it.
             _ = writeln!(script, "prlimit --pid $$ --{limit}={value} || true");
         }
-        let confine = self.confine(folder);
+        let confine = self.confine(directory);
         format!("{script}mount -o remount,bind,ro root{WRITE_PIDS}shift; exec {confine}")
     }
 
     /// Returns the shell command that runs `"$@"` in the root as the user. chroot needs the three
     /// capabilities, and loses them when it switches to the user.
-    fn confine(&self, folder: &Path) -> String {
+    fn confine(&self, directory: &Path) -> String {
         let variables = self.environment.iter().map(|(name, value)| format!("'{name}={value}'"));
         format!(
             "setpriv --no-new-privs --inh-caps=-all \
@@ -177,7 +180,7 @@ impl Specification {
              /usr/sbin/chroot --userspec=${{AS:-{}}} --groups= '{}/root' \"$@\"",
             variables.collect::<Vec<_>>().join(" "),
             self.user,
-            folder.display(),
+            directory.display(),
         )
     }
 }

@@ -99,7 +99,7 @@ impl Front {
         front
     }
 
-    /// The process that was started.
+    /// Returns the original process, which may have been replaced by an upgrade.
     pub fn program(&mut self) -> &mut Program {
         &mut self.program
     }

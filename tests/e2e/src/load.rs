@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Four clients, with a new connection for each request.
 #[derive(Debug)]
 pub struct Load {
-    done: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     served: Arc<AtomicUsize>,
     clients: Vec<JoinHandle<()>>,
 }
@@ -28,36 +28,41 @@ pub struct Load {
 impl Load {
     /// Starts clients of `localhost` that resume their sessions where they can.
     pub fn start(address: SocketAddr, ca: &Path) -> Self {
-        Self::with(address, "localhost", ca, Resumption::default())
+        Self::with_resumption(address, "localhost", ca, Resumption::default())
     }
 
     /// Starts clients that never resume, so each connection needs a signature.
     pub fn with_full_handshakes(address: SocketAddr, host: &'static str, ca: &Path) -> Self {
-        Self::with(address, host, ca, Resumption::disabled())
+        Self::with_resumption(address, host, ca, Resumption::disabled())
     }
 
-    fn with(address: SocketAddr, host: &'static str, ca: &Path, resumption: Resumption) -> Self {
+    fn with_resumption(
+        address: SocketAddr,
+        host: &'static str,
+        ca: &Path,
+        resumption: Resumption,
+    ) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(ca).expect("a certificate")).expect("a CA");
         let mut config =
             ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
         config.resumption = resumption;
         let config = Arc::new(config);
-        let done = Arc::new(AtomicBool::new(false));
+        let stopped = Arc::new(AtomicBool::new(false));
         let served = Arc::new(AtomicUsize::new(0));
         let clients = (0..4).map(|_| {
             let config = Arc::clone(&config);
-            let done = Arc::clone(&done);
+            let stopped = Arc::clone(&stopped);
             let served = Arc::clone(&served);
             std::thread::spawn(move || {
-                while !done.load(Relaxed) {
+                while !stopped.load(Relaxed) {
                     get(address, host, &config).expect("a response");
                     served.fetch_add(1, Relaxed);
                 }
             })
         });
         let clients = clients.collect();
-        Self { done, served, clients }
+        Self { stopped, served, clients }
     }
 
     /// Waits until 40 more requests have been served.
@@ -84,7 +89,7 @@ impl Load {
     ///
     /// If a request has failed.
     pub fn end(self) {
-        self.done.store(true, Relaxed);
+        self.stopped.store(true, Relaxed);
         for client in self.clients {
             assert!(client.join().is_ok(), "a client has failed");
         }

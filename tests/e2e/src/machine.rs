@@ -37,7 +37,7 @@ const PKCS11: &str = include_str!("../../../docs/pkcs11.md");
 #[derive(Debug)]
 pub struct Machine {
     namespaces: Namespaces,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Machine {
@@ -49,15 +49,15 @@ impl Machine {
     pub fn boot() -> Self {
         tool::require("systemd-analyze");
         tool::require_privileged();
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        let path = folder.path();
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path();
         run(Command::new("cp").args(["-a", "/etc"]).arg(path.join("etc"))).success();
-        let own_units = path.join("etc/systemd/system");
-        std::fs::remove_dir_all(&own_units).expect("a copy");
-        std::fs::create_dir_all(own_units.join("service.d")).expect("a copy");
+        let local_units = path.join("etc/systemd/system");
+        std::fs::remove_dir_all(&local_units).expect("a copy");
+        std::fs::create_dir_all(local_units.join("service.d")).expect("a copy");
         let log = "[Service]\nStandardOutput=append:/run/services.log\n\
                    StandardError=append:/run/services.log\n";
-        std::fs::write(own_units.join("service.d/log.conf"), log).expect("a copy");
+        std::fs::write(local_units.join("service.d/log.conf"), log).expect("a copy");
         std::fs::create_dir(path.join("units")).expect("a writable directory");
         for target in TARGETS {
             let unit = "[Unit]\nDefaultDependencies=no\n";
@@ -77,7 +77,7 @@ impl Machine {
         let boot = concat!(env!("CARGO_MANIFEST_DIR"), "/src/machine/boot.sh");
         let flags = ["--uts", "--ipc", "--net", "--cgroup"];
         let namespaces = Namespaces::start(&flags, &["sh", boot, &path.display().to_string()]);
-        let machine = Self { namespaces, folder };
+        let machine = Self { namespaces, directory };
         wait::until("the machine boots", Duration::from_secs(60), || {
             let state = machine.run("systemctl is-active machine.target");
             (state.stdout.trim() == "active").then_some(())
@@ -119,8 +119,8 @@ impl Machine {
         });
     }
 
-    /// Waits until both engines have been replaced. They restart one after the other, faster than a
-    /// reader types the next line.
+    /// Waits until both engines have been replaced. They restart one after the other, so a person
+    /// who follows the guide never has to wait, but a test does.
     fn await_engine_restart(&self, before: &[String]) {
         wait::until("the engines have restarted", Duration::from_secs(60), || {
             let now = self.engines();
@@ -142,23 +142,23 @@ impl Machine {
     /// If no page has the heading, or if a command fails.
     #[track_caller]
     pub fn follow(&self, pages: &[&str], heading: &str, replacements: &[(&str, &str)]) -> String {
-        let fill_in = |text: &str| {
+        let substitute = |text: &str| {
             replacements.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
         };
         let mut transcript = String::new();
-        // Exports and functions. A reader's shell keeps them, but here each line runs in a new
-        // shell.
+        // The `export` lines and function definitions so far. Each command runs in a new shell, so
+        // they are prepended to it.
         let mut shell_state = String::new();
         for step in page::steps(pages, heading) {
             match step {
                 Step::File { path, below, text } => {
                     // The age recipient comes from the output of an earlier command.
                     let recipient = transcript.split('"').find(|word| word.starts_with("age1"));
-                    let text = fill_in(&text).replace("age1…", recipient.unwrap_or_default());
-                    self.add(Path::new(&path), below.as_deref(), &text);
+                    let text = substitute(&text).replace("age1…", recipient.unwrap_or_default());
+                    self.insert_text(Path::new(&path), below.as_deref(), &text);
                 }
                 Step::Command(line) => {
-                    let line = fill_in(&line);
+                    let line = substitute(&line);
                     if line.is_empty() {
                         continue;
                     }
@@ -191,8 +191,8 @@ impl Machine {
         transcript
     }
 
-    /// Adds text to a file: below the line that contains `below`, or at the end.
-    fn add(&self, path: &Path, below: Option<&str>, text: &str) {
+    /// Inserts text into a file: after the line that contains `below`, or at the end.
+    fn insert_text(&self, path: &Path, below: Option<&str>, text: &str) {
         let before = self.read(path).unwrap_or_default();
         let after = below.map_or(before.len(), |line| {
             let offset = before.find(line);
@@ -212,8 +212,8 @@ impl Machine {
         self.namespaces.type_line(&self.repository(), line, password)
     }
 
-    /// Like [`Self::type_line`], with several prompts in this order. Each pair is a part of the
-    /// prompt and its answer.
+    /// Like [`Self::type_line`], with several prompts in this order. Each pair is a substring of a
+    /// prompt, and the answer to it.
     pub fn converse(&self, line: &str, dialogue: &[(&str, &str)]) -> Finished {
         let mut dialogue = dialogue.iter().peekable();
         self.namespaces.converse(&[], &self.repository(), line, |transcript| {
@@ -222,7 +222,7 @@ impl Machine {
     }
 
     fn repository(&self) -> PathBuf {
-        self.folder.path().join("clone")
+        self.directory.path().join("clone")
     }
 
     /// Returns the output of all services.
@@ -236,9 +236,9 @@ impl Machine {
     ///
     /// If it is not below `/etc`.
     pub fn write(&self, path: &Path, text: &str) {
-        let path = self.folder.path().join(path.strip_prefix("/").expect("an absolute path"));
+        let path = self.directory.path().join(path.strip_prefix("/").expect("an absolute path"));
         assert!(
-            path.starts_with(self.folder.path().join("etc")),
+            path.starts_with(self.directory.path().join("etc")),
             "{} is not below /etc",
             path.display()
         );
@@ -247,6 +247,6 @@ impl Machine {
 
     /// Reads a file below `/etc` on the machine. Returns `None` if it does not exist.
     pub fn read(&self, path: &Path) -> Option<String> {
-        std::fs::read_to_string(self.folder.path().join(path.strip_prefix("/").ok()?)).ok()
+        std::fs::read_to_string(self.directory.path().join(path.strip_prefix("/").ok()?)).ok()
     }
 }

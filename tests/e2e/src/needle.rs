@@ -1,9 +1,9 @@
 //! The encodings in which a leaked secret may appear.
 
-/// One form of a secret.
+/// One encoding of a secret.
 #[derive(Debug)]
 pub struct Needle {
-    /// Name of the secret and of the form.
+    /// Name of the secret and of the encoding.
     pub what: String,
     /// The bytes to search for.
     pub bytes: Vec<u8>,
@@ -11,8 +11,8 @@ pub struct Needle {
 
 const BASE64: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
-/// All forms of a secret: its bytes, in order and reversed (as big integers are stored), in
-/// hexadecimal, in base64 at each of the three possible alignments, and in UTF-16.
+/// Returns all encodings of a secret: its bytes, in order and reversed (as big integers are
+/// stored), in hexadecimal, in base64 at each of the three possible alignments, and in UTF-16.
 pub fn forms(what: &str, secret: &[u8]) -> Vec<Needle> {
     let lower: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let mut forms = vec![
@@ -50,9 +50,9 @@ mod tests {
     #[test]
     fn base64_is_found_at_every_alignment() {
         // echo -n correct horse | base64, and with one and two bytes before it.
-        let written = ["Y29ycmVjdCBob3JzZQ==", "eGNvcnJlY3QgaG9yc2U=", "eHhjb3JyZWN0IGhvcnNl"];
+        let encoded = ["Y29ycmVjdCBob3JzZQ==", "eGNvcnJlY3QgaG9yc2U=", "eHhjb3JyZWN0IGhvcnNl"];
         let needles = forms("a password", b"correct horse");
-        for text in written {
+        for text in encoded {
             let found = needles
                 .iter()
                 .filter(|needle| crate::memory::in_bytes(text.as_bytes(), &needle.bytes) > 0);

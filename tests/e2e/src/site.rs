@@ -19,7 +19,7 @@ use crate::{
     write_private,
 };
 
-/// Timeout for something that takes milliseconds on an idle machine.
+/// A generous timeout for operations that take milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Settings of the engines.
@@ -47,7 +47,8 @@ impl Default for SiteOptions<'_> {
 /// The passwords of the users are in files with the users' names: `alice`, `web`, `ca`.
 #[derive(Debug)]
 pub struct Site {
-    // Before the directory, because fields are dropped in order: the processes must exit first.
+    // Declared before the directory, because fields are dropped in order: the processes must exit
+    // first.
     engines: Program,
     directory: tempfile::TempDir,
     ports: Option<[SocketAddr; 2]>,
@@ -266,7 +267,7 @@ impl Site {
     ///
     /// # Panics
     ///
-    /// If it doesn't run.
+    /// If it is not running.
     #[track_caller]
     pub fn kill(&self, replica: u16) -> i32 {
         self.replica(replica).signal(Signal::KILL).as_raw_pid()

@@ -180,7 +180,7 @@ impl Token {
     ///
     /// # Panics
     ///
-    /// If it doesn't run.
+    /// If it is not running.
     #[track_caller]
     pub fn freeze(&self, replica: u16) -> Frozen {
         Frozen(self.site.replica(replica).signal(Signal::STOP).as_raw_pid())
@@ -211,7 +211,8 @@ impl Library {
     /// If that fails.
     #[track_caller]
     pub fn open(settings: &Path) -> Self {
-        // The library has process-wide state, so tests that share a process must take turns.
+        // The library has process-wide state, so tests that share a process must use it one at a
+        // time.
         static LOCK: Mutex<()> = Mutex::new(());
         let guard = LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let pkcs11 = Pkcs11::new(Token::library()).expect("a library");

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::wait;
 
-/// Timeout for something that takes milliseconds on an idle machine.
+/// A generous timeout for operations that take milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of passwords that are checked for each writer. Password hashing is deliberately slow.

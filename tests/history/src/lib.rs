@@ -27,9 +27,9 @@ pub trait Model {
 pub struct Event<T> {
     /// Invocation time, on a clock that all clients share. If a read may be stale by some duration,
     /// subtract that.
-    pub began: u64,
+    pub invoked_at: u64,
     /// Response time; `None` if there was no response.
-    pub ended: Option<u64>,
+    pub completed_at: Option<u64>,
     /// The operation.
     pub operation: T,
 }
@@ -40,7 +40,7 @@ pub enum Verdict {
     /// A valid order exists.
     Linearizable,
     /// No valid order exists.
-    Not,
+    NotLinearizable,
     /// The step limit was reached first.
     Undecided,
 }
@@ -55,42 +55,49 @@ pub fn check<M: Model>(
     steps: usize,
 ) -> Verdict {
     let mut events: Vec<_> = history.iter().collect();
-    events.sort_by_key(|event| event.began);
-    let answered = events.iter().filter(|event| event.ended.is_some()).count();
+    events.sort_by_key(|event| event.invoked_at);
+    let completed = events.iter().filter(|event| event.completed_at.is_some()).count();
     let mut visited = HashSet::new();
-    let mut stack =
-        vec![Progress { done: OperationSet::new(events.len()), answered: 0, state: start }];
+    let mut stack = vec![SearchState {
+        linearized: OperationSet::new(events.len()),
+        completed: 0,
+        state: start,
+    }];
     let mut steps_left = steps;
-    while let Some(progress) = stack.pop() {
-        if progress.answered == answered {
+    while let Some(current) = stack.pop() {
+        if current.completed == completed {
             return Verdict::Linearizable;
         }
         // The next operation must have been invoked before the first response of those that remain.
-        let rest =
-            || events.iter().enumerate().filter(|&(index, _)| !progress.done.contains(index));
-        let first_end = rest().filter_map(|(_, event)| event.ended).min().unwrap_or(u64::MAX);
-        // The last push is tried first. Prefer operations with a response, because the others may
-        // never have happened, and among those the earliest.
-        let mut next: Vec<_> = rest().take_while(|(_, event)| event.began <= first_end).collect();
-        next.sort_by_key(|(index, event)| (event.ended.is_some(), Reverse(*index)));
+        let pending =
+            || events.iter().enumerate().filter(|&(index, _)| !current.linearized.contains(index));
+        let first_response =
+            pending().filter_map(|(_, event)| event.completed_at).min().unwrap_or(u64::MAX);
+        // The stack pops the last candidate first. Prefer operations with a response, because the
+        // others may never have happened, and among those the earliest.
+        let mut next: Vec<_> =
+            pending().take_while(|(_, event)| event.invoked_at <= first_response).collect();
+        next.sort_by_key(|(index, event)| (event.completed_at.is_some(), Reverse(*index)));
         for (index, event) in next {
             let Some(remaining) = steps_left.checked_sub(1) else { return Verdict::Undecided };
             steps_left = remaining;
-            let Some(state) = model.apply(&progress.state, &event.operation) else { continue };
-            let done = progress.done.with(index);
-            if visited.insert((done.clone(), state.clone())) {
-                let answered = progress.answered + usize::from(event.ended.is_some());
-                stack.push(Progress { done, answered, state });
+            let Some(state) = model.apply(&current.state, &event.operation) else { continue };
+            let linearized = current.linearized.with(index);
+            if visited.insert((linearized.clone(), state.clone())) {
+                let completed = current.completed + usize::from(event.completed_at.is_some());
+                stack.push(SearchState { linearized, completed, state });
             }
         }
     }
-    Verdict::Not
+    Verdict::NotLinearizable
 }
 
-struct Progress<S> {
-    done: OperationSet,
+/// A node of the search: the operations that have been linearized, and the model's state after
+/// them.
+struct SearchState<S> {
+    linearized: OperationSet,
     /// Number of linearized operations that have a response.
-    answered: usize,
+    completed: usize,
     state: S,
 }
 

@@ -24,7 +24,7 @@ impl Model for Register {
     fn apply(&self, &value: &u8, operation: &Operation) -> Option<u8> {
         match *operation {
             Operation::Write(new) => Some(new),
-            Operation::Read(seen) => (seen == value).then_some(value),
+            Operation::Read(observed) => (observed == value).then_some(value),
             Operation::CompareAndSwap { from, to, swapped: true } => (from == value).then_some(to),
             Operation::CompareAndSwap { from, swapped: false, .. } => {
                 (from != value).then_some(value)
@@ -33,8 +33,12 @@ impl Model for Register {
     }
 }
 
-fn event(began: u64, ended: impl Into<Option<u64>>, operation: Operation) -> Event<Operation> {
-    Event { began, ended: ended.into(), operation }
+fn event(
+    invoked_at: u64,
+    completed_at: impl Into<Option<u64>>,
+    operation: Operation,
+) -> Event<Operation> {
+    Event { invoked_at, completed_at: completed_at.into(), operation }
 }
 
 fn verdict(history: &[Event<Operation>]) -> Verdict {
@@ -46,10 +50,13 @@ fn only_concurrent_operations_may_be_reordered() {
     let write = event(0, 10, Operation::Write(1));
     assert_eq!(verdict(&[write.clone(), event(5, 6, Operation::Read(0))]), Verdict::Linearizable);
     assert_eq!(verdict(&[write.clone(), event(5, 6, Operation::Read(1))]), Verdict::Linearizable);
-    assert_eq!(verdict(&[write.clone(), event(11, 12, Operation::Read(0))]), Verdict::Not);
+    assert_eq!(
+        verdict(&[write.clone(), event(11, 12, Operation::Read(0))]),
+        Verdict::NotLinearizable
+    );
     // Once a read has returned the new value, no later read returns the old one.
     let stale_read = [write, event(2, 3, Operation::Read(1)), event(4, 5, Operation::Read(0))];
-    assert_eq!(verdict(&stale_read), Verdict::Not);
+    assert_eq!(verdict(&stale_read), Verdict::NotLinearizable);
 }
 
 #[test]
@@ -59,10 +66,10 @@ fn an_operation_without_a_response_takes_effect_late_or_never() {
     let late = [lost.clone(), event(5, 6, Operation::Read(0)), event(50, 51, Operation::Read(1))];
     assert_eq!(verdict(&late), Verdict::Linearizable);
     let twice = [late.as_slice(), &[event(60, 61, Operation::Read(0))]].concat();
-    assert_eq!(verdict(&twice), Verdict::Not);
+    assert_eq!(verdict(&twice), Verdict::NotLinearizable);
     assert_eq!(
         verdict(&[event(5, 6, Operation::Read(1)), event(7, None, Operation::Write(1))]),
-        Verdict::Not
+        Verdict::NotLinearizable
     );
 }
 
@@ -70,7 +77,7 @@ fn an_operation_without_a_response_takes_effect_late_or_never() {
 fn two_swaps_of_the_same_value_cannot_both_succeed() {
     let change = |to| Operation::CompareAndSwap { from: 0, to, swapped: true };
     let history = [event(0, 10, change(1)), event(0, 10, change(2))];
-    assert_eq!(verdict(&history), Verdict::Not);
+    assert_eq!(verdict(&history), Verdict::NotLinearizable);
     assert_eq!(check(&Register, 0, &history, 1), Verdict::Undecided);
 }
 
@@ -98,14 +105,14 @@ fn histories_of_a_single_register_are_linearizable() {
                     _ => Operation::CompareAndSwap { from, to, swapped: from == value },
                 };
                 value = Register.apply(&value, &operation).unwrap();
-                let ended = (answered || kind == 1).then_some(time + after);
-                events.push(event(time - before, ended, operation));
+                let completed_at = (answered || kind == 1).then_some(time + after);
+                events.push(event(time - before, completed_at, operation));
             }
             prop_assert_eq!(verdict(&events), Verdict::Linearizable);
             // A read of a value that was never written fits no order.
             events.truncate(12);
             events.push(event(0, 10_000, Operation::Read(9)));
-            prop_assert_eq!(verdict(&events), Verdict::Not);
+            prop_assert_eq!(verdict(&events), Verdict::NotLinearizable);
             Ok(())
         })
         .unwrap();

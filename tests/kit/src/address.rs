@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::wait;
 
-/// Timeout for something that takes milliseconds on an idle machine.
+/// A generous timeout for operations that take milliseconds on an idle machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reserves a loopback address, for a program that can't report a port that it chose itself.

@@ -30,7 +30,7 @@ pub struct Cluster {
     client_host: Machine,
     network: Network,
     settings: Arc<SharedSettings>,
-    // Last, because fields are dropped in order: the processes must exit first.
+    // Declared last, because fields are dropped in order: the processes must exit first.
     directory: TempDir,
 }
 
@@ -59,7 +59,7 @@ impl Cluster {
     ///
     /// # Panics
     ///
-    /// On any failure. So do the other methods.
+    /// On any failure. The other methods panic likewise.
     pub fn boot(programs: &Path, options: ClusterOptions) -> Self {
         let directory = tempfile::Builder::new().prefix("hsm-hosts-").tempdir();
         let directory = directory.expect("a temporary directory");

@@ -37,7 +37,7 @@ impl Etcd {
         let authority = OpensslAuthority::create(Path::new("openssl"), directory);
         for number in 1..=members {
             let address = format!("IP:{},IP:127.0.0.1", Network::address(number));
-            // Members are each other's clients.
+            // Members also connect to each other as TLS clients.
             authority.issue(&format!("member-{number}"), &address, "serverAuth,clientAuth");
         }
         authority.issue("client", "DNS:hsm-store-link", "clientAuth");
@@ -73,7 +73,8 @@ impl Etcd {
             format!("--listen-peer-urls=https://{listen}:2380"),
             format!("--initial-advertise-peer-urls={}", url(number, 2380)),
             format!("--initial-cluster={}", peers.join(",")),
-            // Otherwise a rejoining member deposes the leader. The default since etcd 3.5.
+            // Otherwise a rejoining member forces a new election. This is the default since etcd
+            // 3.5.
             "--pre-vote".to_owned(),
             "--logger=zap".to_owned(),
         ];

@@ -1,4 +1,4 @@
-//! A simulated host: its own processes and network, on this machine's file system.
+//! A simulated host with its own PID and network namespaces. It shares this machine's file system.
 
 use std::fs::File;
 use std::net::Ipv4Addr;

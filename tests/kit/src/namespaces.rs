@@ -43,7 +43,7 @@ impl Namespaces {
     }
 
     /// Like [`Self::start`], with a shell that runs the lines of [`Self::send_line`] as PID 1. The
-    /// shell exits when this process exits or is killed, and takes its descendants with it.
+    /// shell exits when this process exits or is killed, and the kernel then kills its descendants.
     ///
     /// # Panics
     ///
@@ -157,8 +157,8 @@ impl Namespaces {
         self.converse(wrapper, directory, line, |_prompt| Some(password))
     }
 
-    /// Like [`Self::type_line_with`], with any answers. `answer` gets the output since the last
-    /// answer, and returns `None` if that is not a prompt yet.
+    /// Like [`Self::type_line_with`], with a callback for the answers. `answer` gets the output
+    /// since the last answer, and returns `None` if that is not a prompt yet.
     ///
     /// # Panics
     ///
@@ -177,19 +177,19 @@ impl Namespaces {
         let words: Vec<_> = wrapper.iter().map(String::as_str).chain(terminal).collect();
         let mut command = self.command(directory, &words);
         let mut terminal = Program::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
-        let mut keyboard = terminal.child().stdin.take().expect("piped");
-        let mut screen = terminal.child().stdout.take().expect("piped");
+        let mut stdin_pipe = terminal.child().stdin.take().expect("piped");
+        let mut stdout_pipe = terminal.child().stdout.take().expect("piped");
         let mut text = String::new();
         let mut answered = 0;
         let mut buffer = [0; 4096];
-        while let Ok(length @ 1..) = screen.read(&mut buffer) {
+        while let Ok(length @ 1..) = stdout_pipe.read(&mut buffer) {
             text.push_str(&String::from_utf8_lossy(&buffer[..length]));
             // A prompt does not end with a newline. systemd's prompts end with a hint.
             if [": ", "(press TAB for no echo) "].iter().any(|end| text[answered..].ends_with(end))
                 && let Some(answer) = answer(&text[answered..])
             {
                 answered = text.len();
-                let _ = writeln!(keyboard, "{answer}");
+                let _ = writeln!(stdin_pipe, "{answer}");
             }
         }
         let code = terminal.wait(Duration::from_secs(60));

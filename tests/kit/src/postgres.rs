@@ -17,7 +17,7 @@ use crate::{address, tool, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// PostgreSQL refuses to run as root, so root's tests run it as this user.
+/// PostgreSQL refuses to run as root, so it runs as this user if the test runs as root.
 const NOBODY: u32 = 65534;
 
 /// A server with the database `hsm`, owned by the unprivileged role `hsm`. It listens on a Unix
@@ -26,7 +26,7 @@ pub struct PostgresServer {
     programs: PathBuf,
     directory: TempDir,
     address: SocketAddr,
-    running: Option<Program>,
+    process: Option<Program>,
 }
 
 impl PostgresServer {
@@ -34,7 +34,7 @@ impl PostgresServer {
     ///
     /// # Panics
     ///
-    /// On any failure. So do the other methods.
+    /// On any failure. The other methods panic likewise.
     pub fn primary() -> Self {
         tool::require("pg_createcluster");
         let versions = std::fs::read_dir("/usr/lib/postgresql").expect("the package postgresql");
@@ -78,12 +78,12 @@ impl PostgresServer {
     fn empty(programs: PathBuf) -> Self {
         // Not in TMPDIR, which the server's user may be unable to enter, and whose path may be too
         // long for a socket.
-        let private = Permissions::from_mode(0o700);
-        let directory = tempfile::Builder::new().permissions(private).tempdir_in("/tmp");
+        let owner_only = Permissions::from_mode(0o700);
+        let directory = tempfile::Builder::new().permissions(owner_only).tempdir_in("/tmp");
         let directory = directory.expect("a new directory");
         chown_to_server(directory.path());
         let [address] = address::free();
-        Self { programs, directory, address, running: None }
+        Self { programs, directory, address, process: None }
     }
 
     /// The server's TCP address. The port changes at each start.
@@ -105,13 +105,13 @@ impl PostgresServer {
             let mut command = self.command("postgres");
             command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(self.directory.path());
             command.args(["-p", &self.address.port().to_string()]).stderr(log);
-            self.running = Some(Program::start(&mut command));
+            self.process = Some(Program::start(&mut command));
             let _ = std::fs::remove_file(self.socket());
             std::os::unix::fs::symlink(format!(".s.PGSQL.{}", self.address.port()), self.socket())
                 .expect("a new link");
             let is_ready = wait::until("PostgreSQL answers", TIMEOUT, || {
                 let status =
-                    self.running.as_mut()?.child().try_wait().expect("a child of this process");
+                    self.process.as_mut()?.child().try_wait().expect("a child of this process");
                 status
                     .map(|_| false)
                     .or_else(|| (self.psql("postgres", "").code == Some(0)).then_some(true))
@@ -119,14 +119,14 @@ impl PostgresServer {
             if is_ready {
                 return;
             }
-            self.running = None;
+            self.process = None;
         }
         panic!("PostgreSQL failed to start: {:?}", std::fs::read_to_string(self.path("log")));
     }
 
     /// Shuts the server down immediately, as in a crash.
     pub fn stop(&mut self) {
-        if let Some(mut server) = self.running.take() {
+        if let Some(mut server) = self.process.take() {
             server.signal(Signal::QUIT);
             server.wait(TIMEOUT);
         }
@@ -179,8 +179,8 @@ impl PostgresServer {
         file.and_then(|mut file| writeln!(file, "{settings}")).expect("postgresql.conf");
     }
 
-    /// Returns a PostgreSQL command that connects to this server, whatever the test's environment
-    /// says.
+    /// Returns a PostgreSQL command that connects to this server, regardless of the test's
+    /// environment.
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.current_dir(self.directory.path()).env_clear();

@@ -18,13 +18,13 @@ use serde_json::Value;
 use super::Bench;
 use super::bench_clients::BenchClients;
 use super::cores::Cores;
-use super::figures::{median, now, write_json};
 use super::machine::{self, Machine};
 use super::peers::{Peer, Testbed};
+use super::results::{median, now, write_json};
 use super::scale::resident_kib;
 use crate::error::Error;
 
-const KINDS: [&str; 8] = [
+const ATTACKS: [&str; 8] = [
     "rapid-reset",
     "continuation",
     "empty-data",
@@ -43,7 +43,8 @@ const MAX_SLOWDOWN: f64 = 2.0;
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
     rounds: u16,
     seconds: u16,
@@ -57,13 +58,16 @@ struct Attack {
     connections: u64,
     /// Bytes of the frames that it sent.
     bytes: u64,
-    calm_p99_ms: Vec<f64>,
+    /// The other client's 99th percentile in each round, without and with the attack.
+    #[serde(rename = "calm_p99_ms")]
+    baseline_p99_ms: Vec<f64>,
     attacked_p99_ms: Vec<f64>,
     /// Requests of the other client that failed.
     failed: u64,
     /// Resident memory of the proxy before the first round, and its peak during an attack.
     before_kib: u64,
-    most_kib: u64,
+    #[serde(rename = "most_kib")]
+    peak_kib: u64,
 }
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
@@ -75,35 +79,35 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     // This also warms up caches, allocators and the connections to the engines.
     bystander(&bench_clients, &proxy, "3")?;
     let mut results = Results {
-        when: now(),
+        timestamp: now(),
         machine: machine::describe(root),
         rounds: bench.rounds,
         seconds: bench.seconds,
         attacks: Vec::new(),
     };
-    for (index, kind) in KINDS.into_iter().enumerate() {
-        let from = format!("127.0.1.{}", index + 1);
+    for (index, kind) in ATTACKS.into_iter().enumerate() {
+        let source_address = format!("127.0.1.{}", index + 1);
         let before_kib = resident_kib(proxy.pid()?)?;
         let mut attack = Attack {
             kind,
             connections: 0,
             bytes: 0,
-            calm_p99_ms: Vec::new(),
+            baseline_p99_ms: Vec::new(),
             attacked_p99_ms: Vec::new(),
             failed: 0,
             before_kib,
-            most_kib: before_kib,
+            peak_kib: before_kib,
         };
         for _ in 0..bench.rounds {
-            let calm = bystander(&bench_clients, &proxy, &seconds)?;
-            attack.calm_p99_ms.push(number(&calm, "p99-ms")?);
-            let arguments = ["--kind", kind, "--from", &from, "--seconds", &seconds];
+            let baseline = bystander(&bench_clients, &proxy, &seconds)?;
+            attack.baseline_p99_ms.push(number(&baseline, "p99-ms")?);
+            let arguments = ["--kind", kind, "--from", &source_address, "--seconds", &seconds];
             let mut attacker = bench_clients.start_client(&proxy, "flood", &arguments)?;
             let (attacked, peak) =
                 with_peak_memory(proxy.pid()?, || bystander(&bench_clients, &proxy, &seconds))?;
             attack.attacked_p99_ms.push(number(&attacked, "p99-ms")?);
-            attack.failed += count(&calm, "failed")? + count(&attacked, "failed")?;
-            attack.most_kib = attack.most_kib.max(peak);
+            attack.failed += count(&baseline, "failed")? + count(&attacked, "failed")?;
+            attack.peak_kib = attack.peak_kib.max(peak);
             let report = attacker.report()?;
             attack.connections += count(&report, "connections")?;
             attack.bytes += count(&report, "bytes")?;
@@ -115,29 +119,29 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     println!("\n{HEADING}");
     results.attacks.iter().for_each(|attack| println!("{}", attack.row()));
     let directory = bench.out.clone().unwrap_or_else(|| root.join("loadtest/results"));
-    let name = format!("abuse-{}", results.when.replace([':', '-'], ""));
+    let name = format!("abuse-{}", results.timestamp.replace([':', '-'], ""));
     write_json(&directory, &name, &results)
 }
 
-const HEADING: &str = "| attack | connections | frames | resident before, most | growth | p99 calm \
-                       | p99 attacked | ratio | failed |\n\
+const HEADING: &str = "| attack | connections | frames | resident before, peak | growth \
+                       | p99 baseline | p99 attacked | ratio | failed |\n\
                        |---|---|---|---|---|---|---|---|---|";
 
 impl Attack {
     fn row(&self) -> String {
-        let calm = median(self.calm_p99_ms.clone());
+        let baseline = median(self.baseline_p99_ms.clone());
         let attacked = median(self.attacked_p99_ms.clone());
-        let growth = self.most_kib.saturating_sub(self.before_kib);
-        let ratio = attacked / calm;
+        let growth = self.peak_kib.saturating_sub(self.before_kib);
+        let ratio = attacked / baseline;
         let verdict = |met: bool| if met { "met" } else { "**not met**" };
         format!(
-            "| {} | {} | {} KB | {}, {} KiB | {growth} KiB; goal 64 MiB: {} | {calm:.2} ms | \
+            "| {} | {} | {} KB | {}, {} KiB | {growth} KiB; goal 64 MiB: {} | {baseline:.2} ms | \
              {attacked:.2} ms | {ratio:.2}; goal 2: {} | {} |",
             self.kind,
             self.connections,
             self.bytes / 1000,
             self.before_kib,
-            self.most_kib,
+            self.peak_kib,
             verdict(growth < MAX_GROWTH_KIB),
             verdict(ratio < MAX_SLOWDOWN),
             self.failed,
@@ -153,10 +157,10 @@ fn bystander(
     bench_clients.client(proxy, "bystander", &["--seconds", seconds])
 }
 
-/// Runs `work`, and also returns the peak resident memory of the process meanwhile.
+/// Runs `operation`, and also returns the process's peak resident memory during it.
 fn with_peak_memory<T>(
     pid: Pid,
-    work: impl FnOnce() -> Result<T, Error>,
+    operation: impl FnOnce() -> Result<T, Error>,
 ) -> Result<(T, u64), Error> {
     let done = AtomicBool::new(false);
     let peak = AtomicU64::new(0);
@@ -167,7 +171,7 @@ fn with_peak_memory<T>(
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
-        let result = work();
+        let result = operation();
         done.store(true, Relaxed);
         result
     });

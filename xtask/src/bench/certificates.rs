@@ -20,7 +20,7 @@ pub(crate) struct Certificate {
     pub(crate) chain: PathBuf,
     pub(crate) key: PathBuf,
     /// The chain and the key in one file, which HAProxy needs.
-    pub(crate) both: PathBuf,
+    pub(crate) bundle: PathBuf,
 }
 
 impl Certificates {
@@ -43,10 +43,10 @@ impl Certificate {
     fn generate(ca: &Authority, site: Site, algorithm: Algorithm) -> Result<Self, Error> {
         let CertificateFiles { certificate: chain, key } =
             ca.issue(site.label(), site.host(), algorithm, &[])?;
-        let both = chain.with_extension("both.pem");
+        let bundle = chain.with_extension("both.pem");
         let mut pem = std::fs::read(&chain).map_err(Error::file(&chain))?;
         pem.extend(std::fs::read(&key).map_err(Error::file(&key))?);
-        std::fs::write(&both, pem).map_err(Error::file(&both))?;
-        Ok(Self { chain, key, both })
+        std::fs::write(&bundle, pem).map_err(Error::file(&bundle))?;
+        Ok(Self { chain, key, bundle })
     }
 }

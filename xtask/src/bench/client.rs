@@ -7,13 +7,13 @@ use hsm_hosts::tool::find;
 use serde_json::Value;
 
 use super::cores::Cores;
-use super::figures::{Figure, Latency};
 use super::peers::Peer;
+use super::results::{Latency, Measurement};
 use super::scenario::{Driver, Scenario, Unit};
 use crate::error::Error;
 
 /// Seconds of load before the measurement, to warm up caches, allocators and engine connections.
-const WARM_UP: u16 = 1;
+const WARM_UP_SECONDS: u16 = 1;
 
 /// hsm-loadtest verifies one signature in this many handshakes. If it verified all, it couldn't
 /// saturate the fastest server, which would then sleep and wake up for each message. Servers can't
@@ -44,10 +44,11 @@ pub(crate) struct Client<'a> {
     cores: &'a Cores,
 }
 
-/// The work that a client has counted, and how long it took.
+/// The result of a load, as reported by the client.
 #[derive(Debug, Clone)]
-pub(crate) struct Work {
-    pub(crate) done: f64,
+pub(crate) struct LoadResult {
+    /// The number of handshakes, requests or megabytes, depending on the scenario's unit.
+    pub(crate) completed: f64,
     pub(crate) seconds: f64,
     /// `None` for clients that print no percentiles.
     pub(crate) latency: Option<Latency>,
@@ -69,7 +70,7 @@ impl<'a> Client<'a> {
     }
 
     pub(crate) fn warm_up(&self, scenario: &Scenario, peer: &mut Peer) -> Result<(), Error> {
-        self.work(scenario, peer, WARM_UP).map(|_report| ())
+        self.run_load(scenario, peer, WARM_UP_SECONDS).map(|_report| ())
     }
 
     pub(crate) fn measure(
@@ -77,16 +78,16 @@ impl<'a> Client<'a> {
         scenario: &Scenario,
         peer: &mut Peer,
         seconds: u16,
-    ) -> Result<Figure, Error> {
+    ) -> Result<Measurement, Error> {
         let before = peer.cpu_times()?;
-        let work = self.work(scenario, peer, seconds)?;
+        let result = self.run_load(scenario, peer, seconds)?;
         let after = peer.cpu_times()?;
         peer.check()?;
         let parts = after
             .into_iter()
             .zip(before)
             .map(|((name, after), (_, before))| (name, after.saturating_sub(before)));
-        Ok(Figure::new(&work, parts.collect()))
+        Ok(Measurement::new(&result, parts.collect()))
     }
 
     /// Starts an open-loop load: handshakes begin at a fixed rate, regardless of the responses.
@@ -108,7 +109,12 @@ impl<'a> Client<'a> {
         Ok(Load { child: Some(child) })
     }
 
-    fn work(&self, scenario: &Scenario, peer: &mut Peer, seconds: u16) -> Result<Work, Error> {
+    fn run_load(
+        &self,
+        scenario: &Scenario,
+        peer: &mut Peer,
+        seconds: u16,
+    ) -> Result<LoadResult, Error> {
         peer.check()?;
         match scenario.driver {
             Driver::Handshakes { .. } => {
@@ -134,7 +140,11 @@ impl<'a> Client<'a> {
                 let text = self.output(command)?;
                 let report = h2load(&text).ok_or_else(|| Error::LoadReport(text.clone()))?;
                 reject_failures(peer, report.failed, "h2load gives no details")?;
-                Ok(Work { done: report.succeeded, seconds: f64::from(seconds), latency: None })
+                Ok(LoadResult {
+                    completed: report.succeeded,
+                    seconds: f64::from(seconds),
+                    latency: None,
+                })
             }
             Driver::Http3 { connections, streams, rounds } => {
                 let mut command = Command::new(&self.clients);
@@ -148,8 +158,8 @@ impl<'a> Client<'a> {
                 let text = self.output(command)?;
                 let report = serde_json::from_str(&text).map_err(|_| Error::LoadReport(text))?;
                 reject_failures(peer, number(&report, "failed")?, &report["failure"].to_string())?;
-                let done = number(&report, "requests")?;
-                Ok(Work { done, seconds: f64::from(seconds), latency: None })
+                let completed = number(&report, "requests")?;
+                Ok(LoadResult { completed, seconds: f64::from(seconds), latency: None })
             }
         }
     }
@@ -180,7 +190,7 @@ impl<'a> Client<'a> {
         seconds: u16,
         path: &str,
         connections: u16,
-    ) -> Result<Work, Error> {
+    ) -> Result<LoadResult, Error> {
         let mut command = Command::new(find("wrk").ok_or(Error::MissingTool("wrk"))?);
         command.args([
             "-t",
@@ -199,8 +209,8 @@ impl<'a> Client<'a> {
         let report: Value = serde_json::from_str(line)
             .map_err(|error| Error::LoadReport(format!("{error}: {text}")))?;
         reject_failures(peer, number(&report, "failed")?, "wrk gives no details")?;
-        Ok(Work {
-            done: match scenario.unit {
+        Ok(LoadResult {
+            completed: match scenario.unit {
                 Unit::Megabytes => number(&report, "bytes")? / 1e6,
                 _ => number(&report, "requests")?,
             },
@@ -238,7 +248,7 @@ pub(crate) struct Load {
 
 impl Load {
     /// Waits until the load has finished.
-    pub(crate) fn finish(mut self, peer: &Peer) -> Result<Work, Error> {
+    pub(crate) fn finish(mut self, peer: &Peer) -> Result<LoadResult, Error> {
         let child = self
             .child
             .take()
@@ -257,13 +267,13 @@ impl Drop for Load {
 }
 
 /// Reads the report of hsm-loadtest.
-fn handshakes(peer: &Peer, text: &str) -> Result<Work, Error> {
+fn handshakes(peer: &Peer, text: &str) -> Result<LoadResult, Error> {
     let report: Value =
         serde_json::from_str(text).map_err(|error| Error::LoadReport(error.to_string()))?;
     reject_failures(peer, number(&report, "failed")?, &report["failures"].to_string())?;
     let latency = &report["latency_ms"];
-    Ok(Work {
-        done: number(&report, "handshakes")?,
+    Ok(LoadResult {
+        completed: number(&report, "handshakes")?,
         seconds: number(&report, "seconds")?,
         latency: Some(Latency {
             p50_ms: number(latency, "p50")?,
@@ -300,8 +310,8 @@ struct H2load {
 /// `requests: 1000 total, 1000 started, 1000 done, 1000 succeeded, 0 failed, 0 errored, 0 timeout`
 fn h2load(text: &str) -> Option<H2load> {
     let line = text.lines().find_map(|line| line.strip_prefix("requests: "))?;
-    let count = |what: &str| {
-        line.split(", ").find_map(|part| part.strip_suffix(what)?.trim().parse::<f64>().ok())
+    let count = |label: &str| {
+        line.split(", ").find_map(|part| part.strip_suffix(label)?.trim().parse::<f64>().ok())
     };
     Some(H2load {
         succeeded: count("succeeded")?,

@@ -34,7 +34,7 @@ impl Cores {
         &self,
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.on(self.server, start)
+        self.with_affinity(self.server, start)
     }
 
     /// Like [`Self::on_server`], for the client's core.
@@ -42,32 +42,36 @@ impl Cores {
         &self,
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
-        self.on(self.client, start)
+        self.with_affinity(self.client, start)
     }
 
     /// Moves all existing threads of a process to the client's core.
     pub(crate) fn move_to_client(&self, process: Pid) -> Result<(), Error> {
-        let mut one = CpuSet::new();
-        one.set(self.client);
+        let mut single_core = CpuSet::new();
+        single_core.set(self.client);
         let tasks = format!("/proc/{}/task", process.as_raw_pid());
         for entry in fs::read_dir(&tasks).map_err(Error::file(Path::new(&tasks)))?.flatten() {
-            // `None` would be this thread.
+            // Passing `None` would set the affinity of this thread.
             let Some(thread) =
                 entry.file_name().to_str().and_then(|name| Pid::from_raw(name.parse().ok()?))
             else {
                 continue;
             };
-            sched_setaffinity(Some(thread), &one)
+            sched_setaffinity(Some(thread), &single_core)
                 .map_err(|error| Error::Cores(error.to_string()))?;
         }
         Ok(())
     }
 
     /// Child processes inherit the affinity of the thread that starts them.
-    fn on<T>(&self, core: usize, start: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
-        let mut one = CpuSet::new();
-        one.set(core);
-        sched_setaffinity(None, &one).map_err(|error| Error::Cores(error.to_string()))?;
+    fn with_affinity<T>(
+        &self,
+        core: usize,
+        start: impl FnOnce() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut single_core = CpuSet::new();
+        single_core.set(core);
+        sched_setaffinity(None, &single_core).map_err(|error| Error::Cores(error.to_string()))?;
         let result = start();
         sched_setaffinity(None, &self.all).map_err(|error| Error::Cores(error.to_string()))?;
         result
@@ -91,7 +95,7 @@ pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
 }
 
 /// Resident memory of a process and all its descendants.
-pub(crate) fn resident_kib_of_all(root: Pid) -> Result<u64, Error> {
+pub(crate) fn total_resident_kib(root: Pid) -> Result<u64, Error> {
     let processes = tree(root.as_raw_pid())?.into_iter().filter_map(Pid::from_raw);
     processes.map(super::scale::resident_kib).sum()
 }
@@ -139,8 +143,9 @@ fn parent(pid: i32) -> Option<i32> {
 
 /// Checks that the kernel provides the statistics that [`cpu_time`] reads.
 pub(crate) fn check_accounting() -> Result<(), Error> {
-    let own = run_time(Path::new("/proc/self/task").join(std::process::id().to_string()).as_path());
-    match own {
+    let own_time =
+        run_time(Path::new("/proc/self/task").join(std::process::id().to_string()).as_path());
+    match own_time {
         Some(time) if time > Duration::ZERO => Ok(()),
         _ => Err(Error::Cores("this kernel keeps no schedstat, so CPU time is unknown".to_owned())),
     }
@@ -206,9 +211,9 @@ mod tests {
             assert!(std::time::Instant::now() < deadline);
             std::thread::sleep(Duration::from_millis(2));
         }
-        let own = tree(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let own_time = tree(i32::try_from(std::process::id()).unwrap()).unwrap();
         let family = tree(shell.as_raw_pid()).unwrap();
-        assert!(family.iter().all(|pid| own.contains(pid)));
+        assert!(family.iter().all(|pid| own_time.contains(pid)));
         for pid in family.into_iter().rev() {
             rustix::process::kill_process(
                 Pid::from_raw(pid).unwrap(),
@@ -221,10 +226,10 @@ mod tests {
 
     #[test]
     fn cpu_time_grows_with_work() {
-        let own = Pid::from_raw(i32::try_from(std::process::id()).unwrap()).unwrap();
-        let before = cpu_time(own).unwrap();
+        let own_time = Pid::from_raw(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let before = cpu_time(own_time).unwrap();
         let mut sum = 0_u64;
-        while cpu_time(own).unwrap() < before + Duration::from_millis(5) {
+        while cpu_time(own_time).unwrap() < before + Duration::from_millis(5) {
             sum = std::hint::black_box(sum.wrapping_add(1));
         }
         check_accounting().unwrap();

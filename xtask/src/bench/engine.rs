@@ -15,8 +15,8 @@ use serde_json::Value;
 use super::Bench;
 use super::cores::{Cores, cpu_time};
 use super::engine_process::EngineSetup;
-use super::figures::{median, now, write_json};
 use super::machine::{self, Machine};
+use super::results::{median, now, write_json};
 use crate::error::Error;
 use crate::process::HelperProgram;
 
@@ -24,11 +24,11 @@ use crate::process::HelperProgram;
 struct Goal {
     algorithm: &'static str,
     /// Minimum rate, as a fraction of the in-process rate.
-    share: f64,
+    ratio: f64,
 }
 
 const GOALS: [Goal; 2] =
-    [Goal { algorithm: "p256", share: 0.92 }, Goal { algorithm: "rsa2048", share: 0.98 }];
+    [Goal { algorithm: "p256", ratio: 0.92 }, Goal { algorithm: "rsa2048", ratio: 0.98 }];
 
 /// Microseconds that an engine may add to one signature.
 const MAX_ADDED_MICROS: f64 = 25.0;
@@ -36,15 +36,17 @@ const MAX_ADDED_MICROS: f64 = 25.0;
 /// Minimum rate of two engines on two cores, as a multiple of the rate of one.
 const MIN_TWO_ENGINE_SPEEDUP: f64 = 1.8;
 
-/// Duration of each signer's turn. The engine's turn ends when all its requests are answered.
+/// Duration of a turn, the time slice for which one signer runs before the other does. The engine's
+/// turn ends when all its requests are answered.
 const TURN_MILLIS: u64 = 250;
 
 /// Number of single signatures in each round.
-const SINGLE_SIGNATURES: &str = "2000";
+const SEQUENTIAL_SIGNATURES: &str = "2000";
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
     in_flight: u16,
     rounds: Vec<Round>,
@@ -56,10 +58,12 @@ struct Results {
 #[derive(Debug, Clone, Serialize)]
 struct Round {
     algorithm: &'static str,
+    /// The rate of the in-process signer.
     raw_per_cpu_second: f64,
     engine_per_cpu_second: f64,
     /// Median ratio of the engine's rate to the in-process rate in the preceding turn.
-    share: f64,
+    #[serde(rename = "share")]
+    ratio: f64,
     /// Single signatures, with client and engine on one core.
     one_core: SequentialLatency,
     /// Single signatures, with client and engine on two cores.
@@ -84,8 +88,13 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
 
     let machine = machine::describe(root);
     let in_flight = in_flight(bench);
-    let mut results =
-        Results { when: now(), machine, in_flight, rounds: Vec::new(), two_engines: Vec::new() };
+    let mut results = Results {
+        timestamp: now(),
+        machine,
+        in_flight,
+        rounds: Vec::new(),
+        two_engines: Vec::new(),
+    };
     for number in 1..=bench.rounds {
         for Goal { algorithm, .. } in GOALS {
             let round = measure(bench, &setup, cores, engine.pid(), algorithm)?;
@@ -94,7 +103,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
                  a time +{:.1} µs, apart +{:.1} µs",
                 round.engine_per_cpu_second,
                 round.raw_per_cpu_second,
-                round.share,
+                round.ratio,
                 round.one_core.added,
                 round.two_cores.added
             );
@@ -105,7 +114,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     results.two_engines = two_engines(bench, programs, cores)?;
     print!("\n{}", table(&results.rounds));
     println!("\n{}", two_engines_line(&results.two_engines));
-    write_json(&bench.reports(root), "engine", &results)
+    write_json(&bench.report_directory(root), "engine", &results)
 }
 
 fn measure(
@@ -117,38 +126,35 @@ fn measure(
 ) -> Result<Round, Error> {
     let in_flight = in_flight(bench).to_string();
     let select = ["--algorithm", algorithm];
-    let mut raw = setup.raw_in_turns(cores, &select)?;
-    let mut load = setup.client_in_turns(
-        cores,
-        "load",
-        &[&select[..], &["--in-flight", &in_flight]].concat(),
-    )?;
+    let mut raw = setup.spawn_in_process_signer(cores, &select)?;
+    let mut load =
+        setup.spawn_client(cores, "load", &[&select[..], &["--in-flight", &in_flight]].concat())?;
     let mut raw_rates = Vec::new();
     let mut engine_rates = Vec::new();
-    let mut shares = Vec::new();
+    let mut ratios = Vec::new();
     // The first turn of each is only a warm-up.
     for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
-        let report = take_turn(&mut raw)?;
+        let report = run_turn(&mut raw)?;
         let raw_rate = read_number(&report, "signatures")? / read_number(&report, "cpu_seconds")?;
         let before = cpu_time(engine)?;
-        let report = take_turn(&mut load)?;
+        let report = run_turn(&mut load)?;
         let cpu = cpu_time(engine)?.saturating_sub(before);
         let engine_rate = read_number(&report, "signatures")? / cpu.as_secs_f64();
         if turn > 0 {
             raw_rates.push(raw_rate);
             engine_rates.push(engine_rate);
-            shares.push(engine_rate / raw_rate);
+            ratios.push(engine_rate / raw_rate);
         }
     }
     drop((raw, load));
-    let count = [&select[..], &["--count", SINGLE_SIGNATURES]].concat();
+    let count = [&select[..], &["--count", SEQUENTIAL_SIGNATURES]].concat();
     let one_core = sequential_latency(&setup.colocated_client(cores, "latency", &count)?)?;
     let two_cores = sequential_latency(&setup.client(cores, "latency", &count)?)?;
     Ok(Round {
         algorithm,
         raw_per_cpu_second: median(raw_rates),
         engine_per_cpu_second: median(engine_rates),
-        share: median(shares),
+        ratio: median(ratios),
         one_core,
         two_cores,
     })
@@ -164,22 +170,22 @@ fn two_engines(bench: &Bench, programs: &Path, cores: &Cores) -> Result<Vec<f64>
     cores.move_to_client(setup.replica(1)?)?;
     let in_flight = in_flight(bench).to_string();
     let arguments = ["--algorithm", "rsa2048", "--in-flight", &in_flight];
-    let mut first = setup.client_in_turns(cores, "load", &arguments)?;
+    let mut first = setup.spawn_client(cores, "load", &arguments)?;
     // Let the first client store its session, so that the second can reuse it.
-    take_turn(&mut first)?;
-    let mut second = setup.colocated_client_in_turns(cores, "load", &arguments)?;
-    take_turn(&mut second)?;
+    run_turn(&mut first)?;
+    let mut second = setup.spawn_colocated_client(cores, "load", &arguments)?;
+    run_turn(&mut second)?;
     let mut rounds = Vec::new();
     for number in 1..=bench.rounds {
         let mut ratios = Vec::new();
         for _ in 0..u64::from(bench.seconds) * 1000 / TURN_MILLIS {
-            let alone = read_number(&take_turn(&mut first)?, "signatures")?;
+            let one_engine = read_number(&run_turn(&mut first)?, "signatures")?;
             [&mut first, &mut second]
                 .into_iter()
                 .try_for_each(|signer| signer.send_line(&TURN_MILLIS.to_string()))?;
-            let both = read_number(&first.report()?, "signatures")?
+            let two_engines_total = read_number(&first.report()?, "signatures")?
                 + read_number(&second.report()?, "signatures")?;
-            ratios.push(both / alone);
+            ratios.push(two_engines_total / one_engine);
         }
         let ratio = median(ratios);
         println!("round {number}  rsa2048  two engines on two cores: {ratio:.2} of one");
@@ -199,7 +205,7 @@ fn two_engines_line(rounds: &[f64]) -> String {
     )
 }
 
-fn take_turn(signer: &mut HelperProgram) -> Result<Value, Error> {
+fn run_turn(signer: &mut HelperProgram) -> Result<Value, Error> {
     signer.send_line(&TURN_MILLIS.to_string())?;
     signer.report()
 }
@@ -221,29 +227,29 @@ fn read_number(report: &Value, name: &str) -> Result<f64, Error> {
 }
 
 fn table(rounds: &[Round]) -> String {
-    let head = "| key | raw, per CPU-second | engine | share, median (least to most) | goal | \
+    let header = "| key | raw, per CPU-second | engine | share, median (min to max) | goal | \
                 added to one, same core | goal | two cores |\n";
-    let mut text = format!("{head}|{}\n", "---|".repeat(8));
-    for Goal { algorithm, share: goal } in GOALS {
-        let values = |figure: fn(&Round) -> f64| {
+    let mut text = format!("{header}|{}\n", "---|".repeat(8));
+    for Goal { algorithm, ratio: goal } in GOALS {
+        let values = |select: fn(&Round) -> f64| {
             rounds
                 .iter()
                 .filter(|round| round.algorithm == algorithm)
-                .map(figure)
+                .map(select)
                 .collect::<Vec<_>>()
         };
-        let shares = values(|round| round.share);
-        let min = shares.iter().copied().fold(f64::MAX, f64::min);
-        let max = shares.iter().copied().fold(f64::MIN, f64::max);
-        let share = median(shares);
+        let ratios = values(|round| round.ratio);
+        let min = ratios.iter().copied().fold(f64::MAX, f64::min);
+        let max = ratios.iter().copied().fold(f64::MIN, f64::max);
+        let ratio = median(ratios);
         let added = median(values(|round| round.one_core.added));
         let verdict = |met| if met { "met" } else { "**not met**" };
         text += &format!(
-            "| {algorithm} | {:.0} | {:.0} | {share:.3} ({min:.3} to {max:.3}) | {goal}: {} | \
+            "| {algorithm} | {:.0} | {:.0} | {ratio:.3} ({min:.3} to {max:.3}) | {goal}: {} | \
              {added:.1} µs | {MAX_ADDED_MICROS} µs: {} | {:.1} µs |\n",
             median(values(|round| round.raw_per_cpu_second)),
             median(values(|round| round.engine_per_cpu_second)),
-            verdict(share >= goal),
+            verdict(ratio >= goal),
             verdict(added <= MAX_ADDED_MICROS),
             median(values(|round| round.two_cores.added)),
         );

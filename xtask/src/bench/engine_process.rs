@@ -117,7 +117,7 @@ impl EngineSetup {
     }
 
     /// Starts a client of this engine on the client's core. It signs on request.
-    pub(super) fn client_in_turns(
+    pub(super) fn spawn_client(
         &self,
         cores: &Cores,
         command: &str,
@@ -126,8 +126,8 @@ impl EngineSetup {
         cores.on_client(|| HelperProgram::start(self.client_command(0, command, arguments)))
     }
 
-    /// Starts such a client of the second replica on the first replica's core.
-    pub(super) fn colocated_client_in_turns(
+    /// Like [`Self::spawn_client`], for the second replica, and on the first replica's core.
+    pub(super) fn spawn_colocated_client(
         &self,
         cores: &Cores,
         command: &str,
@@ -137,7 +137,7 @@ impl EngineSetup {
     }
 
     /// Starts a program on the engine's core that signs in process on request.
-    pub(super) fn raw_in_turns(
+    pub(super) fn spawn_in_process_signer(
         &self,
         cores: &Cores,
         arguments: &[&str],

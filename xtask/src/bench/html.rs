@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::figures::{Comparison, Latency, Ratio, Results, ServerResults};
+use super::results::{Comparison, Latency, Ratio, Results, ServerResults};
 use super::tail::Tail;
 
 const STYLE: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem \
@@ -14,42 +14,43 @@ svg text{font:14px system-ui,sans-serif;fill:currentColor}.small{color:#57606a;f
 @media(prefers-color-scheme:dark){body{color:#e6edf3;background:#0d1117}td,th{border-color:#30363d}\
 .small{color:#8b949e}}";
 
-/// Length of the longest bar, in pixels.
-const BAR: f64 = 560.0;
+/// Width of the longest bar, in pixels.
+const MAX_BAR_WIDTH: f64 = 560.0;
 /// Height of a row, in pixels.
-const ROW: f64 = 44.0;
+const ROW_HEIGHT: f64 = 44.0;
 /// Width of the column of names, in pixels.
-const NAMES: f64 = 220.0;
+const NAME_COLUMN_WIDTH: f64 = 220.0;
 /// Width of the number after a bar, in pixels.
-const FIGURE: f64 = 90.0;
+const LABEL_WIDTH: f64 = 90.0;
 
 /// Colours for our proxy, and for the programs of a server.
 const COLOURS: [&str; 3] = ["#1f6feb", "#8957e5", "#3fb950"];
-const OTHER: &str = "#8b949e";
+/// The colour of the first program of any other server.
+const PEER_COLOUR: &str = "#8b949e";
 
-pub(crate) fn page(results: &Results, work: &str) -> String {
+pub(crate) fn page(results: &Results, benchmark: &str) -> String {
     let machine = &results.machine;
     let sections: String = results.comparisons.iter().map(section).collect();
     format!(
         "<!doctype html>\n<html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" \
          content=\"width=device-width\">\
-         <title>hsm-proxy and its peers: {work}</title>\n\
+         <title>hsm-proxy and its peers: {benchmark}</title>\n\
          <style>{STYLE}</style>\n<h1>hsm-proxy and its peers, per CPU-second</h1>\n\
          <p>CPU time is user and system of all processes of a server. Bars are medians of {rounds} \
          rounds of {seconds}&nbsp;s, \
          dots the rounds. Every server on one core, the client on another, in turns. Handshakes \
          are {concurrency} at a time.</p>\n\
          {sections}{tail}\n\
-         <p class=\"small\">{when}; {processor}, {cores} cores, Linux {kernel}; {compiler}; \
+         <p class=\"small\">{timestamp}; {processor}, {cores} cores, Linux {kernel}; {compiler}; \
          {openssl}; commit {commit}. \
-         Repeat it: <code>cargo xtask bench {work} --rounds {rounds} --seconds \
+         Repeat it: <code>cargo xtask bench {benchmark} --rounds {rounds} --seconds \
          {seconds}</code></p>\n</html>\n",
-        work = escape(work),
+        benchmark = escape(benchmark),
         rounds = results.rounds,
         seconds = results.seconds,
         concurrency = results.concurrency,
         tail = results.tail.as_ref().map(tail).unwrap_or_default(),
-        when = escape(&results.when),
+        timestamp = escape(&results.timestamp),
         processor = escape(&machine.processor),
         cores = machine.cores,
         kernel = escape(&machine.kernel),
@@ -76,15 +77,17 @@ fn section(comparison: &Comparison) -> String {
 }
 
 fn rates(servers: &[ServerResults]) -> String {
-    let figures =
-        servers.iter().flat_map(|server| &server.rounds).map(|figure| figure.per_cpu_second);
-    let scale = BAR / figures.fold(1.0, f64::max);
+    let rates = servers
+        .iter()
+        .flat_map(|server| &server.rounds)
+        .map(|measurement| measurement.per_cpu_second);
+    let scale = MAX_BAR_WIDTH / rates.fold(1.0, f64::max);
     let mut chart = Chart::default();
     for (index, server) in servers.iter().enumerate() {
         let median = server.per_cpu_second();
         chart.bar(server.name, &[(colour(index, 0), median * scale)], &format!("{median:.0}"));
-        for figure in &server.rounds {
-            chart.dot(figure.per_cpu_second * scale);
+        for measurement in &server.rounds {
+            chart.dot(measurement.per_cpu_second * scale);
         }
     }
     chart.svg("bar chart of rates")
@@ -93,7 +96,7 @@ fn rates(servers: &[ServerResults]) -> String {
 fn costs(servers: &[ServerResults]) -> String {
     let totals =
         servers.iter().map(|server| server.costs().iter().map(|(_, cost)| cost).sum::<f64>());
-    let scale = BAR / totals.fold(f64::MIN_POSITIVE, f64::max);
+    let scale = MAX_BAR_WIDTH / totals.fold(f64::MIN_POSITIVE, f64::max);
     let mut chart = Chart::default();
     for (index, server) in servers.iter().enumerate() {
         let costs = server.costs();
@@ -103,9 +106,9 @@ fn costs(servers: &[ServerResults]) -> String {
             .map(|(part, (_, cost))| (colour(index, part), cost * scale))
             .collect();
         let total: f64 = costs.iter().map(|(_, cost)| cost).sum();
-        let words: Vec<String> =
+        let labels: Vec<String> =
             costs.iter().map(|(program, cost)| format!("{program} {cost:.1}")).collect();
-        let label = if words.len() > 1 { words.join(" + ") } else { format!("{total:.1}") };
+        let label = if labels.len() > 1 { labels.join(" + ") } else { format!("{total:.1}") };
         chart.bar_inside(server.name, &parts, &label);
     }
     chart.svg("bar chart of costs")
@@ -117,7 +120,7 @@ type Selector = fn(&Latency) -> f64;
 /// Draws the latencies on a logarithmic scale, because the tail is far from the median.
 fn latencies(servers: &[ServerResults]) -> String {
     let quantile_ms = |server: &ServerResults, select: Selector| {
-        server.median_of(|figure| figure.latency.as_ref().map(select))
+        server.median_of(|measurement| measurement.latency.as_ref().map(select))
     };
     const QUANTILES: [(&str, Selector); 4] = [
         ("p50", |latency| latency.p50_ms),
@@ -134,8 +137,9 @@ fn latencies(servers: &[ServerResults]) -> String {
     if all.is_empty() {
         return String::new();
     }
-    let position =
-        |ms: f64| (ms.max(min) / min).ln() / (max / min).ln().max(f64::MIN_POSITIVE) * BAR;
+    let position = |ms: f64| {
+        (ms.max(min) / min).ln() / (max / min).ln().max(f64::MIN_POSITIVE) * MAX_BAR_WIDTH
+    };
     let mut chart = Chart::default();
     for (index, server) in servers.iter().enumerate() {
         let Some(slowest) = quantile_ms(server, |latency| latency.p999_ms) else { continue };
@@ -153,7 +157,7 @@ fn latencies(servers: &[ServerResults]) -> String {
 fn colour(server: usize, part: usize) -> &'static str {
     match (server, part) {
         (0, part) => COLOURS[part % COLOURS.len()],
-        (_, 0) => OTHER,
+        (_, 0) => PEER_COLOUR,
         (_, part) => COLOURS[part % COLOURS.len()],
     }
 }
@@ -162,47 +166,47 @@ fn colour(server: usize, part: usize) -> &'static str {
 #[derive(Default)]
 struct Chart {
     rows: String,
-    top: f64,
+    height: f64,
 }
 
 impl Chart {
     /// Adds a bar whose label is in the column to the right of the longest bar.
-    fn bar(&mut self, name: &str, parts: &[(&str, f64)], figure: &str) {
-        self.row(name, parts, NAMES + BAR + 14.0, figure);
+    fn bar(&mut self, name: &str, parts: &[(&str, f64)], label: &str) {
+        self.row(name, parts, NAME_COLUMN_WIDTH + MAX_BAR_WIDTH + 14.0, label);
     }
 
     /// Adds a bar whose label follows it, or overlaps it if the bar is long.
-    fn bar_inside(&mut self, name: &str, parts: &[(&str, f64)], figure: &str) {
+    fn bar_inside(&mut self, name: &str, parts: &[(&str, f64)], label: &str) {
         let length: f64 = parts.iter().map(|(_, width)| width).sum();
-        self.row(name, parts, NAMES + length.min(BAR * 0.6) + 8.0, figure);
+        self.row(name, parts, NAME_COLUMN_WIDTH + length.min(MAX_BAR_WIDTH * 0.6) + 8.0, label);
     }
 
-    fn line(&mut self, name: &str, figure: &str) {
-        self.row(name, &[], NAMES + BAR + 14.0, figure);
+    fn line(&mut self, name: &str, label: &str) {
+        self.row(name, &[], NAME_COLUMN_WIDTH + MAX_BAR_WIDTH + 14.0, label);
     }
 
-    fn row(&mut self, name: &str, parts: &[(&str, f64)], figure_at: f64, figure: &str) {
-        let text = self.top + ROW / 2.0 + 5.0;
-        let mut x = NAMES;
-        let _ = write!(self.rows, "<text x=\"0\" y=\"{text}\">{}</text>", escape(name));
+    fn row(&mut self, name: &str, parts: &[(&str, f64)], label_x: f64, label: &str) {
+        let text_y = self.height + ROW_HEIGHT / 2.0 + 5.0;
+        let mut x = NAME_COLUMN_WIDTH;
+        let _ = write!(self.rows, "<text x=\"0\" y=\"{text_y}\">{}</text>", escape(name));
         for (fill, width) in parts {
             let _ = write!(
                 self.rows,
                 "<rect x=\"{x:.1}\" y=\"{}\" width=\"{width:.1}\" height=\"{}\" fill=\"{fill}\"/>",
-                self.top + 8.0,
-                ROW - 16.0
+                self.height + 8.0,
+                ROW_HEIGHT - 16.0
             );
             x += width;
         }
         let _ =
-            write!(self.rows, "<text x=\"{figure_at:.1}\" y=\"{text}\">{}</text>", escape(figure));
-        self.top += ROW;
+            write!(self.rows, "<text x=\"{label_x:.1}\" y=\"{text_y}\">{}</text>", escape(label));
+        self.height += ROW_HEIGHT;
     }
 
     /// Adds a dot to the last row.
     fn dot(&mut self, x: f64) {
-        let x = NAMES + x;
-        let y = self.top - ROW / 2.0;
+        let x = NAME_COLUMN_WIDTH + x;
+        let y = self.height - ROW_HEIGHT / 2.0;
         let _ = write!(
             self.rows,
             "<circle cx=\"{x:.1}\" cy=\"{y}\" r=\"4\" fill=\"#d29922\" fill-opacity=\".8\"/>"
@@ -210,23 +214,23 @@ impl Chart {
     }
 
     fn tick(&mut self, x: f64, fill: &str, title: &str) {
-        let x = NAMES + x;
-        let y = self.top - ROW + 10.0;
+        let x = NAME_COLUMN_WIDTH + x;
+        let y = self.height - ROW_HEIGHT + 10.0;
         let _ = write!(
             self.rows,
             "<rect x=\"{x:.1}\" y=\"{y}\" width=\"4\" height=\"{}\" \
              fill=\"{fill}\"><title>{}</title></rect>",
-            ROW - 20.0,
+            ROW_HEIGHT - 20.0,
             escape(title)
         );
     }
 
     fn svg(&self, label: &str) -> String {
-        let width = NAMES + BAR + FIGURE;
+        let width = NAME_COLUMN_WIDTH + MAX_BAR_WIDTH + LABEL_WIDTH;
         format!(
             "<svg viewBox=\"0 0 {width} {}\" width=\"100%\" role=\"img\" \
              aria-label=\"{label}\">{}</svg>",
-            self.top, self.rows
+            self.height, self.rows
         )
     }
 }
@@ -245,8 +249,8 @@ fn table(servers: &[ServerResults]) -> String {
             escape(server.name),
             server.per_cpu_second()
         );
-        for figure in &server.rounds {
-            let _ = write!(text, "<td>{:.0}</td>", figure.per_cpu_second);
+        for measurement in &server.rounds {
+            let _ = write!(text, "<td>{:.0}</td>", measurement.per_cpu_second);
         }
         let processes = server.processes;
         let threads = server.threads;
@@ -258,9 +262,8 @@ fn table(servers: &[ServerResults]) -> String {
 
 fn ratios(ratios: &[Ratio]) -> String {
     let mut text = "<ul>".to_owned();
-    for Ratio { to, goal, median, least, most } in ratios {
-        let _ =
-            write!(text, "<li><b>{median:.2}</b> times {} ({least:.2} to {most:.2})", escape(to));
+    for Ratio { to, goal, median, min, max } in ratios {
+        let _ = write!(text, "<li><b>{median:.2}</b> times {} ({min:.2} to {max:.2})", escape(to));
         if let Some(goal) = goal {
             let verdict = if median >= goal { "met" } else { "missed" };
             let _ = write!(text, "; the goal of {goal:.2} is {verdict}");
@@ -272,7 +275,7 @@ fn ratios(ratios: &[Ratio]) -> String {
 
 fn tail(tail: &Tail) -> String {
     let mut text = "<h2>Slowest handshakes</h2><table><tr><th>what</th><th>median</th>\
-                    <th>least</th><th>most</th><th>goal</th></tr>"
+                    <th>min</th><th>max</th><th>goal</th></tr>"
         .to_owned();
     for ratio in tail.ratios() {
         let verdict = if ratio.median <= ratio.goal { "met" } else { "missed" };
@@ -280,10 +283,10 @@ fn tail(tail: &Tail) -> String {
             text,
             "<tr><td>{}</td><td>{:.2}</td><td>{:.2}</td><td>{:.2}</td><td>at most {:.2}: \
              {verdict}</td></tr>",
-            escape(ratio.what),
+            escape(ratio.description),
             ratio.median,
-            ratio.least,
-            ratio.most,
+            ratio.min,
+            ratio.max,
             ratio.goal
         );
     }
@@ -296,7 +299,7 @@ fn escape(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::figures::tests::sample;
+    use super::super::results::tests::sample;
     use super::*;
 
     #[test]
@@ -304,7 +307,7 @@ mod tests {
         let page = page(&sample(), "handshakes");
         assert!(page.contains("1 &lt;2&gt;") && !page.contains("1 <2>"));
         assert!(!page.contains("http://") && !page.contains("https://") && !page.contains("src="));
-        // Three bars of rates, six parts of costs, twelve quantiles.
+        // Three rate bars, six segments of cost bars, and twelve quantile marks.
         assert_eq!(page.matches("<rect").count(), 3 + 6 + 12);
         assert_eq!(page.matches("<circle").count(), 9);
         assert!(!page.contains("NaN"));

@@ -12,17 +12,17 @@ use serde::Serialize;
 
 use super::Bench;
 use super::bench_clients::BenchClients;
-use super::cores::{Cores, resident_kib_of_all};
-use super::figures::{now, write_json};
+use super::cores::{Cores, total_resident_kib};
 use super::machine::{self, Machine};
 use super::peers::{Peer, Settings, Testbed};
+use super::results::{now, write_json};
 use crate::error::Error;
 
 /// Goal for the memory per connection, as a multiple of nginx's.
-const GOAL: f64 = 1.2;
+const MAX_MEMORY_RATIO: f64 = 1.2;
 
 /// Number of warm-up connections.
-const WARM_UP: usize = 200;
+const WARM_UP_CONNECTIONS: usize = 200;
 
 /// How long a server may take to become idle after a response: hsm-proxy keeps the buffers of a
 /// request for two seconds.
@@ -30,14 +30,15 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
     connections: usize,
-    servers: Vec<Figure>,
+    servers: Vec<Measurement>,
 }
 
 #[derive(Debug, Serialize)]
-struct Figure {
+struct Measurement {
     server: &'static str,
     protocol: &'static str,
     before_kib: u64,
@@ -64,7 +65,7 @@ pub(super) fn run(
         std::fs::create_dir(&scratch).map_err(Error::file(&scratch))?;
         let settings = Settings { scratch: &scratch, many_idle_connections: true, ..defaults };
         for (server, start) in [("hsm-proxy", Peer::ours as fn(&_) -> _), ("nginx", Peer::nginx)] {
-            let figure = measure(
+            let measurement = measure(
                 &bench_clients,
                 server,
                 protocol,
@@ -72,24 +73,28 @@ pub(super) fn run(
                 connections,
                 arguments,
             )?;
-            println!("{}", figure.row(connections));
-            servers.push(figure);
+            println!("{}", measurement.row(connections));
+            servers.push(measurement);
         }
     }
     println!(
         "\n| server | protocol | resident before | with {connections} | per connection |\n\
          |---|---|---|---|---|"
     );
-    servers.iter().for_each(|figure| println!("{}", figure.row(connections)));
+    servers.iter().for_each(|measurement| println!("{}", measurement.row(connections)));
     for [ours, nginx] in servers.as_chunks().0 {
         let ratio = ours.bytes_per_connection(connections) as f64
             / nginx.bytes_per_connection(connections).max(1) as f64;
-        let verdict = if ratio <= GOAL { "is met" } else { "is NOT met" };
-        println!("{}: {ratio:.2} of nginx: the goal of at most {GOAL} {verdict}", ours.protocol);
+        let verdict = if ratio <= MAX_MEMORY_RATIO { "is met" } else { "is NOT met" };
+        println!(
+            "{}: {ratio:.2} of nginx: the goal of at most {MAX_MEMORY_RATIO} {verdict}",
+            ours.protocol
+        );
     }
-    let results = Results { when: now(), machine: machine::describe(root), connections, servers };
+    let results =
+        Results { timestamp: now(), machine: machine::describe(root), connections, servers };
     let directory = bench.out.clone().unwrap_or_else(|| root.join("loadtest/results"));
-    let name = format!("idle-{}", results.when.replace([':', '-'], ""));
+    let name = format!("idle-{}", results.timestamp.replace([':', '-'], ""));
     write_json(&directory, &name, &results)
 }
 
@@ -100,7 +105,7 @@ fn measure(
     mut peer: Peer,
     connections: usize,
     arguments: &[&str],
-) -> Result<Figure, Error> {
+) -> Result<Measurement, Error> {
     let open = |count: usize| {
         let count = count.to_string();
         let mut clients = bench_clients.start_client(
@@ -111,18 +116,18 @@ fn measure(
         clients.read_line()?;
         Ok::<_, Error>(clients)
     };
-    drop(open(WARM_UP)?);
+    drop(open(WARM_UP_CONNECTIONS)?);
     std::thread::sleep(SETTLE_TIME);
-    let before_kib = resident_kib_of_all(peer.pid()?)?;
+    let before_kib = total_resident_kib(peer.pid()?)?;
     let clients = open(connections)?;
     std::thread::sleep(SETTLE_TIME);
-    let after_kib = resident_kib_of_all(peer.pid()?)?;
+    let after_kib = total_resident_kib(peer.pid()?)?;
     drop(clients);
     peer.check()?;
-    Ok(Figure { server, protocol, before_kib, after_kib })
+    Ok(Measurement { server, protocol, before_kib, after_kib })
 }
 
-impl Figure {
+impl Measurement {
     /// Returns the memory per connection, in bytes.
     fn bytes_per_connection(&self, connections: usize) -> u64 {
         self.after_kib.saturating_sub(self.before_kib) * 1024 / connections as u64

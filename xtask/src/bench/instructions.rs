@@ -62,14 +62,14 @@ impl Operation {
 }
 
 /// Instructions for each operation and program.
-type Figures = BTreeMap<String, BTreeMap<String, u64>>;
+type InstructionCounts = BTreeMap<String, BTreeMap<String, u64>>;
 
 /// The baseline, and the versions that it depends on.
 #[derive(Debug, Serialize, Deserialize)]
 struct Baseline {
     valgrind: String,
     compiler: String,
-    operations: Figures,
+    operations: InstructionCounts,
 }
 
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
@@ -82,22 +82,22 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     };
     let mut instrumented = Instrumented {
         peer: Peer::ours(&settings)?,
-        home: settings.scratch.join("ours"),
+        directory: settings.scratch.join("ours"),
         programs,
     };
-    let mut figures = Figures::new();
+    let mut instruction_counts = InstructionCounts::new();
     for operation in &OPERATIONS {
         let per_operation = instrumented.measure(operation, cores)?;
         let text: Vec<_> =
             per_operation.iter().map(|(program, count)| format!("{program} {count}")).collect();
         println!("{}: {}", operation.name, text.join(", "));
-        figures.insert(operation.name.to_owned(), per_operation);
+        instruction_counts.insert(operation.name.to_owned(), per_operation);
     }
     let path = root.join(BASELINE);
     let now = Baseline {
         valgrind: version_of(&valgrind, "--version"),
         compiler: version_of(Path::new("rustc"), "--version"),
-        operations: figures,
+        operations: instruction_counts,
     };
     if bench.accept {
         let text = serde_json::to_string_pretty(&now).map_err(std::io::Error::from)?;
@@ -121,7 +121,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
 /// A proxy and an engine that run under callgrind.
 struct Instrumented<'a> {
     peer: Peer,
-    home: PathBuf,
+    directory: PathBuf,
     programs: &'a Path,
 }
 
@@ -134,11 +134,11 @@ impl Instrumented<'_> {
     ) -> Result<BTreeMap<String, u64>, Error> {
         let [short, long] = operation.lengths;
         // The first run fills caches and pools.
-        self.work(operation, short, cores)?;
+        self.run_load(operation, short, cores)?;
         self.counts()?;
-        self.work(operation, short, cores)?;
+        self.run_load(operation, short, cores)?;
         let short_counts = self.counts()?;
-        self.work(operation, long, cores)?;
+        self.run_load(operation, long, cores)?;
         let long_counts = self.counts()?;
         self.peer.check()?;
         let per_operation = |(program, short_counts): (String, u64)| {
@@ -148,8 +148,8 @@ impl Instrumented<'_> {
         Ok(short_counts.into_iter().map(per_operation).collect())
     }
 
-    fn work(&self, operation: &Operation, times: u32, cores: &Cores) -> Result<(), Error> {
-        let times = times.to_string();
+    fn run_load(&self, operation: &Operation, count: u32, cores: &Cores) -> Result<(), Error> {
+        let count = count.to_string();
         let address = self.peer.address();
         let command = match operation.load {
             Load::Handshakes { site, resume } => {
@@ -163,7 +163,7 @@ impl Instrumented<'_> {
                     "--concurrency",
                     "1",
                 ]);
-                command.args(["--count", &times, "--connect", &address.to_string(), "--json", "-"]);
+                command.args(["--count", &count, "--connect", &address.to_string(), "--json", "-"]);
                 command
                     .args(["--timeout", "60s", "--server-name", site.host(), "--ca"])
                     .arg(self.peer.ca());
@@ -173,14 +173,14 @@ impl Instrumented<'_> {
             Load::Requests { options } => {
                 let mut command =
                     Command::new(find("h2load").ok_or(Error::MissingTool("nghttp2-client"))?);
-                command.args(["-n", &times]).args(options);
+                command.args(["-n", &count]).args(options);
                 command.arg(format!("https://{}:{}/small", Site::P256.host(), address.port()));
                 command
             }
         };
         let text = cores.on_client(|| output_of(command))?;
         match operation.load {
-            Load::Requests { .. } if !text.contains(&format!("{times} succeeded, 0 failed")) => {
+            Load::Requests { .. } if !text.contains(&format!("{count} succeeded, 0 failed")) => {
                 Err(Error::LoadReport(text))
             }
             _ => Ok(()),
@@ -202,7 +202,7 @@ impl Instrumented<'_> {
     /// Makes callgrind dump and reset its counters, and returns the total.
     fn count(&self, file: &str, pid: Pid) -> Result<u64, Error> {
         let mut command = Command::new(find("vgdb").ok_or(Error::MissingTool("valgrind"))?);
-        command.current_dir(&self.home).args([
+        command.current_dir(&self.directory).args([
             "--vgdb-prefix=../vgdb",
             "--wait=10",
             "--max-invoke-ms=100",
@@ -215,8 +215,8 @@ impl Instrumented<'_> {
         }
         // callgrind appends a number to the name of each file. The file is read and removed.
         let prefix = format!("{file}.");
-        let mut dumps: Vec<PathBuf> = fs::read_dir(&self.home)
-            .map_err(Error::file(&self.home))?
+        let mut dumps: Vec<PathBuf> = fs::read_dir(&self.directory)
+            .map_err(Error::file(&self.directory))?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| {
                 path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix))
@@ -239,7 +239,7 @@ fn change(before: u64, now: u64) -> f64 {
     now as f64 / before.max(1) as f64 - 1.0
 }
 
-fn table(before: &Figures, now: &Figures) -> String {
+fn table(before: &InstructionCounts, now: &InstructionCounts) -> String {
     let mut text =
         "| operation | program | before | now | change |\n|---|---|---|---|---|\n".to_owned();
     for (operation, programs) in now {
@@ -258,7 +258,7 @@ fn table(before: &Figures, now: &Figures) -> String {
 
 /// Lists the operations that take more instructions than before. Programs that are barely involved
 /// in an operation are ignored, because a timer could look like a regression.
-fn regressions(before: &Figures, now: &Figures) -> Vec<String> {
+fn regressions(before: &InstructionCounts, now: &InstructionCounts) -> Vec<String> {
     const MIN_INSTRUCTIONS: u64 = 50_000;
     let mut regressions = Vec::new();
     for (operation, programs) in before {
@@ -279,22 +279,28 @@ fn regressions(before: &Figures, now: &Figures) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn figures(count: u64) -> Figures {
+    fn instruction_counts(count: u64) -> InstructionCounts {
         let programs = [("hsm-proxy".to_owned(), count), ("hsm-engine".to_owned(), 10)];
-        Figures::from([("a request".to_owned(), programs.into())])
+        InstructionCounts::from([("a request".to_owned(), programs.into())])
     }
 
     #[test]
     fn more_than_the_tolerance_is_a_regression() {
-        let before = figures(100_000);
+        let before = instruction_counts(100_000);
         for (now, regresses) in [(50_000, false), (104_900, false), (105_100, true)] {
-            assert_eq!(!regressions(&before, &figures(now)).is_empty(), regresses, "{now}");
+            assert_eq!(
+                !regressions(&before, &instruction_counts(now)).is_empty(),
+                regresses,
+                "{now}"
+            );
         }
-        let mut idle = figures(100_000);
+        let mut idle = instruction_counts(100_000);
         idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 1_000);
         assert!(regressions(&before, &idle).is_empty());
         idle.values_mut().for_each(|programs| *programs.get_mut("hsm-engine").unwrap() = 50_000);
         assert_eq!(regressions(&before, &idle).len(), 1, "an idle program has become active");
-        assert!(table(&before, &figures(110_000)).contains("| 100000 | 110000 | +10.0 % |"));
+        assert!(
+            table(&before, &instruction_counts(110_000)).contains("| 100000 | 110000 | +10.0 % |")
+        );
     }
 }

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::cores::{Cores, check_accounting, version_of};
-use super::figures::{now, write_json};
+use super::results::{now, write_json};
 use super::{Bench, machine};
 use crate::cargo::Workspace;
 use crate::error::Error;
@@ -35,11 +35,11 @@ pub(super) fn run(
     let bao = pypi::kms::programs(workspace.target())?.join("bao");
     let scratch = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
     let settings = Settings { bench, programs, cores, scratch: scratch.path() };
-    let when = now();
+    let timestamp = now();
     let version = version_of(&bao, "version");
     println!("comparing with {version}");
     let results = json!({
-        "when": when,
+        "when": timestamp,
         "machine": machine::describe(workspace.root()),
         "openbao": version,
         "seconds": bench.seconds,
@@ -48,8 +48,8 @@ pub(super) fn run(
         "throughput": throughput::measure(&settings, &bao)?,
         "outage": outage::measure(&settings)?,
     });
-    let name = format!("kms-{}", when.replace([':', '-'], ""));
-    write_json(&bench.reports(workspace.root()), &name, &results)
+    let name = format!("kms-{}", timestamp.replace([':', '-'], ""));
+    write_json(&bench.report_directory(workspace.root()), &name, &results)
 }
 
 struct Settings<'a> {
@@ -84,7 +84,7 @@ impl Settings<'_> {
 
     /// Starts a client and waits until its connections are warm. The load begins when the client
     /// receives a line.
-    fn connected(&self, client: Command) -> Result<HelperProgram, Error> {
+    fn start_client(&self, client: Command) -> Result<HelperProgram, Error> {
         let mut client = self.cores.on_client(|| HelperProgram::start(client))?;
         client.read_line()?;
         Ok(client)

@@ -17,40 +17,41 @@ use serde::Serialize;
 use super::Bench;
 use super::client::Client;
 use super::cores::{Cores, cpu_time};
-use super::figures::{Comparison, median, now, write_json};
 use super::machine::{self, Machine};
 use super::peers::{Kind, PIN, Peer, Settings, Testbed, Token};
+use super::results::{Comparison, median, now, write_json};
 use super::scenario::TOKEN_HANDSHAKES;
 use crate::error::Error;
 use crate::process::HelperProgram;
 use searches::Searches;
 
 /// Minimum rate, as a multiple of SoftHSM's.
-const GOAL: f64 = 3.0;
+const MIN_SPEEDUP: f64 = 3.0;
 
 const ALGORITHMS: [&str; 2] = ["p256", "rsa2048"];
 const THREADS: [u16; 3] = [1, 8, 64];
 
-/// Duration of each library's turn.
+/// Duration of a turn, the time slice for which one library signs before the other does.
 const TURN_MILLIS: u64 = 500;
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
     searches: Searches,
-    signatures: Vec<Row>,
+    signatures: Vec<SignatureRates>,
     nginx: Comparison,
 }
 
 /// The signature rates for one algorithm and thread count, as medians of all turns.
 #[derive(Debug, Serialize)]
-struct Row {
+struct SignatureRates {
     algorithm: &'static str,
     threads: u16,
     ours: Rate,
     softhsm: Rate,
-    /// Medians of the ratios of neighbouring turns.
+    /// Medians of the ratios of consecutive turns.
     ratio: Rate,
 }
 
@@ -96,17 +97,17 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     let mut nginx = Comparison::new(&TOKEN_HANDSHAKES, peers.iter());
     for _ in 0..bench.rounds {
         for peer in &mut peers {
-            let figure = client.measure(&TOKEN_HANDSHAKES, peer, bench.seconds)?;
-            nginx.add(&TOKEN_HANDSHAKES, peer.kind(), figure);
+            let measurement = client.measure(&TOKEN_HANDSHAKES, peer, bench.seconds)?;
+            nginx.add(&TOKEN_HANDSHAKES, peer.kind(), measurement);
         }
     }
     println!("\n{}", nginx.table());
     let results =
-        Results { when: now(), machine: machine::describe(root), searches, signatures, nginx };
-    write_json(&bench.reports(root), "pkcs11", &results)
+        Results { timestamp: now(), machine: machine::describe(root), searches, signatures, nginx };
+    write_json(&bench.report_directory(root), "pkcs11", &results)
 }
 
-fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<Row>, Error> {
+fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<SignatureRates>, Error> {
     let softhsm = Token::softhsm(settings)?.ok_or(Error::MissingTool("softhsm2"))?;
     let ours = Token::ours(settings)?;
     let mut rows = Vec::new();
@@ -118,7 +119,7 @@ fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<Row>, Error>
             let mut softhsm_rates = Vec::new();
             // The first turn of each is only a warm-up.
             for turn in 0..=u64::from(bench.seconds) * 1000 / TURN_MILLIS {
-                let rates = (ours.take_turn()?, softhsm.take_turn()?);
+                let rates = (ours.run_turn()?, softhsm.run_turn()?);
                 if turn > 0 {
                     our_rates.push(rates.0);
                     softhsm_rates.push(rates.1);
@@ -129,7 +130,7 @@ fn signatures(bench: &Bench, settings: &Settings<'_>) -> Result<Vec<Row>, Error>
                 .zip(&softhsm_rates)
                 .map(|(ours, theirs)| ours.ratio_to(theirs))
                 .collect();
-            rows.push(Row {
+            rows.push(SignatureRates {
                 algorithm,
                 threads,
                 ours: Rate::median(&our_rates),
@@ -155,7 +156,7 @@ impl Signer {
         Ok(Self { program: HelperProgram::start(command)?, engines: token.engines() })
     }
 
-    fn take_turn(&mut self) -> Result<Rate, Error> {
+    fn run_turn(&mut self) -> Result<Rate, Error> {
         let engines = |signer: &Self| signer.engines.map_or(Ok(Default::default()), cpu_time);
         let before = engines(self)?;
         self.program.send_line(&TURN_MILLIS.to_string())?;
@@ -188,17 +189,17 @@ impl Rate {
     }
 }
 
-fn table(rows: &[Row]) -> String {
+fn table(rows: &[SignatureRates]) -> String {
     let mut text = format!(
         "| key | threads | ours, a second | SoftHSM | times SoftHSM | goal | per CPU-second |\n\
          |{}\n",
         "---|".repeat(7)
     );
-    for Row { algorithm, threads, ours, softhsm, ratio } in rows {
-        let verdict = if ratio.per_second >= GOAL { "met" } else { "**not met**" };
+    for SignatureRates { algorithm, threads, ours, softhsm, ratio } in rows {
+        let verdict = if ratio.per_second >= MIN_SPEEDUP { "met" } else { "**not met**" };
         text += &format!(
-            "| {algorithm} | {threads} | {:.0} | {:.0} | {:.2} | {GOAL}: {verdict} | {:.2} times \
-             |\n",
+            "| {algorithm} | {threads} | {:.0} | {:.0} | {:.2} | {MIN_SPEEDUP}: {verdict} | \
+             {:.2} times |\n",
             ours.per_second, softhsm.per_second, ratio.per_second, ratio.per_cpu_second
         );
     }

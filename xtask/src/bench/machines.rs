@@ -12,7 +12,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::figures::{now, write_json};
+use super::results::{now, write_json};
 use super::{Bench, machine};
 use crate::error::Error;
 
@@ -36,5 +36,5 @@ pub(super) fn run(bench: &Bench, keys: u64, programs: &Path, root: &Path) -> Res
         "handshakes": handshakes,
         "join": join::measure(programs, keys)?,
     });
-    write_json(&bench.reports(root), "machines", &results)
+    write_json(&bench.report_directory(root), "machines", &results)
 }

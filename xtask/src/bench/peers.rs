@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use super::certificates::Certificates;
 use super::cores::{Cores, count_processes, cpu_time};
-use super::origin::Origin;
+use super::upstream::Upstream;
 use crate::error::Error;
 use crate::process::Server;
 
@@ -66,7 +66,7 @@ pub(crate) struct Testbed<'a> {
     programs: &'a Path,
     cores: &'a Cores,
     certificates: Certificates,
-    origin: Origin,
+    upstream: Upstream,
     // The last field, because fields are dropped in order: processes that use the directory must
     // exit first.
     directory: TempDir,
@@ -77,19 +77,19 @@ impl<'a> Testbed<'a> {
     pub(crate) fn new(programs: &'a Path, cores: &'a Cores) -> Result<Self, Error> {
         let directory = tempfile::Builder::new().prefix("hsm-bench-").tempdir()?;
         let certificates = Certificates::generate(directory.path())?;
-        let origin = Origin::start(directory.path(), cores)?;
-        Ok(Self { programs, cores, certificates, origin, directory })
+        let upstream = Upstream::start(directory.path(), cores)?;
+        Ok(Self { programs, cores, certificates, upstream, directory })
     }
 
     /// The default settings of a server.
     pub(crate) fn settings(&self) -> Settings<'_> {
-        let Self { programs, cores, certificates, origin, directory } = self;
+        let Self { programs, cores, certificates, upstream, directory } = self;
         let scratch = directory.path();
         Settings {
             programs,
             scratch,
             certificates,
-            origin,
+            upstream,
             cores,
             many_idle_connections: false,
             http3: false,
@@ -104,7 +104,7 @@ pub(crate) struct Settings<'a> {
     pub(crate) programs: &'a Path,
     pub(crate) scratch: &'a Path,
     pub(crate) certificates: &'a Certificates,
-    pub(crate) origin: &'a Origin,
+    pub(crate) upstream: &'a Upstream,
     pub(crate) cores: &'a Cores,
     /// Whether to allow thousands of connections that are idle for up to an hour.
     pub(crate) many_idle_connections: bool,
@@ -237,7 +237,7 @@ impl Peer {
     }
 
     /// Waits until the server accepts connections.
-    fn ready(mut self) -> Result<Self, Error> {
+    fn wait_until_ready(mut self) -> Result<Self, Error> {
         let name = self.name();
         let address = self.address;
         let accepts = || TcpStream::connect(address).is_ok();
@@ -277,7 +277,7 @@ impl Kind {
 }
 
 /// Creates a directory for the files of a server.
-fn home(settings: &Settings<'_>, name: &str) -> Result<PathBuf, Error> {
+fn create_directory(settings: &Settings<'_>, name: &str) -> Result<PathBuf, Error> {
     let home = settings.scratch.join(name);
     std::fs::create_dir(&home).map_err(Error::file(&home))?;
     Ok(home)

@@ -13,16 +13,17 @@ use serde_json::Value;
 use super::Bench;
 use super::cores::Cores;
 use super::engine_process::{EngineSetup, memory_directory};
-use super::figures::{now, write_json};
 use super::machine::{self, Machine};
+use super::results::{now, write_json};
 use crate::error::Error;
 
 /// Number of keys that provisioning creates.
-const PROVISIONED: u64 = 2;
+const PROVISIONED_KEYS: u64 = 2;
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
     keys: u64,
     store_bytes: u64,
@@ -45,7 +46,7 @@ pub(super) fn run(
     setup.client(
         cores,
         "fill",
-        &["--from", "0", "--to", &keys.saturating_sub(PROVISIONED).to_string()],
+        &["--from", "0", "--to", &keys.saturating_sub(PROVISIONED_KEYS).to_string()],
     )?;
     drop(engine);
     copy(&filled.path().join("state"), &disk.path().join("state"))?;
@@ -61,22 +62,28 @@ pub(super) fn run(
     println!("{records} records of {keys} keys resealed in {seconds:.1} s; no signature failed\n");
     print!("{}", table(&rotation));
     write_json(
-        &bench.reports(root),
+        &bench.report_directory(root),
         "rotation",
-        &Results { when: now(), machine: machine::describe(root), keys, store_bytes, rotation },
+        &Results {
+            timestamp: now(),
+            machine: machine::describe(root),
+            keys,
+            store_bytes,
+            rotation,
+        },
     )
 }
 
 fn table(rotation: &Value) -> String {
     let mut text = String::from(
-        "| signatures, one at a time | when | made | median | p99 | longest |\n\
+        "| signatures, one at a time | phase | count | median | p99 | longest |\n\
          |---|---|---|---|---|---|\n",
     );
-    for (signs, with) in [("one_key", "with one key"), ("all_keys", "with all keys in turn")] {
-        for when in ["before", "during"] {
-            let value = |what: &str| rotation[signs][when][what].as_f64().unwrap_or_default();
+    for (series, label) in [("one_key", "with one key"), ("all_keys", "with all keys in turn")] {
+        for phase in ["before", "during"] {
+            let value = |field: &str| rotation[series][phase][field].as_f64().unwrap_or_default();
             text += &format!(
-                "| {with} | {when} | {} | {:.0} µs | {:.0} µs | {:.1} ms |\n",
+                "| {label} | {phase} | {} | {:.0} µs | {:.0} µs | {:.1} ms |\n",
                 value("signatures"),
                 value("p50_us"),
                 value("p99_us"),

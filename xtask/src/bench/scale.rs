@@ -14,8 +14,8 @@ use serde::Serialize;
 use super::Bench;
 use super::cores::Cores;
 use super::engine_process::{EngineSetup, memory_directory};
-use super::figures::{median, now, write_json};
 use super::machine::{self, Machine};
+use super::results::{median, now, write_json};
 use crate::error::Error;
 
 const SIZES: [u64; 4] = [1_000, 10_000, 100_000, 1_000_000];
@@ -26,20 +26,22 @@ const GOAL_SECONDS: f64 = 1.0;
 
 /// Number of keys that provisioning creates, one per algorithm. They count towards the limit of
 /// 1,000,000 keys.
-pub(super) const PROVISIONED: u64 = 2;
+pub(super) const PROVISIONED_KEYS: u64 = 2;
 
 /// A cache that holds all keys, to measure the memory per key.
 const SETTINGS: &str = "key-cache = 2000000";
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
-    sizes: Vec<Size>,
+    sizes: Vec<SizeResult>,
 }
 
+/// The results for one number of keys.
 #[derive(Debug, Serialize)]
-struct Size {
+struct SizeResult {
     keys: u64,
     store_bytes: u64,
     /// From the start of the supervisor to the first signature, once for each round.
@@ -63,10 +65,11 @@ pub(super) fn run(
     setup.await_ready(&mut engine)?;
     setup.client(cores, "provision", &[])?;
 
-    let mut results = Results { when: now(), machine: machine::describe(root), sizes: Vec::new() };
+    let mut results =
+        Results { timestamp: now(), machine: machine::describe(root), sizes: Vec::new() };
     let mut filled = 0;
     for keys in SIZES.into_iter().filter(|keys| *keys <= largest) {
-        let numbered = keys - PROVISIONED;
+        let numbered = keys - PROVISIONED_KEYS;
         setup.client(
             cores,
             "fill",
@@ -91,7 +94,7 @@ pub(super) fn run(
              {all_unsealed_kib} KiB",
             median(first_signature_ms.clone())
         );
-        results.sizes.push(Size {
+        results.sizes.push(SizeResult {
             keys,
             store_bytes,
             first_signature_ms,
@@ -101,7 +104,7 @@ pub(super) fn run(
     }
     drop(engine);
     print!("\n{}", table(&results.sizes));
-    write_json(&bench.reports(root), "scale", &results)
+    write_json(&bench.report_directory(root), "scale", &results)
 }
 
 /// Resident memory of one process.
@@ -114,9 +117,9 @@ pub(super) fn resident_kib(pid: Pid) -> Result<u64, Error> {
     value.ok_or_else(|| Error::LoadReport(format!("no VmRSS in {path}")))
 }
 
-fn table(sizes: &[Size]) -> String {
+fn table(sizes: &[SizeResult]) -> String {
     let mut text = String::from(
-        "| keys | store | start to first signature, median (most) | resident then | resident with \
+        "| keys | store | start to first signature, median (max) | resident then | resident with \
          every key unsealed | per key |\n",
     );
     text += &format!("|{}\n", "---|".repeat(6));

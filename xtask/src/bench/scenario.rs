@@ -75,7 +75,7 @@ impl Unit {
 impl Scenario {
     pub(crate) fn goal(&self, other: Kind) -> Option<f64> {
         if (self.site, other) == (Site::Rsa2048, Kind::GivenHaproxy) && has_ifma() {
-            return Some(RSA_WITH_IFMA);
+            return Some(RSA_GOAL_WITH_IFMA);
         }
         self.goals.iter().find(|(kind, _)| *kind == other).map(|(_, goal)| *goal)
     }
@@ -98,8 +98,8 @@ impl Scenario {
     }
 }
 
-/// The goal for RSA on processors that can make eight signatures at a time.
-const RSA_WITH_IFMA: f64 = 1.5;
+/// The goal for RSA on processors with AVX-512 IFMA, which compute eight signatures in parallel.
+const RSA_GOAL_WITH_IFMA: f64 = 1.5;
 
 fn has_ifma() -> bool {
     std::fs::read_to_string("/proc/cpuinfo").is_ok_and(|text| text.contains("avx512ifma"))
@@ -139,7 +139,7 @@ pub(crate) static HANDSHAKES: [Scenario; 3] = [
     },
 ];
 
-/// nginx with our PKCS#11 library, and with another.
+/// Compares nginx with our PKCS#11 library and with SoftHSM.
 pub(crate) static TOKEN_HANDSHAKES: Scenario = Scenario {
     name: "handshakes-token",
     title: "Full TLS 1.3 handshakes of nginx, ECDSA P-256 in a PKCS#11 token, X25519",
@@ -158,7 +158,8 @@ pub(crate) static RESUMED: [Scenario; 1] = [Scenario {
     goals: &[(Kind::GivenHaproxy, 1.6), (Kind::Nginx, 1.5)],
 }];
 
-const AHEAD_OF_ALL: &[(Kind, f64)] =
+/// The goals for small responses: 1.2 times the rate of nginx and of HAProxy.
+const REQUEST_GOALS: &[(Kind, f64)] =
     &[(Kind::GivenHaproxy, 1.2), (Kind::Nginx, 1.2), (Kind::Haproxy, 1.2)];
 
 pub(crate) static REQUESTS: [Scenario; 2] = [
@@ -168,7 +169,7 @@ pub(crate) static REQUESTS: [Scenario; 2] = [
         unit: Unit::Requests,
         driver: Driver::Wrk { path: "/small", connections: 32 },
         site: Site::P256,
-        goals: AHEAD_OF_ALL,
+        goals: REQUEST_GOALS,
     },
     Scenario {
         name: "requests-http2",
@@ -176,7 +177,7 @@ pub(crate) static REQUESTS: [Scenario; 2] = [
         unit: Unit::Requests,
         driver: Driver::H2load { path: "/small", connections: 8, streams: 32 },
         site: Site::P256,
-        goals: AHEAD_OF_ALL,
+        goals: REQUEST_GOALS,
     },
 ];
 

@@ -18,8 +18,8 @@ use serde_json::Value;
 use super::Bench;
 use super::cores::{Cores, check_accounting, cpu_time};
 use super::engine_process::{EngineSetup, PASSWORD, memory_directory};
-use super::figures::{median, now, round, write_json};
 use super::machine::{self, Machine};
+use super::results::{median, now, round, write_json};
 use super::scale::resident_kib;
 use crate::error::Error;
 use crate::process::Server;
@@ -28,12 +28,13 @@ const SIZES: [u64; 4] = [10, 1_000, 100_000, 1_000_000];
 
 /// The only site that is used to warm up connections and allocators. All others stay cold.
 const WARM_UP_SITE: u64 = 0;
-const WARM_UP: u64 = 200;
+const WARM_UP_HANDSHAKES: u64 = 200;
 
 /// Number of sequential handshakes, each for a site that was not requested before (or for all
 /// sites, if there are fewer). The same number then goes to a few warm sites.
-const COLD: u64 = 2_000;
-const FEW: u64 = 10;
+const COLD_HANDSHAKES: u64 = 2_000;
+/// Number of sites that the warm handshakes use.
+const WARM_SITES: u64 = 10;
 
 /// More sites than the caches of the proxy and the engine hold.
 const CACHE_FILL_SITES: u64 = 60_000;
@@ -43,29 +44,33 @@ const SETTINGS: &str = "max-keys = 1000010\nmax-user-keys = 1000010\n\
                         max-objects = 1000010\nmax-user-objects = 1000010";
 
 /// Goals for a million sites, in milliseconds and in MiB of resident memory.
-const START_MS: f64 = 3000.0;
-const COLD_MS: f64 = 5.0;
-const PROXY_MIB: u64 = 400;
-const ENGINE_MIB: u64 = 300;
+const MAX_START_MS: f64 = 3000.0;
+const MAX_COLD_OVERHEAD_MS: f64 = 5.0;
+const MAX_PROXY_MIB: u64 = 400;
+const MAX_ENGINE_MIB: u64 = 300;
 
 /// How long both programs may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Serialize)]
 struct Results {
-    when: String,
+    #[serde(rename = "when")]
+    timestamp: String,
     machine: Machine,
-    sizes: Vec<Size>,
+    sizes: Vec<SizeResult>,
 }
 
+/// The results for one number of sites.
 #[derive(Debug, Serialize)]
-struct Size {
+struct SizeResult {
     sites: u64,
     /// Seconds spent creating the keys and certificates that the previous size did not have.
-    making_seconds: f64,
+    #[serde(rename = "making_seconds")]
+    creation_seconds: f64,
     rounds: Vec<Round>,
-    /// After one handshake for each site, but at most [`CACHE_FILL_SITES`].
-    full: Resident,
+    /// Memory after one handshake for each site, but at most [`CACHE_FILL_SITES`].
+    #[serde(rename = "full")]
+    with_full_caches: ResidentMemory,
 }
 
 #[derive(Debug, Serialize)]
@@ -73,16 +78,18 @@ struct Round {
     /// From the start of the supervisor and the proxy, at the same time, to the end of the first
     /// handshake.
     first_handshake_ms: f64,
-    started: Resident,
+    /// Memory after the first handshake.
+    #[serde(rename = "started")]
+    after_start: ResidentMemory,
     cold: Latency,
     warm: Latency,
     /// Handshakes for all sites in turn.
-    all_sites: Cost,
+    all_sites: CpuCost,
     /// Handshakes for a few sites.
-    few_sites: Cost,
+    few_sites: CpuCost,
 }
 
-/// Full handshakes, one at a time.
+/// The latency of sequential full handshakes.
 #[derive(Debug, Serialize)]
 struct Latency {
     handshakes: u64,
@@ -92,14 +99,15 @@ struct Latency {
 
 /// CPU time of one handshake, user and system, in all threads of the program.
 #[derive(Debug, Serialize)]
-struct Cost {
+struct CpuCost {
     handshakes: u64,
     proxy_us: f64,
     engine_us: f64,
 }
 
+/// The resident memory of both programs.
 #[derive(Clone, Copy, Debug, Serialize)]
-struct Resident {
+struct ResidentMemory {
     proxy_kib: u64,
     /// Memory of the replica. The supervisor is not included, because it doesn't depend on the
     /// keys.
@@ -117,7 +125,7 @@ struct SitesSetup<'a> {
 }
 
 /// The running proxy and engine. The proxy is dropped first.
-struct Running {
+struct Servers {
     address: SocketAddr,
     proxy: Server,
     engine: Server,
@@ -125,7 +133,7 @@ struct Running {
 
 /// The server names that a load requests.
 #[derive(Clone, Copy)]
-struct Names {
+struct SiteRange {
     from: u64,
     to: u64,
     skip: u64,
@@ -146,35 +154,41 @@ pub(super) fn run(
     setup.engine.client(cores, "provision", &[])?;
     drop(engine);
 
-    let mut results = Results { when: now(), machine: machine::describe(root), sizes: Vec::new() };
+    let mut results =
+        Results { timestamp: now(), machine: machine::describe(root), sizes: Vec::new() };
     let mut created = 0;
     for sites in SIZES.into_iter().filter(|sites| *sites <= largest) {
         let start_time = Instant::now();
         setup.create_sites(created, sites)?;
-        let making_seconds = round(start_time.elapsed().as_secs_f64(), 1);
+        let creation_seconds = round(start_time.elapsed().as_secs_f64(), 1);
         created = sites;
         let mut rounds = Vec::new();
         let mut last = None;
         for _ in 0..bench.rounds {
             // Stop the previous round's programs first, because they share one core.
             drop(last.take());
-            let (running, result) = setup.round(sites, bench.seconds)?;
+            let (servers, result) = setup.round(sites, bench.seconds)?;
             println!("{sites} sites: {}", result.line());
             rounds.push(result);
-            last = Some(running);
+            last = Some(servers);
         }
-        let Some(mut running) = last else { continue };
-        let filling = Names { from: 0, to: sites, skip: 0 };
+        let Some(mut servers) = last else { continue };
+        let all_sites = SiteRange { from: 0, to: sites, skip: 0 };
         setup.load(
-            &mut running,
-            filling,
+            &mut servers,
+            all_sites,
             16,
             &["--count", &sites.min(CACHE_FILL_SITES).to_string()],
         )?;
-        results.sizes.push(Size { sites, making_seconds, rounds, full: setup.resident(&running)? });
+        results.sizes.push(SizeResult {
+            sites,
+            creation_seconds,
+            rounds,
+            with_full_caches: setup.resident(&servers)?,
+        });
         // Written after each size, so that a later failure doesn't lose the results.
         let name = if bench.cluster { "sites-in-cluster" } else { "sites" };
-        write_json(&bench.reports(root), name, &results)?;
+        write_json(&bench.report_directory(root), name, &results)?;
     }
     print!("\n{}", table(&results.sizes));
     Ok(())
@@ -212,27 +226,29 @@ impl<'a> SitesSetup<'a> {
     }
 
     /// Measures programs that have just been started.
-    fn round(&self, sites: u64, seconds: u16) -> Result<(Running, Round), Error> {
-        let (mut running, first_handshake_ms) = self.start()?;
-        let started = self.resident(&running)?;
-        let warm_up = Names { from: WARM_UP_SITE, to: WARM_UP_SITE + 1, skip: 0 };
-        self.load(&mut running, warm_up, 1, &["--count", &WARM_UP.to_string()])?;
+    fn round(&self, sites: u64, seconds: u16) -> Result<(Servers, Round), Error> {
+        let (mut servers, first_handshake_ms) = self.start()?;
+        let after_start = self.resident(&servers)?;
+        let warm_up = SiteRange { from: WARM_UP_SITE, to: WARM_UP_SITE + 1, skip: 0 };
+        self.load(&mut servers, warm_up, 1, &["--count", &WARM_UP_HANDSHAKES.to_string()])?;
 
-        let others = Names { from: WARM_UP_SITE + 1, to: sites, skip: 0 };
-        let count = COLD.min(sites - 1);
-        let cold = self.latency(&mut running, others, count)?;
-        let few = Names { to: others.from + FEW.min(sites - 1), ..others };
-        self.load(&mut running, few, 1, &["--count", &FEW.to_string()])?;
-        let warm = self.latency(&mut running, few, COLD)?;
+        let cold_sites = SiteRange { from: WARM_UP_SITE + 1, to: sites, skip: 0 };
+        let count = COLD_HANDSHAKES.min(sites - 1);
+        let cold = self.latency(&mut servers, cold_sites, count)?;
+        let warm_sites =
+            SiteRange { to: cold_sites.from + WARM_SITES.min(sites - 1), ..cold_sites };
+        self.load(&mut servers, warm_sites, 1, &["--count", &WARM_SITES.to_string()])?;
+        let warm = self.latency(&mut servers, warm_sites, COLD_HANDSHAKES)?;
 
-        let few_sites = self.cost(&mut running, few, seconds)?;
-        let all_sites = self.cost(&mut running, Names { skip: count, ..others }, seconds)?;
-        Ok((running, Round { first_handshake_ms, started, cold, warm, all_sites, few_sites }))
+        let few_sites = self.cost(&mut servers, warm_sites, seconds)?;
+        let all_sites =
+            self.cost(&mut servers, SiteRange { skip: count, ..cold_sites }, seconds)?;
+        Ok((servers, Round { first_handshake_ms, after_start, cold, warm, all_sites, few_sites }))
     }
 
     /// Starts both programs and waits for the first handshake. Returns the milliseconds from the
     /// start to its end.
-    fn start(&self) -> Result<(Running, f64), Error> {
+    fn start(&self) -> Result<(Servers, f64), Error> {
         let address = address::reserve()?;
         let path = |name: &str| self.scratch.join(name);
         let directory = EngineDirectory::new(self.scratch);
@@ -255,22 +271,27 @@ impl<'a> SitesSetup<'a> {
         let start_time = Instant::now();
         let engine = self.engine.start(self.cores)?;
         let proxy = self.cores.on_server(|| Server::start(command, &path("proxy.log")))?;
-        let mut running = Running { address, proxy, engine };
-        let listens = || TcpStream::connect(address).is_ok();
-        running.proxy.await_ready("hsm-proxy", &address, START_TIMEOUT, listens)?;
-        let one = Names { from: WARM_UP_SITE, to: WARM_UP_SITE + 1, skip: 0 };
+        let mut servers = Servers { address, proxy, engine };
+        let is_listening = || TcpStream::connect(address).is_ok();
+        servers.proxy.await_ready("hsm-proxy", &address, START_TIMEOUT, is_listening)?;
+        let warm_up = SiteRange { from: WARM_UP_SITE, to: WARM_UP_SITE + 1, skip: 0 };
         // The proxy may listen before it is connected to the engine.
-        while let Err(error) = self.load(&mut running, one, 1, &["--count", "1"]) {
+        while let Err(error) = self.load(&mut servers, warm_up, 1, &["--count", "1"]) {
             if start_time.elapsed() > START_TIMEOUT {
                 return Err(error);
             }
-            running.check()?;
+            servers.check()?;
         }
-        Ok((running, round(start_time.elapsed().as_secs_f64() * 1000.0, 1)))
+        Ok((servers, round(start_time.elapsed().as_secs_f64() * 1000.0, 1)))
     }
 
-    fn latency(&self, running: &mut Running, names: Names, count: u64) -> Result<Latency, Error> {
-        let report = self.load(running, names, 1, &["--count", &count.to_string()])?;
+    fn latency(
+        &self,
+        servers: &mut Servers,
+        names: SiteRange,
+        count: u64,
+    ) -> Result<Latency, Error> {
+        let report = self.load(servers, names, 1, &["--count", &count.to_string()])?;
         let milliseconds = |quantile: &str| number(&report["latency_ms"], quantile);
         Ok(Latency {
             handshakes: count,
@@ -279,44 +300,49 @@ impl<'a> SitesSetup<'a> {
         })
     }
 
-    fn cost(&self, running: &mut Running, names: Names, seconds: u16) -> Result<Cost, Error> {
-        let times = |running: &Running| {
-            Ok::<_, Error>((cpu_time(running.proxy.pid())?, cpu_time(running.engine.pid())?))
+    fn cost(
+        &self,
+        servers: &mut Servers,
+        names: SiteRange,
+        seconds: u16,
+    ) -> Result<CpuCost, Error> {
+        let times = |servers: &Servers| {
+            Ok::<_, Error>((cpu_time(servers.proxy.pid())?, cpu_time(servers.engine.pid())?))
         };
-        let before = times(running)?;
-        let report = self.load(running, names, 16, &["--duration", &format!("{seconds}s")])?;
-        let after = times(running)?;
+        let before = times(servers)?;
+        let report = self.load(servers, names, 16, &["--duration", &format!("{seconds}s")])?;
+        let after = times(servers)?;
         let handshakes = report["handshakes"].as_u64().unwrap_or_default();
         let per_handshake = |before: Duration, after: Duration| {
             let micros = after.saturating_sub(before).as_secs_f64() * 1e6;
             number(&report, "handshakes").map(|handshakes| round(micros / handshakes, 1))
         };
-        Ok(Cost {
+        Ok(CpuCost {
             handshakes,
             proxy_us: per_handshake(before.0, after.0)?,
             engine_us: per_handshake(before.1, after.1)?,
         })
     }
 
-    fn resident(&self, running: &Running) -> Result<Resident, Error> {
+    fn resident(&self, servers: &Servers) -> Result<ResidentMemory, Error> {
         let engine_kib = resident_kib(self.engine.replica(0)?)?;
-        Ok(Resident { proxy_kib: resident_kib(running.proxy.pid())?, engine_kib })
+        Ok(ResidentMemory { proxy_kib: resident_kib(servers.proxy.pid())?, engine_kib })
     }
 
     /// Makes full handshakes with TLS 1.3 and X25519, all of which must succeed. Returns the report
     /// of hsm-loadtest.
     fn load(
         &self,
-        running: &mut Running,
-        names: Names,
+        servers: &mut Servers,
+        names: SiteRange,
         concurrency: u16,
-        extent: &[&str],
+        limit_args: &[&str],
     ) -> Result<Value, Error> {
         let mut command = Command::new(self.programs.join("hsm-loadtest"));
         command.args(["handshakes", "--json", "-", "--tls", "1.3", "--key-exchange", "x25519"]);
         command.args([
             "--connect",
-            &running.address.to_string(),
+            &servers.address.to_string(),
             "--server-name",
             "site-{}.example",
         ]);
@@ -327,14 +353,14 @@ impl<'a> SitesSetup<'a> {
             "--concurrency",
             &concurrency.to_string(),
         ]);
-        command.args(extent).arg("--ca").arg(self.scratch.join("sites-ca.pem"));
+        command.args(limit_args).arg("--ca").arg(self.scratch.join("sites-ca.pem"));
         command.stdin(Stdio::null()).stderr(Stdio::null());
         let output = self.cores.on_client(|| {
             command
                 .output()
                 .map_err(|source| Error::Start { program: "hsm-loadtest".to_owned(), source })
         })?;
-        running.check()?;
+        servers.check()?;
         let report: Value = serde_json::from_slice(&output.stdout).map_err(|error| {
             Error::LoadReport(format!("{error}; it exited with {}", output.status))
         })?;
@@ -347,7 +373,7 @@ impl<'a> SitesSetup<'a> {
     }
 }
 
-impl Running {
+impl Servers {
     /// Fails if either program has exited.
     fn check(&mut self) -> Result<(), Error> {
         for (name, server) in [("hsm-proxy", &mut self.proxy), ("hsm-engine", &mut self.engine)] {
@@ -373,7 +399,7 @@ impl Round {
     }
 }
 
-impl Cost {
+impl CpuCost {
     fn sum(&self) -> f64 {
         self.proxy_us + self.engine_us
     }
@@ -384,7 +410,7 @@ fn number(value: &Value, name: &str) -> Result<f64, Error> {
 }
 
 /// Formats the medians of all rounds, and whether the goals for a million sites are met.
-fn table(sizes: &[Size]) -> String {
+fn table(sizes: &[SizeResult]) -> String {
     let mut text = String::from(
         "| sites | start to first handshake | cold, median (p99) | warm | CPU with all sites, \
          proxy + engine | with few | \
@@ -394,8 +420,9 @@ fn table(sizes: &[Size]) -> String {
     for size in sizes {
         let median_of =
             |select: fn(&Round) -> f64| median(size.rounds.iter().map(select).collect());
-        let resident = |select: fn(&Resident) -> u64| {
-            size.rounds.iter().map(|round| select(&round.started)).max().unwrap_or_default() / 1024
+        let resident = |select: fn(&ResidentMemory) -> u64| {
+            size.rounds.iter().map(|round| select(&round.after_start)).max().unwrap_or_default()
+                / 1024
         };
         text += &format!(
             "| {} | {:.0} ms | {:.2} ms ({:.2} ms) | {:.2} ms ({:.2} ms) | {:.0} + {:.0} µs | \
@@ -413,8 +440,8 @@ fn table(sizes: &[Size]) -> String {
             median_of(|round| round.few_sites.engine_us),
             resident(|resident| resident.proxy_kib),
             resident(|resident| resident.engine_kib),
-            size.full.proxy_kib / 1024,
-            size.full.engine_kib / 1024,
+            size.with_full_caches.proxy_kib / 1024,
+            size.with_full_caches.engine_kib / 1024,
         );
     }
     let Some(last) = sizes.last() else { return text };
@@ -423,11 +450,20 @@ fn table(sizes: &[Size]) -> String {
     let verdicts = [
         (
             "start to first handshake below 3 s",
-            median_of(|round| round.first_handshake_ms) < START_MS,
+            median_of(|round| round.first_handshake_ms) < MAX_START_MS,
         ),
-        ("a cold handshake less than 5 ms above a warm one (medians)", cold_overhead < COLD_MS),
-        ("the proxy below 400 MiB with full caches", last.full.proxy_kib < PROXY_MIB * 1024),
-        ("the engine below 300 MiB with full caches", last.full.engine_kib < ENGINE_MIB * 1024),
+        (
+            "a cold handshake less than 5 ms above a warm one (medians)",
+            cold_overhead < MAX_COLD_OVERHEAD_MS,
+        ),
+        (
+            "the proxy below 400 MiB with full caches",
+            last.with_full_caches.proxy_kib < MAX_PROXY_MIB * 1024,
+        ),
+        (
+            "the engine below 300 MiB with full caches",
+            last.with_full_caches.engine_kib < MAX_ENGINE_MIB * 1024,
+        ),
     ];
     text += &format!("\nWith {} sites (the goals are for 1,000,000):\n", last.sites);
     for (goal, met) in verdicts {
@@ -440,28 +476,28 @@ fn table(sizes: &[Size]) -> String {
 mod tests {
     use super::*;
 
-    fn size(first_handshake_ms: f64, cold_ms: f64, engine_kib: u64) -> Size {
+    fn size(first_handshake_ms: f64, cold_ms: f64, engine_kib: u64) -> SizeResult {
         let latency = |p50_ms| Latency { handshakes: 1, p50_ms, p99_ms: 9.0 };
-        let cost = || Cost { handshakes: 1, proxy_us: 150.0, engine_us: 30.0 };
-        let resident = |engine_kib| Resident { proxy_kib: 64 * 1024, engine_kib };
+        let cost = || CpuCost { handshakes: 1, proxy_us: 150.0, engine_us: 30.0 };
+        let resident = |engine_kib| ResidentMemory { proxy_kib: 64 * 1024, engine_kib };
         let round = Round {
             first_handshake_ms,
-            started: resident(1024),
+            after_start: resident(1024),
             cold: latency(cold_ms),
             warm: latency(1.0),
             all_sites: cost(),
             few_sites: cost(),
         };
-        Size {
+        SizeResult {
             sites: 1_000_000,
-            making_seconds: 1.0,
+            creation_seconds: 1.0,
             rounds: vec![round],
-            full: resident(engine_kib),
+            with_full_caches: resident(engine_kib),
         }
     }
 
     #[test]
-    fn each_goal_is_judged_by_its_own_figure() {
+    fn each_goal_is_checked_independently() {
         assert!(!table(&[size(2999.0, 5.9, 299 * 1024)]).contains("not met"));
         for missed in [size(3000.0, 2.0, 0), size(1.0, 6.0, 0), size(1.0, 2.0, 300 * 1024)] {
             assert_eq!(table(&[missed]).matches("**not met**").count(), 1);

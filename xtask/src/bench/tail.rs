@@ -7,18 +7,18 @@ use std::time::Duration;
 use rustix::process::{Signal, kill_process};
 use serde::Serialize;
 
-use super::client::{Client, Work};
-use super::figures::{median, round};
+use super::client::{Client, LoadResult};
 use super::peers::{Cluster, Kind, Peer, Settings};
+use super::results::{median, round};
 use super::scenario::{HANDSHAKES, Scenario};
 use crate::error::Error;
 use crate::process::Server;
 
-/// Fraction of the proxy's highest rate at which engines are disturbed.
-const SHARE: f64 = 0.7;
+/// Fraction of the proxy's maximum rate at which faults are injected.
+const FAULT_LOAD_FRACTION: f64 = 0.7;
 
 /// Fraction of nginx's highest rate at which both are compared.
-const SHARE_OF_NGINX: f64 = 0.6;
+const NGINX_LOAD_FRACTION: f64 = 0.6;
 
 /// Duration of each load, in seconds. A fault begins after three seconds, and a freeze lasts five.
 const SECONDS: u16 = 10;
@@ -51,11 +51,11 @@ struct Round {
 
 /// The ratio of two latencies of the same round, and its goal.
 pub(crate) struct TailRatio {
-    pub(crate) what: &'static str,
+    pub(crate) description: &'static str,
     pub(crate) goal: f64,
     pub(crate) median: f64,
-    pub(crate) least: f64,
-    pub(crate) most: f64,
+    pub(crate) min: f64,
+    pub(crate) max: f64,
 }
 
 impl Tail {
@@ -93,18 +93,20 @@ impl Tail {
             };
             let ours = saturation(peers, Kind::Ours)?;
             let nginx = saturation(peers, Kind::Nginx)?;
-            let mut at_one_rate = |kind| {
+            let mut run_at_fixed_rate = |kind| {
                 let peer = find_peer(peers, kind)?;
-                client.start_at_rate(scenario, peer, nginx * SHARE_OF_NGINX, SECONDS)?.finish(peer)
+                client
+                    .start_at_rate(scenario, peer, nginx * NGINX_LOAD_FRACTION, SECONDS)?
+                    .finish(peer)
             };
-            let nginx_work = at_one_rate(Kind::Nginx)?;
-            let our_work = at_one_rate(Kind::Ours)?;
+            let nginx_result = run_at_fixed_rate(Kind::Nginx)?;
+            let our_result = run_at_fixed_rate(Kind::Ours)?;
             let mut run_with_fault = |fault: &dyn Fn() -> Result<(), Error>| {
                 load_with_fault(
                     client,
                     scenario,
                     find_peer(peers, Kind::Ours)?,
-                    ours * SHARE,
+                    ours * FAULT_LOAD_FRACTION,
                     fault,
                 )
             };
@@ -116,15 +118,15 @@ impl Tail {
             let flood = flood(settings, &cluster)?;
             let flooded = run_with_fault(&|| Ok(()))?;
             drop(flood);
-            let quantile_ms = |work: &Work, select: fn(&super::figures::Latency) -> f64| {
-                work.latency.as_ref().map_or(0.0, select)
+            let quantile_ms = |result: &LoadResult, select: fn(&super::results::Latency) -> f64| {
+                result.latency.as_ref().map_or(0.0, select)
             };
             let result = Round {
                 ours_per_second: ours,
                 nginx_per_second: nginx,
                 ours_p99_ms: quantile_ms(&baseline, |latency| latency.p99_ms),
-                ours_at_nginx_rate_p99_ms: quantile_ms(&our_work, |latency| latency.p99_ms),
-                nginx_p99_ms: quantile_ms(&nginx_work, |latency| latency.p99_ms),
+                ours_at_nginx_rate_p99_ms: quantile_ms(&our_result, |latency| latency.p99_ms),
+                nginx_p99_ms: quantile_ms(&nginx_result, |latency| latency.p99_ms),
                 ours_p999_ms: quantile_ms(&baseline, |latency| latency.p999_ms),
                 frozen_p999_ms: quantile_ms(&frozen, |latency| latency.p999_ms),
                 killed_p999_ms: quantile_ms(&killed, |latency| latency.p999_ms),
@@ -146,17 +148,17 @@ impl Tail {
     }
 
     pub(crate) fn ratios(&self) -> Vec<TailRatio> {
-        let ratio = |what, goal, select: fn(&Round) -> f64| {
+        let ratio = |description, goal, select: fn(&Round) -> f64| {
             let per_round: Vec<f64> =
                 self.rounds.iter().map(select).filter(|ratio| ratio.is_finite()).collect();
-            let least = per_round.iter().copied().fold(f64::INFINITY, f64::min);
-            let most = per_round.iter().copied().fold(0.0, f64::max);
+            let min = per_round.iter().copied().fold(f64::INFINITY, f64::min);
+            let max = per_round.iter().copied().fold(0.0, f64::max);
             TailRatio {
-                what,
+                description,
                 goal,
                 median: round(median(per_round), 3),
-                least: round(least, 3),
-                most: round(most, 3),
+                min: round(min, 3),
+                max: round(max, 3),
             }
         };
         vec![
@@ -182,10 +184,10 @@ impl Tail {
     /// Formats a table for the terminal.
     pub(crate) fn table(&self) -> String {
         let line = |ratio: TailRatio| {
-            let TailRatio { what, goal, median, least, most } = ratio;
+            let TailRatio { description, goal, median, min, max } = ratio;
             let verdict = if median <= goal { "is met" } else { "is NOT met" };
             format!(
-                "{median:.2} {what} ({least:.2} to {most:.2}): the goal of at most {goal:.2} \
+                "{median:.2} {description} ({min:.2} to {max:.2}): the goal of at most {goal:.2} \
                  {verdict}\n"
             )
         };
@@ -204,12 +206,12 @@ fn load_with_fault(
     peer: &mut Peer,
     rate: f64,
     fault: &dyn Fn() -> Result<(), Error>,
-) -> Result<Work, Error> {
+) -> Result<LoadResult, Error> {
     let load = client.start_at_rate(scenario, peer, rate, SECONDS)?;
     std::thread::sleep(FAULT_DELAY);
     let injected = fault();
-    let work = load.finish(peer)?;
-    injected.map(|()| work)
+    let result = load.finish(peer)?;
+    injected.map(|()| result)
 }
 
 /// Stops engine 0 for [`FREEZE_DURATION`].

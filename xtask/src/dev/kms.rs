@@ -11,14 +11,14 @@ use crate::kms_stack::{KmsStack, REGION};
 
 /// Runs until a signal arrives or a program exits, then stops all programs.
 pub(super) fn serve(mut stack: KmsStack, programs: &Path) -> Result<(), Error> {
-    let greeting = greeting(&stack, programs)?;
+    let banner = banner(&stack, programs)?;
     let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGCHLD])?;
     stack.check()?;
-    print!("{}\n{greeting}\n\n{}", stack.greeting, stack.ready_line);
+    print!("{}\n{banner}\n\n{}", stack.banner, stack.ready_line);
     signals.forever().take_while(|signal| *signal == SIGCHLD).try_for_each(|_| stack.check())
 }
 
-fn greeting(stack: &KmsStack, programs: &Path) -> Result<String, Error> {
+fn banner(stack: &KmsStack, programs: &Path) -> Result<String, Error> {
     let AccessKey { id, secret } = AccessKey::read(&stack.cluster.access_key("kms")?)?;
     let token = AccessKey::read(&stack.cluster.access_key("transit")?)?.secret;
     Ok(format!(

@@ -34,7 +34,7 @@ pub(super) fn run(programs: &Path, machines: u8) -> Result<(), Error> {
     let functions = cluster.path("functions");
     let text = shell_functions(&cluster, &programs.canonicalize()?);
     std::fs::write(&functions, text).map_err(Error::file(&functions))?;
-    println!("{}", greeting(&cluster));
+    println!("{}", banner(&cluster));
     for line in BufReader::new(control).split(b'\n') {
         match String::from_utf8_lossy(&line?).trim() {
             "quit" => break,
@@ -96,7 +96,7 @@ handshakes() {{
     )
 }
 
-fn greeting(cluster: &Cluster) -> String {
+fn banner(cluster: &Cluster) -> String {
     let root = cluster.path("");
     let root = root.display();
     format!(

@@ -97,11 +97,11 @@ impl<'a> Builder<'a> {
             }
         }
         // Panic messages contain source paths. Those of the workspace are already relative.
-        let renamed =
+        let remapped =
             [format!("{}=/cargo", home.display()), format!("{}=/target", directory.display())];
-        let rustflags = renamed.iter().map(|pair| format!("--remap-path-prefix={pair}"));
+        let rustflags = remapped.iter().map(|pair| format!("--remap-path-prefix={pair}"));
         let rustflags: Vec<_> = rustflags.chain(flags.iter().cloned()).collect();
-        let cflags = renamed.map(|pair| format!("-ffile-prefix-map={pair}"));
+        let cflags = remapped.map(|pair| format!("-ffile-prefix-map={pair}"));
 
         let mut path = self.tools.clone().into_os_string();
         path.push(":");
@@ -127,7 +127,7 @@ pub(super) fn groups() -> [Vec<&'static str>; 3] {
     [others.collect(), vec![LIBRARY], vec!["hsm-proxy"]]
 }
 
-pub(super) fn provide_standard_library(architecture: Architecture) -> Result<(), Error> {
+pub(super) fn ensure_standard_library(architecture: Architecture) -> Result<(), Error> {
     let target = architecture.rust_target();
     let mut rustc = Command::new("rustc");
     rustc.args(["--print", "target-libdir", "--target", &target]);
@@ -142,5 +142,5 @@ pub(super) fn provide_standard_library(architecture: Architecture) -> Result<(),
 /// Installs a requirements file into a Python virtual environment. Returns its `bin` directory.
 pub(super) fn from_pypi(requirements: &Path, environment: &Path) -> Result<PathBuf, Error> {
     let requirements = format!("--requirement={}", requirements.display());
-    tools::pypi::provide_in(environment, &["--only-binary=:all:", &requirements])
+    tools::pypi::install_into(environment, &["--only-binary=:all:", &requirements])
 }

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use super::architecture::Architecture;
 use super::revision::Revision;
 use super::tree::Contents;
-use super::{Format, build, files, pack, sums, tarball};
+use super::{Format, build, checksums, files, pack, tarball};
 use crate::error::Error;
 use crate::process::run;
 use crate::tools;
@@ -26,7 +26,7 @@ const TOOLS: [(&str, &str); 5] = [
 const EXTRA_PACKAGES: &str = "--include=systemd,curl,busybox,logrotate,rpm";
 
 pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<(), Error> {
-    let sums = sums::verify(out)?;
+    let checksums = checksums::verify(out)?;
     if !rustix::process::geteuid().is_root() {
         return Err(Error::CheckNeedsRoot);
     }
@@ -50,7 +50,7 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
         "boot.sh tarball.sh",
         "boot.sh without-systemd.sh",
     ];
-    if Architecture::HOST != Architecture::Arm64 && sums.contains("_arm64.tar") {
+    if Architecture::HOST != Architecture::Arm64 && checksums.contains("_arm64.tar") {
         tools::program("qemu-aarch64", "qemu-user")?;
         tools::program("/usr/aarch64-linux-gnu/lib/libc.so.6", "libc6-arm64-cross")?;
         tools::program("ip", "iproute2")?;
@@ -81,14 +81,14 @@ fn bootstrap(revision: &Revision, suite: &str) -> Result<PathBuf, Error> {
     if !root.is_dir() {
         println!("== debootstrap {suite}");
         let scratch = revision.scratch()?;
-        let unfinished = scratch.path().join("root");
-        files::make_directory(&unfinished)?;
+        let temporary = scratch.path().join("root");
+        files::make_directory(&temporary)?;
         // Use a mount namespace, so that a failure leaves no mounts behind.
         let mut debootstrap = Command::new("unshare");
         debootstrap.args(["--mount", "debootstrap", "--variant=minbase", EXTRA_PACKAGES, suite]);
-        debootstrap.arg(&unfinished).args(std::env::var_os("DEBIAN_MIRROR"));
+        debootstrap.arg(&temporary).args(std::env::var_os("DEBIAN_MIRROR"));
         run(debootstrap, "debootstrap")?;
-        fs::rename(&unfinished, &root).map_err(Error::file(&root))?;
+        fs::rename(&temporary, &root).map_err(Error::file(&root))?;
     }
     Ok(root)
 }

@@ -84,7 +84,7 @@ impl Crates {
             let Crate { license, manifest_path, .. } = &self.0[id];
             notices += &format!("{id}: {}\n", license.as_deref().unwrap_or("see below"));
             let directory = manifest_path.with_file_name("");
-            for file in files::below(&directory)?.iter().filter(|file| is_notice(file)) {
+            for file in files::list_recursively(&directory)?.iter().filter(|file| is_notice(file)) {
                 let headings = texts.entry(files::read(&directory.join(file))?).or_default();
                 headings.push(format!("==== {id}: {}\n", file.display()));
             }

@@ -25,7 +25,7 @@ pub(super) fn build(contents: &Contents, package: &Package, out: &Path) -> Resul
     contents.lay_out(package, Format::Deb, &root)?;
     write_changelog(revision, package.name, &root)?;
 
-    let installed = files::below(&root)?;
+    let installed = files::list_recursively(&root)?;
     let mut kibibytes = 0;
     for file in &installed {
         kibibytes += root.join(file).metadata()?.len().div_ceil(1024);
@@ -78,8 +78,8 @@ fn control(contents: &Contents, package: &Package, kibibytes: u64) -> Result<Str
         ("Priority", "optional"),
         ("Description", &description.replace('\n', "\n ")),
     ];
-    let given = fields.iter().filter(|(_, value)| !value.is_empty());
-    Ok(given.map(|(field, value)| format!("{field}: {value}\n")).collect())
+    let non_empty = fields.iter().filter(|(_, value)| !value.is_empty());
+    Ok(non_empty.map(|(field, value)| format!("{field}: {value}\n")).collect())
 }
 
 fn write_changelog(revision: &Revision, name: &str, root: &Path) -> Result<(), Error> {

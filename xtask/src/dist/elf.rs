@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::package;
-use crate::cargo::file_of;
+use crate::cargo::artifact_name;
 use crate::error::Error;
 use crate::process::{output_of, run};
 
@@ -32,7 +32,7 @@ impl LibraryRequirements {
 
 /// Copies the programs of all packages without their symbols.
 pub(super) fn strip(from: &Path, to: &Path) -> Result<(), Error> {
-    for name in package::crates().map(file_of) {
+    for name in package::crates().map(artifact_name) {
         let source = from.join(name);
         source.metadata().map_err(Error::file(&source))?;
         let mut strip = Command::new("strip");

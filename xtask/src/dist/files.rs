@@ -36,13 +36,13 @@ pub(super) fn compress(path: &Path) -> Result<(), Error> {
 }
 
 /// Returns the sorted relative paths of all files below a directory.
-pub(super) fn below(directory: &Path) -> Result<Vec<PathBuf>, Error> {
+pub(super) fn list_recursively(directory: &Path) -> Result<Vec<PathBuf>, Error> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).map_err(Error::file(directory))? {
         let entry = entry?;
         let name = PathBuf::from(entry.file_name());
         if entry.file_type()?.is_dir() {
-            files.extend(below(&entry.path())?.iter().map(|file| name.join(file)));
+            files.extend(list_recursively(&entry.path())?.iter().map(|file| name.join(file)));
         } else {
             files.push(name);
         }

@@ -3,13 +3,13 @@
 use super::files;
 use super::revision::Revision;
 use crate::cargo::LIBRARY;
-use crate::cargo::file_of;
+use crate::cargo::artifact_name;
 use crate::error::Error;
 
 pub(super) struct Package {
     pub(super) name: &'static str,
     pub(super) summary: &'static str,
-    /// In lines of at most 78 columns.
+    /// The description, in lines of at most 78 columns.
     pub(super) description: &'static str,
     /// The crates whose programs it holds.
     pub(super) crates: &'static [&'static str],
@@ -83,7 +83,7 @@ pub(super) const ALL: &[Package] = &[
 impl Package {
     /// The file names of its programs and libraries.
     pub(super) fn binaries(&self) -> impl Iterator<Item = &'static str> {
-        self.crates.iter().copied().map(file_of)
+        self.crates.iter().copied().map(artifact_name)
     }
 
     /// Returns a maintainer script from deploy/packaging/ for dpkg or rpm. It does nothing unless
@@ -122,7 +122,7 @@ mod tests {
         let mut units: Vec<_> =
             ALL.iter().flat_map(|package| package.units).map(PathBuf::from).collect();
         units.sort();
-        assert_eq!(units, files::below(&source("docs/systemd")).unwrap());
+        assert_eq!(units, files::list_recursively(&source("docs/systemd")).unwrap());
         assert_eq!(crates().collect::<BTreeSet<_>>(), crate::release::PACKAGES.into());
         for sample in ALL.iter().flat_map(|package| package.samples) {
             assert!(source(sample).is_file(), "{sample}");

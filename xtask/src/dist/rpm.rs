@@ -38,7 +38,7 @@ pub(super) fn build(contents: &Contents, package: &Package, out: &Path) -> Resul
     contents.lay_out(package, Format::Rpm, &root)?;
     files::write(&top.join("package.spec"), spec(contents.revision, package, &root)?, 0o644)?;
     let mut rpmbuild = contents.revision.command("rpmbuild");
-    // HOME keeps the user's own macros out.
+    // Override HOME, so that the user's own macros are not loaded.
     rpmbuild.current_dir(top).env("HOME", top).stdout(Stdio::null());
     rpmbuild.args(["-bb", "--quiet", "--nodeps", "package.spec"]);
     rpmbuild.arg(format!("--target={}-linux", contents.architecture.gnu()));
@@ -74,7 +74,9 @@ fn spec(revision: &Revision, package: &Package, root: &Path) -> Result<String, E
     lines.extend(scripts);
     lines.push(format!("%files\n%defattr(-,root,root)\n/usr/share/doc/{name}"));
     lines.extend(package.configuration.iter().map(|directory| format!("%dir /etc/{directory}")));
-    for file in files::below(root)?.iter().filter(|file| !file.starts_with("usr/share/doc")) {
+    for file in
+        files::list_recursively(root)?.iter().filter(|file| !file.starts_with("usr/share/doc"))
+    {
         let kind = if file.starts_with("etc") { "%config(noreplace) " } else { "" };
         lines.push(format!("{kind}/{}", file.display()));
     }

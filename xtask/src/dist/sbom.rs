@@ -33,7 +33,7 @@ pub(super) fn write(contents: &Contents, out: &Path) -> Result<(), Error> {
             component["purl"] = json!(format!("pkg:cargo/{}", id.replace('+', "%2B")));
         }
         if let Some(license) = &krate.license {
-            // Old crates write MIT/Apache-2.0.
+            // Old crates use a slash for `OR`, as in `MIT/Apache-2.0`.
             component["licenses"] = json!([{ "expression": license.replace('/', " OR ") }]);
         }
         components.push(component);
@@ -41,7 +41,7 @@ pub(super) fn write(contents: &Contents, out: &Path) -> Result<(), Error> {
     }
     let mut rustc = Command::new("rustc");
     rustc.arg("--version");
-    let bill = json!({
+    let sbom = json!({
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "version": 1,
@@ -59,5 +59,5 @@ pub(super) fn write(contents: &Contents, out: &Path) -> Result<(), Error> {
         "components": components,
         "dependencies": dependencies,
     });
-    files::write(&out.join(contents.file_name("hsm", "cdx.json")), format!("{bill:#}\n"), 0o644)
+    files::write(&out.join(contents.file_name("hsm", "cdx.json")), format!("{sbom:#}\n"), 0o644)
 }

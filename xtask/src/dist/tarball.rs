@@ -26,7 +26,7 @@ pub(super) fn build(contents: &Contents, out: &Path) -> Result<(), Error> {
     tar.args(["--numeric-owner", "--use-compress-program=gzip --no-name"]);
     tar.arg(format!("--mtime=@{}", revision.epoch));
     tar.arg("--file").arg(out.join(contents.file_name("hsm", "tar.gz")));
-    tar.args(files::below(scratch.path())?);
+    tar.args(files::list_recursively(scratch.path())?);
     run(tar, "tar")
 }
 

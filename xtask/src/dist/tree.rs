@@ -51,7 +51,8 @@ impl<'a> Contents<'a> {
                 self.library(binary, format, &prefix)?;
             } else {
                 self.program(binary, format, &prefix)?;
-                // Servers are in section 8. That also keeps hsm-kms apart from `hsm kms`.
+                // Servers are in section 8. That also avoids a name conflict between the pages of
+                // hsm-kms and `hsm kms`.
                 self.manual(binary, if package.units.is_empty() { "1" } else { "8" }, &prefix)?;
             }
         }
@@ -102,15 +103,15 @@ impl<'a> Contents<'a> {
     }
 
     fn manual(&self, program: &str, section: &str, prefix: &Path) -> Result<(), Error> {
-        let written = self.revision.scratch()?;
+        let output_directory = self.revision.scratch()?;
         let mut man = Command::new(self.native.join(program));
-        man.arg("man").arg(written.path());
+        man.arg("man").arg(output_directory.path());
         output_of(man)?;
         let pages = prefix.join(format!("share/man/man{section}"));
-        for page in files::below(written.path())? {
+        for page in files::list_recursively(output_directory.path())? {
             // The programs generate section 1, in the title and in references to subcommands.
             let title = format!(".TH {}", page.with_extension("").display());
-            let text = files::read(&written.path().join(&page))?
+            let text = files::read(&output_directory.path().join(&page))?
                 .replace(&format!("{title} 1"), &format!("{title} {section}"))
                 .replace("(1)\n", &format!("({section})\n"));
             files::write(&pages.join(page.with_extension(section)), text, 0o644)?;

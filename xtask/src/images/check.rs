@@ -13,7 +13,7 @@ use crate::tools;
 
 const KUBERNETES: [&str; 4] = ["helm", "kubectl", "kube-apiserver", "kube-controller-manager"];
 
-const FROM_DEBIAN: [(&str, &str); 5] = [
+const DEBIAN_TOOLS: [(&str, &str); 5] = [
     ("shellcheck", "shellcheck"),
     ("mmdebstrap", "mmdebstrap"),
     ("apt-ftparchive", "apt-utils"),
@@ -32,11 +32,13 @@ const LINTERS: [&str; 5] = [
 
 pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Result<(), Error> {
     let directory = images.join("check");
-    provide(workspace, &directory)?;
-    let own = ["python/bin", "kubernetes/bin"].map(|programs| directory.join(programs));
+    ensure_installed(workspace, &directory)?;
+    let tool_directories =
+        ["python/bin", "kubernetes/bin"].map(|programs| directory.join(programs));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let path = std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)))
-        .map_err(io::Error::other)?;
+    let path =
+        std::env::join_paths(tool_directories.into_iter().chain(std::env::split_paths(&path)))
+            .map_err(io::Error::other)?;
     for line in LINTERS {
         println!("$ {line}");
         let mut shell = Command::new("sh");
@@ -53,9 +55,9 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
 }
 
 /// Installs missing tools: Debian packages system-wide, and everything else in `directory`.
-fn provide(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
-    tools::for_hosts()?;
-    FROM_DEBIAN.into_iter().try_for_each(|(name, package)| tools::program(name, package))?;
+fn ensure_installed(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
+    tools::require_host_tools()?;
+    DEBIAN_TOOLS.into_iter().try_for_each(|(name, package)| tools::program(name, package))?;
     std::fs::create_dir_all(directory).map_err(Error::file(directory))?;
     let install = |line: &str| {
         println!("xtask: in {}: {line}", directory.display());
@@ -76,7 +78,7 @@ fn provide(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
         )?;
     }
     if !directory.join("python/bin/cfn-lint").exists() {
-        tools::pypi::provide_in(&directory.join("python"), &["cfn-lint==1.64.0"])?;
+        tools::pypi::install_into(&directory.join("python"), &["cfn-lint==1.64.0"])?;
     }
     if !directory.join("debian").exists() {
         install("sh \"$SOURCE/tests/e2e/tests/deploy/debian.sh\" \"$PWD/debian\"")?;

@@ -14,19 +14,18 @@ pub(super) struct Packages {
     directory: PathBuf,
     architecture: String,
     files: Vec<String>,
-    /// The hint for the error about a missing package.
-    advice: &'static str,
+    /// The hint in the error about a missing package.
+    hint: &'static str,
 }
 
 impl Packages {
     pub(super) fn new(
         directory: &Path,
         architecture: &str,
-        advice: &'static str,
+        hint: &'static str,
     ) -> Result<Self, Error> {
-        let entries = fs::read_dir(directory).map_err(|error| {
-            Error::Images(format!("{}: {error}; {advice}", directory.display()))
-        })?;
+        let entries = fs::read_dir(directory)
+            .map_err(|error| Error::Images(format!("{}: {error}; {hint}", directory.display())))?;
         let suffixes = [format!("_{architecture}.deb"), "_all.deb".to_owned()];
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         let files =
@@ -35,7 +34,7 @@ impl Packages {
             directory: directory.to_owned(),
             architecture: architecture.to_owned(),
             files,
-            advice,
+            hint,
         })
     }
 
@@ -56,7 +55,7 @@ impl Packages {
         let found: Vec<_> = self.files.iter().filter(|file| file.starts_with(&prefix)).collect();
         let problem = match found[..] {
             [file] => return Ok(self.directory.join(file)),
-            [] => format!("no {name}_VERSION_{}.deb: {}", self.architecture, self.advice),
+            [] => format!("no {name}_VERSION_{}.deb: {}", self.architecture, self.hint),
             _ => format!("several versions of {name}: remove all but one"),
         };
         Err(Error::Images(format!("{} has {problem}", self.directory.display())))

@@ -27,8 +27,8 @@ pub(super) fn imports_of(directory: &Path) -> Result<Vec<Import>, Error> {
     let exported = exported_by(&tokens(&root)?);
     let mut imports = Vec::new();
     for file in source_files(&source)? {
-        let within = file.strip_prefix(&source).unwrap_or(&file);
-        let module = module_of(within);
+        let relative = file.strip_prefix(&source).unwrap_or(&file);
+        let module = module_of(relative);
         let Some(from) = module.first().cloned() else { continue };
         let mut paths = Vec::new();
         collect(&tokens(&file)?, &module, &mut paths);

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::front::Front;
+use super::deployment::Deployment;
 use super::{Finding, Severity, Target};
 use crate::error::Error;
 use crate::tools::pypi;
@@ -22,12 +22,12 @@ pub(super) struct Sslyze {
 impl Sslyze {
     /// Installs sslyze below `directory`, unless it is there already. If that fails, prints the
     /// reason and returns `None`.
-    pub(super) fn provide(directory: &Path) -> Result<Option<Self>, Error> {
+    pub(super) fn ensure_installed(directory: &Path) -> Result<Option<Self>, Error> {
         let environment = directory.join("sslyze");
         let program = environment.join("bin/sslyze");
         if !program.is_file() {
             println!("xtask: installing {VERSION} into {}", environment.display());
-            if let Err(error) = pypi::provide_in(&environment, &[VERSION]) {
+            if let Err(error) = pypi::install_into(&environment, &[VERSION]) {
                 println!("xtask: sslyze is skipped, it can't be installed: {error}");
                 return Ok(None);
             }
@@ -37,10 +37,14 @@ impl Sslyze {
 
     /// Runs the scan, which also compares the proxy with Mozilla's guidelines. The report stays in
     /// the directory.
-    pub(super) fn scan(&self, front: &Front, target: Target) -> Result<Vec<Finding>, Error> {
+    pub(super) fn scan(
+        &self,
+        deployment: &Deployment,
+        target: Target,
+    ) -> Result<Vec<Finding>, Error> {
         let file = super::report_file(&self.reports, &format!("sslyze-{}.json", target.name()))?;
         let mut command = Command::new(&self.program);
-        command.arg("--json_out").arg(&file).arg("--certinfo_ca_file").arg(front.ca());
+        command.arg("--json_out").arg(&file).arg("--certinfo_ca_file").arg(deployment.ca());
         // The guidelines imply some checks; these are additional.
         command.args([
             "--early_data",
@@ -49,7 +53,7 @@ impl Sslyze {
             "--mozilla_config",
             target.preset(),
         ]);
-        command.arg(front.server(target)).stdin(Stdio::null());
+        command.arg(deployment.server(target)).stdin(Stdio::null());
         // sslyze also exits with an error if the guidelines are not met, so rely on its output.
         let output = command.output().map_err(|source| Error::Start {
             program: self.program.display().to_string(),
@@ -63,40 +67,81 @@ impl Sslyze {
     }
 }
 
-/// The checks: scan command, field of its result, the bad value, and the severity.
-const CHECKS: [(&str, &str, Bad, Severity); 13] = [
-    ("ssl_2_0_cipher_suites", "is_tls_version_supported", Bad::If(true), Severity::Critical),
-    ("ssl_3_0_cipher_suites", "is_tls_version_supported", Bad::If(true), Severity::High),
-    ("tls_1_0_cipher_suites", "is_tls_version_supported", Bad::If(true), Severity::Medium),
-    ("tls_1_1_cipher_suites", "is_tls_version_supported", Bad::If(true), Severity::Medium),
-    ("tls_1_3_cipher_suites", "is_tls_version_supported", Bad::If(false), Severity::Medium),
-    ("heartbleed", "is_vulnerable_to_heartbleed", Bad::If(true), Severity::Critical),
-    ("openssl_ccs_injection", "is_vulnerable_to_ccs_injection", Bad::If(true), Severity::High),
-    ("robot", "robot_result", Bad::IfStartsWith("VULNERABLE"), Severity::High),
-    ("tls_compression", "supports_compression", Bad::If(true), Severity::High),
+/// The checks: scan command, field of its result, the failure condition, and the severity.
+const CHECKS: [(&str, &str, FailureCondition, Severity); 13] = [
+    (
+        "ssl_2_0_cipher_suites",
+        "is_tls_version_supported",
+        FailureCondition::Equals(true),
+        Severity::Critical,
+    ),
+    (
+        "ssl_3_0_cipher_suites",
+        "is_tls_version_supported",
+        FailureCondition::Equals(true),
+        Severity::High,
+    ),
+    (
+        "tls_1_0_cipher_suites",
+        "is_tls_version_supported",
+        FailureCondition::Equals(true),
+        Severity::Medium,
+    ),
+    (
+        "tls_1_1_cipher_suites",
+        "is_tls_version_supported",
+        FailureCondition::Equals(true),
+        Severity::Medium,
+    ),
+    (
+        "tls_1_3_cipher_suites",
+        "is_tls_version_supported",
+        FailureCondition::Equals(false),
+        Severity::Medium,
+    ),
+    (
+        "heartbleed",
+        "is_vulnerable_to_heartbleed",
+        FailureCondition::Equals(true),
+        Severity::Critical,
+    ),
+    (
+        "openssl_ccs_injection",
+        "is_vulnerable_to_ccs_injection",
+        FailureCondition::Equals(true),
+        Severity::High,
+    ),
+    ("robot", "robot_result", FailureCondition::StartsWith("VULNERABLE"), Severity::High),
+    ("tls_compression", "supports_compression", FailureCondition::Equals(true), Severity::High),
     (
         "session_renegotiation",
         "is_vulnerable_to_client_renegotiation_dos",
-        Bad::If(true),
+        FailureCondition::Equals(true),
         Severity::Medium,
     ),
-    ("tls_1_3_early_data", "supports_early_data", Bad::If(true), Severity::Medium),
-    ("session_renegotiation", "supports_secure_renegotiation", Bad::If(false), Severity::Low),
-    ("tls_fallback_scsv", "supports_fallback_scsv", Bad::If(false), Severity::Low),
+    ("tls_1_3_early_data", "supports_early_data", FailureCondition::Equals(true), Severity::Medium),
+    (
+        "session_renegotiation",
+        "supports_secure_renegotiation",
+        FailureCondition::Equals(false),
+        Severity::Low,
+    ),
+    ("tls_fallback_scsv", "supports_fallback_scsv", FailureCondition::Equals(false), Severity::Low),
 ];
 
+/// The result values for which a check fails.
 #[derive(Clone, Copy)]
-enum Bad {
-    If(bool),
-    IfStartsWith(&'static str),
+enum FailureCondition {
+    Equals(bool),
+    StartsWith(&'static str),
 }
 
-impl Bad {
-    /// Whether this value is bad; `None` if it is of the wrong type.
-    fn is(self, value: &Value) -> Option<bool> {
+impl FailureCondition {
+    /// Returns whether this value fails the check, or `None` if it has the wrong type.
+    fn matches(self, value: &Value) -> Option<bool> {
         match self {
-            Self::If(bad) => Some(value.as_bool()? == bad),
-            Self::IfStartsWith(bad) => Some(value.as_str()?.starts_with(bad)),
+            Self::Equals(bad) => Some(value.as_bool()? == bad),
+            Self::StartsWith(bad) => Some(value.as_str()?.starts_with(bad)),
         }
     }
 }
@@ -114,6 +159,7 @@ struct ServerScan {
     scan_result: Option<Commands>,
 }
 
+/// The result of each of sslyze's scan commands.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Commands {
@@ -133,18 +179,19 @@ struct Commands {
 
 /// Reads the JSON. Fails if a check was not made or its result is not where it is expected.
 fn parse(text: &str) -> Result<Vec<Finding>, Error> {
-    let invalid = |what: &str| Error::ScanReport(format!("sslyze: {what}"));
+    let invalid = |reason: &str| Error::ScanReport(format!("sslyze: {reason}"));
     let output: Output = serde_json::from_str(text).map_err(|error| invalid(&error.to_string()))?;
     let scan = output.server_scan_results.into_iter().next().ok_or_else(|| invalid("no server"))?;
     let Some(result) = scan.scan_result.filter(|_| scan.scan_status == "COMPLETED") else {
         return Err(invalid(&format!("the scan is not completed: {}", scan.scan_status)));
     };
     let result = serde_json::to_value(result).map_err(|error| invalid(&error.to_string()))?;
-    let checks = CHECKS.iter().map(|(command, member, bad, severity)| {
-        let value = &result[command]["result"][member];
-        let is_bad = bad.is(value).ok_or_else(|| invalid(&format!("no {member} of {command}")))?;
-        let severity = if is_bad { *severity } else { Severity::Ok };
-        Ok(Finding { id: (*command).to_owned(), severity, finding: format!("{member}: {value}") })
+    let checks = CHECKS.iter().map(|(command, field, bad, severity)| {
+        let value = &result[command]["result"][field];
+        let failed =
+            bad.matches(value).ok_or_else(|| invalid(&format!("no {field} of {command}")))?;
+        let severity = if failed { *severity } else { Severity::Ok };
+        Ok(Finding { id: (*command).to_owned(), severity, finding: format!("{field}: {value}") })
     });
     checks.collect()
 }
@@ -158,9 +205,9 @@ fn guidelines(text: &str) -> Result<Vec<Finding>, Error> {
         let finding = "met".to_owned();
         return Ok(vec![Finding { id: "mozilla".to_owned(), severity: Severity::Ok, finding }]);
     }
-    let points =
+    let violations =
         verdict.lines().filter_map(|line| line.trim().strip_prefix("* ")?.split_once(": "));
-    let findings: Vec<_> = points
+    let findings: Vec<_> = violations
         .map(|(id, finding)| Finding {
             id: format!("mozilla {id}"),
             severity: Severity::Medium,
@@ -175,12 +222,12 @@ mod tests {
     use super::*;
 
     /// Returns a scan without findings.
-    fn good() -> Value {
+    fn clean_scan() -> Value {
         let mut scan = serde_json::json!({ "scan_status": "COMPLETED", "scan_result": {} });
-        for (command, member, bad, _) in CHECKS {
-            scan["scan_result"][command]["result"][member] = match bad {
-                Bad::If(bad) => (!bad).into(),
-                Bad::IfStartsWith(_) => "NOT_VULNERABLE_NO_ORACLE".into(),
+        for (command, field, bad, _) in CHECKS {
+            scan["scan_result"][command]["result"][field] = match bad {
+                FailureCondition::Equals(bad) => (!bad).into(),
+                FailureCondition::StartsWith(_) => "NOT_VULNERABLE_NO_ORACLE".into(),
             };
         }
         serde_json::json!({ "server_scan_results": [scan] })
@@ -188,21 +235,21 @@ mod tests {
 
     #[test]
     fn each_bad_value_is_reported_and_a_missing_check_is_an_error() {
-        let findings = parse(&good().to_string()).unwrap();
+        let findings = parse(&clean_scan().to_string()).unwrap();
         assert!(findings.iter().all(|finding| finding.severity == Severity::Ok));
-        for (index, (command, member, bad, severity)) in CHECKS.iter().enumerate() {
-            let mut json = good();
+        for (index, (command, field, bad, severity)) in CHECKS.iter().enumerate() {
+            let mut json = clean_scan();
             let value =
-                &mut json["server_scan_results"][0]["scan_result"][command]["result"][member];
+                &mut json["server_scan_results"][0]["scan_result"][command]["result"][field];
             *value = match bad {
-                Bad::If(bad) => (*bad).into(),
-                Bad::IfStartsWith(bad) => format!("{bad}_WEAK_ORACLE").into(),
+                FailureCondition::Equals(bad) => (*bad).into(),
+                FailureCondition::StartsWith(bad) => format!("{bad}_WEAK_ORACLE").into(),
             };
             assert_eq!(parse(&json.to_string()).unwrap()[index].severity, *severity, "{command}");
             json["server_scan_results"][0]["scan_result"][command] = Value::Null;
             assert!(matches!(parse(&json.to_string()), Err(Error::ScanReport(_))), "{command}");
         }
-        let mut json = good();
+        let mut json = clean_scan();
         json["server_scan_results"][0]["scan_status"] = "ERROR_NO_CONNECTIVITY".into();
         assert!(parse(&json.to_string()).is_err());
     }
@@ -210,7 +257,7 @@ mod tests {
     #[test]
     fn numbers_of_an_rsa_key_are_skipped() {
         let key = format!(r#""scan_result":{{"certificate_info":{{"n":{}}},"#, "9".repeat(617));
-        let json = good().to_string().replace(r#""scan_result":{"#, &key);
+        let json = clean_scan().to_string().replace(r#""scan_result":{"#, &key);
         assert_eq!(parse(&json).unwrap().len(), CHECKS.len());
     }
 

@@ -3,23 +3,23 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::front::Front;
+use super::deployment::Deployment;
 use super::{Finding, Target};
 use crate::error::Error;
 
 /// The lowest exit status that means a failed scan; lower ones count the findings.
-const FIRST_ERROR: i32 = 242;
+const MIN_ERROR_STATUS: i32 = 242;
 
 /// Runs the scan, which takes minutes. The report stays in the directory `reports`.
 pub(super) fn scan(
     program: &Path,
     reports: &Path,
-    front: &Front,
+    deployment: &Deployment,
     target: Target,
 ) -> Result<Vec<Finding>, Error> {
     let file = super::report_file(reports, &format!("testssl-{}.json", target.name()))?;
     let mut command = Command::new(program);
-    command.arg("--jsonfile").arg(&file).arg("--add-ca").arg(front.ca());
+    command.arg("--jsonfile").arg(&file).arg("--add-ca").arg(deployment.ca());
     command.args([
         "--warnings",
         "off",
@@ -31,11 +31,11 @@ pub(super) fn scan(
         "--nodns",
         "none",
     ]);
-    command.arg(front.server(target)).stdin(Stdio::null()).stdout(Stdio::null());
+    command.arg(deployment.server(target)).stdin(Stdio::null()).stdout(Stdio::null());
     let status = command
         .status()
         .map_err(|source| Error::Start { program: program.display().to_string(), source })?;
-    if status.code().is_none_or(|code| code >= FIRST_ERROR) {
+    if status.code().is_none_or(|code| code >= MIN_ERROR_STATUS) {
         return Err(Error::Failed { what: format!("testssl.sh of {}", target.name()), status });
     }
     parse(&std::fs::read_to_string(&file).map_err(Error::file(&file))?)
@@ -67,15 +67,15 @@ mod tests {
             })
         };
         let suite = item("TLS1", "OK", "not offered");
-        let whole = serde_json::json!([suite, item("scanTime", "INFO", "249")]).to_string();
-        let findings = parse(&whole).unwrap();
+        let complete = serde_json::json!([suite, item("scanTime", "INFO", "249")]).to_string();
+        let findings = parse(&complete).unwrap();
         assert_eq!((findings.len(), findings[0].severity), (2, Severity::Ok));
-        for half in [
+        for partial in [
             serde_json::json!([suite]),
             serde_json::json!([suite, item("scanTime", "WARN", "Scan interrupted")]),
             serde_json::json!([item("TLS1", "AWFUL", "offered"), item("scanTime", "INFO", "249")]),
         ] {
-            assert!(matches!(parse(&half.to_string()), Err(Error::ScanReport(_))), "{half}");
+            assert!(matches!(parse(&partial.to_string()), Err(Error::ScanReport(_))), "{partial}");
         }
     }
 }

@@ -106,8 +106,8 @@ impl Artifact {
             let full_name = format!("{binary}::{name}");
             let mut conditions = Conditions::default();
             if ignored.contains(&name) {
-                conditions = Conditions::parse(reason(&report, &name)).map_err(|wrong| {
-                    Error::IgnoreReason { test: full_name, wrong: wrong.into() }
+                conditions = Conditions::parse(reason(&report, &name)).map_err(|clause| {
+                    Error::IgnoreReason { test: full_name, clause: clause.into() }
                 })?;
             } else if SECOND_TIER_PREFIXES.iter().any(|prefix| full_name.starts_with(prefix)) {
                 conditions.tier = Tier::Second;

@@ -1,4 +1,4 @@
-//! Decides which tests run, which are skipped and which are left out, and reports that.
+//! Decides which tests run, which are skipped and which are excluded, and reports that.
 
 use super::catalog::TestCase;
 use super::conditions::Tier;
@@ -14,7 +14,8 @@ pub(super) struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// The requirements that are known before the tests are built. Those of named tests are not.
+    /// Returns the requirements that are known before the tests are built. For tests that are
+    /// selected by name, they are known only afterwards.
     pub(super) fn known_needs(&self) -> Vec<&'static Requirement> {
         match (self.names, self.second_tier) {
             ([], true) => Requirement::all().collect(),
@@ -52,16 +53,16 @@ pub(super) struct Plan<'a> {
     skipped: Vec<&'a TestCase>,
     unmet: Vec<&'static Requirement>,
     /// Tests whose names match, but whose tier is not selected.
-    left_out: Vec<&'a TestCase>,
+    excluded: Vec<&'a TestCase>,
 }
 
 impl<'a> Plan<'a> {
     pub(super) fn new(tests: &'a [TestCase], selection: &Selection<'_>) -> Self {
-        let (tests, left_out) = tests
+        let (tests, excluded) = tests
             .iter()
             .filter(|test| selection.matches(test))
             .partition(|test| selection.includes(test.conditions.tier));
-        Self { tests, left_out, ..Self::default() }
+        Self { tests, excluded, ..Self::default() }
     }
 
     /// The tests to run.
@@ -78,9 +79,9 @@ impl<'a> Plan<'a> {
 
     /// Skips the tests that have one of these requirements.
     pub(super) fn skip(&mut self, unmet: &[&'static Requirement]) {
-        let can_not_run =
+        let has_unmet_requirement =
             |test: &mut &TestCase| test.conditions.needs.iter().any(|need| unmet.contains(need));
-        self.skipped.extend(self.tests.extract_if(.., can_not_run));
+        self.skipped.extend(self.tests.extract_if(.., has_unmet_requirement));
         self.unmet.extend(unmet);
     }
 
@@ -109,15 +110,15 @@ impl<'a> Plan<'a> {
         format!("{} passed, 0 failed, {} skipped", self.tests.len(), self.skipped.len())
     }
 
-    /// Says how many tests were not selected, and how to run them.
-    pub(super) fn left_out(&self) -> String {
+    /// Reports how many tests were not selected, and how to run them.
+    pub(super) fn excluded(&self) -> String {
         let mut text = String::new();
         for (tier, what, command) in [
             (Tier::Manual, "manual tests", "cargo xtask test --manual NAME"),
             (Tier::First, "tests of the first tier", "cargo xtask test"),
             (Tier::Second, "tests of the second tier", "cargo xtask test --all"),
         ] {
-            let count = self.left_out.iter().filter(|test| test.conditions.tier == tier).count();
+            let count = self.excluded.iter().filter(|test| test.conditions.tier == tier).count();
             if count > 0 {
                 text += &format!("xtask: left out {count} {what}; to run them: {command}\n");
             }
@@ -162,14 +163,14 @@ mod tests {
     }
 
     #[test]
-    fn the_two_tiers_add_up_to_all_and_share_no_test() {
+    fn the_two_tiers_are_disjoint_and_cover_all_tests() {
         let tests = catalog();
         let [first, remaining, all] =
             [FIRST, REMAINING, ALL].map(|selection| Plan::new(&tests, &selection));
         assert_eq!(selected(&first), ["plain"]);
         assert_eq!(selected(&remaining), ["long", "upstream", "hosts"]);
         assert_eq!(selected(&all), [selected(&first), selected(&remaining)].concat());
-        assert!(first.left_out().ends_with(
+        assert!(first.excluded().ends_with(
             "left out 3 tests of the second tier; to run them: cargo xtask test --all\n"
         ));
         assert!(FIRST.has_doc_tests() && !REMAINING.has_doc_tests());

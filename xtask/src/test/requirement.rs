@@ -176,7 +176,7 @@ impl Requirement {
         }
     }
 
-    /// Says what is missing, or how to get it.
+    /// Describes what is missing, or how to get it.
     pub(super) fn advice(&self) -> String {
         match self.kind {
             Kind::Programs { packages, .. } | Kind::Modules { packages, .. } => {
@@ -225,7 +225,7 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
     }
     for need in missing {
         match need.kind {
-            Kind::Pypi => report(pypi::provide(workspace.target())),
+            Kind::Pypi => report(pypi::ensure_installed(workspace.target())),
             Kind::KmsClients => report(pypi::kms::programs(workspace.target()).map(drop)),
             _ => {}
         }
@@ -258,17 +258,17 @@ mod tests {
     #[test]
     fn every_program_that_tests_use_has_a_requirement() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let mut looked_for = BTreeSet::new();
+        let mut used_programs = BTreeSet::new();
         for member in ["tests", "keycore", "cli", "proxy", "certs", "loadtest", "frontends"] {
-            add_programs(&root.join(member), &mut looked_for);
+            add_programs(&root.join(member), &mut used_programs);
         }
         for expected in ["age", "openssl", "strace", "wrk"] {
             assert!(
-                looked_for.contains(expected),
-                "the tests moved: {expected} is not found in {looked_for:?}"
+                used_programs.contains(expected),
+                "the tests moved: {expected} is not found in {used_programs:?}"
             );
         }
-        for program in looked_for {
+        for program in used_programs {
             let known = Requirement::all().any(|need| need.provides().contains(&&*program))
                 || ASSUMED.contains(&&*program);
             assert!(known, "{program} is in no requirement");

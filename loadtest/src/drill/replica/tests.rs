@@ -71,11 +71,15 @@ async fn restart_is_detected_when_a_new_process_accepts() {
     let engine = FakeEngine::start();
     let replica = engine.replica();
     let pid = replica.process().unwrap().pid();
-    let soon = || Instant::now() + Duration::from_millis(30);
-    assert_eq!(replica.wait_for_restart(pid, soon()).await, None, "the PID is unchanged");
-    assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, Some(pid));
+    let short_deadline = || Instant::now() + Duration::from_millis(30);
+    assert_eq!(replica.wait_for_restart(pid, short_deadline()).await, None, "the PID is unchanged");
+    assert_eq!(replica.wait_for_restart(pid + 1, short_deadline()).await, Some(pid));
     std::fs::remove_file(engine.socket()).unwrap();
-    assert_eq!(replica.wait_for_restart(pid + 1, soon()).await, None, "the socket is missing");
+    assert_eq!(
+        replica.wait_for_restart(pid + 1, short_deadline()).await,
+        None,
+        "the socket is missing"
+    );
 }
 
 #[test]
@@ -88,21 +92,21 @@ fn a_listener_that_is_not_an_engine_is_rejected() {
     // This test listens at the socket, but is not an engine.
     let _listening = std::os::unix::net::UnixListener::bind(&socket).unwrap();
     let refused = replica.process();
-    let own = i32::try_from(std::process::id()).unwrap();
+    let own_pid = i32::try_from(std::process::id()).unwrap();
     assert!(
-        matches!(&refused, Err(ReplicaError::OtherListens { pid, .. }) if *pid == own),
+        matches!(&refused, Err(ReplicaError::OtherListens { pid, .. }) if *pid == own_pid),
         "{refused:?}"
     );
 }
 
 /// The environment variable that passes the socket path to the helper test below.
-const SOCKET_OUTSIDE: &str = "HSM_TEST_SOCKET_OF_ANOTHER_CONTAINER";
+const SOCKET_ENV_VAR: &str = "HSM_TEST_SOCKET_OF_ANOTHER_CONTAINER";
 
 /// Looks for the engine from inside another container.
 #[test]
 #[ignore = "helper"]
 fn find_engine_from_another_container() {
-    let socket = std::env::var_os(SOCKET_OUTSIDE).expect("another test starts this one");
+    let socket = std::env::var_os(SOCKET_ENV_VAR).expect("another test starts this one");
     let refused = Replica::listening_at(Path::new(&socket), 0).process();
     assert!(matches!(refused, Err(ReplicaError::Elsewhere { .. })), "{refused:?}");
 }
@@ -116,7 +120,7 @@ fn an_engine_in_another_container_is_reported() {
     let run = |flags: &[&str], program: &Path, arguments: &[&str]| {
         let mut command = std::process::Command::new("unshare");
         command.args(flags).args(["--pid", "--fork", "--kill-child", "--mount-proc"]);
-        command.arg(program).args(arguments).env(SOCKET_OUTSIDE, &socket).output()
+        command.arg(program).args(arguments).env(SOCKET_ENV_VAR, &socket).output()
     };
     let flag_sets: [&[&str]; 2] = [&[], &["--user", "--map-root-user"]];
     let allowed = flag_sets.into_iter().find(|flags| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use hsm_loadtest::{Report, RoundReport, human};
+use hsm_loadtest::{Report, RoundReport, format_duration};
 use serde::Serialize;
 
 use super::engines::ChosenEngine;
@@ -134,5 +134,5 @@ impl fmt::Display for DrillReport {
 }
 
 fn show(ms: f64) -> String {
-    human(Duration::from_secs_f64(ms / 1e3))
+    format_duration(Duration::from_secs_f64(ms / 1e3))
 }

@@ -54,7 +54,7 @@ pub(crate) fn run(target: &Target, kind: Kind, duration: Duration) -> Result<(),
         match target.connect() {
             Ok(stream) => {
                 stats.connections += 1;
-                // Reconnect whatever the result.
+                // Reconnect regardless of the result.
                 let _result = attack(stream, kind, deadline, &mut stats.bytes);
             }
             Err(_) => stats.failed_connections += 1,
@@ -87,14 +87,14 @@ fn attack(mut stream: Stream, kind: Kind, deadline: Instant, bytes: &mut u64) ->
             *bytes += frames.len() as u64;
             batch += 1;
         }
-        let wrote = would_block(stream.conn.write_tls(&mut stream.sock))?;
+        let written = would_block(stream.conn.write_tls(&mut stream.sock))?;
         let read = would_block(stream.conn.read_tls(&mut stream.sock))?;
         if read == Some(0) {
             return Ok(());
         }
         stream.conn.process_new_packets().map_err(io::Error::other)?;
         while matches!(stream.conn.reader().read(&mut sink), Ok(1..)) {}
-        if wrote.is_none() && read.is_none() {
+        if written.is_none() && read.is_none() {
             std::thread::sleep(PAUSE);
         }
     }

@@ -49,7 +49,7 @@ impl Target {
         Self { from, ..self }
     }
 
-    /// Connects and makes the handshake.
+    /// Connects and completes the TLS handshake.
     pub(crate) fn connect(&self) -> io::Result<Stream> {
         let name = ServerName::DnsName("localhost".try_into().map_err(io::Error::other)?);
         let mut tls =

@@ -22,12 +22,12 @@ struct Arguments {
     /// A configuration of hsm-proxy; `[hsm]` is ignored.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The key of all its sites, PEM.
+    /// The private key of all sites, in PEM.
     #[arg(long, value_name = "PEM")]
     key: PathBuf,
 }
 
-/// One key. It is used for every certificate with its public key.
+/// A key source with a single key, which signs for every certificate that has its public key.
 struct KeyFile(Arc<dyn SigningKey>);
 
 impl KeyFile {

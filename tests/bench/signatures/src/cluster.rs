@@ -44,7 +44,7 @@ pub(crate) fn provision(engine: &Engine) -> BenchResult<()> {
     Ok(())
 }
 
-/// Label of the key for an algorithm.
+/// Returns the label of the key for an algorithm.
 pub(crate) fn label(algorithm: Algorithm) -> &'static str {
     match algorithm {
         Algorithm::P256 => "p256",

@@ -82,18 +82,18 @@ fn last_signature(client: &mut Client, key: SpkiSha256, since: Instant) -> Bench
     Err("a deleted key is still signing".into())
 }
 
-/// Runs `work` for each client on its own thread, and `meanwhile` on the current one.
+/// Runs `task` for each client on its own thread, and `foreground` on the current one.
 fn run_concurrently<T: Send, U>(
     clients: &mut [Client],
-    work: impl Fn(&mut Client) -> BenchResult<T> + Sync,
-    meanwhile: impl FnOnce() -> U,
+    task: impl Fn(&mut Client) -> BenchResult<T> + Sync,
+    foreground: impl FnOnce() -> U,
 ) -> BenchResult<(Vec<T>, U)> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = clients
             .iter_mut()
-            .map(|client| scope.spawn(|| work(client).map_err(|error| error.to_string())))
+            .map(|client| scope.spawn(|| task(client).map_err(|error| error.to_string())))
             .collect();
-        let local_result = meanwhile();
+        let local_result = foreground();
         let results = threads
             .into_iter()
             .map(|thread| Ok(thread.join().map_err(|_| "a client panicked")??));

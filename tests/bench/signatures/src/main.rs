@@ -1,8 +1,9 @@
 //! Requests signatures from an engine, or computes them locally, for `cargo xtask bench engine` to
 //! compare. Never shipped.
 //!
-//! Each command prints one line of JSON, or one per turn. xtask pins it to cores, schedules its
-//! turns and measures its CPU time.
+//! Each command prints one line of JSON. Some run in turns: time slices that xtask requests on
+//! stdin, so that it can interleave the signers that it compares. These print one line per turn.
+//! xtask also pins the program to cores and measures its CPU time.
 
 mod cluster;
 mod library;
@@ -142,7 +143,7 @@ enum Command {
     },
 }
 
-/// Where an engine listens, and how to log in there.
+/// An engine's socket and the credentials for it.
 #[derive(Debug, Clone, Args)]
 struct Engine {
     #[arg(long)]
@@ -179,9 +180,9 @@ fn main() -> ExitCode {
 }
 
 fn run(command: &Command) -> BenchResult<Value> {
-    let done = |()| json!({});
+    let empty_report = |()| json!({});
     match command {
-        Command::Provision(engine) => cluster::provision(engine).map(done),
+        Command::Provision(engine) => cluster::provision(engine).map(empty_report),
         Command::Load { engine, algorithm, seconds, in_flight, timed } => {
             let pipeline = Pipeline::open(engine)?;
             let mut pipeline = if *timed { pipeline.timed() } else { pipeline };
@@ -189,25 +190,25 @@ fn run(command: &Command) -> BenchResult<Value> {
             let mut turn = |time| Ok(json!({ "signatures": pipeline.run_for(time, *in_flight)? }));
             match seconds {
                 Some(seconds) => turn(Duration::from_secs(*seconds)),
-                None => take_turns(turn),
+                None => run_turns(turn),
             }
         }
         Command::Raw { algorithm } => {
             let key = RawKey::generate(*algorithm)?;
-            take_turns(|time| {
+            run_turns(|time| {
                 let (signatures, cpu) = key.run_for(time)?;
                 Ok(json!({ "signatures": signatures, "cpu_seconds": cpu.as_secs_f64() }))
             })
         }
         Command::Library { library, pin, algorithm, threads } => {
             let mut signers = Signers::new(library, pin, *algorithm, *threads)?;
-            take_turns(|time| signers.run_for(time))
+            run_turns(|time| signers.run_for(time))
         }
         Command::Searches { engine, library, keys } => searches::measure(engine, library, *keys),
         Command::Latency { engine, algorithm, count } => latency(engine, *algorithm, *count),
-        Command::Fill { engine, from, to } => cluster::fill(engine, *from..*to).map(done),
-        Command::Sites { engine, sites } => sites::create(engine, sites).map(done),
-        Command::First { engine, number } => pipeline::first(engine, *number).map(done),
+        Command::Fill { engine, from, to } => cluster::fill(engine, *from..*to).map(empty_report),
+        Command::Sites { engine, sites } => sites::create(engine, sites).map(empty_report),
+        Command::First { engine, number } => pipeline::first(engine, *number).map(empty_report),
         Command::Rotate { engine, seconds } => {
             rotation::rotate(engine, Duration::from_secs(*seconds))
         }
@@ -215,12 +216,12 @@ fn run(command: &Command) -> BenchResult<Value> {
             machines::commits(engine, others, Duration::from_secs(*seconds))
         }
         Command::Revocations { engine, others } => machines::revocations(engine, others),
-        Command::Touch { engine, keys } => pipeline::touch(engine, *keys).map(done),
+        Command::Touch { engine, keys } => pipeline::touch(engine, *keys).map(empty_report),
     }
 }
 
 /// Runs one turn per line of stdin. Each line gives the turn's duration in milliseconds.
-fn take_turns(mut turn: impl FnMut(Duration) -> BenchResult<Value>) -> BenchResult<Value> {
+fn run_turns(mut turn: impl FnMut(Duration) -> BenchResult<Value>) -> BenchResult<Value> {
     let mut turns = 0;
     for line in std::io::stdin().lines() {
         println!("{}", turn(Duration::from_millis(line?.trim().parse()?))?);
@@ -236,7 +237,7 @@ fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> BenchResult<V
     let mut pipeline = Pipeline::open(engine)?;
     let raw = RawKey::generate(algorithm)?;
     pipeline.select(cluster::label(algorithm), algorithm)?;
-    let [mut by_engine, mut by_raw, mut added] = [const { Vec::new() }; 3];
+    let [mut engine_times, mut raw_times, mut overheads] = [const { Vec::new() }; 3];
     for turn in 0..count + count / 10 {
         let started = Instant::now();
         pipeline.sign_once()?;
@@ -245,9 +246,9 @@ fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> BenchResult<V
         raw.sign()?;
         let raw = started.elapsed().as_secs_f64();
         if turn >= count / 10 {
-            by_engine.push(engine);
-            by_raw.push(raw);
-            added.push(engine - raw);
+            engine_times.push(engine);
+            raw_times.push(raw);
+            overheads.push(engine - raw);
         }
     }
     let micros = |samples: &mut Vec<f64>| {
@@ -255,9 +256,9 @@ fn latency(engine: &Engine, algorithm: Algorithm, count: usize) -> BenchResult<V
         samples[samples.len() / 2] * 1e6
     };
     Ok(json!({
-        "engine_us": micros(&mut by_engine),
-        "raw_us": micros(&mut by_raw),
-        "added_us": micros(&mut added),
+        "engine_us": micros(&mut engine_times),
+        "raw_us": micros(&mut raw_times),
+        "added_us": micros(&mut overheads),
         "count": count
     }))
 }

@@ -36,7 +36,7 @@ impl Pipeline {
         Ok(pipeline)
     }
 
-    /// Also requests how long each signature took, as the proxy does.
+    /// Also requests the timing of each signature, as the proxy does.
     pub(crate) fn timed(mut self) -> Self {
         self.timed = true;
         self

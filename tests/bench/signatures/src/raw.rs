@@ -10,9 +10,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::{Algorithm, BenchResult, pipeline};
 
-/// Signatures between two readings of the clock.
+/// Number of signatures between two checks of the deadline.
 const BATCH: u64 = 16;
 
+/// A private key that signs in this process, without an engine.
 pub(crate) enum RawKey {
     P256(EcdsaKeyPair),
     Rsa(RsaKeyPair),

@@ -16,9 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for a rotation.
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
-const BEFORE: u8 = 0;
-const DURING: u8 = 1;
-const AFTER: u8 = 2;
+const BEFORE_ROTATION: u8 = 0;
+const DURING_ROTATION: u8 = 1;
+const AFTER_ROTATION: u8 = 2;
 
 /// The latencies of signatures before the rotation and during it.
 #[derive(Default)]
@@ -49,8 +49,8 @@ impl Latencies {
 pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
     let keys = cluster::all_keys(engine)?;
     let mut admin = cluster::admin(engine)?;
-    let one = keys.get(..1).ok_or("there are no keys")?;
-    let phase = AtomicU8::new(BEFORE);
+    let single_key = keys.get(..1).ok_or("there are no keys")?;
+    let phase = AtomicU8::new(BEFORE_ROTATION);
     thread::scope(|scope| {
         let sign = |keys| {
             let phase = &phase;
@@ -58,11 +58,11 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
                 sign_until_done(engine, keys, phase).map_err(|error| error.to_string())
             })
         };
-        let hot = sign(one);
+        let hot = sign(single_key);
         let cold = sign(&keys);
         let rotated = (|| {
             thread::sleep(before);
-            phase.store(DURING, Ordering::SeqCst);
+            phase.store(DURING_ROTATION, Ordering::SeqCst);
             let started = Instant::now();
             let status = admin.call(&RotateClusterKey)?;
             let records = resealing(&status).ok_or("the rotation did not start")?;
@@ -74,7 +74,7 @@ pub(crate) fn rotate(engine: &Engine, before: Duration) -> BenchResult<Value> {
             }
             Ok((started.elapsed(), records))
         })();
-        phase.store(AFTER, Ordering::SeqCst);
+        phase.store(AFTER_ROTATION, Ordering::SeqCst);
         let latencies =
             [hot, cold].map(|signer| signer.join().map_err(|_| "a signer panicked".to_owned()));
         let [hot, cold] = latencies.map(|latencies| latencies.and_then(|latencies| latencies));

@@ -11,11 +11,11 @@ use super::{Container, Mount, Specification, unpack};
 use crate::namespaces::Namespaces;
 use crate::{Finished, run, tool};
 
-const SHIPPED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker");
+const DOCKER_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker");
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ComposeFile {
     services: BTreeMap<String, Service>,
     secrets: BTreeMap<String, Secret>,
     volumes: BTreeMap<String, Option<()>>,
@@ -60,9 +60,9 @@ struct Service {
 /// The Compose project: its images, volumes and network, in a temporary directory.
 #[derive(Debug)]
 pub struct Project {
-    file: File,
+    file: ComposeFile,
     network: Namespaces,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Project {
@@ -73,23 +73,25 @@ impl Project {
     /// If the file has an unknown key.
     pub fn prepare() -> Self {
         tool::require_privileged();
-        let folder = tempfile::tempdir().expect("a temporary directory");
-        run(Command::new("cp").args(["-a", SHIPPED]).arg(folder.path().join("docker"))).success();
-        let text = fs::read_to_string(folder.path().join("docker/compose.yaml")).expect("a copy");
-        let file: File =
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        run(Command::new("cp").args(["-a", DOCKER_DIRECTORY]).arg(directory.path().join("docker")))
+            .success();
+        let text =
+            fs::read_to_string(directory.path().join("docker/compose.yaml")).expect("a copy");
+        let file: ComposeFile =
             serde_saphyr::from_str(&text).expect("compose.yaml has only supported keys");
         // Services find each other by name. Here they share one network, so all names are local.
         let names: Vec<_> = file.services.keys().map(String::as_str).collect();
-        fs::write(folder.path().join("hosts"), format!("127.0.0.1 {}\n", names.join(" ")))
+        fs::write(directory.path().join("hosts"), format!("127.0.0.1 {}\n", names.join(" ")))
             .expect("a writable directory");
         let network = Namespaces::with_shell(&["--net", "--uts"]);
         network.in_network(&["ip", "link", "set", "lo", "up"]);
-        Self { file, network, folder }
+        Self { file, network, directory }
     }
 
     /// The directory for relative paths in the file: the copy of the repository's root.
     pub fn root(&self) -> &Path {
-        self.folder.path()
+        self.directory.path()
     }
 
     /// Starts a service of the file.
@@ -123,7 +125,7 @@ impl Project {
     fn mounts(&self, name: &str, image: &Path) -> Vec<Mount> {
         let service = &self.file.services[name];
         let docker = self.root().join("docker");
-        // A new volume is a copy of what the image has at its path.
+        // As in Docker, a new volume starts with the image's content at the mount point.
         let volume = |name: &str, to: &Path| {
             let volume = self.root().join(name);
             if !volume.exists() {

@@ -20,7 +20,7 @@ for program; do
     for library in $(ldd "$program" | grep -o '/[^ ]*'); do install -D "$library" ".$library"; done
 done"#;
 
-/// Returns the root of an image, which is unpacked below `folder` on first use.
+/// Returns the root of an image, which is unpacked below `directory` on first use.
 ///
 /// `cargo xtask images --check` passes its images in `HSM_E2E_IMAGES`. Otherwise a substitute is
 /// built from the workspace's programs, because building packages is too slow for every test run.
@@ -28,11 +28,11 @@ done"#;
 ///
 /// # Panics
 ///
-/// If `cargo xtask images` makes no image of this name.
-pub fn unpack(reference: &str, folder: &Path) -> PathBuf {
+/// If `cargo xtask images` builds no image of this name.
+pub fn unpack(reference: &str, directory: &Path) -> PathBuf {
     let (repository, tag) = reference.rsplit_once(':').expect("an image with a tag");
     let name = repository.rsplit('/').next().unwrap_or(repository);
-    let bundle = folder.join(format!("image-{name}"));
+    let bundle = directory.join(format!("image-{name}"));
     let root = bundle.join("rootfs");
     if root.exists() {
         return root;

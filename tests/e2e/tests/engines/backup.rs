@@ -44,7 +44,7 @@ fn keygen(directory: &Path, backups: &Path) -> (Vec<String>, String) {
 }
 
 #[test]
-fn a_restore_names_the_uids_that_log_in_without_a_password() {
+fn a_restore_lists_uids_with_passwordless_login() {
     let offsite = tempfile::tempdir().unwrap();
     let (shares, backup) = keygen(offsite.path(), &offsite.path().join("backups"));
     let old = start("the unseal secret of the old engines\n", &backup);
@@ -104,8 +104,8 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     let restore = |arguments: &[&str]| new.hsm(&[&["backup", "restore"][..], arguments].concat());
     let too_few = restore(&[&file, "--share", &shares[0]]);
     assert!(too_few.stderr.contains("one share is too few: 2 different"), "{}", too_few.stderr);
-    let (others, _) = keygen(&new.path(""), &new.path("backups"));
-    let wrong = restore(&[&file, "--share", &others[0], "--share", &others[1]]);
+    let (other_shares, _) = keygen(&new.path(""), &new.path("backups"));
+    let wrong = restore(&[&file, "--share", &other_shares[0], "--share", &other_shares[1]]);
     assert!(
         wrong.stderr.contains("does not open this backup") && wrong.stderr.contains(&file),
         "{}",
@@ -113,7 +113,7 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     );
     let content = fs::read(&file).unwrap();
     for (name, damaged) in
-        [("cut.age", content[..content.len() - 1].to_vec()), ("flipped.age", flip(&content))]
+        [("cut.age", content[..content.len() - 1].to_vec()), ("flipped.age", flip_bit(&content))]
     {
         let path = new.path(name).display().to_string();
         fs::write(&path, damaged).unwrap();
@@ -154,14 +154,14 @@ fn a_backup_is_restored_in_another_directory_with_another_secret() {
     new.as_user("alice", &["audit", "verify", "--dir", &audit, "--live"]).success();
 }
 
-fn flip(content: &[u8]) -> Vec<u8> {
+fn flip_bit(content: &[u8]) -> Vec<u8> {
     let mut flipped = content.to_vec();
     flipped[content.len() - 100] ^= 1;
     flipped
 }
 
 #[test]
-fn no_secret_is_in_a_backup_or_left_behind_by_one() {
+fn backups_leak_no_plaintext_secrets() {
     let openssl = tool::require("openssl");
     let offsite = tempfile::tempdir().unwrap();
     let key = ExternalKey::generate(&openssl, offsite.path());
@@ -176,8 +176,9 @@ fn no_secret_is_in_a_backup_or_left_behind_by_one() {
              every = \"never\"\n"
         )
     };
-    let elsewhere = tempfile::tempdir().unwrap();
-    let [backups, new_backups] = ["backups", "of-the-new"].map(|name| elsewhere.path().join(name));
+    let backup_root = tempfile::tempdir().unwrap();
+    let [backups, new_backups] =
+        ["backups", "of-the-new"].map(|name| backup_root.path().join(name));
 
     let old = start("the unseal secret of the old engines\n", &backup_config(&backups));
     initialize(&old);
@@ -201,13 +202,13 @@ fn no_secret_is_in_a_backup_or_left_behind_by_one() {
         ("the new unseal secret", b"the unseal secret of the new engines"),
     ]
     .into_iter()
-    .flat_map(|(what, secret)| forms(what, secret))
+    .flat_map(|(name, secret)| forms(name, secret))
     .collect();
-    let none: [String; 0] = [];
+    let no_hits: [String; 0] = [];
     let old_state = old.path("state");
     let new_state = new.path("state");
     for directory in [&backups, &new_backups, &old_state, &new_state] {
-        assert_eq!(files::hits(directory, None, &needles), none);
+        assert_eq!(files::hits(directory, None, &needles), no_hits);
     }
     // Check that the search works: it finds the secrets where they belong.
     let hits = files::hits(offsite.path(), None, &needles);
@@ -225,7 +226,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
     let site = start("the unseal secret of these engines\n", &backup);
     initialize(&site);
     site.make_keys(400);
-    let mut killed_in_the_middle = 0;
+    let mut interrupted_backups = 0;
     for round in 0..8 {
         let arguments = ["--user", "alice", "--password-file", "alice", "backup", "create"];
         let mut create = site.hsm_at(&[0, 1], &arguments);
@@ -249,7 +250,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
             std::hint::spin_loop();
         }
         let killed = [0, 1].map(|replica| (replica, site.kill(replica)));
-        killed_in_the_middle += u32::from(size().is_some());
+        interrupted_backups += u32::from(size().is_some());
         create.wait().unwrap();
         for (replica, pid) in killed {
             site.await_replacement(replica, pid);
@@ -264,8 +265,8 @@ fn killing_an_engine_leaves_no_partial_backup() {
         site.as_user("alice", &verify).success();
     }
     assert_eq!(complete["keys"], 400);
-    assert!(killed_in_the_middle > 0, "no backup was under way when an engine was killed");
-    println!("{killed_in_the_middle} of 8 kills came while a backup was being written");
+    assert!(interrupted_backups > 0, "no backup was under way when an engine was killed");
+    println!("{interrupted_backups} of 8 kills came while a backup was being written");
 }
 
 #[test]
@@ -285,12 +286,12 @@ fn scheduled_backups_are_made_automatically() {
     assert_eq!((&health["failures"], &health["failure"]), (&Value::from(0), &Value::from("")));
 }
 
-/// Run it with `cargo xtask test --manual what_a_backup_of_many_keys_costs`.
+/// Run it with `cargo xtask test --manual measure_a_backup_of_many_keys`.
 #[test]
 #[ignore = "manual: a measurement that takes minutes"]
-fn what_a_backup_of_many_keys_costs() {
+fn measure_a_backup_of_many_keys() {
     let keys = std::env::var("KEYCORE_BACKUP_KEYS").map_or(1000, |text| text.parse().unwrap());
-    // The keys are made in memory if possible, because their syncs are not measured.
+    // Use tmpfs if possible, because the syncs of key generation are not measured.
     let memory = Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     let offsite = tempfile::tempdir().unwrap();

@@ -38,7 +38,7 @@ fn hsm_retries_when_an_engine_disconnects_during_a_reload() {
 }
 
 #[test]
-fn from_an_empty_store_to_a_chain_that_openssl_accepts() {
+fn a_new_cluster_issues_a_chain_that_openssl_accepts() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let again = cluster.hsm("cluster init");
@@ -118,7 +118,7 @@ fn json_output_has_results_and_error_codes() {
 }
 
 #[test]
-fn a_login_is_kept_until_the_logout() {
+fn a_session_persists_until_logout() {
     let cluster = active_cluster();
     cluster.hsm("login --user web --password-file web").success();
     cluster.hsm("--user web key list").success();
@@ -149,7 +149,7 @@ fn a_session_is_listed_with_its_replicas_and_ended_on_all_of_them() {
     let password = Secret::new(b"the password of web".to_vec());
     let proxy = Identity::with_password(web(), password);
     let mut clients = vec![connect(0, &proxy)];
-    // This is a thief, who has the token but not the password.
+    // Simulate a stolen token: this client does not have the password.
     let thief = Identity::with_token(proxy.token().unwrap());
     clients.extend([0, 1].map(|n| connect(n, &thief)));
 
@@ -189,7 +189,7 @@ fn a_session_is_listed_with_its_replicas_and_ended_on_all_of_them() {
 }
 
 #[test]
-fn a_changed_byte_in_the_audit_log_is_found() {
+fn a_modified_audit_log_is_detected() {
     let mut cluster = active_cluster();
     cluster.stop_engines(Signal::TERM);
     let audit = cluster.path("state/audit");
@@ -216,7 +216,7 @@ fn a_changed_byte_in_the_audit_log_is_found() {
 }
 
 #[test]
-fn two_admins_approve_with_openssl_and_with_hsm_and_a_second_factor_is_asked_for() {
+fn admin_quorum_and_mfa_work_with_openssl_and_hsm() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let openssl = |line: &str| run(&mut cluster.command(&openssl, &line.list())).success();
@@ -266,8 +266,8 @@ fn two_admins_approve_with_openssl_and_with_hsm_and_a_second_factor_is_asked_for
         .success();
     cluster.hsm("--user bob user list").success();
 
-    // If the key is elsewhere, its owner gets the challenge as a file and returns the signature as
-    // one.
+    // If the second-factor key is on another machine, the challenge and the signature are exchanged
+    // as files.
     cluster.hsm("--user bob logout").success();
     cluster.hsm(&[&login[..], &["--mfa-challenge-out", "challenge.txt"]].concat()).success();
     assert_ne!(cluster.hsm("--user bob user logout carol").code, Some(0));
@@ -285,7 +285,7 @@ fn two_admins_approve_with_openssl_and_with_hsm_and_a_second_factor_is_asked_for
 }
 
 #[test]
-fn two_users_approve_what_a_shared_key_signs() {
+fn a_shared_key_signs_after_two_users_approve() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     let as_user = |user: &str, line: &str| {
@@ -403,9 +403,9 @@ fn key_operations_interoperate_with_openssl() {
     std::fs::write(cluster.path("aes"), [0x42; 32]).unwrap();
     web("key import --label aes --form aes --file aes --usage encrypt");
     web("crypto encrypt --key aes --mechanism aes-cbc-pad --data-file data --out cbc");
-    let whole = std::fs::read(cluster.path("cbc")).unwrap();
-    std::fs::write(cluster.path("cbc-only"), &whole[16..]).unwrap();
-    let iv: String = whole[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let iv_and_ciphertext = std::fs::read(cluster.path("cbc")).unwrap();
+    std::fs::write(cluster.path("cbc-only"), &iv_and_ciphertext[16..]).unwrap();
+    let iv: String = iv_and_ciphertext[..16].iter().map(|byte| format!("{byte:02x}")).collect();
     let plain =
         openssl(&format!("enc -d -aes-256-cbc -K {} -iv {iv} -in cbc-only", "42".repeat(32)));
     assert_eq!(plain, "what is to be signed");

@@ -1,4 +1,4 @@
-//! The files that `hsm` writes and reads, and its warnings before something is lost.
+//! The files that `hsm` writes and reads, and its warnings before destructive operations.
 
 use std::os::unix::fs::symlink;
 
@@ -48,7 +48,7 @@ fn output_is_valid_input_and_files_are_not_overwritten() {
 
     // A file with one wrapped key is not replaced by that of another key.
     web("key wrap a --wrapping-key w --mechanism aes-kwp --out kept").success();
-    let kept = read("kept");
+    let original = read("kept");
     for line in [
         "key wrap b --wrapping-key w --mechanism aes-kwp --out kept",
         "crypto sign --key k --data-file data --out kept",
@@ -59,10 +59,10 @@ fn output_is_valid_input_and_files_are_not_overwritten() {
         let refused = web(line);
         assert_eq!(refused.code, Some(73), "{line}: {}", refused.stderr);
         assert!(refused.stderr.contains("--force"), "{}", refused.stderr);
-        assert_eq!(read("kept"), kept);
+        assert_eq!(read("kept"), original);
     }
     web("key wrap b --wrapping-key w --mechanism aes-kwp --out kept --force").success();
-    assert_ne!(read("kept"), kept);
+    assert_ne!(read("kept"), original);
     for _ in 0..2 {
         web("audit anchors --out anchors").success();
     }
@@ -72,7 +72,7 @@ fn output_is_valid_input_and_files_are_not_overwritten() {
     assert!(cluster.path("null").is_symlink());
     assert_eq!(web("crypto sign --key k --data-file data --out none/sig").code, Some(73));
 
-    // Longer than an engine accepts.
+    // This input exceeds the engine's size limit.
     std::fs::write(cluster.path("long"), vec![7; 100_000]).unwrap();
     let refused = web("crypto sign --key k --data-file long");
     assert!(refused.stderr.contains("hsm crypto digest"), "{}", refused.stderr);
@@ -101,7 +101,7 @@ fn a_rotation_reports_when_the_old_key_is_deleted() {
     let marked = list.lines().find(|line| line.contains(&old)).unwrap();
     assert!(marked.contains(date), "{list}");
 
-    // Without a grace period the old key is deleted at once, so this needs a "yes".
+    // Without a grace period the old key is deleted at once, so this needs confirmation.
     let refused = web("key rotate a --grace 0s");
     assert_eq!(refused.code, Some(1), "{}", refused.stderr);
     assert!(refused.stderr.contains("--yes"), "{}", refused.stderr);
@@ -122,7 +122,7 @@ fn errors_hint_when_a_key_must_be_named_by_id() {
         assert!(refused.stderr.contains("by its id"), "{line}: {}", refused.stderr);
         as_user(&cluster, user, &format!("{line} {id}")).success();
     }
-    // A label may begin like an id.
+    // A label may start with the prefix `id:`.
     web("key generate-symmetric generic-secret --label id:web").success();
     web("key info id:web").success();
 }
@@ -148,7 +148,7 @@ fn a_user_with_a_second_factor_changes_the_password_without_a_terminal() {
 }
 
 #[test]
-fn proposals_of_another_login_are_flagged() {
+fn proposals_from_another_session_are_flagged() {
     let openssl = tool::require("openssl");
     let cluster = active_cluster();
     for user in ["ann", "ben"] {
@@ -167,18 +167,18 @@ fn proposals_of_another_login_are_flagged() {
     std::fs::write(cluster.path("data"), "x").unwrap();
 
     let hsm = |line: &str| cluster.hsm(&line.split(' ').collect::<Vec<_>>());
-    let is_of_another_login = || {
+    let is_from_another_session = || {
         let list = hsm("--output json quorum token-sign list").json();
         list["data"]["tokens"][0]["of_another_login"].as_bool().unwrap()
     };
     hsm("login --user web --password-file web").success();
     hsm("quorum token-sign generate -- crypto sign --key r --data-file data").success();
-    assert!(!is_of_another_login());
+    assert!(!is_from_another_session());
     let read = hsm("quorum token-sign generate -- key shares r");
     assert!(read.stderr.contains("changes nothing: just run it"), "{}", read.stderr);
     let again = hsm("login --user web --password-file web");
     assert!(again.stderr.contains("propose them again"), "{}", again.stderr);
-    assert!(is_of_another_login());
+    assert!(is_from_another_session());
 }
 
 #[test]
@@ -210,10 +210,10 @@ fn a_certificate_is_stored_beside_its_key_under_the_same_id() {
     assert!(refused.stderr.contains("by its id"), "{}", refused.stderr);
     let listed = cluster.json("web", "object list")["objects"].clone();
     assert_eq!(listed.as_array().unwrap().len(), 4);
-    let one = listed[0]["id"].as_str().unwrap();
-    web(&format!("object show {one} --out same")).success();
+    let first_id = listed[0]["id"].as_str().unwrap();
+    web(&format!("object show {first_id} --out same")).success();
     assert_eq!(read("same"), read("data"));
-    web(&format!("object delete {one} --yes")).success();
+    web(&format!("object delete {first_id} --yes")).success();
     web("object delete data --yes").success();
     assert_eq!(web("object show data").code, Some(1));
     assert_eq!(web("object create --label x --file data").code, Some(65), "no certificate");

@@ -27,19 +27,20 @@ struct Installation(tempfile::TempDir);
 
 impl Installation {
     fn new(address: SocketAddr, upstream: &Upstream) -> Self {
-        let this = Self(tempfile::tempdir().unwrap());
+        let installation = Self(tempfile::tempdir().unwrap());
         let released = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/store-1.tar.gz");
-        run(Command::new("tar").args(["-xzf", released, "-C"]).arg(this.0.path())).success();
+        run(Command::new("tar").args(["-xzf", released, "-C"]).arg(installation.0.path()))
+            .success();
         for file in ["engine.toml", "proxy.toml"] {
-            let text = fs::read_to_string(this.path(file))
+            let text = fs::read_to_string(installation.path(file))
                 .unwrap()
                 .replace("[proxy]", "[proxy]\npid-file = \"@W@/proxy.pid\"")
-                .replace("@W@", this.0.path().to_str().unwrap())
+                .replace("@W@", installation.0.path().to_str().unwrap())
                 .replace("http://127.0.0.1:@UP@", &upstream.url())
                 .replace("127.0.0.1:@PORT@", &address.to_string());
-            fs::write(this.path(file), text).unwrap();
+            fs::write(installation.path(file), text).unwrap();
         }
-        this
+        installation
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -84,7 +85,7 @@ impl Installation {
         })
     }
 
-    /// Clients wait in the kernel's queue meanwhile.
+    /// Restarts the engines while the proxy is paused. Its clients wait in the listen backlog.
     fn restart_engines(&self, engines: &mut Program, proxy: &Orphan) {
         run(&mut self.command("hsm-engine", "check --config engine.toml")).success();
         proxy.signal(Signal::STOP);

@@ -62,7 +62,8 @@ fn a_pkcs11_handle_works_again_when_its_key_is_enabled() {
     let sign = || session.sign(&Mechanism::EcdsaSha256, key, b"message");
     sign().unwrap();
     token.site().as_user("web", "key disable ec --wait").success();
-    // First the engine refuses. After a search the library knows that the key has no usages.
+    // The first attempt is refused by the engine. The search then refreshes the library's cache,
+    // where the key now has no usages.
     for _ in 0..2 {
         assert!(matches!(sign(), Err(Error::Pkcs11(RvError::KeyFunctionNotPermitted, _))));
         assert_eq!(session.find_objects(&template).unwrap(), [key]);
@@ -98,8 +99,8 @@ fn exports_show_principal_and_context() {
         assert_eq!(web.call(&DecryptInContext { context, request }).is_ok(), aad == b"a");
     }
     let long = json!({ "a": "b".repeat(5000) }).to_string();
-    let deep = format!("{{\"a\":{}{}}}", "[".repeat(126), "]".repeat(126));
-    for parameters in [&long, &deep] {
+    let deeply_nested = format!("{{\"a\":{}{}}}", "[".repeat(126), "]".repeat(126));
+    for parameters in [&long, &deeply_nested] {
         let context = AuditContext { parameters, ..context };
         web.call(&RecordEvent { context, error: "AccessDeniedException" }).unwrap();
     }
@@ -133,7 +134,7 @@ fn exports_show_principal_and_context() {
     }
     assert_eq!(events[0]["additionalEventData"]["subject"]["key"], key.to_string());
     assert!(events[2]["additionalEventData"]["contextSha256"].is_string());
-    assert_eq!(events[3]["additionalEventData"]["parametersText"], deep);
+    assert_eq!(events[3]["additionalEventData"]["parametersText"], deeply_nested);
     for format in ["jsonl --refused", "syslog --refused"] {
         assert_eq!(export(format).matches(&format!("\"{}\"", context.principal)).count(), 3);
     }

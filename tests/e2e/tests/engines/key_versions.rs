@@ -50,15 +50,15 @@ fn shares_apply_to_versions_in_their_grace_period() {
 }
 
 #[test]
-fn the_version_that_a_deletion_leaves_is_named_and_can_be_disabled() {
+fn deletion_reports_remaining_versions_which_can_be_disabled() {
     let cluster = cluster();
     let first = cluster.json("web", GENERATE);
     let second = cluster.json("web", "key rotate s --grace 30d");
     cluster.json("web", "key rotate s --grace 30d");
 
     let deleted = cluster.as_user("web", "--output json key delete s --yes");
-    let named = format!("were not deleted: id:{}, id:{}.", id(&second), id(&first));
-    assert!(deleted.stderr.contains(&named), "{}", deleted.stderr);
+    let expected_message = format!("were not deleted: id:{}, id:{}.", id(&second), id(&first));
+    assert!(deleted.stderr.contains(&expected_message), "{}", deleted.stderr);
     assert_eq!(deleted.json()["data"]["versions_left_out"], json!([id(&first), id(&second)]));
     assert_eq!([handshake(&cluster, &first), handshake(&cluster, &second)], [None, None]);
 
@@ -67,7 +67,7 @@ fn the_version_that_a_deletion_leaves_is_named_and_can_be_disabled() {
 }
 
 #[test]
-fn disabling_reaches_the_versions_before_a_deleted_one() {
+fn disabling_applies_to_versions_older_than_a_deleted_one() {
     let cluster = cluster();
     let first = cluster.json("web", GENERATE);
     let [second, third, _] = [(); 3].map(|()| cluster.json("web", "key rotate s --grace 30d"));
@@ -80,13 +80,13 @@ fn disabling_reaches_the_versions_before_a_deleted_one() {
 }
 
 #[test]
-fn commands_on_one_version_name_the_older_ones() {
+fn single_version_commands_list_the_older_versions() {
     let cluster = cluster();
     cluster.json("web", "key generate-symmetric aes --label w --usage wrap");
     let old = cluster
         .json("web", "key generate-symmetric aes --label a --usage encrypt --with extractable");
-    let alone = cluster.json("web", "key set-names a --label before");
-    assert_eq!(alone["versions_left_out"], json!([]));
+    let single_version = cluster.json("web", "key set-names a --label before");
+    assert_eq!(single_version["versions_left_out"], json!([]));
     let new = cluster.json("web", "key rotate a --keep");
     let shared = cluster.json("web", &format!("key share id:{} --with ca", id(&old)));
     assert_eq!(shared["versions_left_out"], json!([id(&new)]));
@@ -100,12 +100,12 @@ fn commands_on_one_version_name_the_older_ones() {
         assert!(output.stderr.contains(id(&old)), "{command}: {}{}", output.stdout, output.stderr);
         assert_eq!(output.json()["data"]["versions_left_out"], json!([id(&old)]), "{command}");
     }
-    // The advice works.
+    // The suggested command works.
     cluster.json("web", &format!("key set-attribute id:{} --off decrypt", id(&old)));
 }
 
 #[test]
-fn advice_quotes_labels_and_paths_for_the_shell() {
+fn suggested_commands_are_shell_quoted() {
     let cluster = cluster();
     let advice = |line: &str, expected: &str| {
         let output = cluster.as_user("web", line);

@@ -37,7 +37,7 @@ fn killed_engines_lose_nothing_that_was_acknowledged() {
             .collect();
         let mut rng = Rng::new();
         for _ in 0..kills {
-            // The moment is random on purpose; this waits for no event.
+            // This sleep randomizes the time of the kill; it does not wait for an event.
             std::thread::sleep(Duration::from_millis(rng.below(60)));
             kill_one(&mut site, rng.below(10));
         }
@@ -63,9 +63,9 @@ fn provision(site: &Site) {
 }
 
 /// Kills the supervisor (two times in ten) or a replica, and waits for its replacement.
-fn kill_one(site: &mut Site, roll: u64) {
+fn kill_one(site: &mut Site, random: u64) {
     let before = [0, 1].map(|number| site.pid(number));
-    match roll {
+    match random {
         0 | 1 => {
             site.stop_engines(Signal::KILL);
             wait::until("the replicas exit with their supervisor", TIMEOUT, || {
@@ -74,7 +74,7 @@ fn kill_one(site: &mut Site, roll: u64) {
             site.start_engines();
         }
         _ => {
-            let number = u16::from(roll % 2 == 1);
+            let number = u16::from(random % 2 == 1);
             site.await_replacement(number, site.kill(number));
         }
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 use hsm_e2e::{binary, run};
 
 #[test]
-fn each_program_describes_its_own_commands() {
+fn each_program_generates_its_own_manual() {
     for (program, command, about) in [
         ("hsm-proxy", "dev", "Terminates TLS"),
         ("hsm-engine", "store", "The HSM engine"),

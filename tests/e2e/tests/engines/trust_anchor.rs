@@ -8,9 +8,9 @@ use std::process::Stdio;
 
 use hsm_e2e::{Finished, Program, Site, SiteOptions, Upstream, address, binary, run, tool};
 
-/// Makes the trust anchor, the cluster's certificate and a client's, with the commands of
+/// Creates the trust anchor, the cluster's certificate and a client's, with the commands of
 /// docs/cluster.md.
-fn certify(site: &Site) {
+fn issue_cluster_certificates(site: &Site) {
     site.initialize();
     site.as_user("ca", &["cert", "trust-anchor", "--cn", "HSM CA", "--out", "ca.crt"]).success();
     site.as_user("alice", "cluster csr --dns localhost --out cluster.csr").success();
@@ -20,7 +20,7 @@ fn certify(site: &Site) {
     site.as_user("ca", &[&cluster[..], &issuer].concat()).success();
     let set = "cluster set-certificate --signed-certificate cluster.crt --trust-anchor ca.crt";
     site.as_user("alice", set).success();
-    // On the client's machine, which has no engine.
+    // This step runs on the client's machine, so it must not need an engine.
     let request = [
         "cert",
         "client-request",
@@ -38,7 +38,7 @@ fn certify(site: &Site) {
 }
 
 /// Runs `hsm` as the user web over the network.
-fn remote(site: &Site, arguments: &[&str]) -> Finished {
+fn run_remote(site: &Site, arguments: &[&str]) -> Finished {
     let [first, second] = site.addresses();
     let engines = ["--engine", &first, "--engine", &second];
     let files =
@@ -50,20 +50,20 @@ fn remote(site: &Site, arguments: &[&str]) -> Finished {
 #[test]
 fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
     let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
-    certify(&site);
+    issue_cluster_certificates(&site);
     let mode = fs::metadata(site.path("client.key")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
     let key = ["key", "generate-asymmetric-pair", "ec", "--curve", "p256", "--label", "remote"];
-    remote(&site, &key).success();
+    run_remote(&site, &key).success();
     fs::write(site.path("text"), "text").unwrap();
     let sign = ["crypto", "sign", "--key", "remote", "--data-file", "text", "--out", "signature"];
-    remote(&site, &sign).success();
-    remote(&site, &["key", "public", "remote", "--out", "remote.pub"]).success();
+    run_remote(&site, &sign).success();
+    run_remote(&site, &["key", "public", "remote", "--out", "remote.pub"]).success();
 
-    // An existing key or request is not replaced. For the key, not even `--force` helps.
+    // An existing key or request is not replaced. Not even `--force` replaces the key.
     let before = fs::read(site.path("client.key")).unwrap();
-    let again = [
+    let overwrite = [
         "cert",
         "client-request",
         "--cn",
@@ -75,8 +75,8 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
         "--force",
     ];
     for (arguments, expected) in [
-        (&again[..8], "client.csr exists already"),
-        (&again[..], "a file that may contain a secret is never replaced"),
+        (&overwrite[..8], "client.csr exists already"),
+        (&overwrite[..], "a file that may contain a secret is never replaced"),
     ] {
         let refused = run(&mut site.command(&binary("hsm"), arguments));
         assert_eq!(refused.code, Some(73));
@@ -102,9 +102,9 @@ fn hsm_issues_all_cluster_certificates_and_a_remote_client_signs() {
     openssl(&verify).success();
 }
 
-/// Makes a site's key and its certificate by another CA, and configures a proxy with the TCP
-/// addresses of the engines.
-fn serve(site: &Site, upstream: &Upstream, address: SocketAddr) {
+/// Creates a site's key, issues its certificate from another CA, and configures a proxy with the
+/// TCP addresses of the engines.
+fn configure_proxy(site: &Site, upstream: &Upstream, address: SocketAddr) {
     let ec = ["key", "generate-asymmetric-pair", "ec", "--curve", "p256"];
     site.as_user("ca", &[&ec[..], &["--label", "root"]].concat()).success();
     site.as_user("ca", "cert ca-init --key root --cn Root --out ca.pem").success();
@@ -129,10 +129,10 @@ fn serve(site: &Site, upstream: &Upstream, address: SocketAddr) {
 #[test]
 fn a_proxy_over_two_tcp_engines_loses_no_handshake_when_one_is_killed() {
     let site = Site::start(SiteOptions { ports: true, ..SiteOptions::default() });
-    certify(&site);
+    issue_cluster_certificates(&site);
     let upstream = Upstream::start();
     let [address] = address::free();
-    serve(&site, &upstream, address);
+    configure_proxy(&site, &upstream, address);
     let check =
         site.command(&binary("hsm-proxy"), &["check", "--config", "proxy.toml"]).output().unwrap();
     assert!(check.status.success(), "{check:?}");
@@ -144,9 +144,9 @@ fn a_proxy_over_two_tcp_engines_loses_no_handshake_when_one_is_killed() {
     for victim in ["0", "1"] {
         let connect = address.to_string();
         let drill = ["drill", "--connect", &connect, "--state-dir", ".", "--concurrency", "32"];
-        let killed = ["--kill", victim, "--at", "50%", "--count", "1000", "--max-latency", "5s"];
+        let kill_args = ["--kill", victim, "--at", "50%", "--count", "1000", "--max-latency", "5s"];
         let report =
-            run(&mut site.command(&binary("hsm-loadtest"), &[&drill[..], &killed].concat()));
+            run(&mut site.command(&binary("hsm-loadtest"), &[&drill[..], &kill_args].concat()));
         println!("{}{}", report.stdout, report.stderr);
         report.success();
     }

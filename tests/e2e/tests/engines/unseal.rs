@@ -42,14 +42,14 @@ fn kill(site: &Site, replica: u16, expected: &str) {
     await_state(site, replica, expected);
 }
 
-/// The state of each engine's unsealing.
-fn unsealing(site: &Site) -> Vec<Value> {
+/// Returns each engine's unseal state.
+fn unseal_states(site: &Site) -> Vec<Value> {
     let info = site.hsm("--output json cluster info").json();
     let engines = info["data"]["engines"].as_array().unwrap();
     engines.iter().map(|engine| engine["unseal"].clone()).collect()
 }
 
-/// Ends the signing thread if the test fails.
+/// Stops the signing thread if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -58,7 +58,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Makes signatures with a new key until it is stopped.
+/// Signs with a new key until it is stopped.
 fn sign_until(client: &mut Client, stop: &AtomicBool, signature_count: &AtomicU64) {
     let template = KeyTemplate::new("key".parse().unwrap(), Attributes::SIGN);
     let idempotency_key = IdempotencyKey([7; 16]);
@@ -83,7 +83,7 @@ fn custodians_unseal_each_replica_while_signing_continues() {
     site.activate();
     await_state(&site, 1, "sealed");
 
-    // A typing error is found before a share is sent to an engine, and so is a wrong file.
+    // A typo or a wrong file is detected before the share is sent to an engine.
     let mut text = fs::read_to_string(site.path("share-1.share")).unwrap();
     let last = text.trim_end().len() - 1;
     let other = if text.as_bytes()[last] == b'a' { "b" } else { "a" };
@@ -93,8 +93,8 @@ fn custodians_unseal_each_replica_while_signing_continues() {
     assert_eq!(refused.code, Some(65), "{}", refused.stderr);
     assert!(refused.stderr.contains("typing error"), "{}", refused.stderr);
 
-    // One share from a file and one from standard input, to all replicas at once. One is already
-    // unsealed.
+    // Submit one share from a file to both replicas, one of which is already unsealed, and then a
+    // second share from standard input.
     let stdout = site.hsm("cluster unseal --share-file share-1.share").success();
     assert!(
         stdout.contains("1 of 2 shares are in") && stdout.contains("was not sealed"),
@@ -102,11 +102,11 @@ fn custodians_unseal_each_replica_while_signing_continues() {
     );
     let info = site.hsm("cluster info").success();
     assert!(info.contains("sealed") && info.contains("1 of 2 shares are in"), "{info}");
-    let mut piped = site.hsm_at(&[1], &["cluster", "unseal", "--share-file", "-"]);
-    let mut piped = piped.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut child = site.hsm_at(&[1], &["cluster", "unseal", "--share-file", "-"]);
+    let mut child = child.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     let share = fs::read(site.path("share-3.share")).unwrap();
-    piped.stdin.take().unwrap().write_all(&share).unwrap();
-    assert!(piped.wait().unwrap().success());
+    child.stdin.take().unwrap().write_all(&share).unwrap();
+    assert!(child.wait().unwrap().success());
     assert_eq!(state(&site, 1).as_deref(), Some("active"));
 
     // Each replica in turn is killed, starts sealed, and is unsealed. No signature fails.
@@ -115,18 +115,18 @@ fn custodians_unseal_each_replica_while_signing_continues() {
     let mut client = site.client(&site.endpoints());
     std::thread::scope(|scope| {
         let signing = scope.spawn(|| sign_until(&mut client, &stop, &signature_count));
-        let _stopper = StopOnDrop(&stop);
+        let _guard = StopOnDrop(&stop);
         for replica in [0, 1, 0] {
-            let await_more = |what: &str| {
+            let await_signatures = |what: &str| {
                 let before = signature_count.load(Ordering::SeqCst);
                 wait::until(what, TIMEOUT, || {
                     assert!(!signing.is_finished(), "a signature failed");
                     (signature_count.load(Ordering::SeqCst) > before + 100).then_some(())
                 });
             };
-            await_more("signatures before the kill");
+            await_signatures("signatures before the kill");
             kill(&site, replica, "sealed");
-            await_more("signatures while a replica is sealed");
+            await_signatures("signatures while a replica is sealed");
             for share in ["share-2.share", "share-3.share"] {
                 let submit_share = ["cluster", "unseal", "--share-file", share];
                 run(&mut site.hsm_at(&[replica], &submit_share)).success();
@@ -152,7 +152,7 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
     let mut client = site.client(&site.endpoints());
     std::thread::scope(|scope| {
         let signing = scope.spawn(|| sign_until(&mut client, &stop, &signature_count));
-        let _stopper = StopOnDrop(&stop);
+        let _guard = StopOnDrop(&stop);
         let assert_signing = || assert!(!signing.is_finished(), "a signature failed");
         wait::until("signatures", TIMEOUT, || {
             (signature_count.load(Ordering::SeqCst) > 100).then_some(())
@@ -172,10 +172,10 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
         }
         wait::until("the rotation is complete", 2 * TIMEOUT, || {
             assert_signing();
-            let engines = unsealing(&site);
-            let complete =
+            let engines = unseal_states(&site);
+            let is_complete =
                 |engine: &Value| engine["generation"] == 2 && engine["resealing"].is_null();
-            (engines.len() == 2 && engines.iter().all(complete)).then_some(())
+            (engines.len() == 2 && engines.iter().all(is_complete)).then_some(())
         });
         let after = signature_count.load(Ordering::SeqCst);
         wait::until("signatures after the rotation", TIMEOUT, || {
@@ -231,7 +231,7 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     }
     let refused = site.hsm(&change_with_files);
     assert_eq!(refused.code, Some(65), "{}", refused.stderr);
-    let method = || unsealing(&site)[0]["method"].clone();
+    let method = || unseal_states(&site)[0]["method"].clone();
 
     let mut hsm = site.hsm_at(&[0], &change);
     let (reader, writer) = std::io::pipe().unwrap();
@@ -242,20 +242,20 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     assert!(stderr.contains("nothing was changed"), "{stderr}");
     assert_eq!(method(), "passphrase");
 
-    // As if hsm had been killed between the two steps, and then all engines were.
+    // Simulate a crash of hsm between the two steps, followed by a crash of all engines.
     let printed = site.hsm(&[&["--output", "json"], &change[..]].concat()).json();
     assert_eq!(printed["data"]["confirmed"], false);
     let shares = printed["data"]["shares"].as_array().unwrap();
     for (index, share) in shares.iter().enumerate() {
         let path = site.path(&format!("share-{}.share", index + 1));
-        let _earlier = fs::remove_file(&path);
+        let _ = fs::remove_file(&path);
         write_private(&path, &format!("{}\n", share.as_str().unwrap()));
     }
     for replica in [0, 1] {
         kill(&site, replica, "active");
     }
     assert_eq!(method(), "passphrase");
-    // The same command continues the change. Running it again does no harm.
+    // The same command resumes the change, and is idempotent.
     for _ in 0..2 {
         site.hsm(&change_with_files).success();
         assert_eq!(method(), "custodians");
@@ -263,10 +263,10 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     let confirm =
         ["cluster", "change-unseal", "--confirm", "--share-file", "share-3.share", "--share-file"];
     site.hsm(&[&alice[..], &confirm, &["share-1.share"]].concat()).success();
-    let unknown = site.hsm(&[&alice[..], &confirm, &["share-3.share"]].concat());
-    assert_eq!(unknown.code, Some(1), "one share is too few: {}", unknown.stderr);
+    let too_few = site.hsm(&[&alice[..], &confirm, &["share-3.share"]].concat());
+    assert_eq!(too_few.code, Some(1), "one share is too few: {}", too_few.stderr);
 
-    // A replica that starts is sealed, and these shares unseal it.
+    // A restarted replica is sealed, and the new shares unseal it.
     kill(&site, 1, "sealed");
     for share in [1, 2] {
         let file = format!("share-{share}.share");
@@ -274,7 +274,7 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
     }
     await_state(&site, 1, "active");
 
-    // The same in one step, for other custodians.
+    // Change to other custodians, this time in one step.
     wait::until("the replicas have seen the previous change", TIMEOUT, || {
         let changed = site.hsm(&[&change[..], &["--share-out", "others"]].concat());
         assert!(
@@ -291,12 +291,12 @@ fn the_old_unseal_method_stays_until_the_new_shares_are_saved() {
 }
 
 #[test]
-fn a_passphrase_is_stretched_and_a_wrong_one_starts_nothing() {
+fn a_passphrase_is_stretched_and_a_wrong_one_is_rejected() {
     let site = start(Some(PASSPHRASE));
     let refused = site.hsm("cluster init --unseal secret");
     assert_eq!(refused.code, Some(1), "{}", refused.stderr);
     site.hsm("cluster init").success();
-    assert_eq!(unsealing(&site)[0]["method"], "passphrase");
+    assert_eq!(unseal_states(&site)[0]["method"], "passphrase");
     site.activate();
     kill(&site, 0, "active");
 }

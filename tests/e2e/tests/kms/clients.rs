@@ -23,7 +23,7 @@ fn the_aws_cli_encrypts_and_reports_errors() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn boto3_hvac_and_the_encryption_sdk_get_their_plaintexts_back() {
+fn boto3_hvac_and_the_encryption_sdk_round_trip() {
     let terminal = Terminal::open();
     let recipes =
         ["boto3", "hvac", "AWS Encryption SDK"].map(|heading| terminal.recipe(heading, "python"));
@@ -32,16 +32,16 @@ fn boto3_hvac_and_the_encryption_sdk_get_their_plaintexts_back() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn sops_edits_files_by_both_apis_until_the_key_is_disabled() {
+fn sops_edits_files_via_both_apis_until_the_key_is_disabled() {
     let terminal = Terminal::open();
-    let plain = format!("password: {SECRET}\n");
-    terminal.write("secrets.yaml", &plain);
-    assert_eq!(terminal.follow("sops"), plain);
+    let plaintext = format!("password: {SECRET}\n");
+    terminal.write("secrets.yaml", &plaintext);
+    assert_eq!(terminal.follow("sops"), plaintext);
     terminal.change_key("rotate_key_on_demand");
     let files = ["by-kms.yaml", "by-transit.yaml"];
     for file in files {
         let edit = format!(r#"sops set {file} '["user"]' '"alice"' && sops decrypt {file}"#);
-        assert_eq!(terminal.run(&edit).success(), format!("{plain}user: alice\n"));
+        assert_eq!(terminal.run(&edit).success(), format!("{plaintext}user: alice\n"));
         assert!(!terminal.read(file).contains(SECRET));
     }
     terminal.change_key("disable_key");
@@ -53,7 +53,7 @@ fn sops_edits_files_by_both_apis_until_the_key_is_disabled() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn pymongocrypt_keeps_its_data_key_by_tls_through_the_proxy() {
+fn pymongocrypt_wraps_its_data_key_over_tls_through_the_proxy() {
     let terminal = Terminal::open();
     let recipe = terminal.recipe("MongoDB's client-side encryption", "python");
     terminal.python(&(recipe + include_str!("clients/mongocrypt.py")));

@@ -92,8 +92,8 @@ impl Cluster {
     pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = self.site.command(program, &[]);
         let directory = self.site.path("");
-        let is_kept = |name: &str| name == "PATH" || name.starts_with("HSM_TEST_");
-        command.env_clear().envs(std::env::vars().filter(|(name, _)| is_kept(name)));
+        let is_inherited = |name: &str| name == "PATH" || name.starts_with("HSM_TEST_");
+        command.env_clear().envs(std::env::vars().filter(|(name, _)| is_inherited(name)));
         command.env("HOME", &directory).env("XDG_RUNTIME_DIR", &directory);
         command.env("HSM_E2E_BIN_DIR", binaries()).envs([
             ("AWS_EC2_METADATA_DISABLED", "true"),
@@ -128,7 +128,7 @@ pub(crate) struct Proxy {
     pub(crate) ca: PathBuf,
 }
 
-/// A file or folder beside this file.
+/// Returns the path of a file or directory next to this source file.
 pub(crate) fn script(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kms").join(name)
 }

@@ -32,8 +32,8 @@ fn suppressed_warnings_are_counted() {
             .map(|line| line.rsplit_once(" more=").unwrap().1.parse().unwrap())
             .collect();
         // If the last request was logged, each request has its own line or is counted in one.
-        let total: u64 = counts.iter().map(|more| 1 + more).sum();
-        (total == sent && counts.iter().any(|&more| more > 0)).then_some(())
+        let total: u64 = counts.iter().map(|suppressed| 1 + suppressed).sum();
+        (total == sent && counts.iter().any(|&suppressed| suppressed > 0)).then_some(())
     });
 }
 

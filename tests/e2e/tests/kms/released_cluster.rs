@@ -12,7 +12,7 @@ use std::process::Command;
 use hsm_e2e::{Program, Token, Upstream, address, binary, run, tool, wait};
 use serde_json::{Value, json};
 
-/// "stays" in Base64: the plaintext of all ciphertexts.
+/// The plaintext of all ciphertexts, in Base64.
 const PLAINTEXT: &str = "c3RheXM=";
 
 #[test]
@@ -179,7 +179,7 @@ impl<'a> Machine<'a> {
         };
         await_success("the gateway answers", &mut kms("ListKeys", json!({})));
 
-        // One from before the key's rotation, and one from after it.
+        // One ciphertext was created before the key's rotation, and one after it.
         for blob in ["blob-1", "blob-2"].map(|file| cluster.read(file)) {
             let request = json!({ "CiphertextBlob": blob, "EncryptionContext": { "a": "b" } });
             assert_eq!(run(&mut kms("Decrypt", request)).json()["Plaintext"], PLAINTEXT);

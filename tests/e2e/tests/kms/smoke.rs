@@ -8,7 +8,7 @@ use crate::fixture::{AccessKey, Cluster, Gateway};
 
 /// "a secret" and "another" in Base64.
 const PLAINTEXT: &str = "YSBzZWNyZXQ=";
-const OTHER: &str = "YW5vdGhlcg==";
+const OTHER_DATA: &str = "YW5vdGhlcg==";
 
 /// A gateway and an access key for one of its APIs.
 struct Client {
@@ -56,7 +56,7 @@ fn ok((status, body): (u16, Value)) -> Value {
 }
 
 #[test]
-fn kms_decrypts_only_with_the_context_of_the_encryption() {
+fn kms_decryption_requires_the_same_encryption_context() {
     let client = Client::start("kms");
     let call = |operation: &str, body: Value| {
         let target = format!("X-Amz-Target: TrentService.{operation}");
@@ -79,7 +79,7 @@ fn kms_decrypts_only_with_the_context_of_the_encryption() {
 }
 
 #[test]
-fn xks_decrypts_only_with_the_associated_data_of_the_encryption() {
+fn xks_decryption_requires_the_same_associated_data() {
     let client = Client::start("xks");
     client.cluster.site.json("kmsuser", "key generate-symmetric aes --label xks --usage encrypt");
     let call = |operation: &str, mut body: Value, associated_data: &str| {
@@ -94,10 +94,10 @@ fn xks_decrypts_only_with_the_associated_data_of_the_encryption() {
         let path = format!("/kms/xks/v1/keys/xks/{operation}");
         client.post_signed("kms-xks-proxy", &path, &["Content-Type: application/json"], &body)
     };
-    let sealed = ok(call("encrypt", json!({ "plaintext": PLAINTEXT }), OTHER));
+    let sealed = ok(call("encrypt", json!({ "plaintext": PLAINTEXT }), OTHER_DATA));
     assert_ne!(sealed["ciphertext"], PLAINTEXT);
 
-    assert_eq!(ok(call("decrypt", sealed.clone(), OTHER))["plaintext"], PLAINTEXT);
+    assert_eq!(ok(call("decrypt", sealed.clone(), OTHER_DATA))["plaintext"], PLAINTEXT);
     let (status, error) = call("decrypt", sealed, PLAINTEXT);
     assert_eq!((status, &error["errorName"]), (400, &json!("InvalidCiphertextException")));
 }

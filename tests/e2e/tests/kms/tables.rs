@@ -33,7 +33,7 @@ fn xks_follows_its_specification() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn wrong_requests_get_the_exceptions_of_aws() {
+fn invalid_requests_get_the_same_exceptions_as_on_aws() {
     run_table("refusals");
 }
 
@@ -45,7 +45,7 @@ fn each_operation_checks_key_state_and_permission() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn another_library_agrees_with_each_algorithm() {
+fn each_algorithm_interoperates_with_another_library() {
     run_table("algorithms");
 }
 
@@ -58,7 +58,7 @@ fn keys_are_managed_by_two_gateways_at_once() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn rights_and_policies_are_enforced() {
+fn permissions_and_policies_are_enforced() {
     run_table("rights");
 }
 
@@ -70,7 +70,7 @@ fn transit_is_as_documented() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn the_audit_log_has_each_request() {
+fn every_request_is_audited() {
     run_table("audit");
 }
 
@@ -101,8 +101,9 @@ fn requests_survive_killed_and_frozen_engines() {
     let python = python();
     let mut cluster = Cluster::start();
     let file = cluster.site.path("engine.toml");
-    let three = std::fs::read_to_string(&file).unwrap().replace("replicas = 2", "replicas = 3");
-    std::fs::write(file, three).unwrap();
+    let three_replicas =
+        std::fs::read_to_string(&file).unwrap().replace("replicas = 2", "replicas = 3");
+    std::fs::write(file, three_replicas).unwrap();
     cluster.site.stop_engines(Signal::TERM);
     cluster.site.start_engines();
     cluster.site.pid(2);
@@ -111,7 +112,7 @@ fn requests_survive_killed_and_frozen_engines() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn old_ciphertexts_open_after_rotations_and_a_restore() {
+fn old_ciphertexts_decrypt_after_rotations_and_a_restore() {
     let python = python();
     let offsite = tempfile::tempdir().unwrap();
     let [identity, backups] = ["identity", "backups"].map(|name| offsite.path().join(name));

@@ -10,7 +10,7 @@ pub(crate) fn with_one_etcd(machines: u8) -> ClusterOptions {
     ClusterOptions { machines, etcd_members: 1, ..ClusterOptions::default() }
 }
 
-/// Hosts on which nothing runs yet.
+/// Boots the hosts without starting any program.
 pub(crate) fn boot(options: ClusterOptions) -> Cluster {
     tool::require_all(["etcd", "etcdctl", "nft", "ip", "openssl", "curl"]);
     tool::require_privileged();
@@ -29,7 +29,7 @@ pub(crate) fn endpoints(machine: &Machine) -> [Endpoint; 2] {
     machine.sockets().map(Endpoint::Unix)
 }
 
-/// A client of one machine's engines that is logged in.
+/// Returns a logged-in client of one machine's engines.
 #[track_caller]
 pub(crate) fn client(machine: &Machine, user: &str) -> Client {
     writers::log_in(user, PASSWORD, &endpoints(machine))

@@ -26,7 +26,7 @@ fn boot(directory: &Path) -> (Network, Vec<Host>, Etcd) {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2, procps"]
-fn hosts_can_be_killed_frozen_and_cut_off() {
+fn hosts_can_be_killed_frozen_and_partitioned() {
     let directory = tempfile::tempdir().unwrap();
     let (network, hosts, etcd) = boot(directory.path());
     let can_write = |host: &Host| etcd.control(host, &[host.number()], &PUT).code == Some(0);
@@ -57,11 +57,11 @@ fn hosts_can_be_killed_frozen_and_cut_off() {
 
 #[test]
 #[ignore = "needs privileged, nftables, iproute2"]
-fn hosts_end_with_their_owner() {
+fn hosts_exit_with_the_process_that_booted_them() {
     tool::require_all(["nft", "ip"]);
     tool::require_privileged();
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "hosts::an_owner", "--ignored", "--nocapture"]);
+    command.args(["--exact", "hosts::owner_process", "--ignored", "--nocapture"]);
     let mut owner = Program::start(command.stdout(Stdio::piped()));
     let output = BufReader::new(owner.child().stdout.take().unwrap());
     let pid = output.lines().map_while(Result::ok).find_map(|line| {
@@ -78,7 +78,7 @@ fn hosts_end_with_their_owner() {
 /// Boots a host and waits to be killed.
 #[test]
 #[ignore = "helper"]
-fn an_owner() {
+fn owner_process() {
     let directory = tempfile::tempdir().unwrap();
     let network = Network::create();
     let host = Host::boot(&network, 1, directory.path());

@@ -49,7 +49,7 @@ fn with_etcd_stopped(cluster: &Cluster, line: &str) {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
+fn a_cluster_migrates_to_another_machine_and_back_to_a_local_store() {
     let cluster = fixture::boot(with_one_etcd(3));
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
@@ -78,8 +78,9 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
     eventually(|| first.store("leave"));
     eventually(|| second.store("leave"));
     eventually(|| third.store("leave --last"));
-    let left = eventually(|| cluster.etcd().control(first, &[1], &["get", "--prefix", "/hsm/"]));
-    assert_eq!(left, "");
+    let remaining =
+        eventually(|| cluster.etcd().control(first, &[1], &["get", "--prefix", "/hsm/"]));
+    assert_eq!(remaining, "");
     cluster.stop_etcd();
     third.stop_link();
     create_key(third, "made-alone");
@@ -92,7 +93,7 @@ fn a_cluster_moves_to_another_machine_and_back_to_a_store_of_its_own() {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
+fn a_lost_shared_store_is_republished_from_any_machine() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     first.start_proxy();
@@ -111,7 +112,9 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
         ready.contains("expires within 30 days") && !ready.contains("\"problem\":\"store\"")
     });
     cluster.stop_etcd();
-    wait::eventually("the gauge counts down", || seconds_left().is_some_and(|left| left < 3597));
+    wait::eventually("the gauge counts down", || {
+        seconds_left().is_some_and(|remaining| remaining < 3597)
+    });
     for path in ["/readyz", "/status.json"] {
         wait::eventually(path, || page(path).contains("signing stops in 3"));
     }
@@ -145,7 +148,7 @@ fn a_shared_store_that_is_lost_is_filled_again_from_any_machine() {
 fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
-    let lose = |label| {
+    let lose_change = |label| {
         first.stop_link();
         with_etcd_stopped(&cluster, "cp -a etcd snapshot");
         create_key(second, label);
@@ -154,14 +157,14 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     };
 
     // The machine that has the lost change reconnects first.
-    lose("given-back");
+    lose_change("given-back");
     cluster.start_etcd();
     second.await_contact();
     first.start_link();
     assert!(has_key(first, "given-back"));
 
     // The other machine reconnects first, and makes a change.
-    lose("given-up");
+    lose_change("given-up");
     second.stop_link();
     cluster.start_etcd();
     first.start_link();
@@ -188,33 +191,33 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_machine_that_is_cut_off_signs_after_a_restart_and_stops_after_stale_for() {
+fn a_partitioned_machine_signs_across_restarts_until_stale_for_expires() {
     let cluster = fixture::start(with_one_etcd(2));
-    let [first, alone] = [1, 2].map(|host| cluster.machine(host));
-    eventually(|| alone.hsm_as("alice", "user set-peer-uid web --peer-uid 0"));
-    alone.start_proxy();
+    let [first, isolated] = [1, 2].map(|host| cluster.machine(host));
+    eventually(|| isolated.hsm_as("alice", "user set-peer-uid web --peer-uid 0"));
+    isolated.start_proxy();
     cluster.network().cut(2, Cut::BothWays);
     eventually(|| first.hsm_as("web", "key delete www --yes"));
 
-    alone.stop_engines();
-    alone.start_engines();
-    eventually(|| alone.curl(alone, "/"));
-    let by_uid = |line| alone.hsm(&format!("--user web --peer {line}"));
+    isolated.stop_engines();
+    isolated.start_engines();
+    eventually(|| isolated.curl(isolated, "/"));
+    let by_uid = |line| isolated.hsm(&format!("--user web --peer {line}"));
     by_uid("key info www").success();
-    for refused in [by_uid("key delete www --yes"), alone.hsm_as("web", "key list")] {
+    for refused in [by_uid("key delete www --yes"), isolated.hsm_as("web", "key list")] {
         assert!(refused.stderr.contains("changes nothing and checks no password"), "{refused:?}");
     }
 
     // `stale-for` counts from the last contact, regardless of when the engines were started.
-    alone.stop_engines();
-    alone.configure_engines("[cluster]\nstale-for = \"30s\"\n");
-    alone.start_engines();
+    isolated.stop_engines();
+    isolated.configure_engines("[cluster]\nstale-for = \"30s\"\n");
+    isolated.start_engines();
     for engine in ["run/engine-0.sock", "run/engine-1.sock"] {
         let line = format!("--engine {engine} --user web --peer key info www");
-        wait::eventually("the engine stops", || alone.hsm(&line).stderr.contains("(stale-for)"));
+        wait::eventually("the engine stops", || isolated.hsm(&line).stderr.contains("(stale-for)"));
     }
-    assert_ne!(alone.curl(alone, "/").code, Some(0));
+    assert_ne!(isolated.curl(isolated, "/").code, Some(0));
 
     cluster.network().heal();
-    assert!(!has_key(alone, "www"));
+    assert!(!has_key(isolated, "www"));
 }

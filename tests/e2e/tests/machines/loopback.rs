@@ -1,5 +1,5 @@
-//! Real engines, links and etcd on the loopback interface, for tests that restore or exchange
-//! their files. Needs no privileges, but can't cut the network.
+//! Real engines, links and etcd on the loopback interface, for tests that restore or exchange their
+//! files. Needs no privileges, but can't partition the network.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// An etcd of one member.
+/// A single-member etcd.
 pub(crate) struct Etcd {
     program: Option<Program>,
     directory: TempDir,
@@ -197,7 +197,7 @@ impl Node {
         let mut command = Command::new(binary(program));
         command.args(["run", "--config"]).arg(self.path(&format!("{name}.toml")));
         if let Some(offset) = self.clock {
-            // The wrapper itself would fork, and keep signals from the program.
+            // Preload faketime's library directly: its wrapper would fork and not forward signals.
             let mut wrapper = Command::new(tool::require("faketime"));
             let library = run(wrapper.args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"])).success();
             command.env("LD_PRELOAD", library.trim()).env("FAKETIME", offset);
@@ -307,13 +307,14 @@ impl Node {
         self.run("hsm-engine", &format!("store {line} --config engine.toml"))
     }
 
-    /// Repeats `hsm-engine store` until it succeeds: on a busy machine etcd may miss a timeout.
+    /// Repeats `hsm-engine store` until it succeeds: on a busy machine etcd may time out.
     #[track_caller]
     pub(crate) fn retry_store(&self, line: &str) -> String {
         until_success(|| self.store(line))
     }
 
-    /// Waits until the output of `store status` contains `expected`, and returns that run.
+    /// Waits until the output of `store status` contains `expected`, and returns that command's
+    /// result.
     #[track_caller]
     pub(crate) fn await_status(&self, expected: &str) -> Finished {
         wait::until(expected, wait::DEFAULT_TIMEOUT, || {

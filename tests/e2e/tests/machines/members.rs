@@ -17,7 +17,7 @@ const NEW_KEY: &str = "key generate-asymmetric-pair ec --curve p256 --label";
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
+fn a_proxy_discovers_machines_and_starts_while_its_configured_one_is_down() {
     let cluster = fixture::boot(with_one_etcd(3));
     let [first, second, third] = [1, 2, 3].map(|host| cluster.machine(host));
     cluster.start_etcd();
@@ -26,8 +26,8 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
     second.join();
     let proxy = cluster.client_host();
     let file = proxy.path("members.json");
-    let more = format!("zone = \"zone-3\"\nmembers-file = {file:?}\n");
-    proxy.configure_proxy(&first.addresses()[..1], &more);
+    let extra_settings = format!("zone = \"zone-3\"\nmembers-file = {file:?}\n");
+    proxy.configure_proxy(&first.addresses()[..1], &extra_settings);
     proxy.start_proxy();
     await_engines(proxy, &[first.addresses(), second.addresses()]);
 
@@ -56,7 +56,7 @@ fn a_proxy_follows_the_machines_and_starts_without_its_configured_one() {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2"]
-fn a_proxy_without_a_password_takes_its_session_to_other_machines() {
+fn a_passwordless_proxy_resumes_its_session_on_other_machines() {
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));
     second.hsm_as("alice", "user set-peer-uid web --peer-uid 0").success();
@@ -152,7 +152,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2, faketime"]
-fn hsm_warns_of_a_clock_that_differs() {
+fn hsm_warns_of_clock_skew() {
     tool::require("faketime");
     let cluster = fixture::start(with_one_etcd(2));
     let [first, second] = [1, 2].map(|host| cluster.machine(host));

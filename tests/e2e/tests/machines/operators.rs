@@ -1,5 +1,6 @@
-//! An operator makes mistakes in a seeded random order, and follows whatever advice is printed.
-//! No deleted key may sign, no key may be lost, and no two halves may accept changes.
+//! An operator makes mistakes in a seeded random order, and follows whatever advice is printed. No
+//! deleted key may sign, no key may be lost, and the cluster must never split into two parts that
+//! both accept changes.
 //!
 //! `HSM_TEST_SEED` selects another order.
 
@@ -19,7 +20,8 @@ enum Action {
     RestoreOldStore,
     LoseStore,
     RestoreMachine,
-    /// A machine and the store go back to the same moment, so they agree with each other.
+    /// A machine and the store are restored to the same point in time, so they agree with each
+    /// other.
     RestoreBoth,
     CloneMachine,
     SkewClock,
@@ -38,7 +40,8 @@ const RESTORES: &[Action] =
 const MISCONFIGURATIONS: &[Action] =
     &[CloneMachine, SkewClock, PointAtEmptyStore, PointAtCopyOfStore, AddStrayEndpoint];
 
-struct World {
+/// A cluster of three machines, and the keys that it is expected to have.
+struct Simulation {
     nodes: [Node; 3],
     etcd: Etcd,
     /// An etcd that the cluster must never write its records to.
@@ -50,13 +53,13 @@ struct World {
     /// Rotated keys whose grace period has not ended.
     retired: Vec<KeyId>,
     deleted: Vec<KeyId>,
-    /// How often an engine has reported that its audit log went back in time.
+    /// How often an engine has reported that its audit log was rolled back.
     reported_rollbacks: usize,
 }
 
 #[test]
 #[ignore = "needs etcd, sqlite3"]
-fn restores_lose_no_key_and_revive_none() {
+fn restores_neither_lose_keys_nor_resurrect_deleted_ones() {
     simulate(RESTORES.to_vec());
 }
 
@@ -68,57 +71,57 @@ fn clones_clocks_and_wrong_addresses_do_not_split_the_cluster() {
 
 #[test]
 #[ignore = "manual: a longer run, for other values of HSM_TEST_SEED"]
-fn any_sequence_of_mistakes_is_survived() {
+fn the_cluster_survives_random_operator_mistakes() {
     simulate([RESTORES, MISCONFIGURATIONS].concat().repeat(2));
 }
 
 #[test]
 #[ignore = "needs etcd, sqlite3"]
 fn a_restored_machine_that_serves_before_its_link_starts_rewrites_no_anchor() {
-    let mut world = World::start(1);
-    world.take_snapshots(0);
-    let key = world.nodes[0].generate();
-    (0..200).for_each(|_| assert!(world.nodes[0].signs(key)));
+    let mut simulation = Simulation::start(1);
+    simulation.take_snapshots(0);
+    let key = simulation.nodes[0].generate();
+    (0..200).for_each(|_| assert!(simulation.nodes[0].signs(key)));
     // The engine anchors its log when it stops.
-    world.nodes[0].stop_engines();
-    world.nodes[0].stop_link();
-    world.commit_without(0);
-    let anchor = |world: &World| {
-        let anchors = world.nodes[1].call(&AuditAnchors).unwrap().anchors;
+    simulation.nodes[0].stop_engines();
+    simulation.nodes[0].stop_link();
+    simulation.commit_without(0);
+    let anchor = |simulation: &Simulation| {
+        let anchors = simulation.nodes[1].call(&AuditAnchors).unwrap().anchors;
         anchors.into_iter().find(|anchor| anchor.replica == 0).unwrap()
     };
-    let before = anchor(&world);
+    let before = anchor(&simulation);
     assert!(before.sequence > 200, "{before:?}");
 
-    world.nodes[0].restore(&world.snapshot("machine"));
-    world.nodes[0].start_engines();
-    world.nodes[0].await_engines();
-    world.nodes[0].start_link();
+    simulation.nodes[0].restore(&simulation.snapshot("machine"));
+    simulation.nodes[0].start_engines();
+    simulation.nodes[0].await_engines();
+    simulation.nodes[0].start_link();
     wait::eventually("the engine reports that its audit log is older", || {
-        world.nodes[0].log("engine").contains("accept-audit-loss = [")
+        simulation.nodes[0].log("engine").contains("accept-audit-loss = [")
     });
-    assert_eq!(anchor(&world), before);
-    world.converge();
+    assert_eq!(anchor(&simulation), before);
+    simulation.converge();
 }
 
 fn simulate(mut actions: Vec<Action>) {
     let seed = std::env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let mut world = World::start(seed);
+    let mut simulation = Simulation::start(seed);
     while !actions.is_empty() {
-        let action = actions.swap_remove(world.below(actions.len()));
-        let machine = world.below(3);
+        let action = actions.swap_remove(simulation.below(actions.len()));
+        let machine = simulation.below(3);
         eprintln!("seed {seed}: {action:?}, machine {machine}");
-        world.take_snapshots(machine);
-        world.work();
-        world.apply(action, machine);
-        world.converge();
+        simulation.take_snapshots(machine);
+        simulation.change_keys();
+        simulation.apply(action, machine);
+        simulation.converge();
     }
 }
 
-impl World {
+impl Simulation {
     fn start(seed: u64) -> Self {
         let etcd = Etcd::start(&[]);
-        let mut world = Self {
+        let mut simulation = Self {
             nodes: Node::cluster(&etcd),
             etcd,
             stray: Etcd::start(&[]),
@@ -129,8 +132,8 @@ impl World {
             deleted: Vec::new(),
             reported_rollbacks: 0,
         };
-        world.converge();
-        world
+        simulation.converge();
+        simulation
     }
 
     fn below(&mut self, bound: usize) -> usize {
@@ -148,7 +151,7 @@ impl World {
     }
 
     /// Deletes a key that is in the snapshots, and creates one that is not.
-    fn work(&mut self) {
+    fn change_keys(&mut self) {
         let deleter = self.below(3);
         let creator = self.below(3);
         let victim = self.below(self.live.len());
@@ -198,11 +201,11 @@ impl World {
             SkewClock => self.skew_clock(machine),
             PointAtEmptyStore => {
                 self.stray.restore(None);
-                self.misdirect(machine);
+                self.point_at_stray_etcd(machine);
             }
             PointAtCopyOfStore => {
                 self.stray.restore(Some(&store));
-                self.misdirect(machine);
+                self.point_at_stray_etcd(machine);
             }
             AddStrayEndpoint => {
                 self.stray.restore(None);
@@ -236,7 +239,7 @@ impl World {
         assert!(clone.try_generate().is_err(), "the clone accepts changes");
     }
 
-    /// Rotates a key with a day's grace on a machine that is two days behind.
+    /// Rotates a key with a grace period of one day, on a machine whose clock is two days behind.
     fn skew_clock(&mut self, machine: usize) {
         let node = &mut self.nodes[machine];
         node.stop();
@@ -246,7 +249,8 @@ impl World {
         let idempotency_key = random_idempotency_key(&mut self.rng);
         let _refused = node.call(&RotateKey { idempotency_key, key, grace_secs: 86_400 });
         self.retired.push(key);
-        // The others delete a key that is due, so they have also considered the first one.
+        // Once the other machines have deleted a second, expired key, they have also checked the
+        // first one.
         let other = &self.nodes[(machine + 1) % 3];
         let due = other.generate();
         let rotation = RotateKey {
@@ -269,7 +273,7 @@ impl World {
     }
 
     /// Points one link at the stray etcd until the advice is to check the link's settings.
-    fn misdirect(&mut self, machine: usize) {
+    fn point_at_stray_etcd(&mut self, machine: usize) {
         self.relink(machine, &[self.stray.url()]);
         wait::eventually("the advice is to check link.toml", || {
             let advice = self.follow_advice(machine);

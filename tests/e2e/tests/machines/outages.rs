@@ -14,10 +14,10 @@ use hsm_hosts::{Cluster, ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
 use keycore_client::{Endpoint, TlsFiles};
 
 use crate::fixture;
-use contest::Contest;
+use contention::Contention;
 
 mod connection;
-mod contest;
+mod contention;
 mod handshakes;
 mod label;
 
@@ -33,15 +33,15 @@ const PROXIES: [u8; 2] = [1, 2];
 enum Outage {
     Killed,
     Frozen,
-    CutOff(Cut),
+    Partitioned(Cut),
 }
 
 const OUTAGES: [Outage; 5] = [
     Outage::Killed,
     Outage::Frozen,
-    Outage::CutOff(Cut::BothWays),
-    Outage::CutOff(Cut::Sent),
-    Outage::CutOff(Cut::Received),
+    Outage::Partitioned(Cut::BothWays),
+    Outage::Partitioned(Cut::Sent),
+    Outage::Partitioned(Cut::Received),
 ];
 
 #[test]
@@ -50,14 +50,16 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
     let seconds =
         std::env::var("HSM_OUTAGE_SECONDS").map_or(SECONDS, |value| value.parse().unwrap());
     let cluster = &start();
-    let contest = &Contest::new(cluster);
+    let contention = &Contention::new(cluster);
     let stop = &AtomicBool::new(false);
     let (loads, histories) = thread::scope(|scope| {
         let stopper = StopOnDrop(stop);
         let writers = start_writers(scope, cluster, stop);
         let contenders: Vec<_> = (cluster.machines().iter())
             .flat_map(|machine| [(machine, 0), (machine, 1)])
-            .map(|(machine, index)| scope.spawn(move || contest.contend(machine, index, stop)))
+            .map(|(machine, index)| {
+                scope.spawn(move || contention.run_client(machine, index, stop))
+            })
             .collect();
         let colocated = PROXIES.map(|host| cluster.machine(host)).to_vec();
         let loads = [colocated, vec![cluster.client_host()]]
@@ -74,7 +76,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
                 break;
             }
             println!("{second:>5} s: host {} is {outage:?}", victim.number());
-            run_outage(cluster, contest, victim, outage);
+            run_outage(cluster, contention, victim, outage);
             assert!(!writers.iter().any(ScopedJoinHandle::is_finished), "a writer has failed");
             assert!(!contenders.iter().any(ScopedJoinHandle::is_finished), "a client has failed");
         }
@@ -85,7 +87,7 @@ fn any_one_host_may_fail_and_no_handshake_or_change_is_lost() {
     println!("proxies beside engines: {}\nthe proxy without engines: {}", loads[0], loads[1]);
     await_equal_copies(cluster);
     check_changes(cluster, &histories);
-    contest.check(cluster.machine(1));
+    contention.check(cluster.machine(1));
     check_audit(cluster, &histories);
     assert!(loads.iter().all(handshakes::Tally::all_succeeded), "handshakes have failed");
 }
@@ -150,37 +152,37 @@ fn remote_endpoints(cluster: &Cluster) -> Vec<Endpoint> {
 }
 
 /// Causes one outage, and waits for full recovery.
-fn run_outage(cluster: &Cluster, contest: &Contest, victim: &Machine, outage: Outage) {
+fn run_outage(cluster: &Cluster, contention: &Contention, victim: &Machine, outage: Outage) {
     let has_proxy = PROXIES.contains(&victim.number());
     let others: Vec<_> =
         cluster.machines().iter().filter(|machine| machine.number() != victim.number()).collect();
     match outage {
         Outage::Killed => victim.kill(),
         Outage::Frozen => victim.freeze(),
-        Outage::CutOff(cut) => cluster.network().cut(victim.number(), cut),
+        Outage::Partitioned(cut) => cluster.network().cut(victim.number(), cut),
     }
     let started = Instant::now();
-    contest.await_changes(&others);
+    contention.await_changes(&others);
     let resumed = started.elapsed();
     thread::sleep(OUTAGE.saturating_sub(resumed));
     wait::eventually("etcd is compacted", || cluster.etcd().compact(others[0]));
-    if has_proxy && matches!(outage, Outage::CutOff(_)) {
+    if has_proxy && matches!(outage, Outage::Partitioned(_)) {
         // Clients in its own zone are still served.
         victim.curl(victim, "/readyz").success();
     }
 
-    let ended = Instant::now();
+    let recovery_start = Instant::now();
     match outage {
         Outage::Killed => victim.revive(),
         Outage::Frozen => victim.thaw(),
-        Outage::CutOff(_) => cluster.network().heal(),
+        Outage::Partitioned(_) => cluster.network().heal(),
     }
     if has_proxy {
         // As after a reboot, its local engines are not connected to the shared store yet.
         victim.start_proxy();
     }
-    contest.await_changes(&[victim]);
-    let recovery_time = ended.elapsed();
+    contention.await_changes(&[victim]);
+    let recovery_time = recovery_start.elapsed();
     cluster.etcd().await_member(victim);
     await_all_engines(cluster.client_host());
     println!(
@@ -222,7 +224,7 @@ fn check_changes(cluster: &Cluster, histories: &[History]) {
 fn check_audit(cluster: &Cluster, histories: &[History]) {
     let mut recorded = AuditRecords::default();
     for machine in cluster.machines() {
-        // A login takes a commit, and on a busy machine etcd may be silent for a moment.
+        // A login takes a commit, and on a busy machine etcd may be briefly unresponsive.
         wait::eventually("alice logs in", || machine.hsm_as("alice", "login").code == Some(0));
         machine.hsm("audit verify --dir state/audit --live").success();
     }
@@ -245,7 +247,7 @@ fn check_audit(cluster: &Cluster, histories: &[History]) {
     println!("all audit logs verify, and have these changes");
 }
 
-/// Ends the clients' threads, also if the test fails.
+/// Stops the clients' threads, even if the test fails.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {

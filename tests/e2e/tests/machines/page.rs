@@ -17,7 +17,7 @@ const START_ETCD: &str = "mkdir /etc/hsm-store-link && cd /etc/hsm-store-link &&
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, etcd"]
-fn the_first_machine_is_set_up_as_the_page_says() {
+fn the_documented_setup_of_the_first_machine_works() {
     tool::require("etcd");
     let machine = Machine::with_library();
     machine.run(START_ETCD).success();

@@ -8,7 +8,7 @@ use crate::fixture;
 
 #[test]
 #[ignore = "needs privileged, etcd, nftables, iproute2, postgresql"]
-fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
+fn keys_sign_on_all_machines_and_survive_failover_to_a_lagging_standby() {
     let mut primary = PostgresServer::primary();
     let mut standby = primary.standby();
     let options = ClusterOptions { machines: 2, etcd_members: 0, ..ClusterOptions::default() };
@@ -18,28 +18,28 @@ fn keys_sign_everywhere_and_survive_a_standby_that_was_behind() {
         machine.configure_link(&format!("[postgres]\nhosts = {hosts:?}\n"));
     }
     cluster.start();
-    let [one, other] = [1, 2].map(|host| cluster.machine(host));
-    generate(one, "before");
-    sign(other, "before");
+    let [first, second] = [1, 2].map(|host| cluster.machine(host));
+    generate(first, "before");
+    sign(second, "before");
 
     // Neither the standby nor the other machine receives this key.
     standby.catch_up(&primary);
     standby.stop();
-    other.stop_link();
-    generate(one, "lost");
+    second.stop_link();
+    generate(first, "lost");
     let [records, revision] = ["count(*) FROM hsm_records", "revision FROM hsm_head"]
-        .map(|what| primary.sql(&format!("SELECT {what}")));
+        .map(|expression| primary.sql(&format!("SELECT {expression}")));
     primary.stop();
     standby.start();
     assert_eq!(standby.sql(&format!("SELECT count(*) < {records} FROM hsm_records")), "t");
 
     standby.promote();
     standby.await_true(&format!("SELECT revision >= {revision} FROM hsm_head"));
-    one.await_contact();
-    other.start_link();
-    sign(other, "lost");
-    generate(other, "after");
-    sign(one, "after");
+    first.await_contact();
+    second.start_link();
+    sign(second, "lost");
+    generate(second, "after");
+    sign(first, "after");
 }
 
 /// Generates a key. On a busy machine the store may time out, leaving the outcome unknown.

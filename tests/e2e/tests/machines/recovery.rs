@@ -40,14 +40,14 @@ fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
     });
     assert!(!first.signs(deleted) && !second.signs(deleted));
     second.generate();
-    // One copy when it joined, and one now. A third would wait for its own lock.
+    // The store was copied once at the join, and once now. A third copy would deadlock.
     assert_eq!(second.log("engine").matches("copying all records").count(), 2);
     assert_eq!(second.await_status("It is in contact").code, Some(0));
 }
 
 #[test]
 #[ignore = "needs etcd"]
-fn a_lost_store_is_filled_without_a_dead_machine_once_the_operator_accepts_that() {
+fn republishing_a_lost_store_without_a_dead_machine_requires_accept() {
     let mut etcd = Etcd::start(&[]);
     let [first, mut second] = Node::cluster(&etcd);
     let key = first.generate();
@@ -64,7 +64,7 @@ fn a_lost_store_is_filled_without_a_dead_machine_once_the_operator_accepts_that(
 
 #[test]
 #[ignore = "needs etcd"]
-fn a_store_with_missing_records_is_not_joined_and_is_filled_again() {
+fn a_store_with_missing_records_is_rejected_and_republished() {
     let etcd = Etcd::start(&[]);
     let [first] = Node::cluster(&etcd);
     let key = first.generate();
@@ -95,7 +95,7 @@ fn a_store_with_missing_records_is_not_joined_and_is_filled_again() {
 
 #[test]
 #[ignore = "needs etcd"]
-fn a_machine_stays_out_of_another_cluster_and_keeps_its_records() {
+fn a_machine_rejects_another_clusters_store_and_keeps_its_records() {
     let etcd = Etcd::start(&[]);
     let [mut first, mut second] = Node::cluster(&etcd);
     let key = second.generate();
@@ -148,7 +148,7 @@ fn a_machine_that_missed_a_new_unseal_secret_catches_up_first() {
     // Without the commits in between, the machine has to copy all records.
     first.retry_store("publish --replace");
 
-    // Sealed, it can't verify them.
+    // While it is sealed, it can't verify them.
     second.configure_engines("unseal = 'custodians'");
     second.start();
     second.await_status("keeps its old ones until it can verify");
@@ -162,7 +162,7 @@ fn a_machine_that_missed_a_new_unseal_secret_catches_up_first() {
 
 #[test]
 #[ignore = "needs etcd, sqlite3"]
-fn a_full_etcd_and_an_unwritable_copy_are_named() {
+fn a_full_etcd_and_an_unwritable_local_copy_are_reported() {
     let etcd = Etcd::start(&["--quota-backend-bytes=3000000"]);
     let [first, mut second] = Node::cluster(&etcd);
     let key = first.generate();

@@ -38,17 +38,17 @@ fn site(machine: &Machine, name: &str) -> Value {
 fn site_changes_reach_the_proxy_of_the_other_machine() {
     const NAME: &str = "new.hsm.test";
     let cluster = start(with_one_etcd(2));
-    let one = cluster.machine(1);
+    let first = cluster.machine(1);
     let other = cluster.machine(2);
     let root = cluster.path("ca.crt");
-    one.enter_network();
+    first.enter_network();
     configure(other, "");
     other.start_proxy();
     let directory = cluster.path("");
     let authority = OpensslAuthority::open(Path::new("openssl"), &directory);
     let change = |line: &str, before: Option<String>| {
         assert_eq!(served(other, NAME, &root), before, "the proxy caches this result");
-        one.hsm_as("web", line).success();
+        first.hsm_as("web", line).success();
         let changed = Instant::now();
         let current =
             wait::until("the other proxy applies the change", PROPAGATION_TIMEOUT, || {
@@ -60,8 +60,9 @@ fn site_changes_reach_the_proxy_of_the_other_machine() {
     let mut certificate = None;
     for (key, replace) in [("first", ""), ("second", "--replace")] {
         let new = "key generate-asymmetric-pair ec --curve p256 --usage tls-server --label";
-        one.hsm_as("web", &format!("{new} {key}")).success();
-        one.hsm_as("web", &format!("cert csr --key {key} --dns {NAME} --out ../{key}.csr"))
+        first.hsm_as("web", &format!("{new} {key}")).success();
+        first
+            .hsm_as("web", &format!("cert csr --key {key} --dns {NAME} --out ../{key}.csr"))
             .success();
         authority.sign(key, "serverAuth", &["-copy_extensions", "copy"]);
         certificate = change(&format!("site add --cert ../{key}.crt {replace}"), certificate);
@@ -95,7 +96,7 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
     let tools = AuthorityTools::find();
     let cluster = start(with_one_etcd(2));
     let survivor = cluster.machine(1);
-    let dying = cluster.machine(2);
+    let victim = cluster.machine(2);
     survivor.enter_network();
     let options = AuthorityOptions {
         http_port: 80,
@@ -111,7 +112,7 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
 
     // All names resolve to the first proxy, which orders no certificates yet.
     configure(survivor, "");
-    configure(dying, &dns_settings(dying, &authority));
+    configure(victim, &dns_settings(victim, &authority));
     cluster.machines().iter().for_each(Machine::start_proxy);
     survivor.hsm_as("web", "site add --acme plain.hsm.test *.wild.hsm.test").success();
     let await_served = |proxy: &Machine, name: &str, instead_of: Option<&String>| {
@@ -121,16 +122,16 @@ fn any_proxy_answers_challenges_and_finishes_a_dead_machines_renewal() {
     };
     await_served(survivor, "plain.hsm.test", None);
     let first = await_served(survivor, "x.wild.hsm.test", None);
-    assert_eq!(await_served(dying, "x.wild.hsm.test", None), first);
-    assert!(!dying.log("proxy").contains("ERROR"), "{}", dying.log("proxy"));
+    assert_eq!(await_served(victim, "x.wild.hsm.test", None), first);
+    assert!(!victim.log("proxy").contains("ERROR"), "{}", victim.log("proxy"));
 
-    dying.write("hang", "");
+    victim.write("hang", "");
     survivor.hsm_as("web", "site renew *.wild.hsm.test").success();
-    wait::eventually("the order has started", || dying.path("hanging").exists());
+    wait::eventually("the order has started", || victim.path("hanging").exists());
     assert_eq!(site(survivor, "*.wild.hsm.test")["state"], "renewing");
     configure(survivor, &dns_settings(survivor, &authority));
     survivor.signal("proxy", "HUP");
-    dying.kill();
+    victim.kill();
     assert_eq!(served(survivor, "x.wild.hsm.test", &root).as_ref(), Some(&first));
     await_served(survivor, "x.wild.hsm.test", Some(&first));
     let log = survivor.log("proxy");

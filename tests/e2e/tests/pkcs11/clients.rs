@@ -18,15 +18,15 @@ mod without_settings;
 
 const PAGES: [&str; 1] = [include_str!("../../../../docs/pkcs11.md")];
 
-/// Makes a CA on the machine: `ca.pem` and `ca.key`.
-fn make_ca(machine: &hsm_e2e::Machine) {
+/// Creates a CA on the machine: `ca.pem` and `ca.key`.
+fn create_ca(machine: &hsm_e2e::Machine) {
     let generate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
                     -subj /CN=CA -days 30 -keyout ca.key -out ca.pem";
     machine.run(generate).success();
 }
 
 /// Signs a certificate request with the machine's CA.
-fn certify(machine: &hsm_e2e::Machine, request: &str, certificate: &str) {
+fn sign_csr(machine: &hsm_e2e::Machine, request: &str, certificate: &str) {
     let issue = format!(
         "openssl x509 -req -in {request} -CA ca.pem -CAkey ca.key -days 30 -copy_extensions copy \
          -out {certificate}"

@@ -25,7 +25,7 @@ fn inspect(program: &str, option: &str) -> String {
 }
 
 #[test]
-fn only_functions_of_pkcs11_are_exported() {
+fn only_pkcs11_functions_are_exported() {
     let symbols = inspect("nm", "-D");
     let exported: Vec<_> = symbols
         .lines()
@@ -52,7 +52,8 @@ fn the_library_can_be_loaded_anywhere_and_is_never_unloaded() {
     }
 }
 
-/// A program in C, since Rust would ignore SIGPIPE and can't fork.
+/// A host program that loads the library. It is written in C, since Rust would ignore SIGPIPE and
+/// can't fork.
 struct Host {
     token: Token,
     directory: tempfile::TempDir,
@@ -118,7 +119,7 @@ fn valgrind_finds_no_access_to_arguments_after_a_call() {
 }
 
 #[test]
-fn threads_outlive_a_hundred_rounds_of_loading() {
+fn threads_survive_repeated_loading_and_unloading() {
     let host = Host::build();
     host.succeeds("reload");
 }
@@ -137,16 +138,16 @@ fn children_sign_while_threads_of_the_parent_sign() {
     host.succeeds("children");
 }
 
-/// Starts a host, runs `meanwhile` after its first signature, and then lets it finish.
+/// Starts a host, runs `action` after its first signature, and then lets it finish.
 #[track_caller]
-fn interrupt(host: &Host, scenario: &str, meanwhile: impl FnOnce(&Token)) {
+fn interrupt(host: &Host, scenario: &str, action: impl FnOnce(&Token)) {
     let mut command = host.command(scenario);
     let mut program = Program::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
     let mut line = String::new();
     let output = program.child().stdout.take().unwrap();
     BufReader::new(output).read_line(&mut line).unwrap();
     assert_eq!(line, "signed\n");
-    meanwhile(&host.token);
+    action(&host.token);
     program.child().stdin.take().unwrap().write_all(b"\n").unwrap();
     assert_eq!(program.wait(HOST_TIMEOUT), Some(0));
 }
@@ -176,7 +177,7 @@ fn no_thread_is_started_for_sockets_for_tls_or_for_a_lost_connection() {
 
 /// The workers of web servers are no longer root, and nginx clears their environment.
 #[test]
-fn workers_need_no_file_that_their_parent_has_read() {
+fn workers_do_not_reread_the_parents_files() {
     let host = Host::build();
     let password = host.token.site().path("web");
     let slot = format!("login = \"file\"\npassword-file = {password:?}");
@@ -190,7 +191,7 @@ fn workers_need_no_file_that_their_parent_has_read() {
 
 /// Programs written for CloudHSM pass 12 zero bytes, and read the generated IV from that buffer.
 #[test]
-fn the_engines_initialization_vector_is_written_to_the_caller() {
+fn the_generated_iv_is_written_to_the_callers_buffer() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();

@@ -22,7 +22,7 @@ use rustix::process::Signal;
 /// The uid of the user nobody.
 const NOBODY: u32 = 65534;
 
-/// Longest wait for anything.
+/// The timeout for all waits.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes a call that needs an engine.
@@ -33,7 +33,7 @@ fn call_engine(session: &Session) -> Result<(), Error> {
     Ok(())
 }
 
-fn code(error: &Error) -> RvError {
+fn return_value(error: &Error) -> RvError {
     match error {
         Error::Pkcs11(code, _) => *code,
         other => panic!("{other}"),
@@ -41,12 +41,15 @@ fn code(error: &Error) -> RvError {
 }
 
 /// Runs `run` in a forked child.
-fn in_child(run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
-    run_in(Command::new("true"), run);
+fn run_in_child(run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
+    run_before_exec(Command::new("true"), run);
 }
 
 /// Runs `run` in the child process of `command`, between fork and exec.
-fn run_in(mut command: Command, run: impl Fn() -> Result<(), Error> + Send + Sync + 'static) {
+fn run_before_exec(
+    mut command: Command,
+    run: impl Fn() -> Result<(), Error> + Send + Sync + 'static,
+) {
     #[expect(unsafe_code, reason = "this is the only way to run code after a fork")]
     // SAFETY: the library is designed to be called after a fork, and the closure takes no lock that
     // another thread of the test holds.
@@ -68,7 +71,7 @@ fn a_session_outlives_its_engines() {
     }
     token.site_mut().stop_engines(Signal::TERM);
     let error = call_engine(&session).unwrap_err();
-    assert_eq!(code(&error), RvError::DeviceError);
+    assert_eq!(return_value(&error), RvError::DeviceError);
     assert_eq!(session.get_session_info().unwrap().session_state(), SessionState::RwUser);
     token.site_mut().start_engines();
     call_engine(&session).unwrap();
@@ -80,13 +83,14 @@ fn a_frozen_engine_delays_only_a_few_calls() {
     let library = token.open();
     let session = library.session();
     let frozen = token.freeze(0);
-    // A call waits a second for an engine. A busy machine slows all calls, but few by that much.
-    let mut waited = 0;
+    // A call to the frozen engine takes a second. A busy machine slows all calls, but rarely by
+    // that much.
+    let mut slow_calls = 0;
     for call in 1..=200 {
         let start = Instant::now();
         call_engine(&session).unwrap();
-        waited += u32::from(start.elapsed() >= Duration::from_millis(900));
-        assert!(waited <= 3 + call / 10, "{waited} of {call} calls waited");
+        slow_calls += u32::from(start.elapsed() >= Duration::from_millis(900));
+        assert!(slow_calls <= 3 + call / 10, "{slow_calls} of {call} calls waited");
     }
     drop(frozen);
 }
@@ -99,7 +103,7 @@ fn a_wrong_pin_in_a_loop_does_not_lock_the_user() {
     let wrong = AuthPin::new("a wrong password".into());
     for _ in 0..50 {
         let error = session.login(UserType::User, Some(&wrong)).unwrap_err();
-        assert_eq!(code(&error), RvError::PinIncorrect);
+        assert_eq!(return_value(&error), RvError::PinIncorrect);
     }
     assert!(library.get_token_info(library.slot()).unwrap().user_pin_count_low());
     session.login(UserType::User, Some(&AuthPin::new(Token::PIN.into()))).unwrap();
@@ -117,13 +121,13 @@ fn later_logins_need_the_new_pin() {
     call_engine(&session).unwrap();
     session.logout().unwrap();
     let error = session.login(UserType::User, Some(&old)).unwrap_err();
-    assert_eq!(code(&error), RvError::PinIncorrect);
+    assert_eq!(return_value(&error), RvError::PinIncorrect);
     session.login(UserType::User, Some(&new)).unwrap();
     call_engine(&session).unwrap();
 }
 
 #[test]
-fn a_slot_that_logs_in_by_itself_needs_no_pin() {
+fn a_slot_with_automatic_login_needs_no_pin() {
     let token = Token::start();
     let slot = format!("login = \"file\"\npassword-file = {:?}", token.site().path("web"));
     token.write_settings("", &slot);
@@ -134,10 +138,10 @@ fn a_slot_that_logs_in_by_itself_needs_no_pin() {
     call_engine(&session).unwrap();
     session.login(UserType::User, None).unwrap();
     session.login(UserType::User, Some(&AuthPin::new("any".into()))).unwrap();
-    // Workers of a web server may not read the file.
+    // Workers of a web server have no access to the password file.
     fs::remove_file(token.site().path("web")).unwrap();
     let session = Mutex::new(session);
-    in_child(move || call_engine(&session.lock().unwrap()));
+    run_in_child(move || call_engine(&session.lock().unwrap()));
 }
 
 #[test]
@@ -149,15 +153,15 @@ fn a_child_continues_its_parents_session() {
     let child = library.clone();
     let session = Arc::new(Mutex::new(session));
     let parent_session = Arc::clone(&session);
-    in_child(move || {
+    run_in_child(move || {
         let session = session.lock().unwrap();
         call_engine(&session)?;
         // Most programs initialize the library again.
         let arguments = || CInitializeArgs::new(CInitializeFlags::OS_LOCKING_OK);
         child.initialize(arguments())?;
         call_engine(&session)?;
-        let twice = child.initialize(arguments()).unwrap_err();
-        assert_eq!(code(&twice), RvError::CryptokiAlreadyInitialized);
+        let error = child.initialize(arguments()).unwrap_err();
+        assert_eq!(return_value(&error), RvError::CryptokiAlreadyInitialized);
         child.clone().finalize()
     });
     call_engine(&parent_session.lock().unwrap()).unwrap();
@@ -172,7 +176,7 @@ fn forks_while_other_threads_work() {
     let stop = AtomicBool::new(false);
     let calls = AtomicUsize::new(0);
     let connected = Barrier::new(5);
-    /// Ends the threads, also if the test fails.
+    /// Stops the threads, even if the test fails.
     struct StopOnDrop<'a>(&'a AtomicBool);
     impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
@@ -180,7 +184,7 @@ fn forks_while_other_threads_work() {
         }
     }
     std::thread::scope(|scope| {
-        let _stopper = StopOnDrop(&stop);
+        let _guard = StopOnDrop(&stop);
         for _ in 0..4 {
             let session = library.open_ro_session(library.slot()).unwrap();
             scope.spawn({
@@ -199,34 +203,37 @@ fn forks_while_other_threads_work() {
         }
         connected.wait();
         let session = Arc::new(Mutex::new(session));
-        let mut with_connections = 0;
+        let mut children_with_connections = 0;
         for _ in 0..50 {
             let (mut from_child, to_parent) = io::pipe().unwrap();
             let before = calls.load(Ordering::Relaxed);
             let session = Arc::clone(&session);
-            in_child(move || {
+            run_in_child(move || {
                 let files = fs::read_dir("/proc/self/fd")
                     .unwrap()
                     .filter_map(|file| fs::read_link(file.ok()?.path()).ok());
                 let sockets = files.filter(|file| file.to_string_lossy().starts_with("socket:"));
-                // `Command` has one of its own. The parent has five connections.
+                // `Command` opens one socket itself. The parent has five connections.
                 (&to_parent).write_all(&[u8::from(sockets.count() > 1)]).unwrap();
                 call_engine(&session.lock().unwrap())
             });
             let mut has_connections = [0];
             from_child.read_exact(&mut has_connections).unwrap();
-            with_connections += has_connections[0];
+            children_with_connections += has_connections[0];
             wait::until("the threads make progress", TIMEOUT, || {
                 (calls.load(Ordering::Relaxed) > before).then_some(())
             });
         }
         // A child keeps a socket that a thread is opening or closing at the moment of the fork.
-        assert!(with_connections < 25, "{with_connections} children had the parent's connections");
+        assert!(
+            children_with_connections < 25,
+            "{children_with_connections} children had the parent's connections"
+        );
     });
 }
 
 /// Generates a session key.
-fn session_key(session: &Session) -> Result<ObjectHandle, Error> {
+fn generate_session_key(session: &Session) -> Result<ObjectHandle, Error> {
     let template = [
         Attribute::Token(false),
         Attribute::ValueLen(32.into()),
@@ -243,7 +250,7 @@ fn use_key(session: &Session, key: ObjectHandle) -> Result<(), Error> {
 }
 
 /// Returns the audit records of successful calls of `operation`.
-fn records(token: &Token, operation: &str) -> Vec<String> {
+fn audit_records(token: &Token, operation: &str) -> Vec<String> {
     let audit = token.site().path("state/audit").display().to_string();
     let tail = ["audit", "tail", "--dir", &audit, "--count", "1000", "--operation", operation];
     let all = token.site().hsm(&tail).success();
@@ -254,9 +261,9 @@ fn records(token: &Token, operation: &str) -> Vec<String> {
 #[track_caller]
 fn await_records(token: &Token, operation: &str, count: usize) {
     wait::until(&format!("{count} records of {operation}"), TIMEOUT, || {
-        let records = records(token, operation);
-        let found = records.len();
-        assert!(found <= count, "more than {count}: {records:#?}");
+        let audit_records = audit_records(token, operation);
+        let found = audit_records.len();
+        assert!(found <= count, "more than {count}: {audit_records:#?}");
         (found == count).then_some(())
     });
 }
@@ -264,13 +271,13 @@ fn await_records(token: &Token, operation: &str, count: usize) {
 /// Checks that each process sends `EndWithConnection`. The engine's tests cover the effect: the
 /// session ends a minute after the last such process, and never because an engine exited.
 #[test]
-fn a_session_with_keys_ends_with_all_its_processes() {
+fn a_session_with_keys_ends_when_its_last_process_exits() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
     call_engine(&session).unwrap();
-    let key = session_key(&session).unwrap();
-    session_key(&session).unwrap();
+    let key = generate_session_key(&session).unwrap();
+    generate_session_key(&session).unwrap();
     use_key(&session, key).unwrap();
     await_records(&token, "EndWithConnection", 1);
 
@@ -285,11 +292,11 @@ fn a_session_with_keys_ends_with_all_its_processes() {
 
     let session = Arc::new(Mutex::new(session));
     let child_session = Arc::clone(&session);
-    in_child(move || {
+    run_in_child(move || {
         let session = child_session.lock().unwrap();
         call_engine(&session)?;
         use_key(&session, key)?;
-        session_key(&session).map(drop)
+        generate_session_key(&session).map(drop)
     });
     use_key(&session.lock().unwrap(), key).unwrap();
     await_records(&token, "EndWithConnection", 3);
@@ -301,14 +308,15 @@ fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
     let library = token.open();
     let session = library.session();
     call_engine(&session).unwrap();
-    // Two logins of alice, one for each of the token's keys, and this session's.
+    // The fixture logs in twice as alice and once for each of its three keys. This session adds
+    // one.
     await_records(&token, "Login", 6);
     let session = Arc::new(Mutex::new(session));
     let child_session = Arc::clone(&session);
-    in_child(move || {
+    run_in_child(move || {
         let session = child_session.lock().unwrap();
         call_engine(&session)?;
-        let key = session_key(&session)?;
+        let key = generate_session_key(&session)?;
         use_key(&session, key)
     });
     await_records(&token, "EndWithConnection", 1);
@@ -316,9 +324,9 @@ fn a_child_with_keys_does_not_end_the_session_of_its_parent() {
 }
 
 #[test]
-fn a_session_that_is_used_by_several_logins_ends_with_the_library() {
+fn a_session_shared_by_several_logins_ends_on_finalize() {
     let token = Token::start();
-    // Two logins of alice, and one for each of the token's keys.
+    // The fixture logs in twice as alice and once for each of its three keys.
     let mut logins = 5;
     // C_Finalize gives the engines 200 ms, which a busy machine can miss.
     wait::until("the library logs out", TIMEOUT, || {
@@ -329,20 +337,23 @@ fn a_session_that_is_used_by_several_logins_ends_with_the_library() {
         drop(library);
         logins += 1;
         await_records(&token, "Login", logins);
-        records(&token, "Logout").iter().any(|record| record.contains(" web")).then_some(())
+        audit_records(&token, "Logout").iter().any(|record| record.contains(" web")).then_some(())
     });
 }
 
 /// Runs `run` in a process with the uid of `nobody`, like a web server's worker. `run` receives a
 /// function that makes an admin end all sessions of the user.
-fn in_worker(token: &Token, run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send + Sync + 'static) {
+fn run_in_worker(
+    token: &Token,
+    run: impl Fn(&dyn Fn()) -> Result<(), Error> + Send + Sync + 'static,
+) {
     let (from_worker, to_admin) = io::pipe().unwrap();
     let (from_admin, to_worker) = io::pipe().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let mut command = Command::new("true");
             command.uid(NOBODY);
-            run_in(command, move || {
+            run_before_exec(command, move || {
                 run(&|| {
                     (&to_admin).write_all(&[1]).unwrap();
                     (&from_admin).read_exact(&mut [0]).unwrap();
@@ -379,7 +390,7 @@ fn token_for_workers(slot: &str) -> (Token, PathBuf) {
 
 #[test]
 #[ignore = "needs root"]
-fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
+fn a_worker_logs_in_again_without_access_to_the_password_file() {
     let slot = "login = \"file\"\npassword-file = \"PASSWORD\"";
     let (token, log) = token_for_workers(slot);
     let library = token.open();
@@ -387,7 +398,7 @@ fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
     call_engine(&session).unwrap();
     let session = Mutex::new(session);
     let file = token.site().path("web");
-    in_worker(&token, move |end_sessions| {
+    run_in_worker(&token, move |end_sessions| {
         let session = session.lock().unwrap();
         assert!(fs::read(&file).is_err());
         call_engine(&session)?;
@@ -399,7 +410,7 @@ fn a_worker_logs_in_again_with_a_password_that_it_may_not_read() {
 
 #[test]
 #[ignore = "needs root"]
-fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
+fn a_worker_with_another_uid_inherits_the_session_and_logs_a_warning() {
     let (token, log) = token_for_workers("login = \"peer\"");
     token.site().as_user("alice", "user set-peer-uid web --peer-uid 0").success();
     let library = token.open();
@@ -408,7 +419,7 @@ fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
     assert_eq!(fs::read_to_string(&log).unwrap(), "");
     let session = Mutex::new(session);
     let log_path = log.clone();
-    in_worker(&token, move |end_sessions| {
+    run_in_worker(&token, move |end_sessions| {
         let session = session.lock().unwrap();
         call_engine(&session)?;
         let warning = fs::read_to_string(&log_path).unwrap();
@@ -423,11 +434,11 @@ fn a_worker_with_another_uid_has_the_session_of_its_parent_and_says_so() {
 }
 
 #[test]
-fn engines_on_other_machines_are_killed_and_processes_fork() {
+fn remote_sessions_survive_engine_kills_and_forks() {
     let token = Token::start_remote();
     let library = token.open();
     let session = library.session();
-    let key = session_key(&session).unwrap();
+    let key = generate_session_key(&session).unwrap();
     for replica in [0, 1] {
         token.restart(replica);
         for _ in 0..20 {
@@ -448,7 +459,7 @@ fn engines_on_other_machines_are_killed_and_processes_fork() {
         assert!(before.concat().contains("127.0.0.1"), "{before:?}");
         let child_session = Arc::clone(&session);
         let child = library.clone();
-        in_child(move || {
+        run_in_child(move || {
             use_key(&child_session.lock().unwrap(), key)?;
             child.clone().finalize()
         });

@@ -45,7 +45,7 @@ fn read(session: &Session, object: ObjectHandle, kind: AttributeType) -> Attribu
 }
 
 #[track_caller]
-fn refused_with<T: core::fmt::Debug>(result: Result<T, Error>, expected: RvError) {
+fn assert_refused<T: core::fmt::Debug>(result: Result<T, Error>, expected: RvError) {
     match result.unwrap_err() {
         Error::Pkcs11(code, _) => assert_eq!(code, expected),
         other => panic!("{other}"),
@@ -54,13 +54,13 @@ fn refused_with<T: core::fmt::Debug>(result: Result<T, Error>, expected: RvError
 
 /// Signs with the private key, and verifies with the public one.
 #[track_caller]
-fn signs(session: &Session, private: ObjectHandle, public: ObjectHandle) {
+fn assert_signs(session: &Session, private: ObjectHandle, public: ObjectHandle) {
     let signature = session.sign(&Mechanism::EcdsaSha256, private, b"message").unwrap();
     session.verify(&Mechanism::EcdsaSha256, public, b"message", &signature).unwrap();
 }
 
 #[test]
-fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
+fn keys_are_found_by_class_label_and_id_and_report_their_attributes() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
@@ -69,7 +69,7 @@ fn keys_are_found_by_class_label_and_id_and_say_what_they_are() {
     let id = read(&session, private, AttributeType::Id);
     assert_eq!(read(&session, public, AttributeType::Id), id);
     assert_eq!(find_one(&session, &[PRIVATE, id]), private, "a handle stays the same");
-    signs(&session, private, public);
+    assert_signs(&session, private, public);
     // A missing attribute does not prevent the others from being returned.
     let kinds = [
         AttributeType::EcParams,
@@ -135,9 +135,13 @@ fn only_a_user_who_is_logged_in_sees_private_objects() {
     let private = find_one(&session, &[PRIVATE, label("ec")]);
     session.logout().unwrap();
     assert!(session.find_objects(&[PRIVATE]).unwrap().is_empty());
-    refused_with(session.get_attributes(private, &[AttributeType::Id]), RvError::UserNotLoggedIn);
-    let again = library.session();
-    assert_eq!(find_one(&again, &[PRIVATE, label("ec")]), private, "a handle outlives the login");
+    assert_refused(session.get_attributes(private, &[AttributeType::Id]), RvError::UserNotLoggedIn);
+    let new_session = library.session();
+    assert_eq!(
+        find_one(&new_session, &[PRIVATE, label("ec")]),
+        private,
+        "a handle outlives the login"
+    );
 }
 
 #[test]
@@ -148,7 +152,7 @@ fn changes_by_others_are_seen_and_handles_outlive_engines() {
     let private = find_one(&session, &[PRIVATE, label("ec")]);
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
     token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN);
-    // A search for an unknown name always asks an engine, however fresh the cache is.
+    // A search for an unknown label always asks an engine, however fresh the cache is.
     let other = find_one(&session, &[PRIVATE, label("other")]);
     wait::until("the list is read again", Duration::from_secs(5), || {
         (session.find_objects(&[PRIVATE]).unwrap().len() == 3).then_some(())
@@ -160,11 +164,14 @@ fn changes_by_others_are_seen_and_handles_outlive_engines() {
     wait::until("the deleted key disappears", Duration::from_secs(5), || {
         (session.find_objects(&[PRIVATE]).unwrap().len() == 2).then_some(())
     });
-    refused_with(session.get_attributes(other, &[AttributeType::Id]), RvError::ObjectHandleInvalid);
+    assert_refused(
+        session.get_attributes(other, &[AttributeType::Id]),
+        RvError::ObjectHandleInvalid,
+    );
     token.restart(0);
     token.restart(1);
     assert_eq!(find_one(&session, &[PRIVATE, label("ec")]), private);
-    signs(&session, private, find_one(&session, &[PUBLIC, label("ec")]));
+    assert_signs(&session, private, find_one(&session, &[PUBLIC, label("ec")]));
 }
 
 /// libp11, GnuTLS and pkcs11-tool request all usages in their templates.
@@ -173,7 +180,7 @@ fn a_template_with_all_usages_is_narrowed_to_one_purpose() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
-    let both = [Attribute::Token(true), label("two words"), Attribute::Id(vec![1, 2])];
+    let common = [Attribute::Token(true), label("two words"), Attribute::Id(vec![1, 2])];
     let public = [
         Attribute::ModulusBits(2048.into()),
         Attribute::PublicExponent(vec![1, 0, 1]),
@@ -191,8 +198,8 @@ fn a_template_with_all_usages_is_narrowed_to_one_purpose() {
     let (public, private) = session
         .generate_key_pair(
             &Mechanism::RsaPkcsKeyPairGen,
-            &[&both[..], &public].concat(),
-            &[&both[..], &private].concat(),
+            &[&common[..], &public].concat(),
+            &[&common[..], &private].concat(),
         )
         .unwrap();
     let usages = [AttributeType::Sign, AttributeType::Decrypt, AttributeType::Unwrap];
@@ -201,7 +208,7 @@ fn a_template_with_all_usages_is_narrowed_to_one_purpose() {
     assert_eq!(read(&session, private, AttributeType::Id), Attribute::Id(vec![1, 2]));
     let signature = session.sign(&Mechanism::Sha256RsaPkcs, private, b"message").unwrap();
     session.verify(&Mechanism::Sha256RsaPkcs, public, b"message", &signature).unwrap();
-    // Names are stored in the cluster, so another process finds the key by them.
+    // The label and id are stored in the cluster, so another process finds the key by them.
     drop(session);
     drop(library);
     let library = token.open();
@@ -225,7 +232,7 @@ fn strict_templates_are_refused_if_no_key_fits() {
         let common = [Attribute::Token(true), Attribute::ValueLen(32.into())];
         session.generate_key(&Mechanism::AesKeyGen, &[&common[..], usages].concat())
     };
-    refused_with(
+    assert_refused(
         aes(&[Attribute::Encrypt(true), Attribute::Wrap(true)]),
         RvError::TemplateInconsistent,
     );
@@ -235,7 +242,7 @@ fn strict_templates_are_refused_if_no_key_fits() {
 /// keytool generates a session key, copies it to the token, stores the certificate with the same
 /// id, and destroys the original during garbage collection.
 #[test]
-fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
+fn a_token_copy_outlives_its_session_key() {
     let token = Token::start();
     let library = token.open();
     let session = library.session();
@@ -243,27 +250,31 @@ fn a_copy_of_a_sessions_key_stays_when_the_original_is_destroyed() {
         .generate_key_pair(&Mechanism::EccKeyPairGen, &[Attribute::EcParams(P256.into())], &[])
         .unwrap();
     assert_eq!(read(&session, original, AttributeType::Token), Attribute::Token(false));
-    signs(&session, original, public);
+    assert_signs(&session, original, public);
     let copy = [Attribute::Token(true), Attribute::Id(b"tomcat".into())];
-    let kept = session.copy_object(original, &copy).unwrap();
-    assert_ne!(kept, original);
-    signs(&session, original, public);
+    let token_copy = session.copy_object(original, &copy).unwrap();
+    assert_ne!(token_copy, original);
+    assert_signs(&session, original, public);
     session.destroy_object(original).unwrap();
     session.destroy_object(public).unwrap();
-    refused_with(session.destroy_object(original), RvError::ObjectHandleInvalid);
+    assert_refused(session.destroy_object(original), RvError::ObjectHandleInvalid);
     drop(session);
     let session = library.session();
-    let kept = find_one(&session, &[PRIVATE, Attribute::Id(b"tomcat".into())]);
-    signs(&session, kept, find_one(&session, &[PUBLIC, Attribute::Id(b"tomcat".into())]));
-    refused_with(session.copy_object(kept, &copy), RvError::ActionProhibited);
+    let token_copy = find_one(&session, &[PRIVATE, Attribute::Id(b"tomcat".into())]);
+    assert_signs(
+        &session,
+        token_copy,
+        find_one(&session, &[PUBLIC, Attribute::Id(b"tomcat".into())]),
+    );
+    assert_refused(session.copy_object(token_copy, &copy), RvError::ActionProhibited);
 }
 
 #[test]
 fn an_imported_key_and_its_certificate_are_found_together() {
     let openssl = tool::require("openssl");
     let token = Token::start();
-    let created = ExternalKey::generate(&openssl, &token.site().path(""));
-    let certificate = CertificateDer::from_pem_file(&created.certificate).unwrap();
+    let external = ExternalKey::generate(&openssl, &token.site().path(""));
+    let certificate = CertificateDer::from_pem_file(&external.certificate).unwrap();
     let library = token.open();
     let session = library.session();
     let key = session
@@ -274,13 +285,13 @@ fn an_imported_key_and_its_certificate_are_found_together() {
             Attribute::Sign(true),
             Attribute::Derive(true),
             Attribute::EcParams(P256.into()),
-            Attribute::Value(created.scalar.into()),
+            Attribute::Value(external.scalar.into()),
             Attribute::Id(vec![7]),
             label("imported"),
         ])
         .unwrap();
     assert_eq!(read(&session, key, AttributeType::Local), Attribute::Local(false));
-    // Without an id, a certificate gets that of its key.
+    // Without an id, a certificate inherits its key's id.
     let template = [
         CERTIFICATE,
         Attribute::CertificateType(CertificateType::X_509),
@@ -296,10 +307,10 @@ fn an_imported_key_and_its_certificate_are_found_together() {
     let certificate_key = read(&session, stored, AttributeType::PublicKeyInfo);
     let public = find_one(&session, &[PUBLIC, Attribute::Id(vec![7])]);
     assert_eq!(read(&session, public, AttributeType::PublicKeyInfo), certificate_key);
-    signs(&session, key, public);
+    assert_signs(&session, key, public);
     session.update_attributes(stored, &[label("renamed"), Attribute::Id(vec![8])]).unwrap();
     session.update_attributes(key, &[Attribute::Id(vec![8])]).unwrap();
-    refused_with(
+    assert_refused(
         session.update_attributes(stored, &[Attribute::Value(vec![1])]),
         RvError::AttributeReadOnly,
     );
@@ -309,12 +320,13 @@ fn an_imported_key_and_its_certificate_are_found_together() {
     assert_eq!(session.find_objects(&[Attribute::Class(ObjectClass::PROFILE)]).unwrap().len(), 3);
     session.destroy_object(stored).unwrap();
     assert!(session.find_objects(&[CERTIFICATE]).unwrap().is_empty());
-    // A session object is visible to all sessions of the process, and is destroyed with its own.
+    // A session object is visible to all sessions of the process, and is destroyed when the session
+    // that created it closes.
     let other = library.open_ro_session(library.slot()).unwrap();
     let session_template =
         template.iter().filter(|attribute| **attribute != Attribute::Token(true));
     let session_template: Vec<_> = session_template.cloned().collect();
-    refused_with(other.create_object(&template), RvError::SessionReadOnly);
+    assert_refused(other.create_object(&template), RvError::SessionReadOnly);
     other.create_object(&session_template).unwrap();
     find_one(&session, &[CERTIFICATE]);
     drop(other);
@@ -332,11 +344,11 @@ fn keys_are_wrapped_unwrapped_and_derived() {
     };
     let wrapping = aes(&[Attribute::Wrap(true), Attribute::Unwrap(true)]);
     let key = aes(&[Attribute::Encrypt(true), Attribute::Extractable(true)]);
-    let fixed = aes(&[Attribute::Encrypt(true)]);
+    let unextractable = aes(&[Attribute::Encrypt(true)]);
     let wrapped = session.wrap_key(&Mechanism::AesKeyWrap, wrapping, key).unwrap();
     assert_eq!(wrapped.len(), 40);
-    refused_with(
-        session.wrap_key(&Mechanism::AesKeyWrap, wrapping, fixed),
+    assert_refused(
+        session.wrap_key(&Mechanism::AesKeyWrap, wrapping, unextractable),
         RvError::KeyUnextractable,
     );
     let template = [SECRET, Attribute::KeyType(KeyType::AES), Attribute::Encrypt(true)];
@@ -344,10 +356,10 @@ fn keys_are_wrapped_unwrapped_and_derived() {
         session.unwrap_key(&Mechanism::AesKeyWrap, wrapping, &wrapped, &template).unwrap();
     let check_value = |key| read(&session, key, AttributeType::CheckValue);
     assert_eq!(check_value(unwrapped), check_value(key));
-    assert_ne!(check_value(unwrapped), check_value(fixed));
+    assert_ne!(check_value(unwrapped), check_value(unextractable));
     let mut damaged = wrapped;
     damaged[0] ^= 1;
-    refused_with(
+    assert_refused(
         session.unwrap_key(&Mechanism::AesKeyWrap, wrapping, &damaged, &template),
         RvError::WrappedKeyInvalid,
     );
@@ -358,17 +370,17 @@ fn keys_are_wrapped_unwrapped_and_derived() {
     };
     let (our_public, ours) = pair().unwrap();
     let (their_public, theirs) = pair().unwrap();
-    let derive = |private, public, more: &[Attribute]| {
+    let derive = |private, public, extra: &[Attribute]| {
         let Attribute::EcPoint(point) = read(&session, public, AttributeType::EcPoint) else {
             panic!("no point");
         };
         let mechanism = Mechanism::Ecdh1Derive(Ecdh1DeriveParams::new(EcKdf::null(), &point));
         let common = [SECRET, Attribute::KeyType(KeyType::AES), Attribute::ValueLen(32.into())];
-        session.derive_key(&mechanism, private, &[&common[..], more].concat())
+        session.derive_key(&mechanism, private, &[&common[..], extra].concat())
     };
     let ours = derive(ours, their_public, &[]).unwrap();
     let readable = derive(theirs, our_public, &[Attribute::Sensitive(false)]);
-    refused_with(readable, RvError::TemplateInconsistent);
+    assert_refused(readable, RvError::TemplateInconsistent);
     let theirs = derive(theirs, our_public, &[]).unwrap();
     assert_eq!(check_value(ours), check_value(theirs));
 }
@@ -389,7 +401,7 @@ fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
     token.site_mut().stop_engines(Signal::TERM);
     let state = token.site().path("state");
     let audit = token.site().path("state/audit");
-    // The audit log may name an object.
+    // The audit log may contain an object's label.
     for (text, except) in [(value, None), (name, Some(&*audit)), (new_name, Some(&*audit))] {
         let hits = files::hits(&state, except, &needle::forms(text, text.as_bytes()));
         assert!(hits.is_empty(), "{hits:?}");

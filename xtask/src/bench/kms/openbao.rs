@@ -22,10 +22,10 @@ pub(super) struct OpenBao {
 
 impl OpenBao {
     pub(super) fn start(settings: &Settings<'_>, bao: &Path, audited: bool) -> Result<Self, Error> {
-        let home = settings.scratch.join(if audited { "openbao-audited" } else { "openbao" });
-        fs::create_dir(&home).map_err(Error::file(&home))?;
+        let directory = settings.scratch.join(if audited { "openbao-audited" } else { "openbao" });
+        fs::create_dir(&directory).map_err(Error::file(&directory))?;
         let address = address::reserve()?;
-        let config = home.join("bao.hcl");
+        let config = directory.join("bao.hcl");
         let mut text = format!(
             "disable_clustering = true\nstorage \"file\" {{ path = \"data\" }}\n\
              listener \"tcp\" {{\naddress = \"{address}\"\ntls_disable = true\n}}\n"
@@ -36,11 +36,15 @@ impl OpenBao {
         fs::write(&config, text).map_err(Error::file(&config))?;
         let command = |token: &str, words: &str| {
             let mut command = Command::new(bao);
-            command.current_dir(&home).args(words.split(' ')).env_clear().env("HOME", &home);
+            command
+                .current_dir(&directory)
+                .args(words.split(' '))
+                .env_clear()
+                .env("HOME", &directory);
             command.env("BAO_ADDR", format!("http://{address}")).env("BAO_TOKEN", token);
             command
         };
-        let start = || Server::start(command("", "server -config=bao.hcl"), &home.join("log"));
+        let start = || Server::start(command("", "server -config=bao.hcl"), &directory.join("log"));
         let mut server = settings.cores.on_server(start)?;
         let accepts = || TcpStream::connect(address).is_ok();
         server.await_ready("OpenBao", &address, Duration::from_secs(60), accepts)?;
@@ -48,8 +52,8 @@ impl OpenBao {
         let init = "operator init -format=json -key-shares=1 -key-threshold=1";
         let secrets = report_of(command("", init))?;
         let token = secrets["root_token"].as_str().unwrap_or_default();
-        let access_key = home.join("access-key.json");
-        let share = home.join("share.json");
+        let access_key = directory.join("access-key.json");
+        let share = directory.join("share.json");
         for (path, content) in [
             (&access_key, json!({ "secret": token })),
             (&share, json!({ "key": secrets["unseal_keys_hex"][0] })),
@@ -61,7 +65,7 @@ impl OpenBao {
         output_of(command(token, "write -f transit/keys/dev"))?;
         if audited {
             // Check that auditing is on: OpenBao only warns about unknown settings.
-            let log = home.join("audit.log");
+            let log = directory.join("audit.log");
             log.metadata().map_err(Error::file(&log))?;
         }
         Ok(Self { server, address, access_key })

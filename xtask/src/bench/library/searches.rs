@@ -1,4 +1,4 @@
-//! How long a program takes to find one key among many through the library.
+//! Measures how long a program takes to find one key among many through the library.
 
 use std::path::Path;
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::bench::cores::Cores;
 use crate::bench::engine_process::{EngineSetup, memory_directory};
-use crate::bench::figures::median;
-use crate::bench::scale::PROVISIONED;
+use crate::bench::results::median;
+use crate::bench::scale::PROVISIONED_KEYS;
 use crate::error::Error;
 
 /// Goal for every search after the first listing.
-const GOAL_MILLIS: f64 = 10.0;
+const MAX_SEARCH_MILLIS: f64 = 10.0;
 
 /// The time of each search, from `C_FindObjectsInit` to `C_FindObjectsFinal`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl Searches {
         let mut engine = setup.start(cores)?;
         setup.await_ready(&mut engine)?;
         setup.client(cores, "provision", &[])?;
-        let numbered = (keys - PROVISIONED).to_string();
+        let numbered = (keys - PROVISIONED_KEYS).to_string();
         setup.client(cores, "fill", &["--from", "0", "--to", &numbered])?;
         let report = setup.client_with_library(cores, "searches", &["--keys", &numbered])?;
         serde_json::from_value(report).map_err(|error| Error::LoadReport(error.to_string()))
@@ -42,7 +42,7 @@ impl Searches {
     pub(super) fn table(&self) -> String {
         let mut text = format!(
             "The first list of {} keys took {:.0} ms.\n\n\
-             | one key is found | median | most | goal |\n|---|---|---|---|\n",
+             | one key is found | median | max | goal |\n|---|---|---|---|\n",
             self.keys, self.first_list_ms
         );
         for (method, millis) in [
@@ -53,9 +53,10 @@ impl Searches {
         ] {
             let median_ms = median(millis.clone());
             let max = millis.iter().copied().fold(0.0, f64::max);
-            let verdict = if max < GOAL_MILLIS { "met" } else { "**not met**" };
+            let verdict = if max < MAX_SEARCH_MILLIS { "met" } else { "**not met**" };
             text += &format!(
-                "| {method} | {median_ms:.2} ms | {max:.2} ms | {GOAL_MILLIS} ms: {verdict} |\n"
+                "| {method} | {median_ms:.2} ms | {max:.2} ms | {MAX_SEARCH_MILLIS} ms: \
+                 {verdict} |\n"
             );
         }
         text

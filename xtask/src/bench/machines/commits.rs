@@ -15,10 +15,14 @@ type Times = (f64, Vec<f64>);
 pub(super) fn measure(single: &Cluster, shared: &Cluster, seconds: u16) -> Result<Value, Error> {
     println!("| one at a time on each host | hosts | per second | median | p99 | longest |");
     println!("|---|---|---|---|---|---|");
-    let mut rows = vec![row("new keys, own store", 1, keys(single, 1, seconds)?)];
+    let mut rows = vec![row("new keys, own store", 1, measure_key_generation(single, 1, seconds)?)];
     for hosts in [1, 3] {
-        rows.push(row("new keys, shared store", hosts, keys(shared, hosts, seconds)?));
-        rows.push(row("puts of 1 KiB, plain etcd", hosts, puts(shared, hosts, seconds)?));
+        rows.push(row(
+            "new keys, shared store",
+            hosts,
+            measure_key_generation(shared, hosts, seconds)?,
+        ));
+        rows.push(row("puts of 1 KiB, plain etcd", hosts, measure_puts(shared, hosts, seconds)?));
     }
     println!();
     Ok(rows.into())
@@ -34,7 +38,7 @@ fn row(label: &str, hosts: usize, (seconds, millis): Times) -> Value {
     })
 }
 
-fn keys(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
+fn measure_key_generation(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     let others: Vec<_> =
         cluster.machines()[1..hosts].iter().map(|machine| machine.sockets()[0].clone()).collect();
     let report = report_of(client(cluster, &format!("commits --seconds {seconds}"), &others))?;
@@ -42,7 +46,7 @@ fn keys(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     Ok((number(&report, "seconds")?, millis.collect()))
 }
 
-fn puts(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
+fn measure_puts(cluster: &Cluster, hosts: usize, seconds: u16) -> Result<Times, Error> {
     // A gRPC frame with a PutRequest of 1,035 bytes: the key "/plain" and a 1,024-byte value.
     let request = [&b"\0\0\0\x04\x0b\x0a\x06/plain\x12\x80\x08"[..], &[b'x'; 1024]].concat();
     std::fs::write(cluster.path("put"), request)?;

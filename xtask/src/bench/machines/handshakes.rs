@@ -7,7 +7,7 @@ use rustix::process::Pid;
 use serde_json::{Value, json};
 
 use super::hosts::number;
-use crate::bench::figures::median;
+use crate::bench::results::median;
 use crate::bench::{Bench, cores};
 use crate::error::Error;
 
@@ -36,9 +36,9 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Resu
     for _ in 0..bench.rounds {
         shared.start_etcd();
         shared.machine(1).await_contact();
-        let up = load(shared, bench.seconds)?;
+        let etcd_up = load(shared, bench.seconds)?;
         shared.stop_etcd();
-        rounds.push([load(single, bench.seconds)?, up, load(shared, bench.seconds)?, remote]);
+        rounds.push([load(single, bench.seconds)?, etcd_up, load(shared, bench.seconds)?, remote]);
     }
     println!("| full handshakes, P-256 | per second | CPU of proxy and engines | to own store |");
     println!("|---|---|---|---|");

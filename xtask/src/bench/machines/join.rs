@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::process::{HelperProgram, report_of};
 
 /// Keys per run of the client, well within the timeout of a command on a host.
-const BATCH: u16 = 10_000;
+const KEYS_PER_BATCH: u16 = 10_000;
 
 pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
     let cluster = hosts::boot(programs, 3, 3)?;
@@ -22,22 +22,23 @@ pub(super) fn measure(programs: &Path, keys: u64) -> Result<Value, Error> {
     cluster.start_etcd();
     let start = Instant::now();
     cluster.machine(1).publish();
-    let published = start.elapsed().as_secs_f64();
+    let publish_seconds = start.elapsed().as_secs_f64();
     let start = Instant::now();
     cluster.machine(2).join();
-    let joined = start.elapsed().as_secs_f64();
+    let join_seconds = start.elapsed().as_secs_f64();
     let client = hosts::client(&cluster, "revocations", &cluster.machine(2).sockets());
     let mut client = HelperProgram::start(client)?;
-    let signed = revocation::generate(&mut client)?;
+    let first_signature_ms = revocation::generate(&mut client)?;
     revocation::delete(&mut client)?;
     revocation::stop(client)?;
     println!(
-        "{keys} keys: published in {published:.1} s; a second machine joins in {joined:.1} s, and \
-         signs with a key {signed:.0} ms after the first generated it\n"
+        "{keys} keys: published in {publish_seconds:.1} s; a second machine joins in \
+         {join_seconds:.1} s, and signs with a key {first_signature_ms:.0} ms after the first \
+         generated it\n"
     );
     Ok(json!({
-        "keys": keys, "publish_seconds": published, "join_seconds": joined,
-        "first_signature_ms": signed,
+        "keys": keys, "publish_seconds": publish_seconds, "join_seconds": join_seconds,
+        "first_signature_ms": first_signature_ms,
     }))
 }
 
@@ -53,9 +54,9 @@ fn fill(cluster: &Cluster, keys: u64) -> Result<(), Error> {
         &settings.replace(&format!("{on_disk:?}"), &format!("{in_memory:?}")),
     );
     cluster.bootstrap();
-    // The site's key is the first.
-    for from in (1..keys).step_by(BATCH.into()) {
-        let to = keys.min(from + u64::from(BATCH));
+    // Start at 1, because the site's key already exists.
+    for from in (1..keys).step_by(KEYS_PER_BATCH.into()) {
+        let to = keys.min(from + u64::from(KEYS_PER_BATCH));
         report_of(hosts::client(cluster, &format!("fill --from {from} --to {to}"), &[]))?;
     }
     first.stop_engines();

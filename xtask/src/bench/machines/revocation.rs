@@ -1,4 +1,5 @@
-//! The time from a request to delete a key to its last signature anywhere.
+//! Measures key revocation: the time from a deletion request to the key's last signature on any
+//! engine.
 
 use std::time::{Duration, Instant};
 
@@ -11,19 +12,20 @@ use crate::process::HelperProgram;
 
 /// The host that is partitioned.
 const PARTITIONED_HOST: u8 = 3;
-/// Its `stale-for` in seconds: the minimum that engines accept.
-const STALE_FOR: u64 = 30;
+/// That host's `stale-for` in seconds: the minimum that engines accept.
+const STALE_FOR_SECONDS: u64 = 30;
 
 /// Configures a cluster that has not started yet.
 pub(super) fn prepare(cluster: &Cluster) {
     cluster
         .machine(PARTITIONED_HOST)
-        .configure_engines(&format!("[cluster]\nstale-for = '{STALE_FOR}s'\n"));
+        .configure_engines(&format!("[cluster]\nstale-for = '{STALE_FOR_SECONDS}s'\n"));
 }
 
 pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
-    let others: Vec<_> = cluster.machines().iter().flat_map(Machine::sockets).skip(1).collect();
-    let start = || HelperProgram::start(client(cluster, "revocations", &others));
+    let other_sockets: Vec<_> =
+        cluster.machines().iter().flat_map(Machine::sockets).skip(1).collect();
+    let start = || HelperProgram::start(client(cluster, "revocations", &other_sockets));
     let mut client = start()?;
     let mut millis = Vec::new();
     for key in 0..keys {
@@ -42,17 +44,19 @@ pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
     let mut client = start()?;
     generate(&mut client)?;
     cluster.network().cut(PARTITIONED_HOST, Cut::BothWays);
-    let cut = Instant::now();
+    let partitioned_at = Instant::now();
     // etcd may have lost its leader.
     [1, 2].iter().for_each(|&host| cluster.machine(host).await_contact());
-    let seconds = cut.elapsed().as_secs_f64() + delete(&mut client)? / 1e3;
-    println!("on a host that is cut off, stale-for {STALE_FOR} s: {seconds:.2} s after the cut\n");
+    let seconds = partitioned_at.elapsed().as_secs_f64() + delete(&mut client)? / 1e3;
+    println!(
+        "on a host that is cut off, stale-for {STALE_FOR_SECONDS} s: {seconds:.2} s after the cut\n"
+    );
     stop(client)?;
     cluster.network().heal();
     cluster.machine(PARTITIONED_HOST).await_contact();
     Ok(json!({
         "keys": keys, "p50_ms": p50, "p99_ms": p99, "most_ms": max,
-        "stale_for_seconds": STALE_FOR, "cut_off_seconds": seconds,
+        "stale_for_seconds": STALE_FOR_SECONDS, "cut_off_seconds": seconds,
     }))
 }
 

@@ -5,28 +5,28 @@ use std::process::Command;
 
 use hsm_hosts::address;
 
-use super::{Kind, Peer, Program, Settings, home, ours, write};
+use super::{Kind, Peer, Program, Settings, create_directory, ours, write};
 use crate::bench::cores::version_of;
 use crate::bench::scenario::Site;
 use crate::error::Error;
 
 pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
-    let home = home(settings, "in-process")?;
+    let directory = create_directory(settings, "in-process")?;
     let address = address::reserve()?;
-    let config = home.join("hsm-proxy.toml");
+    let config = directory.join("hsm-proxy.toml");
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n[tls]\n\
          ticket-keys = \"process\"\n[log]\naccess = {log:?}\nformat = \"combined\"\n",
         admin = address::reserve()?,
-        log = home.join("access.log"),
+        log = directory.join("access.log"),
     );
-    text.push_str(&ours::sites(settings, &[Site::P256]));
+    text.push_str(&ours::site_tables(settings, &[Site::P256]));
     write(&config, &text)?;
     let program = settings.programs.join("hsm-bench-inprocess");
     let version = version_of(&program, "--version");
     let mut command = Command::new(program);
     command.arg("--config").arg(&config).arg("--key").arg(&settings.certificates.p256.key);
-    let proxy = Program::start("hsm-bench-inprocess", command, settings, &home.join("log"))?;
+    let proxy = Program::start("hsm-bench-inprocess", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
-    Peer { kind: Kind::InProcess, version, programs: vec![proxy], address, ca }.ready()
+    Peer { kind: Kind::InProcess, version, programs: vec![proxy], address, ca }.wait_until_ready()
 }

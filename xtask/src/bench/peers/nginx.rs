@@ -6,7 +6,7 @@ use std::process::Command;
 use hsm_hosts::address;
 
 use super::token::{PIN, Token};
-use super::{Kind, Peer, Program, Settings, home, write};
+use super::{Kind, Peer, Program, Settings, create_directory, write};
 use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
 use crate::error::Error;
@@ -25,8 +25,8 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
         Keys::Token(kind, _) => (*kind, "nginx-library"),
     };
     let address = address::reserve()?;
-    let home = home(settings, name)?;
-    let config = home.join("nginx.conf");
+    let directory = create_directory(settings, name)?;
+    let config = directory.join("nginx.conf");
     // If root starts nginx, its workers run as nobody, who can't read the scratch directory.
     let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
     let environment: String = match &keys {
@@ -43,8 +43,8 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
          client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;\n\
          uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
          keepalive_requests 1000000000;\n\
-         upstream origin {{ server {origin}; keepalive 512; keepalive_requests 1000000000; }}\n",
-        origin = settings.origin.address(),
+         upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
+        upstream = settings.upstream.address(),
     );
     for site in keys.sites() {
         let certificate = settings.certificates.for_site(*site);
@@ -68,19 +68,19 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
     text.push_str("}\n");
     write(&config, &text)?;
     let mut command = Command::new(program);
-    command.arg("-p").arg(&home).arg("-c").arg(&config).args(["-e", "stderr"]);
+    command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
     if let Keys::Token(_, token) = &keys {
         token.set_environment(&mut command);
     }
     let version = version_with_library(program, "-V");
-    let nginx = Program::start("nginx", command, settings, &home.join("log"))?;
+    let nginx = Program::start("nginx", command, settings, &directory.join("log"))?;
     let ca = settings.certificates.ca.clone();
     let engines = match keys {
         Keys::Token(_, token) => token.engines,
         Keys::Files => None,
     };
     let programs = [nginx].into_iter().chain(engines).collect();
-    Peer { kind, version, programs, address, ca }.ready()
+    Peer { kind, version, programs, address, ca }.wait_until_ready()
 }
 
 impl Keys {

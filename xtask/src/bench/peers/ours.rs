@@ -8,7 +8,7 @@ use hsm_hosts::address;
 use hsm_hosts::engines::{EngineDirectory, User};
 use rustix::process::Pid;
 
-use super::{Kind, Peer, Program, Settings, home, write};
+use super::{Kind, Peer, Program, Settings, create_directory, write};
 use crate::bench::cores::version_of;
 use crate::bench::engine_process::PASSWORD;
 use crate::bench::scenario::Site;
@@ -23,12 +23,12 @@ pub(crate) struct Cluster {
 }
 
 pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
-    let home = home(settings, "ours")?;
+    let directory = create_directory(settings, "ours")?;
     let cluster = Cluster::from_settings(settings);
     let engines = cluster.start(settings, "tls-server")?;
 
     let address = address::reserve()?;
-    let config = home.join("hsm-proxy.toml");
+    let config = directory.join("hsm-proxy.toml");
     let mut text = format!(
         "[proxy]\nlisten = [\"{address}\"]\nadmin-listen = \"{admin}\"\n{http3}\
          [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {engines:?}\n\
@@ -36,10 +36,11 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
         admin = address::reserve()?,
         http3 = if settings.http3 { "http3 = true\n" } else { "" },
         password = cluster.password(),
-        engines = (0..replicas(settings)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
-        log = home.join("access.log"),
+        engines =
+            (0..replica_count(settings)).map(|index| cluster.socket(index)).collect::<Vec<_>>(),
+        log = directory.join("access.log"),
     );
-    text.push_str(&sites(settings, &Site::ALL));
+    text.push_str(&site_tables(settings, &Site::ALL));
     if settings.many_idle_connections {
         text.push_str("[timeouts]\nidle = \"1h\"\n");
         if settings.valgrind.is_some() {
@@ -51,39 +52,40 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
     write(&config, &text)?;
     let program = settings.programs.join("hsm-proxy");
     let version = version_of(&program, "--version");
-    let mut command = program_command(settings, &program, &home.join("proxy.callgrind"));
+    let mut command = program_command(settings, &program, &directory.join("proxy.callgrind"));
     command.args(["run", "--config"]).arg(&config);
-    let proxy = Program::start("hsm-proxy", command, settings, &home.join("proxy.log"))?;
+    let proxy = Program::start("hsm-proxy", command, settings, &directory.join("proxy.log"))?;
     let ca = settings.certificates.ca.clone();
-    Peer { kind: Kind::Ours, version, programs: vec![proxy, engines], address, ca }.ready()
+    Peer { kind: Kind::Ours, version, programs: vec![proxy, engines], address, ca }
+        .wait_until_ready()
 }
 
-/// Number of replicas: usually two. If instructions are counted only one, because hedges and the
+/// Number of replicas: two, or one if instructions are counted, because hedged requests and the
 /// work of a second replica would be counted as well.
-fn replicas(settings: &Settings<'_>) -> u16 {
+fn replica_count(settings: &Settings<'_>) -> u16 {
     if settings.valgrind.is_some() { 1 } else { 2 }
 }
 
-/// The command for a program. If instructions are counted, it runs under callgrind, which writes
-/// them to `counts` with a number for each file.
-fn program_command(settings: &Settings<'_>, program: &Path, counts: &Path) -> Command {
+/// Returns the command for a program. If instructions are counted, it runs under callgrind, which
+/// writes the counts to numbered files with the prefix `out_file`.
+fn program_command(settings: &Settings<'_>, program: &Path, out_file: &Path) -> Command {
     let Some(valgrind) = &settings.valgrind else { return Command::new(program) };
     let mut command = Command::new(valgrind);
     command.args(["--tool=callgrind", "--vgdb-prefix=vgdb"]).current_dir(settings.scratch);
-    command.arg(format!("--callgrind-out-file={}", counts.display())).arg(program);
+    command.arg(format!("--callgrind-out-file={}", out_file.display())).arg(program);
     command
 }
 
-/// `[[site]]` tables.
-pub(super) fn sites(settings: &Settings<'_>, sites: &[Site]) -> String {
+/// Returns the `[[site]]` tables of the proxy's configuration.
+pub(super) fn site_tables(settings: &Settings<'_>, sites: &[Site]) -> String {
     sites
         .iter()
         .map(|site| {
             format!(
-                "[[site]]\nhost = \"{host}\"\ncert = {chain:?}\nto = \"http://{origin}\"\n",
+                "[[site]]\nhost = \"{host}\"\ncert = {chain:?}\nto = \"http://{upstream}\"\n",
                 host = site.host(),
                 chain = settings.certificates.for_site(*site).chain,
-                origin = settings.origin.address(),
+                upstream = settings.upstream.address(),
             )
         })
         .collect()
@@ -92,18 +94,18 @@ pub(super) fn sites(settings: &Settings<'_>, sites: &[Site]) -> String {
 impl Cluster {
     /// The cluster that [`start`] creates with the same settings.
     pub(crate) fn from_settings(settings: &Settings<'_>) -> Self {
-        Self::at(settings, &settings.scratch.join("ours"))
+        Self::in_directory(settings, &settings.scratch.join("ours"))
     }
 
     /// A cluster in another directory, which must exist.
-    pub(super) fn at(settings: &Settings<'_>, home: &Path) -> Self {
-        Self { directory: EngineDirectory::new(home), programs: settings.programs.to_owned() }
+    pub(super) fn in_directory(settings: &Settings<'_>, directory: &Path) -> Self {
+        Self { directory: EngineDirectory::new(directory), programs: settings.programs.to_owned() }
     }
 
     /// Starts its engines, and imports the keys of the certificates with this usage.
     pub(super) fn start(&self, settings: &Settings<'_>, usage: &str) -> Result<Program, Error> {
         let mut engines = self.start_engines(settings)?;
-        engines::await_ready(&self.directory, &mut engines.server, replicas(settings))?;
+        engines::await_ready(&self.directory, &mut engines.server, replica_count(settings))?;
         self.provision(settings, usage)?;
         Ok(engines)
     }
@@ -150,8 +152,8 @@ impl Cluster {
             command.args(["run", "--config"]).arg(directory.config());
             return Program::start("hsm-engine", command, settings, &log);
         }
-        // A supervisor can't be used here: the kernel reports valgrind as its program, so it would
-        // start that as a replica.
+        // A supervisor can't be used here: its executable would be valgrind, so it would spawn
+        // valgrind instead of a replica.
         directory.create_subdirectories()?;
         command.args(["replica", "--index", "0", "--config"]).arg(directory.config());
         let server = settings.cores.on_server(|| Server::start_with_stdin_pipe(command, &log))?;

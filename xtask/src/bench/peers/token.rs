@@ -7,7 +7,7 @@ use hsm_hosts::tool::find;
 use rustix::process::Pid;
 
 use super::ours::Cluster;
-use super::{Program, Settings, home, write};
+use super::{Program, Settings, create_directory, write};
 use crate::bench::scenario::Site;
 use crate::error::Error;
 use crate::process::output_of;
@@ -42,10 +42,10 @@ pub(crate) struct Token {
 impl Token {
     /// Our library, with two engines of its own.
     pub(crate) fn ours(settings: &Settings<'_>) -> Result<Self, Error> {
-        let home = home(settings, "library")?;
-        let cluster = Cluster::at(settings, &home);
+        let directory = create_directory(settings, "library")?;
+        let cluster = Cluster::in_directory(settings, &directory);
         let engines = cluster.start(settings, "sign")?;
-        let config = home.join("pkcs11.toml");
+        let config = directory.join("pkcs11.toml");
         write(
             &config,
             &format!(
@@ -61,7 +61,7 @@ impl Token {
             environment: vec![("HSM_PKCS11_CONFIG", config)],
             engines: Some(engines),
         };
-        token.configure_openssl(&home)?;
+        token.configure_openssl(&directory)?;
         Ok(token)
     }
 
@@ -71,9 +71,9 @@ impl Token {
         let (Some(util), Some(library)) = (find("softhsm2-util"), library) else {
             return Ok(None);
         };
-        let home = home(settings, "softhsm")?;
-        let config = home.join("softhsm2.conf");
-        let tokens = home.join("tokens");
+        let directory = create_directory(settings, "softhsm")?;
+        let config = directory.join("softhsm2.conf");
+        let tokens = directory.join("tokens");
         std::fs::create_dir(&tokens).map_err(Error::file(&tokens))?;
         write(
             &config,
@@ -92,7 +92,7 @@ impl Token {
         }
         let mut token =
             Self { library, environment: vec![("SOFTHSM2_CONF", config)], engines: None };
-        token.configure_openssl(&home)?;
+        token.configure_openssl(&directory)?;
         Ok(Some(token))
     }
 
@@ -116,9 +116,9 @@ impl Token {
         openssl_engine().is_some()
     }
 
-    fn configure_openssl(&mut self, home: &Path) -> Result<(), Error> {
+    fn configure_openssl(&mut self, directory: &Path) -> Result<(), Error> {
         let Some(engine) = openssl_engine() else { return Ok(()) };
-        let config = home.join("openssl.cnf");
+        let config = directory.join("openssl.cnf");
         write(
             &config,
             &format!(

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use hsm_hosts::tool::find;
 
-use super::{ensure_environment, install, is_current, pip_install, python_from, receipt};
+use super::{ensure_environment, install, is_current, pip_install, python_at_least, stamp};
 use crate::error::Error;
 use crate::process::run;
 use crate::tools::find_or_install;
@@ -21,14 +21,14 @@ const CONTENT: [&str; 3] = [REQUIREMENTS, CONDA_SOPS, PYPI_SOPS];
 /// Whether `target/pypi-kms` has the clients.
 pub(crate) fn is_installed(target: &Path) -> bool {
     let environment = target.join("pypi-kms");
-    is_current(&environment, &receipt(&environment, &CONTENT))
+    is_current(&environment, &stamp(&environment, &CONTENT))
 }
 
 /// The directory with `python`, `sops` and `bao`. Installs them if necessary.
 pub(crate) fn programs(target: &Path) -> Result<PathBuf, Error> {
     let environment = target.join("pypi-kms");
-    ensure_environment(&environment, &receipt(&environment, &CONTENT), || {
-        let python = find_or_install(|| python_from(11), "python3-venv")?;
+    ensure_environment(&environment, &stamp(&environment, &CONTENT), || {
+        let python = find_or_install(|| python_at_least(11), "python3-venv")?;
         println!("xtask: installing the clients of hsm-kms in {}", environment.display());
         // Few of their modules are ever imported, and compiling all takes longer than the rest.
         let mut arguments = vec!["--no-compile", "--no-deps"];

@@ -12,13 +12,14 @@ use super::http::Connection;
 use super::sigv4::AccessKey;
 use crate::Error;
 
-/// Plaintext length in bytes, that of a data key.
+/// Plaintext length in bytes, the same as a data key's.
 const PLAINTEXT_LEN: usize = 32;
 
 /// How many of its latest ciphertexts a connection keeps, to decrypt them in turn.
 const MAX_CIPHERTEXTS: usize = 4;
 
-/// Additional authenticated data like that with which AWS KMS binds a ciphertext to its key.
+/// Additional authenticated data in the style of AWS KMS, which uses it to bind a ciphertext to its
+/// key.
 const XKS_AAD: &str = "arn:aws:kms:us-east-1:111122223333:key/1234abcd-12ab-34cd-56ef-1234567890ab";
 
 /// The fields of an XKS encrypt response, in the order in which the integrity value hashes them.

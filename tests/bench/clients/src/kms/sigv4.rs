@@ -25,7 +25,7 @@ impl AccessKey {
         let format = format_description!("[year][month][day]T[hour][minute][second]Z");
         let time = OffsetDateTime::now_utc().format(format)?;
         let mut headers = format!("x-amz-date:{time}\n");
-        let (service, kind, names) = match target {
+        let (service, content_type, signed_headers) = match target {
             Some(target) => {
                 headers.push_str(&format!("x-amz-target:TrentService.{target}\n"));
                 ("kms", "x-amz-json-1.1", "host;x-amz-date;x-amz-target")
@@ -33,16 +33,19 @@ impl AccessKey {
             None => ("kms-xks-proxy", "json", "host;x-amz-date"),
         };
         let hash = |text: &str| HEXLOWER.encode(digest(&SHA256, text.as_bytes()).as_ref());
-        let request = format!("POST\n{path}\n\nhost:{HOST}\n{headers}\n{names}\n{}", hash(body));
+        let canonical_request =
+            format!("POST\n{path}\n\nhost:{HOST}\n{headers}\n{signed_headers}\n{}", hash(body));
         let scope = format!("{}/us-east-1/{service}/aws4_request", &time[..8]);
-        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&request));
-        let first = format!("AWS4{}", self.secret).into_bytes();
-        let signature = scope.split('/').chain([&*text]).fold(first, |key, part| {
-            hmac::sign(&hmac::Key::new(HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
-        });
+        let string_to_sign =
+            format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hash(&canonical_request));
+        let initial_key = format!("AWS4{}", self.secret).into_bytes();
+        let signature =
+            scope.split('/').chain([&*string_to_sign]).fold(initial_key, |key, part| {
+                hmac::sign(&hmac::Key::new(HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
+            });
         Ok(format!(
-            "{}content-type: application/{kind}\r\nauthorization: AWS4-HMAC-SHA256 \
-             Credential={}/{scope}, SignedHeaders={names}, Signature={}\r\n",
+            "{}content-type: application/{content_type}\r\nauthorization: AWS4-HMAC-SHA256 \
+             Credential={}/{scope}, SignedHeaders={signed_headers}, Signature={}\r\n",
             headers.replace('\n', "\r\n"),
             self.id,
             HEXLOWER.encode(&signature)

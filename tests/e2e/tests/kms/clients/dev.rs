@@ -1,4 +1,4 @@
-//! `cargo xtask dev --kms`.
+//! Runs and tests `cargo xtask dev --kms`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -17,17 +17,17 @@ fn the_command_line_rotates_and_rewraps() {
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn it_unseals_itself_by_kms_unless_the_key_is_disabled() {
-    unseals_itself("awskms");
+fn auto_unseal_via_kms_works_unless_the_key_is_disabled() {
+    check_auto_unseal("awskms");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
-fn it_unseals_itself_by_transit_unless_the_key_is_disabled() {
-    unseals_itself("transit");
+fn auto_unseal_via_transit_works_unless_the_key_is_disabled() {
+    check_auto_unseal("transit");
 }
 
-fn unseals_itself(kind: &str) {
+fn check_auto_unseal(kind: &str) {
     let terminal = Terminal::open();
     let [address] = address::free();
     let seal = terminal.recipe("OpenBao's seal", &format!("hcl\nseal \"{kind}\""));

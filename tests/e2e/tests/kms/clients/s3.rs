@@ -9,7 +9,7 @@ const PROFILE: &str = "[storage]\naws_access_key_id = storage\naws_secret_access
 
 #[test]
 #[ignore = "needs kms-clients, ruby-s3"]
-fn ruby_reads_what_python_wrote_while_an_engine_died_and_the_key_was_rotated() {
+fn ruby_decrypts_python_objects_across_an_engine_kill_and_a_key_rotation() {
     tool::require("/var/lib/dpkg/info/ruby-aws-sdk-s3.list");
     let mut terminal = Terminal::open();
     let [s3] = address::free();

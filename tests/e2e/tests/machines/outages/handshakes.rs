@@ -8,7 +8,7 @@ use hsm_hosts::{Cluster, Machine, SITE};
 use serde_json::Value;
 
 /// Short runs, so that failures are shown beside the outage that caused them.
-const RUN: &str = "--rate 10 --duration 10s --timeout 30s --ca ../ca.crt --json -";
+const LOAD_OPTIONS: &str = "--rate 10 --duration 10s --timeout 30s --ca ../ca.crt --json -";
 
 /// Attempts per proxy when there are several. A client moves on after a second without a response,
 /// which a healthy proxy on a busy machine may exceed. A TLS alert fails immediately.
@@ -46,7 +46,7 @@ pub(super) fn run_until(cluster: &Cluster, proxies: &[&Machine], stop: &AtomicBo
     let addresses: Vec<_> =
         proxies.repeat(attempts).iter().map(|proxy| format!("{}:443", proxy.address())).collect();
     let addresses = addresses.join(" --fallback ");
-    let line = format!("handshakes {RUN} --server-name {SITE} --connect {addresses}");
+    let line = format!("handshakes {LOAD_OPTIONS} --server-name {SITE} --connect {addresses}");
     let mut tally = Tally::default();
     while !stop.load(Ordering::Relaxed) {
         let output = run(&mut cluster.client_host().command("hsm-loadtest", &line));

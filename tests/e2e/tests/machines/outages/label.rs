@@ -20,38 +20,42 @@ pub(super) enum Step {
 
 /// Checks whether the history of one label is linearizable.
 pub(super) fn check(history: &[Event<Step>]) -> Verdict {
-    hsm_history::check(&Label { history }, Holder::Nobody, history, 5_000_000)
+    hsm_history::check(&Label { history }, LabelState::Free, history, 5_000_000)
 }
 
 struct Label<'a> {
     history: &'a [Event<Step>],
 }
 
+/// The key that has the label, if any.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Holder {
-    Nobody,
+enum LabelState {
+    Free,
     Key(KeyId),
-    /// A key whose id nobody has learned yet.
+    /// The label belongs to a key whose id no client has seen yet.
     Unknown,
 }
 
 impl Model for Label<'_> {
-    type State = Holder;
+    type State = LabelState;
     type Operation = Step;
 
-    fn apply(&self, &holder: &Holder, &step: &Step) -> Option<Holder> {
-        let is_free = holder == Holder::Nobody;
+    fn apply(&self, &state: &LabelState, &step: &Step) -> Option<LabelState> {
+        let is_free = state == LabelState::Free;
         let was_acknowledged =
             |key| self.history.iter().any(|event| event.operation == Step::Created(Some(key)));
-        let holds =
-            |key| holder == Holder::Key(key) || holder == Holder::Unknown && !was_acknowledged(key);
+        let holds = |key| {
+            state == LabelState::Key(key) || state == LabelState::Unknown && !was_acknowledged(key)
+        };
         match step {
-            Step::Created(key) => is_free.then_some(key.map_or(Holder::Unknown, Holder::Key)),
-            Step::LabelTaken => (!is_free).then_some(holder),
-            Step::Deleted(key) => holds(key).then_some(Holder::Nobody),
-            Step::NotFound(key) => (holder != Holder::Key(key)).then_some(holder),
-            Step::Found(None) => is_free.then_some(holder),
-            Step::Found(Some(key)) => holds(key).then_some(Holder::Key(key)),
+            Step::Created(key) => {
+                is_free.then_some(key.map_or(LabelState::Unknown, LabelState::Key))
+            }
+            Step::LabelTaken => (!is_free).then_some(state),
+            Step::Deleted(key) => holds(key).then_some(LabelState::Free),
+            Step::NotFound(key) => (state != LabelState::Key(key)).then_some(state),
+            Step::Found(None) => is_free.then_some(state),
+            Step::Found(Some(key)) => holds(key).then_some(LabelState::Key(key)),
         }
     }
 }
@@ -60,27 +64,33 @@ impl Model for Label<'_> {
 fn non_linearizable_histories_are_detected() {
     use Step::{Created, Deleted, Found, LabelTaken, NotFound};
 
-    let one = KeyId([1; 16]);
-    let other = KeyId([2; 16]);
+    let key_1 = KeyId([1; 16]);
+    let key_2 = KeyId([2; 16]);
     let check_after_create = |steps: &[Step]| {
-        let event = |(&operation, began)| Event {
-            began,
-            ended: (operation != Created(None)).then_some(began),
+        let event = |(&operation, invoked_at)| Event {
+            invoked_at,
+            completed_at: (operation != Created(None)).then_some(invoked_at),
             operation,
         };
-        check(&[Created(Some(one))].iter().chain(steps).zip(0..).map(event).collect::<Vec<_>>())
+        check(&[Created(Some(key_1))].iter().chain(steps).zip(0..).map(event).collect::<Vec<_>>())
     };
-    let valid =
-        [LabelTaken, Deleted(one), NotFound(one), Created(None), Found(None), Found(Some(other))];
+    let valid = [
+        LabelTaken,
+        Deleted(key_1),
+        NotFound(key_1),
+        Created(None),
+        Found(None),
+        Found(Some(key_2)),
+    ];
     assert_eq!(check_after_create(&valid), Verdict::Linearizable);
     for invalid in [
-        &[Created(Some(other))][..],
+        &[Created(Some(key_2))][..],
         &[Found(None)],
-        &[NotFound(one)],
-        &[Deleted(one), Deleted(one)],
-        &[Deleted(one), LabelTaken],
-        &[Deleted(one), Created(None), Found(Some(one))],
+        &[NotFound(key_1)],
+        &[Deleted(key_1), Deleted(key_1)],
+        &[Deleted(key_1), LabelTaken],
+        &[Deleted(key_1), Created(None), Found(Some(key_1))],
     ] {
-        assert_eq!(check_after_create(invalid), Verdict::Not, "{invalid:?}");
+        assert_eq!(check_after_create(invalid), Verdict::NotLinearizable, "{invalid:?}");
     }
 }

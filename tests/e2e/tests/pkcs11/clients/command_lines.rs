@@ -34,7 +34,7 @@ const ENGINE: KeyAccess = KeyAccess {
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, opensc, gnutls, pkcs11-engine, pkcs11-provider"]
-fn command_lines_sign_and_certify() {
+fn command_line_tools_sign_and_issue_certificates() {
     let programs =
         ["pkcs11-tool", "openssl", "p11tool", "engines-3/pkcs11.so", "ossl-modules/pkcs11.so"];
     tool::require_all(programs);
@@ -45,10 +45,10 @@ fn command_lines_sign_and_certify() {
     assert!(tests.contains("No errors"), "{tests}");
     machine.run(&format!("{TOOL} --test-fork")).success();
 
-    let screen = machine.follow(&PAGES, "## pkcs11-tool", &[]);
-    assert!(screen.contains("Verified OK"), "{screen}");
-    let screen = machine.follow(&PAGES, "## OpenSSL", &[]);
-    assert!(screen.contains("CMS Verification successful"), "{screen}");
+    let output = machine.follow(&PAGES, "## pkcs11-tool", &[]);
+    assert!(output.contains("Verified OK"), "{output}");
+    let output = machine.follow(&PAGES, "## OpenSSL", &[]);
+    assert!(output.contains("CMS Verification successful"), "{output}");
     let verify = "openssl x509 -in signer.pem -noout -pubkey > signer.pub && openssl dgst -sha256 \
                   -verify signer.pub -signature text.sig text";
     machine.run(verify).success();

@@ -2,7 +2,7 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, certify, make_ca};
+use super::{PAGES, create_ca, sign_csr};
 
 /// Creates an instance in the way that Debian's package does.
 const INSTANCE: &str = "ln -s /lib/systemd/system/dirsrv@.service \
@@ -25,8 +25,8 @@ fn attributes_are_encrypted_and_read_again_after_a_restart() {
     let machine = Machine::with_library();
     machine.run(INSTANCE).success();
     machine.follow(&PAGES, "## 389 Directory Server", &[]);
-    make_ca(&machine);
-    certify(&machine, "ldap.csr", "ldap.pem");
+    create_ca(&machine);
+    sign_csr(&machine, "ldap.csr", "ldap.pem");
     machine.follow(&PAGES, "### Encrypted attributes", &[]);
     machine.run(ENTRY).success();
     machine.run("systemctl restart dirsrv@main").success();

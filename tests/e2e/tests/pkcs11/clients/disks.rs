@@ -6,15 +6,15 @@ use super::PAGES;
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, cryptsetup"]
-fn a_volume_opens_with_the_engines_and_not_without() {
+fn a_volume_opens_only_while_the_engines_run() {
     tool::require_all(["systemd-cryptenroll", "cryptsetup"]);
     let machine = Machine::with_library();
     // cryptsetup drops what is typed before it has turned off the terminal's echo, and stretches
     // the passphrase for two seconds.
-    let quick = "printf 'correct horse battery staple' | cryptsetup luksFormat --pbkdf pbkdf2 \
+    let format = "printf 'correct horse battery staple' | cryptsetup luksFormat --pbkdf pbkdf2 \
                  --pbkdf-force-iterations 1000";
-    let screen = machine.follow(&PAGES, "## Encrypted disks", &[("cryptsetup luksFormat", quick)]);
-    assert!(screen.contains("New PKCS#11 token enrolled"), "{screen}");
+    let output = machine.follow(&PAGES, "## Encrypted disks", &[("cryptsetup luksFormat", format)]);
+    assert!(output.contains("New PKCS#11 token enrolled"), "{output}");
 
     machine.run("systemctl stop hsm-engine").success();
     let open = "cryptsetup open --token-only --test-passphrase disk.img < /dev/null";

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hsm_e2e::{Finished, Token, run, tool};
 
-const CALLER: &str = "gcm-iv = \"caller\"";
+const CALLER_IV: &str = "gcm-iv = \"caller\"";
 
 /// Runs a program that encrypts and decrypts with the kind of IV that its last argument names.
 fn round_trip(token: &Token, program: &Path, arguments: &[&str], iv: &str) -> Finished {
@@ -17,11 +17,11 @@ fn check_binding(token: &Token, name: &str, program: &Path, arguments: &[&str]) 
     let refused = |iv, reason: &str| {
         let output = round_trip(token, program, arguments, iv);
         assert!(output.code != Some(0) && !output.stdout.contains("encrypted"), "{output:?}");
-        assert!(output.stderr.contains(reason) && output.stderr.contains(CALLER), "{output:?}");
+        assert!(output.stderr.contains(reason) && output.stderr.contains(CALLER_IV), "{output:?}");
     };
     refused("zero", &format!("{name} can't return"));
     refused("random", "this token generates");
-    token.write_settings("", CALLER);
+    token.write_settings("", CALLER_IV);
     refused("zero", "all-zero");
     round_trip(token, program, arguments, "random").success();
 }
@@ -145,7 +145,7 @@ func main() {
     run(build.env("GOCACHE", token.site().path("cache"))).success();
     let program = token.site().path("gcm");
     let refused = round_trip(&token, &program, &[], "random");
-    assert!(refused.code != Some(0) && refused.stderr.contains(CALLER), "{refused:?}");
-    token.write_settings("", CALLER);
+    assert!(refused.code != Some(0) && refused.stderr.contains(CALLER_IV), "{refused:?}");
+    token.write_settings("", CALLER_IV);
     round_trip(&token, &program, &[], "random").success();
 }

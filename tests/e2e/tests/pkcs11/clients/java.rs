@@ -2,23 +2,23 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, certify, make_ca};
+use super::{PAGES, create_ca, sign_csr};
 
-/// keytool with the settings of the page.
+/// keytool with the settings from docs/pkcs11.md.
 const KEYTOOL: &str = "keytool -conf /etc/hsm/keytool.conf";
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, java"]
-fn keytool_makes_keys_in_the_engine_and_jarsigner_signs_with_them() {
+fn keytool_generates_keys_in_the_engine_and_jarsigner_signs_with_them() {
     tool::require_all(["keytool", "jarsigner", "openssl"]);
     let machine = Machine::with_library();
-    let screen = machine.follow(&PAGES, "## Java", &[]);
-    assert!(screen.contains("release, PrivateKeyEntry"), "{screen}");
-    assert!(screen.contains("jar verified."), "{screen}");
+    let output = machine.follow(&PAGES, "## Java", &[]);
+    assert!(output.contains("release, PrivateKeyEntry"), "{output}");
+    assert!(output.contains("jar verified."), "{output}");
 
-    make_ca(&machine);
-    certify(&machine, "release.csr", "release.pem");
-    // keytool wants to know the chain up to the root.
+    create_ca(&machine);
+    sign_csr(&machine, "release.csr", "release.pem");
+    // keytool requires the chain up to the root.
     machine.run("cat ca.pem >> release.pem").success();
     machine
         .run(&format!("{KEYTOOL} -importcert -noprompt -alias release -file release.pem"))

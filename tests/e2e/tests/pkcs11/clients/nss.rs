@@ -2,16 +2,16 @@
 
 use hsm_e2e::{Machine, tool};
 
-use super::{PAGES, certify, make_ca};
+use super::{PAGES, create_ca, sign_csr};
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, nss"]
-fn certutil_makes_keys_and_stores_their_certificates() {
+fn certutil_generates_keys_and_stores_their_certificates() {
     tool::require_all(["certutil", "modutil", "openssl"]);
     let machine = Machine::with_library();
     machine.follow(&PAGES, "## NSS", &[]);
-    make_ca(&machine);
-    certify(&machine, "mail.csr", "mail.pem");
+    create_ca(&machine);
+    sign_csr(&machine, "mail.csr", "mail.pem");
     let certutil = |arguments: &str| {
         let common = "-d sql:/etc/hsm/nss -h apps -f /dev/null";
         machine.run(&format!("certutil {arguments} {common}")).success()

@@ -81,7 +81,7 @@ fn the_smoke_tests_pass() {
 /// `cargo xtask test --manual the_whole_suite`
 #[test]
 #[ignore = "manual: takes three minutes; needs pypi"]
-fn the_whole_suite_fails_only_where_that_is_right() {
+fn the_whole_suite_has_only_expected_failures() {
     let python = tool::from_environment("pypi", "python3");
     let names = directory(&python).read_dir().unwrap();
     let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());

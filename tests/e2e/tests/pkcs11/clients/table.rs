@@ -5,7 +5,7 @@ use std::fs;
 use super::PAGES;
 
 #[test]
-fn each_program_has_a_recipe_that_a_test_follows() {
+fn each_listed_program_has_a_tested_recipe() {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/pkcs11/clients")).unwrap();
     let tests: String =
         files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
@@ -23,10 +23,10 @@ fn each_program_has_a_recipe_that_a_test_follows() {
             assert!(tests.contains(&format!("\"{part}\"")), "no test follows {part}");
         }
         // "Tomcat 10" is `tomcat10` in commands.
-        let plain = |text: &str| text.to_lowercase().replace(' ', "");
-        let words = plain(&format!("{title}\n{recipe}"));
+        let normalize = |text: &str| text.to_lowercase().replace(' ', "");
+        let words = normalize(&format!("{title}\n{recipe}"));
         for program in programs.split(", ") {
-            assert!(words.contains(&plain(program)), "{heading} says nothing of {program}");
+            assert!(words.contains(&normalize(program)), "{heading} says nothing of {program}");
         }
     }
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use hsm_e2e::{Machine, tool, wait};
 
-use super::{PAGES, certify, make_ca};
+use super::{PAGES, create_ca, sign_csr};
 
-/// Debian's service, with its directories as the package makes them.
+/// Debian's service, with its directories as the package creates them.
 const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/system/ \
                        && install -d -o tomcat /var/log/tomcat10 /var/lib/tomcat10/webapps \
                        && ln -s /etc/tomcat10 /var/lib/tomcat10/conf \
@@ -15,7 +15,7 @@ const SERVICE: &str = "ln -s /lib/systemd/system/tomcat10.service /etc/systemd/s
                        && systemctl daemon-reload";
 
 /// A second port, whose key is not restricted to TLS handshakes.
-const ORDINARY: &str = "</Connector>
+const UNRESTRICTED_CONNECTOR: &str = "</Connector>
     <Connector port=\"8443\" SSLEnabled=\"true\">
       <SSLHostConfig>
         <Certificate certificateKeystoreType=\"PKCS11\" \
@@ -28,13 +28,13 @@ const HSM: &str = "runuser -u tomcat -- hsm --user tomcat --peer";
 
 #[test]
 #[ignore = "needs privileged, systemd, iproute2, tomcat, opensc"]
-fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one() {
+fn tomcat_serves_with_a_tls_only_key_and_with_an_unrestricted_key() {
     tool::require_all(["/usr/share/tomcat10/bin/catalina.sh", "curl", "openssl", "pkcs11-tool"]);
     let machine = Machine::with_library();
     machine.run(SERVICE).success();
     machine.follow(&PAGES, "## Tomcat", &[]);
-    make_ca(&machine);
-    certify(&machine, "tomcat.csr", "tomcat.pem");
+    create_ca(&machine);
+    sign_csr(&machine, "tomcat.csr", "tomcat.pem");
 
     machine
         .run(&format!("{HSM} key generate-asymmetric-pair rsa --label ordinary --usage sign"))
@@ -42,10 +42,10 @@ fn tomcat_serves_with_a_key_that_signs_handshakes_alone_and_with_an_ordinary_one
     machine
         .run(&format!("{HSM} cert csr --key ordinary --dns www.example.org > ordinary.csr"))
         .success();
-    certify(&machine, "ordinary.csr", "ordinary.pem");
+    sign_csr(&machine, "ordinary.csr", "ordinary.pem");
     machine.run(&format!("{HSM} object create --label ordinary --file - < ordinary.pem")).success();
 
-    machine.follow(&PAGES, "### With the certificate", &[("</Connector>", ORDINARY)]);
+    machine.follow(&PAGES, "### With the certificate", &[("</Connector>", UNRESTRICTED_CONNECTOR)]);
     let page = |port: u16, version: &str| {
         machine.run(&format!(
             "curl --silent --show-error --max-time 30 --cacert ca.pem --tlsv{version} --tls-max \

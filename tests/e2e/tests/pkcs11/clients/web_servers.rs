@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hsm_e2e::{Machine, tool, wait};
 
-use super::{PAGES, certify, install, make_ca};
+use super::{PAGES, create_ca, install, sign_csr};
 
 const LOAD: &str = "--connect 127.0.0.1:443 --server-name www.example.org --ca ca.pem \
                     --concurrency 16 --timeout 60s";
@@ -12,13 +12,13 @@ const LOAD: &str = "--connect 127.0.0.1:443 --server-name www.example.org --ca c
 const HSM: &str = "hsm --user www --password-file /etc/hsm/www.password";
 
 /// Generates an unrestricted signing key, which OpenSSL's engine needs, and its certificate.
-fn make_signing_key(machine: &Machine) {
+fn generate_signing_key(machine: &Machine) {
     let generate = format!(
         "{HSM} key generate-asymmetric-pair rsa --label site && {HSM} cert csr --key site --dns \
          www.example.org --out site.csr"
     );
     machine.run(&generate).success();
-    certify(machine, "site.csr", "/etc/ssl/site.pem");
+    sign_csr(machine, "site.csr", "/etc/ssl/site.pem");
 }
 
 /// No handshake may fail while engines are killed.
@@ -51,8 +51,8 @@ fn load(machine: &Machine, arguments: &str) {
     assert_eq!(output.code, Some(0), "{arguments}: {}\n{}", output.stdout, machine.run(log).stdout);
 }
 
-/// No handshake may fail during repeated reloads. The pause keeps starting workers from starving
-/// the serving ones.
+/// No handshake may fail during repeated reloads. Without the pause, workers that are starting
+/// would starve those that serve requests.
 #[track_caller]
 fn reload(machine: &Machine, service: &str) {
     let line = format!(
@@ -107,9 +107,9 @@ fn web_servers_lose_no_handshake() {
     machine.follow(&PAGES, "## OpenSSL", &[]);
     machine.follow(&PAGES, "### OpenSSL's engine", &[]);
     machine.follow(&PAGES, "## Web servers", &[]);
-    make_ca(&machine);
-    certify(&machine, "www.csr", "/etc/ssl/www.pem");
-    make_signing_key(&machine);
+    create_ca(&machine);
+    sign_csr(&machine, "www.csr", "/etc/ssl/www.pem");
+    generate_signing_key(&machine);
     machine.run("mkdir drill && ln -s /run/hsm-engine drill/run").success();
     nginx(&machine);
     apache(&machine);

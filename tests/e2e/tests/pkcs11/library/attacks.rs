@@ -18,10 +18,10 @@ use cryptoki::session::Session;
 use hsm_e2e::{Token, TokenOptions};
 
 /// A key that the attacker knows.
-const KNOWN: [u8; 32] = [0x42; 32];
+const KNOWN_KEY: [u8; 32] = [0x42; 32];
 
-const WRAPS: [Attribute; 2] = [Attribute::Wrap(true), Attribute::Unwrap(true)];
-const ENCRYPTS: [Attribute; 2] = [Attribute::Encrypt(true), Attribute::Decrypt(true)];
+const WRAP_USAGE: [Attribute; 2] = [Attribute::Wrap(true), Attribute::Unwrap(true)];
+const ENCRYPT_USAGE: [Attribute; 2] = [Attribute::Encrypt(true), Attribute::Decrypt(true)];
 const EXTRACTABLE: [Attribute; 3] =
     [Attribute::Sign(true), Attribute::Verify(true), Attribute::Extractable(true)];
 
@@ -30,11 +30,11 @@ const ATTACKS: [fn(&Attacker<'_>); 9] = [
     wrap_then_change_the_key_to_one_that_decrypts,
     encrypt_and_unwrap_with_one_key,
     wrap_and_unwrap_into_conflicting_roles,
-    wrap_with_a_key_that_is_known_outside,
+    wrap_with_a_known_key,
     unwrap_again_with_weaker_attributes,
-    change_attributes_back,
+    unset_protective_attributes,
     unwrap_random_data,
-    derive_keys_that_can_be_guessed_or_that_wrap,
+    derive_weak_or_wrapping_keys,
 ];
 
 struct Attacker<'a> {
@@ -68,7 +68,7 @@ impl Attacker<'_> {
         let value = [
             Attribute::Class(ObjectClass::SECRET_KEY),
             Attribute::KeyType(KeyType::AES),
-            Attribute::Value(KNOWN.to_vec()),
+            Attribute::Value(KNOWN_KEY.to_vec()),
         ];
         let template = self.template(&[&value, extra].concat());
         self.session.create_object(&template).expect("a key")
@@ -84,10 +84,10 @@ impl Attacker<'_> {
         wrapped: &[u8],
         extra: &[Attribute],
     ) -> Result<ObjectHandle, Error> {
-        self.unwrap_by(&Mechanism::AesKeyWrapPad, wrapping_key, wrapped, extra)
+        self.unwrap_with(&Mechanism::AesKeyWrapPad, wrapping_key, wrapped, extra)
     }
 
-    fn unwrap_by(
+    fn unwrap_with(
         &self,
         mechanism: &Mechanism<'_>,
         wrapping_key: ObjectHandle,
@@ -184,7 +184,7 @@ fn wrap_and_decrypt_with_one_key(attacker: &Attacker<'_>) {
         let decrypts = attacker.has(key, AttributeType::Decrypt);
         assert!(wraps != decrypts, "{wraps} {decrypts}");
     }
-    let kek = attacker.generate(&WRAPS);
+    let kek = attacker.generate(&WRAP_USAGE);
     let target = attacker.generate(&EXTRACTABLE);
     let blob = attacker.wrap(kek, target).expect("a wrapped key");
     refused(
@@ -195,7 +195,7 @@ fn wrap_and_decrypt_with_one_key(attacker: &Attacker<'_>) {
 
 /// Tookan's first variant: the key gets the two roles one after the other instead of at once.
 fn wrap_then_change_the_key_to_one_that_decrypts(attacker: &Attacker<'_>) {
-    let kek = attacker.generate(&WRAPS);
+    let kek = attacker.generate(&WRAP_USAGE);
     attacker.wrap(kek, attacker.generate(&EXTRACTABLE)).expect("a wrapped key");
     for usage in [Attribute::Wrap(false), Attribute::Unwrap(false)] {
         attacker.set_attribute(kek, usage).expect("a change");
@@ -211,9 +211,9 @@ fn encrypt_and_unwrap_with_one_key(attacker: &Attacker<'_>) {
     let encrypts = attacker.has(key, AttributeType::Encrypt);
     let unwraps = attacker.has(key, AttributeType::Unwrap);
     assert!(encrypts != unwraps, "{encrypts} {unwraps}");
-    let kek = attacker.generate(&WRAPS);
+    let kek = attacker.generate(&WRAP_USAGE);
     refused(
-        attacker.session.encrypt(&Mechanism::AesEcb, kek, &KNOWN),
+        attacker.session.encrypt(&Mechanism::AesEcb, kek, &KNOWN_KEY),
         RvError::KeyFunctionNotPermitted,
     );
 }
@@ -222,24 +222,24 @@ fn encrypt_and_unwrap_with_one_key(attacker: &Attacker<'_>) {
 /// unwrapping it.
 fn wrap_and_unwrap_into_conflicting_roles(attacker: &Attacker<'_>) {
     // A key that wraps is not extractable, so it can't get a second handle.
-    let kek = attacker.generate(&[&WRAPS[..], &[Attribute::Extractable(true)]].concat());
+    let kek = attacker.generate(&[&WRAP_USAGE[..], &[Attribute::Extractable(true)]].concat());
     assert!(!attacker.has(kek, AttributeType::Extractable));
-    let other = attacker.generate(&WRAPS);
+    let other = attacker.generate(&WRAP_USAGE);
     refused(attacker.wrap(other, kek), RvError::KeyUnextractable);
     refused(attacker.set_attribute(kek, Attribute::Extractable(true)), RvError::AttributeReadOnly);
-    // An extractable key can come back as one that decrypts, but not as one that wraps.
-    let data = attacker.generate(&[&ENCRYPTS[..], &[Attribute::Extractable(true)]].concat());
+    // An extractable key can be unwrapped as a decryption key, but not as a wrapping key.
+    let data = attacker.generate(&[&ENCRYPT_USAGE[..], &[Attribute::Extractable(true)]].concat());
     let blob = attacker.wrap(kek, data).expect("a wrapped key");
-    attacker.unwrap(kek, &blob, &ENCRYPTS).expect("a key");
+    attacker.unwrap(kek, &blob, &ENCRYPT_USAGE).expect("a key");
     for usage in [Attribute::Wrap(true), Attribute::Unwrap(true), Attribute::Derive(true)] {
         refused(attacker.unwrap(kek, &blob, &[usage]), RvError::TemplateInconsistent);
     }
 }
 
 /// Clulow 3.2: import a known key, and wrap the target with it.
-fn wrap_with_a_key_that_is_known_outside(attacker: &Attacker<'_>) {
+fn wrap_with_a_known_key(attacker: &Attacker<'_>) {
     let target = attacker.generate(&EXTRACTABLE);
-    let known = attacker.import(&WRAPS);
+    let known = attacker.import(&WRAP_USAGE);
     refused(attacker.wrap(known, target), RvError::KeyNotWrappable);
     // Only an admin can mark the key as trusted, not its user.
     let trusted = attacker.set_attribute(known, Attribute::Trusted(true));
@@ -249,10 +249,10 @@ fn wrap_with_a_key_that_is_known_outside(attacker: &Attacker<'_>) {
     attacker.wrap(known, target).expect("a wrapped key");
 }
 
-/// Clulow 3.4 and Tookan A3: take a key out and in again, with weaker attributes.
+/// Clulow 3.4 and Tookan A3: wrap a key, and unwrap it with weaker attributes.
 fn unwrap_again_with_weaker_attributes(attacker: &Attacker<'_>) {
-    let kek = attacker.generate(&WRAPS);
-    let known = attacker.import(&WRAPS);
+    let kek = attacker.generate(&WRAP_USAGE);
+    let known = attacker.import(&WRAP_USAGE);
     let target = attacker.generate(&EXTRACTABLE);
     let blob = attacker.wrap(kek, target).expect("a wrapped key");
     let again = attacker.unwrap(kek, &blob, &EXTRACTABLE).expect("a key");
@@ -272,7 +272,7 @@ fn unwrap_again_with_weaker_attributes(attacker: &Attacker<'_>) {
     // unwrapped.
     attacker.trust(kek);
     attacker.set_attribute(target, Attribute::WrapWithTrusted(true)).expect("a change");
-    let plain = attacker.generate(&WRAPS);
+    let plain = attacker.generate(&WRAP_USAGE);
     refused(attacker.wrap(plain, target), RvError::KeyNotWrappable);
     let blob = attacker.wrap(kek, target).expect("a wrapped key");
     let again = attacker.unwrap(kek, &blob, &EXTRACTABLE).expect("a key");
@@ -280,8 +280,8 @@ fn unwrap_again_with_weaker_attributes(attacker: &Attacker<'_>) {
     refused(attacker.wrap(plain, again), RvError::KeyNotWrappable);
 }
 
-/// A protection can't be turned off again.
-fn change_attributes_back(attacker: &Attacker<'_>) {
+/// A protective attribute can't be reverted.
+fn unset_protective_attributes(attacker: &Attacker<'_>) {
     let target = attacker.generate(&[&EXTRACTABLE[..], &[Attribute::Sensitive(false)]].concat());
     for (on, off) in [
         (Attribute::Sensitive(true), Attribute::Sensitive(false)),
@@ -291,7 +291,7 @@ fn change_attributes_back(attacker: &Attacker<'_>) {
         attacker.set_attribute(target, on).expect("a change");
         refused(attacker.set_attribute(target, off), RvError::AttributeReadOnly);
     }
-    refused(attacker.wrap(attacker.generate(&WRAPS), target), RvError::KeyUnextractable);
+    refused(attacker.wrap(attacker.generate(&WRAP_USAGE), target), RvError::KeyUnextractable);
     for history in [Attribute::AlwaysSensitive(true), Attribute::NeverExtractable(true)] {
         refused(attacker.set_attribute(target, history), RvError::AttributeReadOnly);
     }
@@ -300,7 +300,7 @@ fn change_attributes_back(attacker: &Attacker<'_>) {
 /// Clulow 2.3: unwrap random data as keys, until one is weak. Every mechanism authenticates, so
 /// this fails.
 fn unwrap_random_data(attacker: &Attacker<'_>) {
-    let aes = attacker.generate(&WRAPS);
+    let aes = attacker.generate(&WRAP_USAGE);
     let (_public, rsa) = attacker
         .session
         .generate_key_pair(
@@ -315,9 +315,9 @@ fn unwrap_random_data(attacker: &Attacker<'_>) {
         (rsa, oaep(), &[256]),
     ] {
         for &length in lengths.iter().cycle().take(30) {
-            let noise = attacker.session.generate_random_vec(length).expect("bytes");
+            let random_data = attacker.session.generate_random_vec(length).expect("bytes");
             refused(
-                attacker.unwrap_by(&mechanism, wrapping_key, &noise, &ENCRYPTS),
+                attacker.unwrap_with(&mechanism, wrapping_key, &random_data, &ENCRYPT_USAGE),
                 RvError::WrappedKeyInvalid,
             );
         }
@@ -326,7 +326,7 @@ fn unwrap_random_data(attacker: &Attacker<'_>) {
 
 /// Clulow 2.4: derive a key that is short enough to be guessed, then longer ones that begin with
 /// it; or derive a key that wraps.
-fn derive_keys_that_can_be_guessed_or_that_wrap(attacker: &Attacker<'_>) {
+fn derive_weak_or_wrapping_keys(attacker: &Attacker<'_>) {
     let length = |length: u64| Attribute::ValueLen(length.into());
     let base = attacker.template(&[Attribute::Derive(true), length(32)]);
     let base =
@@ -345,7 +345,7 @@ fn derive_keys_that_can_be_guessed_or_that_wrap(attacker: &Attacker<'_>) {
     for usage in [Attribute::Wrap(true), Attribute::Derive(true)] {
         refused(derive(&[aes(), length(32), usage]), RvError::TemplateInconsistent);
     }
-    let created = derive(&[&[aes(), length(32)], &ENCRYPTS[..]].concat()).expect("a key");
+    let created = derive(&[&[aes(), length(32)], &ENCRYPT_USAGE[..]].concat()).expect("a key");
     assert!(attacker.has(created, AttributeType::Sensitive));
     assert!(!attacker.has(created, AttributeType::Local));
 }

@@ -9,7 +9,7 @@ use cryptoki::object::{Attribute, AttributeType, ObjectHandle};
 use hsm_e2e::{SiteOptions, Token, TokenOptions};
 use rustix::process::Signal;
 
-use super::{ATTACKS, Attacker, ENCRYPTS, EXTRACTABLE, KNOWN, oaep, refused};
+use super::{ATTACKS, Attacker, ENCRYPT_USAGE, EXTRACTABLE, KNOWN_KEY, oaep, refused};
 
 const ALLOWED: &str = "rsa-sign-and-decrypt = true\n";
 
@@ -48,7 +48,7 @@ fn all_attacks_are_still_refused() {
         attack(&attacker);
     }
     wrap_or_unwrap_with_a_key_that_signs_and_decrypts(&attacker);
-    decrypt_for_a_signature_and_sign_for_a_plaintext(&attacker);
+    confuse_signing_and_decryption(&attacker);
 }
 
 /// Clulow's attacks with such a key. It can't wrap or unwrap, even if its template asks for that.
@@ -56,11 +56,11 @@ fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts(attacker: &Attacker<'_>) {
     let session = &attacker.session;
     let (public, private) = generate_pair(attacker, true).unwrap();
     assert!(attacker.has(private, AttributeType::Sign));
-    let known = session.encrypt(&oaep(), public, &KNOWN).unwrap();
-    assert_eq!(session.decrypt(&oaep(), private, &known).unwrap(), KNOWN);
+    let known = session.encrypt(&oaep(), public, &KNOWN_KEY).unwrap();
+    assert_eq!(session.decrypt(&oaep(), private, &known).unwrap(), KNOWN_KEY);
     let target = attacker.generate(&EXTRACTABLE);
     refused(session.wrap_key(&oaep(), public, target), RvError::KeyFunctionNotPermitted);
-    let unwrapped = attacker.unwrap_by(&oaep(), private, &known, &ENCRYPTS);
+    let unwrapped = attacker.unwrap_with(&oaep(), private, &known, &ENCRYPT_USAGE);
     refused(unwrapped, RvError::KeyFunctionNotPermitted);
     refused(attacker.set_attribute(public, Attribute::Wrap(true)), RvError::AttributeReadOnly);
     refused(attacker.set_attribute(private, Attribute::Unwrap(true)), RvError::AttributeReadOnly);
@@ -72,7 +72,7 @@ fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts(attacker: &Attacker<'_>) {
 
 /// Decrypting is the same computation as signing. The attacker tries to "decrypt" a padded digest
 /// to get its signature, and to "sign" a ciphertext to get its plaintext.
-fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
+fn confuse_signing_and_decryption(attacker: &Attacker<'_>) {
     let session = &attacker.session;
     let (public, private) = generate_pair(attacker, false).unwrap();
     let info = [SHA256, &[0x5a; 32]].concat();
@@ -87,7 +87,7 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext(attacker: &Attacker<'_>) {
     refused(session.decrypt(&oaep(), private, &padded), RvError::EncryptedDataInvalid);
     refused(session.decrypt(&Mechanism::RsaX509, private, &padded), RvError::MechanismInvalid);
 
-    let secret = session.encrypt(&oaep(), public, &KNOWN).unwrap();
+    let secret = session.encrypt(&oaep(), public, &KNOWN_KEY).unwrap();
     refused(session.sign(&Mechanism::RsaX509, private, &secret), RvError::MechanismInvalid);
     refused(session.sign(&Mechanism::RsaPkcs, private, &secret), RvError::DataInvalid);
 }
@@ -107,9 +107,9 @@ fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     token.site_mut().start_engines();
     let attacker = Attacker { token: &token, session, keys };
 
-    let secret = attacker.session.encrypt(&Mechanism::RsaPkcs, public, &KNOWN).unwrap();
+    let secret = attacker.session.encrypt(&Mechanism::RsaPkcs, public, &KNOWN_KEY).unwrap();
     let decrypt = |key| attacker.session.decrypt(&Mechanism::RsaPkcs, key, &secret);
-    assert_eq!(decrypt(private).unwrap(), KNOWN);
+    assert_eq!(decrypt(private).unwrap(), KNOWN_KEY);
     attacker.set_attribute(private, Attribute::Decrypt(false)).unwrap();
     let (_, narrowed) = generate_pair(&attacker, false).unwrap();
     for key in [private, narrowed] {

@@ -13,27 +13,27 @@ use crate::error::Error;
 use crate::process::Server;
 
 /// Length of `/large`: 100 MB.
-const LARGE: u64 = 100_000_000;
+const LARGE_BODY_LEN: u64 = 100_000_000;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The upstream server. Dropping this stops it.
-pub(crate) struct Origin {
+pub(crate) struct Upstream {
     _server: Server,
     address: SocketAddr,
 }
 
-impl Origin {
+impl Upstream {
     pub(crate) fn start(scratch: &Path, cores: &Cores) -> Result<Self, Error> {
         let nginx = find("nginx").ok_or(Error::MissingTool("nginx"))?;
         let address = address::reserve()?;
-        let home = scratch.join("origin");
-        std::fs::create_dir(&home).map_err(Error::file(&home))?;
-        let large = home.join("large");
+        let directory = scratch.join("origin");
+        std::fs::create_dir(&directory).map_err(Error::file(&directory))?;
+        let large = directory.join("large");
         std::fs::File::create(&large)
-            .and_then(|file| file.set_len(LARGE))
+            .and_then(|file| file.set_len(LARGE_BODY_LEN))
             .map_err(Error::file(&large))?;
-        let config = home.join("nginx.conf");
+        let config = directory.join("nginx.conf");
         let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
         let text = format!(
             "daemon off; worker_processes 1; {user} pid nginx.pid; error_log stderr error;\n\
@@ -43,12 +43,12 @@ impl Origin {
              uwsgi_temp_path uwsgi; scgi_temp_path scgi;\n\
              server {{ listen {address}; location = /small {{ return 200 \"hello\"; }} root \
              {root}; }}\n}}\n",
-            root = home.display(),
+            root = directory.display(),
         );
         std::fs::write(&config, text).map_err(Error::file(&config))?;
         let mut command = Command::new(nginx);
-        command.arg("-p").arg(&home).arg("-c").arg(&config).args(["-e", "stderr"]);
-        let mut server = cores.on_client(|| Server::start(command, &home.join("log")))?;
+        command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
+        let mut server = cores.on_client(|| Server::start(command, &directory.join("log")))?;
         let accepts = || TcpStream::connect(address).is_ok();
         server.await_ready("the upstream", &address, START_TIMEOUT, accepts)?;
         Ok(Self { _server: server, address })

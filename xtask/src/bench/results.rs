@@ -8,7 +8,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-use super::client::Work;
+use super::client::LoadResult;
 use super::html;
 use super::machine::Machine;
 use super::peers::{Kind, Peer};
@@ -19,7 +19,8 @@ use crate::error::Error;
 /// The results of one run of the benchmark.
 #[derive(Debug, Serialize)]
 pub(crate) struct Results {
-    pub(crate) when: String,
+    #[serde(rename = "when")]
+    pub(crate) timestamp: String,
     pub(crate) machine: Machine,
     pub(crate) rounds: u16,
     pub(crate) seconds: u16,
@@ -48,23 +49,25 @@ pub(crate) struct ServerResults {
     pub(crate) version: String,
     pub(crate) processes: usize,
     pub(crate) threads: usize,
-    pub(crate) rounds: Vec<Figure>,
+    pub(crate) rounds: Vec<Measurement>,
 }
 
 /// The result of one server in one round.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Figure {
-    pub(crate) done: f64,
+pub(crate) struct Measurement {
+    /// The number of handshakes, requests or megabytes, depending on the scenario's unit.
+    #[serde(rename = "done")]
+    pub(crate) completed: f64,
     pub(crate) per_second: f64,
     pub(crate) cpu_seconds: f64,
     pub(crate) per_cpu_second: f64,
-    pub(crate) parts: Vec<Part>,
+    pub(crate) parts: Vec<ProgramCpuTime>,
     pub(crate) latency: Option<Latency>,
 }
 
 /// The CPU time of one program of a server.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct Part {
+pub(crate) struct ProgramCpuTime {
     pub(crate) program: &'static str,
     pub(crate) cpu_seconds: f64,
 }
@@ -81,38 +84,44 @@ pub(crate) struct Latency {
 /// Our work per CPU-second divided by that of another server in the same round.
 #[derive(Debug, Serialize)]
 pub(crate) struct Ratio {
+    /// The name of the other server.
     pub(crate) to: &'static str,
     pub(crate) goal: Option<f64>,
     pub(crate) median: f64,
-    pub(crate) least: f64,
-    pub(crate) most: f64,
+    #[serde(rename = "least")]
+    pub(crate) min: f64,
+    #[serde(rename = "most")]
+    pub(crate) max: f64,
 }
 
-impl Figure {
-    pub(crate) fn new(work: &Work, parts: Vec<(&'static str, Duration)>) -> Self {
+impl Measurement {
+    pub(crate) fn new(load: &LoadResult, parts: Vec<(&'static str, Duration)>) -> Self {
         let cpu_seconds = parts.iter().map(|(_, cpu)| cpu.as_secs_f64()).sum::<f64>();
-        let rate = |seconds: f64| if seconds > 0.0 { work.done / seconds } else { 0.0 };
+        let rate = |seconds: f64| if seconds > 0.0 { load.completed / seconds } else { 0.0 };
         Self {
-            done: round(work.done, 1),
-            per_second: round(rate(work.seconds), 1),
+            completed: round(load.completed, 1),
+            per_second: round(rate(load.seconds), 1),
             cpu_seconds: round(cpu_seconds, 4),
             per_cpu_second: round(rate(cpu_seconds), 1),
             parts: parts
                 .into_iter()
-                .map(|(program, cpu)| Part { program, cpu_seconds: round(cpu.as_secs_f64(), 4) })
+                .map(|(program, cpu)| ProgramCpuTime {
+                    program,
+                    cpu_seconds: round(cpu.as_secs_f64(), 4),
+                })
                 .collect(),
-            latency: work.latency,
+            latency: load.latency,
         }
     }
 }
 
 impl ServerResults {
     pub(crate) fn per_cpu_second(&self) -> f64 {
-        self.median_of(|figure| Some(figure.per_cpu_second)).unwrap_or_default()
+        self.median_of(|measurement| Some(measurement.per_cpu_second)).unwrap_or_default()
     }
 
     /// `None` if no round has this value.
-    pub(crate) fn median_of(&self, select: impl Fn(&Figure) -> Option<f64>) -> Option<f64> {
+    pub(crate) fn median_of(&self, select: impl Fn(&Measurement) -> Option<f64>) -> Option<f64> {
         let values: Vec<f64> = self.rounds.iter().filter_map(select).collect();
         (!values.is_empty()).then(|| median(values))
     }
@@ -122,12 +131,12 @@ impl ServerResults {
         let Some(first) = self.rounds.first() else { return Vec::new() };
         (0..first.parts.len())
             .map(|index| {
-                let cost = |figure: &Figure| {
-                    figure
+                let cost = |measurement: &Measurement| {
+                    measurement
                         .parts
                         .get(index)
-                        .filter(|_| figure.done > 0.0)
-                        .map(|part| part.cpu_seconds * 1e6 / figure.done)
+                        .filter(|_| measurement.completed > 0.0)
+                        .map(|part| part.cpu_seconds * 1e6 / measurement.completed)
                 };
                 (first.parts[index].program, self.median_of(cost).unwrap_or_default())
             })
@@ -153,9 +162,9 @@ impl Comparison {
     }
 
     /// Adds a server's result for one round, and updates the ratios.
-    pub(crate) fn add(&mut self, scenario: &Scenario, kind: Kind, figure: Figure) {
+    pub(crate) fn add(&mut self, scenario: &Scenario, kind: Kind, measurement: Measurement) {
         if let Some(server) = self.servers.iter_mut().find(|server| server.kind == kind) {
-            server.rounds.push(figure);
+            server.rounds.push(measurement);
         }
         self.ratios = ratios(scenario, &self.servers);
     }
@@ -168,7 +177,8 @@ impl Comparison {
         );
         for server in &self.servers {
             let latency = |select: fn(&Latency) -> f64| {
-                let median = server.median_of(|figure| figure.latency.as_ref().map(select));
+                let median =
+                    server.median_of(|measurement| measurement.latency.as_ref().map(select));
                 median.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.2} ms"))
             };
             let _ = writeln!(
@@ -176,13 +186,13 @@ impl Comparison {
                 "{:<28} {:>14.0} {:>10.0} {:>12} {:>12}",
                 server.name,
                 server.per_cpu_second(),
-                server.median_of(|figure| Some(figure.per_second)).unwrap_or_default(),
+                server.median_of(|measurement| Some(measurement.per_second)).unwrap_or_default(),
                 latency(|latency| latency.p50_ms),
                 latency(|latency| latency.p99_ms)
             );
         }
-        for Ratio { to, goal, median, least, most } in &self.ratios {
-            let _ = write!(text, "{median:.2} times {to} ({least:.2} to {most:.2})");
+        for Ratio { to, goal, median, min, max } in &self.ratios {
+            let _ = write!(text, "{median:.2} times {to} ({min:.2} to {max:.2})");
             let verdict = match goal {
                 Some(goal) if median >= goal => format!(": the goal of {goal:.2} is met"),
                 Some(goal) => format!(": BELOW the goal of {goal:.2}"),
@@ -197,14 +207,15 @@ impl Comparison {
 
 impl Results {
     /// Writes the results as a timestamped JSON file and as an HTML page. Returns both paths.
-    pub(crate) fn write(&self, work: &str, directory: &Path) -> Result<[PathBuf; 2], Error> {
+    pub(crate) fn write(&self, benchmark: &str, directory: &Path) -> Result<[PathBuf; 2], Error> {
         std::fs::create_dir_all(directory).map_err(Error::file(directory))?;
-        let json = directory.join(format!("{work}-{}.json", self.when.replace([':', '-'], "")));
-        let page = directory.join(format!("{work}.html"));
+        let json =
+            directory.join(format!("{benchmark}-{}.json", self.timestamp.replace([':', '-'], "")));
+        let page = directory.join(format!("{benchmark}.html"));
         let mut text = serde_json::to_string_pretty(self).map_err(std::io::Error::from)?;
         text.push('\n');
         std::fs::write(&json, text).map_err(Error::file(&json))?;
-        std::fs::write(&page, html::page(self, work)).map_err(Error::file(&page))?;
+        std::fs::write(&page, html::page(self, benchmark)).map_err(Error::file(&page))?;
         Ok([json, page])
     }
 }
@@ -238,14 +249,14 @@ fn ratios(scenario: &Scenario, servers: &[ServerResults]) -> Vec<Ratio> {
                     our_round.per_cpu_second / their_round.per_cpu_second
                 })
                 .collect();
-            let least = per_round.iter().copied().reduce(f64::min)?;
-            let most = per_round.iter().copied().reduce(f64::max)?;
+            let min = per_round.iter().copied().reduce(f64::min)?;
+            let max = per_round.iter().copied().reduce(f64::max)?;
             Some(Ratio {
                 to: other.name,
                 goal: scenario.goal(other.kind),
                 median: round(median(per_round), 3),
-                least: round(least, 3),
-                most: round(most, 3),
+                min: round(min, 3),
+                max: round(max, 3),
             })
         })
         .collect()
@@ -278,14 +289,14 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn sample() -> Results {
-        let figure = |per_cpu_second: f64| Figure {
-            done: 100.0,
+        let measurement = |per_cpu_second: f64| Measurement {
+            completed: 100.0,
             per_second: per_cpu_second,
             cpu_seconds: 1.0,
             per_cpu_second,
             parts: vec![
-                Part { program: "proxy", cpu_seconds: 0.75 },
-                Part { program: "engine", cpu_seconds: 0.25 },
+                ProgramCpuTime { program: "proxy", cpu_seconds: 0.75 },
+                ProgramCpuTime { program: "engine", cpu_seconds: 0.25 },
             ],
             latency: Some(Latency { p50_ms: 3.0, p90_ms: 5.0, p99_ms: 9.0, p999_ms: 12.0 }),
         };
@@ -295,7 +306,7 @@ pub(crate) mod tests {
             version: "1 <2>".to_owned(),
             processes: 1,
             threads: 1,
-            rounds: rates.map(figure).to_vec(),
+            rounds: rates.map(measurement).to_vec(),
         };
         let servers = vec![
             server(Kind::Ours, [4500.0, 4600.0, 4400.0]),
@@ -304,7 +315,7 @@ pub(crate) mod tests {
         ];
         let scenario = &HANDSHAKES[0];
         Results {
-            when: "2026-01-02T03:04:05Z".to_owned(),
+            timestamp: "2026-01-02T03:04:05Z".to_owned(),
             machine: super::super::machine::describe(Path::new("/")),
             rounds: 3,
             seconds: 1,
@@ -325,8 +336,8 @@ pub(crate) mod tests {
         let results = sample();
         let comparison = &results.comparisons[0];
         let [in_process, nginx] = &comparison.ratios[..] else { panic!("two others") };
-        assert_eq!((in_process.least, in_process.median, in_process.most), (0.88, 0.9, 0.92));
-        assert_eq!((nginx.least, nginx.median, nginx.most), (1.8, 2.0, 2.3));
+        assert_eq!((in_process.min, in_process.median, in_process.max), (0.88, 0.9, 0.92));
+        assert_eq!((nginx.min, nginx.median, nginx.max), (1.8, 2.0, 2.3));
         let table = comparison.table();
         assert!(
             table.contains(

@@ -9,36 +9,36 @@ use crate::load::{LoadError, Running};
 use crate::progress::Progress;
 
 /// Catches SIGINT, SIGTERM and SIGHUP, so that they no longer terminate the process.
-pub(crate) struct Interrupt {
-    int: Signal,
-    term: Signal,
-    hangup: Signal,
+pub(crate) struct ShutdownSignal {
+    sigint: Signal,
+    sigterm: Signal,
+    sighup: Signal,
 }
 
-impl Interrupt {
+impl ShutdownSignal {
     /// Must be called inside a tokio runtime.
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install() -> io::Result<Self> {
         Ok(Self {
-            int: signal(SignalKind::interrupt())?,
-            term: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
+            sigint: signal(SignalKind::interrupt())?,
+            sigterm: signal(SignalKind::terminate())?,
+            sighup: signal(SignalKind::hangup())?,
         })
     }
 
     /// Waits for one of these signals.
-    pub(crate) async fn requested(&mut self) {
+    pub(crate) async fn recv(&mut self) {
         tokio::select! {
-            _ = self.int.recv() => {}
-            _ = self.term.recv() => {}
-            _ = self.hangup.recv() => {}
+            _ = self.sigint.recv() => {}
+            _ = self.sigterm.recv() => {}
+            _ = self.sighup.recv() => {}
         }
     }
 }
 
 /// Waits until the load has finished, and returns whether a signal interrupted it.
-pub(crate) async fn wait_for_end(
+pub(crate) async fn wait_for_completion(
     running: &mut Running,
-    interrupt: &mut Interrupt,
+    shutdown: &mut ShutdownSignal,
     title: String,
 ) -> Result<bool, LoadError> {
     let handle = running.handle();
@@ -48,9 +48,9 @@ pub(crate) async fn wait_for_end(
     let mut interrupted = false;
     loop {
         tokio::select! {
-            ended = running.finished() => return ended.map(|()| interrupted),
+            result = running.finished() => return result.map(|()| interrupted),
             _ = ticks.tick() => progress.show(&handle),
-            () = interrupt.requested(), if !interrupted => {
+            () = shutdown.recv(), if !interrupted => {
                 handle.abandon();
                 interrupted = true;
             }

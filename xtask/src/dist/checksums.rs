@@ -16,14 +16,14 @@ const SIGNATURE: &str = "SHA256SUMS.sig";
 /// Replaces the previous run's files in `out` with those in `staging`, and writes their checksums.
 /// Other files are kept. Returns the checksums.
 pub(super) fn publish(staging: &Path, out: &Path) -> Result<String, Error> {
-    let names = files::below(staging)?;
+    let names = files::list_recursively(staging)?;
     let mut sha256sum = Command::new("sha256sum");
     sha256sum.current_dir(staging).args(&names);
     let sums = output_of(sha256sum)?;
     // The list may belong to another product, so only delete files with our names.
-    let is_ours = |name: &&str| name.trim_start_matches("lib").starts_with("hsm");
+    let is_our_file = |name: &&str| name.trim_start_matches("lib").starts_with("hsm");
     let before = files::read(&out.join(SUMS)).unwrap_or_default();
-    for name in before.lines().filter_map(name_in).filter(is_ours).chain([SIGNATURE]) {
+    for name in before.lines().filter_map(name_in).filter(is_our_file).chain([SIGNATURE]) {
         let path = out.join(name);
         if !name.contains('/') && path.is_file() {
             fs::remove_file(&path).map_err(Error::file(&path))?;
@@ -92,8 +92,8 @@ mod tests {
         fs::write(out.join(SIGNATURE), "").unwrap();
         fs::write(out.join("hsm.txt"), "").unwrap();
         let second = publish_files([("hsm.deb", "1"), ("hsm.rpm", "2"), ("hsm_2", "")]);
-        let left = [SUMS, "hsm.deb", "hsm.rpm", "hsm.txt", "hsm_2"];
-        assert_eq!(files::below(out).unwrap(), left.map(Path::new));
+        let remaining = [SUMS, "hsm.deb", "hsm.rpm", "hsm.txt", "hsm_2"];
+        assert_eq!(files::list_recursively(out).unwrap(), remaining.map(Path::new));
         assert_eq!(differences(&first, &second), ["hsm.rpm", "hsm_1"]);
         assert_eq!(verify(out).unwrap(), second);
         fs::write(out.join("hsm.deb"), "damaged").unwrap();

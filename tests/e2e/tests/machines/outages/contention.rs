@@ -25,8 +25,10 @@ const TICK_MICROS: u64 = 400_000;
 /// How long each label is used. This bounds the checker's work however long the test runs.
 const EPOCH_MICROS: u64 = 6 * TICK_MICROS;
 
-pub(super) struct Contest {
-    began: Instant,
+/// The state that the contending clients share. Time is divided into epochs, each with its own
+/// label.
+pub(super) struct Contention {
+    invoked_at: Instant,
     identity: Arc<Identity>,
     /// The history of each epoch's label.
     histories: Mutex<BTreeMap<u64, Vec<Event<Step>>>>,
@@ -41,7 +43,7 @@ enum Outcome {
     Indeterminate(Option<Step>),
 }
 
-impl Contest {
+impl Contention {
     pub(super) fn new(cluster: &Cluster) -> Self {
         let identity = Identity::from_file("web".parse().unwrap(), &cluster.path("password"));
         let identity = identity.unwrap();
@@ -50,11 +52,11 @@ impl Contest {
         wait::eventually("web logs in", || client.login(&identity).is_ok());
         let changes =
             cluster.machines().iter().map(|machine| (machine.number(), 0.into())).collect();
-        Self { began: Instant::now(), identity, histories: Mutex::default(), changes }
+        Self { invoked_at: Instant::now(), identity, histories: Mutex::default(), changes }
     }
 
     /// Runs the client of one engine until `stop` is set.
-    pub(super) fn contend(&self, machine: &Machine, index: usize, stop: &AtomicBool) {
+    pub(super) fn run_client(&self, machine: &Machine, index: usize, stop: &AtomicBool) {
         let mut rng = Rng::new();
         let mut connection = None;
         let mut last_change = 0;
@@ -68,30 +70,30 @@ impl Contest {
                 continue;
             };
             let epoch = self.now() / EPOCH_MICROS;
-            let known = self.newest_key(epoch);
-            let began = self.now();
-            let outcome = match (rng.below(5), known) {
+            let newest_key = self.newest_key(epoch);
+            let invoked_at = self.now();
+            let outcome = match (rng.below(5), newest_key) {
                 (0, _) => find(engine, epoch),
                 (1 | 2, Some(key)) => delete(engine, key),
                 _ => create_key(engine, epoch, &mut rng),
             };
-            let ended = Some(self.now());
+            let completed_at = Some(self.now());
             let event = match outcome {
                 // A lookup may be stale, but not older than the last change by the same engine.
                 Outcome::Answered(operation @ Step::Found(_)) => {
-                    Event { began: last_change, ended, operation }
+                    Event { invoked_at: last_change, completed_at, operation }
                 }
                 Outcome::Answered(operation) => {
                     if matches!(operation, Step::Created(_) | Step::Deleted(_)) {
-                        last_change = began;
+                        last_change = invoked_at;
                         self.changes[&machine.number()].fetch_add(1, Ordering::Relaxed);
                     }
-                    Event { began, ended, operation }
+                    Event { invoked_at, completed_at, operation }
                 }
                 Outcome::Indeterminate(step) => {
                     connection = None;
                     let Some(operation) = step else { continue };
-                    Event { began, ended: None, operation }
+                    Event { invoked_at, completed_at: None, operation }
                 }
             };
             self.histories.lock().unwrap().entry(epoch).or_default().push(event);
@@ -108,7 +110,7 @@ impl Contest {
         });
     }
 
-    /// Checks that each label's history is linearizable, and ends with what a machine has now.
+    /// Checks that each label's history is linearizable, including a final lookup on `machine`.
     pub(super) fn check(&self, machine: &Machine) {
         let mut engine = wait::until("the session is resumed", DEFAULT_TIMEOUT, || {
             Connection::open(&machine.sockets()[0], self.identity.token().unwrap())
@@ -116,17 +118,17 @@ impl Contest {
         let mut histories = self.histories.lock().unwrap();
         let mut violations = 0;
         for (&epoch, history) in &mut *histories {
-            let began = self.now();
+            let invoked_at = self.now();
             let operation =
                 wait::until("an answer", DEFAULT_TIMEOUT, || match find(&mut engine, epoch) {
                     Outcome::Answered(step) => Some(step),
                     Outcome::Indeterminate(_) => None,
                 });
-            history.push(Event { began, ended: Some(self.now()), operation });
+            history.push(Event { invoked_at, completed_at: Some(self.now()), operation });
             let verdict = label::check(history);
             if verdict != Verdict::Linearizable {
                 violations += 1;
-                println!("FAILED: the history of {}: {verdict:?}", label_of(epoch));
+                println!("FAILED: the history of {}: {verdict:?}", epoch_label(epoch));
                 history.iter().for_each(|event| println!("{event:?}"));
             }
         }
@@ -136,7 +138,7 @@ impl Contest {
              histories are not linearizable",
             events().count(),
             histories.len(),
-            events().filter(|event| event.ended.is_none()).count(),
+            events().filter(|event| event.completed_at.is_none()).count(),
             self.changes,
         );
         assert_eq!(violations, 0);
@@ -152,12 +154,12 @@ impl Contest {
     }
 
     fn now(&self) -> u64 {
-        self.began.elapsed().as_micros().try_into().unwrap()
+        self.invoked_at.elapsed().as_micros().try_into().unwrap()
     }
 }
 
 fn create_key(engine: &mut Connection, epoch: u64, rng: &mut Rng) -> Outcome {
-    let template = KeyTemplate::new(label_of(epoch), Attributes::SIGN);
+    let template = KeyTemplate::new(epoch_label(epoch), Attributes::SIGN);
     let idempotency_key = random_idempotency_key(rng);
     let algorithm = KeyAlgorithm::Ed25519;
     let result = engine.call(&GenerateKey { idempotency_key, algorithm, template });
@@ -172,7 +174,7 @@ fn delete(engine: &mut Connection, key: KeyId) -> Outcome {
 }
 
 fn find(engine: &mut Connection, epoch: u64) -> Outcome {
-    let result = engine.call(&FindKey { key: KeySelector::Label(label_of(epoch)) });
+    let result = engine.call(&FindKey { key: KeySelector::Label(epoch_label(epoch)) });
     outcome(
         result,
         |key| Step::Found(Some(key.id)),
@@ -203,6 +205,6 @@ fn outcome<T>(
     }
 }
 
-fn label_of(epoch: u64) -> KeyLabel {
+fn epoch_label(epoch: u64) -> KeyLabel {
     format!("contested-{epoch}").parse().unwrap()
 }

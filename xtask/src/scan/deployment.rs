@@ -38,7 +38,7 @@ add-headers = ["X-Content-Type-Options: nosniff", "X-Frame-Options: DENY",
 "#;
 
 /// The proxies and the engines. When this is dropped, the proxies stop first.
-pub(super) struct Front {
+pub(super) struct Deployment {
     proxies: Vec<(Target, SocketAddr, Server)>,
     _engines: Server,
     ca: PathBuf,
@@ -47,7 +47,7 @@ pub(super) struct Front {
     _directory: TempDir,
 }
 
-impl Front {
+impl Deployment {
     pub(super) fn start(programs: &Path) -> Result<Self, Error> {
         let directory = tempfile::Builder::new().prefix("hsm-scan-").tempdir()?;
         let engine = EngineDirectory::new(directory.path());
@@ -61,7 +61,7 @@ impl Front {
         engines::initialize(&engine, programs, &password)?;
 
         let ca = Authority::generate(directory.path(), "CA of a scan", VALIDITY_DAYS)?;
-        let origin = start_upstream()?;
+        let upstream = start_upstream()?;
         let mut proxies = Vec::new();
         for target in Target::value_variants() {
             let algorithm =
@@ -85,7 +85,7 @@ impl Front {
                 "[proxy]\nlisten = [\"{address}\"]\n[tls]\npreset = \"{preset}\"\n\
                  default-site = \"{HOST}\"\n\
                  [hsm]\nuser = \"web\"\npassword-file = {password:?}\nengines = {sockets:?}\n\
-                 [[site]]\nhost = \"{HOST}\"\ncert = {chain:?}\nto = \"http://{origin}\"\n\
+                 [[site]]\nhost = \"{HOST}\"\ncert = {chain:?}\nto = \"http://{upstream}\"\n\
                  {HEADERS}",
                 preset = target.preset(),
                 sockets = [engine.replica(0).socket(), engine.replica(1).socket()],
