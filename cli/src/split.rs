@@ -21,6 +21,6 @@ impl FromStr for Split {
             threshold: threshold.parse().map_err(|_| invalid())?,
             count: count.parse().map_err(|_| invalid())?,
         };
-        if Share::fits(split.threshold, split.count) { Ok(split) } else { Err(invalid()) }
+        if Share::is_valid_split(split.threshold, split.count) { Ok(split) } else { Err(invalid()) }
     }
 }

@@ -117,7 +117,9 @@ fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, CliError> {
         let text = password::share_file(path)?;
         let share =
             parse_share(&text, Some(path)).map_err(|failure| invalid(problem_of(&failure)))?;
-        if share.threshold() != split.threshold || *set.get_or_insert(share.of()) != share.of() {
+        if share.threshold() != split.threshold
+            || *set.get_or_insert(share.split_id()) != share.split_id()
+        {
             return Err(invalid("a share of another set".to_owned()));
         }
         Ok(text)

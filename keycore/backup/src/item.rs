@@ -35,22 +35,22 @@ pub enum Item {
 pub struct ClusterKey {
     /// The key's generation, which each rotation increments.
     pub generation: u32,
-    /// Its bytes.
+    /// The key material.
     pub key: Secret,
 }
 
 /// A record with its store metadata.
 #[derive(Serialize, Deserialize)]
 pub struct SealedRecord {
-    /// Its kind.
+    /// The record kind.
     pub kind: u8,
-    /// Its id.
+    /// The record id, unique within its kind.
     pub id: [u8; 16],
-    /// Its version.
+    /// The revision of the commit that wrote the record.
     pub version: u64,
-    /// Its tags.
+    /// The unique index tags.
     pub index: Vec<[u8; 32]>,
-    /// Its group.
+    /// The group tag, if the record belongs to a group.
     pub group: Option<[u8; 32]>,
     /// The sealed content.
     #[serde(with = "serde_bytes")]
@@ -106,7 +106,7 @@ mod tests {
     /// Anyone who knows the recipient can encrypt arbitrary content to it, so items are validated
     /// even though they decrypt correctly.
     #[test]
-    fn changed_items_are_read_or_refused() {
+    fn mutated_items_never_panic() {
         let keys = vec![ClusterKey { generation: 3, key: Secret::new(vec![0x77; 32]) }];
         let record = SealedRecord {
             kind: 4,

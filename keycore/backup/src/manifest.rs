@@ -17,7 +17,7 @@ pub struct Manifest {
     pub cluster: ClusterId,
     /// The revision of the store that the backup contains.
     pub revision: u64,
-    /// When it was made.
+    /// The creation time.
     pub made_at: UnixMillis,
     /// Version of the engine that made it, without spaces.
     pub engine: String,

@@ -1,4 +1,4 @@
-//! Reads a backup that arrives in pieces.
+//! Reads a backup incrementally.
 
 use std::io::Read;
 
@@ -16,18 +16,18 @@ use crate::manifest::Manifest;
 /// Maximum amount of ciphertext decrypted in one step, in bytes.
 const STEP_LEN: usize = 64 * 1024;
 
-/// The key that opens a backup.
-pub enum Opener {
+/// The key that decrypts a backup.
+pub enum DecryptionKey {
     /// The identity of one of its recipients.
     Identity(Identity),
-    /// The key of this file only, from [`Written`](crate::Written).
+    /// The key of this file only, from [`WrittenBackup`](crate::WrittenBackup).
     FileKey(FileKey),
 }
 
 /// A streaming reader, which accepts a file in pieces of any size and yields its items. It keeps
 /// only the header, one chunk and one item in memory.
 pub struct BackupReader {
-    opener: Opener,
+    decryption_key: DecryptionKey,
     hash: Context,
     state: State,
     /// Plaintext that is not a whole item yet.
@@ -45,9 +45,9 @@ enum State {
 
 impl BackupReader {
     /// Creates a reader at the start of a file.
-    pub fn new(opener: Opener) -> Self {
+    pub fn new(decryption_key: DecryptionKey) -> Self {
         Self {
-            opener,
+            decryption_key,
             hash: Context::new(&SHA256),
             state: State::Header(Vec::new()),
             // Never grows, because a buffer that grows leaves copies of secrets in memory.
@@ -85,22 +85,24 @@ impl BackupReader {
     /// [`BackupError`], or the error of `on_item`. The reader can't be used after that.
     pub fn push<E: From<BackupError>>(
         &mut self,
-        piece: &[u8],
+        input: &[u8],
         mut on_item: impl FnMut(Item) -> Result<(), E>,
     ) -> Result<(), E> {
         let payload_start: Vec<u8>;
         let sealed = match &mut self.state {
-            State::Payload { .. } => piece,
+            State::Payload { .. } => input,
             State::Header(start) => {
-                start.extend_from_slice(piece);
+                start.extend_from_slice(input);
                 let Some((header, length)) = Header::parse(start)? else { return Ok(()) };
                 let Some(nonce) = start[length..].first_chunk::<PAYLOAD_NONCE_LEN>().copied()
                 else {
                     return Ok(());
                 };
                 let manifest = parse_manifest(&header)?;
-                let stream =
-                    StreamOpener::new(&file_key(&header, &manifest, &self.opener)?, &nonce)?;
+                let stream = StreamOpener::new(
+                    &file_key(&header, &manifest, &self.decryption_key)?,
+                    &nonce,
+                )?;
                 self.hash.update(&nonce);
                 payload_start = start.split_off(length + PAYLOAD_NONCE_LEN);
                 self.state = State::Payload { manifest, stream };
@@ -169,10 +171,14 @@ fn parse_manifest(header: &Header) -> Result<Manifest, BackupError> {
 }
 
 /// Finds the file key, and verifies the header with it.
-fn file_key(header: &Header, manifest: &Manifest, opener: &Opener) -> Result<FileKey, BackupError> {
-    let key = match opener {
-        Opener::FileKey(key) => key.duplicate(),
-        Opener::Identity(identity) => unwrap_file_key(header, manifest, identity)?,
+fn file_key(
+    header: &Header,
+    manifest: &Manifest,
+    decryption_key: &DecryptionKey,
+) -> Result<FileKey, BackupError> {
+    let key = match decryption_key {
+        DecryptionKey::FileKey(key) => key.duplicate(),
+        DecryptionKey::Identity(identity) => unwrap_file_key(header, manifest, identity)?,
     };
     header.check_mac(&key)?;
     Ok(key)
@@ -183,7 +189,7 @@ fn unwrap_file_key(
     manifest: &Manifest,
     identity: &Identity,
 ) -> Result<FileKey, BackupError> {
-    for wrapped in header.wrapped() {
+    for wrapped in header.wrapped_keys() {
         if let Some(key) = FileKey::open(identity, &wrapped?)? {
             return Ok(key);
         }

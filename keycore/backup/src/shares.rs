@@ -2,11 +2,11 @@
 //! it (Shamir's scheme over GF(2^8), by `blahaj`).
 //!
 //! ```text
-//! hsm-…-share-1- ‖ base32(of (8) ‖ threshold (1) ‖ index (1) ‖ part (32) ‖ check (4))
+//! hsm-…-share-1- ‖ base32(split_id (8) ‖ threshold (1) ‖ index (1) ‖ part (32) ‖ check (4))
 //! ```
 //!
-//! `of` identifies the split and is the same in all its shares; its content depends on the purpose.
-//! `check` is a prefix of the SHA-256 of everything before it, and detects typing errors.
+//! `split_id` identifies the split and is the same in all its shares; its content depends on the
+//! purpose. `check` is a prefix of the SHA-256 of everything before it, and detects typing errors.
 
 use core::fmt;
 
@@ -38,7 +38,7 @@ pub enum SharePurpose {
 /// One custodian's share of a secret of 32 bytes.
 pub struct Share {
     purpose: SharePurpose,
-    of: [u8; 8],
+    split_id: [u8; 8],
     threshold: u8,
     index: u8,
     part: Zeroizing<[u8; PART_LEN]>,
@@ -47,7 +47,7 @@ pub struct Share {
 /// Why shares don't restore a secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ShareError {
-    /// The text is not a share for this purpose, or has a typing error.
+    /// The text can't be parsed as a share for this purpose, or its checksum is wrong.
     #[error("not a custodian share of {0}, or it has a typing error")]
     Unreadable(SharePurpose),
     /// There are fewer shares than are needed.
@@ -99,24 +99,31 @@ impl Share {
     pub const MAX: u8 = 16;
 
     /// Whether these numbers are allowed: 2 ≤ `threshold` ≤ `count` ≤ [`Share::MAX`].
-    pub fn fits(threshold: u8, count: u8) -> bool {
+    pub fn is_valid_split(threshold: u8, count: u8) -> bool {
         threshold >= 2 && threshold <= count && count <= Self::MAX
     }
 
-    /// Splits a secret into the texts of `count` shares, any `threshold` of which restore it. `of`
-    /// identifies the split and is public.
+    /// The former name of [`Self::is_valid_split`].
+    #[deprecated(note = "renamed to `is_valid_split`")]
+    pub fn fits(threshold: u8, count: u8) -> bool {
+        Self::is_valid_split(threshold, count)
+    }
+
+    /// Splits a secret into the texts of `count` shares, any `threshold` of which restore it.
+    /// `split_id` identifies the split and is public.
     ///
     /// # Errors
     ///
-    /// If the numbers are not allowed ([`Share::fits`]) or the cryptographic library fails.
+    /// If the numbers are not allowed ([`Share::is_valid_split`]) or the cryptographic library
+    /// fails.
     pub fn split(
         purpose: SharePurpose,
-        of: [u8; 8],
+        split_id: [u8; 8],
         secret: &[u8; 32],
         threshold: u8,
         count: u8,
     ) -> Result<Vec<Zeroizing<String>>, Unspecified> {
-        if !Self::fits(threshold, count) {
+        if !Self::is_valid_split(threshold, count) {
             return Err(Unspecified);
         }
         let mut random = AwsLcRandom::default();
@@ -128,7 +135,7 @@ impl Share {
                 let (&[index], part) = bytes.split_first_chunk::<1>().ok_or(Unspecified)?;
                 Ok(Self::new(
                     purpose,
-                    of,
+                    split_id,
                     threshold,
                     index,
                     part.try_into().map_err(|_| Unspecified)?,
@@ -142,12 +149,12 @@ impl Share {
     /// Creates a share from its fields.
     pub fn new(
         purpose: SharePurpose,
-        of: [u8; 8],
+        split_id: [u8; 8],
         threshold: u8,
         index: u8,
         part: &[u8; 32],
     ) -> Self {
-        Self { purpose, of, threshold, index, part: Zeroizing::new(*part) }
+        Self { purpose, split_id, threshold, index, part: Zeroizing::new(*part) }
     }
 
     /// Parses the text of a share, ignoring surrounding whitespace.
@@ -168,16 +175,22 @@ impl Share {
         {
             return Err(unreadable());
         }
-        let mut of = [0; 8];
+        let mut split_id = [0; 8];
         let mut part = Zeroizing::new([0; PART_LEN]);
-        of.copy_from_slice(&content[..8]);
+        split_id.copy_from_slice(&content[..8]);
         part.copy_from_slice(&content[HEADER_LEN..]);
-        Ok(Self { purpose, of, threshold: content[8], index: content[9], part })
+        Ok(Self { purpose, split_id, threshold: content[8], index: content[9], part })
     }
 
-    /// Identifies the split: all shares that belong together have the same value.
+    /// Returns the id of the split, which is the same in all its shares.
+    pub fn split_id(&self) -> [u8; 8] {
+        self.split_id
+    }
+
+    /// The former name of [`Self::split_id`].
+    #[deprecated(note = "renamed to `split_id`")]
     pub fn of(&self) -> [u8; 8] {
-        self.of
+        self.split_id()
     }
 
     /// Number of shares that are needed.
@@ -190,7 +203,7 @@ impl Share {
         self.index
     }
 
-    /// The secret part.
+    /// Returns the share's secret value.
     pub fn part(&self) -> &[u8; 32] {
         &self.part
     }
@@ -206,7 +219,8 @@ impl Share {
             return Err(ShareError::TooFew { given: 0, needed: 2 });
         };
         let is_same_split = |share: &Self| {
-            (share.purpose, share.of, share.threshold) == (first.purpose, first.of, first.threshold)
+            (share.purpose, share.split_id, share.threshold)
+                == (first.purpose, first.split_id, first.threshold)
         };
         if !shares.iter().all(is_same_split) {
             return Err(ShareError::Mixed);
@@ -233,7 +247,7 @@ impl Share {
 
     fn text(&self) -> Zeroizing<String> {
         let mut content = Zeroizing::new(Vec::with_capacity(HEADER_LEN + PART_LEN + CHECKSUM_LEN));
-        content.extend_from_slice(&self.of);
+        content.extend_from_slice(&self.split_id);
         content.extend_from_slice(&[self.threshold, self.index]);
         content.extend_from_slice(&*self.part);
         let check = digest(&SHA256, &content);
@@ -252,7 +266,7 @@ mod tests {
     fn share_is_valid_only_for_its_purpose() {
         let texts = Share::split(SharePurpose::Unseal, [9; 8], &[7; 32], 2, 3).unwrap();
         let share = Share::parse(SharePurpose::Unseal, texts[2].as_bytes()).unwrap();
-        assert_eq!((share.of(), share.threshold(), share.index()), ([9; 8], 2, 3));
+        assert_eq!((share.split_id(), share.threshold(), share.index()), ([9; 8], 2, 3));
         let wrong_purpose = Share::parse(SharePurpose::BackupIdentity, texts[2].as_bytes());
         assert_eq!(wrong_purpose.err(), Some(ShareError::Unreadable(SharePurpose::BackupIdentity)));
         let both = [texts[0].as_bytes(), texts[2].as_bytes()]

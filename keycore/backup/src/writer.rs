@@ -24,7 +24,7 @@ pub struct BackupWriter<W> {
 }
 
 /// A backup that was written, and the key to read it back.
-pub struct Written {
+pub struct WrittenBackup {
     /// The manifest of the backup.
     pub manifest: Manifest,
     /// Its length in bytes.
@@ -77,7 +77,7 @@ impl<W: Write + Seek> BackupWriter<W> {
     /// # Errors
     ///
     /// As [`BackupWriter::add`].
-    pub fn finish(self) -> Result<(W, Written), BackupError> {
+    pub fn finish(self) -> Result<(W, WrittenBackup), BackupError> {
         let Self { mut out, mut manifest, file_key, wrapped, sealer } = self;
         sealer.finish(&mut out)?;
         let hash = out.hash.finish();
@@ -88,7 +88,7 @@ impl<W: Write + Seek> BackupWriter<W> {
         out.seek(SeekFrom::Start(0))?;
         out.write_all(&header)?;
         out.flush()?;
-        Ok((out, Written { manifest, size, file_key }))
+        Ok((out, WrittenBackup { manifest, size, file_key }))
     }
 }
 

@@ -7,8 +7,8 @@ use std::io::{Cursor, Write};
 use std::process::{Command, Stdio};
 
 use keycore_backup::{
-    BackupError, BackupReader, BackupWriter, ClusterKey, Identity, Item, Manifest, Opener,
-    Recipient, SealedRecord, Written,
+    BackupError, BackupReader, BackupWriter, ClusterKey, DecryptionKey, Identity, Item, Manifest,
+    Recipient, SealedRecord, WrittenBackup,
 };
 use keycore_wire::{ClusterId, Secret, UnixMillis};
 
@@ -25,7 +25,7 @@ fn record(n: u64) -> SealedRecord {
     SealedRecord { kind: 4, id, version: n, index: vec![[7; 32]], group: None, sealed }
 }
 
-fn write(recipients: &[Recipient]) -> (Vec<u8>, Written) {
+fn write(recipients: &[Recipient]) -> (Vec<u8>, WrittenBackup) {
     let manifest = Manifest {
         cluster: ClusterId([0xcc; 16]),
         revision: 900,
@@ -48,10 +48,14 @@ fn write(recipients: &[Recipient]) -> (Vec<u8>, Written) {
 
 /// Reads a backup in chunks of `chunk_len` bytes; returns the number of its records and its
 /// manifest.
-fn read(file: &[u8], chunk_len: usize, opener: Opener) -> Result<(u64, Manifest), BackupError> {
-    let mut reader = BackupReader::new(opener);
+fn read(
+    file: &[u8],
+    chunk_len: usize,
+    decryption_key: DecryptionKey,
+) -> Result<(u64, Manifest), BackupError> {
+    let mut reader = BackupReader::new(decryption_key);
     let mut records = 0;
-    let mut ends = 0;
+    let mut end_items = 0;
     let mut on_item = |item: Item| {
         match item {
             Item::Cluster { keys, .. } => assert_eq!(keys[0].key.expose(), [0x77; 32]),
@@ -63,7 +67,7 @@ fn read(file: &[u8], chunk_len: usize, opener: Opener) -> Result<(u64, Manifest)
             }
             Item::End { records } => {
                 assert_eq!(records, RECORDS);
-                ends += 1;
+                end_items += 1;
             }
         }
         Ok::<_, BackupError>(())
@@ -72,37 +76,38 @@ fn read(file: &[u8], chunk_len: usize, opener: Opener) -> Result<(u64, Manifest)
         reader.push(chunk, &mut on_item)?;
     }
     let manifest = reader.finish(&mut on_item)?;
-    assert_eq!(ends, 1);
+    assert_eq!(end_items, 1);
     Ok((records, manifest))
 }
 
 #[test]
-fn every_recipient_reads_it_in_pieces_of_any_size() {
+fn every_recipient_can_read_a_backup_in_chunks_of_any_size() {
     let recipients = [1, 2].map(|fill| identity(fill).recipient().unwrap());
     let (file, written) = write(&recipients);
     assert_eq!(written.size, file.len() as u64);
     assert_eq!(BackupReader::peek(&file[..]).unwrap(), written.manifest);
     assert_eq!(written.manifest.recipients, recipients.map(|recipient| recipient.fingerprint()));
     for (fill, chunk_len) in [(1, 1000), (2, 65_536), (1, file.len()), (2, 17)] {
-        let (records, manifest) = read(&file, chunk_len, Opener::Identity(identity(fill))).unwrap();
+        let (records, manifest) =
+            read(&file, chunk_len, DecryptionKey::Identity(identity(fill))).unwrap();
         assert_eq!((records, &manifest), (RECORDS, &written.manifest));
     }
-    assert_eq!(read(&file, 4096, Opener::FileKey(written.file_key)).unwrap().0, RECORDS);
+    assert_eq!(read(&file, 4096, DecryptionKey::FileKey(written.file_key)).unwrap().0, RECORDS);
 }
 
 #[test]
 fn wrong_identity_is_reported() {
     let (file, _) = write(&[identity(1).recipient().unwrap()]);
-    let error = read(&file, 4096, Opener::Identity(identity(3))).unwrap_err();
+    let error = read(&file, 4096, DecryptionKey::Identity(identity(3))).unwrap_err();
     assert!(matches!(error, BackupError::WrongIdentity { .. }), "{error}");
-    let wanted = identity(1).recipient().unwrap().fingerprint().to_string();
-    assert!(error.to_string().contains(&wanted), "{error}");
+    let expected = identity(1).recipient().unwrap().fingerprint().to_string();
+    assert!(error.to_string().contains(&expected), "{error}");
 }
 
 #[test]
 fn truncation_and_bit_flips_are_detected() {
     let (file, _) = write(&[identity(1).recipient().unwrap()]);
-    let open = |file: &[u8]| read(file, 65_536, Opener::Identity(identity(1)));
+    let open = |file: &[u8]| read(file, 65_536, DecryptionKey::Identity(identity(1)));
     let header = file.windows(4).position(|bytes| bytes == b"--- ").unwrap() + 48;
     for length in (0..header + 20).chain((header..file.len()).step_by(4999)).chain([file.len() - 1])
     {
@@ -141,7 +146,7 @@ fn number_of_recipients_is_bounded() {
 
 #[test]
 #[ignore = "needs age"]
-fn the_reference_implementation_opens_it() {
+fn the_reference_implementation_decrypts_a_backup() {
     let directory = tempfile::tempdir().unwrap();
     let key = directory.path().join("key");
     let keygen = Command::new("age-keygen").arg("-o").arg(&key).output().unwrap();
@@ -171,7 +176,7 @@ fn the_reference_implementation_opens_it() {
     let feeder = std::thread::spawn(move || input.write_all(&content));
     let foreign = encrypt.wait_with_output().unwrap().stdout;
     feeder.join().unwrap().unwrap();
-    let error = read(&foreign, 4096, Opener::Identity(identity)).unwrap_err();
+    let error = read(&foreign, 4096, DecryptionKey::Identity(identity)).unwrap_err();
     assert!(error.to_string().contains("without a manifest"), "{error}");
     assert_eq!(opened.stdout.len(), expected_length(), "{:?}", written.manifest);
 }

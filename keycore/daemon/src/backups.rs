@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use keycore_engine::{BackupFile, BackupPlace, BackupPlan};
+use keycore_engine::{BackupFile, BackupPlan, BackupStorage};
 use keycore_files::{open_regular, rename_to_new};
 use rustix::io::Errno;
 
@@ -37,7 +37,7 @@ struct PartialBackup {
     published: bool,
 }
 
-impl BackupPlace for BackupDirectory {
+impl BackupStorage for BackupDirectory {
     fn create(&self) -> io::Result<Box<dyn BackupFile>> {
         let path = self.directory.join(format!(".unfinished-{}", self.replica));
         match fs::remove_file(&path) {

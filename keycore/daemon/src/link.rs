@@ -18,8 +18,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use keycore_link::{
-    Answer, ArchivedRecord, Commit, CommitId, Condition, FromEngine, Head, Revision, Seen, VERSION,
-    replica_number,
+    Answer, ArchivedRecord, Commit, CommitId, Condition, FromEngine, Head, ObservedMachine,
+    Revision, VERSION, replica_number,
 };
 use keycore_store::{CommitOutcome, Link, ReplicationState, SharedCopy, Sharing, StoreError};
 
@@ -146,7 +146,7 @@ struct State {
     /// Work for the copier.
     task: Option<Task>,
     /// The latest machine list, and when it was received.
-    machines: (Vec<Seen>, Duration),
+    machines: (Vec<ObservedMachine>, Duration),
     /// The copy's last commit.
     copy: Option<Head>,
     /// The last commit that the engine has applied to its in-memory state.
@@ -582,7 +582,7 @@ impl Link for StoreLink {
         matches!(answer, Some(Answer::Done))
     }
 
-    fn machines(&self) -> Vec<Seen> {
+    fn machines(&self) -> Vec<ObservedMachine> {
         let (mut machines, received_at) = self.state().machines.clone();
         let elapsed = self.0.clock.mono().saturating_sub(received_at).as_millis();
         let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);

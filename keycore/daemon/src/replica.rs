@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
-use keycore_engine::{Engine, LifeEvent, NotaryError, OpenError, Options, UnsealSecret};
+use keycore_engine::{CheckpointError, Engine, LifecycleEvent, OpenError, Options, UnsealSecret};
 use keycore_link::replica_number;
 use keycore_store::{Archive, SharedStore, SqliteStore, Store, StoreError};
 use mio::{Poll, Waker};
@@ -72,7 +72,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
 
     let poll = Poll::new().map_err(StartError::system("can't create an event queue"))?;
     let pool = start_workers(config, &engine, clock, &poll)?;
-    engine.record_life_event(LifeEvent::Started, clock.now())?;
+    engine.record_lifecycle_event(LifecycleEvent::Started, clock.now())?;
     let store = open_store(config, link.as_ref())?;
     let periodic_tasks =
         PeriodicTasks::start(&engine, store, link.as_ref().map(|link| &link.link), clock)
@@ -101,7 +101,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
 
     let served = event_loop.run().map_err(StartError::system("the event queue failed"));
     periodic_tasks.stop();
-    if let Err(error) = engine.record_life_event(LifeEvent::Stopped, clock.now()) {
+    if let Err(error) = engine.record_lifecycle_event(LifecycleEvent::Stopped, clock.now()) {
         tracing::error!("the end of the replica could not be recorded: {error}");
     }
     if let Err(error) = engine.checkpoint_audit(clock.now()) {
@@ -199,7 +199,7 @@ fn open_with_updates(
     // The periodic tasks repeat both calls, and log other errors.
     let _followed = engine.follow(clock.now());
     match engine.verify_audit_anchor(clock.now()) {
-        Err(NotaryError::RolledBack(lost)) => Err(OpenError::AuditRolledBack(lost).into()),
+        Err(CheckpointError::RolledBack(lost)) => Err(OpenError::AuditRolledBack(lost).into()),
         _ => Ok(engine),
     }
 }

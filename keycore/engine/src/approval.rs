@@ -2,8 +2,8 @@
 //! collects the approvals.
 //!
 //! Only this module can construct an [`Approval`], which `policy/permission.rs` requires wherever
-//! the table specifies one. The same holds for a [`KeyApproval`](key::KeyApproval), which is
-//! required to access a key's secret material.
+//! the permission table requires approvals. The same holds for a [`KeyApproval`](key::KeyApproval),
+//! which is required to access a key's secret material.
 
 pub(crate) mod key;
 pub(crate) mod reachability;
@@ -59,29 +59,29 @@ impl Approval {
     /// Finds the approvals of an operation, and checks that they are enough.
     pub(crate) fn find(service: QuorumService, query: &ApprovalQuery<'_>) -> Result<Self, Denial> {
         let &ApprovalQuery { engine, request, caller, now, is_dry_run, .. } = query;
-        engine.transact(|records| {
-            let settings = settings(records)?;
+        engine.transact(|txn| {
+            let settings = settings(txn)?;
             let mut approval =
                 Self { service, now, proposal: None, approvers: Vec::new(), is_dry_run };
             if settings.required_approvals(service) > 1 && !is_dry_run {
                 let session = caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
                 if let Request::UserCreate(create) = request
-                    && user_index::was_created(records, session.user, create)?
+                    && user_index::was_created(txn, session.user, create)?
                 {
-                    // The same request was executed before: it gets the same reply, and creates
+                    // This is a retry of an executed request. It gets the same reply, and creates
                     // nothing.
                     return Ok(approval);
                 }
                 let operation = sha256(approval_text(request).as_bytes());
-                let tag = operation_tag(records.keys(), session, &operation);
+                let tag = operation_tag(txn.keys(), session, &operation);
                 let found =
-                    records.find(&tag, |found: &QuorumProposal| found.operation == operation)?;
+                    txn.find(&tag, |found: &QuorumProposal| found.operation == operation)?;
                 let Some(found) = found else {
-                    let all = records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)?;
+                    let all = txn.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)?;
                     let all = all.into_iter().map(|found| (found.id, found.content));
-                    return Err(not_proposed_in_session(records, all, session, &operation, now));
+                    return Err(not_proposed_in_session(txn, all, session, &operation, now));
                 };
-                approval.approvers = check_approvals(records, &found, &settings, now)?;
+                approval.approvers = check_approvals(txn, &found, &settings, now)?;
                 approval.proposal = Some(found.id);
             }
             Ok(approval)
@@ -90,11 +90,11 @@ impl Approval {
 
     /// Consumes the approvals by deleting the proposal, in the transaction that executes the
     /// operation. Refuses if they no longer suffice.
-    pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
+    pub(crate) fn consume(&self, txn: &mut Transaction<'_>) -> Result<(), Denial> {
         if self.is_dry_run {
             return Err(required("this is a dry run"));
         }
-        let settings = settings(records)?;
+        let settings = settings(txn)?;
         let Some(id) = self.proposal else {
             return match settings.required_approvals(self.service) {
                 ..=1 => Ok(()),
@@ -102,9 +102,9 @@ impl Approval {
             };
         };
         let found =
-            records.load::<QuorumProposal>(id)?.ok_or_else(|| required("the token was used"))?;
-        check_approvals(records, &found, &settings, self.now)?;
-        records.delete::<QuorumProposal>(found.id, found.version);
+            txn.load::<QuorumProposal>(id)?.ok_or_else(|| required("the token was used"))?;
+        check_approvals(txn, &found, &settings, self.now)?;
+        txn.delete::<QuorumProposal>(found.id, found.version);
         Ok(())
     }
 
@@ -157,17 +157,14 @@ impl Default for QuorumSettings {
 }
 
 /// Returns the cluster's quorum settings.
-pub(crate) fn settings(records: &mut Transaction<'_>) -> Result<QuorumSettings, Denial> {
-    Ok(records
-        .load::<QuorumSettings>(SINGLETON_ID)?
-        .map(|stored| stored.content)
-        .unwrap_or_default())
+pub(crate) fn settings(txn: &mut Transaction<'_>) -> Result<QuorumSettings, Denial> {
+    Ok(txn.load::<QuorumSettings>(SINGLETON_ID)?.map(|stored| stored.content).unwrap_or_default())
 }
 
-/// Checks that a proposal is still valid. It ends when it expires, when its proposer is deleted,
-/// and with the session that it was created in.
+/// Checks that a proposal is still valid. It becomes invalid when it expires, its proposer is
+/// deleted, or the session that created it ends.
 pub(crate) fn check_still_valid(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     proposal: &QuorumProposal,
     now: Now,
 ) -> Result<(), Denial> {
@@ -175,10 +172,10 @@ pub(crate) fn check_still_valid(
     if !now.is_before(proposal.expires_at, MAX_TOKEN_LIFETIME) {
         return invalid("it expired");
     }
-    if records.load::<Revocation>(RecordId(proposal.session))?.is_some() {
+    if txn.load::<Revocation>(RecordId(proposal.session))?.is_some() {
         return invalid("its proposer logged out");
     }
-    match records.load::<User>(user_record(proposal.proposer))? {
+    match txn.load::<User>(user_record(proposal.proposer))? {
         Some(_) => Ok(()),
         None => invalid("its proposer was deleted"),
     }
@@ -187,7 +184,7 @@ pub(crate) fn check_still_valid(
 /// Returns the approvers whose signatures count: those who pass `may_approve`, have `role`, and
 /// still have the key that they signed with.
 pub(crate) fn approvers(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     proposal: &QuorumProposal,
     settings: &QuorumSettings,
     role: Role,
@@ -199,7 +196,7 @@ pub(crate) fn approvers(
         if is_own || !may_approve(*user) {
             continue;
         }
-        let Some(user) = records.load::<User>(user_record(*user))? else { continue };
+        let Some(user) = txn.load::<User>(user_record(*user))? else { continue };
         let key = user.content.approval_key.as_ref().map(|key| spki_sha256(&key.0));
         if user.content.role == role && key == Some(*signed_with) {
             names.push(user.content.name);
@@ -210,24 +207,24 @@ pub(crate) fn approvers(
 
 /// Returns the approvers of an operation on the cluster, who are admins.
 pub(crate) fn approving_admins(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     proposal: &QuorumProposal,
     settings: &QuorumSettings,
 ) -> Result<Vec<UserName>, Denial> {
-    approvers(records, proposal, settings, Role::Admin, |_| true)
+    approvers(txn, proposal, settings, Role::Admin, |_| true)
 }
 
 /// Returns the approvers, if they are enough and the proposal is still valid.
 pub(crate) fn check_approvals(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     found: &PlainRecord<QuorumProposal>,
     settings: &QuorumSettings,
     now: Now,
 ) -> Result<Vec<UserName>, Denial> {
-    if check_still_valid(records, &found.content, now).is_err() {
+    if check_still_valid(txn, &found.content, now).is_err() {
         return Err(required("its token is no longer valid"));
     }
-    let names = approving_admins(records, &found.content, settings)?;
+    let names = approving_admins(txn, &found.content, settings)?;
     if names.len() < usize::from(settings.required_approvals(found.content.service)) {
         return Err(required("too few approvals"));
     }
@@ -248,16 +245,16 @@ pub(crate) fn operation_tag(
     keys.index_tag(TagKind::QuorumOperation, &session.id, operation)
 }
 
-/// Refuses because approvals are missing. The audit log says why.
+/// Returns the `QuorumRequired` denial. `reason` goes to the audit log only.
 pub(crate) fn required(reason: &'static str) -> Denial {
     Denial::new(RefusalCode::QuorumRequired, "Quorum approval is required for this operation")
         .because(reason)
 }
 
-/// Refuses because this session has not proposed the operation. If the user proposed it in another
-/// session, the refusal names that token.
+/// Returns the denial for when this session has not proposed the operation. If the user proposed it
+/// in another session, the refusal names that token.
 pub(crate) fn not_proposed_in_session(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     mut proposals: impl Iterator<Item = (RecordId, QuorumProposal)>,
     session: &Session,
     operation: &[u8; 32],
@@ -266,7 +263,7 @@ pub(crate) fn not_proposed_in_session(
     let in_other_session = proposals.find(|(_, proposal)| {
         proposal.proposer == session.user
             && proposal.operation == *operation
-            && check_still_valid(records, proposal, now).is_ok()
+            && check_still_valid(txn, proposal, now).is_ok()
     });
     let Some((id, _)) = in_other_session else { return required("no token") };
     let detail = format!(

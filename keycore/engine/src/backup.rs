@@ -1,6 +1,7 @@
 //! Backups: a consistent copy of the store with the cluster key, encrypted to recipients whose
 //! private keys the engine does not have. The format is in the crate `keycore-backup`. A backup is
-//! verified before it gets its name, and can only be restored into an empty store.
+//! verified before it is published under its final file name, and can only be restored into an
+//! empty store.
 //!
 //! Records are copied as they are in the store, sealed. They are read page by page from one
 //! snapshot of the store, so a backup delays neither signatures nor changes. The cluster key is in
@@ -14,12 +15,15 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::Arc;
 
 use keycore_backup::{
-    BackupError, BackupReader, BackupWriter, ClusterKey, Item, Manifest, Opener, SealedRecord,
+    BackupError, BackupReader, BackupWriter, ClusterKey, DecryptionKey, Item, Manifest,
+    SealedRecord,
 };
 use keycore_store::{Archive, ArchivedRecord, Record, Revision};
 use keycore_wire::{BackupInfo, BackupPage, MAX_BACKUP_PAGE, Secret};
 
-pub(crate) use crate::backup::received::{chunk, end, end_by, is_restoring, restore, verify};
+pub(crate) use crate::backup::received::{
+    chunk, end, end_with_method, is_restoring, restore, verify,
+};
 use crate::denial::Denial;
 use crate::error::{FollowError, UnsealError};
 use crate::lock::locked;
@@ -27,7 +31,7 @@ use crate::options::Now;
 use crate::options::backup_plan::BackupPlan;
 use crate::policy::Permission;
 use crate::restore::BackupTaskError;
-use crate::restore::content::{ContentCheck, summarize};
+use crate::restore::content::{ContentValidator, summarize};
 use crate::state::Engine;
 use crate::store::current_keys;
 use crate::store::keyring::Keyring;
@@ -63,14 +67,14 @@ pub(crate) fn create(
 /// Makes a backup, and deletes the oldest ones if there are too many.
 fn run_backup(engine: &Engine, now: Now) -> Result<BackupInfo, Denial> {
     let plan = engine.backups.plan()?;
-    let keys = engine.sealing()?;
+    let keys = engine.sealing_keys()?;
     engine.backups.archive.check()?;
     let mut archive = engine.backups.archive.lock()?;
     let written = write(engine, &mut **archive, plan, keys, now);
     archive.end_export();
     drop(archive);
     let info = written?;
-    retain(plan, keys, &info.name).map_err(BackupTaskError::Directory)?;
+    prune_old_backups(plan, keys, &info.name).map_err(BackupTaskError::Directory)?;
     Ok(info)
 }
 
@@ -104,10 +108,11 @@ fn write(
     let ring = engine
         .load_ring(cluster_record)
         .map_err(|error| BackupTaskError::Content(error.to_string()))?;
-    let tags = ClusterKey { generation: 0, key: Secret::new(ring.tags().expose().to_vec()) };
+    let index_tag_key =
+        ClusterKey { generation: 0, key: Secret::new(ring.index_tag_key().expose().to_vec()) };
     let generations =
         ring.keys().into_iter().map(|(generation, key)| ClusterKey { generation, key });
-    let cluster_keys = core::iter::once(tags).chain(generations).collect();
+    let cluster_keys = core::iter::once(index_tag_key).chain(generations).collect();
     writer.add(&Item::Cluster { cluster, revision: inventory.revision.0, keys: cluster_keys })?;
     let mut records = 0;
     let mut after = None;
@@ -128,15 +133,18 @@ fn write(
     let (mut file, summary) = writer.finish()?;
     file.sync()?;
     file.seek(SeekFrom::Start(0))?;
-    let manifest = read_back(&mut *file, Opener::FileKey(summary.file_key))?;
+    let manifest = verify_backup(&mut *file, DecryptionKey::FileKey(summary.file_key))?;
     file.publish(&name)?;
     Ok(info(name, summary.size, &manifest))
 }
 
 /// Reads a whole backup, and decrypts every record of it.
-fn read_back(file: &mut dyn Read, opener: Opener) -> Result<Manifest, BackupTaskError> {
-    let mut reader = BackupReader::new(opener);
-    let mut check = ContentCheck::default();
+fn verify_backup(
+    file: &mut dyn Read,
+    decryption_key: DecryptionKey,
+) -> Result<Manifest, BackupTaskError> {
+    let mut reader = BackupReader::new(decryption_key);
+    let mut check = ContentValidator::default();
     let mut buffer = vec![0; READ_BUFFER_LEN];
     loop {
         match file.read(&mut buffer) {
@@ -152,7 +160,7 @@ fn read_back(file: &mut dyn Read, opener: Opener) -> Result<Manifest, BackupTask
 }
 
 /// Deletes the oldest backups of this cluster; never `newest`.
-fn retain(plan: &BackupPlan, keys: &SealingKeys, newest: &str) -> io::Result<()> {
+fn prune_old_backups(plan: &BackupPlan, keys: &SealingKeys, newest: &str) -> io::Result<()> {
     let mut names = plan.place.names()?;
     names.retain(|name| names::belongs_to(name, keys.cluster()) && name != newest);
     names.sort_unstable();
@@ -198,9 +206,9 @@ fn info(name: String, size: u64, manifest: &Manifest) -> BackupInfo {
 }
 
 impl Engine {
-    /// Returns the keyring in an earlier `record` of the cluster key.
+    /// Decrypts the keyring in `record`, which may be an older version of the cluster key record.
     fn load_ring(&self, record: &ArchivedRecord) -> Result<Arc<Keyring>, FollowError> {
-        let keys = self.sealing.get().ok_or(UnsealError::AnotherCluster)?;
+        let keys = self.sealing_keys.get().ok_or(UnsealError::AnotherCluster)?;
         let ring = keys.ring();
         if ring.wrapping.as_ref().is_some_and(|wrapping| wrapping.version == record.version) {
             return Ok(ring);

@@ -18,17 +18,17 @@ use keycore_wire::{KeyAlgorithm, RefusalCode};
 
 use crate::denial::Denial;
 
-/// Refuses because keys of this algorithm do not have this mechanism.
+/// Returns the denial for a mechanism that keys of `algorithm` don't support.
 fn unsupported_mechanism(algorithm: KeyAlgorithm, mechanism: impl Display) -> Denial {
-    not_offered(format!("a key of type {algorithm} has no {mechanism}"))
+    not_supported(format!("a key of type {algorithm} has no {mechanism}"))
 }
 
-/// Refuses because the key's algorithm does not have this mechanism.
-fn not_offered(detail: impl Into<String>) -> Denial {
+/// Returns a `MechanismNotOffered` denial with a custom message.
+fn not_supported(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::MechanismNotOffered, detail)
 }
 
-/// Refuses a parameter that is invalid for the mechanism.
+/// Returns the denial for a parameter that is invalid for the mechanism.
 fn bad_input(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::WrongInput, detail)
 }

@@ -80,14 +80,14 @@ impl Denial {
         Self::new(RefusalCode::ShuttingDown, detail)
     }
 
-    /// Refuses because the engine can no longer follow its cluster.
+    /// The denial for an engine that can no longer follow its cluster.
     pub(crate) fn left_behind(reason: &LeftBehind) -> Self {
         let detail = "this engine can no longer follow its cluster and refuses requests until it \
                       is restarted; use another engine";
         Self::new(RefusalCode::ShuttingDown, detail).because(reason.to_string())
     }
 
-    /// Refuses because the shared store is unreachable.
+    /// The denial for an unreachable shared store.
     pub(crate) fn unreachable() -> Self {
         Self::new(
             RefusalCode::StoreUnavailable,
@@ -96,7 +96,7 @@ impl Denial {
         )
     }
 
-    /// Refuses because the store failed. The audit log gets the error.
+    /// The denial for a store failure. The error goes to the audit log only.
     pub(crate) fn store(error: &impl core::fmt::Display) -> Self {
         Self::new(
             RefusalCode::StoreUnavailable,
@@ -105,7 +105,7 @@ impl Denial {
         .because(error.to_string())
     }
 
-    /// Refuses because a self-test of this engine failed. The reason is the test's name;
+    /// The denial for a failed self-test. The reason is the test's name;
     /// [`Denial::failed_self_test`] reads it.
     pub(crate) fn self_test_failed(test: &str) -> Self {
         let detail = format!("this engine stopped because a self-test failed: {test}");
@@ -117,7 +117,7 @@ impl Denial {
         (self.refusal.code == RefusalCode::SelfTestFailed).then_some(&*self.reason)
     }
 
-    /// Refuses because the engine itself is at fault.
+    /// The denial for an internal error of the engine.
     pub(crate) fn internal(reason: impl Into<Cow<'static, str>>) -> Self {
         Self::new(RefusalCode::Internal, "internal engine error; see the engine's audit log")
             .because(reason)

@@ -160,7 +160,7 @@ impl Engine {
     /// Runs a job on a worker thread. May take seconds.
     #[expect(clippy::needless_pass_by_value, reason = "a job is run once")]
     pub fn run(&self, job: Job, now: Now) -> Finished {
-        if self.sealing.get().is_none() {
+        if self.sealing_keys.get().is_none() {
             // Another replica may have initialized the cluster a moment ago. If following fails,
             // the request finds the cluster uninitialized.
             let _followed = self.follow(now);
@@ -267,9 +267,9 @@ impl Engine {
     /// differs from most others. The next call tries again.
     pub fn run_maintenance(&self, now: Now) -> Result<(), String> {
         self.probe_store();
-        if self.sealing.get().is_none()
+        if self.sealing_keys.get().is_none()
             || self.left_behind().is_some()
-            || self.audit.ready().is_err()
+            || self.audit.check_ready().is_err()
         {
             return Ok(());
         }

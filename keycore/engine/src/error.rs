@@ -28,7 +28,7 @@ pub enum FollowError {
     /// The store can't be read. The engine continues with its current state.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store was rolled back, which would resurrect deleted users and keys.
+    /// The store was rolled back. Following it would restore deleted users and keys.
     #[error(
         "the store is at revision {found} and was at {known}: it was rolled back to an \
          earlier state; if that was intended, restart the engine"
@@ -39,7 +39,7 @@ pub enum FollowError {
         /// The revision that the store has now.
         found: u64,
     },
-    /// The record of the cluster key was rolled back, which would resurrect a dropped generation.
+    /// The cluster key record was rolled back. Following it would restore a dropped key generation.
     #[error(
         "the store's record of the cluster key is older than generation {known}, which this \
          engine has: it was rolled back; if that was intended, restart the engine"

@@ -57,7 +57,7 @@ pub(crate) fn generate(
     let owner = permission.actor()?;
     let new = NewKey {
         permission,
-        made_by: request.idempotency_key,
+        created_by: request.idempotency_key,
         attributes: attributes::for_new_key(
             Origin::Generated,
             request.algorithm,
@@ -68,14 +68,14 @@ pub(crate) fn generate(
         approval: None,
     };
     // Generating an RSA key takes seconds, so run all checks first.
-    let earlier = engine.transact(|records| {
-        let created = find_created(records, owner, request.idempotency_key)?;
+    let replayed = engine.transact(|txn| {
+        let created = find_created(txn, owner, request.idempotency_key)?;
         if created.is_none() {
-            check_label_and_limits(records, engine, &new)?;
+            check_label_and_limits(txn, engine, &new)?;
         }
         Ok(created)
     })?;
-    if let Some(created) = earlier {
+    if let Some(created) = replayed {
         return replay(created, &new, request.algorithm, None);
     }
     engine.self_tests.check_rng_health()?;
@@ -92,7 +92,7 @@ pub(crate) fn import(
     let material = Material::import(&request.key)?;
     let new = NewKey {
         permission,
-        made_by: request.idempotency_key,
+        created_by: request.idempotency_key,
         attributes: attributes::for_new_key(
             Origin::Imported,
             material.algorithm(),
@@ -113,9 +113,9 @@ pub(crate) fn list(
 ) -> Result<KeyPage, Denial> {
     let owner = permission.actor()?;
     let limit = usize::from(request.limit.clamp(1, MAX_PAGE));
-    let mut found = engine.transact(|records| {
-        let group = records.keys().group_tag(TagKind::KeyOwner, &owner.0);
-        records.scan::<PublicKeyPart>(Some(&group), request.after.map(key_record), limit + 1)
+    let mut found = engine.transact(|txn| {
+        let group = txn.keys().group_tag(TagKind::KeyOwner, &owner.0);
+        txn.scan::<PublicKeyPart>(Some(&group), request.after.map(key_record), limit + 1)
     })?;
     let more = found.len() > limit;
     found.truncate(limit);
@@ -129,7 +129,7 @@ pub(crate) fn public(
     selector: &KeySelector,
 ) -> Result<PublicKeyReply, Denial> {
     let PublicKeyPart { info, spki, .. } =
-        engine.transact(|records| find(records, permission, selector))?.content;
+        engine.transact(|txn| find(txn, permission, selector))?.content;
     let info = if info.owner == permission.actor()? { info } else { for_sharee(info) };
     Ok(PublicKeyReply { info, spki })
 }
@@ -141,52 +141,52 @@ pub(crate) fn delete(
     key: KeyId,
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
-    engine.transact(|records| {
-        let key = find_own(records, permission, &KeySelector::Id(key))?;
-        let version = Version::from_key(records, key)?;
-        states::check_deletable_alone(records, &version)?;
+    engine.transact(|txn| {
+        let key = find_own(txn, permission, &KeySelector::Id(key))?;
+        let version = Version::from_key(txn, key)?;
+        states::check_deletable_alone(txn, &version)?;
         let key = version.key;
         if !key.content.info.attributes.has(Attribute::Destroyable) {
             return Err(Denial::new(RefusalCode::AttributeFixed, "the key is not destroyable"));
         }
-        KeyApproval::find_and_consume(records, query, &key.content.info)?;
-        remove(records, key)
+        KeyApproval::find_and_consume(txn, query, &key.content.info)?;
+        remove(txn, key)
     })
 }
 
 /// Stages changes: deletes a key, with everything that belongs to it.
 pub(crate) fn remove(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: PlainRecord<PublicKeyPart>,
 ) -> Result<KeyInfo, Denial> {
     for &user in &key.content.shares {
-        delete_share(records, &key.content.info, user)?;
+        delete_share(txn, &key.content.info, user)?;
     }
-    reachability::remove_member(records, &key.content.info, key.content.info.owner)?;
+    reachability::remove_member(txn, &key.content.info, key.content.info.owner)?;
     if let Some(session) = key.content.session {
-        session_keys::forget(records, session, key.content.info.id)?;
+        session_keys::unregister(txn, session, key.content.info.id)?;
     }
-    rotation::cancel_retirement(records, key.id)?;
-    versions::forget(records, key.content.info.id)?;
-    delete_records(records, &key)?;
+    rotation::cancel_retirement(txn, key.id)?;
+    versions::unregister(txn, key.content.info.id)?;
+    delete_records(txn, &key)?;
     Ok(key.content.info)
 }
 
 /// Stages changes: deletes the two records of a key, and its names.
 pub(crate) fn delete_records(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &PlainRecord<PublicKeyPart>,
 ) -> Result<(), Denial> {
-    given_names::put(records, &key.content, &GivenNames::default())?;
-    records.delete::<PublicKeyPart>(key.id, key.version);
-    // Both records were written in one commit, so they have the same version. Otherwise the store
-    // refuses.
-    records.delete::<SecretKeyPart>(key.id, key.version);
+    given_names::put(txn, &key.content, &GivenNames::default())?;
+    txn.delete::<PublicKeyPart>(key.id, key.version);
+    // Both records were written in one commit, so they have the same version. If not, the commit
+    // fails.
+    txn.delete::<SecretKeyPart>(key.id, key.version);
     Ok(())
 }
 
 /// Reads and decrypts a key, and adds it to the cache. Refuses a key that is not enabled, so the
-/// cache has no such keys.
+/// cache holds only enabled keys.
 pub(crate) fn load(
     engine: &Engine,
     permission: &Permission,
@@ -194,15 +194,15 @@ pub(crate) fn load(
 ) -> Result<Arc<LoadedKey>, Denial> {
     let mut attempt = 0;
     loop {
-        let epoch = locked(&engine.keys).epoch();
-        let (public, secret) = engine.transact(|records| {
-            let public = find(records, permission, selector)?;
+        let epoch = locked(&engine.key_cache).epoch();
+        let (public, secret) = engine.transact(|txn| {
+            let public = find(txn, permission, selector)?;
             if !public.content.info.attributes.has_any(Attributes::USAGES) {
                 states::check_enabled(
-                    versions::load_lifecycle(records, public.content.info.id)?.state,
+                    versions::load_lifecycle(txn, public.content.info.id)?.state,
                 )?;
             }
-            let secret = records.load::<SecretKeyPart>(public.id)?;
+            let secret = txn.load::<SecretKeyPart>(public.id)?;
             let secret = secret.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?;
             // If another replica has changed the key in between, the transaction runs again.
             if public.version != secret.version {
@@ -215,7 +215,8 @@ pub(crate) fn load(
         let material = Material::load(public.content.info.algorithm, secret.content.secret)?;
         let key = Arc::new(LoadedKey::new(public.content, material));
         attempt += 1;
-        if locked(&engine.keys).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS {
+        if locked(&engine.key_cache).insert(epoch, Arc::clone(&key)) || attempt == MAX_LOAD_ATTEMPTS
+        {
             return Ok(key);
         }
     }
@@ -226,7 +227,7 @@ pub(crate) struct NewKey<'a> {
     /// The permission of the user who will own the key, with the session that a session key ends
     /// with.
     pub(crate) permission: &'a Permission,
-    pub(crate) made_by: IdempotencyKey,
+    pub(crate) created_by: IdempotencyKey,
     /// The attributes of the template, and those that the engine adds.
     pub(crate) attributes: Attributes,
     pub(crate) template: &'a KeyTemplate,
@@ -246,26 +247,26 @@ pub(crate) fn store_new(
     let (public, secret) = build_records(new, &material, now)?;
     drop(material);
     let session = new.session()?;
-    let earlier = engine.transact(|records| {
-        if let Some(created) = find_created(records, owner, new.made_by)? {
+    let replayed = engine.transact(|txn| {
+        if let Some(created) = find_created(txn, owner, new.created_by)? {
             return Ok(Some(created));
         }
-        user_index::check_exists(records, owner)?;
-        check_label_and_limits(records, engine, new)?;
-        check_pair_is_new(records, &public)?;
+        user_index::check_exists(txn, owner)?;
+        check_label_and_limits(txn, engine, new)?;
+        check_pair_is_new(txn, &public)?;
         if let Some((approval, query)) = new.approval {
-            approval.consume(records, query)?;
+            approval.consume(txn, query)?;
         }
         let mut public = public.clone();
-        share_new(engine, records, &mut public, &new.template.share_with)?;
-        check_quorum(records, &public)?;
+        share_new(engine, txn, &mut public, &new.template.share_with)?;
+        check_quorum(txn, &public)?;
         if let Some(session) = &session {
-            session_keys::register(records, session, public.info.id)?;
+            session_keys::register(txn, session, public.info.id)?;
         }
-        put(records, None, &public, &secret)?;
+        put(txn, None, &public, &secret)?;
         Ok(None)
     })?;
-    match earlier {
+    match replayed {
         Some(created) => replay(created, new, public.info.algorithm, Some(public.info.check_value)),
         None => Ok(public.info),
     }
@@ -273,12 +274,12 @@ pub(crate) fn store_new(
 
 /// Checks that the user, or the session, does not have the same key pair already.
 pub(crate) fn check_pair_is_new(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
 ) -> Result<(), Denial> {
     let Some(spki) = key.info.spki_sha256 else { return Ok(()) };
-    let tag = spki_tag(records.keys(), &scope(key.info.owner, key.session), &spki);
-    match records.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == Some(spki))? {
+    let tag = spki_tag(txn.keys(), &scope(key.info.owner, key.session), &spki);
+    match txn.find(&tag, |key: &PublicKeyPart| key.info.spki_sha256 == Some(spki))? {
         None => Ok(()),
         Some(existing) => {
             Err(Denial::new(RefusalCode::AlreadyExists, describe_duplicate(&existing.content.info)))
@@ -290,18 +291,15 @@ pub(crate) fn check_pair_is_new(
 fn describe_duplicate(key: &KeyInfo) -> String {
     match key.retired_until {
         None => format!("the user already has this key, with the label {}", key.label),
-        // Its successor has its label.
+        // A rotated key can't be selected by label, because the label has moved to its successor.
         Some(_) => format!("the user already has this key: it was rotated, and is id:{}", key.id),
     }
 }
 
 /// Checks that a new key has enough approvers, and records its owner as one of them.
-pub(crate) fn check_quorum(
-    records: &mut Transaction<'_>,
-    key: &PublicKeyPart,
-) -> Result<(), Denial> {
-    reachability::check_key(records, key, None)?;
-    reachability::add_member(records, &key.info, key.info.owner)
+pub(crate) fn check_quorum(txn: &mut Transaction<'_>, key: &PublicKeyPart) -> Result<(), Denial> {
+    reachability::check_key(txn, key, None)?;
+    reachability::add_member(txn, &key.info, key.info.owner)
 }
 
 /// Creates both records of a new key.
@@ -331,10 +329,10 @@ pub(crate) fn build_records(
     };
     let session = new.session()?.map(|session| session.id);
     let spki = spki.unwrap_or_default();
-    let made_by = new.made_by;
+    let created_by = new.created_by;
     let shares = Vec::new();
     Ok((
-        PublicKeyPart { info, spki, made_by, shares, session },
+        PublicKeyPart { info, spki, created_by, shares, session },
         SecretKeyPart { secret: material.to_stored()? },
     ))
 }
@@ -342,16 +340,16 @@ pub(crate) fn build_records(
 /// Stages changes: writes both records of a key with all their tags. `expect` is the version that
 /// was read, or `None` for a new key.
 pub(crate) fn put(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     expect: Option<Revision>,
     public: &PublicKeyPart,
     secret: &SecretKeyPart,
 ) -> Result<(), Denial> {
-    let PublicKeyPart { info, made_by, session, .. } = public;
-    let keys = records.keys();
+    let PublicKeyPart { info, created_by, session, .. } = public;
+    let keys = txn.keys();
     let scope = scope(info.owner, *session);
-    let mut index = vec![request_tag(keys, info.owner, *made_by)];
-    // The successor of a rotated key has its label.
+    let mut index = vec![request_tag(keys, info.owner, *created_by)];
+    // A rotated key's label belongs to its successor.
     index.extend(info.retired_until.is_none().then(|| label_tag(keys, &scope, &info.label)));
     index.extend(info.spki_sha256.iter().map(|spki| spki_tag(keys, &scope, spki)));
     // Session keys are not in the owner's list of keys, but they are counted.
@@ -361,8 +359,8 @@ pub(crate) fn put(
     };
     let group = Some(keys.group_tag(group, &info.owner.0));
     let record = key_record(info.id);
-    records.put(record, expect, public, index, group)?;
-    records.put(record, expect, secret, Vec::new(), None)
+    txn.put(record, expect, public, index, group)?;
+    txn.put(record, expect, secret, Vec::new(), None)
 }
 
 /// Returns the scope in which labels and public keys are unique: the owner, or the session.
@@ -371,7 +369,7 @@ pub(crate) fn scope(owner: UserId, session: Option<[u8; 16]>) -> [u8; 16] {
 }
 
 impl NewKey<'_> {
-    /// The session that the key ends with; `None` for a token key.
+    /// The session that owns the key; `None` for a persistent key.
     fn session(&self) -> Result<Option<Session>, Denial> {
         if self.attributes.has(Attribute::Token) {
             return Ok(None);
@@ -386,7 +384,7 @@ fn replay(
     created: PlainRecord<PublicKeyPart>,
     new: &NewKey<'_>,
     algorithm: KeyAlgorithm,
-    imported: Option<[u8; 3]>,
+    imported_check_value: Option<[u8; 3]>,
 ) -> Result<KeyInfo, Denial> {
     let info = created.content.info;
     let template = KeyTemplate {
@@ -402,7 +400,7 @@ fn replay(
     let is_same = (info.attributes, info.algorithm, &template)
         == (new.attributes, algorithm, new.template)
         && (info.attributes.has(Attribute::Local)
-            || imported.is_none_or(|value| value == info.check_value));
+            || imported_check_value.is_none_or(|value| value == info.check_value));
     if is_same {
         Ok(info)
     } else {
@@ -418,11 +416,11 @@ fn replay(
 pub(crate) fn find_created_with_approvals(
     engine: &Engine,
     permission: &Permission,
-    made_by: IdempotencyKey,
+    created_by: IdempotencyKey,
     template: &KeyTemplate,
 ) -> Result<Option<KeyInfo>, Denial> {
     let owner = permission.actor()?;
-    let created = engine.transact(|records| find_created(records, owner, made_by))?;
+    let created = engine.transact(|txn| find_created(txn, owner, created_by))?;
     let properties = |info: &KeyInfo| {
         (
             info.label.clone(),
@@ -443,14 +441,14 @@ pub(crate) fn find_created_with_approvals(
 }
 
 fn check_label_and_limits(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     engine: &Engine,
     new: &NewKey<'_>,
 ) -> Result<(), Denial> {
     let owner = new.permission.actor()?;
     let session = new.session()?.map(|session| session.id);
-    check_label_in(records, &scope(owner, session), &new.template.label)?;
-    check_limits(records, engine, owner)
+    check_label_in(txn, &scope(owner, session), &new.template.label)?;
+    check_limits(txn, engine, owner)
 }
 
 /// Checks that a key with this template could be stored.
@@ -461,19 +459,19 @@ pub(crate) fn check_can_store(
 ) -> Result<(), Denial> {
     let owner = permission.actor()?;
     let session = permission.session_id().filter(|_| !template.attributes.has(Attribute::Token));
-    engine.transact(|records| {
-        check_label_in(records, &scope(owner, session), &template.label)?;
-        check_limits(records, engine, owner)
+    engine.transact(|txn| {
+        check_label_in(txn, &scope(owner, session), &template.label)?;
+        check_limits(txn, engine, owner)
     })
 }
 
 /// Checks that the owner may have one more key. Session keys count, too.
 pub(crate) fn check_limits(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     engine: &Engine,
     owner: UserId,
 ) -> Result<(), Denial> {
-    if records.count::<PublicKeyPart>(None)? >= engine.options.max_keys {
+    if txn.count::<PublicKeyPart>(None)? >= engine.options.max_keys {
         return Err(Denial::new(
             RefusalCode::LimitReached,
             "the cluster has reached its key limit",
@@ -481,8 +479,8 @@ pub(crate) fn check_limits(
     }
     let mut count = 0;
     for kind in [TagKind::KeyOwner, TagKind::SessionKeyOwner] {
-        let group = records.keys().group_tag(kind, &owner.0);
-        count += records.count::<PublicKeyPart>(Some(&group))?;
+        let group = txn.keys().group_tag(kind, &owner.0);
+        count += txn.count::<PublicKeyPart>(Some(&group))?;
     }
     if count >= engine.options.max_user_keys {
         return Err(Denial::new(
@@ -496,31 +494,27 @@ pub(crate) fn check_limits(
 /// Finds a key that the user owns or that is shared with the user. Only the owner can select a key
 /// by label.
 pub(crate) fn find(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     permission: &Permission,
     selector: &KeySelector,
 ) -> Result<PlainRecord<PublicKeyPart>, Denial> {
     let user = permission.actor()?;
     let found = match selector {
-        KeySelector::Id(id) => records.load::<PublicKeyPart>(key_record(*id))?,
+        KeySelector::Id(id) => txn.load::<PublicKeyPart>(key_record(*id))?,
         KeySelector::Label(label) => find_tagged(
-            records,
+            txn,
             permission,
             |keys, scope| label_tag(keys, scope, label),
             |info| info.label == *label,
         )?,
         KeySelector::SpkiSha256(spki) => {
             let is_match = |info: &KeyInfo| info.spki_sha256 == Some(*spki);
-            let own = find_tagged(
-                records,
-                permission,
-                |keys, scope| spki_tag(keys, scope, spki),
-                is_match,
-            )?;
-            match own {
-                Some(own) => Some(own),
-                None => match find_shared_pair(records, user, spki)? {
-                    Some(shared) => key_index::load(records, shared)?,
+            let owned =
+                find_tagged(txn, permission, |keys, scope| spki_tag(keys, scope, spki), is_match)?;
+            match owned {
+                Some(owned) => Some(owned),
+                None => match find_shared_pair(txn, user, spki)? {
+                    Some(shared) => key_index::load(txn, shared)?,
                     None => None,
                 },
             }
@@ -539,14 +533,14 @@ pub(crate) fn find(
 
 /// Finds a key by a tag, first among the session's keys, then among the user's.
 fn find_tagged(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     permission: &Permission,
     tag: impl Fn(&SealingKeys, &[u8; 16]) -> IndexTag,
     is_match: impl Fn(&KeyInfo) -> bool,
 ) -> Result<Option<PlainRecord<PublicKeyPart>>, Denial> {
     for scope in permission.session_id().into_iter().chain([permission.actor()?.0]) {
-        let tag = tag(records.keys(), &scope);
-        let found = records.find(&tag, |key: &PublicKeyPart| is_match(&key.info))?;
+        let tag = tag(txn.keys(), &scope);
+        let found = txn.find(&tag, |key: &PublicKeyPart| is_match(&key.info))?;
         if found.is_some() {
             return Ok(found);
         }
@@ -556,11 +550,11 @@ fn find_tagged(
 
 /// Finds a key that the user owns. Refuses shared ones, which only their owner manages.
 pub(crate) fn find_own(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     permission: &Permission,
     selector: &KeySelector,
 ) -> Result<PlainRecord<PublicKeyPart>, Denial> {
-    let key = find(records, permission, selector)?;
+    let key = find(txn, permission, selector)?;
     if key.content.info.owner == permission.actor()? {
         return Ok(key);
     }
@@ -570,32 +564,32 @@ pub(crate) fn find_own(
 
 /// Checks that a key may have this label.
 pub(crate) fn check_label(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
     label: &KeyLabel,
 ) -> Result<(), Denial> {
-    check_label_in(records, &scope(key.info.owner, key.session), label)
+    check_label_in(txn, &scope(key.info.owner, key.session), label)
 }
 
 fn check_label_in(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     scope: &[u8; 16],
     label: &KeyLabel,
 ) -> Result<(), Denial> {
-    let tag = label_tag(records.keys(), scope, label);
-    if records.is_taken(PublicKeyPart::KIND, &tag)? {
+    let tag = label_tag(txn.keys(), scope, label);
+    if txn.is_taken(PublicKeyPart::KIND, &tag)? {
         return Err(Denial::new(RefusalCode::AlreadyExists, "the user has a key with this label"));
     }
     Ok(())
 }
 
 pub(crate) fn find_created(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     owner: UserId,
     request: IdempotencyKey,
 ) -> Result<Option<PlainRecord<PublicKeyPart>>, Denial> {
-    let tag = request_tag(records.keys(), owner, request);
-    records.find(&tag, |key: &PublicKeyPart| key.info.owner == owner && key.made_by == request)
+    let tag = request_tag(txn.keys(), owner, request);
+    txn.find(&tag, |key: &PublicKeyPart| key.info.owner == owner && key.created_by == request)
 }
 
 pub(crate) fn label_tag(keys: &SealingKeys, scope: &[u8; 16], label: &KeyLabel) -> IndexTag {

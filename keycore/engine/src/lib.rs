@@ -61,7 +61,7 @@
 //!
 //! **Lockout.** Six wrong passwords in a row lock an account on all replicas. Each attempt is
 //! counted in the store before the password is checked. An admin unlocks the account by setting a
-//! new password. Existing sessions continue, so nobody can stop a logged-in proxy by guessing at
+//! new password. Existing sessions continue, so nobody can stop a logged-in proxy by guessing
 //! its password. An admin's own account accepts one more attempt after a pause, which doubles from
 //! a quarter of an hour up to a day, so that guessing can't lock a cluster forever.
 
@@ -87,18 +87,33 @@ mod state;
 mod store;
 mod users;
 
-pub use cluster::key_rotation::Resealed;
+pub use cluster::key_rotation::ResealOutcome;
 pub use error::{FollowError, LeftBehind, OpenError, RolledBack, UnsealError};
 pub use keycore_audit::{CertificateSha256, Peer, network_of};
 pub use keycore_backup::Recipient as BackupRecipient;
-pub use options::backup_plan::{BackupFile, BackupPlace, BackupPlan};
+pub use options::backup_plan::{BackupFile, BackupPlan, BackupStorage};
+// The former name. A trait can't have a deprecated alias.
+#[doc(hidden)]
+pub use options::backup_plan::BackupStorage as BackupPlace;
 pub use options::{Now, Options, PasswordCost};
 pub use session::connection::Connection;
 #[expect(deprecated, reason = "a released name")]
 pub use session::job::Leisure;
 pub use session::job::{Answer, Cost, Finished, Job, LoopLoad, Step};
 pub use state::Engine;
+pub use state::checkpoints::{CheckpointError, LifecycleEvent};
 pub use state::identity::{ClusterIdentity, IdentityFailed};
-pub use state::notary::{LifeEvent, NotaryError};
 pub use store::unseal_secret::{UnsealSecret, UnsealTooShort};
 pub use store::wrapped_ring::{commit_key, try_secret};
+
+/// The former name of [`LifecycleEvent`].
+#[deprecated(note = "renamed to `LifecycleEvent`")]
+pub type LifeEvent = LifecycleEvent;
+
+/// The former name of [`CheckpointError`].
+#[deprecated(note = "renamed to `CheckpointError`")]
+pub type NotaryError = CheckpointError;
+
+/// The former name of [`ResealOutcome`].
+#[deprecated(note = "renamed to `ResealOutcome`")]
+pub type Resealed = ResealOutcome;

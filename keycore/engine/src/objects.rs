@@ -33,27 +33,27 @@ pub(crate) fn create(
     now: Now,
 ) -> Result<ObjectInfo, Denial> {
     let owner = permission.actor()?;
-    let made_by = request.idempotency_key;
+    let created_by = request.idempotency_key;
     check_length(&request.content)?;
     let mut id = [0; 16];
     rand::fill(&mut id)?;
-    engine.transact(|records| {
-        let tag = records.keys().index_tag(TagKind::ObjectRequest, &owner.0, &made_by.0);
+    engine.transact(|txn| {
+        let tag = txn.keys().index_tag(TagKind::ObjectRequest, &owner.0, &created_by.0);
         let is_match =
-            |object: &StoredObject| object.info.owner == owner && object.made_by == made_by;
-        if let Some(created) = records.find(&tag, is_match)? {
+            |object: &StoredObject| object.info.owner == owner && object.created_by == created_by;
+        if let Some(created) = txn.find(&tag, is_match)? {
             return replay(created.content, &request.content);
         }
-        user_index::check_exists(records, owner)?;
-        check_limits(records, engine, owner)?;
+        user_index::check_exists(txn, owner)?;
+        check_limits(txn, engine, owner)?;
         let info = ObjectInfo {
             id: ObjectId(id),
             owner,
-            version: records.revision().next().0,
+            version: txn.revision().next().0,
             created_at: now.wall,
             content: request.content.clone(),
         };
-        put(records, None, StoredObject { info, made_by, replaced: false })
+        put(txn, None, StoredObject { info, created_by, replaced: false })
     })
 }
 
@@ -65,10 +65,10 @@ pub(crate) fn replace(
 ) -> Result<ObjectInfo, Denial> {
     let owner = permission.actor()?;
     check_length(&request.content)?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
         let PlainRecord { version, content: mut object, .. } =
-            find(records, owner, request.object)?.ok_or_else(no_object)?;
+            find(txn, owner, request.object)?.ok_or_else(no_object)?;
         if object.info.version != request.expected {
             let detail = "the object was changed concurrently; read it again";
             return Err(Denial::new(RefusalCode::ChangedMeanwhile, detail));
@@ -80,10 +80,10 @@ pub(crate) fn replace(
             );
             return Err(Denial::new(RefusalCode::InvalidAttributes, detail));
         }
-        object.info.version = records.revision().next().0;
+        object.info.version = txn.revision().next().0;
         object.info.content = request.content.clone();
         object.replaced = true;
-        put(records, Some(version), object)
+        put(txn, Some(version), object)
     })
 }
 
@@ -94,9 +94,9 @@ pub(crate) fn delete(
     request: DeleteObject,
 ) -> Result<ObjectContent, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        let object = find(records, owner, request.object)?.ok_or_else(no_object)?;
-        remove(records, &object)?;
+    engine.transact(|txn| {
+        let object = find(txn, owner, request.object)?.ok_or_else(no_object)?;
+        remove(txn, &object)?;
         Ok(object.content.info.content)
     })
 }
@@ -106,10 +106,10 @@ pub(crate) fn delete(
 pub(crate) fn delete_all(engine: &Engine, owner: UserId) -> Result<u64, Denial> {
     let mut deleted = 0;
     loop {
-        let page = engine.transact(|records| {
-            let group = owner_group(records.keys(), owner);
-            let page = records.scan::<StoredObject>(Some(&group), None, BATCH_SIZE)?;
-            page.iter().try_for_each(|object| remove(records, object))?;
+        let page = engine.transact(|txn| {
+            let group = owner_group(txn.keys(), owner);
+            let page = txn.scan::<StoredObject>(Some(&group), None, BATCH_SIZE)?;
+            page.iter().try_for_each(|object| remove(txn, object))?;
             Ok(page.len())
         })?;
         deleted += page as u64;
@@ -126,11 +126,11 @@ pub(crate) fn list(
     request: &ListObjects,
 ) -> Result<ObjectPage, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        let group = owner_group(records.keys(), owner);
-        let total = records.count::<StoredObject>(Some(&group))?;
+    engine.transact(|txn| {
+        let group = owner_group(txn.keys(), owner);
+        let total = txn.count::<StoredObject>(Some(&group))?;
         let mut page = Page::new(request.limit);
-        let mut revision = records.revision();
+        let mut revision = txn.revision();
         let lists_changes = matches!(request.which, ObjectsWanted::ChangedSince(_));
         // The version and the id of the last object.
         let mut last = match request.which {
@@ -138,11 +138,11 @@ pub(crate) fn list(
             _ => (Revision(0), request.after),
         };
         loop {
-            let mut found = chunk(records, owner, &group, &request.which, last)?;
+            let mut found = chunk(txn, owner, &group, &request.which, last)?;
             if lists_changes {
                 // Leave changes made since this transaction began to the next list. Otherwise the
                 // returned revision could skip changes that this list lacks.
-                found.retain(|object| object.version <= records.revision());
+                found.retain(|object| object.version <= txn.revision());
             }
             let is_last = found.len() < CHUNK_SIZE;
             for PlainRecord { version, content, .. } in found {
@@ -165,7 +165,7 @@ pub(crate) fn list(
 
 /// Reads up to [`CHUNK_SIZE`] objects after the given cursor. A shorter result ends the list.
 fn chunk(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     owner: UserId,
     group: &GroupTag,
     which: &ObjectsWanted,
@@ -173,58 +173,57 @@ fn chunk(
 ) -> Result<Vec<PlainRecord<StoredObject>>, Denial> {
     let (kind, name) = match which {
         ObjectsWanted::All => {
-            return records.scan(Some(group), after.map(object_record), CHUNK_SIZE);
+            return txn.scan(Some(group), after.map(object_record), CHUNK_SIZE);
         }
         ObjectsWanted::ChangedSince(_) => {
-            return records.scan_changed(group, version, after.map(object_record), CHUNK_SIZE);
+            return txn.scan_changed(group, version, after.map(object_record), CHUNK_SIZE);
         }
-        ObjectsWanted::One(id) => return Ok(find(records, owner, *id)?.into_iter().collect()),
+        ObjectsWanted::One(id) => return Ok(find(txn, owner, *id)?.into_iter().collect()),
         ObjectsWanted::WithId(id) => (TagKind::ObjectGivenId, id.as_bytes()),
         ObjectsWanted::WithLabel(label) => (TagKind::ObjectGivenLabel, label.as_str().as_bytes()),
     };
-    let named =
-        name_index::find(records, kind, owner.0, name, after.map(|after| after.0), CHUNK_SIZE)?;
+    let named = name_index::find(txn, kind, owner.0, name, after.map(|after| after.0), CHUNK_SIZE)?;
     let objects = named.into_iter().map(|id| {
         // If it was deleted since its name was read, the transaction runs again.
         let missing = || Denial::internal("a name in the store refers to no object of its user");
-        find(records, owner, ObjectId(id))?.ok_or_else(missing)
+        find(txn, owner, ObjectId(id))?.ok_or_else(missing)
     });
     objects.collect()
 }
 
 /// Finds an object of the user.
 fn find(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     owner: UserId,
     id: ObjectId,
 ) -> Result<Option<PlainRecord<StoredObject>>, Denial> {
-    let found = records.load::<StoredObject>(object_record(id))?;
+    let found = txn.load::<StoredObject>(object_record(id))?;
     Ok(found.filter(|object| object.content.info.owner == owner))
 }
 
 /// Stages changes: writes an object with its tags and its names.
 fn put(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     expect: Option<Revision>,
     object: StoredObject,
 ) -> Result<ObjectInfo, Denial> {
     let ObjectInfo { id, owner, content, .. } = &object.info;
-    let tag = records.keys().index_tag(TagKind::ObjectRequest, &owner.0, &object.made_by.0);
-    let group = owner_group(records.keys(), *owner);
-    records.put(object_record(*id), expect, &object, vec![tag], Some(group))?;
+    let tag = txn.keys().index_tag(TagKind::ObjectRequest, &owner.0, &object.created_by.0);
+    let group = owner_group(txn.keys(), *owner);
+    txn.put(object_record(*id), expect, &object, vec![tag], Some(group))?;
     let given_id = content.id.as_bytes();
     let label = content.label.as_str().as_bytes();
-    name_index::set(records, TagKind::ObjectGivenId, owner.0, id.0, Some(given_id))?;
-    name_index::set(records, TagKind::ObjectGivenLabel, owner.0, id.0, Some(label))?;
+    name_index::set(txn, TagKind::ObjectGivenId, owner.0, id.0, Some(given_id))?;
+    name_index::set(txn, TagKind::ObjectGivenLabel, owner.0, id.0, Some(label))?;
     Ok(object.info)
 }
 
 /// Stages changes: deletes an object with its names.
-fn remove(records: &mut Transaction<'_>, object: &PlainRecord<StoredObject>) -> Result<(), Denial> {
+fn remove(txn: &mut Transaction<'_>, object: &PlainRecord<StoredObject>) -> Result<(), Denial> {
     let ObjectInfo { id, owner, .. } = object.content.info;
-    records.delete::<StoredObject>(object.id, object.version);
-    name_index::set(records, TagKind::ObjectGivenId, owner.0, id.0, None)?;
-    name_index::set(records, TagKind::ObjectGivenLabel, owner.0, id.0, None)
+    txn.delete::<StoredObject>(object.id, object.version);
+    name_index::set(txn, TagKind::ObjectGivenId, owner.0, id.0, None)?;
+    name_index::set(txn, TagKind::ObjectGivenLabel, owner.0, id.0, None)
 }
 
 /// Answers a retried request with the object that it created, or refuses if the content differs.
@@ -249,18 +248,14 @@ fn check_length(content: &ObjectContent) -> Result<(), Denial> {
 }
 
 /// Checks that the owner may have one more object.
-fn check_limits(
-    records: &mut Transaction<'_>,
-    engine: &Engine,
-    owner: UserId,
-) -> Result<(), Denial> {
-    let group = owner_group(records.keys(), owner);
-    for (group, max, holder) in [
+fn check_limits(txn: &mut Transaction<'_>, engine: &Engine, owner: UserId) -> Result<(), Denial> {
+    let group = owner_group(txn.keys(), owner);
+    for (group, max, scope_name) in [
         (None, engine.options.max_objects, "the cluster"),
         (Some(&group), engine.options.max_user_objects, "the user"),
     ] {
-        if records.count::<StoredObject>(group)? >= max {
-            let detail = format!("{holder} has {max} objects, which is the limit");
+        if txn.count::<StoredObject>(group)? >= max {
+            let detail = format!("{scope_name} has {max} objects, which is the limit");
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }
     }

@@ -6,7 +6,7 @@ use core::num::NonZeroUsize;
 use core::time::Duration;
 
 use keycore_audit::Retention;
-use keycore_link::REPLICAS_OF_A_MACHINE;
+use keycore_link::MAX_REPLICAS_PER_MACHINE;
 use keycore_wire::frame::MAX_FRAME;
 use keycore_wire::{MAX_SHARES, UnixMillis, ZoneName};
 
@@ -76,12 +76,12 @@ pub struct Options {
 }
 
 // Clients rely on this to map audit logs to machines.
-const _: () = assert!(keycore_wire::ENGINES_OF_A_MACHINE == REPLICAS_OF_A_MACHINE);
+const _: () = assert!(keycore_wire::ENGINES_OF_A_MACHINE == MAX_REPLICAS_PER_MACHINE);
 
 impl Options {
     /// The number of this machine in the cluster.
     pub(crate) fn machine(&self) -> u16 {
-        self.replica / REPLICAS_OF_A_MACHINE
+        self.replica / MAX_REPLICAS_PER_MACHINE
     }
 
     pub(crate) fn session_limits(&self) -> SessionLimits {
@@ -124,7 +124,7 @@ impl Options {
 /// The purposes that one RSA key may combine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RsaPurposes {
-    /// One purpose, as all other keys.
+    /// One purpose, as for all other keys.
     One,
     /// One purpose, or signing together with decrypting.
     SignAndDecrypt,

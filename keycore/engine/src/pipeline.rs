@@ -25,7 +25,7 @@ use crate::keys::{
 };
 use crate::objects;
 use crate::options::Now;
-use crate::pipeline::record::AuditFacts;
+use crate::pipeline::record::AuditData;
 pub(crate) use crate::pipeline::record::throttled_detail;
 use crate::policy::{self, Permission, Requester};
 use crate::quorum;
@@ -33,7 +33,7 @@ use crate::self_test;
 use crate::session::job::{Cost, Finished, LoopLoad};
 use crate::session::refusal_throttle::ConnectionThrottle;
 use crate::session::{Caller, Session, SessionChange};
-use crate::state::{Engine, notary};
+use crate::state::{Engine, checkpoints};
 use crate::store::transaction;
 use crate::users::{self, registered_keys, second_factor, sessions};
 
@@ -82,16 +82,16 @@ fn serve_untimed(
     now: Now,
     mut executor: Executor<'_>,
 ) -> PipelineOutcome {
-    let mut facts = AuditFacts::default();
-    let mut decided = decide(engine, request, caller, now, &executor, &mut facts);
-    if let (Err(denial), Executor::Worker) = (&decided, &executor)
+    let mut audit = AuditData::default();
+    let mut result = authorize_and_execute(engine, request, caller, now, &executor, &mut audit);
+    if let (Err(denial), Executor::Worker) = (&result, &executor)
         && may_be_due_to_lag(engine, request, denial)
     {
-        decided = engine
-            .fetch_updates_after_miss(now)
-            .and_then(|()| decide(engine, request, caller, now, &executor, &mut facts));
+        result = engine.fetch_updates_after_miss(now).and_then(|()| {
+            authorize_and_execute(engine, request, caller, now, &executor, &mut audit)
+        });
     }
-    let decided = match decided {
+    let result = match result {
         Ok(OperationOutcome::Deferred(cost)) => return PipelineOutcome::Deferred(cost),
         Ok(OperationOutcome::Replied(reply, change)) => Ok((reply, change)),
         Err(denial) => {
@@ -100,20 +100,20 @@ fn serve_untimed(
         }
     };
     // Audit: if the record can't be written, the request is refused.
-    let outcome = decided.as_ref().map(|(reply, _)| reply);
-    let audited = record::audit(engine, request, caller, now, &mut executor, &facts, outcome);
-    let audited = match &decided {
+    let outcome = result.as_ref().map(|(reply, _)| reply);
+    let audited = record::audit(engine, request, caller, now, &mut executor, &audit, outcome);
+    let audited = match &result {
         // The new shares exist only in this reply, and the old ones no longer unseal the cluster.
         // So the reply is sent even if this record can't be written. The log already records that
         // the change began, and the engine refuses further work until the log is writable again.
         Ok((Reply::NewUnseal(_), _)) => Ok(()),
         _ => audited,
     };
-    let (result, session) = match audited.and(decided) {
+    let (result, session) = match audited.and(result) {
         Ok((reply, change)) => (Ok(reply), change),
         Err(denial) => (
             Err(denial.refusal),
-            facts.idle_session.map_or(SessionChange::Keep, SessionChange::IdleExpired),
+            audit.idle_session.map_or(SessionChange::Keep, SessionChange::IdleExpired),
         ),
     };
     PipelineOutcome::Finished(Finished { result, session })
@@ -133,13 +133,13 @@ fn may_be_due_to_lag(engine: &Engine, request: &Request<'_>, denial: &Denial) ->
         )
 }
 
-fn decide(
+fn authorize_and_execute(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
     executor: &Executor<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     // Fetch updates from other machines first, so that all stages below see them.
     if matches!(executor, Executor::Worker) {
@@ -149,8 +149,8 @@ fn decide(
     engine.check_not_left_behind(request)?;
     engine.check_not_sealed(request)?;
     // Session: check against the user's current state, not the state at login.
-    let actor = facts.identify_user(engine, request, caller, now);
-    let action = request.action(facts.name.as_deref());
+    let actor = audit.identify_user(engine, request, caller, now);
+    let action = request.action(audit.name.as_deref());
     let requester = match actor {
         Err(ended) if !policy::is_allowed_after_session_end(action) => return Err(ended),
         actor => Requester::new(action, actor.ok().flatten()),
@@ -174,18 +174,18 @@ fn decide(
         is_dry_run: false,
     };
     let permission = authorized.approve(&query)?;
-    facts.note = permission.approved_by().unwrap_or_default();
+    audit.note = permission.approved_by().unwrap_or_default();
     // Refuse an operation that could not be recorded afterwards.
     if request.row().recorded != Recorded::Never {
-        engine.audit.ready()?;
+        engine.audit.check_ready()?;
     }
     // Record a change before making it, so that the log has it even if this process is killed.
-    record::announce(engine, request, caller, now, executor, &permission, facts)?;
+    record::record_intent(engine, request, caller, now, executor, &permission, audit)?;
     let context = Context { engine, caller, now, executor, query: &query };
-    let executed = execute(&context, &permission, action, request, facts);
+    let executed = execute(&context, &permission, action, request, audit);
     if let Some(approvers) = query.approved.take() {
-        let separator = if facts.note.is_empty() { "" } else { "; " };
-        facts.note = format!("{}{separator}{approvers}", facts.note);
+        let separator = if audit.note.is_empty() { "" } else { "; " };
+        audit.note = format!("{}{separator}{approvers}", audit.note);
     }
     executed
 }
@@ -213,7 +213,7 @@ fn execute(
     permission: &Permission,
     action: Action,
     request: &Request<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, executor, query } = context;
     let &Caller { peer, connection, .. } = caller;
@@ -227,262 +227,266 @@ fn execute(
         return Err(Denial::malformed(format!("a context has at most {MAX_AUDIT_CONTEXT} bytes")));
     }
     match request {
-        Request::Hello(hello) => facts.reply(hello, logins::hello(engine, hello)),
-        Request::Ping(ping) => facts.reply(ping, Ok(())),
+        Request::Hello(hello) => audit.reply(hello, logins::hello(engine, hello)),
+        Request::Ping(ping) => audit.reply(ping, Ok(())),
         Request::ClusterInfo(info) => {
             let followed = engine.follow_to_own_commit(now);
-            facts.reply(info, followed.and_then(|()| lifecycle::status(engine, permission)))
+            audit.reply(info, followed.and_then(|()| lifecycle::status(engine, permission)))
         }
         Request::EngineHealth(probe) => {
-            facts.reply(probe, Ok(health::list(engine, permission, now)))
+            audit.reply(probe, Ok(health::list(engine, permission, now)))
         }
         Request::SelfTest(test) => {
             let tests = &engine.self_tests;
-            let audit = &engine.audit;
-            facts.reply(test, Ok(self_test::on_demand(tests, audit, permission, caller, now)))
+            audit.reply(
+                test,
+                Ok(self_test::on_demand(tests, &engine.audit, permission, caller, now)),
+            )
         }
         Request::StoreHealth(health) => {
-            facts.reply(health, Ok(machines::store_health(engine, permission, now)))
+            audit.reply(health, Ok(machines::store_health(engine, permission, now)))
         }
         Request::ListMachines(list) => {
-            facts.reply(list, Ok(machines::list(engine, permission, now)))
+            audit.reply(list, Ok(machines::list(engine, permission, now)))
         }
         Request::ForgetMachine(forget) => {
-            facts.reply(forget, machines::forget(engine, permission, *forget))
+            audit.reply(forget, machines::forget(engine, permission, *forget))
         }
-        Request::AuditAnchors(list) => facts.reply(list, notary::anchors(engine, permission)),
+        Request::AuditAnchors(list) => audit.reply(list, checkpoints::anchors(engine, permission)),
         Request::ListAnchors(list) => {
-            facts.reply(list, notary::anchor_page(engine, permission, *list))
+            audit.reply(list, checkpoints::anchor_page(engine, permission, *list))
         }
 
         Request::InitializeCluster(initialize) => {
-            facts.reply(initialize, lifecycle::initialize(engine, permission, now))
+            audit.reply(initialize, lifecycle::initialize(engine, permission, now))
         }
-        Request::InitializeBy(by) => {
-            facts.reply(by, unseal::initialize_by(engine, permission, *by, now))
+        Request::InitializeBy(options) => {
+            audit.reply(options, unseal::initialize_with_method(engine, permission, *options, now))
         }
         Request::ActivateCluster(activate) => {
-            facts.reply(activate, lifecycle::activate(engine, permission, activate, now))
+            audit.reply(activate, lifecycle::activate(engine, permission, activate, now))
         }
         Request::UnsealCluster(part) => {
-            facts.reply(part, unseal::unseal(engine, permission, part, peer, now))
+            audit.reply(part, unseal::unseal(engine, permission, part, peer, now))
         }
         Request::ChangeUnseal(change) => {
-            facts.reply(change, unseal::change(engine, permission, change, now))
+            audit.reply(change, unseal::change(engine, permission, change, now))
         }
         Request::PrepareCustodians(prepare) => {
-            facts.reply(prepare, unseal::prepare(engine, permission, *prepare, now))
+            audit.reply(prepare, unseal::prepare(engine, permission, *prepare, now))
         }
         Request::ConfirmCustodians(shares) => {
-            facts.reply(shares, unseal::confirm(engine, permission, shares, now))
+            audit.reply(shares, unseal::confirm(engine, permission, shares, now))
         }
         Request::RotateClusterKey(rotate) => {
-            facts.reply(rotate, key_rotation::rotate(engine, permission, now))
+            audit.reply(rotate, key_rotation::rotate(engine, permission, now))
         }
-        Request::ClusterCsr(csr) => facts.reply(csr, identity::request(engine, permission, csr)),
+        Request::ClusterCsr(csr) => audit.reply(csr, identity::request(engine, permission, csr)),
         Request::SetClusterCertificate(set) => {
-            facts.reply(set, identity::set_certificate(engine, permission, set, now))
+            audit.reply(set, identity::set_certificate(engine, permission, set, now))
         }
         Request::ZeroizeCluster(zeroize) => {
-            facts.reply(zeroize, zeroization::zeroize_cluster(engine, permission, *zeroize))
+            audit.reply(zeroize, zeroization::zeroize_cluster(engine, permission, *zeroize))
         }
 
-        Request::Login(login) => logins::log_in(context, permission, login, facts),
-        Request::PeerLogin(login) => logins::log_in_peer(context, permission, login, facts),
+        Request::Login(login) => logins::log_in(context, permission, login, audit),
+        Request::PeerLogin(login) => logins::log_in_peer(context, permission, login, audit),
         Request::LoginChallenge(login) => {
-            facts.reply(login, second_factor::challenge(engine, permission, login, peer, now))
+            audit.reply(login, second_factor::challenge(engine, permission, login, peer, now))
         }
-        Request::SignedLogin(login) => logins::log_in_signed(context, permission, login, facts),
-        Request::Resume(resume) => logins::resume(context, resume, facts),
+        Request::SignedLogin(login) => logins::log_in_signed(context, permission, login, audit),
+        Request::Resume(resume) => logins::resume(context, resume, audit),
         Request::Logout(_) => logins::log_out(context, permission),
         Request::EndWithConnection(end) => {
             let tie = session_ties::tie(engine, permission, *end)?;
             Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::Tie(tie)))
         }
         Request::SessionList(list) => {
-            facts.reply(list, sessions::list(engine, permission, list, now))
+            audit.reply(list, sessions::list(engine, permission, list, now))
         }
-        Request::SessionEnd(end) => logins::end_session(context, permission, *end, facts),
+        Request::SessionEnd(end) => logins::end_session(context, permission, *end, audit),
 
         Request::UserCreate(create) => {
-            facts.reply(create, users::create(engine, permission, create, now))
+            audit.reply(create, users::create(engine, permission, create, now))
         }
-        Request::UserList(list) => facts.reply(list, users::list(engine, permission, *list)),
+        Request::UserList(list) => audit.reply(list, users::list(engine, permission, *list)),
         Request::UserDelete(delete) => {
-            facts.reply(delete, users::delete(engine, permission, delete))
+            audit.reply(delete, users::delete(engine, permission, delete))
         }
         Request::UserChangePassword(change) if action == Action::ChangeOthersPassword => {
-            facts.reply(change, users::change_others_password(engine, permission, change))
+            audit.reply(change, users::change_others_password(engine, permission, change))
         }
         Request::UserChangePassword(change) => {
             logins::change_own_password(context, permission, change)
         }
         Request::UserSetPeerUid(set) => {
-            facts.reply(set, users::set_peer_uid(engine, permission, set))
+            audit.reply(set, users::set_peer_uid(engine, permission, set))
         }
         Request::UserLogout(logout) => {
-            facts.reply(logout, users::log_out(engine, permission, logout))
+            audit.reply(logout, users::log_out(engine, permission, logout))
         }
         Request::UserRegisterKey(register) => logins::register_key(context, permission, register),
         Request::UserRemoveKey(remove) => {
-            facts.reply(remove, registered_keys::remove(engine, permission, remove))
+            audit.reply(remove, registered_keys::remove(engine, permission, remove))
         }
 
         Request::QuorumPropose(propose) => {
-            let name = facts.name.clone();
+            let name = audit.name.clone();
             let check =
                 |operation: &Request<'_>| dry_run(context, permission, operation, name.as_deref());
             let token =
                 quorum::propose(engine, query, permission, propose, name.as_deref(), &check);
-            facts.reply(propose, token)
+            audit.reply(propose, token)
         }
         Request::QuorumApprove(approve) => {
-            facts.reply(approve, quorum::approve(engine, permission, approve, now))
+            audit.reply(approve, quorum::approve(engine, permission, approve, now))
         }
         Request::QuorumDelete(delete) => {
-            facts.reply(delete, quorum::delete(engine, permission, *delete))
+            audit.reply(delete, quorum::delete(engine, permission, *delete))
         }
-        Request::QuorumList(list) => facts.reply(list, quorum::list(engine, permission, now)),
+        Request::QuorumList(list) => audit.reply(list, quorum::list(engine, permission, now)),
         Request::QuorumListOwn(list) => {
-            facts.reply(list, quorum::list_own(engine, permission, context.session()?, now))
+            audit.reply(list, quorum::list_own(engine, permission, context.session()?, now))
         }
-        Request::QuorumPolicy(policy) => facts.reply(policy, quorum::rules(engine, permission)),
+        Request::QuorumPolicy(policy) => audit.reply(policy, quorum::rules(engine, permission)),
         Request::QuorumSetValue(set) => {
-            facts.reply(set, quorum::set_value(engine, permission, *set))
+            audit.reply(set, quorum::set_value(engine, permission, *set))
         }
         Request::QuorumSetPolicy(set) => {
-            facts.reply(set, quorum::set_policy(engine, permission, *set))
+            audit.reply(set, quorum::set_policy(engine, permission, *set))
         }
 
         Request::GenerateKey(generate) => {
-            facts.reply(generate, keys::generate(engine, permission, generate, now))
+            audit.reply(generate, keys::generate(engine, permission, generate, now))
         }
         Request::ImportKey(import) => {
-            facts.reply(import, keys::import(engine, permission, import, now))
+            audit.reply(import, keys::import(engine, permission, import, now))
         }
-        Request::ListKeys(list) => facts.reply(list, keys::list(engine, permission, *list)),
+        Request::ListKeys(list) => audit.reply(list, keys::list(engine, permission, *list)),
         Request::FindKey(find) => {
             let found = keys::public(engine, permission, &find.key);
-            facts.reply(find, found.map(|found| found.info))
+            audit.reply(find, found.map(|found| found.info))
         }
         Request::PublicKey(public) => {
-            facts.reply(public, keys::public(engine, permission, &public.key))
+            audit.reply(public, keys::public(engine, permission, &public.key))
         }
         Request::DeleteKey(delete) => {
-            facts.reply_done(keys::delete(engine, permission, delete.key, query))
+            audit.reply_done(keys::delete(engine, permission, delete.key, query))
         }
         Request::SetAttribute(set) if action == Action::SetTrusted => {
-            facts.reply(set, changes::set_trusted(engine, permission, set))
+            audit.reply(set, changes::set_trusted(engine, permission, set))
         }
         Request::SetAttribute(set) => {
-            facts.reply(set, changes::set_attribute(engine, permission, set, query))
+            audit.reply(set, changes::set_attribute(engine, permission, set, query))
         }
         Request::ShareKey(share) => {
-            facts.reply_done(sharing::share(engine, permission, share, query))
+            audit.reply_done(sharing::share(engine, permission, share, query))
         }
         Request::UnshareKey(unshare) => {
-            facts.reply_done(sharing::unshare(engine, permission, unshare, query))
+            audit.reply_done(sharing::unshare(engine, permission, unshare, query))
         }
         Request::ListShares(list) => {
-            facts.reply(list, sharing::list_shares(engine, permission, *list))
+            audit.reply(list, sharing::list_shares(engine, permission, *list))
         }
         Request::ListSharedKeys(list) => {
-            facts.reply(list, sharing::list_shared(engine, permission, *list))
+            audit.reply(list, sharing::list_shared(engine, permission, *list))
         }
         Request::RotateKey(rotate) => {
-            facts.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
+            audit.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
         }
         Request::RotateAndKeep(rotate) => {
-            facts.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
+            audit.reply(rotate, rotation::rotate(engine, permission, &rotate.into(), query))
         }
-        Request::SetKeyState(set) => facts.reply(set, states::set(engine, permission, set, query)),
+        Request::SetKeyState(set) => audit.reply(set, states::set(engine, permission, set, query)),
         Request::ListKeyVersions(list) => {
-            facts.reply(list, versions::list(engine, permission, list))
+            audit.reply(list, versions::list(engine, permission, list))
         }
-        Request::ListSessionKeys(list) => facts.reply(list, session_keys::list(engine, permission)),
-        Request::ZeroizeKeys(zeroize) => zeroize_keys(context, permission, zeroize, facts),
+        Request::ListSessionKeys(list) => audit.reply(list, session_keys::list(engine, permission)),
+        Request::ZeroizeKeys(zeroize) => zeroize_keys(context, permission, zeroize, audit),
 
         Request::CreateObject(create) => {
-            facts.reply(create, objects::create(engine, permission, create, now))
+            audit.reply(create, objects::create(engine, permission, create, now))
         }
         Request::ReplaceObject(replace) => {
-            facts.reply(replace, objects::replace(engine, permission, replace))
+            audit.reply(replace, objects::replace(engine, permission, replace))
         }
         Request::DeleteObject(delete) => {
             let deleted = objects::delete(engine, permission, *delete)?;
-            facts.note = deleted.describe().print(sha256);
-            facts.reply(delete, Ok(()))
+            audit.note = deleted.describe().print(sha256);
+            audit.reply(delete, Ok(()))
         }
-        Request::ListObjects(list) => facts.reply(list, objects::list(engine, permission, list)),
+        Request::ListObjects(list) => audit.reply(list, objects::list(engine, permission, list)),
         Request::SetGivenNames(set) => {
-            facts.reply_done(given_names::set(engine, permission, set, query))
+            audit.reply_done(given_names::set(engine, permission, set, query))
         }
         Request::ListNamedKeys(list) => {
-            facts.reply(list, named_list::list(engine, permission, list))
+            audit.reply(list, named_list::list(engine, permission, list))
         }
-        Request::KeepKey(keep) => facts.reply(keep, session_keys::keep(engine, permission, keep)),
+        Request::KeepKey(keep) => audit.reply(keep, session_keys::keep(engine, permission, keep)),
 
-        Request::TlsSign(sign) => signing::tls_sign(context, permission, sign, facts),
+        Request::TlsSign(sign) => signing::tls_sign(context, permission, sign, audit),
         Request::TlsSignTimed(_) => {
             Err(Denial::internal("TlsSignTimed was not converted to TlsSign"))
         }
-        Request::Sign(sign) => signing::sign_message(context, permission, sign, facts),
-        Request::SignData(sign) => crypto::sign(context, permission, sign, facts),
-        Request::VerifyData(verify) => crypto::verify(context, permission, verify, facts),
-        Request::Encrypt(encrypt) => crypto::encrypt(context, permission, encrypt, facts),
-        Request::Decrypt(decrypt) => crypto::decrypt(context, permission, decrypt, facts),
-        Request::SignInContext(sign) => crypto::sign(context, permission, &sign.request, facts),
+        Request::Sign(sign) => signing::sign_message(context, permission, sign, audit),
+        Request::SignData(sign) => crypto::sign(context, permission, sign, audit),
+        Request::VerifyData(verify) => crypto::verify(context, permission, verify, audit),
+        Request::Encrypt(encrypt) => crypto::encrypt(context, permission, encrypt, audit),
+        Request::Decrypt(decrypt) => crypto::decrypt(context, permission, decrypt, audit),
+        Request::SignInContext(sign) => crypto::sign(context, permission, &sign.request, audit),
         Request::VerifyInContext(verify) => {
-            crypto::verify(context, permission, &verify.request, facts)
+            crypto::verify(context, permission, &verify.request, audit)
         }
         Request::EncryptInContext(encrypt) => {
-            crypto::encrypt(context, permission, &encrypt.request, facts)
+            crypto::encrypt(context, permission, &encrypt.request, audit)
         }
         Request::DecryptInContext(decrypt) => {
-            crypto::decrypt(context, permission, &decrypt.request, facts)
+            crypto::decrypt(context, permission, &decrypt.request, audit)
         }
         Request::GenerateDataKey(generate) => {
-            crypto::data_key(context, permission, generate, facts)
+            crypto::data_key(context, permission, generate, audit)
         }
         Request::ReEncrypt(re_encrypt) => {
-            crypto::re_encrypt(context, permission, re_encrypt, facts)
+            crypto::re_encrypt(context, permission, re_encrypt, audit)
         }
-        Request::RecordEvent(event) => facts.reply(event, Ok(())),
+        Request::RecordEvent(event) => audit.reply(event, Ok(())),
         Request::Digest(digest) => crypto::digest(context, digest),
-        Request::Random(random) => facts.reply(random, crypto::random(engine, *random)),
+        Request::Random(random) => audit.reply(random, crypto::random(engine, *random)),
         Request::DeriveKey(derive) => {
-            facts.reply(derive, derived::derive(context, permission, derive))
+            audit.reply(derive, derived::derive(context, permission, derive))
         }
         Request::WrapKey(wrap) => {
-            let wrapped = derived::wrap(context, permission, wrap, facts);
-            facts.reply(wrap, wrapped)
+            let wrapped = derived::wrap(context, permission, wrap, audit);
+            audit.reply(wrap, wrapped)
         }
         Request::UnwrapKey(unwrap) => {
-            facts.reply(unwrap, derived::unwrap(context, permission, unwrap))
+            audit.reply(unwrap, derived::unwrap(context, permission, unwrap))
         }
 
         Request::BackupCreate(create) => {
-            facts.reply(create, backup::create(engine, permission, now))
+            audit.reply(create, backup::create(engine, permission, now))
         }
         Request::BackupList(list) => {
             let after = list.after.as_deref();
-            facts.reply(list, backup::list(engine, permission, after, list.limit))
+            audit.reply(list, backup::list(engine, permission, after, list.limit))
         }
         Request::BackupVerify(verify) => {
-            facts.reply(verify, backup::verify(engine, permission, connection, &verify.identity))
+            audit.reply(verify, backup::verify(engine, permission, connection, &verify.identity))
         }
         Request::BackupRestore(restore) => {
-            let BackupRestore { identity, rehearse } = restore;
-            let begun = backup::restore(engine, permission, connection, identity, *rehearse);
-            facts.reply(restore, begun)
+            let BackupRestore { identity, rehearse: is_dry_run } = restore;
+            let result = backup::restore(engine, permission, connection, identity, *is_dry_run);
+            audit.reply(restore, result)
         }
         Request::BackupChunk(chunk) => {
-            facts.reply(chunk, backup::chunk(engine, permission, connection, chunk))
+            audit.reply(chunk, backup::chunk(engine, permission, connection, chunk))
         }
         Request::BackupEnd(end) => {
-            facts.reply(end, backup::end(engine, permission, connection, now))
+            audit.reply(end, backup::end(engine, permission, connection, now))
         }
-        Request::BackupEndBy(by) => end_backup_by(context, permission, *by, facts),
+        Request::BackupEndBy(options) => {
+            finish_restore_with_method(context, permission, *options, audit)
+        }
         _ => Err(Denial::new(RefusalCode::UnknownOperation, "the operation is not implemented")),
     }
 }
@@ -492,27 +496,28 @@ fn zeroize_keys(
     context: &Context<'_>,
     permission: &Permission,
     zeroize: &ZeroizeKeys,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let (zeroized, objects) = expiry::zeroize_user(context.engine, permission, zeroize)?;
     let and_objects = if objects > 0 { format!(" and {objects} objects") } else { String::new() };
-    facts.note =
-        format!("{} keys{and_objects} {}", zeroized.keys, facts.note).trim_end().to_owned();
-    facts.reply(zeroize, Ok(zeroized))
+    audit.note =
+        format!("{} keys{and_objects} {}", zeroized.keys, audit.note).trim_end().to_owned();
+    audit.reply(zeroize, Ok(zeroized))
 }
 
-/// Ends a restore. The audit record names the backup, because the reply does not.
-fn end_backup_by(
+/// Finishes a restore with the requested unseal method. The audit record names the backup, because
+/// the reply does not.
+fn finish_restore_with_method(
     context: &Context<'_>,
     permission: &Permission,
     request: BackupEndBy,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let (content, created) =
-        backup::end_by(engine, permission, caller.connection, request.method, now)?;
-    facts.note = format!("{}; {}", content.summary(), request.method);
-    facts.reply(&request, Ok(created))
+        backup::end_with_method(engine, permission, caller.connection, request.method, now)?;
+    audit.note = format!("{}; {}", content.summary(), request.method);
+    audit.reply(&request, Ok(created))
 }
 
 /// Checks that an operation would succeed if it were approved, so that nobody is asked to approve
@@ -537,8 +542,8 @@ fn dry_run(
     };
     let permission = policy::authorize(action, requester)?.approve(&query)?;
     let context = Context { engine, caller, now, executor: &Executor::Worker, query: &query };
-    let facts = &mut AuditFacts::default();
-    match transaction::dry_run(|| execute(&context, &permission, action, operation, facts)) {
+    let audit = &mut AuditData::default();
+    match transaction::dry_run(|| execute(&context, &permission, action, operation, audit)) {
         Err(denial)
             if denial.refusal.code == RefusalCode::QuorumRequired
                 || denial.refusal.code.blame() == Blame::Engine =>

@@ -63,39 +63,37 @@ pub(crate) fn propose(
     let Some(service) = policy::authorize(action, requester)?.service() else {
         return key_proposals::propose(engine, query, permission, &operation, session, dry_run);
     };
-    engine.transact(|records| match settings(records)?.required_approvals(service) {
+    engine.transact(|txn| match settings(txn)?.required_approvals(service) {
         ..=1 => Err(not_needed()),
         _ => Ok(()),
     })?;
     dry_run(&operation)?;
     let description = approval_text(&operation);
     let digest = sha256(description.as_bytes());
-    engine.transact(|records| {
-        check_exists(records, proposer)?;
-        let settings = settings(records)?;
+    engine.transact(|txn| {
+        check_exists(txn, proposer)?;
+        let settings = settings(txn)?;
         if settings.required_approvals(service) <= 1 {
             return Err(not_needed());
         }
-        let tag = operation_tag(records.keys(), session, &digest);
-        let clock = engine.clock.assess(now, records);
-        let valid = prune(records, clock, now)?;
-        if let Some(stored) =
-            records.find(&tag, |found: &QuorumProposal| found.operation == digest)?
-        {
+        let tag = operation_tag(txn.keys(), session, &digest);
+        let clock = engine.clock.assess(now, txn);
+        let valid = prune(txn, clock, now)?;
+        if let Some(stored) = txn.find(&tag, |found: &QuorumProposal| found.operation == digest)? {
             if valid.contains(&stored.id) {
-                return token(records, &stored, &settings);
+                return token(txn, &stored, &settings);
             }
             if !clock.is_trusted_for(stored.version) {
-                records.delete::<QuorumProposal>(stored.id, stored.version);
+                txn.delete::<QuorumProposal>(stored.id, stored.version);
             }
         } else if valid.len() >= MAX_PROPOSALS {
             return Err(too_many());
         }
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, stored) = new.write(records, &settings, &description)?;
-        records.put(id, None, &stored, vec![tag], None)?;
+        let (id, stored) = new.write(txn, &settings, &description)?;
+        txn.put(id, None, &stored, vec![tag], None)?;
         token(
-            records,
+            txn,
             &PlainRecord { id, version: keycore_store::Revision(0), content: stored },
             &settings,
         )
@@ -110,27 +108,26 @@ pub(crate) fn approve(
     now: Now,
 ) -> Result<QuorumToken, Denial> {
     let actor = permission.actor()?;
-    engine.transact(|records| {
-        check_exists(records, actor)?;
-        let settings = settings(records)?;
-        let approver = |records: &mut Transaction<'_>| {
-            find(records, &request.approver)?.ok_or_else(Denial::no_user)
-        };
-        let mut found = match load(records, request.token)? {
+    engine.transact(|txn| {
+        check_exists(txn, actor)?;
+        let settings = settings(txn)?;
+        let approver =
+            |txn: &mut Transaction<'_>| find(txn, &request.approver)?.ok_or_else(Denial::no_user);
+        let mut found = match load(txn, request.token)? {
             StoredProposal::Cluster(found) => found,
             StoredProposal::Keys(found) => {
-                key_proposals::check(records, actor, &found.content, now)?;
-                let approver = approver(records)?;
-                return key_proposals::approve(records, found, &approver, &request.signature);
+                key_proposals::check(txn, actor, &found.content, now)?;
+                let approver = approver(txn)?;
+                return key_proposals::approve(txn, found, &approver, &request.signature);
             }
         };
         permission.require_admin()?;
-        check_still_valid(records, &found.content, now)?;
-        let approver = approver(records)?;
+        check_still_valid(txn, &found.content, now)?;
+        let approver = approver(txn)?;
         add_signature(&mut found.content, &approver, Role::Admin, &request.signature, &settings)?;
-        let tag = tag_of(records.keys(), &found.content);
-        records.put(found.id, Some(found.version), &found.content, vec![tag], None)?;
-        token(records, &found, &settings)
+        let tag = tag_of(txn.keys(), &found.content);
+        txn.put(found.id, Some(found.version), &found.content, vec![tag], None)?;
+        token(txn, &found, &settings)
     })
 }
 
@@ -141,16 +138,16 @@ pub(crate) fn delete(
     request: QuorumDelete,
 ) -> Result<(), Denial> {
     let actor = permission.actor()?;
-    engine.transact(|records| {
-        check_exists(records, actor)?;
-        match load(records, request.token)? {
+    engine.transact(|txn| {
+        check_exists(txn, actor)?;
+        match load(txn, request.token)? {
             StoredProposal::Cluster(found) => {
                 permission.require_admin()?;
-                records.delete::<QuorumProposal>(found.id, found.version);
+                txn.delete::<QuorumProposal>(found.id, found.version);
             }
             StoredProposal::Keys(found) => {
-                key_proposals::check_key_user(records, actor, &found.content)?;
-                records.delete::<KeyProposal>(found.id, found.version);
+                key_proposals::check_key_user(txn, actor, &found.content)?;
+                txn.delete::<KeyProposal>(found.id, found.version);
             }
         }
         Ok(())
@@ -163,18 +160,18 @@ pub(crate) fn list(
     permission: &Permission,
     now: Now,
 ) -> Result<QuorumTokens, Denial> {
-    engine.transact(|records| {
-        let settings = settings(records)?;
+    engine.transact(|txn| {
+        let settings = settings(txn)?;
         let mut tokens = Vec::new();
-        for found in records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
-            if check_still_valid(records, &found.content, now).is_ok() {
-                tokens.push(token(records, &found, &settings)?);
+        for found in txn.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
+            if check_still_valid(txn, &found.content, now).is_ok() {
+                tokens.push(token(txn, &found, &settings)?);
             }
         }
         if let Some(principal) =
             permission.principal().filter(|requester| requester.role == Role::CryptoUser)
         {
-            tokens.extend(key_proposals::list(records, principal.user, now)?);
+            tokens.extend(key_proposals::list(txn, principal.user, now)?);
         }
         Ok(QuorumTokens { tokens })
     })
@@ -189,10 +186,10 @@ pub(crate) fn list_own(
 ) -> Result<QuorumTokens, Denial> {
     let mut listed = list(engine, permission, now)?;
     engine
-        .transact(|records| {
+        .transact(|txn| {
             let mut own = Vec::new();
             for token in &listed.tokens {
-                let proposal = match load(records, token.id) {
+                let proposal = match load(txn, token.id) {
                     Ok(StoredProposal::Cluster(found)) => found.content,
                     Ok(StoredProposal::Keys(found)) => found.content.proposal,
                     // It was used or deleted meanwhile.
@@ -213,10 +210,10 @@ pub(crate) fn list_own(
 
 /// Returns the cluster's quorum settings.
 pub(crate) fn rules(engine: &Engine, _permission: &Permission) -> Result<QuorumRules, Denial> {
-    engine.transact(|records| {
+    engine.transact(|txn| {
         let approvers =
-            admins(records)?.iter().filter(|admin| admin.content.approval_key.is_some()).count();
-        Ok(settings(records)?.rules(approvers))
+            admins(txn)?.iter().filter(|admin| admin.content.approval_key.is_some()).count();
+        Ok(settings(txn)?.rules(approvers))
     })
 }
 
@@ -263,16 +260,16 @@ fn change(
     apply: impl Fn(&mut QuorumSettings),
 ) -> Result<QuorumRules, Denial> {
     let actor = permission.actor()?;
-    engine.transact_as(permission, |records| {
-        check_exists(records, actor)?;
-        let stored = records.load::<QuorumSettings>(SINGLETON_ID)?;
+    engine.transact_as(permission, |txn| {
+        check_exists(txn, actor)?;
+        let stored = txn.load::<QuorumSettings>(SINGLETON_ID)?;
         let version = stored.as_ref().map(|stored| stored.version);
         let mut settings = stored.map(|stored| stored.content).unwrap_or_default();
         apply(&mut settings);
         let admins: Vec<_> =
-            admins(records)?.iter().map(|admin| admin.content.approval_key.is_some()).collect();
+            admins(txn)?.iter().map(|admin| admin.content.approval_key.is_some()).collect();
         check_reachable(&admins, &settings)?;
-        records.put(SINGLETON_ID, version, &settings, Vec::new(), None)?;
+        txn.put(SINGLETON_ID, version, &settings, Vec::new(), None)?;
         Ok(settings.rules(admins.iter().filter(|can_approve| **can_approve).count()))
     })
 }
@@ -283,11 +280,11 @@ enum StoredProposal {
     Keys(PlainRecord<KeyProposal>),
 }
 
-fn load(records: &mut Transaction<'_>, id: QuorumTokenId) -> Result<StoredProposal, Denial> {
-    if let Some(found) = records.load::<QuorumProposal>(RecordId(id.0))? {
+fn load(txn: &mut Transaction<'_>, id: QuorumTokenId) -> Result<StoredProposal, Denial> {
+    if let Some(found) = txn.load::<QuorumProposal>(RecordId(id.0))? {
         return Ok(StoredProposal::Cluster(found));
     }
-    let found = records.load::<KeyProposal>(RecordId(id.0))?;
+    let found = txn.load::<KeyProposal>(RecordId(id.0))?;
     found
         .map(StoredProposal::Keys)
         .ok_or_else(|| Denial::new(RefusalCode::NotFound, "no such token"))
@@ -306,7 +303,7 @@ impl NewProposal<'_> {
     /// Creates the proposal with its text, and its id.
     fn write(
         &self,
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         settings: &QuorumSettings,
         description: &str,
     ) -> Result<(RecordId, QuorumProposal), Denial> {
@@ -314,9 +311,9 @@ impl NewProposal<'_> {
         let mut id = [0; 16];
         rand::fill(&mut id)?;
         let token = QuorumTokenId(id);
-        let cluster = records.keys().cluster();
+        let cluster = txn.keys().cluster();
         let expires_at = now.wall.plus(Duration::from_secs(settings.timeout_secs.into()));
-        let name = user_name(records, proposer)?;
+        let name = user_name(txn, proposer)?;
         let text = format!(
             "hsm quorum approval v1\ncluster: {cluster}\ntoken: {token}\nproposer: {name}\n\
              expires: {}\n{description}",
@@ -356,40 +353,36 @@ fn add_signature(
 }
 
 fn token(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     found: &PlainRecord<QuorumProposal>,
     settings: &QuorumSettings,
 ) -> Result<QuorumToken, Denial> {
     Ok(QuorumToken {
         id: QuorumTokenId(found.id.0),
         service: found.content.service,
-        proposer: user_name(records, found.content.proposer)?,
+        proposer: user_name(txn, found.content.proposer)?,
         text: found.content.text.clone(),
         needed: settings.required_approvals(found.content.service),
-        approvers: approving_admins(records, &found.content, settings)?,
+        approvers: approving_admins(txn, &found.content, settings)?,
         expires_at: found.content.expires_at,
     })
 }
 
-/// Deletes expired proposals, and returns the valid ones. After a jump of the clock expired ones
-/// are kept, up to a limit.
-fn prune(
-    records: &mut Transaction<'_>,
-    clock: ClockTrust,
-    now: Now,
-) -> Result<Vec<RecordId>, Denial> {
+/// Deletes expired proposals, and returns the valid ones. After a clock jump, a limited number of
+/// expired proposals is retained.
+fn prune(txn: &mut Transaction<'_>, clock: ClockTrust, now: Now) -> Result<Vec<RecordId>, Denial> {
     let mut valid = Vec::new();
-    let mut kept = 0;
-    for found in records.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
-        match check_still_valid(records, &found.content, now) {
+    let mut retained_expired = 0;
+    for found in txn.scan::<QuorumProposal>(None, None, 2 * MAX_PROPOSALS)? {
+        match check_still_valid(txn, &found.content, now) {
             Ok(()) => valid.push(found.id),
             Err(_) if clock.is_trusted_for(found.version) => {
-                records.delete::<QuorumProposal>(found.id, found.version);
+                txn.delete::<QuorumProposal>(found.id, found.version);
             }
-            Err(_) => kept += 1,
+            Err(_) => retained_expired += 1,
         }
     }
-    if valid.len() + kept >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(valid) }
+    if valid.len() + retained_expired >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(valid) }
 }
 
 fn too_many() -> Denial {
@@ -399,8 +392,8 @@ fn too_many() -> Denial {
     )
 }
 
-fn user_name(records: &mut Transaction<'_>, user: UserId) -> Result<UserName, Denial> {
-    let user = records.load::<User>(user_record(user))?;
+fn user_name(txn: &mut Transaction<'_>, user: UserId) -> Result<UserName, Denial> {
+    let user = txn.load::<User>(user_record(user))?;
     user.map(|user| user.content.name).ok_or_else(Denial::no_user)
 }
 

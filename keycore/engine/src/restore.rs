@@ -24,7 +24,7 @@ pub(crate) enum BackupTaskError {
     Store(#[from] StoreError),
     #[error("the backup directory: {0}")]
     Directory(#[from] io::Error),
-    /// The content contradicts itself.
+    /// The content is inconsistent.
     #[error("{0}")]
     Content(String),
     /// The store that the backup should be restored into is not empty.
@@ -72,7 +72,7 @@ impl From<CommitError> for BackupTaskError {
     }
 }
 
-/// Refuses because this engine can't make backups, or not now.
+/// Returns the denial for when backups are not configured or temporarily unavailable.
 pub(crate) fn unavailable(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::BackupsUnavailable, detail)
 }

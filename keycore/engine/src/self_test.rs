@@ -166,8 +166,8 @@ impl SelfTests {
     }
 
     /// Tests random bytes that were drawn, before they are used.
-    pub(crate) fn check_random(&self, drawn: &[u8]) -> Result<(), Denial> {
-        match locked(&self.entropy).feed(drawn) {
+    pub(crate) fn check_random(&self, sample: &[u8]) -> Result<(), Denial> {
+        match locked(&self.entropy).feed(sample) {
             Ok(()) => Ok(()),
             Err(entropy::HealthTestError) => Err(Denial::self_test_failed(ENTROPY)),
         }
@@ -181,7 +181,7 @@ static PASSED: OnceLock<Vec<SelfTestOutcome>> = OnceLock::new();
 /// the same library. A failure is in the audit log before the first request.
 pub(crate) fn at_start(tests: &SelfTests, audit: &AuditWriter, now: Now) {
     match PASSED.get() {
-        // Unit tests make some of them fail, so there they always run.
+        // Unit tests inject failures, so they never use the cached results.
         Some(outcomes) if !cfg!(test) => tests.store_results(now, outcomes.clone()),
         _ => tests.run(now),
     }
@@ -221,8 +221,7 @@ fn record(tests: &SelfTests, audit: &AuditWriter, caller: &Caller, now: Now) {
         denial.as_ref().map(|denial| &denial.refusal),
         detail,
     );
-    // If the log can't be written, the engine refuses everything that has to be recorded, and says
-    // why.
+    // If the log can't be written, the engine refuses every audited request anyway.
     let _recorded = audit.append(&entry);
 }
 

@@ -41,7 +41,7 @@ use crate::store::snapshot::Snapshot;
 
 const VERSION: u8 = 2;
 const SIGNED_LEN: usize = 1 + 16 + 16 + 8 + 8 + 8 + 8;
-/// The version without the time of the last use.
+/// The older token format, which has no last-use time.
 const VERSION_1: u8 = 1;
 const SIGNED_LEN_V1: usize = SIGNED_LEN - 8;
 const MAC_LEN: usize = 32;
@@ -92,7 +92,7 @@ pub(crate) enum SessionChange {
     Keep,
     /// A session begins, with the connection's entry in the session registry.
     Begin(Session, Registration),
-    /// The session ends with this connection from now on.
+    /// The session is tied to this connection, and ends when it closes.
     Tie(Tie),
     /// A token was refused because of the idle timeout. If the connection has no other session, it
     /// may log this one out, and nothing else.
@@ -104,7 +104,7 @@ pub(crate) enum SessionChange {
 }
 
 impl Session {
-    /// Opens a session from `now` on.
+    /// Opens a session that starts at `now`.
     pub(crate) fn open(
         user: UserId,
         credential: u64,

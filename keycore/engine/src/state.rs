@@ -2,11 +2,11 @@
 //! and change the store through [`Engine::transact`].
 
 pub(crate) mod backups;
+pub(crate) mod checkpoints;
 pub(crate) mod contact;
 pub(crate) mod follow;
 pub(crate) mod identity;
 pub(crate) mod left_behind;
-pub(crate) mod notary;
 pub(crate) mod store_problem;
 pub(crate) mod unsealing;
 pub(crate) mod zeroized;
@@ -32,10 +32,10 @@ use crate::session::login_throttle::LoginThrottle;
 use crate::session::registry::SessionRegistry;
 use crate::session::tie::ClosedTies;
 use crate::state::backups::Backups;
+use crate::state::checkpoints::CheckpointState;
 use crate::state::contact::Freshness;
 use crate::state::follow::{StoreWatcher, check_not_rolled_back};
 use crate::state::identity::ClusterIdentity;
-use crate::state::notary::Notary;
 use crate::state::unsealing::Unsealing;
 use crate::store::clock::WallClock;
 use crate::store::handles::{Handle, Handles};
@@ -60,25 +60,26 @@ pub struct Engine {
     pub(crate) handover: HandoverTimer,
     /// Where the next scan for rotated keys with an expired grace period resumes.
     pub(crate) retired_cursor: Mutex<Option<RecordId>>,
-    /// The same for keys whose deletion is scheduled.
+    /// The scan cursor for keys whose deletion is scheduled.
     pub(crate) scheduled_cursor: Mutex<Option<RecordId>>,
-    /// The same for both kinds of countdowns.
+    /// The scan cursors for grace period and deletion countdowns.
     pub(crate) countdown_cursors: [Mutex<Option<RecordId>>; 2],
     /// Why the store refused the last change; `None` after a change that succeeded.
     pub(crate) store_problem: Mutex<Option<Refusal>>,
     /// The cluster's keys. Set once the cluster is initialized and this engine is unsealed.
-    pub(crate) sealing: OnceLock<SealingKeys>,
+    pub(crate) sealing_keys: OnceLock<SealingKeys>,
     pub(crate) store: Handle,
-    /// The handle for commits, if they may go to other machines.
+    /// A separate handle for commits, which may block on the network. Only set for a shareable
+    /// store.
     writer: Option<Handle>,
     freshness: Freshness,
     /// The revision of this engine's last commit.
-    own_commit: AtomicU64,
+    last_own_commit: AtomicU64,
     /// The link to other machines; `None` if the store is local.
     pub(crate) sharing: Option<Arc<Sharing>>,
     pub(crate) watch: Mutex<StoreWatcher>,
     pub(crate) snapshot: RwLock<Snapshot>,
-    pub(crate) keys: Mutex<KeyCache>,
+    pub(crate) key_cache: Mutex<KeyCache>,
     pub(crate) nonces: Mutex<GcmNonces>,
     pub(crate) audit: AuditWriter,
     /// Set when the cluster was destroyed. The engine then refuses everything.
@@ -86,13 +87,13 @@ pub struct Engine {
     /// Set when this engine can no longer follow the cluster.
     pub(crate) left_behind: OnceLock<LeftBehind>,
     pub(crate) self_tests: SelfTests,
-    pub(crate) notary: Notary,
+    pub(crate) checkpoints: CheckpointState,
     pub(crate) backups: Backups,
     /// The cluster's certificate and key for the network; `None` until a certificate is set.
     pub(crate) identity: RwLock<Option<Arc<ClusterIdentity>>>,
     /// Locks by user name. The passwords of one user are checked one after the other, so that
     /// concurrent correct passwords are not counted as wrong attempts.
-    pub(crate) logins: [Mutex<()>; LOGIN_LOCKS],
+    pub(crate) login_locks: [Mutex<()>; LOGIN_LOCKS],
     pub(crate) login_throttle: LoginThrottle,
     /// Users whose correct password still counts as a failed attempt, because the store failed
     /// after the check. The value is the user's `credential` counter.
@@ -101,7 +102,7 @@ pub struct Engine {
     pub(crate) sessions: Arc<SessionRegistry>,
     /// Ties whose connections have closed.
     pub(crate) closed_ties: Arc<ClosedTies>,
-    /// Number of passwords that were checked against a user's.
+    /// Number of password verifications against a stored hash.
     pub(crate) password_checks: AtomicU64,
     pub(crate) connections: AtomicU64,
     pub(crate) connection_counts: ConnectionCounts,
@@ -152,24 +153,24 @@ impl Engine {
             scheduled_cursor: Mutex::default(),
             countdown_cursors: Default::default(),
             store_problem: Mutex::default(),
-            sealing: OnceLock::new(),
+            sealing_keys: OnceLock::new(),
             writer: writer.map(Mutex::new),
             freshness: Freshness::new(sharing.is_some()),
-            own_commit: AtomicU64::new(0),
+            last_own_commit: AtomicU64::new(0),
             sharing,
             store: Mutex::new(store),
             watch: Mutex::new(StoreWatcher::new(watch)),
             snapshot: RwLock::default(),
-            keys: Mutex::new(KeyCache::new(options.key_cache)),
+            key_cache: Mutex::new(KeyCache::new(options.key_cache)),
             nonces: Mutex::new(GcmNonces::new()),
             audit: AuditWriter::new(log),
             zeroized: AtomicBool::new(false),
             left_behind: OnceLock::new(),
             self_tests: SelfTests::default(),
-            notary: Notary::default(),
+            checkpoints: CheckpointState::default(),
             backups: Backups::default(),
             identity: RwLock::default(),
-            logins: [const { Mutex::new(()) }; LOGIN_LOCKS],
+            login_locks: [const { Mutex::new(()) }; LOGIN_LOCKS],
             login_throttle: LoginThrottle::default(),
             pending_refunds: Mutex::default(),
             sessions: Arc::default(),
@@ -192,21 +193,27 @@ impl Engine {
         self.self_tests.failed()
     }
 
-    /// How many passwords were checked against a user's since the engine was opened. Lockout limits
-    /// the wrong ones.
+    /// Returns the number of passwords verified against a stored hash since the engine was opened.
+    /// Account lockout limits the number of wrong ones.
     pub fn password_checks(&self) -> u64 {
         self.password_checks.load(Ordering::Relaxed)
     }
 
     /// The latest store revision that this engine has applied. It uses no key, user or session that
     /// was deleted, changed or ended up to that revision.
-    pub fn followed(&self) -> Revision {
+    pub fn applied_revision(&self) -> Revision {
         self.snapshot().revision
+    }
+
+    /// The former name of [`Self::applied_revision`].
+    #[deprecated(note = "renamed to `applied_revision`")]
+    pub fn followed(&self) -> Revision {
+        self.applied_revision()
     }
 
     /// The state of the cluster, as far as this engine knows.
     pub fn cluster_state(&self) -> ClusterState {
-        match (self.sealing.get(), self.snapshot().users.is_empty()) {
+        match (self.sealing_keys.get(), self.snapshot().users.is_empty()) {
             (None, _) if self.unsealing.is_sealed() => ClusterState::Sealed,
             (None, _) => ClusterState::Uninitialized,
             (Some(_), true) => ClusterState::Initialized,
@@ -226,8 +233,8 @@ impl Engine {
 
     /// Returns the cluster's keys, or refuses if the engine is sealed or the cluster is not
     /// initialized.
-    pub(crate) fn sealing(&self) -> Result<&SealingKeys, Denial> {
-        self.sealing.get().ok_or_else(|| match self.unsealing.is_sealed() {
+    pub(crate) fn sealing_keys(&self) -> Result<&SealingKeys, Denial> {
+        self.sealing_keys.get().ok_or_else(|| match self.unsealing.is_sealed() {
             true => Denial::sealed(),
             false => Denial::cluster_state("the cluster is not initialized"),
         })
@@ -237,21 +244,21 @@ impl Engine {
         self.snapshot.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs a transaction of the control plane. The snapshot has its changes when this returns.
+    /// Runs a transaction of the control plane. Its changes are visible in the snapshot when this
+    /// returns.
     pub(crate) fn transact<T>(
         &self,
-        decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
+        body: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
-        let keys = self.sealing()?;
+        let keys = self.sealing_keys()?;
         let mut handles = Handles::new(&self.store, self.writer.as_ref());
         let store = handles.reader();
         let known = self.snapshot().revision;
         let current = store.revision()?;
         check_not_rolled_back(known, current).map_err(|error| Denial::store(&error))?;
-        let outcome =
-            transact(&mut handles, keys, decide).map_err(|denial| self.with_cause(denial));
+        let outcome = transact(&mut handles, keys, body).map_err(|denial| self.with_cause(denial));
         self.record_store_outcome(&outcome);
-        let (decided, committed) = outcome?;
+        let (output, committed) = outcome?;
         if let Some(committed) = committed {
             // The changes are committed. If they can't be read back now, [`Engine::follow`] does
             // it.
@@ -261,7 +268,7 @@ impl Engine {
             let _followed = self.refresh(handles.reader(), keys, &committed.records);
             self.record_own_commit(committed.revision);
         }
-        Ok(decided)
+        Ok(output)
     }
 
     /// Runs a transaction that consumes the approvals of `permission`. They are checked last, so
@@ -269,18 +276,18 @@ impl Engine {
     pub(crate) fn transact_as<T>(
         &self,
         permission: &Permission,
-        mut decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
+        mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
-        self.transact(|records| {
-            let decided = decide(records)?;
-            permission.consume(records)?;
-            Ok(decided)
+        self.transact(|txn| {
+            let output = body(txn)?;
+            permission.consume(txn)?;
+            Ok(output)
         })
     }
 
     /// Records that this engine's own change brought the store to `revision`.
     pub(crate) fn record_own_commit(&self, revision: Revision) {
-        self.own_commit.fetch_max(revision.0, Ordering::Relaxed);
+        self.last_own_commit.fetch_max(revision.0, Ordering::Relaxed);
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         if snapshot.revision.next() == revision {
             snapshot.revision = revision;
@@ -291,23 +298,23 @@ impl Engine {
     pub(crate) fn lock_login(&self, name: &str) -> MutexGuard<'_, ()> {
         let sum =
             name.bytes().fold(0usize, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        locked(&self.logins[sum % LOGIN_LOCKS])
+        locked(&self.login_locks[sum % LOGIN_LOCKS])
     }
 
     pub(crate) fn cached_by_spki(&self, owner: UserId, spki: SpkiSha256) -> Option<Arc<LoadedKey>> {
-        locked(&self.keys).by_spki(owner, spki)
+        locked(&self.key_cache).by_spki(owner, spki)
     }
 
     pub(crate) fn cached_by_id(&self, owner: UserId, id: KeyId) -> Option<Arc<LoadedKey>> {
-        locked(&self.keys).by_id(owner, id)
+        locked(&self.key_cache).by_id(owner, id)
     }
 }
 
 impl Transact for Engine {
     fn run_transaction(
         &self,
-        decide: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
+        body: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
     ) -> Result<(), Denial> {
-        self.transact(decide)
+        self.transact(body)
     }
 }

@@ -10,7 +10,7 @@ use keycore_wire::{
     UserDelete, UserId, UserInfo, UserList, UserLogout, UserPage, UserSetPeerUid,
 };
 
-use crate::approval::reachability::{self, Loss};
+use crate::approval::reachability::{self, ApproverLoss};
 use crate::crypto::password::{self, PasswordHash};
 use crate::denial::Denial;
 use crate::options::Now;
@@ -34,11 +34,9 @@ pub(crate) fn create(
     now: Now,
 ) -> Result<UserInfo, Denial> {
     let actor = permission.actor()?;
-    let made_by = (actor, request.idempotency_key);
+    let created_by = (actor, request.idempotency_key);
     let machine = engine.options.machine();
-    if let Some(created) =
-        engine.transact(|records| CreatedUser::find(records, machine, made_by))?
-    {
+    if let Some(created) = engine.transact(|txn| CreatedUser::find(txn, machine, created_by))? {
         return replay_create(request, created);
     }
     let password = request.password.as_ref().map(Secret::expose);
@@ -46,38 +44,38 @@ pub(crate) fn create(
         password: password
             .map(|new| password::hash(new, engine.options.password_cost))
             .transpose()?,
-        made_by: Some(made_by),
+        created_by: Some(created_by),
         ..User::new(request.name.clone(), request.role, now)
     };
     if new.password.is_none() && request.peer_uid.is_none() {
         return Err(no_credential());
     }
     let id = new_id()?;
-    let earlier = engine.transact_as(permission, |records| {
-        if let Some(created) = CreatedUser::find(records, machine, made_by)? {
+    let already_created = engine.transact_as(permission, |txn| {
+        if let Some(created) = CreatedUser::find(txn, machine, created_by)? {
             return Ok(Some(created));
         }
-        check_exists(records, actor)?;
-        let tag = name_tag(records.keys(), &new.name);
-        if records.is_taken(User::KIND, &tag)? {
+        check_exists(txn, actor)?;
+        let tag = name_tag(txn.keys(), &new.name);
+        if txn.is_taken(User::KIND, &tag)? {
             return Err(Denial::new(
                 RefusalCode::AlreadyExists,
                 "a user with this name already exists",
             ));
         }
-        // An earlier attempt of this transaction may have set it.
+        // Reset the uid, which an earlier attempt of this transaction may have set.
         new.peer_uid = None;
-        machine_uids::set(records, machine, id, &mut new, request.peer_uid)?;
-        if records.count::<User>(None)? >= engine.options.max_users {
+        machine_uids::set(txn, machine, id, &mut new, request.peer_uid)?;
+        if txn.count::<User>(None)? >= engine.options.max_users {
             return Err(Denial::new(
                 RefusalCode::LimitReached,
                 "the cluster has reached its user limit",
             ));
         }
-        put(records, id, None, &new)?;
+        put(txn, id, None, &new)?;
         Ok(None)
     })?;
-    match earlier {
+    match already_created {
         Some(created) => replay_create(request, created),
         None => Ok(UserInfo { peer_uid: request.peer_uid, ..CachedUser::from(&new).info(id) }),
     }
@@ -91,12 +89,12 @@ pub(crate) fn list(
 ) -> Result<UserPage, Denial> {
     let limit = usize::from(request.limit.clamp(1, MAX_PAGE));
     let machine = engine.options.machine();
-    engine.transact(|records| {
-        let mut found = records.scan::<User>(None, request.after.map(user_record), limit + 1)?;
+    engine.transact(|txn| {
+        let mut found = txn.scan::<User>(None, request.after.map(user_record), limit + 1)?;
         let more = found.len() > limit;
         found.truncate(limit);
         let info = |user: &PlainRecord<User>| {
-            machine_uids::info(records, machine, UserId(user.id.0), &user.content)
+            machine_uids::info(txn, machine, UserId(user.id.0), &user.content)
         };
         Ok(UserPage { users: found.iter().map(info).collect::<Result<_, _>>()?, more })
     })
@@ -109,34 +107,34 @@ pub(crate) fn delete(
     request: &UserDelete,
 ) -> Result<(), Denial> {
     let actor = permission.actor()?;
-    engine.transact_as(permission, |records| {
-        check_exists(records, actor)?;
-        let user = find(records, &request.name)?.ok_or_else(Denial::no_user)?;
-        let keys = records.keys().group_tag(TagKind::KeyOwner, &user.id.0);
-        if records.count::<PublicKeyPart>(Some(&keys))? > 0 {
+    engine.transact_as(permission, |txn| {
+        check_exists(txn, actor)?;
+        let user = find(txn, &request.name)?.ok_or_else(Denial::no_user)?;
+        let keys = txn.keys().group_tag(TagKind::KeyOwner, &user.id.0);
+        if txn.count::<PublicKeyPart>(Some(&keys))? > 0 {
             return Err(Denial::new(
                 RefusalCode::OwnsKeys,
                 "the user still owns keys; delete them first",
             ));
         }
-        let objects = records.keys().group_tag(TagKind::ObjectOwner, &user.id.0);
-        if records.count::<StoredObject>(Some(&objects))? > 0 {
+        let objects = txn.keys().group_tag(TagKind::ObjectOwner, &user.id.0);
+        if txn.count::<StoredObject>(Some(&objects))? > 0 {
             return Err(Denial::new(
                 RefusalCode::OwnsKeys,
                 "the user still owns objects, such as certificates; delete them first",
             ));
         }
-        if user.content.role == Role::Admin && admins(records)?.len() < 2 {
+        if user.content.role == Role::Admin && admins(txn)?.len() < 2 {
             return Err(Denial::new(RefusalCode::LastAdmin, "the last admin can't be deleted"));
         }
         let id = UserId(user.id.0);
         match user.content.role {
-            Role::Admin => reachability::check_reachable_without(records, id)?,
-            Role::CryptoUser => reachability::check_keys_of(records, id, Loss::User(id))?,
+            Role::Admin => reachability::check_reachable_without(txn, id)?,
+            Role::CryptoUser => reachability::check_keys_of(txn, id, ApproverLoss::User(id))?,
             Role::ApplianceUser => {}
         }
-        machine_uids::forget_user(records, id)?;
-        records.delete::<User>(user.id, user.version);
+        machine_uids::delete_for_user(txn, id)?;
+        txn.delete::<User>(user.id, user.version);
         Ok(())
     })
 }
@@ -170,12 +168,12 @@ pub(crate) fn change_own_password(
         return Err(Denial::session_ended("the user was deleted"));
     }
     let mut new = Some(new);
-    let credential = engine.transact(|records| {
-        let user = records.load::<User>(user_record(id))?.ok_or_else(Denial::no_user)?;
+    let credential = engine.transact(|txn| {
+        let user = txn.load::<User>(user_record(id))?.ok_or_else(Denial::no_user)?;
         if user.content.credential != credential {
             return Err(Denial::bad_credentials("the password was changed meanwhile"));
         }
-        set_password(records, user, &mut new, engine, request.new.expose())
+        set_password(txn, user, &mut new, engine, request.new.expose())
     })?;
     Ok((*session).with_credential(credential))
 }
@@ -189,10 +187,10 @@ pub(crate) fn change_others_password(
     let actor = permission.actor()?;
     let name = request.name.as_ref().ok_or_else(Denial::no_user)?;
     let mut new = Some(password::hash(request.new.expose(), engine.options.password_cost)?);
-    engine.transact_as(permission, |records| {
-        check_exists(records, actor)?;
-        let user = find(records, name)?.ok_or_else(Denial::no_user)?;
-        set_password(records, user, &mut new, engine, request.new.expose()).map(|_| ())
+    engine.transact_as(permission, |txn| {
+        check_exists(txn, actor)?;
+        let user = find(txn, name)?.ok_or_else(Denial::no_user)?;
+        set_password(txn, user, &mut new, engine, request.new.expose()).map(|_| ())
     })
 }
 
@@ -205,19 +203,19 @@ pub(crate) fn set_peer_uid(
 ) -> Result<UserInfo, Denial> {
     let actor = permission.actor()?;
     let machine = engine.options.machine();
-    engine.transact_as(permission, |records| {
-        check_exists(records, actor)?;
-        let mut user = find(records, &request.name)?.ok_or_else(Denial::no_user)?;
+    engine.transact_as(permission, |txn| {
+        check_exists(txn, actor)?;
+        let mut user = find(txn, &request.name)?.ok_or_else(Denial::no_user)?;
         let id = UserId(user.id.0);
-        machine_uids::set(records, machine, id, &mut user.content, request.peer_uid)?;
+        machine_uids::set(txn, machine, id, &mut user.content, request.peer_uid)?;
         user.content.credential += 1;
         if user.content.password.is_none() && request.peer_uid.is_none() {
-            let uids = machine_uids::all_for_user(records, id, &user.content)?;
+            let uids = machine_uids::all_for_user(txn, id, &user.content)?;
             if uids.iter().all(|(other, _)| *other == machine) {
                 return Err(no_credential());
             }
         }
-        put(records, id, Some(user.version), &user.content)?;
+        put(txn, id, Some(user.version), &user.content)?;
         let known = CachedUser::from(&user.content).info(id);
         Ok(UserInfo { peer_uid: request.peer_uid, ..known })
     })
@@ -230,17 +228,17 @@ pub(crate) fn log_out(
     request: &UserLogout,
 ) -> Result<(), Denial> {
     let actor = permission.actor()?;
-    engine.transact(|records| {
-        check_exists(records, actor)?;
-        let mut user = find(records, &request.name)?.ok_or_else(Denial::no_user)?;
+    engine.transact(|txn| {
+        check_exists(txn, actor)?;
+        let mut user = find(txn, &request.name)?.ok_or_else(Denial::no_user)?;
         user.content.credential += 1;
-        put(records, UserId(user.id.0), Some(user.version), &user.content)
+        put(txn, UserId(user.id.0), Some(user.version), &user.content)
     })
 }
 
 /// Stages a change: sets a password. Returns the new `credential` counter.
 fn set_password(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     mut user: PlainRecord<User>,
     prepared: &mut Option<PasswordHash>,
     engine: &Engine,
@@ -252,11 +250,11 @@ fn set_password(
     });
     user.content.credential += 1;
     user.content.attempts = 0;
-    put(records, UserId(user.id.0), Some(user.version), &user.content)?;
+    put(txn, UserId(user.id.0), Some(user.version), &user.content)?;
     Ok(user.content.credential)
 }
 
-/// Refuses because the user would have no way to log in.
+/// Returns the denial for a change that would leave the user without a way to log in.
 fn no_credential() -> Denial {
     Denial::new(RefusalCode::NoCredential, "a user needs a password or a peer uid")
 }
@@ -272,14 +270,14 @@ struct CreatedUser {
 
 impl CreatedUser {
     fn find(
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         machine: u16,
-        made_by: (UserId, IdempotencyKey),
+        created_by: (UserId, IdempotencyKey),
     ) -> Result<Option<Self>, Denial> {
-        let Some(user) = find_created(records, made_by)? else { return Ok(None) };
+        let Some(user) = find_created(txn, created_by)? else { return Ok(None) };
         let id = UserId(user.id.0);
-        let info = machine_uids::info(records, machine, id, &user.content)?;
-        let uids = machine_uids::all_for_user(records, id, &user.content)?;
+        let info = machine_uids::info(txn, machine, id, &user.content)?;
+        let uids = machine_uids::all_for_user(txn, id, &user.content)?;
         Ok(Some(Self { user, info, uids }))
     }
 }

@@ -18,7 +18,9 @@ mod record;
 
 pub use commit::{Commit, Content, Head, Mac, UnknownFormat};
 pub use condition::Condition;
-pub use machine::{MAX_MACHINE, Machine, REPLICAS_OF_A_MACHINE, Seen, replica_number};
+pub use machine::{
+    MAX_MACHINE, MAX_REPLICAS_PER_MACHINE, Machine, ObservedMachine, replica_number,
+};
 pub use message::{
     Answer, FrameTooLong, FromEngine, FromLink, MAX_MESSAGE, VERSION, decode, frame, frame_length,
 };
@@ -26,3 +28,11 @@ pub use record::{
     ArchivedRecord, CLUSTER_RECORD, Change, Changes, CommitId, GroupTag, IndexTag, Kind, Record,
     RecordId, Revision, cluster_id,
 };
+
+/// The former name of [`ObservedMachine`].
+#[deprecated(note = "renamed to `ObservedMachine`")]
+pub type Seen = ObservedMachine;
+
+/// The former name of [`MAX_REPLICAS_PER_MACHINE`].
+#[deprecated(note = "renamed to `MAX_REPLICAS_PER_MACHINE`")]
+pub const REPLICAS_OF_A_MACHINE: u16 = MAX_REPLICAS_PER_MACHINE;

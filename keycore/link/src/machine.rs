@@ -8,13 +8,13 @@ use crate::record::{CommitId, Revision};
 pub const MAX_MACHINE: u16 = 63;
 
 /// The maximum number of replicas per machine.
-pub const REPLICAS_OF_A_MACHINE: u16 = 64;
+pub const MAX_REPLICAS_PER_MACHINE: u16 = 64;
 
 /// Returns the cluster-wide number of a replica. Audit logs, their anchors and work claims use it,
 /// so it is unique across machines. The replicas of machine 0 have the same numbers as without a
 /// shared store.
 pub fn replica_number(machine: u16, index: u16) -> u16 {
-    machine * REPLICAS_OF_A_MACHINE + index
+    machine * MAX_REPLICAS_PER_MACHINE + index
 }
 
 /// The entry that a machine publishes about itself, every second and after each change that all its
@@ -23,8 +23,8 @@ pub fn replica_number(machine: u16, index: u16) -> u16 {
 pub struct Machine {
     /// Its number in the cluster.
     pub number: u16,
-    /// A random value that the machine stores with its number. A different mark under the same
-    /// number means that the number was reassigned after this machine was forgotten.
+    /// A random instance id, which the machine stores with its number. A different mark under the
+    /// same number means that the number was reassigned after this machine was forgotten.
     pub mark: CommitId,
     /// Its host name.
     pub name: String,
@@ -68,7 +68,7 @@ impl Machine {
 
 /// A machine's entry, with local observations about it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ObservedMachine {
     /// Its latest entry.
     pub machine: Machine,
     /// Time since its entry last changed, in milliseconds.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::commit::{Commit, Head};
 use crate::condition::Condition;
-use crate::machine::Seen;
+use crate::machine::ObservedMachine;
 use crate::record::{ArchivedRecord, CommitId, Revision};
 
 /// The protocol version. The two programs are installed together, and must have the same version.
@@ -142,7 +142,7 @@ pub enum FromLink {
         /// A description of the shared store for messages: `etcd, cluster "web"`.
         store: String,
     },
-    /// An update: the result of one poll of the shared store.
+    /// The result of one poll of the shared store: its head, and any new commits.
     News {
         /// When the poll began, in milliseconds of `CLOCK_BOOTTIME`. The result is at least this
         /// recent.
@@ -156,7 +156,7 @@ pub enum FromLink {
         commits: Vec<Commit>,
     },
     /// The entries of all machines. Sent when they have changed.
-    Machines(Vec<Seen>),
+    Machines(Vec<ObservedMachine>),
     /// The shared store does not answer, for this reason. Sent once; applies until the next update.
     Unreachable(String),
     /// This machine is excluded for this reason, for example because another machine uses its

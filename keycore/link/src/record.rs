@@ -76,7 +76,7 @@ pub fn cluster_id(content: &[u8]) -> Option<[u8; 16]> {
 /// A record that was read from the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Its id.
+    /// The record id.
     pub id: RecordId,
     /// The revision of the commit that wrote it.
     pub version: Revision,
@@ -87,7 +87,7 @@ pub struct Record {
 /// A record with all of its metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchivedRecord {
-    /// Its kind.
+    /// The record kind.
     pub kind: Kind,
     /// Its id among the records of its kind.
     pub id: RecordId,
@@ -107,9 +107,9 @@ pub struct ArchivedRecord {
 pub enum Change {
     /// Writes a record. Its version becomes the revision of the commit.
     Put {
-        /// Its kind.
+        /// The record kind.
         kind: Kind,
-        /// Its id.
+        /// The record id.
         id: RecordId,
         /// `None` if the record must not exist yet, or the version that it must have.
         expect: Option<Revision>,
@@ -124,9 +124,9 @@ pub enum Change {
     /// Replaces the encrypted content of an existing record and keeps its tags and its group. Its
     /// version becomes the revision of the commit.
     Reseal {
-        /// Its kind.
+        /// The record kind.
         kind: Kind,
-        /// Its id.
+        /// The record id.
         id: RecordId,
         /// The version that it must have.
         expect: Revision,
@@ -136,9 +136,9 @@ pub enum Change {
     },
     /// Deletes a record and frees its tags.
     Delete {
-        /// Its kind.
+        /// The record kind.
         kind: Kind,
-        /// Its id.
+        /// The record id.
         id: RecordId,
         /// The version that it must have.
         expect: Revision,

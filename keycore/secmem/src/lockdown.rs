@@ -10,7 +10,7 @@ use rustix::process::{
 };
 use rustix::thread::{CapabilitySet, capabilities, set_no_new_privs};
 
-/// One measure of the lockdown.
+/// A process hardening measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Measure {
     /// `PR_SET_DUMPABLE` 0: no core dump, and no access for a debugger of the same user (ptrace,
@@ -43,25 +43,29 @@ impl Measure {
 
 /// A measure that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Gap {
+pub struct FailedMeasure {
     /// The measure.
     pub measure: Measure,
     /// The error.
     pub error: Errno,
 }
 
-impl fmt::Display for Gap {
+impl fmt::Display for FailedMeasure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} failed ({}): {}", self.measure, self.error, self.measure.consequence())
     }
 }
+
+/// The former name of [`FailedMeasure`].
+#[deprecated(note = "renamed to `FailedMeasure`")]
+pub type Gap = FailedMeasure;
 
 /// The result of the lockdown.
 #[must_use = "log the gaps"]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lockdown {
     /// The measures that failed; empty if all succeeded.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<FailedMeasure>,
 }
 
 impl Lockdown {
@@ -81,7 +85,7 @@ impl Lockdown {
 pub fn lock_down_process() -> Lockdown {
     let mut gaps = Vec::new();
     let mut record = |measure, outcome: Result<(), Errno>| {
-        gaps.extend(outcome.err().map(|error| Gap { measure, error }));
+        gaps.extend(outcome.err().map(|error| FailedMeasure { measure, error }));
     };
     record(Measure::NotDumpable, set_dumpable_behavior(DumpableBehavior::NotDumpable));
     record(
@@ -95,14 +99,14 @@ pub fn lock_down_process() -> Lockdown {
 
 /// Returns whether any secret's memory could not be locked, because `RLIMIT_MEMLOCK` was exhausted.
 pub fn secrets_may_be_swapped() -> bool {
-    crate::pages::some_are_unlocked()
+    crate::pages::any_lock_failed()
 }
 
 fn lock_memory() -> Result<(), Errno> {
     let unlimited = getrlimit(Resource::Memlock).current.is_none();
-    let capable =
+    let has_capability =
         capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
-    let exempt = capable && is_in_initial_user_namespace();
+    let exempt = has_capability && is_in_initial_user_namespace();
     if !unlimited && !exempt {
         return Err(Errno::PERM);
     }

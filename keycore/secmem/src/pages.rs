@@ -24,11 +24,11 @@ pub enum SecmemError {
 }
 
 /// Whether some pages could not be locked.
-static UNLOCKED: AtomicBool = AtomicBool::new(false);
+static LOCK_FAILED: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether a secret may be swapped out, because `RLIMIT_MEMLOCK` was exhausted.
-pub(crate) fn some_are_unlocked() -> bool {
-    UNLOCKED.load(Ordering::Relaxed)
+pub(crate) fn any_lock_failed() -> bool {
+    LOCK_FAILED.load(Ordering::Relaxed)
 }
 
 /// A private mapping of `guard page | data pages | guard page`. The data is initially zero,
@@ -86,7 +86,7 @@ impl Pages {
         let _ = unsafe { madvise(start, data_len, Advice::LinuxWipeOnFork) };
         // SAFETY: as above; locking does not change the content.
         if unsafe { mlock(start, data_len) }.is_err() {
-            UNLOCKED.store(true, Ordering::Relaxed);
+            LOCK_FAILED.store(true, Ordering::Relaxed);
         }
         Ok(pages)
     }

@@ -8,15 +8,15 @@ use std::process::Command;
 use keycore_secmem::lockdown::{Measure, lock_down_process};
 
 /// Set in the process that runs in the container.
-const INSIDE: &str = "KEYCORE_TEST_IN_USER_NAMESPACE";
+const IN_NAMESPACE_ENV: &str = "KEYCORE_TEST_IN_USER_NAMESPACE";
 /// How much memory may be locked there, in KiB.
-const LIMIT: u32 = 8 * 1024;
+const MEMLOCK_LIMIT_KIB: u32 = 8 * 1024;
 
 /// Locks down this process, then allocates more memory than may be locked.
 #[test]
 #[ignore = "helper"]
 fn lock_down_and_allocate() {
-    assert!(std::env::var_os(INSIDE).is_some(), "another test starts this one");
+    assert!(std::env::var_os(IN_NAMESPACE_ENV).is_some(), "another test starts this one");
     let lockdown = lock_down_process();
     assert!(lockdown.gaps.iter().any(|gap| gap.measure == Measure::LockedMemory), "{lockdown:?}");
     let mut large = Vec::new();
@@ -32,15 +32,16 @@ fn capability_in_a_user_namespace_does_not_lock_memory() {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "sh", "-c"]);
         command
-            .arg(format!("ulimit -l {LIMIT} && exec \"$@\""))
+            .arg(format!("ulimit -l {MEMLOCK_LIMIT_KIB} && exec \"$@\""))
             .arg("sh")
             .args(program)
-            .env(INSIDE, "1");
+            .env(IN_NAMESPACE_ENV, "1");
         command.output()
     };
-    let this = std::env::current_exe().unwrap();
+    let test_binary = std::env::current_exe().unwrap();
     let output =
-        run(&[this.to_str().unwrap(), "--ignored", "--exact", "lock_down_and_allocate"]).unwrap();
+        run(&[test_binary.to_str().unwrap(), "--ignored", "--exact", "lock_down_and_allocate"])
+            .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success() && stdout.contains("1 passed"),

@@ -26,7 +26,7 @@ impl Checksum {
     pub(crate) const EMPTY: Self = Self([0; 32]);
 
     fn xor(&mut self, mac: &[u8]) {
-        self.0.iter_mut().zip(mac).for_each(|(sum, mac)| *sum ^= mac);
+        self.0.iter_mut().zip(mac).for_each(|(checksum, mac)| *checksum ^= mac);
     }
 }
 
@@ -61,11 +61,11 @@ impl Authenticator {
     }
 
     /// Adds a record to a checksum, or removes it if it is already included.
-    pub(crate) fn toggle(&self, sum: &mut Checksum, record: &Digest) {
+    pub(crate) fn toggle(&self, checksum: &mut Checksum, record: &Digest) {
         let mut mac = hmac::Context::with_key(&self.0);
         mac.update(b"record");
         mac.update(record);
-        sum.xor(mac.sign().as_ref());
+        checksum.xor(mac.sign().as_ref());
     }
 
     /// Sets the MAC of a commit. `after` is the checksum of all records after the commit.
@@ -98,11 +98,11 @@ impl Authenticator {
     }
 
     /// Encrypts the checksum after commit `id`, so that it can be stored in the file.
-    pub(crate) fn encrypt_checksum(&self, sum: Checksum, id: CommitId) -> [u8; 32] {
+    pub(crate) fn encrypt_checksum(&self, checksum: Checksum, id: CommitId) -> [u8; 32] {
         let mut mac = hmac::Context::with_key(&self.0);
         mac.update(b"sum");
         mac.update(&id.0);
-        let mut encrypted = sum;
+        let mut encrypted = checksum;
         encrypted.xor(mac.sign().as_ref());
         encrypted.0
     }
@@ -136,9 +136,9 @@ mod tests {
     }
 
     fn sum(records: &[ArchivedRecord]) -> Checksum {
-        let mut sum = Checksum::EMPTY;
-        records.iter().for_each(|record| key(1).toggle(&mut sum, &digest(record)));
-        sum
+        let mut checksum = Checksum::EMPTY;
+        records.iter().for_each(|record| key(1).toggle(&mut checksum, &digest(record)));
+        checksum
     }
 
     #[test]
@@ -193,12 +193,12 @@ mod tests {
 
     #[test]
     fn checksum_decrypts_only_with_same_key_and_commit() {
-        let sum = sum(&[record()]);
+        let checksum = sum(&[record()]);
         let id = CommitId([1; 16]);
-        let encrypted = key(1).encrypt_checksum(sum, id);
-        assert!(encrypted != sum.0);
-        assert!(key(1).decrypt_checksum(encrypted, id) == sum);
-        assert!(key(1).decrypt_checksum(encrypted, CommitId([2; 16])) != sum);
-        assert!(key(2).decrypt_checksum(encrypted, id) != sum);
+        let encrypted = key(1).encrypt_checksum(checksum, id);
+        assert!(encrypted != checksum.0);
+        assert!(key(1).decrypt_checksum(encrypted, id) == checksum);
+        assert!(key(1).decrypt_checksum(encrypted, CommitId([2; 16])) != checksum);
+        assert!(key(2).decrypt_checksum(encrypted, id) != checksum);
     }
 }

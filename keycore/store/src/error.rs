@@ -80,7 +80,7 @@ pub enum StoreError {
         /// The machine's copy.
         path: PathBuf,
     },
-    /// This machine can't join a cluster, because its store already holds another cluster.
+    /// This machine can't join a cluster, because its local store already holds a different one.
     #[error("the store {} has a cluster of its own: zeroize that, or move the file away, before \
              this machine joins another", path.display())]
     Occupied {
@@ -132,9 +132,9 @@ pub enum CommitError {
     /// The commit changes the same record twice.
     #[error("one commit changes the record {id:?} of kind {} twice", .kind.0)]
     Repeated {
-        /// Its kind.
+        /// The record kind.
         kind: Kind,
-        /// Its id.
+        /// The record id.
         id: RecordId,
     },
     /// The store failed.

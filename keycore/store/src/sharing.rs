@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use keycore_link::{Commit, Head, Revision, Seen};
+use keycore_link::{Commit, Head, ObservedMachine, Revision};
 use zeroize::Zeroizing;
 
 /// The connection to the shared store. The daemon implements it with `hsm-store-link`; tests use a
@@ -25,7 +25,7 @@ pub trait Link: Send + Sync {
     fn forget(&self, machine: u16) -> bool;
 
     /// Returns the status of all machines, ordered by number.
-    fn machines(&self) -> Vec<Seen>;
+    fn machines(&self) -> Vec<ObservedMachine>;
 
     /// Returns why this machine can't commit although the shared store is reachable: the store has
     /// diverged from the local copy, or was not written by this cluster's engines.

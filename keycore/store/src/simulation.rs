@@ -72,29 +72,29 @@ impl Faults {
 /// An injected bug that a test must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A commit without a reply is reported as not made.
-    UnknownIsNotMade,
+    /// A commit without a reply is reported as failed.
+    TimeoutReportedAsFailure,
     /// A commit is acknowledged before the shared store has it.
     AcknowledgedEarly,
     /// A resent commit is reported as a conflict without checking whether an earlier attempt
     /// succeeded.
-    ConflictWithoutId,
+    ConflictWithoutIdCheck,
     /// A machine that receives no replies considers its copy up to date.
-    SilenceIsContact,
+    StaleCopyReportedAsCurrent,
     /// The changes of two commits in one batch are swapped.
     OutOfOrder,
 }
 
 /// A network partition between a machine and the shared store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Cut {
+pub enum Partition {
     /// No partition.
     #[default]
-    Nothing,
+    None,
     /// Both directions.
-    Everything,
+    Full,
     /// Only the return path: requests arrive, but replies don't.
-    Answers,
+    RepliesOnly,
 }
 
 struct World {
@@ -153,7 +153,7 @@ impl Simulation {
     }
 
     /// Injects a bug, to check that the test detects it.
-    pub fn plant(&self, bug: Bug) {
+    pub fn inject_bug(&self, bug: Bug) {
         self.world.state().bug = Some(bug);
     }
 
@@ -163,10 +163,10 @@ impl Simulation {
     }
 
     /// Advances time. Delayed commits may arrive, and each connected machine fetches updates.
-    pub fn advance(&self, by: Duration) {
+    pub fn advance(&self, elapsed: Duration) {
         let machines = {
             let mut state = self.world.state();
-            state.now += by;
+            state.now += elapsed;
             state.deliver_late(50);
             state.machines.len()
         };
@@ -176,13 +176,13 @@ impl Simulation {
     }
 
     /// Drops the shared store's latest commits, as after a failover to a lagging server.
-    pub fn forget_commits(&self, number: usize) {
+    pub fn drop_latest_commits(&self, number: usize) {
         self.world.state().server.forget(number);
     }
 
     /// Limits the number of commits that the shared store retains. Machines that are further behind
     /// must copy all records.
-    pub fn keep_commits(&self, number: usize) {
+    pub fn set_commit_retention(&self, number: usize) {
         self.world.state().server.keep(number);
     }
 
@@ -192,7 +192,7 @@ impl Simulation {
             let mut state = self.world.state();
             state.faults = Faults::default();
             state.deliver_late(100);
-            state.machines.iter_mut().for_each(|machine| machine.cut = Cut::Nothing);
+            state.machines.iter_mut().for_each(|machine| machine.partition = Partition::None);
             state.machines.len()
         };
         // Two rounds, because one machine may restore commits that the others need.

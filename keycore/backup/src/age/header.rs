@@ -49,7 +49,8 @@ impl Header {
     /// Reads the header at the beginning of `bytes`. Returns it with its length, or `None` if more
     /// bytes are needed.
     pub(crate) fn parse(bytes: &[u8]) -> Result<Option<(Self, usize)>, BackupError> {
-        let damaged = |what: &'static str| BackupError::Damaged(format!("its header has {what}"));
+        let damaged =
+            |detail: &'static str| BackupError::Damaged(format!("its header has {detail}"));
         let version = VERSION.as_bytes();
         let prefix_len = bytes.len().min(version.len());
         if bytes[..prefix_len] != version[..prefix_len] {
@@ -102,7 +103,7 @@ impl Header {
     }
 
     /// Returns the encrypted file key of each X25519 recipient.
-    pub(crate) fn wrapped(&self) -> impl Iterator<Item = Result<WrappedFileKey, BackupError>> {
+    pub(crate) fn wrapped_keys(&self) -> impl Iterator<Item = Result<WrappedFileKey, BackupError>> {
         self.stanzas.iter().filter(|(arguments, _)| arguments[0] == X25519).map(
             |(arguments, body)| {
                 let damaged = || {

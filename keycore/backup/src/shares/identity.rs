@@ -22,7 +22,8 @@ impl CustodianShare {
     ///
     /// # Errors
     ///
-    /// If the numbers are not allowed ([`Share::fits`]) or the cryptographic library fails.
+    /// If the numbers are not allowed ([`Share::is_valid_split`]) or the cryptographic library
+    /// fails.
     pub fn split(
         identity: &Identity,
         threshold: u8,
@@ -56,7 +57,7 @@ impl CustodianShare {
         let mut secret = Share::combine(&shares)?;
         let identity = Identity::from_bytes(&mut secret);
         let restored = identity.recipient().map_err(|_| ShareError::Crypto)?.fingerprint();
-        let expected = shares.first().map(|share| Fingerprint(share.of()));
+        let expected = shares.first().map(|share| Fingerprint(share.split_id()));
         if Some(restored) == expected { Ok(identity) } else { Err(ShareError::Mixed) }
     }
 }

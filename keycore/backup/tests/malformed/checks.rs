@@ -2,7 +2,8 @@
 //! `fuzz/` share them.
 
 use keycore_backup::{
-    BackupError, BackupReader, CustodianShare, Identity, Opener, Recipient, Share, SharePurpose,
+    BackupError, BackupReader, CustodianShare, DecryptionKey, Identity, Recipient, Share,
+    SharePurpose,
 };
 
 /// An identity with a publicly known key.
@@ -12,13 +13,13 @@ pub(crate) fn identity() -> Identity {
 
 /// Reads `file` in pieces. The result must be a complete backup, or an error with a message. A
 /// damaged file must yield no unauthenticated item.
-pub(crate) fn backup(file: &[u8], piece: usize) -> bool {
+pub(crate) fn backup(file: &[u8], input: usize) -> bool {
     let peeked = BackupReader::peek(file);
-    let mut reader = BackupReader::new(Opener::Identity(identity()));
+    let mut reader = BackupReader::new(DecryptionKey::Identity(identity()));
     let mut items = 0;
     let mut outcome = Ok(());
-    for piece in file.chunks(piece.max(1)) {
-        outcome = reader.push(piece, |_| {
+    for input in file.chunks(input.max(1)) {
+        outcome = reader.push(input, |_| {
             items += 1;
             Ok::<_, BackupError>(())
         });
@@ -57,7 +58,7 @@ pub(crate) fn texts(text: &[u8]) {
         let _ignored = CustodianShare::combine(vec![share]);
     }
     if let Ok(share) = Share::parse(SharePurpose::Unseal, text) {
-        let enough = share.threshold() < 2;
-        assert!(enough || Share::combine(&[share]).is_err());
+        let is_sufficient = share.threshold() < 2;
+        assert!(is_sufficient || Share::combine(&[share]).is_err());
     }
 }

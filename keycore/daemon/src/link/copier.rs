@@ -211,7 +211,9 @@ impl Copier {
     /// concurrently, because each commit applies only once.
     fn restore(&mut self) -> Result<(), CopyError> {
         let Some(Some(shared)) = self.link.state().shared else { return Ok(()) };
-        let MissingCommits::These(commits) = self.copy.lost_by(shared)? else { return Ok(()) };
+        let MissingCommits::These(commits) = self.copy.missing_commits(shared)? else {
+            return Ok(());
+        };
         let count = commits.len();
         let from = shared.revision.next();
         let Some(last) = commits.last().map(|commit| commit.head.revision) else { return Ok(()) };

@@ -103,7 +103,7 @@ impl Follower {
             if commit.base().revision > local.revision {
                 return Ok(SyncStatus::TooOld);
             }
-            match self.copy.take(commit)? {
+            match self.copy.apply(commit)? {
                 ApplyOutcome::Applied | ApplyOutcome::Known => local = commit.head,
                 ApplyOutcome::TooOld => return Ok(SyncStatus::TooOld),
                 ApplyOutcome::Parted => return Ok(SyncStatus::Diverged),
@@ -119,7 +119,7 @@ impl Follower {
         }
         // Commits applied after the poll began are expected to be missing from its result.
         let is_poll_newer = self.head_since.is_some_and(|(_, since)| asked_at > since);
-        Ok(match self.copy.lost_by(shared)? {
+        Ok(match self.copy.missing_commits(shared)? {
             MissingCommits::These(commits) if is_poll_newer && !commits.is_empty() => {
                 SyncStatus::Lost
             }

@@ -8,7 +8,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use keycore_link::{CommitId, Condition, Machine, Revision, Seen};
+use keycore_link::{CommitId, Condition, Machine, ObservedMachine, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::json_file;
@@ -44,7 +44,10 @@ impl Membership {
         state_dir.join("membership.json")
     }
 
-    pub(super) fn new<'a>(store: &str, machines: impl Iterator<Item = &'a Seen>) -> Self {
+    pub(super) fn new<'a>(
+        store: &str,
+        machines: impl Iterator<Item = &'a ObservedMachine>,
+    ) -> Self {
         let machines = machines.map(|seen| &seen.machine).filter(|machine| !machine.has_left());
         Self { store: store.to_owned(), machines: machines.map(Peer::from).collect() }
     }
@@ -71,7 +74,7 @@ impl Peers {
     pub(super) fn new(
         membership: Option<&Membership>,
         (own, revision): (u16, Revision),
-        machines: &[Seen],
+        machines: &[ObservedMachine],
         condition: &Condition,
     ) -> Self {
         let entries = || machines.iter().map(|seen| &seen.machine);

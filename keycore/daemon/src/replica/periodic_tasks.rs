@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use keycore_audit::SpaceWarning;
-use keycore_engine::{Engine, LeftBehind, Resealed};
+use keycore_engine::{Engine, LeftBehind, ResealOutcome};
 use keycore_store::Store;
 
 use crate::clock::Clock;
@@ -138,7 +138,7 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
         }
         let followed = engine.follow(clock.now());
         if let Some(link) = link {
-            link.set_applied(engine.followed());
+            link.set_applied(engine.applied_revision());
         }
         if followed.is_err() {
             pause = next_pause;
@@ -272,12 +272,12 @@ fn reseal(engine: &Engine, clock: Clock, stopped: &mpsc::Receiver<()>) {
         let resealed = engine.reseal(clock.now());
         failures.update(resealed.as_ref().err());
         pause = match resealed {
-            Ok(Resealed::Batch) => PeriodicTasks::BATCH_DELAY,
-            Ok(Resealed::Complete) => {
+            Ok(ResealOutcome::Batch) => PeriodicTasks::BATCH_DELAY,
+            Ok(ResealOutcome::Complete) => {
                 tracing::info!("the cluster key is rotated");
                 PeriodicTasks::ROTATION_CHECK_INTERVAL
             }
-            Ok(Resealed::Idle) | Err(_) => PeriodicTasks::ROTATION_CHECK_INTERVAL,
+            Ok(ResealOutcome::Idle) | Err(_) => PeriodicTasks::ROTATION_CHECK_INTERVAL,
         };
     }
 }

@@ -50,7 +50,7 @@ impl KeyApproval {
     /// `QuorumRequired`.
     pub(crate) fn find(query: &ApprovalQuery<'_>, key: &KeyInfo) -> Result<Self, Denial> {
         if needs_approval(query.request, key) {
-            query.engine.transact(|records| Self::find_in(records, query, key))
+            query.engine.transact(|txn| Self::find_in(txn, query, key))
         } else {
             Ok(Self { keys: Vec::new(), proposal: None })
         }
@@ -58,19 +58,19 @@ impl KeyApproval {
 
     /// Finds and consumes the approvals, in the transaction that changes the key.
     pub(crate) fn find_and_consume(
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         query: &ApprovalQuery<'_>,
         key: &KeyInfo,
     ) -> Result<(), Denial> {
         if needs_approval(query.request, key) {
-            Self::find_in(records, query, key)?.consume(records, query)
+            Self::find_in(txn, query, key)?.consume(txn, query)
         } else {
             Ok(())
         }
     }
 
     fn find_in(
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         query: &ApprovalQuery<'_>,
         key: &KeyInfo,
     ) -> Result<Self, Denial> {
@@ -79,17 +79,24 @@ impl KeyApproval {
         }
         let session = query.caller.session.as_ref().ok_or_else(Denial::not_logged_in)?;
         let operation = sha256(approval_text(query.request).as_bytes());
-        let tag = operation_tag(records.keys(), session, &operation);
-        let found =
-            records.find(&tag, |found: &KeyProposal| found.proposal.operation == operation)?;
+        let tag = operation_tag(txn.keys(), session, &operation);
+        let found = txn.find(&tag, |found: &KeyProposal| found.proposal.operation == operation)?;
         let Some(found) = found else {
-            let group = proposer_group(records.keys(), session.user);
-            let own = records.scan::<KeyProposal>(Some(&group), None, 2 * MAX_USER_PROPOSALS)?;
-            let own = own.into_iter().map(|found| (found.id, found.content.proposal));
-            return Err(not_proposed_in_session(records, own, session, &operation, query.now));
+            let group = proposer_group(txn.keys(), session.user);
+            let user_proposals =
+                txn.scan::<KeyProposal>(Some(&group), None, 2 * MAX_USER_PROPOSALS)?;
+            let user_proposals =
+                user_proposals.into_iter().map(|found| (found.id, found.content.proposal));
+            return Err(not_proposed_in_session(
+                txn,
+                user_proposals,
+                session,
+                &operation,
+                query.now,
+            ));
         };
         let approval = Self { keys: vec![key.id], proposal: Some(found.id) };
-        approval.check_approvals(records, &found.content.proposal, query)?;
+        approval.check_approvals(txn, &found.content.proposal, query)?;
         Ok(approval)
     }
 
@@ -104,14 +111,13 @@ impl KeyApproval {
     /// since.
     pub(crate) fn consume(
         &self,
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         query: &ApprovalQuery<'_>,
     ) -> Result<(), Denial> {
         let Some(id) = self.proposal else { return Ok(()) };
-        let found =
-            records.load::<KeyProposal>(id)?.ok_or_else(|| required("the token was used"))?;
-        let names = self.check_approvals(records, &found.content.proposal, query)?;
-        records.delete::<KeyProposal>(found.id, found.version);
+        let found = txn.load::<KeyProposal>(id)?.ok_or_else(|| required("the token was used"))?;
+        let names = self.check_approvals(txn, &found.content.proposal, query)?;
+        txn.delete::<KeyProposal>(found.id, found.version);
         let names: Vec<_> = names.iter().map(UserName::as_str).collect();
         let audit_note =
             format!("approved by {} (token {})", names.join(", "), QuorumTokenId(id.0));
@@ -122,7 +128,7 @@ impl KeyApproval {
     /// Consumes the approvals in a separate transaction, before the result is returned.
     pub(crate) fn consume_now(&self, query: &ApprovalQuery<'_>) -> Result<(), Denial> {
         match self.proposal {
-            Some(_) => query.engine.transact(|records| self.consume(records, query)),
+            Some(_) => query.engine.transact(|txn| self.consume(txn, query)),
             None => Ok(()),
         }
     }
@@ -130,18 +136,18 @@ impl KeyApproval {
     /// Returns the approvers, if they are enough for each key and the proposal is still valid.
     fn check_approvals(
         &self,
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         proposal: &QuorumProposal,
         query: &ApprovalQuery<'_>,
     ) -> Result<Vec<UserName>, Denial> {
-        if check_still_valid(records, proposal, query.now).is_err() {
+        if check_still_valid(txn, proposal, query.now).is_err() {
             return Err(required("its token is no longer valid"));
         }
-        let settings = settings(records)?;
+        let settings = settings(txn)?;
         let mut all_names = Vec::new();
         for key in &self.keys {
-            let key = key_index::load_existing(records, *key)?.content;
-            let names = approving_users(records, proposal, &key, &settings)?;
+            let key = key_index::load_existing(txn, *key)?.content;
+            let names = approving_users(txn, proposal, &key, &settings)?;
             if names.len() < usize::from(required_approvals(&key.info, proposal.service)) {
                 return Err(required("too few approvals"));
             }
@@ -155,12 +161,12 @@ impl KeyApproval {
 
 /// Returns the approvers of an operation on a key, who are its users.
 pub(crate) fn approving_users(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     proposal: &QuorumProposal,
     key: &PublicKeyPart,
     settings: &QuorumSettings,
 ) -> Result<Vec<UserName>, Denial> {
-    approvers(records, proposal, settings, Role::CryptoUser, |user| may_use(key, user))
+    approvers(txn, proposal, settings, Role::CryptoUser, |user| may_use(key, user))
 }
 
 /// Whether the user may use the key, and so approve operations on it.

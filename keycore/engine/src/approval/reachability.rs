@@ -22,7 +22,7 @@ const PAGE_SIZE: usize = 64;
 
 /// The loss of an approver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Loss {
+pub(crate) enum ApproverLoss {
     /// The user may no longer use the key.
     User(UserId),
     /// The user has no registered key any more.
@@ -35,19 +35,19 @@ pub(crate) enum Loss {
 ///
 /// `QuorumUnreachable`.
 pub(crate) fn check_key(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
-    loss: Option<Loss>,
+    loss: Option<ApproverLoss>,
 ) -> Result<(), Denial> {
     let info = &key.info;
     if !needs_approval(info) {
         return Ok(());
     }
-    let owner = can_approve(records, info.owner, loss)?;
+    let owner = can_approve(txn, info.owner, loss)?;
     let mut sharees = Vec::with_capacity(key.shares.len());
     for &user in &key.shares {
-        if loss != Some(Loss::User(user)) {
-            sharees.push(can_approve(records, user, loss)?);
+        if loss != Some(ApproverLoss::User(user)) {
+            sharees.push(can_approve(txn, user, loss)?);
         }
     }
     check(info, owner, &sharees)
@@ -82,17 +82,17 @@ fn check(info: &KeyInfo, owner: bool, sharees: &[bool]) -> Result<(), Denial> {
 /// Checks all keys that a user may use and that require approvals: each must have enough approvers
 /// after the loss.
 pub(crate) fn check_keys_of(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
-    loss: Loss,
+    loss: ApproverLoss,
 ) -> Result<(), Denial> {
     let mut after = None;
     loop {
-        let group = records.keys().group_tag(TagKind::KeyMember, &user.0);
-        let page = records.scan::<KeyMember>(Some(&group), after, PAGE_SIZE)?;
+        let group = txn.keys().group_tag(TagKind::KeyMember, &user.0);
+        let page = txn.scan::<KeyMember>(Some(&group), after, PAGE_SIZE)?;
         for member in &page {
-            if let Some(key) = key_index::load(records, member.content.key)? {
-                check_key(records, &key.content, Some(loss))?;
+            if let Some(key) = key_index::load(txn, member.content.key)? {
+                check_key(txn, &key.content, Some(loss))?;
             }
         }
         match page.last() {
@@ -105,15 +105,15 @@ pub(crate) fn check_keys_of(
 /// Stages a change: records that a user may use a key that requires approvals, so that the key is
 /// checked before the user is deleted.
 pub(crate) fn add_member(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
     if !needs_approval(key) {
         return Ok(());
     }
-    let group = records.keys().group_tag(TagKind::KeyMember, &user.0);
-    records.put(
+    let group = txn.keys().group_tag(TagKind::KeyMember, &user.0);
+    txn.put(
         member_record(key.id, user),
         None,
         &KeyMember { key: key.id, user },
@@ -124,15 +124,15 @@ pub(crate) fn add_member(
 
 /// Stages a change: deletes the record written by [`add_member`].
 pub(crate) fn remove_member(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
     if needs_approval(key)
         && let Some(PlainRecord { id, version, .. }) =
-            records.load::<KeyMember>(member_record(key.id, user))?
+            txn.load::<KeyMember>(member_record(key.id, user))?
     {
-        records.delete::<KeyMember>(id, version);
+        txn.delete::<KeyMember>(id, version);
     }
     Ok(())
 }
@@ -142,15 +142,15 @@ fn needs_approval(key: &KeyInfo) -> bool {
 }
 
 fn can_approve(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
-    loss: Option<Loss>,
+    loss: Option<ApproverLoss>,
 ) -> Result<bool, Denial> {
-    let found = records.load::<User>(user_record(user))?;
+    let found = txn.load::<User>(user_record(user))?;
     let can_approve = found.is_some_and(|user| {
         user.content.role == Role::CryptoUser && user.content.approval_key.is_some()
     });
-    Ok(can_approve && loss != Some(Loss::ApprovalKey(user)))
+    Ok(can_approve && loss != Some(ApproverLoss::ApprovalKey(user)))
 }
 
 fn count(approvers: &[bool]) -> usize {
@@ -163,11 +163,11 @@ fn member_record(key: KeyId, user: UserId) -> RecordId {
 
 /// Checks that the cluster still has enough approvers without the admin `removed`.
 pub(crate) fn check_reachable_without(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     removed: UserId,
 ) -> Result<(), Denial> {
-    let settings = settings(records)?;
-    let admins: Vec<_> = admins(records)?
+    let settings = settings(txn)?;
+    let admins: Vec<_> = admins(txn)?
         .iter()
         .filter(|admin| admin.id.0 != removed.0)
         .map(|admin| admin.content.approval_key.is_some())

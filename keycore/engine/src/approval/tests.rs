@@ -29,7 +29,7 @@ fn every_approval_text_is_human_readable() {
     for (_, operation) in Request::TABLE {
         let body = sample(operation);
         let request = Request::decode(&body).unwrap();
-        // As a user whose name is in none of the samples.
+        // No sample mentions the acting user's name.
         let action = request.action(None);
         let needs_admin_approvals =
             policy::authorize(action, admin).is_ok_and(|allowed| allowed.service().is_some());
@@ -46,12 +46,12 @@ fn every_approval_text_is_human_readable() {
             assert!(!is_debug && !value.is_empty(), "{operation}: {line}");
         }
     }
-    // All but the change of another user's password: the sample changes the user's own.
+    // This excludes changing another user's password, because the sample changes the user's own.
     assert_eq!(approved, 36, "operations that need approvals");
 }
 
 #[test]
-fn the_manual_names_the_operations_of_each_service() {
+fn the_documentation_lists_the_operations_of_each_service() {
     let admin =
         Requester::User(Principal { user: UserId([1; 16]), role: Role::Admin, session: None });
     for (_, operation) in Request::TABLE {
@@ -62,10 +62,10 @@ fn the_manual_names_the_operations_of_each_service() {
             request => request.action(None),
         };
         let service = policy::authorize(action, admin).ok().and_then(|allowed| allowed.service());
-        let named = MANUAL.lines().find(|line| line.contains(&format!("`{operation}`")));
+        let manual_line = MANUAL.lines().find(|line| line.contains(&format!("`{operation}`")));
         let expected = service.map(|service| format!("| `{}` |", service.name()));
         assert_eq!(
-            named.map(|row| row.split_inclusive('|').take(2).collect::<String>()),
+            manual_line.map(|row| row.split_inclusive('|').take(2).collect::<String>()),
             expected,
             "docs/quorum.md, {operation}"
         );

@@ -32,7 +32,7 @@ pub(crate) fn restore(
     identity: &Secret,
     dry_run: bool,
 ) -> Result<(), Denial> {
-    if engine.sealing.get().is_some() {
+    if engine.sealing_keys.get().is_some() {
         return Err(BackupTaskError::NotEmpty.into());
     }
     let backups = &engine.backups;
@@ -64,7 +64,7 @@ pub(crate) fn end(
 }
 
 /// Finishes a restore, and sets the unseal method of the restored cluster.
-pub(crate) fn end_by(
+pub(crate) fn end_with_method(
     engine: &Engine,
     permission: &Permission,
     connection: u64,

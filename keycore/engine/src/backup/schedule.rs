@@ -9,7 +9,7 @@ use super::run_backup;
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::state::Engine;
-use crate::state::notary::engine_entry;
+use crate::state::checkpoints::engine_entry;
 use crate::store::records::{BackupState, SINGLETON_ID};
 use crate::store::transaction::Transaction;
 
@@ -22,12 +22,12 @@ const MAX_RETRY_DELAY: Duration = Duration::from_mins(15);
 impl BackupState {
     /// Whether the next backup is due. `every` is the interval between backups.
     fn is_due(&self, every: Duration, now: Now) -> bool {
-        let within = |since: Option<UnixMillis>, span| {
+        let is_recent = |since: Option<UnixMillis>, span| {
             since.is_some_and(|since| !now.has_passed(since, span))
         };
-        !within(self.claimed_at, LEASE_TIMEOUT)
-            && !within(self.made_at, every)
-            && !within(self.failed_at, MAX_RETRY_DELAY.min(every))
+        !is_recent(self.claimed_at, LEASE_TIMEOUT)
+            && !is_recent(self.made_at, every)
+            && !is_recent(self.failed_at, MAX_RETRY_DELAY.min(every))
     }
 }
 
@@ -43,15 +43,15 @@ impl Engine {
         let Some(every) = self.backups.plan.as_ref().and_then(|plan| plan.every) else {
             return Ok(None);
         };
-        if self.sealing.get().is_none() {
+        if self.sealing_keys.get().is_none() {
             return Ok(None);
         }
         let claimed =
-            self.transact(|records| claim(records, every, now)).map_err(|denial| denial.refusal)?;
+            self.transact(|txn| claim(txn, every, now)).map_err(|denial| denial.refusal)?;
         if !claimed {
             return Ok(None);
         }
-        let result = self.audit.ready().and_then(|()| run_backup(self, now));
+        let result = self.audit.check_ready().and_then(|()| run_backup(self, now));
         let recorded = record_result(self, now, &result);
         let audited = self.audit_scheduled(now, &result);
         let info = result.and_then(|info| recorded.and(audited).map(|()| info));
@@ -67,15 +67,15 @@ impl Engine {
     }
 }
 
-fn claim(records: &mut Transaction<'_>, every: Duration, now: Now) -> Result<bool, Denial> {
-    let found = records.load::<BackupState>(SINGLETON_ID)?;
+fn claim(txn: &mut Transaction<'_>, every: Duration, now: Now) -> Result<bool, Denial> {
+    let found = txn.load::<BackupState>(SINGLETON_ID)?;
     let version = found.as_ref().map(|found| found.version);
     let state = found.map(|found| found.content).unwrap_or_default();
     if !state.is_due(every, now) {
         return Ok(false);
     }
     let state = BackupState { claimed_at: Some(now.wall), ..state };
-    records.put(SINGLETON_ID, version, &state, Vec::new(), None)?;
+    txn.put(SINGLETON_ID, version, &state, Vec::new(), None)?;
     Ok(true)
 }
 
@@ -85,11 +85,11 @@ pub(super) fn record_result(
     now: Now,
     result: &Result<BackupInfo, Denial>,
 ) -> Result<(), Denial> {
-    if engine.sealing.get().is_none() || engine.backups.plan.is_none() {
+    if engine.sealing_keys.get().is_none() || engine.backups.plan.is_none() {
         return Ok(());
     }
-    engine.transact(|records| {
-        let found = records.load::<BackupState>(SINGLETON_ID)?;
+    engine.transact(|txn| {
+        let found = txn.load::<BackupState>(SINGLETON_ID)?;
         let version = found.as_ref().map(|found| found.version);
         let before = found.map(|found| found.content).unwrap_or_default();
         let state = match result {
@@ -106,7 +106,7 @@ pub(super) fn record_result(
                 ..before
             },
         };
-        records.put(SINGLETON_ID, version, &state, Vec::new(), None)
+        txn.put(SINGLETON_ID, version, &state, Vec::new(), None)
     })
 }
 
@@ -137,7 +137,7 @@ mod tests {
             (BackupState { made_at: at_hour(77), ..state() }, false),
             (BackupState { made_at: at_hour(76), ..state() }, true),
             (BackupState { made_at: at_hour(101), ..state() }, false),
-            // Made while the clock was wrong.
+            // A timestamp in the future, written while the clock was wrong.
             (BackupState { made_at: at_hour(124), ..state() }, true),
             (BackupState { claimed_at: at_hour(100), ..state() }, false),
             (BackupState { claimed_at: at_hour(99), ..state() }, true),

@@ -11,7 +11,7 @@ use crate::state::Engine;
 /// Returns each problem as the refusal that it causes. A wrong clock is included, although it only
 /// affects deletions.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineTroubles {
-    let is_sealed = engine.sealing.get().is_none() && engine.unsealing.is_sealed();
+    let is_sealed = engine.sealing_keys.get().is_none() && engine.unsealing.is_sealed();
     let denials = [
         engine.failed_self_test().map(Denial::self_test_failed),
         engine.left_behind().map(Denial::left_behind),

@@ -30,17 +30,17 @@ pub(crate) fn request(
 ) -> Result<CertificationRequest, Denial> {
     let names = request::checked_names(&args.names)?;
     engine.self_tests.check_rng_health()?;
-    let key = engine.transact(|records| {
-        check_requester(engine, permission, records)?;
-        if let Some(found) = load_key(records)? {
+    let key = engine.transact(|txn| {
+        check_requester(engine, permission, txn)?;
+        if let Some(found) = load_key(txn)? {
             return Ok(found);
         }
         let key = PrivateKey::generate(ALGORITHM)?;
         let stored = IdentityKey { pkcs8: Secret::from(key.to_pkcs8()?) };
-        records.put(SINGLETON_ID, None, &stored, Vec::new(), None)?;
+        txn.put(SINGLETON_ID, None, &stored, Vec::new(), None)?;
         Ok(key)
     })?;
-    let subject = engine.sealing()?.cluster().to_string();
+    let subject = engine.sealing_keys()?.cluster().to_string();
     let der = request::certification_request(&subject, &names, &key.spki()?, |info| {
         key.sign(SCHEME, info)
     })?;
@@ -56,39 +56,39 @@ pub(crate) fn set_certificate(
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
     // Checked before anything is parsed, and again in the transaction.
-    engine.transact(|records| check_requester(engine, permission, records))?;
+    engine.transact(|txn| check_requester(engine, permission, txn))?;
     let valid = certificate::validate(&args.chain, &args.trust_anchor, now)?;
-    engine.transact_as(permission, |records| {
-        check_requester(engine, permission, records)?;
-        let key = load_key(records)?.map(|key| key.spki()).transpose()?;
+    engine.transact_as(permission, |txn| {
+        check_requester(engine, permission, txn)?;
+        let key = load_key(txn)?.map(|key| key.spki()).transpose()?;
         if key.is_none_or(|spki| spki != valid.spki) {
             return Err(certificate::key_mismatch());
         }
-        let before = records.load::<ClusterCertificate>(SINGLETON_ID)?.map(|found| found.version);
+        let before = txn.load::<ClusterCertificate>(SINGLETON_ID)?.map(|found| found.version);
         let certificate = ClusterCertificate {
             chain: args.chain.clone(),
             trust_anchor: args.trust_anchor.clone(),
             status: valid.status.clone(),
         };
-        records.put(SINGLETON_ID, before, &certificate, Vec::new(), None)
+        txn.put(SINGLETON_ID, before, &certificate, Vec::new(), None)
     })?;
     lifecycle::status(engine, permission)
 }
 
-fn load_key(records: &mut Transaction<'_>) -> Result<Option<PrivateKey>, Denial> {
-    let Some(found) = records.load::<IdentityKey>(SINGLETON_ID)? else { return Ok(None) };
+fn load_key(txn: &mut Transaction<'_>) -> Result<Option<PrivateKey>, Denial> {
+    let Some(found) = txn.load::<IdentityKey>(SINGLETON_ID)? else { return Ok(None) };
     PrivateKey::load(ALGORITHM, found.content.pkcs8.expose()).map(Some)
 }
 
-/// Refuses anybody but an admin, or the pre-officer of a cluster that has no users yet.
+/// Checks that the requester is an admin, or the pre-officer of a cluster that has no users yet.
 fn check_requester(
     engine: &Engine,
     permission: &Permission,
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
 ) -> Result<(), Denial> {
     match permission.principal() {
         Some(_) => Ok(()),
-        None => lifecycle::check_inactive(engine, records)
+        None => lifecycle::check_inactive(engine, txn)
             .map_err(|active| Denial::not_logged_in().because(active.refusal.detail)),
     }
 }

@@ -20,12 +20,12 @@ use crate::store::wrapped_ring::{self, NewUnsealMethod};
 
 /// Returns the status of the cluster, as this engine sees it.
 pub(crate) fn status(engine: &Engine, _permission: &Permission) -> Result<ClusterStatus, Denial> {
-    let (keys, restored, backups) = match engine.sealing.get() {
-        Some(_) => engine.transact(|records| {
-            let restored = records.load::<Restored>(SINGLETON_ID)?.map(|found| found.content);
-            let backups = records.load::<BackupState>(SINGLETON_ID)?;
+    let (keys, restored, backups) = match engine.sealing_keys.get() {
+        Some(_) => engine.transact(|txn| {
+            let restored = txn.load::<Restored>(SINGLETON_ID)?.map(|found| found.content);
+            let backups = txn.load::<BackupState>(SINGLETON_ID)?;
             Ok((
-                records.count::<PublicKeyPart>(None)?,
+                txn.count::<PublicKeyPart>(None)?,
                 restored,
                 backups.map(|found| found.content.health()),
             ))
@@ -72,12 +72,12 @@ pub(crate) fn initialize(
     let secret = engine.unsealing.secret()?;
     let method = NewUnsealMethod::for_secret(secret, engine.options.unseal_cost)
         .map_err(|error| Denial::internal(format!("no cluster key: {error}")))?;
-    initialize_by(engine, permission, &method, now)
+    initialize_with_method(engine, permission, &method, now)
 }
 
 /// Initializes the cluster: generates the cluster key. If several replicas try at the same time,
 /// one succeeds, and the others are refused.
-pub(crate) fn initialize_by(
+pub(crate) fn initialize_with_method(
     engine: &Engine,
     permission: &Permission,
     method: &NewUnsealMethod,
@@ -98,7 +98,7 @@ pub(crate) fn initialize_by(
         let (sealed, ring) = wrapped_ring::new_ring()
             .and_then(|ring| {
                 let sealed = method.wrap(&ring, base.next())?;
-                Ok((sealed, ring.wrapped(method.wrapping(base.next()))))
+                Ok((sealed, ring.with_wrapping(method.wrapping(base.next()))))
             })
             .map_err(|error| Denial::internal(format!("no cluster key: {error}")))?;
         let change = Change::Put {
@@ -120,7 +120,7 @@ pub(crate) fn initialize_by(
         match committed {
             Ok(revision) => {
                 engine.clock.begin(now, revision, ring.newest().number);
-                if engine.sealing.set(SealingKeys::new(ring)).is_err() {
+                if engine.sealing_keys.set(SealingKeys::new(ring)).is_err() {
                     return Err(Denial::internal("the store was emptied under a running engine"));
                 }
                 engine.record_own_commit(revision);
@@ -140,7 +140,7 @@ fn initialized(engine: &Engine, before: ClusterStatus, method: &NewUnsealMethod)
     let unseal = UnsealStatus {
         method: method.method(),
         shares_given: 0,
-        generation: engine.sealing.get().map(|keys| keys.ring().newest().number),
+        generation: engine.sealing_keys.get().map(|keys| keys.ring().newest().number),
         resealing: None,
     };
     let cluster = engine.cluster();
@@ -155,34 +155,34 @@ pub(crate) fn activate(
     request: &ActivateCluster,
     now: Now,
 ) -> Result<ClusterStatus, Denial> {
-    if engine.sealing.get().is_none() {
+    if engine.sealing_keys.get().is_none() {
         // Another replica may have initialized the cluster a moment ago.
         adopt(engine, &mut **locked(&engine.store), now)?;
     }
     // Checked before the password is hashed, and again in the transaction.
-    engine.transact(|records| check_inactive(engine, records))?;
+    engine.transact(|txn| check_inactive(engine, txn))?;
     let id = user_index::new_id()?;
     let mut hash = Some(password::hash(request.password.expose(), engine.options.password_cost)?);
-    engine.transact(|records| {
-        check_inactive(engine, records)?;
+    engine.transact(|txn| {
+        check_inactive(engine, txn)?;
         let hash = match hash.take() {
             Some(hash) => hash,
             None => password::hash(request.password.expose(), engine.options.password_cost)?,
         };
         let admin =
             User { password: Some(hash), ..User::new(request.admin.clone(), Role::Admin, now) };
-        user_index::put(records, id, None, &admin)
+        user_index::put(txn, id, None, &admin)
     })?;
     status(engine, permission)
 }
 
 /// Refuses if the cluster has users, or keys of users: then nobody may become an admin in this way.
-/// The store's counters are not authenticated, so the records themselves are checked, and this
-/// engine's memory.
-pub(crate) fn check_inactive(engine: &Engine, records: &mut Transaction<'_>) -> Result<(), Denial> {
+/// The store's counters are not authenticated, so this checks the records themselves and the
+/// engine's snapshot.
+pub(crate) fn check_inactive(engine: &Engine, txn: &mut Transaction<'_>) -> Result<(), Denial> {
     if engine.cluster_state() == ClusterState::Active
-        || !records.scan::<User>(None, None, 1)?.is_empty()
-        || !records.scan::<PublicKeyPart>(None, None, 1)?.is_empty()
+        || !txn.scan::<User>(None, None, 1)?.is_empty()
+        || !txn.scan::<PublicKeyPart>(None, None, 1)?.is_empty()
     {
         return Err(Denial::cluster_state(
             "the cluster is already active; an admin can create more users",
@@ -198,5 +198,5 @@ fn adopt(engine: &Engine, store: &mut dyn keycore_store::Store, now: Now) -> Res
         FollowError::Store(error) => Denial::store(&error),
         other => Denial::internal(other.to_string()),
     })?;
-    engine.audit.ready()
+    engine.audit.check_ready()
 }

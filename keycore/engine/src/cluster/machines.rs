@@ -1,25 +1,25 @@
 //! The machines of a cluster with a shared store, and their replication status.
 
-use keycore_link::{MAX_MACHINE, REPLICAS_OF_A_MACHINE, Seen, replica_number};
+use keycore_link::{MAX_MACHINE, MAX_REPLICAS_PER_MACHINE, ObservedMachine, replica_number};
 use keycore_wire::{ForgetMachine, MachineList, MachineStatus, RefusalCode, StoreStatus};
 
 use crate::denial::Denial;
 use crate::options::Now;
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::state::notary::forget_anchor;
+use crate::state::checkpoints::delete_anchor;
 use crate::store::clock::is_in_contact;
 use crate::store::{machine_uids, user_index};
 
 /// Lists the machines, as this engine knows them.
 pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> MachineList {
-    let own = engine.options.machine();
+    let local_machine = engine.options.machine();
     let revision = engine.snapshot().revision.0;
     let machines = match &engine.sharing {
         Some(sharing) => sharing.link().machines().into_iter().map(status).collect(),
         None => Vec::new(),
     };
-    MachineList { own, revision, contact: engine.contact(now), machines }
+    MachineList { own: local_machine, revision, contact: engine.contact(now), machines }
 }
 
 /// Reports this engine's contact with the shared store.
@@ -27,7 +27,7 @@ pub(crate) fn store_health(engine: &Engine, _permission: &Permission, now: Now) 
     engine.store_status(now)
 }
 
-/// Forgets a machine that was permanently removed.
+/// Unregisters a machine that was permanently removed from the cluster.
 pub(crate) fn forget(
     engine: &Engine,
     permission: &Permission,
@@ -43,21 +43,20 @@ pub(crate) fn forget(
         return Err(Denial::new(RefusalCode::NotFound, "no other machine has this number"));
     }
     let known = sharing.link().machines();
-    let found = known.iter().find(|seen| seen.machine.number == machine);
+    let found = known.iter().find(|observed| observed.machine.number == machine);
     if found.is_some_and(is_in_contact) {
         return Err(Denial::cluster_state(
             "this machine is in contact: stop its engines and its hsm-store-link first",
         ));
     }
-    let mut has_more_uids = engine.transact_as(permission, |records| {
-        user_index::check_exists(records, admin)?;
-        (0..REPLICAS_OF_A_MACHINE)
-            .try_for_each(|index| forget_anchor(records, replica_number(machine, index)))?;
-        machine_uids::forget_machine(records, machine)
+    let mut has_more_uids = engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        (0..MAX_REPLICAS_PER_MACHINE)
+            .try_for_each(|index| delete_anchor(txn, replica_number(machine, index)))?;
+        machine_uids::delete_for_machine(txn, machine)
     })?;
     while has_more_uids {
-        has_more_uids =
-            engine.transact(|records| machine_uids::forget_machine(records, machine))?;
+        has_more_uids = engine.transact(|txn| machine_uids::delete_for_machine(txn, machine))?;
     }
     if sharing.link().forget(machine) {
         Ok(())
@@ -66,8 +65,8 @@ pub(crate) fn forget(
     }
 }
 
-fn status(seen: Seen) -> MachineStatus {
-    let Seen { machine, silent_millis, ahead_millis } = seen;
+fn status(observed: ObservedMachine) -> MachineStatus {
+    let ObservedMachine { machine, silent_millis, ahead_millis } = observed;
     MachineStatus {
         machine: machine.number,
         name: machine.name,

@@ -15,7 +15,7 @@ use crate::lock::locked;
 use crate::options::{Now, PasswordCost};
 use crate::policy::Permission;
 use crate::state::Engine;
-use crate::state::unsealing::{unsuitable_secret, wrong_part};
+use crate::state::unsealing::{unsuitable_secret, wrong_share_or_secret};
 use crate::store::current_keys;
 use crate::store::records::{CLUSTER, SINGLETON_ID};
 use crate::store::unseal_secret::UnsealSecret;
@@ -38,21 +38,21 @@ impl Engine {
         Ok(Some(UnsealStatus {
             method: wrapped.method(),
             shares_given: self.unsealing.shares_given(),
-            generation: self.sealing.get().map(|keys| keys.ring().newest().number),
+            generation: self.sealing_keys.get().map(|keys| keys.ring().newest().number),
             resealing,
         }))
     }
 }
 
 /// Initializes the cluster with the requested unseal method.
-pub(crate) fn initialize_by(
+pub(crate) fn initialize_with_method(
     engine: &Engine,
     permission: &Permission,
     request: InitializeBy,
     now: Now,
 ) -> Result<NewUnseal, Denial> {
     let mut method = new_method_from_config(engine, request.method)?;
-    let status = Box::new(lifecycle::initialize_by(engine, permission, &method, now)?);
+    let status = Box::new(lifecycle::initialize_with_method(engine, permission, &method, now)?);
     Ok(NewUnseal { status, shares: core::mem::take(&mut method.shares) })
 }
 
@@ -88,8 +88,8 @@ fn new_method(
             NewUnsealMethod::secret(secret)
         }
         UnsealMethod::Passphrase => NewUnsealMethod::passphrase(secret()?, cost),
-        UnsealMethod::Custodians { needed, of } if Share::fits(needed, of) => {
-            NewUnsealMethod::custodians(needed, of)
+        UnsealMethod::Custodians { needed, of: total } if Share::is_valid_split(needed, total) => {
+            NewUnsealMethod::custodians(needed, total)
         }
         UnsealMethod::Custodians { .. } => {
             let max = Share::MAX;
@@ -114,10 +114,10 @@ pub(crate) fn unseal(
         )));
     }
     engine.unsealing.drop_stale(now);
-    // Limits guesses at a secret, and wrong shares, each of which costs a record in the audit log
-    // and may force the custodians to start again.
+    // Throttle guessed secrets and wrong shares. Each adds a record in the audit log and may force
+    // the custodians to start again.
     engine.login_throttle.admit(peer, now)?;
-    let opened = open(engine, part, now);
+    let opened = try_unseal(engine, part, now);
     if opened.as_ref().is_err_and(|denial| denial.refusal.code == RefusalCode::WrongUnsealPart) {
         engine.login_throttle.count(peer, now);
     }
@@ -132,10 +132,10 @@ pub(crate) fn unseal(
 }
 
 /// Returns whether the engine is unsealed now. If not, more shares are needed.
-fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
+fn try_unseal(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     let mut watch = locked(&engine.watch);
     let mut store = locked(&engine.store);
-    if engine.sealing.get().is_some() {
+    if engine.sealing_keys.get().is_some() {
         return Err(Denial::cluster_state("this engine is not sealed"));
     }
     let record = store.load(CLUSTER, SINGLETON_ID)?;
@@ -144,12 +144,12 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     let wrapped = WrappedRing::read(&record).map_err(damaged)?;
     engine.unsealing.update(Some(&wrapped));
     let opened = match (wrapped.split(), wrapped.method()) {
-        (Some(split), UnsealMethod::Custodians { needed, of }) => {
+        (Some(split), UnsealMethod::Custodians { needed, of: total }) => {
             let share = Share::parse(SharePurpose::Unseal, part)
-                .map_err(|error| wrong_part(error.to_string()))?;
-            let belongs = share.of() == split && share.threshold() == needed;
-            if !belongs || !(1..=of).contains(&share.index()) {
-                return Err(wrong_part(
+                .map_err(|error| wrong_share_or_secret(error.to_string()))?;
+            let is_same_split = share.split_id() == split && share.threshold() == needed;
+            if !is_same_split || !(1..=total).contains(&share.index()) {
+                return Err(wrong_share_or_secret(
                     "it is a share of another cluster, or of an earlier set of shares",
                 ));
             }
@@ -163,14 +163,14 @@ fn open(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     let keys = match opened {
         Ok(keys) => keys,
         Err(UnsealError::WrongSecret) if wrapped.split().is_some() => {
-            engine.unsealing.forget_shares();
-            return Err(wrong_part(
+            engine.unsealing.clear_shares();
+            return Err(wrong_share_or_secret(
                 "the shares do not unseal the cluster: one of them is forged; all were \
                  discarded, so start again",
             ));
         }
         Err(UnsealError::WrongSecret) => {
-            return Err(wrong_part(
+            return Err(wrong_share_or_secret(
                 "this secret does not open the cluster; a byte order mark, a space or a \
                  newline that the original file had may be missing",
             ));

@@ -20,14 +20,14 @@ pub(crate) fn zeroize_cluster(
     permission: &Permission,
     request: ZeroizeCluster,
 ) -> Result<(), Denial> {
-    if engine.sealing()?.cluster() != request.cluster {
+    if engine.sealing_keys()?.cluster() != request.cluster {
         return Err(Denial::new(
             RefusalCode::NotFound,
             "this engine belongs to a different cluster",
         ));
     }
     let admin = permission.actor()?;
-    engine.transact_as(permission, |records| user_index::check_exists(records, admin))?;
+    engine.transact_as(permission, |txn| user_index::check_exists(txn, admin))?;
     // Locked until the end: [`Engine::follow`] needs the store, and this process exits soon after
     // `follow` sees an empty store.
     let mut store = locked(&engine.store);

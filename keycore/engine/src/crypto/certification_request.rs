@@ -78,8 +78,8 @@ mod tests {
         let attribute = element(SEQUENCE, &[&[6, 1, 0x2a], &element(SET, &[&[5, 0]])]);
         let attributes = element(CONTEXT_0, &[&attribute]);
         assert_eq!(check(&request(&[2, 1, 0], SPKI, &[CONTEXT_0, 0]), SPKI), Ok(()));
-        let good = request(&[2, 1, 0], SPKI, &attributes);
-        assert_eq!(check(&good, SPKI), Ok(()));
+        let valid = request(&[2, 1, 0], SPKI, &attributes);
+        assert_eq!(check(&valid, SPKI), Ok(()));
 
         let other_key = [0x30, 3, 1, 1, 0xfe];
         for bad in [
@@ -88,8 +88,8 @@ mod tests {
             request(&[], SPKI, &attributes),
             request(&[2, 1, 0], SPKI, &[]),
             request(&[2, 1, 0], SPKI, &[0x31, 0]),
-            [&good[..], &[0]].concat(),
-            good[..good.len() - 1].to_vec(),
+            [&valid[..], &[0]].concat(),
+            valid[..valid.len() - 1].to_vec(),
             // Looks like the beginning of a TBSCertificate: [0] version, serial, algorithm, names.
             element(SEQUENCE, &[&[0xa0, 3, 2, 1, 2], &[2, 1, 0], &name(), SPKI, &attributes]),
             element(SEQUENCE, &[&[2, 1, 0], &[0x30, 2, 6, 0], &name(), SPKI]),

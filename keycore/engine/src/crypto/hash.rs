@@ -13,7 +13,7 @@ use aws_lc_rs::rsa::{self, OaepAlgorithm};
 use aws_lc_rs::signature::{self, RsaEncoding, VerificationAlgorithm};
 use keycore_wire::Hash;
 
-use super::not_offered;
+use super::not_supported;
 use crate::denial::Denial;
 
 /// The algorithms that use a hash. `None` if aws-lc-rs does not have one with this hash.
@@ -122,12 +122,12 @@ pub(crate) fn algorithms(hash: Hash) -> &'static Algorithms {
 
 /// The HMAC algorithm with a hash, in aws-lc-rs.
 pub(crate) fn hmac(hash: Hash) -> Result<hmac::Algorithm, Denial> {
-    algorithms(hash).hmac.ok_or_else(|| not_offered_with("HMAC", hash))
+    algorithms(hash).hmac.ok_or_else(|| unsupported_hash("HMAC", hash))
 }
 
-/// Refuses because the table has no such algorithm with this hash.
-pub(crate) fn not_offered_with(algorithm: &str, hash: Hash) -> Denial {
-    not_offered(format!("{algorithm} is not offered with {hash}"))
+/// Returns the denial for an `algorithm` that is not supported with `hash`.
+pub(crate) fn unsupported_hash(algorithm: &str, hash: Hash) -> Denial {
+    not_supported(format!("{algorithm} is not offered with {hash}"))
 }
 
 /// Hashes `data`.

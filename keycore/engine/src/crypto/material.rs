@@ -136,15 +136,15 @@ impl SecretKey {
         };
         let mut block = [0; 16];
         EncryptingKey::ecb(UnboundCipherKey::new(aes, self.expose())?)?.encrypt(&mut block)?;
-        first_three(&block)
+        truncate_check_value(&block)
     }
 }
 
 fn sha1_prefix(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
-    first_three(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref())
+    truncate_check_value(digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, bytes).as_ref())
 }
 
-fn first_three(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
+fn truncate_check_value(bytes: &[u8]) -> Result<[u8; 3], Unspecified> {
     bytes.first_chunk().copied().ok_or(Unspecified)
 }
 

@@ -11,7 +11,7 @@ mod wrap;
 use keycore_wire::{CipherMechanism, KeyAlgorithm, RefusalCode, SignMechanism};
 
 use crate::crypto::material::Material;
-use crate::crypto::{bad_input, hash, not_offered, unsupported_mechanism};
+use crate::crypto::{bad_input, hash, not_supported, unsupported_mechanism};
 use crate::denial::Denial;
 
 pub(crate) use crate::crypto::hash::digest;
@@ -37,7 +37,7 @@ pub(crate) fn sign(
     }
 }
 
-/// Checks that keys of this algorithm have a signature mechanism. It needs no key, so that a
+/// Checks that keys of this algorithm support the signature mechanism. It needs no key, so that a
 /// proposal can be checked before anybody approves it.
 pub(crate) fn check_sign(algorithm: KeyAlgorithm, mechanism: SignMechanism) -> Result<(), Denial> {
     if mechanism.is_of(algorithm) {
@@ -59,7 +59,7 @@ pub(crate) fn check_cipher(
     }
 }
 
-/// Refuses a ciphertext or a wrapped key, without saying what is wrong with it.
+/// Returns the denial for an invalid ciphertext or wrapped key. It does not reveal the cause.
 fn decryption_failed() -> Denial {
     Denial::new(RefusalCode::DecryptionFailed, "it does not decrypt under this key")
 }

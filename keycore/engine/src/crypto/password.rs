@@ -1,5 +1,5 @@
-//! Password hashes: Argon2id (RFC 9106) of the password in a normal form, so that it is the same
-//! however it was typed or saved.
+//! Password hashing with Argon2id (RFC 9106). Passwords are normalized first, so that the hash does
+//! not depend on their text encoding or line ending.
 
 use aws_lc_rs::rand;
 use keycore_wire::{MAX_PASSWORD, MIN_PASSWORD, RefusalCode};
@@ -19,7 +19,7 @@ pub(crate) struct PasswordHash {
     pub(crate) hash: [u8; 32],
 }
 
-/// Hashes a new password, if its length is allowed and it can be typed.
+/// Hashes a new password. Rejects one that has an invalid length or control characters.
 pub(crate) fn hash(password: &[u8], cost: PasswordCost) -> Result<PasswordHash, Denial> {
     let password = &*keycore_files::password(password);
     let text = core::str::from_utf8(password).map_err(|_| Denial::password_length())?;
@@ -43,14 +43,14 @@ pub(crate) fn hash(password: &[u8], cost: PasswordCost) -> Result<PasswordHash, 
     })
 }
 
-/// Whether `password` is the one that was hashed. It is tried as given, because older versions
-/// hashed it that way, byte order mark and line end included; and in the normal form. A password
+/// Whether `password` matches the hash. Both the normalized and the raw form are tried, because
+/// older versions hashed the raw bytes, including any byte order mark and line ending. A password
 /// that is too short or too long takes as much time as any other.
 pub(crate) fn verify(stored: &PasswordHash, password: &[u8]) -> Result<bool, Denial> {
     let raw_matches = matches(stored, password)?;
     let normalized = keycore_files::password(password);
-    // This depends on the given password alone, so that it takes as long for a user who does not
-    // exist.
+    // The number of hashes depends only on the submitted password, so timing does not reveal
+    // whether the user exists.
     Ok(if *normalized == *password {
         raw_matches
     } else {
@@ -113,15 +113,15 @@ mod tests {
         let clean = hash("Schl\u{fc}ssel-1234".as_bytes(), cost).unwrap();
         let utf16: Vec<u8> =
             "\u{feff}Schl\u{fc}ssel-1234\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for given in [
+        for input in [
             "Schl\u{fc}ssel-1234\r\n".as_bytes(),
             "\u{feff}Schl\u{fc}ssel-1234".as_bytes(),
             "Schlu\u{308}ssel-1234".as_bytes(),
             &utf16,
         ] {
-            assert!(verify(&clean, given).unwrap(), "{given:02x?}");
+            assert!(verify(&clean, input).unwrap(), "{input:02x?}");
             // Setting the password in any of these forms gives the same password.
-            assert!(verify(&hash(given, cost).unwrap(), "Schl\u{fc}ssel-1234".as_bytes()).unwrap());
+            assert!(verify(&hash(input, cost).unwrap(), "Schl\u{fc}ssel-1234".as_bytes()).unwrap());
         }
         assert!(!verify(&clean, b"Schlussel-1234\r\n").unwrap());
     }

@@ -16,7 +16,7 @@ use keycore_wire::{KeyAlgorithm, RefusalCode, SignMechanism, SignatureScheme, Sp
 use zeroize::Zeroizing;
 
 use crate::crypto::fault::is_broken;
-use crate::crypto::public_key::{Curve, PublicKey, PublicKind};
+use crate::crypto::public_key::{Curve, PublicKey, PublicKeyKind};
 use crate::crypto::roca;
 use crate::crypto::signature::verify;
 use crate::denial::Denial;
@@ -138,8 +138,8 @@ impl PrivateKey {
 
     /// The curve of an ECDSA key.
     pub(crate) fn curve(&self) -> Option<Curve> {
-        match PublicKind::from_algorithm(self.algorithm) {
-            Some(PublicKind::Ec(curve)) => Some(curve),
+        match PublicKeyKind::from_algorithm(self.algorithm) {
+            Some(PublicKeyKind::Ec(curve)) => Some(curve),
             _ => None,
         }
     }
@@ -233,12 +233,12 @@ impl PrivateKey {
         self.sign_with(scheme.mechanism(), false, message).map_err(|_| Unspecified)
     }
 
-    /// Signs something and verifies it (FIPS 140-3's pairwise consistency test).
+    /// Signs a fixed message and verifies it (FIPS 140-3's pairwise consistency test).
     fn check_consistency(&self) -> Result<(), Denial> {
         const MESSAGE: &[u8] = b"keycore pairwise consistency test";
         let mechanism = SignMechanism::best(self.algorithm);
         let signature = self.sign_with(mechanism, false, MESSAGE)?;
-        let kind = PublicKind::from_algorithm(self.algorithm).ok_or_else(not_a_pair)?;
+        let kind = PublicKeyKind::from_algorithm(self.algorithm).ok_or_else(not_a_pair)?;
         let public = PublicKey { kind, bits: self.public() };
         verify(&public, mechanism, false, MESSAGE, &signature)
     }
@@ -266,7 +266,7 @@ pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
     hash
 }
 
-/// Reads the algorithm of a PrivateKeyInfo (RFC 5958), and refuses bytes after it.
+/// Reads the algorithm of a PrivateKeyInfo (RFC 5958), and rejects trailing bytes.
 fn algorithm_of(pkcs8: &[u8]) -> Result<KeyAlgorithm, Denial> {
     let info = PrivateKeyInfo::read(pkcs8)
         .map_err(|NotDer| invalid("it is not unencrypted PKCS#8 in DER"))?;

@@ -28,7 +28,7 @@ pub(crate) enum MlDsa {
 
 /// The kind of a public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PublicKind {
+pub(crate) enum PublicKeyKind {
     /// Any modulus that aws-lc verifies with: 2048 to 8192 bits.
     Rsa,
     Ec(Curve),
@@ -36,7 +36,7 @@ pub(crate) enum PublicKind {
     MlDsa(MlDsa),
 }
 
-impl PublicKind {
+impl PublicKeyKind {
     /// Returns the kind of a key pair's public key; `None` for a secret key.
     pub(crate) fn from_algorithm(algorithm: KeyAlgorithm) -> Option<Self> {
         match algorithm {
@@ -62,7 +62,7 @@ impl PublicKind {
 /// A public key: its kind and its bit string.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PublicKey<'a> {
-    pub(crate) kind: PublicKind,
+    pub(crate) kind: PublicKeyKind,
     /// RSAPublicKey, point, or the key's bytes.
     pub(crate) bits: &'a [u8],
 }
@@ -78,15 +78,15 @@ impl<'a> PublicKey<'a> {
         let PublicKeyInfo { algorithm, curve, bits } = PublicKeyInfo::read(spki)
             .map_err(|NotDer| invalid("the public key is not a SubjectPublicKeyInfo in DER"))?;
         let kind = match (algorithm, curve) {
-            (RSA_ENCRYPTION, _) => PublicKind::Rsa,
-            (EC_PUBLIC_KEY, Some(SECP256R1)) => PublicKind::Ec(Curve::P256),
-            (EC_PUBLIC_KEY, Some(SECP384R1)) => PublicKind::Ec(Curve::P384),
-            (EC_PUBLIC_KEY, Some(SECP521R1)) => PublicKind::Ec(Curve::P521),
-            (EC_PUBLIC_KEY, Some(SECP256K1)) => PublicKind::Ec(Curve::Secp256k1),
-            (ED25519, None) => PublicKind::Ed25519,
-            (ML_DSA_44, None) => PublicKind::MlDsa(MlDsa::MlDsa44),
-            (ML_DSA_65, None) => PublicKind::MlDsa(MlDsa::MlDsa65),
-            (ML_DSA_87, None) => PublicKind::MlDsa(MlDsa::MlDsa87),
+            (RSA_ENCRYPTION, _) => PublicKeyKind::Rsa,
+            (EC_PUBLIC_KEY, Some(SECP256R1)) => PublicKeyKind::Ec(Curve::P256),
+            (EC_PUBLIC_KEY, Some(SECP384R1)) => PublicKeyKind::Ec(Curve::P384),
+            (EC_PUBLIC_KEY, Some(SECP521R1)) => PublicKeyKind::Ec(Curve::P521),
+            (EC_PUBLIC_KEY, Some(SECP256K1)) => PublicKeyKind::Ec(Curve::Secp256k1),
+            (ED25519, None) => PublicKeyKind::Ed25519,
+            (ML_DSA_44, None) => PublicKeyKind::MlDsa(MlDsa::MlDsa44),
+            (ML_DSA_65, None) => PublicKeyKind::MlDsa(MlDsa::MlDsa65),
+            (ML_DSA_87, None) => PublicKeyKind::MlDsa(MlDsa::MlDsa87),
             _ => {
                 return Err(invalid("the public key's algorithm is not supported"));
             }

@@ -5,8 +5,8 @@ use aws_lc_rs::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
 use keycore_wire::der::{NULL, NotDer, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE};
 use keycore_wire::{EcdsaEncoding, Hash, RefusalCode, SignMechanism};
 
-use crate::crypto::public_key::{Curve, MlDsa, PublicKey, PublicKind};
-use crate::crypto::{bad_input, hash, not_offered};
+use crate::crypto::public_key::{Curve, MlDsa, PublicKey, PublicKeyKind};
+use crate::crypto::{bad_input, hash, not_supported};
 use crate::denial::Denial;
 
 #[cfg(not(feature = "fips"))]
@@ -27,28 +27,28 @@ pub(crate) fn verify(
     use SignMechanism as Mechanism;
     let public_key = |algorithm| UnparsedPublicKey::new(algorithm, public.bits);
     let verified = match (public.kind, mechanism) {
-        (PublicKind::Rsa, Mechanism::RsaPkcs1(hash)) => {
+        (PublicKeyKind::Rsa, Mechanism::RsaPkcs1(hash)) => {
             public_key(pkcs1(hash)?).verify_digest(&digest_of(hash, prehashed, data)?, signature)
         }
-        (PublicKind::Rsa, Mechanism::RsaPss(hash)) => {
+        (PublicKeyKind::Rsa, Mechanism::RsaPss(hash)) => {
             let digest = digest_of(hash, prehashed, data)?;
             let verified = public_key(pss(hash)?).verify_digest(&digest, signature);
             return verified
                 .or_else(|_| verify_with_any_salt(public.bits, hash, &digest, signature));
         }
-        (PublicKind::Rsa, Mechanism::RsaPkcs1DigestInfo) => {
+        (PublicKeyKind::Rsa, Mechanism::RsaPkcs1DigestInfo) => {
             let (hash, digest) = digest_info(data)?;
             public_key(pkcs1(hash)?).verify_digest(&digest_of(hash, true, digest)?, signature)
         }
-        (PublicKind::Ec(curve), Mechanism::Ecdsa(hash, encoding)) => {
+        (PublicKeyKind::Ec(curve), Mechanism::Ecdsa(hash, encoding)) => {
             let digest = curve_digest(curve, digest_of(hash, prehashed, data)?.as_ref())?;
             public_key(ecdsa(curve, encoding)).verify_digest(&digest, signature)
         }
-        (PublicKind::Ed25519, Mechanism::Ed25519) => {
+        (PublicKeyKind::Ed25519, Mechanism::Ed25519) => {
             reject_prehashed(prehashed)?;
             public_key(&signature::ED25519).verify(data, signature)
         }
-        (PublicKind::MlDsa(set), Mechanism::MlDsa) => {
+        (PublicKeyKind::MlDsa(set), Mechanism::MlDsa) => {
             reject_prehashed(prehashed)?;
             public_key(ml_dsa(set)).verify(data, signature)
         }
@@ -62,7 +62,7 @@ pub(crate) fn verify(
             | Mechanism::MlDsa
             | Mechanism::Hmac(_)
             | Mechanism::AesCmac,
-        ) => return Err(not_offered(format!("this key has no {mechanism}"))),
+        ) => return Err(not_supported(format!("this key has no {mechanism}"))),
     };
     verified.map_err(|_| wrong_signature())
 }
@@ -77,8 +77,8 @@ fn verify_with_any_salt(
     if pss::verify(public, hash, digest, signature) { Ok(()) } else { Err(wrong_signature()) }
 }
 
-/// FIPS 186-5, section 5.4, allows no salt that is longer than the hash; the module verifies only
-/// salts that are as long as it.
+/// FIPS 186-5, section 5.4, allows no salt that is longer than the hash; the FIPS module verifies
+/// only salts of exactly the hash's length.
 #[cfg(feature = "fips")]
 fn verify_with_any_salt(
     _public: &[u8],
@@ -143,7 +143,7 @@ pub(crate) fn native_hash(curve: Curve) -> Hash {
     }
 }
 
-/// Brings a digest of any length to the length that aws-lc signs on this curve. ECDSA uses the
+/// Converts a digest of any length to the length that aws-lc signs on this curve. ECDSA uses the
 /// leftmost bits, as many as the order has (FIPS 186-5, section 6.4.1), as a number. So truncating
 /// a longer digest, or padding a shorter one with leading zeros, does not change the result.
 pub(crate) fn curve_digest(curve: Curve, digest: &[u8]) -> Result<Digest, Denial> {
@@ -178,12 +178,12 @@ pub(crate) fn digest_info(der: &[u8]) -> Result<(Hash, &[u8]), Denial> {
 }
 
 pub(crate) fn unsupported_rsa_hash(hash: Hash) -> Denial {
-    not_offered(format!("RSA is not offered with {hash}; use sha256, sha384 or sha512"))
+    not_supported(format!("RSA is not offered with {hash}; use sha256, sha384 or sha512"))
 }
 
 pub(crate) fn reject_prehashed(prehashed: bool) -> Result<(), Denial> {
     if prehashed {
-        Err(not_offered("this mechanism requires the message, not its digest"))
+        Err(not_supported("this mechanism requires the message, not its digest"))
     } else {
         Ok(())
     }

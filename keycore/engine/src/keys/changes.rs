@@ -23,10 +23,10 @@ pub(crate) fn set_attribute(
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
-        let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let mut version = Version::from_key(records, key)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
+        let key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
+        let mut version = Version::from_key(txn, key)?;
         // The scheduled deletion would destroy the key despite the attribute.
         if matches!(version.lifecycle.state, KeyState::PendingDeletion { .. })
             && request.change == AttributeChange::Set(Attribute::Destroyable, false)
@@ -47,7 +47,7 @@ pub(crate) fn set_attribute(
             }
             AttributeChange::Label(label) => {
                 if info.label != *label {
-                    keys::check_label(records, &key.content, label)?;
+                    keys::check_label(txn, &key.content, label)?;
                 }
                 key.content.info.label = label.clone();
             }
@@ -58,9 +58,9 @@ pub(crate) fn set_attribute(
         if is_unchanged {
             return Ok(version.key.content.info);
         }
-        KeyApproval::find_and_consume(records, query, &key.content.info)?;
-        record_change(records, &key.content)?;
-        version.write(records)
+        KeyApproval::find_and_consume(txn, query, &key.content.info)?;
+        record_change(txn, &key.content)?;
+        version.write(txn)
     })
 }
 
@@ -71,27 +71,27 @@ pub(crate) fn set_trusted(
     request: &SetAttribute,
 ) -> Result<KeyInfo, Denial> {
     let admin = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, admin)?;
-        let mut key = key_index::load_existing(records, request.key)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, admin)?;
+        let mut key = key_index::load_existing(txn, request.key)?;
         let AttributeChange::Set(attribute, on) = request.change else {
             return Err(Denial::permission());
         };
         attributes::check_change(key.content.info.attributes, attribute, on, true)?;
         key.content.info.attributes = key.content.info.attributes.set(attribute, on);
-        rewrite(records, &key)
+        rewrite(txn, &key)
     })
 }
 
 /// Stages changes: writes both records of a key that was changed.
 pub(crate) fn rewrite(
-    records: &mut crate::store::transaction::Transaction<'_>,
+    txn: &mut crate::store::transaction::Transaction<'_>,
     key: &crate::store::read::PlainRecord<PublicKeyPart>,
 ) -> Result<KeyInfo, Denial> {
-    let secret = records.load::<SecretKeyPart>(key.id)?;
+    let secret = txn.load::<SecretKeyPart>(key.id)?;
     let secret = secret.filter(|secret| secret.version == key.version);
     let secret =
         secret.ok_or_else(|| Denial::internal("a key's public and secret records do not match"))?;
-    keys::put(records, Some(key.version), &key.content, &secret.content)?;
+    keys::put(txn, Some(key.version), &key.content, &secret.content)?;
     Ok(key.content.info.clone())
 }

@@ -24,17 +24,18 @@ const TOLERANCE: Duration = Duration::from_mins(1);
 /// Number of countdowns checked per call. The next call resumes after them.
 const PAGE_SIZE: usize = 512;
 
-/// Accompanies a `Retirement`.
+/// The countdown for a `Retirement` record.
 pub(crate) type GraceCountdown = Countdown<29>;
 
-/// Accompanies a `ScheduledDeletion`.
+/// The countdown for a `ScheduledDeletion` record.
 pub(crate) type DeletionCountdown = Countdown<30>;
 
 /// The time left until a key is deleted; the record's id is the key's.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Countdown<const KIND: u8> {
     /// Milliseconds that were left at `revision`.
-    left: u64,
+    #[serde(rename = "left")]
+    remaining: u64,
     /// The commit that wrote this. The record's version can't serve instead, because resealing
     /// changes it.
     revision: Revision,
@@ -51,20 +52,20 @@ impl<const KIND: u8> Countdown<KIND> {
     /// Stages a change: starts the countdown. Refuses if this machine's clock is known to be wrong.
     pub(crate) fn start(
         engine: &Engine,
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         id: RecordId,
         period: Duration,
         now: Now,
     ) -> Result<(), Denial> {
         engine.clock.problem().map_or(Ok(()), Err)?;
-        engine.clock.record_revision(records.revision(), now);
-        Self::write(engine, records, id, period, now)
+        engine.clock.record_revision(txn.revision(), now);
+        Self::write(engine, txn, id, period, now)
     }
 
     /// Stages a change: deletes the countdown, if there is one.
-    pub(crate) fn cancel(records: &mut Transaction<'_>, id: RecordId) -> Result<(), Denial> {
-        if let Some(found) = records.load::<Self>(id)? {
-            records.delete::<Self>(id, found.version);
+    pub(crate) fn cancel(txn: &mut Transaction<'_>, id: RecordId) -> Result<(), Denial> {
+        if let Some(found) = txn.load::<Self>(id)? {
+            txn.delete::<Self>(id, found.version);
         }
         Ok(())
     }
@@ -72,11 +73,11 @@ impl<const KIND: u8> Countdown<KIND> {
     /// Whether the whole period has passed. Dates that an earlier release set have no countdown.
     pub(crate) fn has_expired(
         engine: &Engine,
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         id: RecordId,
         now: Now,
     ) -> Result<bool, Denial> {
-        let Some(found) = records.load::<Self>(id)? else { return Ok(true) };
+        let Some(found) = txn.load::<Self>(id)? else { return Ok(true) };
         let countdown = found.content;
         let has_elapsed = match engine.clock.written_between(countdown.revision, now) {
             Some((earliest, _)) => now.mono >= earliest + countdown.period(),
@@ -93,11 +94,11 @@ impl<const KIND: u8> Countdown<KIND> {
         now: Now,
     ) -> Result<(), Denial> {
         let after = *locked(cursor);
-        let next = engine.transact(|records| {
-            let page = records.scan::<Self>(None, after, PAGE_SIZE)?;
+        let next = engine.transact(|txn| {
+            let page = txn.scan::<Self>(None, after, PAGE_SIZE)?;
             for found in &page {
-                if let Some(left) = found.content.correction(engine, now) {
-                    Self::write(engine, records, found.id, left, now)?;
+                if let Some(remaining) = found.content.correction(engine, now) {
+                    Self::write(engine, txn, found.id, remaining, now)?;
                 }
             }
             Ok(page.last().filter(|_| page.len() == PAGE_SIZE).map(|last| last.id))
@@ -108,48 +109,52 @@ impl<const KIND: u8> Countdown<KIND> {
 
     /// Returns the actual remaining time, if the stored date disagrees with it.
     fn correction(&self, engine: &Engine, now: Now) -> Option<Duration> {
-        let left_by_wall_clock = |shift: Duration| {
+        let remaining_by_wall_clock = |shift: Duration| {
             Duration::from_millis(self.ends_at.plus(shift).0.saturating_sub(now.wall.0))
         };
-        let left = left_by_wall_clock(Duration::ZERO);
+        let remaining = remaining_by_wall_clock(Duration::ZERO);
         if let Some((earliest, latest)) = engine.clock.written_between(self.revision, now) {
-            let min_left = (earliest + self.period()).saturating_sub(now.mono);
-            let max_left = (latest + self.period()).saturating_sub(now.mono);
-            if left + TOLERANCE < min_left || left > max_left + TOLERANCE {
-                return Some(max_left);
+            let min_remaining = (earliest + self.period()).saturating_sub(now.mono);
+            let max_remaining = (latest + self.period()).saturating_sub(now.mono);
+            if remaining + TOLERANCE < min_remaining || remaining > max_remaining + TOLERANCE {
+                return Some(max_remaining);
             }
         } else if let Some(start) = engine.clock.start() {
             // The date is older than this process. A forward jump since startup does not count,
             // unless the clock at startup was behind the one that set the date.
-            let left_at_start = Duration::from_millis(self.ends_at.0.saturating_sub(start.wall.0));
-            let min_left = (start.mono + left_at_start).saturating_sub(now.mono);
-            if left_at_start <= self.period() + TOLERANCE && left + TOLERANCE < min_left {
-                return Some(min_left);
+            let remaining_at_start =
+                Duration::from_millis(self.ends_at.0.saturating_sub(start.wall.0));
+            let min_remaining = (start.mono + remaining_at_start).saturating_sub(now.mono);
+            if remaining_at_start <= self.period() + TOLERANCE
+                && remaining + TOLERANCE < min_remaining
+            {
+                return Some(min_remaining);
             }
         }
-        let shifted = left_by_wall_clock(engine.clock.clock_lag(self.machine)?).min(self.period());
-        (shifted > left + TOLERANCE).then_some(shifted)
+        let shifted =
+            remaining_by_wall_clock(engine.clock.clock_lag(self.machine)?).min(self.period());
+        (shifted > remaining + TOLERANCE).then_some(shifted)
     }
 
     fn period(&self) -> Duration {
-        Duration::from_millis(self.left)
+        Duration::from_millis(self.remaining)
     }
 
     fn write(
         engine: &Engine,
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         id: RecordId,
-        left: Duration,
+        remaining: Duration,
         now: Now,
     ) -> Result<(), Denial> {
-        let before = records.load::<Self>(id)?.map(|found| found.version);
+        let old_version = txn.load::<Self>(id)?.map(|found| found.version);
         let countdown = Self {
-            left: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
-            revision: records.revision().next(),
+            remaining: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
+            revision: txn.revision().next(),
             machine: engine.options.machine(),
-            ends_at: now.wall.plus(left),
+            ends_at: now.wall.plus(remaining),
         };
-        records.put(id, before, &countdown, Vec::new(), None)
+        txn.put(id, old_version, &countdown, Vec::new(), None)
     }
 }
 
@@ -159,7 +164,7 @@ impl Engine {
         if self.contact_problem(now).is_some() {
             return Ok(());
         }
-        self.clock.record_revision(self.transact(|records| Ok(records.revision()))?, now);
+        self.clock.record_revision(self.transact(|txn| Ok(txn.revision()))?, now);
         if self.clock.problem().is_some() {
             return Ok(());
         }

@@ -27,30 +27,29 @@ const BATCH_SIZE: usize = 64;
 const SCAN_BATCH_SIZE: usize = 1024;
 
 /// The engine itself, as the caller in audit records.
-pub(super) const ENGINE: Caller = Caller { connection: 0, peer: None, session: None };
+pub(super) const ENGINE_CALLER: Caller = Caller { connection: 0, peer: None, session: None };
 
 impl Engine {
     /// Deletes rotated keys whose grace period is over.
     pub(crate) fn delete_retired(&self, now: Now) -> Result<(), Denial> {
         let after = *locked(&self.retired_cursor);
-        let retired =
-            self.transact(|records| records.scan::<Retirement>(None, after, SCAN_BATCH_SIZE))?;
+        let retired = self.transact(|txn| txn.scan::<Retirement>(None, after, SCAN_BATCH_SIZE))?;
         *locked(&self.retired_cursor) =
             retired.last().filter(|_| retired.len() == SCAN_BATCH_SIZE).map(|last| last.id);
         for key in retired.into_iter().filter(|key| now.wall >= key.content.until) {
-            let deleted = self.transact(|records| {
-                let clock = self.clock.assess(now, records);
-                let Some(found) = key_index::load(records, KeyId(key.id.0))? else {
+            let deleted = self.transact(|txn| {
+                let clock = self.clock.assess(now, txn);
+                let Some(found) = key_index::load(txn, KeyId(key.id.0))? else {
                     return Ok(None);
                 };
-                let is_kept = !found.content.info.attributes.has(Attribute::Destroyable);
-                if is_kept
+                let is_undeletable = !found.content.info.attributes.has(Attribute::Destroyable);
+                if is_undeletable
                     || !clock.is_over(key.content.until, key.version)
-                    || !GraceCountdown::has_expired(self, records, key.id, now)?
+                    || !GraceCountdown::has_expired(self, txn, key.id, now)?
                 {
                     return Ok(None);
                 }
-                keys::remove(records, found).map(Some)
+                keys::remove(txn, found).map(Some)
             })?;
             if let Some(info) = deleted {
                 self.audit_deletion(now, &info, "its grace period after a rotation ended")?;
@@ -62,24 +61,23 @@ impl Engine {
     /// Deletes all versions of the keys whose deletion is due.
     pub(crate) fn delete_scheduled(&self, now: Now) -> Result<(), Denial> {
         let after = *locked(&self.scheduled_cursor);
-        let scheduled = self
-            .transact(|records| records.scan::<ScheduledDeletion>(None, after, SCAN_BATCH_SIZE))?;
+        let scheduled =
+            self.transact(|txn| txn.scan::<ScheduledDeletion>(None, after, SCAN_BATCH_SIZE))?;
         *locked(&self.scheduled_cursor) =
             scheduled.last().filter(|_| scheduled.len() == SCAN_BATCH_SIZE).map(|last| last.id);
         for key in scheduled.iter().filter(|key| key.content.begun || now.wall >= key.content.at) {
             loop {
-                let deleted = self.transact(|records| {
-                    let clock = self.clock.assess(now, records);
-                    // It is read again, because it may have been cancelled since.
-                    match records.load::<ScheduledDeletion>(key.id)? {
+                let deleted = self.transact(|txn| {
+                    let clock = self.clock.assess(now, txn);
+                    // Reload the record, because the deletion may have been cancelled since the
+                    // scan.
+                    match txn.load::<ScheduledDeletion>(key.id)? {
                         Some(due)
                             if due.content.begun
                                 || clock.is_over(due.content.at, due.version)
-                                    && DeletionCountdown::has_expired(
-                                        self, records, key.id, now,
-                                    )? =>
+                                    && DeletionCountdown::has_expired(self, txn, key.id, now)? =>
                         {
-                            delete_oldest(records, &due)
+                            delete_oldest(txn, &due)
                         }
                         _ => Ok(Vec::new()),
                     }
@@ -99,8 +97,7 @@ impl Engine {
     pub(crate) fn delete_ended_session_keys(&self, now: Now) -> Result<(), Denial> {
         let mut after = None;
         loop {
-            let sessions =
-                self.transact(|records| records.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
+            let sessions = self.transact(|txn| txn.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
             for session in &sessions {
                 if session.content.appears_ended(session.id.0, &self.snapshot(), now.wall) {
                     self.end_session_keys(session.id, now)?;
@@ -114,22 +111,22 @@ impl Engine {
     }
 
     fn end_session_keys(&self, session: RecordId, now: Now) -> Result<(), Denial> {
-        let ended = self.transact(|records| {
-            let clock = self.clock.assess(now, records);
-            session_keys::end_if_over(records, session, clock)
+        let ended = self.transact(|txn| {
+            let clock = self.clock.assess(now, txn);
+            session_keys::end_if_over(txn, session, clock)
         })?;
         if ended == 0 {
             return Ok(());
         }
         let detail = format!("{ended} keys of a session that ended");
-        self.audit.append(&audit_writer::entry("DeleteKey", &ENGINE, now, None, &detail))
+        self.audit.append(&audit_writer::entry("DeleteKey", &ENGINE_CALLER, now, None, &detail))
     }
 
     fn audit_deletion(&self, now: Now, info: &KeyInfo, reason: &str) -> Result<(), Denial> {
         let subject = Subject::Key { id: Some(info.id), label: info.label.as_str() };
         self.audit.append(&Entry {
             subject,
-            ..audit_writer::entry("DeleteKey", &ENGINE, now, None, reason)
+            ..audit_writer::entry("DeleteKey", &ENGINE_CALLER, now, None, reason)
         })
     }
 }
@@ -137,22 +134,22 @@ impl Engine {
 /// Stages changes: deletes as many versions of a key as fit into the transaction, and returns them.
 /// The newest is deleted last, because the others are found through it.
 fn delete_oldest(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     due: &PlainRecord<ScheduledDeletion>,
 ) -> Result<Vec<KeyInfo>, Denial> {
     let mut deleted = Vec::new();
-    let Some(newest) = Version::load(records, KeyId(due.id.0))? else {
+    let Some(newest) = Version::load(txn, KeyId(due.id.0))? else {
         // An engine of an earlier release has deleted the key, and left these records.
-        return versions::forget(records, KeyId(due.id.0)).map(|()| deleted);
+        return versions::unregister(txn, KeyId(due.id.0)).map(|()| deleted);
     };
-    for version in Lineage::load(records, &newest)?.versions {
-        if records.is_full() {
+    for version in Lineage::load(txn, &newest)?.versions {
+        if txn.is_full() {
             let begun = ScheduledDeletion { begun: true, ..due.content };
-            records.put(due.id, Some(due.version), &begun, Vec::new(), None)?;
+            txn.put(due.id, Some(due.version), &begun, Vec::new(), None)?;
             break;
         }
-        if let Some(key) = key_index::load(records, version.id)? {
-            deleted.push(keys::remove(records, key)?);
+        if let Some(key) = key_index::load(txn, version.id)? {
+            deleted.push(keys::remove(txn, key)?);
         }
     }
     Ok(deleted)
@@ -166,46 +163,45 @@ pub(crate) fn zeroize_user(
     request: &ZeroizeKeys,
 ) -> Result<(Zeroized, u64), Denial> {
     let admin = permission.actor()?;
-    engine.transact_as(permission, |records| {
-        user_index::check_exists(records, admin)?;
-        user_index::find(records, &request.user)?.ok_or_else(Denial::no_user).map(drop)
+    engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        user_index::find(txn, &request.user)?.ok_or_else(Denial::no_user).map(drop)
     })?;
     let mut keys_deleted = 0;
     loop {
-        let (deleted, user, is_last) = engine.transact(|records| {
-            user_index::check_exists(records, admin)?;
-            let user = user_index::find(records, &request.user)?.ok_or_else(Denial::no_user)?;
-            let group = records.keys().group_tag(TagKind::KeyOwner, &user.id.0);
-            let page = records.scan::<PublicKeyPart>(Some(&group), None, BATCH_SIZE)?;
+        let (deleted, user, is_last) = engine.transact(|txn| {
+            user_index::check_exists(txn, admin)?;
+            let user = user_index::find(txn, &request.user)?.ok_or_else(Denial::no_user)?;
+            let group = txn.keys().group_tag(TagKind::KeyOwner, &user.id.0);
+            let page = txn.scan::<PublicKeyPart>(Some(&group), None, BATCH_SIZE)?;
             let page_len = page.len();
             let mut deleted = 0;
             for key in page {
                 // A key that is shared with many users has many records.
-                if records.is_full() {
+                if txn.is_full() {
                     break;
                 }
-                keys::remove(records, key)?;
+                keys::remove(txn, key)?;
                 deleted += 1;
             }
             Ok((deleted, user.id, deleted == page_len && page_len < BATCH_SIZE))
         })?;
         keys_deleted += deleted as u64;
         if is_last {
-            let keys = keys_deleted + zeroize_sessions(engine, user)?;
+            let keys = keys_deleted + zeroize_session_keys(engine, user)?;
             let objects = objects::delete_all(engine, UserId(user.0))?;
             return Ok((Zeroized { keys }, objects));
         }
     }
 }
 
-fn zeroize_sessions(engine: &Engine, user: RecordId) -> Result<u64, Denial> {
+fn zeroize_session_keys(engine: &Engine, user: RecordId) -> Result<u64, Denial> {
     let mut after = None;
     let mut deleted = 0;
     loop {
-        let sessions =
-            engine.transact(|records| records.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
+        let sessions = engine.transact(|txn| txn.scan::<SessionKeys>(None, after, BATCH_SIZE))?;
         for session in sessions.iter().filter(|session| session.content.user.0 == user.0) {
-            deleted += engine.transact(|records| session_keys::end(records, session.id))?;
+            deleted += engine.transact(|txn| session_keys::end(txn, session.id))?;
         }
         match sessions.last() {
             Some(last) if sessions.len() == BATCH_SIZE => after = Some(last.id),

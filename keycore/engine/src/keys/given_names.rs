@@ -25,59 +25,59 @@ pub(crate) fn set(
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
-        let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let withheld = load_lifecycle(records, request.key)?.withheld;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
+        let key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
+        let withheld = load_lifecycle(txn, request.key)?.withheld;
         attributes::check_modifiable(key.content.info.attributes.with(withheld))?;
-        if load(records, request.key)? == request.names {
+        if load(txn, request.key)? == request.names {
             return Ok(key.content.info);
         }
-        KeyApproval::find_and_consume(records, query, &key.content.info)?;
-        put(records, &key.content, &request.names)?;
-        record_change(records, &key.content)?;
+        KeyApproval::find_and_consume(txn, query, &key.content.info)?;
+        put(txn, &key.content, &request.names)?;
+        record_change(txn, &key.content)?;
         // Rewrite the unchanged record to give it a new version, so that it appears in lists of
         // changes.
-        rewrite(records, &key)
+        rewrite(txn, &key)
     })
 }
 
 /// Returns the names of a key.
-pub(crate) fn load(records: &mut Transaction<'_>, key: KeyId) -> Result<GivenNames, Denial> {
-    let found = records.load::<GivenNames>(key_record(key))?;
+pub(crate) fn load(txn: &mut Transaction<'_>, key: KeyId) -> Result<GivenNames, Denial> {
+    let found = txn.load::<GivenNames>(key_record(key))?;
     Ok(found.map(|found| found.content).unwrap_or_default())
 }
 
 /// Stages changes: replaces the names of a key.
 pub(crate) fn put(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
     names: &GivenNames,
 ) -> Result<(), Denial> {
     let id = key_record(key.info.id);
-    let earlier = records.load::<GivenNames>(id)?.map(|names| names.version);
+    let old_version = txn.load::<GivenNames>(id)?.map(|names| names.version);
     let has_names = *names != GivenNames::default();
-    match earlier {
+    match old_version {
         None if !has_names => return Ok(()),
-        Some(version) if !has_names => records.delete::<GivenNames>(id, version),
-        earlier => records.put(id, earlier, names, Vec::new(), None)?,
+        Some(version) if !has_names => txn.delete::<GivenNames>(id, version),
+        old_version => txn.put(id, old_version, names, Vec::new(), None)?,
     }
     let owner = keys::scope(key.info.owner, key.session);
     for scope in core::iter::once(owner).chain(key.shares.iter().map(|user| user.0)) {
-        index(records, scope, key.info.id, names)?;
+        index(txn, scope, key.info.id, names)?;
     }
     Ok(())
 }
 
 /// Stages changes: replaces the names by which a user or a session finds the key.
 pub(crate) fn index(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     scope: [u8; 16],
     key: KeyId,
     GivenNames { id, label }: &GivenNames,
 ) -> Result<(), Denial> {
     let id = id.as_ref().map(GivenId::as_bytes);
     let label = label.as_ref().map(|label| label.as_str().as_bytes());
-    name_index::set(records, TagKind::KeyGivenId, scope, key.0, id)?;
-    name_index::set(records, TagKind::KeyGivenLabel, scope, key.0, label)
+    name_index::set(txn, TagKind::KeyGivenId, scope, key.0, id)?;
+    name_index::set(txn, TagKind::KeyGivenLabel, scope, key.0, label)
 }

@@ -1,4 +1,4 @@
-//! Lists a user's own and shared keys, with their given names and public keys.
+//! Lists a user's own and shared keys, with their application-assigned names and public keys.
 
 use keycore_store::{RecordId, Revision};
 use keycore_wire::{
@@ -42,30 +42,30 @@ pub(crate) fn list(
         KeysWanted::WithLabel(_) => other_crypto_users(engine, user),
         _ => Vec::new(),
     };
-    engine.transact(|records| {
-        let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
-        let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
-        let shares = records.count::<KeyShare>(Some(&shared))?;
-        let total = records.count::<PublicKeyPart>(Some(&own))? + shares;
-        let mut list = KeyLister { records, permission, user, after: request.after };
+    engine.transact(|txn| {
+        let owner_tag = txn.keys().group_tag(TagKind::KeyOwner, &user.0);
+        let shared = txn.keys().group_tag(TagKind::KeyShares, &user.0);
+        let shares = txn.count::<KeyShare>(Some(&shared))?;
+        let total = txn.count::<PublicKeyPart>(Some(&owner_tag))? + shares;
+        let mut list = KeyLister { txn, permission, user, after: request.after };
         let results = match &request.which {
             KeysWanted::All => list.all()?,
             KeysWanted::ChangedSince(since) => list.changed(Revision(*since))?,
-            KeysWanted::One(id) => list.visible([*id])?,
-            KeysWanted::WithId(id) => list.with_id(id)?,
+            KeysWanted::One(id) => list.load_accessible([*id])?,
+            KeysWanted::WithId(id) => list.find_by_id(id)?,
             KeysWanted::WithLabel(label) => {
-                list.with_label(label, if shares == 0 { &[] } else { &others })?
+                list.find_by_label(label, if shares == 0 { &[] } else { &others })?
             }
             KeysWanted::OfSession => list.session_keys()?,
         };
         let mut page = Page::new(request.limit);
-        let mut revision = records.revision();
+        let mut revision = txn.revision();
         for ListEntry { version, id, key } in results {
             let key = match key {
                 Some(key) => key,
-                None => load(records, id)?,
+                None => load(txn, id)?,
             };
-            if !page.add(named(records, user, key)?) {
+            if !page.add(to_named_key(txn, user, key)?) {
                 break;
             }
             if matches!(request.which, KeysWanted::ChangedSince(_)) {
@@ -73,7 +73,7 @@ pub(crate) fn list(
             }
         }
         if !page.more {
-            revision = records.revision();
+            revision = txn.revision();
         }
         Ok(NamedKeyPage { keys: page.entries, more: page.more, revision: revision.0, total })
     })
@@ -81,7 +81,7 @@ pub(crate) fn list(
 
 /// Finds the keys that match a list request, starting after the previous page.
 struct KeyLister<'a, 'b> {
-    records: &'a mut Transaction<'b>,
+    txn: &'a mut Transaction<'b>,
     permission: &'a Permission,
     user: UserId,
     after: Option<KeyId>,
@@ -89,16 +89,16 @@ struct KeyLister<'a, 'b> {
 
 impl KeyLister<'_, '_> {
     fn all(&mut self) -> Result<Vec<ListEntry>, Denial> {
-        let Self { records, user, after, .. } = self;
-        let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
-        let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
-        let mut results: Vec<_> = records
-            .scan::<PublicKeyPart>(Some(&own), after.map(key_record), SCAN_LIMIT)?
+        let Self { txn, user, after, .. } = self;
+        let owner_tag = txn.keys().group_tag(TagKind::KeyOwner, &user.0);
+        let shared = txn.keys().group_tag(TagKind::KeyShares, &user.0);
+        let mut results: Vec<_> = txn
+            .scan::<PublicKeyPart>(Some(&owner_tag), after.map(key_record), SCAN_LIMIT)?
             .into_iter()
             .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
         let cursor = after.map(|after| pair_record(after, *user));
-        let shares = records.scan::<KeyShare>(Some(&shared), cursor, SCAN_LIMIT)?;
+        let shares = txn.scan::<KeyShare>(Some(&shared), cursor, SCAN_LIMIT)?;
         results.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
         );
@@ -107,62 +107,65 @@ impl KeyLister<'_, '_> {
     }
 
     fn changed(&mut self, since: Revision) -> Result<Vec<ListEntry>, Denial> {
-        let Self { records, user, after, .. } = self;
-        let own = records.keys().group_tag(TagKind::KeyOwner, &user.0);
-        let shared = records.keys().group_tag(TagKind::KeyShares, &user.0);
-        let mut results: Vec<_> = records
-            .scan_changed::<PublicKeyPart>(&own, since, after.map(key_record), SCAN_LIMIT)?
+        let Self { txn, user, after, .. } = self;
+        let owner_tag = txn.keys().group_tag(TagKind::KeyOwner, &user.0);
+        let shared = txn.keys().group_tag(TagKind::KeyShares, &user.0);
+        let mut results: Vec<_> = txn
+            .scan_changed::<PublicKeyPart>(&owner_tag, since, after.map(key_record), SCAN_LIMIT)?
             .into_iter()
             .map(|key| ListEntry::loaded(key.version, key.content))
             .collect();
         let cursor = after.map(|after| pair_record(after, *user));
-        let shares = records.scan_changed::<KeyShare>(&shared, since, cursor, SCAN_LIMIT)?;
+        let shares = txn.scan_changed::<KeyShare>(&shared, since, cursor, SCAN_LIMIT)?;
         results.extend(
             shares.into_iter().map(|share| ListEntry::unloaded(share.version, share.content.key)),
         );
         // Leave changes made since this transaction began to the next list. Otherwise the returned
         // revision could skip changes that this list lacks.
-        results.retain(|listed| listed.version <= records.revision());
+        results.retain(|listed| listed.version <= txn.revision());
         results.sort_by_key(|listed| (listed.version, listed.id));
         Ok(results)
     }
 
-    /// Finds keys by their given id, and the key with this key id if it has no given id.
-    fn with_id(&mut self, id: &GivenId) -> Result<Vec<ListEntry>, Denial> {
+    /// Finds keys by their application-assigned id. A key without one is matched by its key id.
+    fn find_by_id(&mut self, id: &GivenId) -> Result<Vec<ListEntry>, Denial> {
         let mut results = self.by_name(TagKind::KeyGivenId, id.as_bytes())?;
         if let Ok(own_id) = <[u8; 16]>::try_from(id.as_bytes())
-            && given_names::load(self.records, KeyId(own_id))?.id.is_none()
+            && given_names::load(self.txn, KeyId(own_id))?.id.is_none()
         {
             results.push(KeyId(own_id));
         }
-        self.visible(results)
+        self.load_accessible(results)
     }
 
-    /// Finds keys by their given label, or by their own label if they have no given one. Own labels
-    /// are unique per owner, so shared keys are found with one lookup for each of `others`.
-    fn with_label(
+    /// Finds keys by their application-assigned label. A key without one is matched by its key
+    /// label. Key labels are unique per owner, so shared keys take one lookup for each user in
+    /// `others`.
+    fn find_by_label(
         &mut self,
         label: &GivenLabel,
         others: &[UserId],
     ) -> Result<Vec<ListEntry>, Denial> {
         let mut results = self.by_name(TagKind::KeyGivenLabel, label.as_str().as_bytes())?;
-        let Ok(label) = label.as_str().parse::<KeyLabel>() else { return self.visible(results) };
+        let Ok(label) = label.as_str().parse::<KeyLabel>() else {
+            return self.load_accessible(results);
+        };
         for scope in self.scopes().chain(others.iter().map(|other| other.0)) {
-            let tag = label_tag(self.records.keys(), &scope, &label);
-            let key = self.records.find(&tag, |key: &PublicKeyPart| key.info.label == label)?;
+            let tag = label_tag(self.txn.keys(), &scope, &label);
+            let key = self.txn.find(&tag, |key: &PublicKeyPart| key.info.label == label)?;
             if let Some(key) = key
-                && given_names::load(self.records, key.content.info.id)?.label.is_none()
+                && given_names::load(self.txn, key.content.info.id)?.label.is_none()
             {
                 results.push(key.content.info.id);
             }
         }
-        self.visible(results)
+        self.load_accessible(results)
     }
 
     fn session_keys(&mut self) -> Result<Vec<ListEntry>, Denial> {
         let Some(session) = self.permission.session_id() else { return Ok(Vec::new()) };
-        let stored = self.records.load::<SessionKeys>(RecordId(session))?;
-        self.visible(stored.map(|stored| stored.content.keys).unwrap_or_default())
+        let stored = self.txn.load::<SessionKeys>(RecordId(session))?;
+        self.load_accessible(stored.map(|stored| stored.content.keys).unwrap_or_default())
     }
 
     /// Returns the scopes to search: the session, then the user.
@@ -174,18 +177,21 @@ impl KeyLister<'_, '_> {
         let after = self.after.map(|after| after.0);
         let mut results = Vec::new();
         for scope in self.scopes() {
-            results.extend(name_index::find(self.records, kind, scope, name, after, SCAN_LIMIT)?);
+            results.extend(name_index::find(self.txn, kind, scope, name, after, SCAN_LIMIT)?);
         }
         Ok(results.into_iter().map(KeyId).collect())
     }
 
     /// Loads the keys that the user may use, except those of other sessions.
-    fn visible(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<Vec<ListEntry>, Denial> {
+    fn load_accessible(
+        &mut self,
+        ids: impl IntoIterator<Item = KeyId>,
+    ) -> Result<Vec<ListEntry>, Denial> {
         let mut ids: Vec<_> = ids.into_iter().filter(|id| Some(*id) > self.after).collect();
         ids.sort_unstable();
         let mut results = Vec::with_capacity(ids.len());
         for id in ids {
-            let Some(key) = key_index::load(self.records, id)? else { continue };
+            let Some(key) = key_index::load(self.txn, id)? else { continue };
             let is_in_session =
                 key.content.session.is_none_or(|id| self.permission.session_id() == Some(id));
             if may_use(&key.content, self.user) && is_in_session {
@@ -207,22 +213,22 @@ impl ListEntry {
 }
 
 /// Reads a shared key. If it was deleted since its share was read, the transaction runs again.
-fn load(records: &mut Transaction<'_>, id: KeyId) -> Result<PublicKeyPart, Denial> {
-    let key = key_index::load(records, id)?;
+fn load(txn: &mut Transaction<'_>, id: KeyId) -> Result<PublicKeyPart, Denial> {
+    let key = key_index::load(txn, id)?;
     let missing = || Denial::internal("a share in the store refers to a missing key");
     Ok(key.ok_or_else(missing)?.content)
 }
 
 /// Returns the key as this user may see it.
-fn named(
-    records: &mut Transaction<'_>,
+fn to_named_key(
+    txn: &mut Transaction<'_>,
     user: UserId,
     key: PublicKeyPart,
 ) -> Result<NamedKey, Denial> {
     if !may_use(&key, user) {
         return Err(Denial::internal("a share in the store is not valid"));
     }
-    let names = given_names::load(records, key.info.id)?;
+    let names = given_names::load(txn, key.info.id)?;
     let PublicKeyPart { info, spki, .. } = key;
     let info = if info.owner == user { info } else { for_sharee(info) };
     Ok(NamedKey { info, names, spki })

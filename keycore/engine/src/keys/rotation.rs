@@ -63,14 +63,14 @@ pub(crate) fn rotate(
     let owner = permission.actor()?;
     let now = query.now;
     let selector = KeySelector::Id(request.key);
-    let find = |records: &mut Transaction<'_>| {
-        let old = keys::find_own(records, permission, &selector)?;
-        let old = Version::from_key(records, old)?;
+    let find = |txn: &mut Transaction<'_>| {
+        let old = keys::find_own(txn, permission, &selector)?;
+        let old = Version::from_key(txn, old)?;
         check(&old, request).map(|()| old)
     };
-    let old = engine.transact(|records| match find_created(records, owner, request)? {
+    let old = engine.transact(|txn| match find_created(txn, owner, request)? {
         Some(created) => Ok(Err(created)),
-        None => find(records).map(Ok),
+        None => find(txn).map(Ok),
     })?;
     if let Ok(old) = &old {
         // Checked before the new key is generated, which is slow.
@@ -98,7 +98,7 @@ pub(crate) fn rotate(
     };
     let new = NewKey {
         permission,
-        made_by: request.idempotency_key,
+        created_by: request.idempotency_key,
         attributes: attributes::for_new_key(
             Origin::Generated,
             old.algorithm,
@@ -112,42 +112,42 @@ pub(crate) fn rotate(
     let (mut public, secret) = keys::build_records(&new, &Material::generate(old.algorithm)?, now)?;
     public.info.predecessor = Some(request.key);
     let until = request.grace.map_or(KEPT_FOR_EVER, |grace| now.wall.plus(grace));
-    let created = engine.transact(|records| {
-        if let Some(created) = find_created(records, owner, request)? {
+    let created = engine.transact(|txn| {
+        if let Some(created) = find_created(txn, owner, request)? {
             return Ok(Some(created));
         }
-        user_index::check_exists(records, owner)?;
-        let mut old = find(records)?;
-        keys::check_limits(records, engine, owner)?;
+        user_index::check_exists(txn, owner)?;
+        let mut old = find(txn)?;
+        keys::check_limits(txn, engine, owner)?;
         if old.key.content.info.attributes != old_attributes {
             let detail = "the key was changed while its successor was being generated; try again";
             return Err(Denial::new(RefusalCode::Overloaded, detail));
         }
-        KeyApproval::find_and_consume(records, query, old.info())?;
+        KeyApproval::find_and_consume(txn, query, old.info())?;
         public.info.label = old.key.content.info.label.clone();
         public.shares = core::mem::take(&mut old.key.content.shares);
         for &sharee in &public.shares {
-            put_share(records, &public.info, sharee)?;
+            put_share(txn, &public.info, sharee)?;
         }
-        keys::check_quorum(records, &public)?;
+        keys::check_quorum(txn, &public)?;
         old.key.content.shares.clone_from(&public.shares);
         old.key.content.info.attributes = old.key.content.info.attributes.without(REVOKED_USAGES);
         old.key.content.info.retired_until = Some(until);
-        let names = given_names::load(records, request.key)?;
-        given_names::put(records, &old.key.content, &GivenNames::default())?;
-        given_names::put(records, &public, &names)?;
-        record_change(records, &old.key.content)?;
-        let list = list_versions(records, &old, &public.info, request.grace.is_none())?;
+        let names = given_names::load(txn, request.key)?;
+        given_names::put(txn, &old.key.content, &GivenNames::default())?;
+        given_names::put(txn, &public, &names)?;
+        record_change(txn, &old.key.content)?;
+        let list = list_versions(txn, &old, &public.info, request.grace.is_none())?;
         old.lifecycle.list = list.or(old.lifecycle.list);
         old.lifecycle.kept = request.grace.is_none();
         if let Some(grace) = request.grace {
-            GraceCountdown::start(engine, records, key_record(request.key), grace, now)?;
-            records.put(key_record(request.key), None, &Retirement { until }, Vec::new(), None)?;
+            GraceCountdown::start(engine, txn, key_record(request.key), grace, now)?;
+            txn.put(key_record(request.key), None, &Retirement { until }, Vec::new(), None)?;
         }
         let mut stored = public.clone();
-        put_lifecycle(records, None, &mut stored.info, KeyLifecycle { list, ..old.lifecycle })?;
-        old.write(records)?;
-        keys::put(records, None, &stored, &secret)?;
+        put_lifecycle(txn, None, &mut stored.info, KeyLifecycle { list, ..old.lifecycle })?;
+        old.write(txn)?;
+        keys::put(txn, None, &stored, &secret)?;
         Ok(None)
     })?;
     match created {
@@ -156,17 +156,17 @@ pub(crate) fn rotate(
     }
 }
 
-/// Stages changes: writes the list of versions, with `new` at its end, and returns its id. With
-/// `keep`, the versions before `old` are kept, too: otherwise the numbers of all would change when
-/// a grace period ends.
+/// Stages changes: appends `new` to the version list, and returns the list's id. With `keep`, the
+/// versions before `old` are kept permanently too. Otherwise all versions would be renumbered when
+/// one's grace period ends.
 fn list_versions(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     old: &Version,
     new: &KeyInfo,
     keep: bool,
 ) -> Result<Option<KeyId>, Denial> {
-    let mut lineage = Lineage::load(records, old)?;
-    let older = if old.lifecycle.kept { Vec::new() } else { lineage.older(records)? };
+    let mut lineage = Lineage::load(txn, old)?;
+    let older = if old.lifecycle.kept { Vec::new() } else { lineage.older(txn)? };
     lineage.versions.push(KeyVersion::from(new));
     match lineage.check_length(new.algorithm) {
         // The version limit does not apply to rotations with a grace period. Beyond it, the new
@@ -183,23 +183,20 @@ fn list_versions(
             check_not_due(version.info(), new.created_at)?;
             version.lifecycle.kept = true;
             version.key.content.info.retired_until = Some(KEPT_FOR_EVER);
-            cancel_retirement(records, version.key.id)?;
+            cancel_retirement(txn, version.key.id)?;
         }
-        version.write(records)?;
+        version.write(txn)?;
     }
     let list = VersionList { versions: lineage.versions };
-    records.put(key_record(id), expect, &list, Vec::new(), None)?;
+    txn.put(key_record(id), expect, &list, Vec::new(), None)?;
     Ok(Some(id))
 }
 
 /// Stages changes: deletes the date at which a rotated key would be deleted.
-pub(super) fn cancel_retirement(
-    records: &mut Transaction<'_>,
-    key: RecordId,
-) -> Result<(), Denial> {
-    let Some(retirement) = records.load::<Retirement>(key)? else { return Ok(()) };
-    records.delete::<Retirement>(key, retirement.version);
-    GraceCountdown::cancel(records, key)
+pub(super) fn cancel_retirement(txn: &mut Transaction<'_>, key: RecordId) -> Result<(), Denial> {
+    let Some(retirement) = txn.load::<Retirement>(key)? else { return Ok(()) };
+    txn.delete::<Retirement>(key, retirement.version);
+    GraceCountdown::cancel(txn, key)
 }
 
 /// Refuses to keep a version whose grace period is over. Its owner considers it deleted, and
@@ -215,15 +212,15 @@ fn check_not_due(version: &KeyInfo, now: UnixMillis) -> Result<(), Denial> {
 
 /// Returns the key that was made with the request's idempotency key, with all its attributes.
 fn find_created(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     owner: UserId,
     request: &RotationRequest,
 ) -> Result<Option<KeyInfo>, Denial> {
-    let Some(created) = keys::find_created(records, owner, request.idempotency_key)? else {
+    let Some(created) = keys::find_created(txn, owner, request.idempotency_key)? else {
         return Ok(None);
     };
     let created = created.content.info;
-    let attributes = created.attributes.with(load_lifecycle(records, created.id)?.withheld);
+    let attributes = created.attributes.with(load_lifecycle(txn, created.id)?.withheld);
     Ok(Some(KeyInfo { attributes, ..created }))
 }
 

@@ -1,4 +1,5 @@
-//! Keys that end with their session. They are in the store, so that every replica has them.
+//! Session keys, which are deleted when their session ends. They are stored like other keys, so
+//! that every replica can use them.
 
 use keycore_store::RecordId;
 use keycore_wire::{
@@ -20,28 +21,28 @@ use crate::store::transaction::Transaction;
 use crate::store::{key_index, user_index};
 
 /// Stages a change: creates the record for the keys of a session that has none yet.
-pub(crate) fn begin(records: &mut Transaction<'_>, session: &Session) -> Result<(), Denial> {
+pub(crate) fn begin(txn: &mut Transaction<'_>, session: &Session) -> Result<(), Denial> {
     let id = RecordId(session.id);
-    if records.load::<SessionKeys>(id)?.is_some() {
+    if txn.load::<SessionKeys>(id)?.is_some() {
         return Ok(());
     }
     let user = session.user;
     let credential = session.credential();
     let content =
         SessionKeys { user, credential, expires_at: session.token_expires_at, keys: Vec::new() };
-    records.put(id, None, &content, Vec::new(), None)
+    txn.put(id, None, &content, Vec::new(), None)
 }
 
 /// Stages a change: records a new key under its session. The key lasts as long as a token of the
 /// session may be valid on any replica, because a replica with a shorter session lifetime ends the
 /// session only for itself.
 pub(crate) fn register(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     session: &Session,
     key: KeyId,
 ) -> Result<(), Denial> {
     let id = RecordId(session.id);
-    let (expect, before, mut keys) = match records.load::<SessionKeys>(id)? {
+    let (expect, before, mut keys) = match txn.load::<SessionKeys>(id)? {
         Some(PlainRecord { version, content, .. }) => {
             (Some(version), content.expires_at, content.keys)
         }
@@ -56,26 +57,26 @@ pub(crate) fn register(
     let credential = session.credential();
     let expires_at = before.max(session.token_expires_at);
     let content = SessionKeys { user, credential, expires_at, keys };
-    records.put(id, expect, &content, Vec::new(), None)
+    txn.put(id, expect, &content, Vec::new(), None)
 }
 
 /// Stages a change: removes a key from those of its session.
-pub(crate) fn forget(
-    records: &mut Transaction<'_>,
+pub(crate) fn unregister(
+    txn: &mut Transaction<'_>,
     session: [u8; 16],
     key: KeyId,
 ) -> Result<(), Denial> {
     let Some(PlainRecord { id, version, mut content }) =
-        records.load::<SessionKeys>(RecordId(session))?
+        txn.load::<SessionKeys>(RecordId(session))?
     else {
         return Ok(());
     };
     content.keys.retain(|other| *other != key);
-    if content.keys.is_empty() && records.load::<SessionTies>(id)?.is_none() {
-        records.delete::<SessionKeys>(id, version);
+    if content.keys.is_empty() && txn.load::<SessionTies>(id)?.is_none() {
+        txn.delete::<SessionKeys>(id, version);
         return Ok(());
     }
-    records.put(id, Some(version), &content, Vec::new(), None)
+    txn.put(id, Some(version), &content, Vec::new(), None)
 }
 
 /// Makes a key of the session permanent.
@@ -85,9 +86,9 @@ pub(crate) fn keep(
     request: &KeepKey,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
-        let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
+        let mut key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
         let Some(session) = key.content.session else {
             // The request may have been sent twice.
             return match key.content.info.label == request.label {
@@ -98,14 +99,14 @@ pub(crate) fn keep(
         attributes::check_modifiable(key.content.info.attributes)?;
         key.content.session = None;
         key.content.info.attributes = key.content.info.attributes.set(Attribute::Token, true);
-        keys::check_label(records, &key.content, &request.label)?;
-        keys::check_pair_is_new(records, &key.content)?;
+        keys::check_label(txn, &key.content, &request.label)?;
+        keys::check_pair_is_new(txn, &key.content)?;
         key.content.info.label = request.label.clone();
-        forget(records, session, request.key)?;
-        let names = given_names::load(records, request.key)?;
-        given_names::index(records, session, request.key, &GivenNames::default())?;
-        given_names::index(records, owner.0, request.key, &names)?;
-        rewrite(records, &key)
+        unregister(txn, session, request.key)?;
+        let names = given_names::load(txn, request.key)?;
+        given_names::index(txn, session, request.key, &GivenNames::default())?;
+        given_names::index(txn, owner.0, request.key, &names)?;
+        rewrite(txn, &key)
     })
 }
 
@@ -114,50 +115,49 @@ pub(crate) fn list(engine: &Engine, permission: &Permission) -> Result<SessionKe
     let Some(session) = permission.session_id() else {
         return Ok(SessionKeyList { keys: Vec::new() });
     };
-    engine.transact(|records| {
-        let stored = records.load::<SessionKeys>(RecordId(session))?;
+    engine.transact(|txn| {
+        let stored = txn.load::<SessionKeys>(RecordId(session))?;
         let ids = stored.map(|stored| stored.content.keys).unwrap_or_default();
-        let keys =
-            ids.into_iter().map(|id| Ok(key_index::load_existing(records, id)?.content.info));
+        let keys = ids.into_iter().map(|id| Ok(key_index::load_existing(txn, id)?.content.info));
         Ok(SessionKeyList { keys: keys.collect::<Result<_, Denial>>()? })
     })
 }
 
 /// Stages changes: deletes all keys of a session. Returns their number.
-pub(crate) fn end(records: &mut Transaction<'_>, session: RecordId) -> Result<u64, Denial> {
-    let Some(PlainRecord { id, version, content }) = records.load::<SessionKeys>(session)? else {
+pub(crate) fn end(txn: &mut Transaction<'_>, session: RecordId) -> Result<u64, Denial> {
+    let Some(PlainRecord { id, version, content }) = txn.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
     let mut deleted = 0;
     for key in content.keys {
-        let key = key_index::load_existing(records, key)?;
-        keys::delete_records(records, &key)?;
+        let key = key_index::load_existing(txn, key)?;
+        keys::delete_records(txn, &key)?;
         deleted += 1;
     }
-    records.delete::<SessionKeys>(id, version);
-    if let Some(ties) = records.load::<SessionTies>(session)? {
-        records.delete::<SessionTies>(session, ties.version);
+    txn.delete::<SessionKeys>(id, version);
+    if let Some(ties) = txn.load::<SessionTies>(session)? {
+        txn.delete::<SessionTies>(session, ties.version);
     }
     Ok(deleted)
 }
 
-/// Deletes the keys of a session if it has ended according to the store. The engine's memory may be
-/// wrong for a moment, and must not destroy keys.
+/// Deletes the keys of a session if it has ended according to the store. The in-memory snapshot may
+/// be briefly wrong, so it is not enough to justify a deletion.
 pub(crate) fn end_if_over(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     session: RecordId,
     clock: ClockTrust,
 ) -> Result<u64, Denial> {
-    let Some(PlainRecord { version, content, .. }) = records.load::<SessionKeys>(session)? else {
+    let Some(PlainRecord { version, content, .. }) = txn.load::<SessionKeys>(session)? else {
         return Ok(0);
     };
     let has_ended = clock.is_over(content.expires_at, version)
-        || records.load::<Revocation>(session)?.is_some()
+        || txn.load::<Revocation>(session)?.is_some()
         || {
-            let user = records.load::<User>(user_record(content.user))?;
+            let user = txn.load::<User>(user_record(content.user))?;
             user.is_none_or(|user| user.content.credential != content.credential)
         };
-    if has_ended { end(records, session) } else { Ok(0) }
+    if has_ended { end(txn, session) } else { Ok(0) }
 }
 
 impl SessionKeys {

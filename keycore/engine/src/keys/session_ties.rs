@@ -6,7 +6,7 @@ use keycore_store::RecordId;
 use keycore_wire::{EndWithConnection, RefusalCode, SessionHandle};
 
 use crate::denial::Denial;
-use crate::keys::expiry::ENGINE;
+use crate::keys::expiry::ENGINE_CALLER;
 use crate::keys::session_keys;
 use crate::options::Now;
 use crate::policy::Permission;
@@ -29,9 +29,9 @@ pub(crate) fn tie(
     let mut connection = [0; 16];
     rand::fill(&mut connection)?;
     let id = RecordId(session.id);
-    engine.transact(|records| {
-        session_keys::begin(records, &session)?;
-        let (version, mut ties) = match records.load::<SessionTies>(id)? {
+    engine.transact(|txn| {
+        session_keys::begin(txn, &session)?;
+        let (version, mut ties) = match txn.load::<SessionTies>(id)? {
             Some(PlainRecord { version, content, .. }) => (Some(version), content.ties),
             None => (None, Vec::new()),
         };
@@ -43,7 +43,7 @@ pub(crate) fn tie(
             return Err(Denial::new(RefusalCode::LimitReached, detail));
         }
         ties.push((request.process, connection));
-        records.put(id, version, &SessionTies { ties }, Vec::new(), None)
+        txn.put(id, version, &SessionTies { ties }, Vec::new(), None)
     })?;
     Ok(Tie::new(TieId { session: session.id, connection }, &engine.closed_ties))
 }
@@ -64,9 +64,8 @@ impl Engine {
     /// Removes a tie from the store, and ends the session if that was its last one.
     fn untie(&self, tie: &TieId, now: Now) -> Result<(), Denial> {
         let id = RecordId(tie.session);
-        let ended = self.transact(|records| {
-            let Some(PlainRecord { version, content, .. }) = records.load::<SessionTies>(id)?
-            else {
+        let ended = self.transact(|txn| {
+            let Some(PlainRecord { version, content, .. }) = txn.load::<SessionTies>(id)? else {
                 return Ok(None);
             };
             let mut ties = content.ties;
@@ -76,19 +75,19 @@ impl Engine {
                 return Ok(None); // Its process has tied the session to another connection.
             }
             if !ties.is_empty() {
-                records.put(id, Some(version), &SessionTies { ties }, Vec::new(), None)?;
+                txn.put(id, Some(version), &SessionTies { ties }, Vec::new(), None)?;
                 return Ok(None);
             }
-            let Some(keys) = records.load::<SessionKeys>(id)? else { return Ok(None) };
-            if records.load::<Revocation>(id)?.is_none() {
+            let Some(keys) = txn.load::<SessionKeys>(id)? else { return Ok(None) };
+            if txn.load::<Revocation>(id)?.is_none() {
                 let revocation = Revocation { expires_at: keys.content.expires_at };
-                records.put(id, None, &revocation, Vec::new(), None)?;
+                txn.put(id, None, &revocation, Vec::new(), None)?;
             }
-            session_keys::end(records, id).map(Some)
+            session_keys::end(txn, id).map(Some)
         })?;
         let Some(keys) = ended else { return Ok(()) };
         let session = SessionHandle(tie.session);
         let detail = format!("session {session}: its client is gone; {keys} keys deleted");
-        self.audit.append(&audit_writer::entry("SessionEnd", &ENGINE, now, None, &detail))
+        self.audit.append(&audit_writer::entry("SessionEnd", &ENGINE_CALLER, now, None, &detail))
     }
 }

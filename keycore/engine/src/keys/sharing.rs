@@ -32,11 +32,11 @@ pub(crate) fn share(
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
-        let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let user = sharee(records, &key.content, &request.with)?;
-        let mut older = older_than(records, request.key)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
+        let mut key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
+        let user = sharee(txn, &key.content, &request.with)?;
+        let mut older = older_than(txn, request.key)?;
         older.retain(|version| !version.key.content.shares.contains(&user));
         let is_shared = key.content.shares.contains(&user);
         if is_shared && older.is_empty() {
@@ -47,16 +47,16 @@ pub(crate) fn share(
         {
             return Err(too_many(engine));
         }
-        KeyApproval::find_and_consume(records, query, &key.content.info)?;
+        KeyApproval::find_and_consume(txn, query, &key.content.info)?;
         for mut version in older {
-            begin_share(records, &mut version.key.content, user)?;
-            version.write(records)?;
+            begin_share(txn, &mut version.key.content, user)?;
+            version.write(txn)?;
         }
         if is_shared {
             return Ok(key.content.info);
         }
-        begin_share(records, &mut key.content, user)?;
-        rewrite(records, &key)
+        begin_share(txn, &mut key.content, user)?;
+        rewrite(txn, &key)
     })
 }
 
@@ -68,55 +68,55 @@ pub(crate) fn unshare(
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyInfo, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
-        let mut key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let with = user_index::find(records, &request.with)?.ok_or_else(Denial::no_user)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
+        let mut key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
+        let with = user_index::find(txn, &request.with)?.ok_or_else(Denial::no_user)?;
         let user = UserId(with.id.0);
-        let mut others = other_versions(records, request.key)?;
+        let mut others = other_versions(txn, request.key)?;
         others.retain(|version| version.key.content.shares.contains(&user));
         if key.content.shares.contains(&user) {
-            end_share(records, &mut key.content, user)?;
+            end_share(txn, &mut key.content, user)?;
         } else if others.is_empty() {
             return Err(Denial::no_user().because("the key is not shared with this user"));
         }
         for mut version in others {
-            end_share(records, &mut version.key.content, user)?;
-            version.write(records)?;
+            end_share(txn, &mut version.key.content, user)?;
+            version.write(txn)?;
         }
-        KeyApproval::find_and_consume(records, query, &key.content.info)?;
-        rewrite(records, &key)
+        KeyApproval::find_and_consume(txn, query, &key.content.info)?;
+        rewrite(txn, &key)
     })
 }
 
-/// Stages changes: shares one version, which the caller has to write.
+/// Stages changes: shares one key version. The caller must write the key's record.
 fn begin_share(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
     user: UserId,
 ) -> Result<(), Denial> {
     key.shares.push(user);
-    put_share(records, &key.info, user)?;
-    let names = given_names::load(records, key.info.id)?;
-    given_names::index(records, user.0, key.info.id, &names)
+    put_share(txn, &key.info, user)?;
+    let names = given_names::load(txn, key.info.id)?;
+    given_names::index(txn, user.0, key.info.id, &names)
 }
 
-/// Stages changes: ends a share of one version, which the caller has to write.
+/// Stages changes: unshares one key version. The caller must write the key's record.
 fn end_share(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
     user: UserId,
 ) -> Result<(), Denial> {
     key.shares.retain(|sharee| *sharee != user);
-    reachability::check_key(records, key, None)?;
-    delete_share(records, &key.info, user)?;
-    given_names::index(records, user.0, key.info.id, &GivenNames::default())
+    reachability::check_key(txn, key, None)?;
+    delete_share(txn, &key.info, user)?;
+    given_names::index(txn, user.0, key.info.id, &GivenNames::default())
 }
 
 /// Shares a new key with the users of its template, before it is written.
 pub(crate) fn share_new(
     engine: &Engine,
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &mut PublicKeyPart,
     with: &[UserName],
 ) -> Result<(), Denial> {
@@ -124,10 +124,10 @@ pub(crate) fn share_new(
         return Err(too_many(engine));
     }
     for name in with {
-        let user = sharee(records, key, name)?;
+        let user = sharee(txn, key, name)?;
         if !key.shares.contains(&user) {
             key.shares.push(user);
-            put_share(records, &key.info, user)?;
+            put_share(txn, &key.info, user)?;
         }
     }
     Ok(())
@@ -135,11 +135,11 @@ pub(crate) fn share_new(
 
 /// Finds the user whom the key will be shared with, and checks that it can be.
 fn sharee(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: &PublicKeyPart,
     name: &UserName,
 ) -> Result<UserId, Denial> {
-    let record = user_index::find(records, name)?.ok_or_else(Denial::no_user)?;
+    let record = user_index::find(txn, name)?.ok_or_else(Denial::no_user)?;
     let user = UserId(record.id.0);
     let is_other_crypto_user = record.content.role == Role::CryptoUser && user != key.info.owner;
     if is_other_crypto_user && key.session.is_none() {
@@ -160,10 +160,10 @@ pub(crate) fn list_shares(
     permission: &Permission,
     request: ListShares,
 ) -> Result<KeyShares, Denial> {
-    let shares = engine.transact(|records| {
-        let key = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
+    let shares = engine.transact(|txn| {
+        let key = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
         let mut shares = key.content.shares;
-        for version in other_versions(records, request.key)? {
+        for version in other_versions(txn, request.key)? {
             for user in version.key.content.shares {
                 if !shares.contains(&user) {
                     shares.push(user);
@@ -188,14 +188,14 @@ pub(crate) fn list_shared(
     let user = permission.actor()?;
     let limit = usize::from(request.limit.clamp(1, MAX_PAGE));
     let after = request.after.map(|key| pair_record(key, user));
-    engine.transact(|records| {
-        let group = records.keys().group_tag(TagKind::KeyShares, &user.0);
-        let mut found = records.scan::<KeyShare>(Some(&group), after, limit + 1)?;
+    engine.transact(|txn| {
+        let group = txn.keys().group_tag(TagKind::KeyShares, &user.0);
+        let mut found = txn.scan::<KeyShare>(Some(&group), after, limit + 1)?;
         let more = found.len() > limit;
         found.truncate(limit);
         let mut shared = Vec::with_capacity(found.len());
         for share in found {
-            let key = key_index::load_existing(records, share.content.key)?;
+            let key = key_index::load_existing(txn, share.content.key)?;
             if key.content.shares.contains(&user) {
                 shared.push(for_sharee(key.content.info));
             }
@@ -220,56 +220,53 @@ pub(crate) fn for_sharee(info: KeyInfo) -> KeyInfo {
 
 /// Finds a shared key pair by its public key.
 pub(crate) fn find_shared_pair(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
     spki: &SpkiSha256,
 ) -> Result<Option<KeyId>, Denial> {
-    let tag = spki_tag(records.keys(), user, spki);
+    let tag = spki_tag(txn.keys(), user, spki);
     let share =
-        records.find(&tag, |share: &KeyShare| share.user == user && share.spki == Some(*spki))?;
+        txn.find(&tag, |share: &KeyShare| share.user == user && share.spki == Some(*spki))?;
     Ok(share.map(|share| share.content.key))
 }
 
 /// Stages a change: writes the record by which the sharee finds the key.
 pub(crate) fn put_share(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     info: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
     if let Some(spki) = &info.spki_sha256
-        && records.is_taken(KeyShare::KIND, &spki_tag(records.keys(), user, spki))?
+        && txn.is_taken(KeyShare::KIND, &spki_tag(txn.keys(), user, spki))?
     {
         let detail = "another user already shares the same key pair with this user";
         return Err(Denial::new(RefusalCode::AlreadyExists, detail));
     }
-    write_share(records, None, info, user)?;
-    reachability::add_member(records, info, user)
+    write_share(txn, None, info, user)?;
+    reachability::add_member(txn, info, user)
 }
 
 /// Stages changes: rewrites the shares of a changed key, so that it also appears in its sharees'
 /// lists of changes.
-pub(crate) fn record_change(
-    records: &mut Transaction<'_>,
-    key: &PublicKeyPart,
-) -> Result<(), Denial> {
+pub(crate) fn record_change(txn: &mut Transaction<'_>, key: &PublicKeyPart) -> Result<(), Denial> {
     for &user in &key.shares {
-        if let Some(share) = records.load::<KeyShare>(pair_record(key.info.id, user))? {
-            write_share(records, Some(share.version), &key.info, user)?;
+        if let Some(share) = txn.load::<KeyShare>(pair_record(key.info.id, user))? {
+            write_share(txn, Some(share.version), &key.info, user)?;
         }
     }
     Ok(())
 }
 
 fn write_share(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     expect: Option<Revision>,
     info: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
-    let index = info.spki_sha256.iter().map(|spki| spki_tag(records.keys(), user, spki)).collect();
-    let group = records.keys().group_tag(TagKind::KeyShares, &user.0);
+    let index = info.spki_sha256.iter().map(|spki| spki_tag(txn.keys(), user, spki)).collect();
+    let group = txn.keys().group_tag(TagKind::KeyShares, &user.0);
     let share = KeyShare { key: info.id, user, spki: info.spki_sha256 };
-    records.put(pair_record(info.id, user), expect, &share, index, Some(group))
+    txn.put(pair_record(info.id, user), expect, &share, index, Some(group))
 }
 
 fn spki_tag(keys: &SealingKeys, user: UserId, spki: &SpkiSha256) -> IndexTag {
@@ -278,14 +275,14 @@ fn spki_tag(keys: &SealingKeys, user: UserId, spki: &SpkiSha256) -> IndexTag {
 
 /// Stages a change: deletes the record by which the sharee finds the key.
 pub(crate) fn delete_share(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     info: &KeyInfo,
     user: UserId,
 ) -> Result<(), Denial> {
     if let Some(PlainRecord { id, version, .. }) =
-        records.load::<KeyShare>(pair_record(info.id, user))?
+        txn.load::<KeyShare>(pair_record(info.id, user))?
     {
-        records.delete::<KeyShare>(id, version);
+        txn.delete::<KeyShare>(id, version);
     }
-    reachability::remove_member(records, info, user)
+    reachability::remove_member(txn, info, user)
 }

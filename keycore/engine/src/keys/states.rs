@@ -29,11 +29,11 @@ pub(crate) fn set(
     query: &ApprovalQuery<'_>,
 ) -> Result<KeyVersions, Denial> {
     let owner = permission.actor()?;
-    engine.transact(|records| {
-        user_index::check_exists(records, owner)?;
-        let newest = keys::find_own(records, permission, &KeySelector::Id(request.key))?;
-        let newest = Version::from_key(records, newest)?;
-        let lineage = Lineage::load(records, &newest)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, owner)?;
+        let newest = keys::find_own(txn, permission, &KeySelector::Id(request.key))?;
+        let newest = Version::from_key(txn, newest)?;
+        let lineage = Lineage::load(txn, &newest)?;
         check_has_state(&newest, &lineage)?;
         let current = newest.info().clone();
         let state = next_state(newest.lifecycle.state, request.change, query.now.wall)?;
@@ -44,24 +44,24 @@ pub(crate) fn set(
                     "the state of the key was changed concurrently: check it and try again";
                 return Err(Denial::new(RefusalCode::ChangedMeanwhile, detail));
             }
-            revision = records.revision().0 + 1;
-            let mut all = lineage.older(records)?;
+            revision = txn.revision().0 + 1;
+            let mut all = lineage.older(txn)?;
             all.push(newest);
-            schedule(records, request.key, &all, state)?;
+            schedule(txn, request.key, &all, state)?;
             if let StateChange::ScheduleDeletion { after_secs } = request.change {
                 let id = key_record(request.key);
                 let period = Duration::from_secs(after_secs.into());
-                DeletionCountdown::start(engine, records, id, period, query.now)?;
+                DeletionCountdown::start(engine, txn, id, period, query.now)?;
             }
-            KeyApproval::find_and_consume(records, query, &current)?;
+            KeyApproval::find_and_consume(txn, query, &current)?;
             for mut version in all.into_iter().rev() {
                 // With very many versions, the shares don't all fit into one commit. They are
                 // rewritten only for the sharees' lists of changes; the state applies without them.
-                if !records.is_full() {
-                    record_change(records, &version.key.content)?;
+                if !txn.is_full() {
+                    record_change(txn, &version.key.content)?;
                 }
                 version.lifecycle.state = state;
-                version.write(records)?;
+                version.write(txn)?;
             }
         }
         Ok(KeyVersions { current, state, revision, versions: lineage.versions })
@@ -82,13 +82,13 @@ pub(crate) fn check_enabled(state: KeyState) -> Result<(), Denial> {
 
 /// Refuses to delete one version by itself if others depend on it.
 pub(crate) fn check_deletable_alone(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     version: &Version,
 ) -> Result<(), Denial> {
     // Without the newest version nobody could enable the older ones again.
     let holds_state = version.lifecycle.state != KeyState::Enabled
         && version.info().retired_until.is_none()
-        && Lineage::load(records, version)?.versions.len() > 1;
+        && Lineage::load(txn, version)?.versions.len() > 1;
     if version.lifecycle.kept || holds_state {
         return Err(attribute_fixed(
             "the versions of this key can only be deleted together: hsm key schedule-deletion",
@@ -136,7 +136,7 @@ fn next_state(state: KeyState, change: StateChange, now: UnixMillis) -> Result<K
 
 /// Stages a change: schedules or cancels the deletion, as the new state says.
 fn schedule(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     newest: KeyId,
     all: &[Version],
     state: KeyState,
@@ -150,22 +150,16 @@ fn schedule(
                 key.id
             )));
         }
-        return records.put(
-            record,
-            None,
-            &ScheduledDeletion { at, begun: false },
-            Vec::new(),
-            None,
-        );
+        return txn.put(record, None, &ScheduledDeletion { at, begun: false }, Vec::new(), None);
     }
-    if let Some(deletion) = records.load::<ScheduledDeletion>(record)? {
+    if let Some(deletion) = txn.load::<ScheduledDeletion>(record)? {
         if deletion.content.begun {
             let detail =
                 "the deletion can't be cancelled: some versions of the key are already deleted";
             return Err(Denial::new(RefusalCode::KeyPendingDeletion, detail));
         }
-        records.delete::<ScheduledDeletion>(record, deletion.version);
-        DeletionCountdown::cancel(records, record)?;
+        txn.delete::<ScheduledDeletion>(record, deletion.version);
+        DeletionCountdown::cancel(txn, record)?;
     }
     Ok(())
 }

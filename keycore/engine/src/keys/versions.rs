@@ -40,18 +40,18 @@ pub(crate) struct Version {
 impl Version {
     /// Loads the lifecycle record of `key`, and restores the withheld attributes.
     pub(crate) fn from_key(
-        records: &mut Transaction<'_>,
+        txn: &mut Transaction<'_>,
         mut key: PlainRecord<PublicKeyPart>,
     ) -> Result<Self, Denial> {
-        let found = load_unchanged::<KeyLifecycle>(records, key.content.info.id)?;
+        let found = load_unchanged::<KeyLifecycle>(txn, key.content.info.id)?;
         let lifecycle = found.as_ref().map(|found| found.content).unwrap_or_default();
         key.content.info.attributes = key.content.info.attributes.with(lifecycle.withheld);
         Ok(Self { key, lifecycle, stored: found.map(|found| found.version) })
     }
 
     /// Reads a version, whoever owns it, if it exists.
-    pub(crate) fn load(records: &mut Transaction<'_>, id: KeyId) -> Result<Option<Self>, Denial> {
-        key_index::load(records, id)?.map(|key| Self::from_key(records, key)).transpose()
+    pub(crate) fn load(txn: &mut Transaction<'_>, id: KeyId) -> Result<Option<Self>, Denial> {
+        key_index::load(txn, id)?.map(|key| Self::from_key(txn, key)).transpose()
     }
 
     pub(crate) fn info(&self) -> &KeyInfo {
@@ -65,17 +65,18 @@ impl Version {
 
     /// Stages changes: writes the key and its lifecycle record. Returns the key with all its
     /// attributes.
-    pub(crate) fn write(mut self, records: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
+    pub(crate) fn write(mut self, txn: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
         let full_info = self.info().clone();
-        put_lifecycle(records, self.stored, &mut self.key.content.info, self.lifecycle)?;
-        rewrite(records, &self.key)?;
+        put_lifecycle(txn, self.stored, &mut self.key.content.info, self.lifecycle)?;
+        rewrite(txn, &self.key)?;
         Ok(full_info)
     }
 }
 
 /// The existing versions of one key.
 pub(crate) struct Lineage {
-    /// The oldest first. If they are more than [`MAX_KEY_VERSIONS`], the oldest may be missing.
+    /// Ordered from oldest to newest. If there are more than [`MAX_KEY_VERSIONS`], the oldest may
+    /// be missing.
     pub(crate) versions: Vec<KeyVersion>,
     /// The id and the revision of their list, if they have one.
     pub(crate) list: Option<(KeyId, Revision)>,
@@ -84,22 +85,22 @@ pub(crate) struct Lineage {
 impl Lineage {
     /// Finds all versions, starting from any one. Versions created by an earlier release are in no
     /// list, and are found as predecessors of newer ones.
-    pub(crate) fn load(records: &mut Transaction<'_>, version: &Version) -> Result<Self, Denial> {
+    pub(crate) fn load(txn: &mut Transaction<'_>, version: &Version) -> Result<Self, Denial> {
         let mut lineage = Self { versions: Vec::new(), list: None };
         let mut unlisted = Vec::new();
         let mut info = version.info().clone();
         let mut lifecycle = version.lifecycle;
         while unlisted.len() <= MAX_KEY_VERSIONS {
             if let Some(id) = lifecycle.list
-                && let Some(list) = load_unchanged::<VersionList>(records, id)?
+                && let Some(list) = load_unchanged::<VersionList>(txn, id)?
             {
                 lineage.list = Some((id, list.version));
-                lineage.versions = existing(records, list.content.versions, lifecycle)?;
+                lineage.versions = existing(txn, list.content.versions, lifecycle)?;
                 break;
             }
             unlisted.push(KeyVersion::from(&info));
             let Some(older) = info.predecessor else { break };
-            let Some(older) = Version::load(records, older)? else { break };
+            let Some(older) = Version::load(txn, older)? else { break };
             (info, lifecycle) = (older.key.content.info, older.lifecycle);
         }
         lineage.versions.extend(unlisted.into_iter().rev());
@@ -107,9 +108,9 @@ impl Lineage {
     }
 
     /// Reads all versions but the newest.
-    pub(crate) fn older(&self, records: &mut Transaction<'_>) -> Result<Vec<Version>, Denial> {
+    pub(crate) fn older(&self, txn: &mut Transaction<'_>) -> Result<Vec<Version>, Denial> {
         let older = self.versions.split_last().map_or(&[][..], |(_, older)| older);
-        older.iter().filter_map(|version| Version::load(records, version.id).transpose()).collect()
+        older.iter().filter_map(|version| Version::load(txn, version.id).transpose()).collect()
     }
 
     pub(crate) fn ends_with(&self, key: KeyId) -> bool {
@@ -138,24 +139,23 @@ pub(crate) fn list(
     request: &ListKeyVersions,
 ) -> Result<KeyVersions, Denial> {
     let user = permission.actor()?;
-    engine.transact(|records| {
-        let selected = keys::find(records, permission, &request.key)?;
-        let selected = Version::from_key(records, selected)?;
-        let lineage = Lineage::load(records, &selected)?;
+    engine.transact(|txn| {
+        let selected = keys::find(txn, permission, &request.key)?;
+        let selected = Version::from_key(txn, selected)?;
+        let lineage = Lineage::load(txn, &selected)?;
         lineage.check_length(selected.info().algorithm)?;
         let is_owner = selected.info().owner == user;
         let mut versions = Vec::with_capacity(lineage.versions.len());
         for version in lineage.versions {
             if is_owner
-                || key_index::load(records, version.id)?
-                    .is_some_and(|key| may_use(&key.content, user))
+                || key_index::load(txn, version.id)?.is_some_and(|key| may_use(&key.content, user))
             {
                 versions.push(version);
             }
         }
         let newest = match versions.last() {
             Some(newest) if newest.id == selected.info().id => Some(selected),
-            Some(newest) => Version::load(records, newest.id)?,
+            Some(newest) => Version::load(txn, newest.id)?,
             None => None,
         };
         let newest = newest.ok_or_else(|| Denial::no_key("deleted while it was looked up"))?;
@@ -167,38 +167,34 @@ pub(crate) fn list(
 }
 
 /// Returns the older versions of `key`, if it is the newest one that exists.
-pub(crate) fn older_than(
-    records: &mut Transaction<'_>,
-    key: KeyId,
-) -> Result<Vec<Version>, Denial> {
-    let Some(version) = Version::load(records, key)? else { return Ok(Vec::new()) };
-    let lineage = Lineage::load(records, &version)?;
-    if lineage.ends_with(key) { lineage.older(records) } else { Ok(Vec::new()) }
+pub(crate) fn older_than(txn: &mut Transaction<'_>, key: KeyId) -> Result<Vec<Version>, Denial> {
+    let Some(version) = Version::load(txn, key)? else { return Ok(Vec::new()) };
+    let lineage = Lineage::load(txn, &version)?;
+    if lineage.ends_with(key) { lineage.older(txn) } else { Ok(Vec::new()) }
 }
 
 /// Returns all versions of `key` except itself.
 pub(crate) fn other_versions(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: KeyId,
 ) -> Result<Vec<Version>, Denial> {
-    let Some(version) = Version::load(records, key)? else { return Ok(Vec::new()) };
-    let others =
-        Lineage::load(records, &version)?.versions.into_iter().filter(|other| other.id != key);
-    others.filter_map(|other| Version::load(records, other.id).transpose()).collect()
+    let Some(version) = Version::load(txn, key)? else { return Ok(Vec::new()) };
+    let others = Lineage::load(txn, &version)?.versions.into_iter().filter(|other| other.id != key);
+    others.filter_map(|other| Version::load(txn, other.id).transpose()).collect()
 }
 
 /// Returns the lifecycle record of a key, or the default if it has none.
 pub(crate) fn load_lifecycle(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: KeyId,
 ) -> Result<KeyLifecycle, Denial> {
-    Ok(load_unchanged::<KeyLifecycle>(records, key)?.map(|found| found.content).unwrap_or_default())
+    Ok(load_unchanged::<KeyLifecycle>(txn, key)?.map(|found| found.content).unwrap_or_default())
 }
 
 /// Stages a change: writes a lifecycle record, and removes the withheld attributes from `info`. The
 /// caller has to write `info`.
 pub(crate) fn put_lifecycle(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     expect: Option<Revision>,
     info: &mut KeyInfo,
     mut lifecycle: KeyLifecycle,
@@ -215,47 +211,47 @@ pub(crate) fn put_lifecycle(
     if expect.is_none() && lifecycle == KeyLifecycle::default() {
         return Ok(());
     }
-    records.put(key_record(info.id), expect, &lifecycle, Vec::new(), None)
+    txn.put(key_record(info.id), expect, &lifecycle, Vec::new(), None)
 }
 
 /// Stages changes: deletes the lifecycle and version records of a deleted key.
-pub(crate) fn forget(records: &mut Transaction<'_>, key: KeyId) -> Result<(), Denial> {
-    let Some(lifecycle) = records.load::<KeyLifecycle>(key_record(key))? else { return Ok(()) };
-    records.delete::<KeyLifecycle>(lifecycle.id, lifecycle.version);
-    if let Some(deletion) = records.load::<ScheduledDeletion>(lifecycle.id)? {
-        records.delete::<ScheduledDeletion>(deletion.id, deletion.version);
-        DeletionCountdown::cancel(records, deletion.id)?;
+pub(crate) fn unregister(txn: &mut Transaction<'_>, key: KeyId) -> Result<(), Denial> {
+    let Some(lifecycle) = txn.load::<KeyLifecycle>(key_record(key))? else { return Ok(()) };
+    txn.delete::<KeyLifecycle>(lifecycle.id, lifecycle.version);
+    if let Some(deletion) = txn.load::<ScheduledDeletion>(lifecycle.id)? {
+        txn.delete::<ScheduledDeletion>(deletion.id, deletion.version);
+        DeletionCountdown::cancel(txn, deletion.id)?;
     }
     let Some(list) = lifecycle.content.list else { return Ok(()) };
-    let Some(list) = records.load::<VersionList>(key_record(list))? else { return Ok(()) };
+    let Some(list) = txn.load::<VersionList>(key_record(list))? else { return Ok(()) };
     // The remaining versions need the list to find each other across deleted ones.
     for other in list.content.versions.iter().rev().filter(|other| other.id != key) {
         let other = key_record(other.id);
-        if records.load_sealed(PublicKeyPart::KIND, other)?.is_some()
-            && !records.deletes::<PublicKeyPart>(other)
+        if txn.load_sealed(PublicKeyPart::KIND, other)?.is_some()
+            && !txn.deletes::<PublicKeyPart>(other)
         {
             return Ok(());
         }
     }
-    if !records.deletes::<VersionList>(list.id) {
-        records.delete::<VersionList>(list.id, list.version);
+    if !txn.deletes::<VersionList>(list.id) {
+        txn.delete::<VersionList>(list.id, list.version);
     }
     Ok(())
 }
 
-/// Returns those of a list's versions that are not deleted.
+/// Returns the versions in a list that have not been deleted.
 fn existing(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     listed: Vec<KeyVersion>,
     lifecycle: KeyLifecycle,
 ) -> Result<Vec<KeyVersion>, Denial> {
     // Kept versions are only deleted together, so if one exists, all older ones do.
-    let are_together =
+    let are_all_kept =
         lifecycle.kept && !matches!(lifecycle.state, KeyState::PendingDeletion { .. });
     let mut remaining = Vec::with_capacity(listed.len());
     for version in listed.into_iter().rev() {
-        if (are_together && !remaining.is_empty())
-            || records.load_sealed(PublicKeyPart::KIND, key_record(version.id))?.is_some()
+        if (are_all_kept && !remaining.is_empty())
+            || txn.load_sealed(PublicKeyPart::KIND, key_record(version.id))?.is_some()
         {
             remaining.push(version);
         }
@@ -267,11 +263,11 @@ fn existing(
 /// Loads a record that must be consistent with those already read. If another replica has written
 /// it since the transaction began, the transaction is retried.
 fn load_unchanged<T: Content>(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     id: KeyId,
 ) -> Result<Option<PlainRecord<T>>, Denial> {
-    match records.load::<T>(key_record(id))? {
-        Some(found) if found.version > records.revision() => {
+    match txn.load::<T>(key_record(id))? {
+        Some(found) if found.version > txn.revision() => {
             Err(Denial::internal("a record of a key is newer than the store"))
         }
         found => Ok(found),

@@ -7,18 +7,18 @@ use keycore_backup::Recipient;
 
 /// How backups are made, from the daemon's configuration.
 pub struct BackupPlan {
-    /// Where they are written.
-    pub place: Box<dyn BackupPlace>,
+    /// The directory that backups are written to.
+    pub place: Box<dyn BackupStorage>,
     /// The recipients that they are encrypted to; at least one.
     pub recipients: Vec<Recipient>,
-    /// How often a backup is made automatically; `None` for never.
+    /// The interval between scheduled backups; `None` disables them.
     pub every: Option<Duration>,
-    /// How many backups of this cluster are kept; the newest always is.
+    /// The number of this cluster's backups to retain. The newest is always retained.
     pub keep: usize,
 }
 
 /// A directory of backups, shared by the replicas of a machine.
-pub trait BackupPlace: Send + Sync {
+pub trait BackupStorage: Send + Sync {
     /// Creates a file that has no name yet and that only this user can read.
     ///
     /// # Errors
@@ -33,14 +33,14 @@ pub trait BackupPlace: Send + Sync {
     /// Any I/O error.
     fn names(&self) -> io::Result<Vec<String>>;
 
-    /// Opens a file that [`BackupPlace::names`] listed, and returns its length too.
+    /// Opens a file that [`BackupStorage::names`] listed, and returns its length too.
     ///
     /// # Errors
     ///
     /// Any I/O error.
     fn open(&self, name: &str) -> io::Result<(Box<dyn Read>, u64)>;
 
-    /// Deletes a file that [`BackupPlace::names`] listed.
+    /// Deletes a file that [`BackupStorage::names`] listed.
     ///
     /// # Errors
     ///

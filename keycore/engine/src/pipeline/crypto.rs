@@ -9,7 +9,7 @@ use keycore_wire::{
     Signer, VerifyData,
 };
 
-use super::record::AuditFacts;
+use super::record::AuditData;
 use super::signing::MAX_INLINE_MESSAGE;
 use super::{Context, Executor, OperationOutcome};
 use crate::approval::key::KeyApproval;
@@ -31,10 +31,10 @@ pub(super) fn sign(
     context: &Context<'_>,
     permission: &Permission,
     request: &SignData<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT)?;
-    let Some(key) = context.use_key(permission, request.key, Attribute::Sign, facts)? else {
+    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Sign, audit)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     if context.must_defer(&key, key.is_slow(), request.data) {
@@ -54,14 +54,15 @@ pub(super) fn verify(
     context: &Context<'_>,
     permission: &Permission,
     request: &VerifyData<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let VerifyData { mechanism, prehashed, data, signature, .. } = *request;
     check_length(data, MAX_CRYPTO_INPUT)?;
     check_length(signature, MAX_CRYPTO_INPUT)?;
     let key = match request.signer {
         Signer::Key(id) => {
-            let Some(key) = context.use_key(permission, id, Attribute::Verify, facts)? else {
+            let Some(key) = context.key_with_usage(permission, id, Attribute::Verify, audit)?
+            else {
                 return Ok(OperationOutcome::Deferred(Cost::Lookup));
             };
             Some(key)
@@ -99,10 +100,11 @@ pub(super) fn encrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &Encrypt<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT)?;
-    let Some(key) = context.use_key(permission, request.key, Attribute::Encrypt, facts)? else {
+    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Encrypt, audit)?
+    else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     require_pkcs1(&key, request.mechanism)?;
@@ -123,10 +125,11 @@ pub(super) fn decrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &Decrypt<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     check_length(request.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
-    let Some(key) = context.use_key(permission, request.key, Attribute::Decrypt, facts)? else {
+    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Decrypt, audit)?
+    else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     require_pkcs1(&key, request.mechanism)?;
@@ -148,13 +151,14 @@ pub(super) fn data_key(
     context: &Context<'_>,
     permission: &Permission,
     request: &GenerateDataKey<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &GenerateDataKey { aad, length, with_plaintext, .. } = request;
     if !(1..=MAX_DATA_KEY).contains(&length) {
         return Err(Denial::malformed(format!("a data key has 1 to {MAX_DATA_KEY} bytes")));
     }
-    let Some(key) = context.use_key(permission, request.key, Attribute::Encrypt, facts)? else {
+    let Some(key) = context.key_with_usage(permission, request.key, Attribute::Encrypt, audit)?
+    else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     let gcm = CipherMechanism::AesGcm { aad };
@@ -175,17 +179,21 @@ pub(super) fn re_encrypt(
     context: &Context<'_>,
     permission: &Permission,
     request: &ReEncrypt<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let from = &request.from;
     let query = context.query;
     check_length(from.data, MAX_CRYPTO_INPUT + MAX_EXPANSION)?;
-    let Some(old) = context.use_key(permission, from.key, Attribute::Decrypt, facts)? else {
+    let Some(old) = context.key_with_usage(permission, from.key, Attribute::Decrypt, audit)? else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
     // The record's subject is the first key, so a refusal has to say if it is about the second.
-    let new =
-        context.use_key(permission, request.to, Attribute::Encrypt, &mut AuditFacts::default());
+    let new = context.key_with_usage(
+        permission,
+        request.to,
+        Attribute::Encrypt,
+        &mut AuditData::default(),
+    );
     let new = new.map_err(|denial| {
         let detail = format!("encrypting with id:{}: {}", request.to, denial.refusal);
         let reason = format!("{detail} {}", denial.reason).trim_end().to_owned();
@@ -244,19 +252,19 @@ pub(super) fn random(engine: &Engine, request: Random) -> Result<RandomBytes, De
 
 impl Context<'_> {
     /// Returns the key, if it has the attribute `usage`. Returns `None` if a worker has to load it.
-    pub(super) fn use_key(
+    pub(super) fn key_with_usage(
         &self,
         permission: &Permission,
         id: KeyId,
         usage: Attribute,
-        facts: &mut AuditFacts,
+        audit: &mut AuditData,
     ) -> Result<Option<Arc<LoadedKey>>, Denial> {
         let cached = self.engine.cached_by_id(permission.actor()?, id);
-        let Some(key) = self.key(cached, permission, &KeySelector::Id(id))? else {
+        let Some(key) = self.get_or_load_key(cached, permission, &KeySelector::Id(id))? else {
             return Ok(None);
         };
-        facts.key = Some(id);
-        facts.label = Some(key.info.label.to_string());
+        audit.key = Some(id);
+        audit.label = Some(key.info.label.to_string());
         attributes::require(&key.info, usage)?;
         Ok(Some(key))
     }

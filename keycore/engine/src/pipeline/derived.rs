@@ -9,7 +9,7 @@ use keycore_wire::{
 
 use super::Context;
 use super::crypto::with_predecessor_hint;
-use super::record::AuditFacts;
+use super::record::AuditData;
 use crate::approval::key::KeyApproval;
 use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::mechanism;
@@ -57,7 +57,7 @@ pub(super) fn derive(
     let material = Material::Secret(SecretKey::new(request.algorithm, Secret::from(bytes))?);
     let new = NewKey {
         permission,
-        made_by: request.idempotency_key,
+        created_by: request.idempotency_key,
         attributes,
         template: &request.template,
         approval: Some((&approval, context.query)),
@@ -70,11 +70,11 @@ pub(super) fn wrap(
     context: &Context<'_>,
     permission: &Permission,
     request: &WrapKey,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<WrappedKey, Denial> {
     let wrapping_key = context.load_key(permission, request.wrapping, Attribute::Wrap)?;
     let key = context.load_key(permission, request.key, Attribute::Extractable)?;
-    facts.label = Some(key.info.label.to_string());
+    audit.label = Some(key.info.label.to_string());
     if key.info.owner != permission.actor()? {
         return Err(Denial::new(RefusalCode::PermissionDenied, "only a key's owner can wrap it"));
     }
@@ -132,7 +132,7 @@ pub(super) fn unwrap(
     })?;
     let new = NewKey {
         permission,
-        made_by: request.idempotency_key,
+        created_by: request.idempotency_key,
         attributes: wrapping::attributes_of_unwrapped(
             &unwrapping.info,
             material.algorithm(),
@@ -150,14 +150,15 @@ pub(super) fn unwrap(
 fn find_earlier_result(
     context: &Context<'_>,
     permission: &Permission,
-    made_by: IdempotencyKey,
+    created_by: IdempotencyKey,
     template: &KeyTemplate,
     denial: Denial,
 ) -> Result<KeyInfo, Denial> {
     if denial.refusal.code != RefusalCode::QuorumRequired {
         return Err(denial);
     }
-    keys::find_created_with_approvals(context.engine, permission, made_by, template)?.ok_or(denial)
+    keys::find_created_with_approvals(context.engine, permission, created_by, template)?
+        .ok_or(denial)
 }
 
 impl Context<'_> {
@@ -183,7 +184,7 @@ impl Context<'_> {
         id: KeyId,
         attribute: Attribute,
     ) -> Result<Arc<LoadedKey>, Denial> {
-        self.use_key(permission, id, attribute, &mut AuditFacts::default())?
+        self.key_with_usage(permission, id, attribute, &mut AuditData::default())?
             .ok_or_else(|| Denial::internal("a key operation ran on the event loop"))
     }
 }

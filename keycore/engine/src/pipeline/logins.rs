@@ -6,7 +6,7 @@ use keycore_wire::{
     VERSION,
 };
 
-use super::record::AuditFacts;
+use super::record::AuditData;
 use super::{Context, Executor, OperationOutcome};
 use crate::denial::Denial;
 use crate::policy::Permission;
@@ -47,11 +47,11 @@ pub(super) fn log_in(
     context: &Context<'_>,
     permission: &Permission,
     request: &Login,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let session = login::log_in(engine, permission, request, caller.peer, now)?;
-    begin_session(context, session, facts)
+    begin_session(context, session, audit)
 }
 
 /// Logs in by the uid of the client's process.
@@ -59,11 +59,11 @@ pub(super) fn log_in_peer(
     context: &Context<'_>,
     permission: &Permission,
     request: &PeerLogin,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let session = login::log_in_peer(engine, permission, request, caller.peer, now)?;
-    begin_session(context, session, facts)
+    begin_session(context, session, audit)
 }
 
 /// Logs in with a signed challenge.
@@ -71,12 +71,12 @@ pub(super) fn log_in_signed(
     context: &Context<'_>,
     permission: &Permission,
     request: &SignedLogin,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let (session, name) = second_factor::log_in(engine, permission, request, caller.peer, now)?;
-    facts.name = Some(name.into());
-    begin_session(context, session, facts)
+    audit.name = Some(name.into());
+    begin_session(context, session, audit)
 }
 
 /// Logs in with a token. A new token is valid on all replicas immediately, so this replica fetches
@@ -84,7 +84,7 @@ pub(super) fn log_in_signed(
 pub(super) fn resume(
     context: &Context<'_>,
     resume: &Resume,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, now, executor, .. } = context;
     if resume.token.0.expose().len() > MAX_SESSION_TOKEN {
@@ -92,7 +92,7 @@ pub(super) fn resume(
             "a session token has at most {MAX_SESSION_TOKEN} bytes"
         )));
     }
-    let keys = match (engine.sealing(), executor) {
+    let keys = match (engine.sealing_keys(), executor) {
         (Ok(keys), _) => keys,
         (Err(_), Executor::EventLoop(..)) => return Ok(OperationOutcome::Deferred(Cost::Lookup)),
         (Err(uninitialized), Executor::Worker) => return Err(uninitialized),
@@ -118,9 +118,9 @@ pub(super) fn resume(
             if session.may_be_newer_than(&engine.snapshot()) {
                 fetched?;
             }
-            begin_session(context, session, facts)
+            begin_session(context, session, audit)
         }
-        _ => begin_session(context, session, facts),
+        _ => begin_session(context, session, audit),
     }
 }
 
@@ -128,18 +128,18 @@ pub(super) fn resume(
 fn begin_session(
     context: &Context<'_>,
     session: Session,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let &Context { engine, caller, now, .. } = context;
     let (principal, registration) = {
         let snapshot = engine.snapshot();
         let checked = session.check(&snapshot, now);
         if checked.is_err() && session.check_ignoring_idle(&snapshot, now).is_ok() {
-            facts.idle_session = Some(session);
+            audit.idle_session = Some(session);
         }
         let (principal, name) = checked?;
-        facts.user = Some(session.user);
-        facts.name = Some(name);
+        audit.user = Some(session.user);
+        audit.name = Some(name);
         let max = engine.options.max_user_sessions;
         (
             principal,
@@ -156,7 +156,7 @@ fn begin_session(
     let grant = SessionGrant {
         user: session.user,
         role: principal.role,
-        token: session.token(engine.sealing()?)?,
+        token: session.token(engine.sealing_keys()?)?,
         expires_at: session.expires_at,
         lifetime_secs: session.seconds_left(now),
     };
@@ -181,10 +181,10 @@ pub(super) fn end_session(
     context: &Context<'_>,
     permission: &Permission,
     request: SessionEnd,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     let (session, name) = sessions::end(context.engine, permission, request, context.now)?;
-    facts.note = name.map(|name| format!("of {name}")).unwrap_or_default();
+    audit.note = name.map(|name| format!("of {name}")).unwrap_or_default();
     Ok(OperationOutcome::Replied(Reply::Done(Done), SessionChange::End(session.id)))
 }
 

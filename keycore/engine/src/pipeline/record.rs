@@ -21,7 +21,7 @@ use crate::state::Engine;
 
 /// Data for a request's audit record, collected while the request is handled.
 #[derive(Default)]
-pub(super) struct AuditFacts {
+pub(super) struct AuditData {
     pub(super) user: Option<UserId>,
     pub(super) name: Option<Arc<UserName>>,
     pub(super) key: Option<KeyId>,
@@ -33,10 +33,10 @@ pub(super) struct AuditFacts {
     /// log out of it.
     pub(super) idle_session: Option<Session>,
     /// Whether the start of the change was logged. If so, its outcome must be logged too.
-    pub(super) announced: bool,
+    pub(super) intent_recorded: bool,
 }
 
-impl AuditFacts {
+impl AuditData {
     /// Finds the user who sent the request. Returns `None` without a login, and an error if the
     /// session ended.
     pub(super) fn identify_user(
@@ -99,20 +99,20 @@ impl AuditFacts {
 
 /// Logs that a change is about to be made, and syncs the record to disk. A second record holds the
 /// outcome; if it is missing, the engine was killed in between. Requests that can't change anything
-/// are not announced, so that they can't be used to fill the disk.
-pub(super) fn announce(
+/// get no such record, so that they can't be used to fill the disk.
+pub(super) fn record_intent(
     engine: &Engine,
     request: &Request<'_>,
     caller: &Caller,
     now: Now,
     executor: &Executor<'_>,
     permission: &Permission,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<(), Denial> {
     if matches!(executor, Executor::EventLoop(..)) || request.row().recorded != Recorded::Twice {
         return Ok(());
     }
-    let rule = request.action(facts.name.as_deref()).rule();
+    let rule = request.action(audit.name.as_deref()).rule();
     let may_change = match request {
         Request::BackupEnd(_) | Request::BackupEndBy(_) => {
             backup::is_restoring(engine, caller.connection)
@@ -128,15 +128,15 @@ pub(super) fn announce(
     if !may_change {
         return Ok(());
     }
-    let about = request.about(None);
-    let details = about.details.print(sha256);
-    let mut announced = false;
+    let description = request.about(None);
+    let details = description.details.print(sha256);
+    let mut intent_recorded = false;
     let entry = Entry {
         outcome: Outcome::Begun,
-        ..build_entry(request, about.target, caller, now, facts, None, &details)
+        ..build_entry(request, description.target, caller, now, audit, None, &details)
     };
-    let written = engine.audit.announce(&entry, &mut announced);
-    facts.announced = announced;
+    let written = engine.audit.record_intent(&entry, &mut intent_recorded);
+    audit.intent_recorded = intent_recorded;
     written
 }
 
@@ -148,22 +148,22 @@ pub(super) fn audit(
     caller: &Caller,
     now: Now,
     executor: &mut Executor<'_>,
-    facts: &AuditFacts,
-    decided: Result<&Reply, &Denial>,
+    audit: &AuditData,
+    result: Result<&Reply, &Denial>,
 ) -> Result<(), Denial> {
     let recorded = request.row().recorded;
-    let (about, refusal, details) = match decided {
+    let (description, refusal, details) = match result {
         Ok(_) if recorded == Recorded::Never => return Ok(()),
         Ok(reply) => {
-            let about = request.about(Some(reply));
-            let details = facts.details(&about.details);
-            (about, None, details)
+            let description = request.about(Some(reply));
+            let details = audit.details(&description.details);
+            (description, None, details)
         }
         Err(denial) => {
             let refusal = &denial.refusal;
             let reason = if denial.reason.is_empty() { &*refusal.detail } else { &*denial.reason };
             let mut details = Cow::Borrowed(reason);
-            if ConnectionThrottle::applies_to(refusal.code) && !facts.announced {
+            if ConnectionThrottle::applies_to(refusal.code) && !audit.intent_recorded {
                 let admitted = match executor {
                     Executor::EventLoop(throttle, _) => throttle.count(now),
                     Executor::Worker => Some(0),
@@ -176,10 +176,10 @@ pub(super) fn audit(
             (request.about(None), Some(refusal), details)
         }
     };
-    let details = in_context(request, facts, details);
-    let entry = build_entry(request, about.target, caller, now, facts, refusal, &details);
-    if facts.announced {
-        engine.audit.conclude(&entry)
+    let details = in_context(request, audit, details);
+    let entry = build_entry(request, description.target, caller, now, audit, refusal, &details);
+    if audit.intent_recorded {
+        engine.audit.record_outcome(&entry)
     } else if matches!(executor, Executor::Worker) && is_management(recorded) {
         engine.audit.append_and_sync(&entry)
     } else {
@@ -188,15 +188,11 @@ pub(super) fn audit(
 }
 
 /// Puts the request's context before the details, if the operation has one.
-fn in_context<'a>(
-    request: &Request<'_>,
-    facts: &AuditFacts,
-    details: Cow<'a, str>,
-) -> Cow<'a, str> {
+fn in_context<'a>(request: &Request<'_>, audit: &AuditData, details: Cow<'a, str>) -> Cow<'a, str> {
     let Some(context) = request.context() else { return details };
     Cow::Owned(match request {
         // A peer that has never logged in must not name a principal in the log.
-        _ if facts.user.is_none() => detail_in_context(&AuditContext::default(), "", &details),
+        _ if audit.user.is_none() => detail_in_context(&AuditContext::default(), "", &details),
         Request::RecordEvent(event) => detail_in_context(context, event.error, &details),
         _ => detail_in_context(context, "", &details),
     })
@@ -207,16 +203,16 @@ fn build_entry<'a>(
     target: Target<'a>,
     caller: &Caller,
     now: Now,
-    facts: &'a AuditFacts,
+    audit: &'a AuditData,
     refusal: Option<&Refusal>,
     details: &'a str,
 ) -> Entry<'a> {
     let row = request.row();
     Entry {
-        user: audit_user(target, facts),
+        user: audit_user(target, audit),
         command: if is_management(row.recorded) { Command::Management } else { Command::Data },
         opcode: row.opcode,
-        subject: audit_subject(target, facts),
+        subject: audit_subject(target, audit),
         ..audit_writer::entry(row.name, caller, now, refusal, details)
     }
 }
@@ -233,29 +229,29 @@ pub(crate) fn throttled_detail(detail: &str, unrecorded: u64) -> String {
     }
 }
 
-fn audit_user<'a>(target: Target<'a>, facts: &'a AuditFacts) -> Option<User<'a>> {
-    match (target, &facts.name) {
-        (Target::Login(name), _) => Some(User { id: facts.user, name: name.as_str() }),
-        (_, Some(name)) => Some(User { id: facts.user, name: name.as_str() }),
+fn audit_user<'a>(target: Target<'a>, audit: &'a AuditData) -> Option<User<'a>> {
+    match (target, &audit.name) {
+        (Target::Login(name), _) => Some(User { id: audit.user, name: name.as_str() }),
+        (_, Some(name)) => Some(User { id: audit.user, name: name.as_str() }),
         // If the session ended, its user may be deleted and have no name any more.
-        (_, None) => facts.user.map(|id| User { id: Some(id), name: "" }),
+        (_, None) => audit.user.map(|id| User { id: Some(id), name: "" }),
     }
 }
 
-/// Returns the subject of a record: the request's target, completed from `facts`. If the request
+/// Returns the subject of a record: the request's target, completed from `audit`. If the request
 /// names a key by its id, that key is the subject, whichever other keys were looked up.
-fn audit_subject<'a>(target: Target<'a>, facts: &'a AuditFacts) -> Subject<'a> {
+fn audit_subject<'a>(target: Target<'a>, audit: &'a AuditData) -> Subject<'a> {
     match target {
         Target::Nothing => Subject::None,
         Target::Asker => {
-            facts.name.as_ref().map_or(Subject::None, |name| Subject::User(name.as_str()))
+            audit.name.as_ref().map_or(Subject::None, |name| Subject::User(name.as_str()))
         }
         Target::User(name) | Target::Login(name) => Subject::User(name.as_str()),
         Target::Key { id, label } => {
-            Subject::Key { id: id.or(facts.key), label: facts.label.as_deref().unwrap_or(label) }
+            Subject::Key { id: id.or(audit.key), label: audit.label.as_deref().unwrap_or(label) }
         }
         Target::Signature { key, spki, site, scheme, message } => Subject::Signature {
-            key: key.or(facts.key),
+            key: key.or(audit.key),
             spki,
             site,
             scheme,

@@ -7,7 +7,7 @@ use keycore_wire::{
     TimedSignature, TlsSign,
 };
 
-use super::record::AuditFacts;
+use super::record::AuditData;
 use super::{Context, Executor, OperationOutcome, PipelineOutcome};
 use crate::approval::key::{KeyApproval, needs_approval};
 use crate::crypto::material::Material;
@@ -28,7 +28,7 @@ pub(super) fn tls_sign(
     context: &Context<'_>,
     permission: &Permission,
     request: &TlsSign<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     if request.message.len() > MAX_TLS_MESSAGE || request.site.len() > MAX_SITE {
         return Err(Denial::malformed(format!(
@@ -36,16 +36,18 @@ pub(super) fn tls_sign(
         )));
     }
     let cached = context.engine.cached_by_spki(permission.actor()?, request.key);
-    let Some(key) = context.key(cached, permission, &KeySelector::SpkiSha256(request.key))? else {
+    let Some(key) =
+        context.get_or_load_key(cached, permission, &KeySelector::SpkiSha256(request.key))?
+    else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
-    facts.key = Some(key.info.id);
+    audit.key = Some(key.info.id);
     let signable = Signable::handshake(&key, request.scheme, request.message)?;
     context.sign(permission, &key, &signable)
 }
 
 impl PipelineOutcome {
-    /// Turns a signature into one with fields for the times. The caller fills them in, because the
+    /// Converts a signature reply to one with timing fields. The caller fills them in, because the
     /// engine has no clock.
     pub(super) fn add_timing_fields(&mut self) {
         if let Self::Finished(Finished { result: Ok(reply), .. }) = self
@@ -62,7 +64,7 @@ pub(super) fn sign_message(
     context: &Context<'_>,
     permission: &Permission,
     request: &Sign<'_>,
-    facts: &mut AuditFacts,
+    audit: &mut AuditData,
 ) -> Result<OperationOutcome, Denial> {
     if request.message.len() > MAX_SIGN_MESSAGE {
         return Err(Denial::malformed(format!(
@@ -70,10 +72,11 @@ pub(super) fn sign_message(
         )));
     }
     let cached = context.engine.cached_by_id(permission.actor()?, request.key);
-    let Some(key) = context.key(cached, permission, &KeySelector::Id(request.key))? else {
+    let Some(key) = context.get_or_load_key(cached, permission, &KeySelector::Id(request.key))?
+    else {
         return Ok(OperationOutcome::Deferred(Cost::Lookup));
     };
-    facts.key = Some(key.info.id);
+    audit.key = Some(key.info.id);
     let signable = Signable::message(&key, request.scheme, request.message)?;
     context.sign(permission, &key, &signable)
 }
@@ -81,7 +84,7 @@ pub(super) fn sign_message(
 impl Context<'_> {
     /// Returns the key from the cache or, on a worker, from the store. Returns `None` if a worker
     /// has to load it.
-    pub(super) fn key(
+    pub(super) fn get_or_load_key(
         &self,
         cached: Option<Arc<LoadedKey>>,
         permission: &Permission,

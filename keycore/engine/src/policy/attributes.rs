@@ -2,7 +2,7 @@
 //!
 //! Three rules prevent the known attacks on PKCS#11 (Clulow 2003; Bortolozzo, Centenaro, Focardi
 //! and Steel 2010, "Tookan"). *One purpose per key*: a key that unwraps does not decrypt, so a
-//! wrapped key can't be decrypted to plain text. *One direction*: an attribute that was given up
+//! wrapped key can't be decrypted to plain text. *One direction*: an attribute that was cleared
 //! can't be set again, so a key can't have several purposes one after the other. *No second handle
 //! with more usages*: keys that wrap, unwrap or derive are not extractable, so none of them can be
 //! unwrapped again as a key that decrypts; and an unwrapped key does none of the three.
@@ -29,16 +29,16 @@ pub(crate) enum Origin {
 
 /// How an attribute may change after the key was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Change {
-    /// Never.
+pub(crate) enum Mutability {
+    /// Immutable.
     Never,
-    /// From off to on.
+    /// Can be set, but not cleared.
     On,
-    /// From on to off.
+    /// Can be cleared, but not set.
     Off,
-    /// Both ways.
+    /// Can be set and cleared.
     Both,
-    /// Both ways, by an admin.
+    /// Can be set and cleared, but only by an admin.
     Admin,
 }
 
@@ -46,16 +46,16 @@ pub(crate) enum Change {
 pub(crate) struct AttributeRule {
     pub(crate) attribute: Attribute,
     /// Whether the user sets it when creating the key.
-    pub(crate) chosen: bool,
-    pub(crate) change: Change,
+    pub(crate) user_settable: bool,
+    pub(crate) change: Mutability,
 }
 
 macro_rules! attribute_rules {
-    ($($attribute:ident $chosen:ident $change:ident;)*) => {
+    ($($attribute:ident $user_settable:ident $change:ident;)*) => {
         pub(crate) const ATTRIBUTE_RULES: &[AttributeRule] = &[$(AttributeRule {
             attribute: Attribute::$attribute,
-            chosen: attribute_rules!(@ $chosen),
-            change: Change::$change,
+            user_settable: attribute_rules!(@ $user_settable),
+            change: Mutability::$change,
         }),*];
     };
     (@ yes) => { true };
@@ -140,7 +140,7 @@ pub(crate) fn for_new_key(
 ) -> Result<Attributes, Denial> {
     let requested = template.attributes;
     if let Some(rule) =
-        ATTRIBUTE_RULES.iter().find(|rule| !rule.chosen && requested.has(rule.attribute))
+        ATTRIBUTE_RULES.iter().find(|rule| !rule.user_settable && requested.has(rule.attribute))
     {
         return Err(invalid(format!("{} can't be set in a template", rule.attribute)));
     }
@@ -155,11 +155,11 @@ pub(crate) fn for_new_key(
         return Err(invalid("a key with a wrap or unwrap template must allow wrap or unwrap"));
     }
     if let Some(template) = template.unwrap_template {
-        let chosen = |attribute| {
-            ATTRIBUTE_RULES.iter().any(|rule| rule.attribute == attribute && rule.chosen)
+        let user_settable = |attribute| {
+            ATTRIBUTE_RULES.iter().any(|rule| rule.attribute == attribute && rule.user_settable)
         };
         if let Some(fixed) =
-            template.on.with(template.off).iter().find(|attribute| !chosen(*attribute))
+            template.on.with(template.off).iter().find(|attribute| !user_settable(*attribute))
         {
             return Err(invalid(format!("an unwrap template can't set {fixed}")));
         }
@@ -222,12 +222,12 @@ pub(crate) fn check_change(
     by_admin: bool,
 ) -> Result<(), Denial> {
     let rule = ATTRIBUTE_RULES.iter().find(|rule| rule.attribute == attribute);
-    let allowed = match rule.map_or(Change::Never, |rule| rule.change) {
-        Change::Never => false,
-        Change::On => !by_admin && (on || !current.has(attribute)),
-        Change::Off => !by_admin && (!on || current.has(attribute)),
-        Change::Both => !by_admin,
-        Change::Admin => by_admin,
+    let allowed = match rule.map_or(Mutability::Never, |rule| rule.change) {
+        Mutability::Never => false,
+        Mutability::On => !by_admin && (on || !current.has(attribute)),
+        Mutability::Off => !by_admin && (!on || current.has(attribute)),
+        Mutability::Both => !by_admin,
+        Mutability::Admin => by_admin,
     };
     let actor = if by_admin { "an admin" } else { "its owner" };
     let state = if on { "on" } else { "off" };

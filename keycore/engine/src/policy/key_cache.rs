@@ -68,7 +68,7 @@ impl LoadedKey {
     }
 
     /// Returns the pairs of user and public key under which the key is indexed.
-    fn names(&self) -> impl Iterator<Item = (UserId, SpkiSha256)> {
+    fn spki_entries(&self) -> impl Iterator<Item = (UserId, SpkiSha256)> {
         let users = core::iter::once(self.info.owner).chain(self.shares.iter().copied());
         self.info
             .spki_sha256
@@ -77,21 +77,21 @@ impl LoadedKey {
     }
 }
 
-/// The cache. When it is full, the least recently used key is removed. Keys are found by id, or by
-/// user and public key, which is how handshake requests identify them.
+/// An LRU cache of decrypted keys. Keys are found by id, or by user and public key, which is how
+/// handshake requests identify them.
 pub(crate) struct KeyCache {
     keys: LruCache<KeyId, Arc<LoadedKey>>,
-    names: HashMap<(UserId, SpkiSha256), KeyId>,
+    spki_entries: HashMap<(UserId, SpkiSha256), KeyId>,
     epoch: u64,
 }
 
 impl KeyCache {
     pub(crate) fn new(capacity: NonZeroUsize) -> Self {
-        Self { keys: LruCache::new(capacity), names: HashMap::new(), epoch: 0 }
+        Self { keys: LruCache::new(capacity), spki_entries: HashMap::new(), epoch: 0 }
     }
 
     pub(crate) fn by_spki(&mut self, user: UserId, spki: SpkiSha256) -> Option<Arc<LoadedKey>> {
-        let id = self.names.get(&(user, spki))?;
+        let id = self.spki_entries.get(&(user, spki))?;
         self.keys.get(id).map(Arc::clone)
     }
 
@@ -113,11 +113,11 @@ impl KeyCache {
             return false;
         }
         let id = key.info.id;
-        let names: Vec<_> = key.names().collect();
+        let spki_entries: Vec<_> = key.spki_entries().collect();
         if let Some((_, evicted)) = self.keys.push(id, key) {
-            self.forget_names(&evicted);
+            self.remove_spki_entries(&evicted);
         }
-        self.names.extend(names.into_iter().map(|name| (name, id)));
+        self.spki_entries.extend(spki_entries.into_iter().map(|name| (name, id)));
         true
     }
 
@@ -125,7 +125,7 @@ impl KeyCache {
     pub(crate) fn evict(&mut self, id: KeyId) {
         self.epoch += 1;
         if let Some(key) = self.keys.pop(&id) {
-            self.forget_names(&key);
+            self.remove_spki_entries(&key);
         }
     }
 
@@ -133,13 +133,13 @@ impl KeyCache {
     pub(crate) fn clear(&mut self) {
         self.epoch += 1;
         self.keys.clear();
-        self.names.clear();
+        self.spki_entries.clear();
     }
 
-    fn forget_names(&mut self, key: &LoadedKey) {
-        for name in key.names() {
-            if self.names.get(&name) == Some(&key.info.id) {
-                self.names.remove(&name);
+    fn remove_spki_entries(&mut self, key: &LoadedKey) {
+        for name in key.spki_entries() {
+            if self.spki_entries.get(&name) == Some(&key.info.id) {
+                self.spki_entries.remove(&name);
             }
         }
     }

@@ -137,8 +137,8 @@ impl Permission {
     /// Consumes the approvals, in the transaction that executes the operation. Checks them again:
     /// since the permission was granted they may have been used or withdrawn, or the threshold may
     /// have been raised.
-    pub(crate) fn consume(&self, records: &mut Transaction<'_>) -> Result<(), Denial> {
-        self.approval.as_ref().map_or(Ok(()), |approval| approval.consume(records))
+    pub(crate) fn consume(&self, txn: &mut Transaction<'_>) -> Result<(), Denial> {
+        self.approval.as_ref().map_or(Ok(()), |approval| approval.consume(txn))
     }
 
     /// Returns the approvers of the operation, for the audit log.

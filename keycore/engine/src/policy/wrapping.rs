@@ -14,7 +14,7 @@ use crate::policy::attributes::{self, Origin};
 /// Usages that neither an unwrapped nor a derived key can have.
 const FORBIDDEN_USAGES: Attributes = Attributes::WRAP.with(Attributes::DERIVE);
 
-/// Checks that `wrapping` may wrap `target`. The user may use both.
+/// Checks that `wrapping` may wrap `target`. The caller has checked that the user may use both.
 ///
 /// # Errors
 ///
@@ -70,10 +70,15 @@ pub(crate) fn attributes_of_unwrapped(
         Attribute::Modifiable,
         template.off.has_any(Attributes::of(&[Attribute::Token, Attribute::Modifiable])),
     );
-    let given = requested.attributes.with(template.on).without(off);
+    let effective = requested.attributes.with(template.on).without(off);
     let trusted = unwrapping.attributes.has(Attribute::Trusted);
-    let protected = trusted || given.has(Attribute::WrapWithTrusted);
-    finalize_attributes(algorithm, requested, given.set(Attribute::WrapWithTrusted, protected), rsa)
+    let protected = trusted || effective.has(Attribute::WrapWithTrusted);
+    finalize_attributes(
+        algorithm,
+        requested,
+        effective.set(Attribute::WrapWithTrusted, protected),
+        rsa,
+    )
 }
 
 /// Returns the attributes of a key that is derived from `base`, for the template `requested`. It is

@@ -40,8 +40,8 @@ pub(super) fn propose(
     let now = query.now;
     let proposer = permission.actor()?;
     let service = service_of(operation).ok_or_else(not_needed)?;
-    engine.transact(|records| {
-        match keys_needing_approval(records, permission, operation, service)?.is_empty() {
+    engine.transact(|txn| {
+        match keys_needing_approval(txn, permission, operation, service)?.is_empty() {
             true => Err(not_needed()),
             false => Ok(()),
         }
@@ -49,24 +49,24 @@ pub(super) fn propose(
     dry_run(operation)?;
     let description = approval_text(operation);
     let digest = sha256(description.as_bytes());
-    engine.transact(|records| {
-        user_index::check_exists(records, proposer)?;
-        let protected_keys = keys_needing_approval(records, permission, operation, service)?;
+    engine.transact(|txn| {
+        user_index::check_exists(txn, proposer)?;
+        let protected_keys = keys_needing_approval(txn, permission, operation, service)?;
         if protected_keys.is_empty() {
             return Err(not_needed());
         }
-        let settings = settings(records)?;
-        let tag = operation_tag(records.keys(), session, &digest);
-        let clock = engine.clock.assess(now, records);
-        let valid = prune(records, clock, now)?;
+        let settings = settings(txn)?;
+        let tag = operation_tag(txn.keys(), session, &digest);
+        let clock = engine.clock.assess(now, txn);
+        let valid = prune(txn, clock, now)?;
         if let Some(stored) =
-            records.find(&tag, |found: &KeyProposal| found.proposal.operation == digest)?
+            txn.find(&tag, |found: &KeyProposal| found.proposal.operation == digest)?
         {
             if valid.iter().any(|(id, _)| *id == stored.id) {
-                return token(records, stored.id, &stored.content, &settings);
+                return token(txn, stored.id, &stored.content, &settings);
             }
             if !clock.is_trusted_for(stored.version) {
-                records.delete::<KeyProposal>(stored.id, stored.version);
+                txn.delete::<KeyProposal>(stored.id, stored.version);
             }
         } else {
             let own = valid.iter().filter(|(_, user)| *user == proposer).count();
@@ -82,61 +82,61 @@ pub(super) fn propose(
         });
         let needs = needs.collect::<String>();
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, proposal) = new.write(records, &settings, &(needs + &description))?;
+        let (id, proposal) = new.write(txn, &settings, &(needs + &description))?;
         let stored =
             KeyProposal { keys: protected_keys.iter().map(|key| key.id).collect(), proposal };
-        let group = proposer_group(records.keys(), proposer);
-        records.put(id, None, &stored, vec![tag], Some(group))?;
-        token(records, id, &stored, &settings)
+        let group = proposer_group(txn.keys(), proposer);
+        txn.put(id, None, &stored, vec![tag], Some(group))?;
+        token(txn, id, &stored, &settings)
     })
 }
 
 /// Checks that a proposal is valid, and about a key that the user may use.
 pub(super) fn check(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
     stored: &KeyProposal,
     now: Now,
 ) -> Result<(), Denial> {
-    check_key_user(records, user, stored)?;
-    check_still_valid(records, &stored.proposal, now)
+    check_key_user(txn, user, stored)?;
+    check_still_valid(txn, &stored.proposal, now)
 }
 
 /// Adds the signature of an approver, who must be a user of one of the keys.
 pub(super) fn approve(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     mut found: PlainRecord<KeyProposal>,
     approver: &PlainRecord<User>,
     signature: &[u8],
 ) -> Result<QuorumToken, Denial> {
-    let settings = settings(records)?;
+    let settings = settings(txn)?;
     let id = UserId(approver.id.0);
-    if !is_key_user(records, id, &found.content)? {
+    if !is_key_user(txn, id, &found.content)? {
         let detail = "only the key's owner and the users it is shared with may approve operations \
                       on it";
         return Err(Denial::new(RefusalCode::PermissionDenied, detail));
     }
     let proposal = &mut found.content.proposal;
     super::add_signature(proposal, approver, Role::CryptoUser, signature, &settings)?;
-    let tag = super::tag_of(records.keys(), proposal);
-    let group = proposer_group(records.keys(), proposal.proposer);
-    records.put(found.id, Some(found.version), &found.content, vec![tag], Some(group))?;
-    token(records, found.id, &found.content, &settings)
+    let tag = super::tag_of(txn.keys(), proposal);
+    let group = proposer_group(txn.keys(), proposal.proposer);
+    txn.put(found.id, Some(found.version), &found.content, vec![tag], Some(group))?;
+    token(txn, found.id, &found.content, &settings)
 }
 
 /// Returns the valid proposals about keys that `user` may use.
 pub(super) fn list(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
     now: Now,
 ) -> Result<Vec<QuorumToken>, Denial> {
-    let settings = settings(records)?;
+    let settings = settings(txn)?;
     let mut tokens = Vec::new();
-    for found in records.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
-        if check_still_valid(records, &found.content.proposal, now).is_ok()
-            && is_key_user(records, user, &found.content)?
+    for found in txn.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
+        if check_still_valid(txn, &found.content.proposal, now).is_ok()
+            && is_key_user(txn, user, &found.content)?
         {
-            tokens.push(token(records, found.id, &found.content, &settings)?);
+            tokens.push(token(txn, found.id, &found.content, &settings)?);
         }
     }
     Ok(tokens)
@@ -145,7 +145,7 @@ pub(super) fn list(
 /// Returns the keys of an operation that require approvals. Refuses keys that the proposer may not
 /// use, or not manage, as the operation itself would.
 fn keys_needing_approval(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     permission: &Permission,
     operation: &Request<'_>,
     service: QuorumService,
@@ -153,10 +153,10 @@ fn keys_needing_approval(
     let (used, owned) = keys_of(operation);
     let mut infos = Vec::new();
     for selector in used {
-        infos.push(keys::find(records, permission, &selector)?.content.info);
+        infos.push(keys::find(txn, permission, &selector)?.content.info);
     }
     if let Some(id) = owned {
-        infos.push(keys::find_own(records, permission, &KeySelector::Id(id))?.content.info);
+        infos.push(keys::find_own(txn, permission, &KeySelector::Id(id))?.content.info);
     }
     infos.retain(|key| required_approvals(key, service) > 1);
     infos.dedup_by_key(|key| key.id);
@@ -197,7 +197,7 @@ pub(crate) fn keys_of(operation: &Request<'_>) -> (Vec<KeySelector>, Option<KeyI
 }
 
 fn token(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     id: RecordId,
     stored: &KeyProposal,
     settings: &QuorumSettings,
@@ -206,16 +206,16 @@ fn token(
     let mut needed = 0;
     let mut names = Vec::new();
     for key in keys {
-        let Some(key) = key_index::load(records, *key)? else { continue };
+        let Some(key) = key_index::load(txn, *key)? else { continue };
         needed = needed.max(required_approvals(&key.content.info, proposal.service));
-        names.extend(approving_users(records, proposal, &key.content, settings)?);
+        names.extend(approving_users(txn, proposal, &key.content, settings)?);
     }
     names.sort_unstable();
     names.dedup();
     Ok(QuorumToken {
         id: QuorumTokenId(id.0),
         service: proposal.service,
-        proposer: user_name(records, proposal.proposer)?,
+        proposer: user_name(txn, proposal.proposer)?,
         text: proposal.text.clone(),
         needed,
         approvers: names,
@@ -223,34 +223,34 @@ fn token(
     })
 }
 
-/// Deletes expired proposals, and returns the valid ones with their proposers. After a jump of the
-/// clock expired ones are kept, up to a limit.
+/// Deletes expired proposals, and returns the valid ones with their proposers. After a clock jump,
+/// a limited number of expired proposals is retained.
 fn prune(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     clock: ClockTrust,
     now: Now,
 ) -> Result<Vec<(RecordId, UserId)>, Denial> {
     let mut valid = Vec::new();
-    let mut kept = 0;
-    for found in records.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
-        match check_still_valid(records, &found.content.proposal, now) {
+    let mut retained_expired = 0;
+    for found in txn.scan::<KeyProposal>(None, None, 2 * MAX_PROPOSALS)? {
+        match check_still_valid(txn, &found.content.proposal, now) {
             Ok(()) => valid.push((found.id, found.content.proposal.proposer)),
             Err(_) if clock.is_trusted_for(found.version) => {
-                records.delete::<KeyProposal>(found.id, found.version);
+                txn.delete::<KeyProposal>(found.id, found.version);
             }
-            Err(_) => kept += 1,
+            Err(_) => retained_expired += 1,
         }
     }
-    if valid.len() + kept >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(valid) }
+    if valid.len() + retained_expired >= 2 * MAX_PROPOSALS { Err(too_many()) } else { Ok(valid) }
 }
 
 /// Refuses users who may not use any of the keys, as if there were no such proposal.
 pub(super) fn check_key_user(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
     stored: &KeyProposal,
 ) -> Result<(), Denial> {
-    if is_key_user(records, user, stored)? {
+    if is_key_user(txn, user, stored)? {
         return Ok(());
     }
     Err(Denial::new(RefusalCode::NotFound, "no such token")
@@ -258,12 +258,12 @@ pub(super) fn check_key_user(
 }
 
 fn is_key_user(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     user: UserId,
     stored: &KeyProposal,
 ) -> Result<bool, Denial> {
     for key in &stored.keys {
-        if key_index::load(records, *key)?.is_some_and(|key| may_use(&key.content, user)) {
+        if key_index::load(txn, *key)?.is_some_and(|key| may_use(&key.content, user)) {
             return Ok(true);
         }
     }

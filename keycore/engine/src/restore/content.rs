@@ -11,10 +11,10 @@ use crate::store::keyring::Keyring;
 use crate::store::records::{CLUSTER, Content, PublicKeyPart, User};
 use crate::store::seal::{Address, SealingKeys};
 
-/// Checks one item after the other: first the cluster key, then the records in their order, each of
-/// which must be readable, then the end.
+/// Validates the items of a backup in order: the cluster keys, then the sorted records, each of
+/// which must decrypt, then the end marker.
 #[derive(Default)]
-pub(crate) struct ContentCheck {
+pub(crate) struct ContentValidator {
     pub(crate) header: Option<BackupHeader>,
     counts: BTreeMap<u8, u64>,
     last: Option<(u8, [u8; 16])>,
@@ -27,7 +27,7 @@ pub(crate) struct BackupHeader {
     pub(crate) revision: u64,
 }
 
-impl ContentCheck {
+impl ContentValidator {
     /// Checks an item, and returns the record if it is one.
     pub(crate) fn push(&mut self, item: Item) -> Result<Option<SealedRecord>, BackupTaskError> {
         if self.ended {
@@ -95,13 +95,13 @@ pub(crate) fn summarize(manifest: &Manifest) -> BackupContent {
 
 /// Creates the keyring. The key of the index tags comes first, as generation 0.
 fn build_ring(cluster: ClusterId, keys: &[ClusterKey]) -> Result<Keyring, BackupTaskError> {
-    let (tags, generations) = match keys {
+    let (index_tag_key, generations) = match keys {
         [ClusterKey { generation: 0, key }, rest @ ..] => (Some(key.expose()), rest),
         all => (None, all),
     };
     let generations: Vec<_> =
         generations.iter().map(|entry| (entry.generation, entry.key.expose())).collect();
-    Keyring::from_parts(cluster, tags, &generations).map_err(|error| {
+    Keyring::from_parts(cluster, index_tag_key, &generations).map_err(|error| {
         BackupTaskError::Content(format!("its cluster keys are unusable: {error}"))
     })
 }
@@ -145,7 +145,7 @@ mod tests {
         let kind = Kind(4);
         let id = RecordId([n; 16]);
         let address = Address { kind, id, version: Revision(version) };
-        let sealed = SealingKeys::new(Keyring::first(CLUSTER_ID, &[7; 32]).unwrap())
+        let sealed = SealingKeys::new(Keyring::new(CLUSTER_ID, &[7; 32]).unwrap())
             .seal(address, b"content")
             .unwrap();
         Item::Record(SealedRecord {
@@ -162,7 +162,7 @@ mod tests {
         Item::End { records }
     }
 
-    /// Checks these items against a manifest that lists `counted` records.
+    /// Checks these items against a manifest that lists `record_count` records.
     fn check_items(items: Vec<Item>, record_count: u64) -> Result<(), String> {
         let manifest = Manifest {
             cluster: CLUSTER_ID,
@@ -173,7 +173,7 @@ mod tests {
             recipients: Vec::new(),
             payload_sha256: [0; 32],
         };
-        let mut check = ContentCheck::default();
+        let mut check = ContentValidator::default();
         let pushed = items.into_iter().try_for_each(|item| check.push(item).map(drop));
         pushed
             .and_then(|()| check.finish(&manifest).map(drop))

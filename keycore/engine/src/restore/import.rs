@@ -11,7 +11,7 @@ use keycore_wire::AuditAnchor;
 use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::{Now, PasswordCost};
-use crate::restore::content::{BackupHeader, ContentCheck};
+use crate::restore::content::{BackupHeader, ContentValidator};
 use crate::restore::{BackupTaskError, unavailable};
 use crate::store::handover::Handover;
 use crate::store::read::open;
@@ -76,11 +76,11 @@ impl Restore {
     pub(crate) fn push(
         &mut self,
         archive: &StoreArchive,
-        check: &ContentCheck,
+        check: &ContentValidator,
         record: SealedRecord,
     ) -> Result<(), BackupTaskError> {
         // These kinds are not restored: the cluster key is wrapped again, all sessions have ended,
-        // and this restore itself marks the anchors of audit logs.
+        // and this restore itself writes new `RestoredAnchor` markers.
         let skipped =
             [CLUSTER, Restored::KIND, BackupState::KIND, Revocation::KIND, Handover::KIND];
         let skipped = [&skipped[..], &[PreparedShares::KIND, RestoredAnchor::KIND]].concat();

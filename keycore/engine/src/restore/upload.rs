@@ -3,14 +3,14 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
 
-use keycore_backup::{BackupReader, Identity, Opener};
+use keycore_backup::{BackupReader, DecryptionKey, Identity};
 use keycore_wire::{BackupChunk, BackupContent, RefusalCode, Secret};
 
 use crate::denial::Denial;
 use crate::lock::locked;
 use crate::options::Now;
 use crate::restore::BackupTaskError;
-use crate::restore::content::{ContentCheck, summarize};
+use crate::restore::content::{ContentValidator, summarize};
 use crate::restore::import::{Restore, StoreArchive, UnsealSource};
 
 /// Maximum number of concurrent uploads. Each uses about 2 MiB.
@@ -28,7 +28,7 @@ pub(crate) struct Uploads {
 struct Upload {
     offset: u64,
     reader: BackupReader,
-    check: ContentCheck,
+    check: ContentValidator,
     /// `None` if the backup is only verified.
     restore: Option<Restore>,
 }
@@ -77,8 +77,8 @@ impl Uploads {
                 "other backups are being read; try again",
             ));
         }
-        let reader = BackupReader::new(Opener::Identity(identity));
-        let check = ContentCheck::default();
+        let reader = BackupReader::new(DecryptionKey::Identity(identity));
+        let check = ContentValidator::default();
         open.insert(connection, Upload { offset: 0, reader, check, restore });
         locked(&self.connections).insert(connection);
         Ok(())

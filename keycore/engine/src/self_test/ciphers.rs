@@ -275,7 +275,7 @@ pub(super) const CIPHERS: &[KnownAnswer] = &[
     },
 ];
 
-/// Encrypts, and fails unless it decrypts to the same text.
+/// Encrypts, and fails unless the ciphertext decrypts to the original plaintext.
 fn round_trip(
     algorithm: KeyAlgorithm,
     key: &[u8],
@@ -292,7 +292,7 @@ fn round_trip(
     if recovered.expose() == data { Ok(encrypted.bytes) } else { Err(Unspecified) }
 }
 
-/// Wraps under the key of RFC 3394's examples; and fails unless it unwraps to the same key.
+/// Wraps under the key of RFC 3394's examples, and fails unless the result unwraps to `plain`.
 fn wrapped(mechanism: WrapMechanism, plain: &[u8]) -> Result<Vec<u8>, Unspecified> {
     let key = material(
         KeyAlgorithm::Aes256,

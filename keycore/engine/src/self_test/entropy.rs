@@ -1,5 +1,4 @@
-//! Health tests of the random generator (NIST SP 800-90B, section 4.4), on bytes that were drawn
-//! from it.
+//! Health tests of the random generator (NIST SP 800-90B, section 4.4), applied to its output.
 //!
 //! aws-lc tests its noise source itself, where it has one (CPU jitter, in the FIPS build). These
 //! tests check the output of the generator, which keys are made of. They find errors that have
@@ -15,7 +14,7 @@ use super::ENTROPY;
 use super::known_answer::{ACCEPTED, KnownAnswer, REFUSED, verdicts};
 use crate::crypto::fault::is_broken;
 
-/// Bytes that are drawn and tested before a key is generated.
+/// Number of bytes sampled and tested before a key is generated.
 pub(super) const SAMPLE_LEN: usize = 64;
 
 /// Bytes that are tested at start (section 4.3, requirement 4).
@@ -35,13 +34,13 @@ pub(super) const GENERATOR: &[KnownAnswer] = &[KnownAnswer {
              source",
     expected: &[ACCEPTED, REFUSED, REFUSED],
     compute: || {
-        let mut drawn = [0; STARTUP_SAMPLE_LEN];
-        draw(&mut drawn)?;
-        let mut biased = drawn;
-        let mut zeros = drawn;
+        let mut sample = [0; STARTUP_SAMPLE_LEN];
+        draw(&mut sample)?;
+        let mut biased = sample;
+        let mut zeros = sample;
         biased.iter_mut().step_by(4).for_each(|byte| *byte = 0xa5);
         zeros[STARTUP_SAMPLE_LEN / 2..].fill(0);
-        Ok(verdicts([drawn, zeros, biased].map(|bytes| EntropyHealth::default().feed(&bytes))))
+        Ok(verdicts([sample, zeros, biased].map(|bytes| EntropyHealth::default().feed(&bytes))))
     },
 }];
 
@@ -58,25 +57,25 @@ pub(super) struct EntropyHealth {
     /// The first byte of the window.
     first: u8,
     /// Number of bytes in the window so far, and of those that are equal to the first one.
-    seen: u32,
-    equal: u32,
+    window_len: u32,
+    matches_first: u32,
 }
 
 impl EntropyHealth {
-    /// Tests bytes that were drawn.
-    pub(super) fn feed(&mut self, drawn: &[u8]) -> Result<(), HealthTestError> {
-        drawn.iter().try_for_each(|&byte| self.take(byte))
+    /// Runs both tests on the next bytes of generator output.
+    pub(super) fn feed(&mut self, sample: &[u8]) -> Result<(), HealthTestError> {
+        sample.iter().try_for_each(|&byte| self.take(byte))
     }
 
     fn take(&mut self, byte: u8) -> Result<(), HealthTestError> {
         self.repetitions = if self.last == Some(byte) { self.repetitions + 1 } else { 1 };
         self.last = Some(byte);
-        if self.seen == 0 {
-            (self.first, self.equal) = (byte, 0);
+        if self.window_len == 0 {
+            (self.first, self.matches_first) = (byte, 0);
         }
-        self.equal += u32::from(byte == self.first);
-        self.seen = (self.seen + 1) % WINDOW_SIZE;
-        if self.repetitions >= REPETITION_CUTOFF || self.equal >= PROPORTION_CUTOFF {
+        self.matches_first += u32::from(byte == self.first);
+        self.window_len = (self.window_len + 1) % WINDOW_SIZE;
+        if self.repetitions >= REPETITION_CUTOFF || self.matches_first >= PROPORTION_CUTOFF {
             Err(HealthTestError)
         } else {
             Ok(())
@@ -109,9 +108,9 @@ mod tests {
     #[test]
     fn detects_stuck_and_biased_sources() {
         let healthy: Vec<u8> = {
-            let mut drawn = vec![0; 1_000_000];
-            draw(&mut drawn).unwrap();
-            drawn
+            let mut sample = vec![0; 1_000_000];
+            draw(&mut sample).unwrap();
+            sample
         };
         assert_eq!(alarm_after(|position| healthy[position]), None, "the generator itself");
         assert_eq!(alarm_after(|_| 0), Some(9), "stuck");

@@ -19,7 +19,7 @@ const MESSAGE: &[u8] = b"sample";
 const RSA_2048: &[u8] = include_bytes!("known_keys/rsa-2048.pk8");
 /// Its public key, as RSAPublicKey.
 const RSA_2048_PUBLIC: &[u8] = include_bytes!("known_keys/rsa-2048.pub");
-/// By OpenSSL 3.
+/// Generated with OpenSSL 3.
 const RSA_PSS_SIGNATURE: [u8; 256] = hex(concat!(
     "1db16e012059b13ac39b156a975655c7c6accef13f4723ebeab66c3f48ebfabe",
     "f0c726f1c19e9ff3635dd565a90e0d4b6c8869ed7486d1994dc198ddfeb56187",
@@ -88,7 +88,7 @@ const SECP256K1_SIGNATURE: [u8; 70] = hex(concat!(
     "e89b02bfab69",
 ));
 
-/// By OpenSSL 3.
+/// Generated with OpenSSL 3.
 const RSA_OAEP_CIPHERTEXT: [u8; 256] = hex(concat!(
     "52461187cd1642cb31b95559a377d30d5570a259cbc1542b3e06209ed2aa002f",
     "9e861830c78d00983fa1d981f4022c72223beadd971381390bd3523b069337a9",

@@ -160,7 +160,7 @@ fn every_self_test_passes_and_is_reported() {
 }
 
 #[test]
-fn a_wrong_answer_does_not_pass() {
+fn a_known_answer_mismatch_fails_the_test() {
     for test in all() {
         let wrong: &'static [u8] =
             if test.expected == [REFUSED] { &[ACCEPTED] } else { &[REFUSED] };
@@ -230,7 +230,7 @@ fn each_conditional_test_that_fails_stops_the_engine() {
 }
 
 #[test]
-fn a_request_during_the_pause_returns_the_last_report() {
+fn a_rate_limited_request_returns_the_last_report() {
     let directory = tempfile::tempdir().unwrap();
     let mut fixture = Fixture::open(directory.path());
     let mut ran_at = |seconds| {

@@ -24,11 +24,12 @@ const MAX_QUEUED: usize = 1 << 16;
 /// it queues its entries, and the queue is drained before any other entry is appended.
 pub(crate) struct AuditWriter {
     log: Mutex<Log>,
-    waiting: Mutex<VecDeque<Vec<u8>>>,
+    queue: Mutex<VecDeque<Vec<u8>>>,
     refusals: Mutex<GlobalThrottle>,
     /// Why no entries are accepted until the process is restarted.
     closed: OnceLock<String>,
-    /// Result of the last [`AuditWriter::check_space`], so that the event loop needs no disk.
+    /// Result of the last [`AuditWriter::check_space`], cached so that the event loop does no disk
+    /// I/O.
     space_warnings: Mutex<Vec<SpaceWarning>>,
 }
 
@@ -36,7 +37,7 @@ impl AuditWriter {
     pub(crate) fn new(log: Log) -> Self {
         Self {
             log: Mutex::new(log),
-            waiting: Mutex::default(),
+            queue: Mutex::default(),
             refusals: Mutex::default(),
             closed: OnceLock::new(),
             space_warnings: Mutex::default(),
@@ -45,7 +46,7 @@ impl AuditWriter {
 
     /// Refuses if the log can't be written. Does not access the disk: after a failure
     /// [`AuditWriter::flush`] tries again.
-    pub(crate) fn ready(&self) -> Result<(), Denial> {
+    pub(crate) fn check_ready(&self) -> Result<(), Denial> {
         self.check_open()?;
         match self.log.try_lock() {
             Ok(log) => log.failure().map_or(Ok(()), |error| Err(unwritable(&error))),
@@ -89,10 +90,14 @@ impl AuditWriter {
             .map_err(|error| unwritable(&error))
     }
 
-    /// Appends the announcement of a change and syncs it. Sets `accepted` if the log has the entry,
-    /// or will have it once it is writable. The outcome must then be recorded with
-    /// [`AuditWriter::conclude`], even if this function fails.
-    pub(crate) fn announce(&self, entry: &Entry<'_>, accepted: &mut bool) -> Result<(), Denial> {
+    /// Appends the write-ahead record of a change, and syncs it. Sets `accepted` if the log has the
+    /// entry, or will have it once it is writable. The outcome must then be recorded with
+    /// [`AuditWriter::record_outcome`], even if this function fails.
+    pub(crate) fn record_intent(
+        &self,
+        entry: &Entry<'_>,
+        accepted: &mut bool,
+    ) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
         self.drain(&mut log)
@@ -102,9 +107,9 @@ impl AuditWriter {
         log.sync().map_err(|error| unwritable(&error))
     }
 
-    /// Appends the outcome of an announced change, and returns when it is on disk. If it can't be
-    /// written now, it is written when the log works again.
-    pub(crate) fn conclude(&self, entry: &Entry<'_>) -> Result<(), Denial> {
+    /// Appends the outcome of a change that has a write-ahead record, and returns when it is on
+    /// disk. If it can't be written now, it is written when the log works again.
+    pub(crate) fn record_outcome(&self, entry: &Entry<'_>) -> Result<(), Denial> {
         self.check_open()?;
         let mut log = locked(&self.log);
         let appended = self.drain(&mut log).and_then(|()| log.append(entry));
@@ -123,7 +128,7 @@ impl AuditWriter {
         self.closed.get().map_or(Ok(()), |reason| Err(unavailable(reason.clone())))
     }
 
-    /// Appends an entry by the engine itself.
+    /// Appends an entry about the engine itself, rather than a request.
     pub(crate) fn append_engine_entry(&self, entry: &Entry<'_>) -> Result<(), AuditError> {
         if self.closed.get().is_some() {
             return Err(AuditError::Closed);
@@ -135,12 +140,12 @@ impl AuditWriter {
 
     /// Counts the records since the last checkpoint, including those in the queue.
     pub(crate) fn unsigned_records(&self) -> u64 {
-        let waiting = locked(&self.waiting).len() as u64;
-        waiting + locked(&self.log).unsigned()
+        let queued = locked(&self.queue).len() as u64;
+        queued + locked(&self.log).unsigned()
     }
 
-    /// Returns the number of the last record.
-    pub(crate) fn records(&self) -> u64 {
+    /// Returns the sequence number of the last record.
+    pub(crate) fn last_sequence(&self) -> u64 {
         locked(&self.log).next_sequence() - 1
     }
 
@@ -218,21 +223,21 @@ impl AuditWriter {
 
     fn enqueue(&self, entry: &Entry<'_>) -> bool {
         let Ok(encoded) = postcard::to_allocvec(entry) else { return false };
-        let mut waiting = locked(&self.waiting);
-        if waiting.len() >= MAX_QUEUED {
+        let mut queue = locked(&self.queue);
+        if queue.len() >= MAX_QUEUED {
             return false;
         }
-        waiting.push_back(encoded);
+        queue.push_back(encoded);
         true
     }
 
     /// Moves the queue into the log. Entries that can't be written stay in the queue.
     fn drain(&self, log: &mut Log) -> Result<(), AuditError> {
-        let mut waiting = locked(&self.waiting);
-        while let Some(encoded) = waiting.front() {
+        let mut queue = locked(&self.queue);
+        while let Some(encoded) = queue.front() {
             let entry: Entry<'_> = postcard::from_bytes(encoded).map_err(|_| AuditError::Entry)?;
             log.append(&entry)?;
-            waiting.pop_front();
+            queue.pop_front();
         }
         Ok(())
     }
@@ -261,8 +266,8 @@ pub(crate) fn entry<'a>(
     }
 }
 
-/// Refuses because the log can't be written. The peer learns if the disk is full; the engine's log
-/// gets the system's error.
+/// Returns the denial for an unwritable audit log. The peer learns only whether the disk is full;
+/// the I/O error goes to the engine's log.
 fn unwritable(error: &AuditError) -> Denial {
     if error.is_storage_full() {
         let detail =

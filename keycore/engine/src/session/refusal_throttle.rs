@@ -11,8 +11,8 @@ use crate::options::Now;
 /// [`GlobalThrottle::MAX_RECORDS`].
 const THROTTLE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Limits the records of such refusals for all connections together, because a peer might open a
-/// new connection for each request.
+/// Limits the records of throttled refusals for all connections together, because a peer might open
+/// a new connection for each request.
 #[derive(Debug, Default)]
 pub(super) struct GlobalThrottle {
     window: Option<Duration>,
@@ -37,7 +37,7 @@ impl GlobalThrottle {
     }
 }
 
-/// Limits the records of such refusals for one connection.
+/// Limits the records of throttled refusals for one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionThrottle {
     window: Option<Duration>,
@@ -69,8 +69,8 @@ impl ConnectionThrottle {
         )
     }
 
-    /// Counts a refusal. If this connection may cause a record now, returns how many refusals had
-    /// none before it.
+    /// Counts a refusal. If it may be recorded, returns the number of unrecorded refusals that
+    /// preceded it.
     pub(crate) fn count(&mut self, now: Now) -> Option<u64> {
         if self.window.is_some_and(|start| now.mono.saturating_sub(start) < THROTTLE_WINDOW) {
             self.unrecorded += 1;
@@ -95,11 +95,11 @@ mod tests {
     #[test]
     fn a_flood_is_counted() {
         let mut throttle = ConnectionThrottle::default();
-        let at = |millis| Now { mono: Duration::from_millis(millis), wall: UnixMillis(1) };
-        assert_eq!(throttle.count(at(10)), Some(0));
-        assert_eq!(throttle.count(at(11)), None);
-        assert_eq!(throttle.count(at(1009)), None);
-        assert_eq!(throttle.count(at(1010)), Some(2));
-        assert_eq!((throttle.count(at(1011)), throttle.unrecorded()), (None, 1));
+        let now_at = |millis| Now { mono: Duration::from_millis(millis), wall: UnixMillis(1) };
+        assert_eq!(throttle.count(now_at(10)), Some(0));
+        assert_eq!(throttle.count(now_at(11)), None);
+        assert_eq!(throttle.count(now_at(1009)), None);
+        assert_eq!(throttle.count(now_at(1010)), Some(2));
+        assert_eq!((throttle.count(now_at(1011)), throttle.unrecorded()), (None, 1));
     }
 }

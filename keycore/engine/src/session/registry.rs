@@ -56,7 +56,7 @@ struct Entry {
 
 /// The time of the last request on a connection, by both clocks, in milliseconds.
 struct LastUse {
-    /// Since 1970.
+    /// Since the Unix epoch.
     wall: AtomicU64,
     /// Since some fixed point of this process.
     mono: AtomicU64,
@@ -275,13 +275,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_counts_while_the_machine_is_suspended_and_while_its_clock_is_set_back() {
-        let at = |wall, mono| Now { wall: UnixMillis(wall), mono: Duration::from_millis(mono) };
-        let used = LastUse::new(at(10_000, 100));
+    fn idle_time_advances_across_suspend_and_clock_rollback() {
+        let now_at = |wall, mono| Now { wall: UnixMillis(wall), mono: Duration::from_millis(mono) };
+        let used = LastUse::new(now_at(10_000, 100));
         let limit = Duration::from_secs(1);
-        assert!(!used.is_older_than(at(10_999, 1_099), limit));
-        assert!(used.is_older_than(at(11_000, 100), limit), "suspended");
-        assert!(used.is_older_than(at(5_000, 1_100), limit), "set back");
-        assert!(!used.is_older_than(at(5_000, 100), limit));
+        assert!(!used.is_older_than(now_at(10_999, 1_099), limit));
+        assert!(used.is_older_than(now_at(11_000, 100), limit), "suspended");
+        assert!(used.is_older_than(now_at(5_000, 1_100), limit), "set back");
+        assert!(!used.is_older_than(now_at(5_000, 100), limit));
     }
 }

@@ -25,7 +25,7 @@ const MAX_CONTACT_AGE: Duration = Duration::from_secs(1);
 /// every request reads it.
 pub(crate) struct Freshness {
     /// Milliseconds of the monotonic clock, [`Self::ALWAYS`] or [`Self::NEVER`].
-    complete_at: AtomicU64,
+    synced_at: AtomicU64,
 }
 
 impl Freshness {
@@ -34,26 +34,26 @@ impl Freshness {
     const NEVER: u64 = 0;
 
     pub(crate) fn new(may_be_shared: bool) -> Self {
-        let complete_at = if may_be_shared { Self::NEVER } else { Self::ALWAYS };
-        Self { complete_at: AtomicU64::new(complete_at) }
+        let synced_at = if may_be_shared { Self::NEVER } else { Self::ALWAYS };
+        Self { synced_at: AtomicU64::new(synced_at) }
     }
 
     /// Records that the engine has applied everything that the machine's copy had at the time
     /// `contact`. The caller must hold the `watch` lock.
     pub(super) fn update(&self, is_shared: bool, contact: Option<Duration>, now: Now) {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(Self::NEVER);
-        let complete_at = match self.complete_at.load(Ordering::Acquire) {
+        let synced_at = match self.synced_at.load(Ordering::Acquire) {
             _ if !is_shared => Self::ALWAYS,
             // The store was just published, and the first update has not arrived yet.
             Self::ALWAYS => millis(now.mono),
             before => before.max(contact.map_or(Self::NEVER, millis)),
         };
-        self.complete_at.store(complete_at, Ordering::Release);
+        self.synced_at.store(synced_at, Ordering::Release);
     }
 
     /// Returns an upper bound on the staleness of the engine's state; `None` if the store is local.
     fn age(&self, now: Now) -> Option<Duration> {
-        match self.complete_at.load(Ordering::Acquire) {
+        match self.synced_at.load(Ordering::Acquire) {
             Self::ALWAYS => None,
             Self::NEVER => Some(Duration::MAX),
             millis => Some(now.mono.saturating_sub(Duration::from_millis(millis))),
@@ -64,7 +64,7 @@ impl Freshness {
 impl Engine {
     /// Whether other machines share the store now.
     pub(crate) fn is_shared(&self) -> bool {
-        self.freshness.complete_at.load(Ordering::Acquire) != Freshness::ALWAYS
+        self.freshness.synced_at.load(Ordering::Acquire) != Freshness::ALWAYS
     }
 
     /// Applies all changes made so far by any replica on any machine. Returns false if the shared
@@ -128,7 +128,7 @@ impl Engine {
             return Contact::InTouch;
         }
         let stale_for = self.options.stale_for;
-        // After a restart, a contact that is older than `stale-for` is not known any more.
+        // The time of the last contact is unknown after a restart if it is older than `stale-for`.
         let age = if age == Duration::MAX { stale_for } else { age };
         let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
         Contact::CutOff {
@@ -177,7 +177,7 @@ impl Engine {
         })
     }
 
-    /// Replaces "cut off" by the real reason, if the shared store answers and refuses the commit.
+    /// Replaces the generic "unreachable" denial with the link's own error, if it has one.
     pub(crate) fn with_cause(&self, denial: Denial) -> Denial {
         if denial.refusal.code != RefusalCode::StoreUnavailable
             || denial.refusal != Denial::unreachable().refusal
@@ -197,8 +197,8 @@ impl Engine {
         warnings.extend(sharing.and_then(|sharing| sharing.link().warning()));
         status.warning = (!warnings.is_empty()).then(|| warnings.join("; "));
         let Some(age) = sharing.and(self.freshness.age(now)) else { return status };
-        let left = self.options.stale_for.saturating_sub(age).as_secs();
-        status.signs_for_secs = Some(u32::try_from(left).unwrap_or(u32::MAX));
+        let remaining_secs = self.options.stale_for.saturating_sub(age).as_secs();
+        status.signs_for_secs = Some(u32::try_from(remaining_secs).unwrap_or(u32::MAX));
         status.is_in_contact = self.contact(now) == Contact::InTouch;
         status.problem =
             if status.is_in_contact { self.link_failure() } else { Some(self.no_updates_reason()) };
@@ -224,7 +224,8 @@ pub(super) fn check_authentic(store: &mut dyn Store) -> Result<(), FollowError> 
 fn writes(request: &Request<'_>) -> bool {
     match request {
         Request::Logout(_) => true,
-        // A machine that is cut off has to survive a restart, and its copy may be the last one.
+        // These must work on a machine that is cut off: it has to be able to restart, and its copy
+        // may be the last one left to back up.
         Request::UnsealCluster(_)
         | Request::PeerLogin(_)
         | Request::BackupCreate(_)

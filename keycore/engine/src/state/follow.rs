@@ -26,15 +26,15 @@ use crate::store::wrapped_ring::WrappedRing;
 /// Number of records that are read at a time.
 const PAGE_SIZE: usize = 256;
 
-/// The follower's own handle of the store, so that it never waits for a writer here.
+/// The follower's own store handle, so that it never waits for this engine's writers.
 pub(crate) struct StoreWatcher {
     store: Box<dyn Store>,
-    seen: Revision,
+    last_revision: Revision,
 }
 
 impl StoreWatcher {
     pub(crate) fn new(store: Box<dyn Store>) -> Self {
-        Self { store, seen: Revision(0) }
+        Self { store, last_revision: Revision(0) }
     }
 }
 
@@ -58,7 +58,7 @@ impl Engine {
     /// Afterwards the revision covers every change that this engine has acknowledged, which `hsm
     /// --wait` relies on.
     pub(crate) fn follow_to_own_commit(&self, now: Now) -> Result<(), Denial> {
-        if self.own_commit.load(Ordering::Relaxed) <= self.snapshot().revision.0 {
+        if self.last_own_commit.load(Ordering::Relaxed) <= self.snapshot().revision.0 {
             return Ok(());
         }
         match self.follow(now) {
@@ -89,31 +89,33 @@ impl Engine {
         is_shared: bool,
         now: Now,
     ) -> Result<bool, FollowError> {
-        let seen = watch.seen;
-        let (revision, changes) = watch.store.changes_since(seen)?;
+        let last_revision = watch.last_revision;
+        let (revision, changes) = watch.store.changes_since(last_revision)?;
         // `hsm-engine store follow` switches a machine to another history, which may be shorter.
         let is_replaced = is_shared && changes == Changes::All;
         if !is_replaced {
-            if revision == seen {
+            if revision == last_revision {
                 return Ok(false);
             }
-            check_not_rolled_back(seen, revision)?;
+            check_not_rolled_back(last_revision, revision)?;
         }
-        if self.sealing.get().is_some() {
+        if self.sealing_keys.get().is_some() {
             check_authentic(&mut *watch.store)?;
         }
         let mut store = locked(&self.store);
-        let initialized_elsewhere = self.sealing.get().is_none();
+        let initialized_elsewhere = self.sealing_keys.get().is_none();
         let outcome = match &changes {
             Changes::These(records) if !initialized_elsewhere => {
                 self.check_cluster(&mut **store, records)?;
-                self.sealing.get().map_or(Ok(()), |keys| self.refresh(&mut **store, keys, records))
+                self.sealing_keys
+                    .get()
+                    .map_or(Ok(()), |keys| self.refresh(&mut **store, keys, records))
             }
             _ => self.reload(&mut **store, now),
         };
         // Changes that could not be read now are tried again the next time.
         if !matches!(outcome, Err(FollowError::Store(_) | FollowError::Audit(_))) {
-            watch.seen = revision;
+            watch.last_revision = revision;
             let mut snapshot = self.snapshot_mut();
             snapshot.revision =
                 if is_replaced { revision } else { snapshot.revision.max(revision) };
@@ -142,7 +144,7 @@ impl Engine {
                 return Err(OpenError::Damaged(error.to_string()));
             }
         }
-        watch.seen = revision;
+        watch.last_revision = revision;
         self.snapshot_mut().revision = revision;
         Ok(())
     }
@@ -169,7 +171,7 @@ impl Engine {
         update.publish(&mut self.snapshot_mut(), store_succeeded);
         for &(kind, id) in records {
             if matches!(kind, PublicKeyPart::KIND | SecretKeyPart::KIND) {
-                locked(&self.keys).evict(KeyId(id.0));
+                locked(&self.key_cache).evict(KeyId(id.0));
             }
         }
         if let Some(identity) = identity {
@@ -184,7 +186,7 @@ impl Engine {
         if self.is_zeroized() {
             return Ok(());
         }
-        let Some(keys) = self.sealing.get() else { return Ok(()) };
+        let Some(keys) = self.sealing_keys.get() else { return Ok(()) };
         let (view, outcome) = read_cluster_view(store, keys)?;
         self.publish(view);
         outcome
@@ -206,10 +208,10 @@ impl Engine {
         outcome?;
         self.compare_with_anchor(store, &keys, now)?;
         self.publish(view);
-        watch.seen = revision;
+        watch.last_revision = revision;
         self.snapshot_mut().revision = revision;
         self.clock.begin(now, revision, keys.ring().newest().number);
-        let _ = self.sealing.set(keys);
+        let _ = self.sealing_keys.set(keys);
         self.unsealing.update(None);
         Ok(())
     }
@@ -221,7 +223,7 @@ impl Engine {
         fresh.revision = snapshot.revision;
         *snapshot = fresh;
         drop(snapshot);
-        locked(&self.keys).clear();
+        locked(&self.key_cache).clear();
         self.set_identity(identity);
     }
 
@@ -229,13 +231,13 @@ impl Engine {
     /// if the engine is not unsealed.
     pub(crate) fn catch_up(&self, store: &mut dyn Store) -> Result<Option<Record>, FollowError> {
         let Some(record) = store.load(CLUSTER, SINGLETON_ID)? else {
-            if self.sealing.get().is_some() {
+            if self.sealing_keys.get().is_some() {
                 self.clear_cluster_state();
             }
             self.unsealing.update(None);
             return Ok(None);
         };
-        match self.sealing.get() {
+        match self.sealing_keys.get() {
             Some(keys) => current_keys::catch_up(store, keys, &record).map(|()| None),
             None => Ok(Some(record)),
         }
@@ -255,7 +257,7 @@ impl Engine {
         check_authentic(store)?;
         self.compare_with_anchor(store, &keys, now)?;
         self.clock.begin(now, store.revision()?, keys.ring().newest().number);
-        let _ = self.sealing.set(keys);
+        let _ = self.sealing_keys.set(keys);
         Ok(())
     }
 

@@ -28,7 +28,7 @@ impl Content for IdentityKey {
     const KIND: Kind = Kind(52);
 }
 
-/// The certificate that the CA issued for it.
+/// The certificate that the CA issued for the [`IdentityKey`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ClusterCertificate {
     /// The certificate and the intermediate ones, in DER.
@@ -49,7 +49,7 @@ pub struct ClusterIdentity {
     revision: u64,
 }
 
-/// The identity key did not sign: the cryptographic library failed.
+/// Signing with the identity key failed in the cryptographic library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the cluster's identity key can't sign")]
 pub struct IdentityFailed;
@@ -96,7 +96,7 @@ impl Engine {
     pub fn cluster_identity(&self) -> Option<Arc<ClusterIdentity>> {
         if self.failed_self_test().is_some()
             || self.left_behind().is_some()
-            || self.sealing.get().is_none()
+            || self.sealing_keys.get().is_none()
         {
             return None;
         }

@@ -19,7 +19,7 @@ impl Engine {
     /// Stops the engine if this error means that it can no longer follow its cluster.
     pub(crate) fn on_follow_error(&self, error: &FollowError) {
         // A sealed engine has no state that could be outdated.
-        if self.sealing.get().is_none() {
+        if self.sealing_keys.get().is_none() {
             return;
         }
         let reason = match error {

@@ -31,11 +31,11 @@ impl Engine {
         if locked(&self.store_problem).is_none() {
             return;
         }
-        let _ = self.transact(|records| {
-            let found = records.load::<UnknownUserLogins>(SINGLETON_ID)?;
+        let _ = self.transact(|txn| {
+            let found = txn.load::<UnknownUserLogins>(SINGLETON_ID)?;
             let version = found.as_ref().map(|found| found.version);
             let unchanged = found.map_or(UnknownUserLogins { count: 0 }, |found| found.content);
-            records.put(SINGLETON_ID, version, &unchanged, Vec::new(), None)
+            txn.put(SINGLETON_ID, version, &unchanged, Vec::new(), None)
         });
     }
 }

@@ -21,7 +21,7 @@ use crate::store::wrapped_ring::WrappedRing;
 /// How long a sealed engine keeps custodians' shares, counted from the first one.
 const SHARE_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// The unseal secret, and the shares that were given so far.
+/// The unseal secret, and the shares that were submitted so far.
 pub(crate) struct Unsealing {
     /// The secret in the engine's configuration.
     secret: Option<UnsealSecret>,
@@ -34,8 +34,8 @@ struct State {
     sealed: Option<SealedCluster>,
     /// Custodians' shares, with their numbers.
     shares: Vec<(u8, SecretBytes)>,
-    /// When the first share was given, on the monotonic clock.
-    since: Option<Duration>,
+    /// When the first share was submitted, on the monotonic clock.
+    first_share_at: Option<Duration>,
 }
 
 /// A sealed cluster, and the split whose shares unseal it.
@@ -73,21 +73,24 @@ impl Unsealing {
         let sealed = sealed
             .map(|wrapped| SealedCluster { cluster: wrapped.cluster(), split: wrapped.split() });
         if state.sealed != sealed {
-            state.forget_shares();
+            state.clear_shares();
         }
         state.sealed = sealed;
     }
 
-    /// Number of shares that were given.
+    /// Number of shares that were submitted.
     pub(crate) fn shares_given(&self) -> u8 {
         u8::try_from(locked(&self.state).shares.len()).unwrap_or(u8::MAX)
     }
 
-    /// Wipes shares that were given too long ago.
+    /// Wipes shares that were submitted too long ago.
     pub(crate) fn drop_stale(&self, now: Now) {
         let mut state = locked(&self.state);
-        if state.since.is_some_and(|since| now.mono.saturating_sub(since) >= SHARE_TIMEOUT) {
-            state.forget_shares();
+        if state
+            .first_share_at
+            .is_some_and(|first_share_at| now.mono.saturating_sub(first_share_at) >= SHARE_TIMEOUT)
+        {
+            state.clear_shares();
         }
     }
 
@@ -103,8 +106,8 @@ impl Unsealing {
         let is_same = |(index, part): &(u8, SecretBytes)| {
             *index == share.index() && verify_slices_are_equal(part.expose(), share.part()).is_ok()
         };
-        // If there are enough shares already, unsealing failed before, and giving any of them again
-        // tries it once more.
+        // If there are enough shares already, unsealing failed before, and resubmitting any of them
+        // retries it.
         if state.shares.len() < usize::from(needed) && state.shares.iter().any(is_same) {
             let detail = format!(
                 "this share was already submitted: {} of {needed} received; the next must \
@@ -117,7 +120,7 @@ impl Unsealing {
             .map_err(|error| Denial::internal(format!("no locked memory: {error}")))?;
         state.shares.retain(|(index, _)| *index != share.index());
         state.shares.push((share.index(), part));
-        state.since.get_or_insert(now.mono);
+        state.first_share_at.get_or_insert(now.mono);
         if state.shares.len() < usize::from(needed) {
             return Ok(None);
         }
@@ -128,26 +131,26 @@ impl Unsealing {
             .skip(excess)
             .filter_map(|(index, part)| {
                 let part = part.expose().try_into().ok()?;
-                Some(Share::new(SharePurpose::Unseal, share.of(), needed, *index, part))
+                Some(Share::new(SharePurpose::Unseal, share.split_id(), needed, *index, part))
             })
             .collect();
         let secret = Share::combine(&shares);
         if secret.is_err() {
-            state.forget_shares();
+            state.clear_shares();
         }
-        secret.map(Some).map_err(|error| wrong_part(error.to_string()))
+        secret.map(Some).map_err(|error| wrong_share_or_secret(error.to_string()))
     }
 
     /// Wipes the shares, because one of them is forged.
-    pub(crate) fn forget_shares(&self) {
-        locked(&self.state).forget_shares();
+    pub(crate) fn clear_shares(&self) {
+        locked(&self.state).clear_shares();
     }
 }
 
 impl State {
-    fn forget_shares(&mut self) {
+    fn clear_shares(&mut self) {
         self.shares.clear();
-        self.since = None;
+        self.first_share_at = None;
     }
 }
 
@@ -155,12 +158,12 @@ impl Engine {
     /// The id of the cluster, sealed or not.
     pub(crate) fn cluster(&self) -> Option<ClusterId> {
         let sealed = || locked(&self.unsealing.state).sealed.map(|sealed| sealed.cluster);
-        self.sealing.get().map(SealingKeys::cluster).or_else(sealed)
+        self.sealing_keys.get().map(SealingKeys::cluster).or_else(sealed)
     }
 
     /// Refuses the request if the engine is sealed and it needs an unsealed one.
     pub(crate) fn check_not_sealed(&self, request: &Request<'_>) -> Result<(), Denial> {
-        if self.sealing.get().is_none()
+        if self.sealing_keys.get().is_none()
             && !request.row().health.allows_sealed()
             && self.unsealing.is_sealed()
         {
@@ -170,12 +173,12 @@ impl Engine {
     }
 }
 
-/// Refuses a share or a secret that is not the right one.
-pub(crate) fn wrong_part(detail: impl Into<String>) -> Denial {
+/// Returns the denial for a wrong share or secret.
+pub(crate) fn wrong_share_or_secret(detail: impl Into<String>) -> Denial {
     Denial::new(RefusalCode::WrongUnsealPart, detail)
 }
 
-/// Refuses a secret that is unsuitable for the unseal method.
+/// Returns the denial for a secret that is unsuitable for the unseal method.
 pub(crate) fn unsuitable_secret(detail: &str) -> Denial {
     Denial::new(RefusalCode::UnsealSecretUnfit, detail)
 }

@@ -32,7 +32,7 @@ impl Engine {
         let mut snapshot = self.snapshot.write().unwrap_or_else(PoisonError::into_inner);
         *snapshot = Snapshot { revision: snapshot.revision, ..Snapshot::default() };
         drop(snapshot);
-        locked(&self.keys).clear();
+        locked(&self.key_cache).clear();
         self.set_identity(None);
     }
 }

@@ -14,7 +14,7 @@
 use core::time::Duration;
 use std::sync::{Arc, Mutex};
 
-use keycore_link::Seen;
+use keycore_link::ObservedMachine;
 use keycore_store::{Revision, Sharing};
 use keycore_wire::{RefusalCode, UnixMillis};
 
@@ -36,7 +36,8 @@ const MAX_DIFFERENCE_MILLIS: u64 = 30_000;
 /// A machine is in contact if it was heard from within this time.
 const CONTACT_TIMEOUT_MILLIS: u64 = 10_000;
 
-/// Maximum number of revisions whose time is remembered. Beyond that, every second one is dropped.
+/// Maximum number of revisions whose time is remembered. Beyond that, every other sample is
+/// dropped.
 const MAX_SAMPLES: usize = 4096;
 
 /// Compares the wall clock with the monotonic clock, and with those of other machines.
@@ -69,7 +70,7 @@ struct SteadyPeriod {
 pub(crate) struct ClockTrust {
     wall: UnixMillis,
     /// Whether it agrees with the clocks of other machines.
-    agrees: bool,
+    agrees_with_peers: bool,
     trusted: bool,
     since: Revision,
 }
@@ -89,8 +90,8 @@ impl Now {
 }
 
 /// Whether a machine was heard from recently and has not left the cluster.
-pub(crate) fn is_in_contact(seen: &Seen) -> bool {
-    seen.silent_millis < CONTACT_TIMEOUT_MILLIS && !seen.machine.has_left()
+pub(crate) fn is_in_contact(observed: &ObservedMachine) -> bool {
+    observed.silent_millis < CONTACT_TIMEOUT_MILLIS && !observed.machine.has_left()
 }
 
 impl WallClock {
@@ -102,12 +103,12 @@ impl WallClock {
     /// Returns a refusal that states the offset, if this clock differs by more than 30 s from more
     /// than half of the other machines in contact.
     pub(crate) fn problem(&self) -> Option<Denial> {
-        let (sharing, own) = self.others.as_ref()?;
+        let (sharing, local_machine) = self.others.as_ref()?;
         let others = sharing.link().machines();
         let others: Vec<i64> = others
             .iter()
-            .filter(|seen| seen.machine.number != *own && is_in_contact(seen))
-            .map(|seen| seen.ahead_millis)
+            .filter(|observed| observed.machine.number != *local_machine && is_in_contact(observed))
+            .map(|observed| observed.ahead_millis)
             .collect();
         let mut outliers = others.clone();
         outliers.retain(|ahead| ahead.unsigned_abs() > MAX_DIFFERENCE_MILLIS);
@@ -168,17 +169,22 @@ impl WallClock {
 
     /// How far the clock of another machine is behind this one's, if that is known.
     pub(crate) fn clock_lag(&self, machine: u16) -> Option<Duration> {
-        let (sharing, _) = self.others.as_ref().filter(|(_, own)| *own != machine)?;
-        let seen =
-            sharing.link().machines().into_iter().find(|seen| seen.machine.number == machine)?;
-        (seen.ahead_millis < 0).then(|| Duration::from_millis(seen.ahead_millis.unsigned_abs()))
+        let (sharing, _) =
+            self.others.as_ref().filter(|(_, local_machine)| *local_machine != machine)?;
+        let observed = sharing
+            .link()
+            .machines()
+            .into_iter()
+            .find(|observed| observed.machine.number == machine)?;
+        (observed.ahead_millis < 0)
+            .then(|| Duration::from_millis(observed.ahead_millis.unsigned_abs()))
     }
 
     /// Returns how far the wall clock can be trusted now. After a jump the period of trust begins
     /// again.
-    pub(crate) fn assess(&self, now: Now, records: &Transaction<'_>) -> ClockTrust {
-        let revision = records.revision();
-        let ring = records.keys().ring();
+    pub(crate) fn assess(&self, now: Now, txn: &Transaction<'_>) -> ClockTrust {
+        let revision = txn.revision();
+        let ring = txn.keys().ring();
         let generation = ring.newest().number;
         let mut steady = locked(&self.steady);
         let mut period = match *steady {
@@ -194,10 +200,10 @@ impl WallClock {
             period.generation = generation;
         }
         *steady = Some(period);
-        let agrees = self.problem().is_none();
+        let agrees_with_peers = self.problem().is_none();
         ClockTrust {
             wall: now.wall,
-            agrees,
+            agrees_with_peers,
             trusted: period.is_trusted(now),
             since: period.revision,
         }
@@ -233,7 +239,7 @@ impl ClockTrust {
     /// Whether the clock can be trusted for a record at `version`: it agrees with other machines,
     /// and is trusted in general, or has not jumped since the record was written.
     pub(crate) fn is_trusted_for(&self, version: Revision) -> bool {
-        self.agrees && (self.trusted || version > self.since)
+        self.agrees_with_peers && (self.trusted || version > self.since)
     }
 }
 
@@ -247,13 +253,13 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    fn at(wall: u64, mono: u64) -> Now {
+    fn now_at(wall: u64, mono: u64) -> Now {
         Now { wall: UnixMillis(wall), mono: Duration::from_millis(mono) }
     }
 
     #[test]
     fn a_time_too_far_ahead_is_treated_as_a_clock_error() {
-        let now = at(1000 * HOUR, 0);
+        let now = now_at(1000 * HOUR, 0);
         let hour = Duration::from_hours(1);
         let at_hour = |hours: u64| UnixMillis(hours * HOUR);
         assert!(
@@ -269,11 +275,11 @@ mod tests {
     fn a_clock_is_trusted_after_an_hour_without_a_jump() {
         let clock = WallClock::default();
         let ahead = 1000 * HOUR;
-        clock.begin(at(0, 0), Revision(0), 1);
-        assert!(!clock.is_trusted(at(HOUR - 1, HOUR - 1)));
-        assert!(clock.is_trusted(at(HOUR, HOUR)));
-        assert!(!clock.is_trusted(at(ahead, HOUR)), "it jumped");
+        clock.begin(now_at(0, 0), Revision(0), 1);
+        assert!(!clock.is_trusted(now_at(HOUR - 1, HOUR - 1)));
+        assert!(clock.is_trusted(now_at(HOUR, HOUR)));
+        assert!(!clock.is_trusted(now_at(ahead, HOUR)), "it jumped");
         // A time server corrects it by less than a minute.
-        assert!(clock.is_trusted(at(HOUR + 50_000, HOUR)));
+        assert!(clock.is_trusted(now_at(HOUR + 50_000, HOUR)));
     }
 }

@@ -64,7 +64,7 @@ pub(crate) fn load_ring(
         }
         opened => opened?,
     };
-    Ok(ring.in_epoch(before.epoch()).map_err(UnsealError::from)?)
+    Ok(ring.with_epoch(before.epoch()).map_err(UnsealError::from)?)
 }
 
 /// Reads records with the cluster's current keys, and again if the keys change meanwhile: a record

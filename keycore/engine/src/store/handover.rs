@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use crate::error::{FollowError, UnsealError};
 use crate::lock::locked;
 use crate::options::Now;
-use crate::store::keyring::{DeriveError, Wrapping, as_key};
+use crate::store::keyring::{DeriveError, Wrapping, as_key_array};
 use crate::store::read::load;
 use crate::store::records::{Content, SINGLETON_ID};
 use crate::store::seal::{SealingKeys, decrypt, encrypt};
@@ -47,7 +47,7 @@ impl Handover {
         now: Now,
     ) -> Result<Self, DeriveError> {
         let mut key = Vec::new();
-        encrypt(as_key(&old.key)?, &aad(cluster), new.key.expose(), &mut key)?;
+        encrypt(as_key_array(&old.key)?, &aad(cluster), new.key.expose(), &mut key)?;
         Ok(Self { made_at: now.wall, key })
     }
 
@@ -77,13 +77,13 @@ impl HandoverTimer {
     /// Records that this version of the record exists. Returns whether it has existed for the whole
     /// handover period.
     pub(crate) fn is_over(&self, version: Revision, now: Now) -> bool {
-        let mut seen = locked(&self.0);
-        match *seen {
+        let mut first_seen = locked(&self.0);
+        match *first_seen {
             Some((seen_version, since)) if seen_version == version => {
                 now.mono.saturating_sub(since) >= HANDOVER_PERIOD
             }
             _ => {
-                *seen = Some((version, now.mono));
+                *first_seen = Some((version, now.mono));
                 false
             }
         }
@@ -97,8 +97,8 @@ pub(crate) fn load_key(
     old: &Wrapping,
 ) -> Result<Option<Arc<SecretBytes>>, FollowError> {
     let Some(found) = load::<Handover>(store, keys, SINGLETON_ID)? else { return Ok(None) };
-    let old = as_key(&old.key).map_err(UnsealError::from)?;
-    // It is encrypted under another key: there were two changes while this engine did not follow.
+    let old = as_key_array(&old.key).map_err(UnsealError::from)?;
+    // It is encrypted under another key, because this engine has missed two consecutive changes.
     let Ok(key) = decrypt(old, &aad(keys.cluster()), &found.content.key) else {
         return Ok(None);
     };

@@ -12,18 +12,18 @@ use crate::store::transaction::Transaction;
 /// Returns a key, whoever owns it, or refuses. For admins, and for keys that were found as the
 /// user's before.
 pub(crate) fn load_existing(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: KeyId,
 ) -> Result<PlainRecord<PublicKeyPart>, Denial> {
-    load(records, key)?.ok_or_else(|| Denial::no_key("there is no such key"))
+    load(txn, key)?.ok_or_else(|| Denial::no_key("there is no such key"))
 }
 
 /// Returns a key, whoever owns it, if it exists.
 pub(crate) fn load(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     key: KeyId,
 ) -> Result<Option<PlainRecord<PublicKeyPart>>, Denial> {
-    records.load::<PublicKeyPart>(key_record(key))
+    txn.load::<PublicKeyPart>(key_record(key))
 }
 
 /// Returns the id of a key's record.

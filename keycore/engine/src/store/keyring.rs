@@ -16,8 +16,7 @@ use zeroize::Zeroizing;
 
 use crate::error::UnsealError;
 
-/// Number of the first generation. In a backup, the number before it stands for the key of the
-/// index tags.
+/// Number of the first generation. In a backup, generation 0 holds the index tag key.
 pub(crate) const FIRST_GENERATION: u32 = 1;
 
 /// Maximum number of generations at a time. A rotation has to end before the next begins.
@@ -26,12 +25,12 @@ const MAX_GENERATIONS: usize = 2;
 /// All generations that records may be sealed with.
 pub(crate) struct Keyring {
     cluster: ClusterId,
-    tags: Arc<SecretBytes>,
-    /// In the order of their numbers, and at least one. The last one seals.
+    index_tag_key: Arc<SecretBytes>,
+    /// Sorted by number, and never empty. The last one seals new records.
     generations: Vec<Arc<Generation>>,
     /// Mixed into the keys of session tokens after a restore, so that older tokens are invalid.
     epoch: Option<[u8; 32]>,
-    /// The key that wraps it in the store, and the version of that record.
+    /// The key that wraps the keyring in the store, and the version of that record.
     pub(crate) wrapping: Option<Wrapping>,
 }
 
@@ -47,14 +46,15 @@ pub(crate) struct Wrapping {
 pub(crate) struct Generation {
     pub(crate) number: u32,
     key: SecretBytes,
-    pub(crate) records: SecretBytes,
-    pub(crate) tokens: hmac::Key,
+    pub(crate) record_key: SecretBytes,
+    pub(crate) token_key: hmac::Key,
 }
 
 /// The content that is wrapped, encoded by postcard.
 #[derive(Serialize, Deserialize)]
 struct EncodedKeyring {
-    tags: Secret,
+    #[serde(rename = "tags")]
+    index_tag_key: Secret,
     generations: Vec<(u32, Secret)>,
 }
 
@@ -77,18 +77,18 @@ impl From<DeriveError> for UnsealError {
 
 impl Keyring {
     /// Creates a keyring with only the first generation.
-    pub(crate) fn first(cluster: ClusterId, key: &[u8]) -> Result<Self, DeriveError> {
-        let mut tags = derive_key(&cluster.0, key, b"keycore index tags v1")?;
-        let tags = Arc::new(SecretBytes::copy_from(&mut *tags)?);
+    pub(crate) fn new(cluster: ClusterId, key: &[u8]) -> Result<Self, DeriveError> {
+        let mut index_tag_key = derive_key(&cluster.0, key, b"keycore index tags v1")?;
+        let index_tag_key = Arc::new(SecretBytes::copy_from(&mut *index_tag_key)?);
         let generations = vec![Arc::new(Generation::derive(cluster, FIRST_GENERATION, key, None)?)];
-        Ok(Self { cluster, tags, generations, epoch: None, wrapping: None })
+        Ok(Self { cluster, index_tag_key, generations, epoch: None, wrapping: None })
     }
 
     /// Creates a keyring from its parts: the key of the index tags, unless it is derived from the
     /// first generation, and the generations in the order of their numbers.
     pub(crate) fn from_parts(
         cluster: ClusterId,
-        tags: Option<&[u8]>,
+        index_tag_key: Option<&[u8]>,
         generations: &[(u32, &[u8])],
     ) -> Result<Self, DeriveError> {
         let is_ordered = generations.windows(2).all(|pair| pair[0].0 < pair[1].0);
@@ -101,10 +101,10 @@ impl Keyring {
         {
             return Err(DeriveError::Format);
         }
-        let tags =
-            match (tags, generations) {
-                (Some(tags), _) if tags.len() == 32 => {
-                    SecretBytes::copy_from(&mut Zeroizing::new(tags.to_vec()))?
+        let index_tag_key =
+            match (index_tag_key, generations) {
+                (Some(index_tag_key), _) if index_tag_key.len() == 32 => {
+                    SecretBytes::copy_from(&mut Zeroizing::new(index_tag_key.to_vec()))?
                 }
                 (None, &[(FIRST_GENERATION, key), ..]) => SecretBytes::copy_from(
                     &mut *derive_key(&cluster.0, key, b"keycore index tags v1")?,
@@ -115,22 +115,28 @@ impl Keyring {
             .iter()
             .map(|(number, key)| Generation::derive(cluster, *number, key, None).map(Arc::new))
             .collect::<Result<_, _>>()?;
-        Ok(Self { cluster, tags: Arc::new(tags), generations, epoch: None, wrapping: None })
+        Ok(Self {
+            cluster,
+            index_tag_key: Arc::new(index_tag_key),
+            generations,
+            epoch: None,
+            wrapping: None,
+        })
     }
 
-    /// Reads what [`Keyring::write`] wrote.
-    pub(crate) fn read(cluster: ClusterId, bytes: &[u8]) -> Result<Self, DeriveError> {
+    /// Decodes the output of [`Keyring::encode`].
+    pub(crate) fn decode(cluster: ClusterId, bytes: &[u8]) -> Result<Self, DeriveError> {
         let content: EncodedKeyring =
             postcard::from_bytes(bytes).map_err(|_| DeriveError::Format)?;
         let keys: Vec<_> =
             content.generations.iter().map(|(number, key)| (*number, key.expose())).collect();
-        Self::from_parts(cluster, Some(content.tags.expose()), &keys)
+        Self::from_parts(cluster, Some(content.index_tag_key.expose()), &keys)
     }
 
-    /// Encodes it, to be wrapped.
-    pub(crate) fn write(&self) -> Result<Zeroizing<Vec<u8>>, DeriveError> {
+    /// Encodes the keyring for wrapping.
+    pub(crate) fn encode(&self) -> Result<Zeroizing<Vec<u8>>, DeriveError> {
         let content = EncodedKeyring {
-            tags: Secret::new(self.tags.expose().to_vec()),
+            index_tag_key: Secret::new(self.index_tag_key.expose().to_vec()),
             generations: self.keys(),
         };
         let bytes = postcard::to_extend(&content, Vec::with_capacity(256))
@@ -150,15 +156,16 @@ impl Keyring {
         self.cluster
     }
 
-    /// The key of the index tags.
-    pub(crate) fn tags(&self) -> &SecretBytes {
-        &self.tags
+    /// The HMAC key for index tags.
+    pub(crate) fn index_tag_key(&self) -> &SecretBytes {
+        &self.index_tag_key
     }
 
     /// The key that authenticates the commits of a shared store. It is derived from the index tag
     /// key, because the checksum over all records must stay valid across a rotation.
     pub(crate) fn commit_key(&self) -> Result<CommitKey, Unspecified> {
-        derive_key(&self.cluster.0, self.tags.expose(), b"keycore commits v1").map(CommitKey::new)
+        derive_key(&self.cluster.0, self.index_tag_key.expose(), b"keycore commits v1")
+            .map(CommitKey::new)
     }
 
     /// The generation that seals new records.
@@ -196,12 +203,15 @@ impl Keyring {
         if generations.len() > MAX_GENERATIONS {
             return Err(DeriveError::Format);
         }
-        Ok(Self { generations, ..self.copy() })
+        Ok(Self { generations, ..self.shallow_clone() })
     }
 
     /// Returns a copy with the newest generation only.
     pub(crate) fn newest_only(&self) -> Self {
-        Self { generations: self.generations.last().cloned().into_iter().collect(), ..self.copy() }
+        Self {
+            generations: self.generations.last().cloned().into_iter().collect(),
+            ..self.shallow_clone()
+        }
     }
 
     /// Whether there is only one generation, which means that no rotation is in progress.
@@ -210,10 +220,10 @@ impl Keyring {
     }
 
     /// Returns a copy that shares the memory of the keys.
-    pub(crate) fn copy(&self) -> Self {
+    pub(crate) fn shallow_clone(&self) -> Self {
         Self {
             cluster: self.cluster,
-            tags: Arc::clone(&self.tags),
+            index_tag_key: Arc::clone(&self.index_tag_key),
             generations: self.generations.clone(),
             epoch: self.epoch,
             wrapping: self.wrapping.clone(),
@@ -221,12 +231,12 @@ impl Keyring {
     }
 
     /// Returns the keyring with `wrapping` as its wrapping key.
-    pub(crate) fn wrapped(self, wrapping: Wrapping) -> Self {
+    pub(crate) fn with_wrapping(self, wrapping: Wrapping) -> Self {
         Self { wrapping: Some(wrapping), ..self }
     }
 
     /// Returns the keyring with other keys for session tokens, derived with `epoch`.
-    pub(crate) fn in_epoch(self, epoch: Option<[u8; 32]>) -> Result<Self, DeriveError> {
+    pub(crate) fn with_epoch(self, epoch: Option<[u8; 32]>) -> Result<Self, DeriveError> {
         let generations = self
             .generations
             .iter()
@@ -250,13 +260,13 @@ impl Generation {
         epoch: Option<[u8; 32]>,
     ) -> Result<Self, DeriveError> {
         let derive = |purpose: &[u8]| derive_key(&cluster.0, key, purpose);
-        let tokens =
+        let token_label =
             [&b"keycore session tokens v1"[..], epoch.as_ref().map_or(&[], |epoch| &epoch[..])];
         Ok(Self {
             number,
             key: SecretBytes::copy_from(&mut Zeroizing::new(key.to_vec()))?,
-            records: SecretBytes::copy_from(&mut *derive(b"keycore records v1")?)?,
-            tokens: hmac::Key::new(hmac::HMAC_SHA256, &*derive(&tokens.concat())?),
+            record_key: SecretBytes::copy_from(&mut *derive(b"keycore records v1")?)?,
+            token_key: hmac::Key::new(hmac::HMAC_SHA256, &*derive(&token_label.concat())?),
         })
     }
 }
@@ -275,12 +285,12 @@ pub(crate) fn derive_key(
     purpose: &[u8],
 ) -> Result<Zeroizing<[u8; 32]>, Unspecified> {
     let mut key = Zeroizing::new([0; 32]);
-    let pseudorandom = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret);
-    pseudorandom.expand(&[purpose], hkdf::HKDF_SHA256)?.fill(&mut *key)?;
+    let prk = hkdf::Salt::new(hkdf::HKDF_SHA256, salt).extract(secret);
+    prk.expand(&[purpose], hkdf::HKDF_SHA256)?.fill(&mut *key)?;
     Ok(key)
 }
 
-/// Returns a wrapping key as the cipher needs it.
-pub(crate) fn as_key(wrapping: &SecretBytes) -> Result<&[u8; 32], DeriveError> {
+/// Borrows a wrapping key as a fixed-size array.
+pub(crate) fn as_key_array(wrapping: &SecretBytes) -> Result<&[u8; 32], DeriveError> {
     wrapping.expose().try_into().map_err(|_| DeriveError::Format)
 }

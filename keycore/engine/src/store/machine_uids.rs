@@ -19,36 +19,36 @@ const BATCH_SIZE: usize = 512;
 
 /// The uid that logs in as this user on a machine.
 pub(crate) fn get(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     machine: u16,
     id: UserId,
     user: &User,
 ) -> Result<Option<u32>, Denial> {
     match machine {
         0 => Ok(user.peer_uid),
-        _ => Ok(load(records, machine, id)?.map(|found| found.content.uid)),
+        _ => Ok(load(txn, machine, id)?.map(|found| found.content.uid)),
     }
 }
 
 /// All machines and uids that log in as this user.
 pub(crate) fn all_for_user(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     id: UserId,
     user: &User,
 ) -> Result<Vec<(u16, u32)>, Denial> {
-    let others = load_for_user(records, id)?;
+    let others = load_for_user(txn, id)?;
     let others = others.iter().map(|found| (found.content.machine, found.content.uid));
     Ok(user.peer_uid.map(|uid| (0, uid)).into_iter().chain(others).collect())
 }
 
 /// Returns the user's information, with the uid for `machine`.
 pub(crate) fn info(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     machine: u16,
     id: UserId,
     user: &User,
 ) -> Result<UserInfo, Denial> {
-    let peer_uid = get(records, machine, id, user)?;
+    let peer_uid = get(txn, machine, id, user)?;
     Ok(UserInfo { peer_uid, ..CachedUser::from(user).info(id) })
 }
 
@@ -56,17 +56,17 @@ pub(crate) fn info(
 /// that belongs to another user on that machine. The user's record is changed in `user` only, and
 /// the caller writes it.
 pub(crate) fn set(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     machine: u16,
     id: UserId,
     user: &mut User,
     uid: Option<u32>,
 ) -> Result<(), Denial> {
-    let before = get(records, machine, id, user)?;
+    let before = get(txn, machine, id, user)?;
     if let Some(uid) = uid.filter(|_| uid != before) {
         let is_taken = match machine {
-            0 => records.is_taken(User::KIND, &first_machine_uid_tag(records.keys(), uid))?,
-            _ => records.is_taken(MachineUid::KIND, &uid_tag(records.keys(), machine, uid))?,
+            0 => txn.is_taken(User::KIND, &first_machine_uid_tag(txn.keys(), uid))?,
+            _ => txn.is_taken(MachineUid::KIND, &uid_tag(txn.keys(), machine, uid))?,
         };
         if is_taken {
             let detail = "another user has this peer uid";
@@ -77,15 +77,15 @@ pub(crate) fn set(
         user.peer_uid = uid;
         return Ok(());
     }
-    let found = load(records, machine, id)?;
+    let found = load(txn, machine, id)?;
     match (found, uid) {
-        (Some(found), None) => records.delete::<MachineUid>(found.id, found.version),
+        (Some(found), None) => txn.delete::<MachineUid>(found.id, found.version),
         (found, Some(uid)) if before != Some(uid) => {
             let content = MachineUid { machine, user: id, uid };
-            let index = vec![uid_tag(records.keys(), machine, uid)];
-            let group = records.keys().group_tag(TagKind::UserMachineUids, &id.0);
+            let index = vec![uid_tag(txn.keys(), machine, uid)];
+            let group = txn.keys().group_tag(TagKind::UserMachineUids, &id.0);
             let version = found.map(|found| found.version);
-            records.put(record(machine, id), version, &content, index, Some(group))?;
+            txn.put(record(machine, id), version, &content, index, Some(group))?;
         }
         _ => {}
     }
@@ -93,65 +93,65 @@ pub(crate) fn set(
 }
 
 /// Stages changes: deletes the uids of a user who is deleted.
-pub(crate) fn forget_user(records: &mut Transaction<'_>, id: UserId) -> Result<(), Denial> {
-    for found in load_for_user(records, id)? {
-        records.delete::<MachineUid>(found.id, found.version);
+pub(crate) fn delete_for_user(txn: &mut Transaction<'_>, id: UserId) -> Result<(), Denial> {
+    for found in load_for_user(txn, id)? {
+        txn.delete::<MachineUid>(found.id, found.version);
     }
     Ok(())
 }
 
 /// Stages changes: deletes uids of a machine that was permanently removed. Returns whether some
 /// remain for another transaction.
-pub(crate) fn forget_machine(records: &mut Transaction<'_>, machine: u16) -> Result<bool, Denial> {
+pub(crate) fn delete_for_machine(txn: &mut Transaction<'_>, machine: u16) -> Result<bool, Denial> {
     if machine == 0 {
-        return forget_first_machine(records);
+        return delete_for_first_machine(txn);
     }
     let before = record(machine - 1, UserId([0xff; 16]));
-    let page = records.scan::<MachineUid>(None, Some(before), BATCH_SIZE)?;
+    let page = txn.scan::<MachineUid>(None, Some(before), BATCH_SIZE)?;
     let is_full = page.len() == BATCH_SIZE;
     let of_machine = page.iter().take_while(|found| found.content.machine == machine);
     let mut deleted = 0;
     for found in of_machine {
-        records.delete::<MachineUid>(found.id, found.version);
+        txn.delete::<MachineUid>(found.id, found.version);
         deleted += 1;
     }
     Ok(is_full && deleted == BATCH_SIZE)
 }
 
 /// The uids of machine 0 are in the users' records.
-fn forget_first_machine(records: &mut Transaction<'_>) -> Result<bool, Denial> {
+fn delete_for_first_machine(txn: &mut Transaction<'_>) -> Result<bool, Denial> {
     let mut after = None;
     loop {
-        let page = records.scan::<User>(None, after, BATCH_SIZE)?;
+        let page = txn.scan::<User>(None, after, BATCH_SIZE)?;
         let Some(last) = page.last() else { return Ok(false) };
         after = Some(last.id);
         for mut user in page.into_iter().filter(|user| user.content.peer_uid.is_some()) {
-            if records.is_full() {
+            if txn.is_full() {
                 return Ok(true);
             }
             user.content.peer_uid = None;
-            user_index::put(records, UserId(user.id.0), Some(user.version), &user.content)?;
+            user_index::put(txn, UserId(user.id.0), Some(user.version), &user.content)?;
         }
     }
 }
 
 fn load_for_user(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     id: UserId,
 ) -> Result<Vec<PlainRecord<MachineUid>>, Denial> {
-    let group = records.keys().group_tag(TagKind::UserMachineUids, &id.0);
-    let mut found = records.scan::<MachineUid>(Some(&group), None, usize::from(MAX_MACHINE))?;
+    let group = txn.keys().group_tag(TagKind::UserMachineUids, &id.0);
+    let mut found = txn.scan::<MachineUid>(Some(&group), None, usize::from(MAX_MACHINE))?;
     // The store's groups are not authenticated.
     found.retain(|found| found.content.user == id);
     Ok(found)
 }
 
 fn load(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     machine: u16,
     id: UserId,
 ) -> Result<Option<PlainRecord<MachineUid>>, Denial> {
-    let found = records.load::<MachineUid>(record(machine, id))?;
+    let found = txn.load::<MachineUid>(record(machine, id))?;
     Ok(found.filter(|found| found.content.user == id && found.content.machine == machine))
 }
 

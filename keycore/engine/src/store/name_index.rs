@@ -13,21 +13,21 @@ use crate::store::transaction::Transaction;
 /// Stages a change: sets the name of this `kind` under which the key or object `named` is found in
 /// `scope`, replacing any earlier one. `None` removes it.
 pub(crate) fn set(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     kind: TagKind,
     scope: [u8; 16],
     named: [u8; 16],
     name: Option<&[u8]>,
 ) -> Result<(), Denial> {
     let id = entry_record(kind, scope, named);
-    let earlier = records.load::<NameEntry>(id)?.map(|entry| entry.version);
-    match (name, earlier) {
-        (Some(name), earlier) => {
-            let group = records.keys().name_group(kind, &scope, name);
-            records.put(id, earlier, &NameEntry { named }, Vec::new(), Some(group))
+    let old_version = txn.load::<NameEntry>(id)?.map(|entry| entry.version);
+    match (name, old_version) {
+        (Some(name), old_version) => {
+            let group = txn.keys().name_group(kind, &scope, name);
+            txn.put(id, old_version, &NameEntry { named }, Vec::new(), Some(group))
         }
         (None, Some(version)) => {
-            records.delete::<NameEntry>(id, version);
+            txn.delete::<NameEntry>(id, version);
             Ok(())
         }
         (None, None) => Ok(()),
@@ -37,16 +37,16 @@ pub(crate) fn set(
 /// Returns up to `limit` ids of keys or objects that have this name in `scope`, in ascending order,
 /// starting after `after`. The caller must check that the user may see them.
 pub(crate) fn find(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     kind: TagKind,
     scope: [u8; 16],
     name: &[u8],
     after: Option<[u8; 16]>,
     limit: usize,
 ) -> Result<Vec<[u8; 16]>, Denial> {
-    let group = records.keys().name_group(kind, &scope, name);
+    let group = txn.keys().name_group(kind, &scope, name);
     let after = after.map(|after| entry_record(kind, scope, after));
-    let found = records.scan::<NameEntry>(Some(&group), after, limit)?;
+    let found = txn.scan::<NameEntry>(Some(&group), after, limit)?;
     Ok(found.into_iter().map(|entry| entry.content.named).collect())
 }
 

@@ -23,7 +23,7 @@ pub(crate) const SINGLETON_ID: RecordId = RecordId([0; 16]);
 
 /// Content of one kind of record.
 pub(crate) trait Content: Serialize + DeserializeOwned {
-    /// The kind.
+    /// The record kind under which this type is stored.
     const KIND: Kind;
 }
 
@@ -48,7 +48,8 @@ pub(crate) struct User {
     pub(crate) last_attempt: UnixMillis,
     pub(crate) created_at: UnixMillis,
     /// The request that created the user, and the admin who sent it.
-    pub(crate) made_by: Option<(UserId, IdempotencyKey)>,
+    #[serde(rename = "made_by")]
+    pub(crate) created_by: Option<(UserId, IdempotencyKey)>,
 }
 
 impl User {
@@ -72,7 +73,7 @@ impl User {
             attempts: 0,
             last_attempt: UnixMillis(0),
             created_at: now.wall,
-            made_by: None,
+            created_by: None,
         }
     }
 }
@@ -118,10 +119,11 @@ pub(crate) struct PublicKeyPart {
     #[serde(with = "serde_bytes")]
     pub(crate) spki: Vec<u8>,
     /// The request that created the key.
-    pub(crate) made_by: IdempotencyKey,
+    #[serde(rename = "made_by")]
+    pub(crate) created_by: IdempotencyKey,
     /// Other crypto users who may use it.
     pub(crate) shares: Vec<UserId>,
-    /// The session that the key ends with; `None` for a token key.
+    /// The session that owns the key; `None` for a persistent key.
     pub(crate) session: Option<[u8; 16]>,
 }
 
@@ -167,11 +169,11 @@ impl Content for SessionKeys {
     const KIND: Kind = Kind(17);
 }
 
-/// The connections that a session ends with; the record's id is the session's. It is deleted with
+/// The connections that a session is tied to; the record's id is the session's. It is deleted with
 /// the session's [`SessionKeys`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SessionTies {
-    /// The newest connection of each process, as a random number.
+    /// The random id of each process's newest connection.
     pub(crate) ties: Vec<(ClientProcess, [u8; 16])>,
 }
 
@@ -195,7 +197,8 @@ pub(crate) struct KeyLifecycle {
     pub(crate) state: KeyState,
     /// The id of the [`VersionList`] that it is in.
     pub(crate) list: Option<KeyId>,
-    /// Whether it is a version, maybe the newest, of a key that keeps its versions.
+    /// Whether this version belongs to a key that retains its old versions. Also set on the newest
+    /// version.
     pub(crate) kept: bool,
     /// Attributes that the key has, but that are left out of its [`PublicKeyPart`] for now.
     pub(crate) withheld: Attributes,
@@ -233,7 +236,8 @@ impl Content for GivenNames {
     const KIND: Kind = Kind(19);
 }
 
-/// An index entry for a given name of a key or an object. Its group tag is derived from the name.
+/// An index entry for an application-assigned name of a key or an object. Its group tag is derived
+/// from the name.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NameEntry {
     /// The id of the key or the object.
@@ -249,7 +253,8 @@ impl Content for NameEntry {
 pub(crate) struct StoredObject {
     pub(crate) info: ObjectInfo,
     /// The request that created it.
-    pub(crate) made_by: IdempotencyKey,
+    #[serde(rename = "made_by")]
+    pub(crate) created_by: IdempotencyKey,
     /// Whether its content was replaced since.
     pub(crate) replaced: bool,
 }
@@ -391,7 +396,7 @@ mod tests {
 
     use super::*;
 
-    /// Does not compile for a type that has `Debug`: two traits would fit.
+    /// Does not compile for a type that has `Debug`: the trait implementation would be ambiguous.
     trait HasNoDebug<Marker> {
         fn check() {}
     }
@@ -400,7 +405,7 @@ mod tests {
     impl<T: ?Sized + Debug> HasNoDebug<Printable> for T {}
 
     #[test]
-    fn nothing_secret_can_be_printed() {
+    fn secret_records_do_not_implement_debug() {
         <SecretKeyPart as HasNoDebug<_>>::check();
         <PasswordHash as HasNoDebug<_>>::check();
         <User as HasNoDebug<_>>::check();

@@ -76,14 +76,14 @@ pub(crate) enum TagKind {
 /// key is rotated.
 pub(crate) struct SealingKeys {
     cluster: ClusterId,
-    tags: hmac::Key,
+    index_tag_key: hmac::Key,
     ring: RwLock<Arc<Keyring>>,
 }
 
 impl SealingKeys {
     pub(crate) fn new(ring: Keyring) -> Self {
-        let tags = hmac::Key::new(hmac::HMAC_SHA256, ring.tags().expose());
-        Self { cluster: ring.cluster(), tags, ring: RwLock::new(Arc::new(ring)) }
+        let index_tag_key = hmac::Key::new(hmac::HMAC_SHA256, ring.index_tag_key().expose());
+        Self { cluster: ring.cluster(), index_tag_key, ring: RwLock::new(Arc::new(ring)) }
     }
 
     pub(crate) fn cluster(&self) -> ClusterId {
@@ -105,12 +105,12 @@ impl SealingKeys {
     pub(crate) fn apply_session_epoch(self, epoch: [u8; 32]) -> Result<Self, DeriveError> {
         let ring = self.ring.into_inner().unwrap_or_else(PoisonError::into_inner);
         let ring = Arc::into_inner(ring).ok_or(DeriveError::Format)?;
-        Ok(Self { ring: RwLock::new(Arc::new(ring.in_epoch(Some(epoch))?)), ..self })
+        Ok(Self { ring: RwLock::new(Arc::new(ring.with_epoch(Some(epoch))?)), ..self })
     }
 
     /// Authenticates a session token or a challenge.
     pub(crate) fn sign_token(&self, token: &[u8]) -> hmac::Tag {
-        hmac::sign(&self.ring().newest().tokens, token)
+        hmac::sign(&self.ring().newest().token_key, token)
     }
 
     /// As [`SealingKeys::sign_token`], with an earlier generation, if that was not dropped.
@@ -121,14 +121,14 @@ impl SealingKeys {
     ) -> Result<hmac::Tag, Unspecified> {
         let ring = self.ring();
         let keys = ring.generation(generation).ok_or(Unspecified)?;
-        Ok(hmac::sign(&keys.tokens, token))
+        Ok(hmac::sign(&keys.token_key, token))
     }
 
     /// Verifies a token, and returns the generation that authenticated it.
     pub(crate) fn verify_token(&self, token: &[u8], mac: &[u8]) -> Result<u32, Unspecified> {
         let ring = self.ring();
         let matching =
-            ring.generations().rev().find(|keys| hmac::verify(&keys.tokens, token, mac).is_ok());
+            ring.generations().rev().find(|keys| hmac::verify(&keys.token_key, token, mac).is_ok());
         matching.map(|keys| keys.number).ok_or(Unspecified)
     }
 
@@ -138,7 +138,7 @@ impl SealingKeys {
         let newest = ring.newest();
         let mut salt = [0; SALT_LEN];
         rand::fill(&mut salt)?;
-        let key = derive_key(&salt, newest.records.expose(), b"record")?;
+        let key = derive_key(&salt, newest.record_key.expose(), b"record")?;
         let mut sealed = Vec::with_capacity(HEADER_LEN + content.len() + AES_256_GCM.tag_len());
         sealed.push(FORMAT);
         sealed.extend_from_slice(&newest.number.to_be_bytes());
@@ -157,8 +157,8 @@ impl SealingKeys {
         let (salt, encrypted) = rest.split_first_chunk::<SALT_LEN>().ok_or(DecryptError)?;
         let ring = self.ring();
         let generation = ring.generation(number).ok_or(DecryptError)?;
-        let key =
-            derive_key(salt, generation.records.expose(), b"record").map_err(|_| DecryptError)?;
+        let key = derive_key(salt, generation.record_key.expose(), b"record")
+            .map_err(|_| DecryptError)?;
         decrypt(&key, &self.aad(format, address), encrypted)
     }
 
@@ -179,7 +179,7 @@ impl SealingKeys {
     }
 
     fn tag(&self, kind: TagKind, scope: &[u8; 16], value: &[u8]) -> [u8; 32] {
-        let mut context = hmac::Context::with_key(&self.tags);
+        let mut context = hmac::Context::with_key(&self.index_tag_key);
         context.update(&[kind as u8]);
         context.update(scope);
         context.update(value);
@@ -265,7 +265,7 @@ mod tests {
     const ADDRESS: Address = Address { kind: Kind(3), id: RecordId([5; 16]), version: Revision(9) };
 
     fn keys(cluster: u8) -> SealingKeys {
-        SealingKeys::new(Keyring::first(ClusterId([cluster; 16]), &[7; 32]).unwrap())
+        SealingKeys::new(Keyring::new(ClusterId([cluster; 16]), &[7; 32]).unwrap())
     }
 
     #[test]

@@ -54,25 +54,25 @@ pub(crate) struct Transaction<'a> {
 
 /// Runs transactions. `Engine` implements it, so that layers below `state` can use the store.
 pub(crate) trait Transact {
-    /// Runs a transaction. `decide` runs again if another replica changed the store first.
+    /// Runs a transaction. `body` runs again if another replica changed the store first.
     fn run_transaction(
         &self,
-        decide: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
+        body: &mut dyn FnMut(&mut Transaction<'_>) -> Result<(), Denial>,
     ) -> Result<(), Denial>;
 }
 
 impl dyn Transact + '_ {
-    /// Runs a transaction, and returns the result of `decide`.
+    /// Runs a transaction, and returns the result of `body`.
     pub(crate) fn transact<T>(
         &self,
-        mut decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
+        mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
     ) -> Result<T, Denial> {
-        let mut decided = None;
-        self.run_transaction(&mut |records| {
-            decided = Some(decide(records)?);
+        let mut output = None;
+        self.run_transaction(&mut |txn| {
+            output = Some(body(txn)?);
             Ok(())
         })?;
-        decided.ok_or_else(|| Denial::internal("a transaction returned no result"))
+        output.ok_or_else(|| Denial::internal("a transaction returned no result"))
     }
 }
 
@@ -90,12 +90,12 @@ pub(crate) fn dry_run<T>(operation: impl FnOnce() -> T) -> T {
     operation()
 }
 
-/// Runs a transaction. `decide` runs again if another replica changed the store first, so it must
+/// Runs a transaction. `body` runs again if another replica changed the store first, so it must
 /// have no side effects. Returns its result, and the changed records if there are any.
 pub(crate) fn transact<T>(
     handles: &mut Handles<'_>,
     keys: &SealingKeys,
-    mut decide: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
+    mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, Denial>,
 ) -> Result<(T, Option<CommitSummary>), Denial> {
     for _ in 0..MAX_ATTEMPTS {
         let store = handles.reader();
@@ -112,19 +112,19 @@ pub(crate) fn transact<T>(
         let has_cluster = cluster.is_some();
         let mut transaction =
             Transaction { store: &mut *store, keys, base, cluster, changes: Vec::new() };
-        let decided = decide(&mut transaction);
+        let output = body(&mut transaction);
         let changes = transaction.changes;
-        let decided = match decided {
+        let output = match output {
             // A record that can't be decrypted may be sealed with a key that is newer than `base`.
             Err(denial)
                 if denial.refusal.code == RefusalCode::Internal && store.revision()? != base =>
             {
                 continue;
             }
-            decided => decided?,
+            output => output?,
         };
         if changes.is_empty() {
-            return Ok((decided, None));
+            return Ok((output, None));
         }
         if IN_DRY_RUN.get() {
             let denial = Denial::new(RefusalCode::QuorumRequired, "this needs approval");
@@ -137,10 +137,10 @@ pub(crate) fn transact<T>(
         match handles.commit(base, &changes) {
             Ok(revision) => {
                 let records = changes.iter().map(Change::record).collect();
-                return Ok((decided, Some(CommitSummary { revision, records })));
+                return Ok((output, Some(CommitSummary { revision, records })));
             }
-            // A tag that was free when it was looked up can only be taken because another replica
-            // was faster.
+            // A tag that was free at lookup can only be in use now if another replica committed
+            // first.
             Err(CommitError::Conflict | CommitError::Taken(_)) => {}
             Err(CommitError::Repeated { kind, id }) => {
                 return Err(Denial::internal(format!(
@@ -300,7 +300,7 @@ impl Transaction<'_> {
         Ok(self.store.load(kind, id)?)
     }
 
-    /// Stages a change: seals a record again with the newest generation of the cluster key. Returns
+    /// Stages a change: reseals a record with the newest generation of the cluster key. Returns
     /// false if that is not necessary.
     pub(crate) fn reseal(&mut self, kind: Kind, record: &Record) -> Result<bool, Denial> {
         let &Record { id, version, ref sealed } = record;
@@ -354,8 +354,8 @@ mod tests {
         let store = std::sync::Mutex::new(Box::new(store) as Box<dyn Store>);
         let keys = SealingKeys::new(new_ring().unwrap());
         let change = || {
-            let put = |records: &mut Transaction<'_>| {
-                records.put(SINGLETON_ID, None, &UnknownUserLogins { count: 1 }, Vec::new(), None)
+            let put = |txn: &mut Transaction<'_>| {
+                txn.put(SINGLETON_ID, None, &UnknownUserLogins { count: 1 }, Vec::new(), None)
             };
             transact(&mut Handles::new(&store, None), &keys, put).err().unwrap().refusal.code
         };

@@ -61,7 +61,7 @@ impl UnsealSecret {
     }
 
     /// Whether it looks like a random key, which need not be stretched: 32 bytes or more in
-    /// hexadecimal, in base64 with its padding `=`, or as binary data. Text in any language is a
+    /// hexadecimal, in base64 with its padding `=`, or as binary data. Any other text is a
     /// passphrase.
     pub(crate) fn is_random_key(&self) -> bool {
         let secret = &*self.normalized();

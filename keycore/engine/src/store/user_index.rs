@@ -24,22 +24,22 @@ pub(crate) fn new_id() -> Result<UserId, Denial> {
 
 /// Stages a change: writes a user, with all tags.
 pub(crate) fn put(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     id: UserId,
     expect: Option<Revision>,
     user: &User,
 ) -> Result<(), Denial> {
-    let mut index = vec![name_tag(records.keys(), &user.name)];
-    index.extend(user.peer_uid.map(|uid| first_machine_uid_tag(records.keys(), uid)));
-    if let Some((creator, request)) = user.made_by {
-        index.push(records.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0));
+    let mut index = vec![name_tag(txn.keys(), &user.name)];
+    index.extend(user.peer_uid.map(|uid| first_machine_uid_tag(txn.keys(), uid)));
+    if let Some((creator, request)) = user.created_by {
+        index.push(txn.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0));
     }
-    records.put(user_record(id), expect, user, index, None)
+    txn.put(user_record(id), expect, user, index, None)
 }
 
 /// Refuses if the acting user was deleted since the request was authorized.
-pub(crate) fn check_exists(records: &mut Transaction<'_>, actor: UserId) -> Result<(), Denial> {
-    match records.load::<User>(user_record(actor))? {
+pub(crate) fn check_exists(txn: &mut Transaction<'_>, actor: UserId) -> Result<(), Denial> {
+    match txn.load::<User>(user_record(actor))? {
         Some(_) => Ok(()),
         None => Err(Denial::session_ended("the user was deleted")),
     }
@@ -47,37 +47,37 @@ pub(crate) fn check_exists(records: &mut Transaction<'_>, actor: UserId) -> Resu
 
 /// Whether this request has created its user already.
 pub(crate) fn was_created(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     creator: UserId,
     request: &UserCreate,
 ) -> Result<bool, Denial> {
-    Ok(find_created(records, (creator, request.idempotency_key))?.is_some())
+    Ok(find_created(txn, (creator, request.idempotency_key))?.is_some())
 }
 
 /// Finds the user that a request created.
 pub(crate) fn find_created(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     (creator, request): (UserId, IdempotencyKey),
 ) -> Result<Option<PlainRecord<User>>, Denial> {
-    let tag = records.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0);
-    records.find(&tag, |user: &User| user.made_by == Some((creator, request)))
+    let tag = txn.keys().index_tag(TagKind::UserRequest, &creator.0, &request.0);
+    txn.find(&tag, |user: &User| user.created_by == Some((creator, request)))
 }
 
 /// Finds a user by name.
 pub(crate) fn find(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     name: &UserName,
 ) -> Result<Option<PlainRecord<User>>, Denial> {
-    let tag = name_tag(records.keys(), name);
-    records.find(&tag, |user: &User| user.name == *name)
+    let tag = name_tag(txn.keys(), name);
+    txn.find(&tag, |user: &User| user.name == *name)
 }
 
 /// Returns all admins.
-pub(crate) fn admins(records: &mut Transaction<'_>) -> Result<Vec<PlainRecord<User>>, Denial> {
+pub(crate) fn admins(txn: &mut Transaction<'_>) -> Result<Vec<PlainRecord<User>>, Denial> {
     let mut found = Vec::new();
     let mut after = None;
     loop {
-        let page = records.scan::<User>(None, after, usize::from(MAX_PAGE))?;
+        let page = txn.scan::<User>(None, after, usize::from(MAX_PAGE))?;
         let full = page.len() == usize::from(MAX_PAGE);
         after = page.last().map(|last| last.id);
         found.extend(page.into_iter().filter(|user| user.content.role == Role::Admin));

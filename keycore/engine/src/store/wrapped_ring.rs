@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::crypto::password;
 use crate::error::{OpenError, UnsealError};
 use crate::options::PasswordCost;
-use crate::store::keyring::{DeriveError, Keyring, Wrapping, as_key, derive_key, new_key};
+use crate::store::keyring::{DeriveError, Keyring, Wrapping, as_key_array, derive_key, new_key};
 use crate::store::records::{CLUSTER, Content, SINGLETON_ID};
 use crate::store::seal::{Address, SealingKeys, associated_data, decrypt, encrypt};
 use crate::store::unseal_secret::{self, UnsealSecret};
@@ -131,7 +131,8 @@ impl NewUnsealMethod {
         })
     }
 
-    /// Creates a method with new shares of custodians. The numbers were checked by [`Share::fits`].
+    /// Creates a method with new shares of custodians. The numbers were checked by
+    /// [`Share::is_valid_split`].
     pub(crate) fn custodians(needed: u8, of: u8) -> Result<Self, UnsealError> {
         let secret = new_key()?;
         let mut split = [0; 8];
@@ -228,7 +229,7 @@ fn wrap(
     let cluster = ring.cluster();
     let mut wrapped = WrappedRing { format: FORMAT, cluster, method, key: Vec::new(), version };
     let aad = wrapped.aad()?;
-    encrypt(as_key(wrapping)?, &aad, &ring.write()?, &mut wrapped.key)?;
+    encrypt(as_key_array(wrapping)?, &aad, &ring.encode()?, &mut wrapped.key)?;
     postcard::to_allocvec(&wrapped).map_err(|_| DeriveError::Format)
 }
 
@@ -260,7 +261,7 @@ pub fn commit_key(cluster: &ArchivedRecord, secret: &UnsealSecret) -> Option<Com
 pub(crate) fn new_ring() -> Result<Keyring, DeriveError> {
     let mut id = [0; 16];
     rand::fill(&mut id)?;
-    Keyring::first(ClusterId(id), &*new_key()?)
+    Keyring::new(ClusterId(id), &*new_key()?)
 }
 
 impl WrappedRing {
@@ -322,13 +323,13 @@ impl WrappedRing {
 
     pub(super) fn open_with(&self, wrapping: &Arc<SecretBytes>) -> Result<Keyring, UnsealError> {
         let aad = self.aad()?;
-        let content =
-            decrypt(as_key(wrapping)?, &aad, &self.key).map_err(|_| UnsealError::WrongSecret)?;
+        let content = decrypt(as_key_array(wrapping)?, &aad, &self.key)
+            .map_err(|_| UnsealError::WrongSecret)?;
         let ring = match self.format {
-            FORMAT_V1 => Keyring::first(self.cluster, &content)?,
-            _ => Keyring::read(self.cluster, &content)?,
+            FORMAT_V1 => Keyring::new(self.cluster, &content)?,
+            _ => Keyring::decode(self.cluster, &content)?,
         };
-        Ok(ring.wrapped(Wrapping { key: Arc::clone(wrapping), version: self.version }))
+        Ok(ring.with_wrapping(Wrapping { key: Arc::clone(wrapping), version: self.version }))
     }
 
     fn aad(&self) -> Result<Vec<u8>, DeriveError> {

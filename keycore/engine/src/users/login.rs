@@ -84,9 +84,9 @@ pub(crate) fn log_in_peer(
 ) -> Result<Session, Denial> {
     let uid = peer_uid(peer);
     let machine = engine.options.machine();
-    let user = engine.transact(|records| {
-        let Some(user) = find(records, &request.user)? else { return Ok(None) };
-        let user_uid = machine_uids::get(records, machine, UserId(user.id.0), &user.content)?;
+    let user = engine.transact(|txn| {
+        let Some(user) = find(txn, &request.user)? else { return Ok(None) };
+        let user_uid = machine_uids::get(txn, machine, UserId(user.id.0), &user.content)?;
         Ok(Some((user, user_uid)))
     })?;
     match user {
@@ -130,26 +130,26 @@ pub(crate) fn revoke(
         .take(MAX_PRUNED_PER_LOGOUT)
         .collect();
     let id = RecordId(session.id);
-    engine.transact(|records| {
-        check_exists(records, actor)?;
-        let clock = engine.clock.assess(now, records);
+    engine.transact(|txn| {
+        check_exists(txn, actor)?;
+        let clock = engine.clock.assess(now, txn);
         // If the clock is wrong now, a token may be valid again when it is corrected, so its
         // revocation has to stay.
         for &(old, version) in expired.iter().filter(|(_, version)| clock.is_trusted_for(*version))
         {
             // Another replica may have deleted it already.
-            if records.load::<Revocation>(old)?.is_some_and(|found| found.version == version) {
-                records.delete::<Revocation>(old, version);
+            if txn.load::<Revocation>(old)?.is_some_and(|found| found.version == version) {
+                txn.delete::<Revocation>(old, version);
             }
         }
         // The session may have been ended by another of its tokens, which may expire earlier.
-        let found = records.load::<Revocation>(id)?;
+        let found = txn.load::<Revocation>(id)?;
         if found.as_ref().is_some_and(|found| found.content.expires_at >= session.token_expires_at)
         {
             return Ok(());
         }
         let revocation = Revocation { expires_at: session.token_expires_at };
-        records.put(id, found.map(|found| found.version), &revocation, Vec::new(), None)
+        txn.put(id, found.map(|found| found.version), &revocation, Vec::new(), None)
     })
 }
 
@@ -164,7 +164,7 @@ pub(crate) fn check_password(
     now: Now,
 ) -> Result<VerifiedUser, Denial> {
     refund_attempts(engine)?;
-    let mut seen = None;
+    let mut last_version = None;
     let mut stable = 0;
     let required = if engine.is_shared() { STABLE_POLLS } else { 1 };
     for _ in 0..MAX_POLLS {
@@ -175,7 +175,7 @@ pub(crate) fn check_password(
         if engine.is_shared() && !engine.fetch_updates(now) {
             return Err(Denial::unreachable());
         }
-        let user = engine.transact(|records| find(records, name))?;
+        let user = engine.transact(|txn| find(txn, name))?;
         let Some(user) =
             user.filter(|user| !now.has_passed(user.content.last_attempt, PASSWORD_CHECK_TIMEOUT))
         else {
@@ -183,7 +183,8 @@ pub(crate) fn check_password(
         };
         // The refusal took as long as a password check. An unchanged version means that no attempt
         // succeeded or started in that time.
-        stable = if seen.replace(user.version) == Some(user.version) { stable + 1 } else { 0 };
+        stable =
+            if last_version.replace(user.version) == Some(user.version) { stable + 1 } else { 0 };
         if stable == required {
             return Err(refused);
         }
@@ -193,8 +194,8 @@ pub(crate) fn check_password(
 
 /// Counts the attempt in the store, then checks the password, and resets the counter if it was
 /// right. So no more than [`User::MAX_ATTEMPTS`] wrong passwords are ever checked, however many
-/// replicas there are and however many attempts come at the same time. For an admin it is one more
-/// after each pause.
+/// replicas there are and however many attempts come at the same time. An admin gets one more
+/// attempt after each lockout period.
 ///
 /// An unknown user name takes the same time: a write and a hash. A locked account takes the time of
 /// the hash, too, so that such attempts can't fill the disk with audit records.
@@ -204,11 +205,11 @@ fn check_once(
     password: &[u8],
     now: Now,
 ) -> Result<VerifiedUser, Denial> {
-    let counted = engine.transact(|records| {
-        let Some(mut user) = find(records, name)? else {
-            let counter = records.load::<UnknownUserLogins>(SINGLETON_ID)?;
+    let counted = engine.transact(|txn| {
+        let Some(mut user) = find(txn, name)? else {
+            let counter = txn.load::<UnknownUserLogins>(SINGLETON_ID)?;
             let count = counter.as_ref().map_or(0, |counter| counter.content.count) + 1;
-            records.put(
+            txn.put(
                 SINGLETON_ID,
                 counter.map(|counter| counter.version),
                 &UnknownUserLogins { count },
@@ -220,7 +221,7 @@ fn check_once(
         check_not_locked(&user.content, now)?;
         user.content.attempts = user.content.attempts.saturating_add(1);
         user.content.last_attempt = now.wall;
-        put(records, UserId(user.id.0), Some(user.version), &user.content)?;
+        put(txn, UserId(user.id.0), Some(user.version), &user.content)?;
         Ok(Some(user))
     });
     let stored = match &counted {
@@ -248,8 +249,8 @@ fn check_once(
         ));
     }
     let credential = user.content.credential;
-    let reset = engine.transact(|records| {
-        let current = records.load::<User>(user.id)?;
+    let reset = engine.transact(|txn| {
+        let current = txn.load::<User>(user.id)?;
         let Some(mut current) = current.filter(|record| record.content.credential == credential)
         else {
             return Err(Denial::bad_credentials(
@@ -257,7 +258,7 @@ fn check_once(
             ));
         };
         current.content.attempts = 0;
-        put(records, UserId(current.id.0), Some(current.version), &current.content)
+        put(txn, UserId(current.id.0), Some(current.version), &current.content)
     });
     if reset.is_err() {
         locked(&engine.pending_refunds).insert(UserId(user.id.0), credential);
@@ -273,12 +274,12 @@ pub(crate) fn refund_attempts(engine: &Engine) -> Result<(), Denial> {
     loop {
         let next = locked(&engine.pending_refunds).extract_if(|_, _| true).next();
         let Some((id, credential)) = next else { return Ok(()) };
-        let refunded = engine.transact(|records| match records.load::<User>(RecordId(id.0))? {
+        let refunded = engine.transact(|txn| match txn.load::<User>(RecordId(id.0))? {
             Some(mut user)
                 if user.content.credential == credential && user.content.attempts > 0 =>
             {
                 user.content.attempts -= 1;
-                put(records, id, Some(user.version), &user.content)
+                put(txn, id, Some(user.version), &user.content)
             }
             _ => Ok(()),
         });
@@ -291,8 +292,8 @@ pub(crate) fn refund_attempts(engine: &Engine) -> Result<(), Denial> {
 }
 
 /// Refuses a locked account. It stays locked until an admin sets a new password. An admin's account
-/// accepts one more attempt after a pause: otherwise anybody who reaches the socket could lock out
-/// all admins forever.
+/// accepts one more attempt after each lockout period: otherwise anybody who reaches the socket
+/// could lock out all admins forever.
 fn check_not_locked(user: &User, now: Now) -> Result<(), Denial> {
     let Some(excess_attempts) = user.attempts.checked_sub(User::MAX_ATTEMPTS) else {
         return Ok(());

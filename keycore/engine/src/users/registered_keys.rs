@@ -9,7 +9,7 @@ use keycore_wire::{
     KeyPurpose, MAX_OWN_KEY, RefusalCode, Role, UserId, UserInfo, UserRegisterKey, UserRemoveKey,
 };
 
-use crate::approval::reachability::{self, Loss};
+use crate::approval::reachability::{self, ApproverLoss};
 use crate::crypto::private_key::spki_sha256;
 use crate::denial::Denial;
 use crate::options::Now;
@@ -72,11 +72,14 @@ pub(crate) fn register(
     now: Now,
 ) -> Result<(UserInfo, Session), Denial> {
     let actor = permission.actor()?;
-    let user = engine.transact(|records| records.load::<User>(user_record(actor)))?;
+    let user = engine.transact(|txn| txn.load::<User>(user_record(actor)))?;
     let user = user.ok_or_else(|| Denial::session_ended("the user was deleted"))?.content;
     let key = VerifyingKey(request.spki.clone());
-    let text =
-        request.purpose.registration(engine.sealing()?.cluster(), &user.name, spki_sha256(&key.0));
+    let text = request.purpose.registration(
+        engine.sealing_keys()?.cluster(),
+        &user.name,
+        spki_sha256(&key.0),
+    );
     key.verify(text.as_bytes(), &request.proof)?;
     let credential = if user.password.is_some() {
         let Some(current) = &request.current else {
@@ -89,8 +92,8 @@ pub(crate) fn register(
     } else {
         user.credential
     };
-    engine.transact(|records| {
-        let mut user = records.load::<User>(user_record(actor))?.ok_or_else(Denial::no_user)?;
+    engine.transact(|txn| {
+        let mut user = txn.load::<User>(user_record(actor))?.ok_or_else(Denial::no_user)?;
         if user.content.credential != credential {
             return Err(Denial::bad_credentials("the credentials were changed meanwhile"));
         }
@@ -101,8 +104,8 @@ pub(crate) fn register(
                 user.content.credential += 1;
             }
         }
-        put(records, actor, Some(user.version), &user.content)?;
-        let info = machine_uids::info(records, engine.options.machine(), actor, &user.content)?;
+        put(txn, actor, Some(user.version), &user.content)?;
+        let info = machine_uids::info(txn, engine.options.machine(), actor, &user.content)?;
         Ok((info, (*session).with_credential(user.content.credential)))
     })
 }
@@ -114,9 +117,9 @@ pub(crate) fn remove(
     request: &UserRemoveKey,
 ) -> Result<UserInfo, Denial> {
     let actor = permission.actor()?;
-    engine.transact_as(permission, |records| {
-        check_exists(records, actor)?;
-        let mut user = find(records, &request.name)?.ok_or_else(Denial::no_user)?;
+    engine.transact_as(permission, |txn| {
+        check_exists(txn, actor)?;
+        let mut user = find(txn, &request.name)?.ok_or_else(Denial::no_user)?;
         let id = UserId(user.id.0);
         let removed = match request.purpose {
             KeyPurpose::Approval => user.content.approval_key.take(),
@@ -127,14 +130,14 @@ pub(crate) fn remove(
         }
         if request.purpose == KeyPurpose::Approval {
             match user.content.role {
-                Role::Admin => reachability::check_reachable_without(records, id)?,
+                Role::Admin => reachability::check_reachable_without(txn, id)?,
                 Role::CryptoUser => {
-                    reachability::check_keys_of(records, id, Loss::ApprovalKey(id))?;
+                    reachability::check_keys_of(txn, id, ApproverLoss::ApprovalKey(id))?;
                 }
                 Role::ApplianceUser => {}
             }
         }
-        put(records, id, Some(user.version), &user.content)?;
-        machine_uids::info(records, engine.options.machine(), id, &user.content)
+        put(txn, id, Some(user.version), &user.content)?;
+        machine_uids::info(txn, engine.options.machine(), id, &user.content)
     })
 }

@@ -60,7 +60,7 @@ pub(crate) fn challenge(
     }
     let mut nonce = [0; 16];
     rand::fill(&mut nonce)?;
-    let keys = engine.sealing()?;
+    let keys = engine.sealing_keys()?;
     let mut text = format!(
         "{HEADER}\ncluster: {}\nuser: {}\nid: {id}\ncredential: {credential}\nexpires: {}\n\
          nonce: {}\n",
@@ -83,7 +83,7 @@ pub(crate) fn log_in(
     now: Now,
 ) -> Result<(Session, UserName), Denial> {
     let verified = verify_challenge(engine, &request.challenge, now).and_then(|challenge| {
-        let user = engine.transact(|records| records.load::<User>(user_record(challenge.user)))?;
+        let user = engine.transact(|txn| txn.load::<User>(user_record(challenge.user)))?;
         let user = user.filter(|user| user.content.credential == challenge.credential);
         let user = user
             .ok_or_else(|| Denial::session_ended("the credentials were changed meanwhile"))?
@@ -98,11 +98,11 @@ pub(crate) fn log_in(
     }
     let (challenge, name) = verified?;
     let nonce = RecordId(challenge.nonce);
-    engine.transact(|records| {
-        if records.load::<Revocation>(nonce)?.is_some() {
+    engine.transact(|txn| {
+        if txn.load::<Revocation>(nonce)?.is_some() {
             return Err(Denial::session_ended("the challenge was already used"));
         }
-        records.put(nonce, None, &Revocation { expires_at: challenge.expires_at }, Vec::new(), None)
+        txn.put(nonce, None, &Revocation { expires_at: challenge.expires_at }, Vec::new(), None)
     })?;
     let session =
         Session::open(challenge.user, challenge.credential, now, engine.options.session_lifetime)?;
@@ -131,7 +131,7 @@ fn verify_challenge(
     let mac =
         mac.strip_prefix("mac: ").and_then(|mac| mac.strip_suffix('\n')).ok_or_else(invalid)?;
     let mac = HEXLOWER.decode(mac.as_bytes()).map_err(|_| invalid())?;
-    engine.sealing()?.verify_token(text.as_bytes(), &mac).map_err(|_| invalid())?;
+    engine.sealing_keys()?.verify_token(text.as_bytes(), &mac).map_err(|_| invalid())?;
     let field = |name: &str| {
         let mut lines = text.lines();
         lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).ok_or_else(invalid)

@@ -12,7 +12,8 @@ use keycore_audit::{
     verify,
 };
 use keycore_engine::{
-    Engine, FollowError, LifeEvent, NotaryError, OpenError, Options, PasswordCost, UnsealSecret,
+    CheckpointError, Engine, FollowError, LifecycleEvent, OpenError, Options, PasswordCost,
+    UnsealSecret,
 };
 use keycore_secmem::SecretBytes;
 use keycore_store::Kind;
@@ -37,9 +38,9 @@ fn open(world: &World, dir: &Path, losses: &[(u16, u64)]) -> Result<Engine, Open
     Engine::open(world.store(), world.store(), log, unseal, options, world.now())
 }
 
-/// Writes `times` audit records by sending invalid requests.
-fn write_records(world: &World, engine: &Engine, times: usize) {
-    for _ in 0..times {
+/// Writes `count` audit records by sending invalid requests.
+fn write_records(world: &World, engine: &Engine, count: usize) {
+    for _ in 0..count {
         world.advance(Duration::from_secs(2));
         let mut connection = engine.connect(crate::harness::PEER);
         let _refused = engine.begin(
@@ -61,8 +62,9 @@ fn checkpoints_are_signed_anchored_and_listed() {
     let [anchor] = &list.anchors[..] else { panic!("{} anchors", list.anchors.len()) };
     assert_eq!((anchor.replica, anchor.boot), (0, 1));
     assert!(AuditKey(list.public_key).signed(list.cluster, anchor));
-    let further = keycore_wire::AuditAnchor { sequence: anchor.sequence + 1, ..anchor.clone() };
-    assert!(!AuditKey(list.public_key).signed(list.cluster, &further));
+    let ahead_of_log =
+        keycore_wire::AuditAnchor { sequence: anchor.sequence + 1, ..anchor.clone() };
+    assert!(!AuditKey(list.public_key).signed(list.cluster, &ahead_of_log));
     // On the first replica only this login and request are new, and the next checkpoint covers
     // them. A sibling signs with the same key.
     replica.engine.checkpoint_audit(replica.now()).unwrap();
@@ -200,7 +202,7 @@ fn nothing_is_served_until_the_log_is_checked_against_a_late_anchor() {
     let refused = late.client().login("root", PASSWORD).unwrap_err();
     assert_eq!(refused.code, RefusalCode::AuditUnavailable);
     let rollback = late.engine.checkpoint_audit(late.now()).unwrap_err();
-    assert!(matches!(rollback, NotaryError::RolledBack(_)), "{rollback}");
+    assert!(matches!(rollback, CheckpointError::RolledBack(_)), "{rollback}");
 }
 
 /// Appending to a mismatched log would prove nothing, and would make it look like the right one.
@@ -218,7 +220,7 @@ fn a_mismatched_log_accepts_no_records() {
     assert_eq!(client.login("root", PASSWORD).unwrap_err().code, RefusalCode::AuditUnavailable);
     assert_eq!(client.refused(&ListKeys { after: None, limit: 1 }), RefusalCode::AuditUnavailable);
     client.send(b"GET / HTTP/1.1");
-    late.engine.record_life_event(LifeEvent::Stopped, late.now()).unwrap_err();
+    late.engine.record_lifecycle_event(LifecycleEvent::Stopped, late.now()).unwrap_err();
     assert_eq!(late.audit.map(&late.engine, |_| ()).len(), records);
 }
 

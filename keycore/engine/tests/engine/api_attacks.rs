@@ -191,7 +191,7 @@ fn wrap_with_a_key_that_is_known_outside() {
     wrap(&mut web, known, target).unwrap();
 }
 
-/// Clulow 3.4 and Tookan A3: take a key out and in again, with weaker attributes.
+/// Clulow 3.4 and Tookan A3: wrap a key, then unwrap it with weaker attributes.
 #[test]
 fn unwrap_again_with_weaker_attributes() {
     let (_world, replica) = target_engine();
@@ -325,7 +325,7 @@ fn derive_keys_that_can_be_guessed_or_that_wrap() {
 }
 
 /// Attributes of an RSA key that both signs and decrypts.
-const BOTH: Attributes =
+const RSA_SIGN_AND_DECRYPT: Attributes =
     Attributes::SIGN.with(Attributes::ENCRYPT).with(Attributes::of(&[Attribute::Pkcs1Decrypt]));
 
 fn engine_allowing_sign_and_decrypt() -> (World, Replica) {
@@ -357,14 +357,14 @@ fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts() {
     let (_world, replica) = engine_allowing_sign_and_decrypt();
     let mut web = replica.client_of("web");
     for more in [Attribute::Wrap, Attribute::Unwrap, Attribute::TlsServer, Attribute::TlsClient] {
-        let request = generate(KeyAlgorithm::Rsa2048, BOTH.set(more, true), "more");
+        let request = generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT.set(more, true), "more");
         assert_eq!(web.refused(&request), RefusalCode::InvalidAttributes, "{more}");
     }
     // Other types of keys still have one purpose.
     let aes = generate(KeyAlgorithm::Aes256, Attributes::SIGN.with(Attributes::ENCRYPT), "aes");
     assert_eq!(web.refused(&aes), RefusalCode::InvalidAttributes);
 
-    let both = web.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
+    let both = web.generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT, "both").id;
     let target = generate_aes(&mut web, Attributes::SIGN.with(EXTRACTABLE), "target");
     let mechanism = WrapMechanism::RsaOaep(Hash::Sha256);
     let wrap = WrapKey { wrapping: both, key: target, mechanism };
@@ -392,7 +392,7 @@ fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts() {
 fn decrypt_for_a_signature_and_sign_for_a_plaintext() {
     let (_world, replica) = engine_allowing_sign_and_decrypt();
     let mut web = replica.client_of("web");
-    let key = web.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
+    let key = web.generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT, "both").id;
     let digest = digest::digest(&digest::SHA256, b"I owe you");
     // RFC 8017, section 9.2: the DigestInfo of SHA-256, and the padding.
     let info = [
@@ -431,9 +431,10 @@ fn decrypt_for_a_signature_and_sign_for_a_plaintext() {
 fn a_key_signs_and_decrypts_only_if_the_operator_allowed_it() {
     let (world, allowing) = engine_allowing_sign_and_decrypt();
     let mut remote = allowing.client_of("web");
-    let mut web = world.limited(1, |_| {}).client_of("web");
-    let key = remote.generate(KeyAlgorithm::Rsa2048, BOTH, "both").id;
-    let refusal = web.call(&generate(KeyAlgorithm::Rsa2048, BOTH, "more")).unwrap_err();
+    let mut web = world.replica_with_options(1, |_| {}).client_of("web");
+    let key = remote.generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT, "both").id;
+    let refusal =
+        web.call(&generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT, "more")).unwrap_err();
     assert_eq!(refusal.code, RefusalCode::InvalidAttributes);
     assert!(refusal.detail.contains("rsa-sign-and-decrypt = true"), "{refusal}");
     let rotate = RotateKey { idempotency_key: random_key(), key, grace_secs: 60 };

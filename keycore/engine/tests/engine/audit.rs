@@ -64,7 +64,7 @@ fn a_signature_is_recorded_with_site_user_key_and_hash() {
 }
 
 #[test]
-fn every_operation_leaves_its_record() {
+fn every_operation_is_audited() {
     let (_world, replica) = World::active();
     let mut client = replica.client();
     let _refused = client.login("web", "wrong one");
@@ -76,7 +76,7 @@ fn every_operation_leaves_its_record() {
     client.call(&Ping).unwrap();
     client.call(&ClusterInfo).unwrap();
     client.call(&Logout).unwrap();
-    let seen = replica.audit.map(&replica.engine, |entry| {
+    let entries = replica.audit.map(&replica.engine, |entry| {
         let user = entry.user.map_or("", |user| user.name);
         let outcome = match entry.outcome {
             Outcome::Begun => "begun",
@@ -86,7 +86,7 @@ fn every_operation_leaves_its_record() {
         format!("{} {user} {outcome} {}", entry.operation, entry.detail).trim_end().to_owned()
     });
     assert_eq!(
-        seen,
+        entries,
         [
             "InitializeCluster  begun",
             "InitializeCluster  done",
@@ -108,7 +108,7 @@ fn every_operation_leaves_its_record() {
 }
 
 #[test]
-fn management_is_synced_before_its_answer_and_signatures_are_not() {
+fn management_records_are_synced_before_the_reply_and_signature_records_are_not() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let before = replica.audit.syncs();
@@ -133,7 +133,7 @@ fn management_is_synced_before_its_answer_and_signatures_are_not() {
 }
 
 #[test]
-fn nothing_is_done_while_the_log_cannot_be_written() {
+fn requests_are_refused_while_the_log_is_unwritable() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let info = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
@@ -152,7 +152,7 @@ fn nothing_is_done_while_the_log_cannot_be_written() {
     let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     assert_eq!(web.refused(&request), RefusalCode::AuditUnavailable);
 
-    // Requests don't try the disk again. The daemon does, at intervals.
+    // Requests don't retry the disk; the daemon's periodic flush does.
     replica.audit.broken.store(false, Ordering::SeqCst);
     assert_eq!(web.refused(&sign), RefusalCode::AuditUnavailable);
     replica.engine.flush_audit().unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use keycore_audit::Outcome;
 use keycore_backup::Identity;
-use keycore_engine::{BackupFile, BackupPlace, BackupPlan, OpenError, Resealed};
+use keycore_engine::{BackupFile, BackupPlan, BackupStorage, OpenError, ResealOutcome};
 use keycore_store::Kind;
 use keycore_wire::{
     Attributes, AuditAnchors, BackupChunk, BackupContent, BackupCreate, BackupEnd, BackupEndBy,
@@ -22,7 +22,7 @@ use keycore_wire::{
 use crate::harness::{Client, PASSWORD, Replica, World, name};
 use crate::key_states::{run_maintenance, set};
 use crate::key_versions::{DATA, aes, decrypt, encrypt, keep, versions};
-use crate::quorum::{OwnKey, propose, register};
+use crate::quorum::{PersonalKey, propose, register};
 use crate::{named_keys, objects};
 
 /// Records that mark audit logs as being on another machine after a restore.
@@ -50,7 +50,7 @@ impl MemoryDirectory {
     }
 }
 
-impl BackupPlace for MemoryDirectory {
+impl BackupStorage for MemoryDirectory {
     fn create(&self) -> io::Result<Box<dyn BackupFile>> {
         Ok(Box::new(PendingFile { backups: self.clone(), content: Cursor::default() }))
     }
@@ -144,7 +144,7 @@ fn active() -> (World, Replica, MemoryDirectory) {
 
 /// Returns an engine without a cluster, which can restore backups. It has an unseal secret of its
 /// own.
-fn fresh() -> (World, Replica) {
+fn uninitialized() -> (World, Replica) {
     let world = World::new();
     let mut replica = world.open(world.store(), 0, 99).unwrap();
     Arc::get_mut(&mut replica.engine).unwrap().enable_backups(world.archive(), None);
@@ -215,7 +215,7 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
     assert_eq!(login_refusal, RefusalCode::AccountLocked);
     let token = old.client().login("root", PASSWORD).unwrap().token;
 
-    let (world, new) = fresh();
+    let (world, new) = uninitialized();
     let mut client = new.client();
     let content = restore(&mut client, &file, 1).unwrap();
     assert_eq!(content, *info.content);
@@ -299,14 +299,14 @@ fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
     let (_, file) = backup(&old, &backups);
-    let (_world, new) = fresh();
+    let (_world, new) = uninitialized();
     let mut client = new.client();
     let flipped = |index: usize| {
         let mut file = file.clone();
         file[index] ^= 1;
         file
     };
-    // A digit whose last bit is flipped is still a digit.
+    // Flipping the lowest bit of an ASCII digit yields another digit.
     let time = file.windows(8).position(|bytes| bytes == b"time-ms=").unwrap() + 10;
     for (case, file, fill, code, expected) in [
         ("wrong identity", file.clone(), 2, RefusalCode::WrongIdentity, "does not open"),
@@ -362,7 +362,7 @@ fn a_disconnect_aborts_the_restore() {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
     let (_, file) = backup(&old, &backups);
-    let (_world, new) = fresh();
+    let (_world, new) = uninitialized();
     let mut abandoned = new.client();
     abandoned.call(&BackupRestore { identity: identity_text(1), rehearse: false }).unwrap();
     let sent = &file[..file.len() - 10];
@@ -375,7 +375,7 @@ fn a_disconnect_aborts_the_restore() {
 }
 
 #[test]
-fn only_an_uninitialized_cluster_is_restored_and_a_rehearsal_restores_nothing() {
+fn restore_requires_an_uninitialized_cluster_and_a_dry_run_writes_nothing() {
     let (_world, old, backups) = active();
     let (info, file) = backup(&old, &backups);
     let mut root = old.client_of("root");
@@ -387,7 +387,7 @@ fn only_an_uninitialized_cluster_is_restored_and_a_rehearsal_restores_nothing() 
     root.call(&BackupVerify { identity: identity_text(2) }).unwrap();
     assert_eq!(upload(&mut root, &file, 65_536).unwrap_err().code, RefusalCode::WrongIdentity);
 
-    let (_world, new) = fresh();
+    let (_world, new) = uninitialized();
     let mut client = new.client();
     client.call(&begin(true)).unwrap();
     assert_eq!(upload(&mut client, &file, 65_536).unwrap(), *info.content);
@@ -516,7 +516,7 @@ fn a_backup_on_demand_is_made_once_when_it_is_approved() {
     let (_world, replica, backups) = active();
     let mut root = replica.client_of("root");
     let keys = ["alice", "bob"].map(|user| {
-        let key = OwnKey::p256();
+        let key = PersonalKey::p256();
         root.create_user(user, Role::Admin).unwrap();
         register(&mut replica.client_of(user), user, KeyPurpose::Approval, &key).unwrap();
         (user, key)
@@ -541,7 +541,7 @@ fn a_backup_on_demand_is_made_once_when_it_is_approved() {
 /// Completes a rotation of the cluster key.
 fn finish_rotation(replica: &Replica) {
     for _ in 0..100 {
-        if replica.engine.reseal(replica.now()).unwrap() == Resealed::Complete {
+        if replica.engine.reseal(replica.now()).unwrap() == ResealOutcome::Complete {
             return;
         }
     }
@@ -556,13 +556,13 @@ fn a_backup_during_a_rotation_is_complete_and_the_rotation_resumes_after_restore
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
     old.client_of("root").call(&RotateClusterKey).unwrap();
-    assert_eq!(old.engine.reseal(old.now()).unwrap(), Resealed::Batch);
+    assert_eq!(old.engine.reseal(old.now()).unwrap(), ResealOutcome::Batch);
     let (_, file) = backup(&old, &backups);
     finish_rotation(&old);
     let (_, later) = backup(&old, &backups);
 
     for file in [file, later] {
-        let (world, new) = fresh();
+        let (world, new) = uninitialized();
         restore(&mut new.client(), &file, 1).unwrap();
         let unseal = state(&new).unseal.unwrap();
         assert_eq!(unseal.generation, Some(2));
@@ -581,8 +581,8 @@ fn a_backup_during_a_rotation_is_complete_and_the_rotation_resumes_after_restore
     }
 }
 
-/// Replicas 0 and 5 with anchors, and a hundred keys.
-fn anchored() -> (World, Replica, MemoryDirectory) {
+/// Returns a cluster with audit anchors for replicas 0 and 5, and a hundred keys.
+fn cluster_with_anchors() -> (World, Replica, MemoryDirectory) {
     let (world, old, backups) = active();
     let sibling = world.replica(5);
     for replica in [&old, &sibling] {
@@ -608,9 +608,9 @@ fn check_logs(world: &World) {
 
 #[test]
 fn local_and_remote_anchors_stay_distinct_throughout_a_rotation() {
-    let (_old_world, old, backups) = anchored();
+    let (_old_world, old, backups) = cluster_with_anchors();
     let (_, file) = backup(&old, &backups);
-    let (world, new) = fresh();
+    let (world, new) = uninitialized();
     restore(&mut new.client(), &file, 1).unwrap();
     let restored_anchors = || world.store().scan(RESTORED_ANCHOR, None, None, 9).unwrap().len();
     assert_eq!(restored_anchors(), 2);
@@ -619,7 +619,7 @@ fn local_and_remote_anchors_stay_distinct_throughout_a_rotation() {
     new.client_of("root").call(&RotateClusterKey).unwrap();
     check_logs(&world);
     let mut batches = 0;
-    while new.engine.reseal(new.now()).unwrap() == Resealed::Batch {
+    while new.engine.reseal(new.now()).unwrap() == ResealOutcome::Batch {
         check_logs(&world);
         batches += 1;
     }
@@ -629,11 +629,11 @@ fn local_and_remote_anchors_stay_distinct_throughout_a_rotation() {
 
 #[test]
 fn anchors_restored_during_a_rotation_are_marked_as_remote() {
-    let (_old_world, old, backups) = anchored();
+    let (_old_world, old, backups) = cluster_with_anchors();
     old.client_of("root").call(&RotateClusterKey).unwrap();
-    assert_eq!(old.engine.reseal(old.now()).unwrap(), Resealed::Batch);
+    assert_eq!(old.engine.reseal(old.now()).unwrap(), ResealOutcome::Batch);
     let (_, file) = backup(&old, &backups);
-    let (world, new) = fresh();
+    let (world, new) = uninitialized();
     restore(&mut new.client(), &file, 1).unwrap();
     new.engine.checkpoint_audit(new.now()).unwrap();
     world.advance(Duration::from_secs(11));
@@ -643,16 +643,16 @@ fn anchors_restored_during_a_rotation_are_marked_as_remote() {
 
 #[test]
 fn a_second_restore_also_starts_new_audit_logs() {
-    let (_old_world, old, backups) = anchored();
+    let (_old_world, old, backups) = cluster_with_anchors();
     let (_, file) = backup(&old, &backups);
-    let (second_world, second) = fresh();
+    let (second_world, second) = uninitialized();
     restore(&mut second.client(), &file, 1).unwrap();
     second.engine.checkpoint_audit(second.now()).unwrap();
     drop(second);
     let mut second = second_world.open(second_world.store(), 6, 99).unwrap();
     enable(&second_world, &mut second, &backups, None, 90);
     let (_, file) = backup(&second, &backups);
-    let (third_world, third) = fresh();
+    let (third_world, third) = uninitialized();
     restore(&mut third.client(), &file, 1).unwrap();
     third.engine.checkpoint_audit(third.now()).unwrap();
     check_logs(&third_world);
@@ -666,30 +666,31 @@ fn a_restore_with_custodians_issues_new_shares() {
     let world = World::new();
     let mut new = world.unsealed_by(0, None).unwrap();
     Arc::get_mut(&mut new.engine).unwrap().enable_backups(world.archive(), None);
-    let by = |needed, of| BackupEndBy { method: UnsealMethod::Custodians { needed, of } };
+    let end_with_custodians =
+        |needed, of| BackupEndBy { method: UnsealMethod::Custodians { needed, of } };
     let mut client = new.client();
     let begin = |client: &mut Client, rehearse| {
         client.call(&BackupRestore { identity: identity_text(1), rehearse }).unwrap();
         send(client, &file, 10_000).unwrap();
     };
-    // Without a secret in the configuration, custodians have to unseal the restored cluster. A
-    // rehearsal needs neither.
+    // Without a secret in the configuration, custodians have to unseal the restored cluster. A dry
+    // run needs neither.
     begin(&mut client, false);
     let refused = client.call(&BackupEnd).unwrap_err();
     assert!(refused.detail.contains("--custodians"), "{refused}");
-    assert_eq!(client.refused(&by(2, 3)), RefusalCode::BadBackup);
+    assert_eq!(client.refused(&end_with_custodians(2, 3)), RefusalCode::BadBackup);
     begin(&mut client, true);
-    assert_eq!(client.refused(&by(2, 3)), RefusalCode::BadBackup);
+    assert_eq!(client.refused(&end_with_custodians(2, 3)), RefusalCode::BadBackup);
     client.call(&BackupEnd).unwrap();
     assert_eq!(state(&new).state, ClusterState::Uninitialized);
 
     begin(&mut client, false);
-    assert_eq!(client.refused(&by(1, 1)), RefusalCode::Malformed);
+    assert_eq!(client.refused(&end_with_custodians(1, 1)), RefusalCode::Malformed);
     assert_eq!(
         client.refused(&BackupEndBy { method: UnsealMethod::Secret }),
         RefusalCode::UnsealSecretUnfit
     );
-    let created = client.call(&by(2, 3)).unwrap();
+    let created = client.call(&end_with_custodians(2, 3)).unwrap();
     assert_eq!((created.status.state, created.shares.len()), (ClusterState::Sealed, 3));
     assert_eq!(created.status.cluster, Some(info.content.cluster));
     for share in &created.shares[1..] {
@@ -708,12 +709,12 @@ fn a_restore_with_custodians_issues_new_shares() {
     assert!(recorded.contains(&restored), "{recorded:?}");
 }
 
-/// The disk may be full when the restore ends. By then the record that it began is on the disk.
+/// The disk may be full when the restore ends. By then its `Begun` record is on disk.
 #[test]
 fn a_restore_is_audited_before_the_cluster_exists() {
     let (_old_world, old, backups) = active();
     let (_, file) = backup(&old, &backups);
-    let (_world, new) = fresh();
+    let (_world, new) = uninitialized();
     let mut client = new.client();
     client.call(&BackupRestore { identity: identity_text(1), rehearse: false }).unwrap();
     send(&mut client, &file, 10_000).unwrap();
@@ -749,7 +750,7 @@ fn a_restored_key_has_its_versions_and_an_overdue_deletion_can_be_cancelled() {
     let before = web.call(&set(key, StateChange::ScheduleDeletion { after_secs: 60 })).unwrap();
     let (_, file) = backup(&old, &backups);
 
-    let (world, new) = fresh();
+    let (world, new) = uninitialized();
     world.advance(Duration::from_hours(24));
     restore(&mut new.client(), &file, 1).unwrap();
     world.advance(Duration::from_mins(59));

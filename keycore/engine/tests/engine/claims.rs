@@ -40,8 +40,8 @@ fn anchors(page: &str) -> Vec<String> {
     let headings = page.lines().filter(|line| line.starts_with('#'));
     let anchor = |heading: &str| {
         let text = heading.trim_start_matches('#').trim().to_lowercase();
-        let kept = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
-        text.chars().filter(kept).collect::<String>().replace(' ', "-")
+        let is_slug_char = |c: &char| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_');
+        text.chars().filter(is_slug_char).collect::<String>().replace(' ', "-")
     };
     headings.map(anchor).collect()
 }
@@ -64,7 +64,7 @@ fn tests_and_files_named_in_documents_exist() {
             "docs/security-claims.md" => 60,
             _ => 0,
         };
-        let mut named = 0;
+        let mut mentions = 0;
         for word in read(&document).lines().flat_map(code) {
             if let Some((file, test)) = word.split_once(".rs#") {
                 let source = read(&format!("{file}.rs"));
@@ -72,18 +72,18 @@ fn tests_and_files_named_in_documents_exist() {
                     source.contains(&format!("fn {test}(")),
                     "{document}: {file}.rs has no test {test}"
                 );
-                named += 1;
+                mentions += 1;
             } else if word.ends_with(".rs") && word.contains('/') {
                 assert!(root().join(word).is_file(), "{document}: no file {word}");
             }
         }
-        assert!(named >= min_tests, "{document} names {named} tests");
+        assert!(mentions >= min_tests, "{document} names {mentions} tests");
     }
 }
 
 #[test]
 fn every_link_leads_to_a_file_and_a_heading() {
-    let mut dead = Vec::new();
+    let mut broken_links = Vec::new();
     for page in pages() {
         let text = read(&page);
         for link in links(&text) {
@@ -98,15 +98,15 @@ fn every_link_leads_to_a_file_and_a_heading() {
                     .is_ok_and(|text| anchors(&text).iter().any(|heading| heading == anchor))
             };
             if !found {
-                dead.push(format!("{page}: {link}"));
+                broken_links.push(format!("{page}: {link}"));
             }
         }
     }
-    assert!(dead.is_empty(), "{dead:#?}");
+    assert!(broken_links.is_empty(), "{broken_links:#?}");
 }
 
 #[test]
-fn every_page_is_found_from_the_index() {
+fn the_index_links_to_every_page() {
     let index = links(&read("docs/README.md"));
     let missing: Vec<_> = pages()
         .into_iter()

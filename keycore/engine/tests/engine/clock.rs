@@ -32,7 +32,7 @@ fn keys_after_maintenance(replica: &Replica, web: &mut Client) -> Vec<KeyId> {
 }
 
 #[test]
-fn a_clock_that_jumps_deletes_no_key() {
+fn a_clock_jump_deletes_no_key() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = rotate(&mut web, "key", 30 * DAY);
@@ -44,7 +44,7 @@ fn a_clock_that_jumps_deletes_no_key() {
     world.advance(2 * HOUR);
     assert!(keys_after_maintenance(&replica, &mut web).contains(&old));
     // The wrong clock affects both a running engine and a newly started one.
-    world.set_ahead(60 * DAY);
+    world.set_clock_offset(60 * DAY);
     let started = world.replica(1);
     for _ in 0..3 {
         world.advance(Duration::from_secs(10));
@@ -52,7 +52,7 @@ fn a_clock_that_jumps_deletes_no_key() {
             engine.engine.run_maintenance(engine.now()).unwrap();
         }
     }
-    world.set_ahead(Duration::ZERO);
+    world.set_clock_offset(Duration::ZERO);
     assert!(keys_after_maintenance(&replica, &mut web).contains(&old));
     assert_eq!(web.call(&ListSessionKeys).unwrap().keys[0].id, session_key);
 
@@ -95,13 +95,13 @@ fn a_waiting_period_survives_a_restart_and_then_the_correction_of_a_slow_clock()
 #[test]
 fn a_boot_with_a_reset_clock_does_not_restart_a_waiting_period() {
     let (world, replica) = World::active();
-    world.set_ahead(10 * DAY);
+    world.set_clock_offset(10 * DAY);
     let old = rotate(&mut replica.client_of("web"), "key", DAY);
     world.advance(22 * HOUR);
     drop(replica);
-    world.set_ahead(Duration::ZERO);
+    world.set_clock_offset(Duration::ZERO);
     let restarted = world.replica(1);
-    world.set_ahead(10 * DAY);
+    world.set_clock_offset(10 * DAY);
     let exists =
         || keys_after_maintenance(&restarted, &mut restarted.client_of("web")).contains(&old);
     assert!(exists());
@@ -122,13 +122,13 @@ fn correct_a_slow_clock(restarts_first: bool) {
     };
     // The clock was two days behind.
     if !restarts_first {
-        world.set_ahead(2 * DAY);
+        world.set_clock_offset(2 * DAY);
     }
     assert_eq!(count(&replica), 2);
     drop((web, replica));
     let restarted = world.replica(1);
     if restarts_first {
-        world.set_ahead(2 * DAY);
+        world.set_clock_offset(2 * DAY);
     }
     for _ in 0..23 {
         world.advance(HOUR);
@@ -139,7 +139,7 @@ fn correct_a_slow_clock(restarts_first: bool) {
 }
 
 #[test]
-fn a_rotated_key_that_is_not_destroyable_any_more_stays() {
+fn a_rotated_key_is_not_deleted_once_destroyable_is_cleared() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = rotate(&mut web, "key", Duration::from_secs(8));
@@ -153,26 +153,26 @@ fn a_rotated_key_that_is_not_destroyable_any_more_stays() {
 }
 
 #[test]
-fn a_clock_that_jumps_forgets_no_logout() {
+fn a_clock_jump_does_not_prune_revocations() {
     let (world, replica) = World::active();
     let mut web = replica.client();
     let token = web.login("web", PASSWORD).unwrap().token;
     web.call(&Logout).unwrap();
     let resume = || Resume { token: SessionToken(token.0.duplicate()) };
-    world.set_ahead(60 * DAY);
+    world.set_clock_offset(60 * DAY);
     for _ in 0..2 {
         replica.client_of("web").call(&Logout).unwrap();
     }
-    world.set_ahead(Duration::ZERO);
+    world.set_clock_offset(Duration::ZERO);
     assert_eq!(replica.client().refused(&resume()), RefusalCode::SessionEnded);
     assert_eq!(world.replica(1).client().refused(&resume()), RefusalCode::SessionEnded);
 }
 
 #[test]
-fn a_clock_that_jumps_locks_nobody_out() {
+fn a_clock_jump_causes_no_lockout() {
     let (world, replica) = World::active();
     let mut root = replica.client_of("root");
-    world.set_ahead(60 * DAY);
+    world.set_clock_offset(60 * DAY);
     for _ in 0..6 {
         assert_eq!(
             replica.client().login("root", "wrong one").unwrap_err().code,
@@ -185,14 +185,14 @@ fn a_clock_that_jumps_locks_nobody_out() {
     );
     let secret = Some(secret("correct horse battery staple"));
     let mut other = replica.client();
-    world.set_ahead(Duration::ZERO);
+    world.set_clock_offset(Duration::ZERO);
     other.login("root", PASSWORD).unwrap();
 
     // A wrong clock during `ChangeUnseal` does not block later cluster key rotations, either.
-    world.set_ahead(60 * DAY);
+    world.set_clock_offset(60 * DAY);
     let mut ahead = replica.client_of("root");
     ahead.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret }).unwrap();
-    world.set_ahead(Duration::ZERO);
+    world.set_clock_offset(Duration::ZERO);
     root.call(&Random { length: 1 }).unwrap();
     assert_eq!(root.refused(&RotateClusterKey), RefusalCode::Overloaded);
     replica.engine.run_maintenance(replica.now()).unwrap();

@@ -9,7 +9,7 @@ use keycore_wire::{
 use crate::harness::{PASSWORD, World, name, secret};
 
 #[test]
-fn goes_from_uninitialized_to_active_once() {
+fn a_cluster_is_initialized_and_activated_only_once() {
     let world = World::new();
     let replica = world.replica(0);
     let mut client = replica.client();
@@ -58,7 +58,7 @@ fn a_sibling_discovers_the_new_cluster() {
 fn replicas_race_to_initialize_and_agree() {
     let world = World::new();
     let replicas = [world.replica(0), world.replica(1), world.replica(2)];
-    let won = std::thread::scope(|scope| {
+    let succeeded = std::thread::scope(|scope| {
         let racers = replicas.each_ref().map(|replica| {
             scope.spawn(|| {
                 let mut client = replica.client();
@@ -69,8 +69,8 @@ fn replicas_race_to_initialize_and_agree() {
         });
         racers.map(|racer| racer.join().unwrap())
     });
-    assert_eq!(won.iter().filter(|(initialized, _)| *initialized).count(), 1);
-    assert_eq!(won.iter().filter(|(_, activated)| *activated).count(), 1);
+    assert_eq!(succeeded.iter().filter(|(initialized, _)| *initialized).count(), 1);
+    assert_eq!(succeeded.iter().filter(|(_, activated)| *activated).count(), 1);
     for replica in &replicas {
         replica.follow();
         replica.client().login("root", PASSWORD).unwrap();
@@ -78,14 +78,14 @@ fn replicas_race_to_initialize_and_agree() {
 }
 
 #[test]
-fn the_wrong_unseal_secret_opens_nothing() {
+fn a_wrong_unseal_secret_is_rejected() {
     let (world, _replica) = World::active();
     let wrong = world.open(world.store(), 1, 8).err().unwrap();
     assert!(matches!(wrong, OpenError::Unseal(UnsealError::WrongSecret)), "{wrong}");
 }
 
 #[test]
-fn a_hello_comes_first_and_once() {
+fn hello_must_be_the_first_request_and_cannot_be_repeated() {
     let (_world, replica) = World::active();
     let body = |magic| {
         let mut body = Vec::new();

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 
-use keycore_engine::{LeftBehind, OpenError, Resealed, UnsealError};
+use keycore_engine::{LeftBehind, OpenError, ResealOutcome, UnsealError};
 use keycore_store::{Change, Kind, RecordId, Store};
 use keycore_wire::{
     Attributes, ChangeUnseal, ClusterInfo, InitializeCluster, KeyAlgorithm, KeySelector, ListKeys,
@@ -25,8 +25,9 @@ fn generations(store: &mut dyn Store) -> Vec<u32> {
         1 => 1,
         _ => u32::from_be_bytes(sealed[1..5].try_into().unwrap()),
     };
-    let kept = sealed.iter().filter(|(kind, _)| *kind != CLUSTER);
-    let mut generations: Vec<_> = kept.map(|(_, record)| generation_of(&record.sealed)).collect();
+    let sealed_records = sealed.iter().filter(|(kind, _)| *kind != CLUSTER);
+    let mut generations: Vec<_> =
+        sealed_records.map(|(_, record)| generation_of(&record.sealed)).collect();
     generations.sort_unstable();
     generations.dedup();
     generations
@@ -57,16 +58,16 @@ fn sign_with_all(client: &mut Client) -> usize {
     }
 }
 
-fn reseal(replica: &Replica) -> Resealed {
+fn reseal(replica: &Replica) -> ResealOutcome {
     replica.engine.reseal(replica.now()).unwrap()
 }
 
 fn finish(replica: &Replica) {
     for _ in 0..1000 {
         match reseal(replica) {
-            Resealed::Batch => {}
-            Resealed::Complete => return,
-            Resealed::Idle => panic!("another replica holds the claim"),
+            ResealOutcome::Batch => {}
+            ResealOutcome::Complete => return,
+            ResealOutcome::Idle => panic!("another replica holds the claim"),
         }
     }
     panic!("the rotation did not complete");
@@ -94,9 +95,9 @@ fn all_records_are_resealed_while_two_replicas_serve() {
     generate_keys(&second, 200..210);
     assert_eq!(generations(&mut *world.store()), [1, 2]);
     let mut batches = 0;
-    while reseal(&first) == Resealed::Batch {
+    while reseal(&first) == ResealOutcome::Batch {
         batches += 1;
-        assert_eq!(reseal(&second), Resealed::Idle, "one at a time");
+        assert_eq!(reseal(&second), ResealOutcome::Idle, "one at a time");
         assert_eq!(sign_with_all(&mut first_client), 210 + batches - 1);
         assert_eq!(sign_with_all(&mut second_client), 210 + batches - 1);
         generate_keys(
@@ -128,7 +129,7 @@ fn all_records_are_resealed_while_two_replicas_serve() {
         let label = KeySelector::Label("key-7".parse().unwrap());
         web.call(&keycore_wire::FindKey { key: label }).unwrap();
     }
-    assert_eq!(reseal(&first), Resealed::Idle);
+    assert_eq!(reseal(&first), ResealOutcome::Idle);
     root.call(&RotateClusterKey).unwrap();
     finish(&first);
     assert_eq!(generations(&mut *world.store()), [3]);
@@ -159,7 +160,7 @@ fn tokens_last_until_the_old_generation_is_dropped() {
         }
         resume(replica, &new).unwrap();
     }
-    // A connection that is logged in stays so.
+    // A connection that is already logged in stays logged in.
     open.generate(KeyAlgorithm::P256, Attributes::SIGN, "after");
 }
 
@@ -168,10 +169,10 @@ fn another_replica_resumes_a_dead_replicas_rotation() {
     let (world, first) = World::active();
     generate_keys(&first, 0..100);
     first.client_of("root").call(&RotateClusterKey).unwrap();
-    assert_eq!(reseal(&first), Resealed::Batch);
+    assert_eq!(reseal(&first), ResealOutcome::Batch);
     drop(first);
     let second = world.replica(1);
-    assert_eq!(reseal(&second), Resealed::Idle, "the first one may still be resealing");
+    assert_eq!(reseal(&second), ResealOutcome::Idle, "the first one may still be resealing");
     world.advance(Duration::from_secs(11));
     finish(&second);
     assert_eq!(generations(&mut *world.store()), [2]);
@@ -179,7 +180,7 @@ fn another_replica_resumes_a_dead_replicas_rotation() {
 }
 
 #[test]
-fn a_damaged_record_keeps_the_old_generation_and_is_named() {
+fn a_damaged_record_blocks_the_rotation_and_is_reported() {
     let (world, replica) = World::active();
     generate_keys(&replica, 0..3);
     let mut store = world.store();
@@ -384,7 +385,7 @@ fn a_replica_that_was_left_behind_neither_reseals_nor_presents_a_certificate() {
     assert_eq!(second.engine.left_behind(), Some(&LeftBehind::MethodChanged));
     let before = world.store().revision().unwrap();
     for _ in 0..3 {
-        assert_eq!(reseal(&second), Resealed::Idle);
+        assert_eq!(reseal(&second), ResealOutcome::Idle);
         assert!(second.engine.cluster_identity().is_none());
     }
     assert_eq!(world.store().revision().unwrap(), before);

@@ -25,7 +25,7 @@ mod history;
 mod recording;
 
 use check::Expected;
-use disk::{Disk, Survivors};
+use disk::{Disk, PersistedWrites};
 use recording::Event;
 
 /// Number of random subsets of the unsynced writes to try per cut. `KEYCORE_CRASH_SEEDS` overrides
@@ -53,13 +53,13 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
                 let next = || cuts.lock().ok()?.recv().ok();
                 while let Some(cut) = next() {
                     // After a failure, only drain the queue.
-                    if !failed.load(Ordering::Relaxed) && !check_cut(&cut) {
+                    if !failed.load(Ordering::Relaxed) && !check_power_cut(&cut) {
                         failed.store(true, Ordering::Relaxed);
                     }
                 }
             });
         }
-        let image_count = make_cuts(&events, seeds, &queue);
+        let image_count = queue_power_cuts(&events, seeds, &queue);
         drop(queue);
         image_count
     });
@@ -68,15 +68,15 @@ fn a_power_cut_at_any_write_or_sync_loses_nothing_that_was_acknowledged() {
 }
 
 /// A disk image after a power cut, and its expected state.
-struct Cut {
-    /// Description for the failure message: the interrupted call and the surviving writes.
+struct PowerCut {
+    /// Description for the failure message: the interrupted call and the persisted writes.
     description: String,
     image: disk::Image,
     expected: Expected,
 }
 
 /// Queues each distinct disk image that the history can leave, and returns their number.
-fn make_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Cut>) -> usize {
+fn queue_power_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<PowerCut>) -> usize {
     let mut disk = Disk::default();
     let mut expected = Expected::default();
     let mut seen = HashSet::new();
@@ -86,28 +86,29 @@ fn make_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Cut>) -> usi
             continue;
         }
         disk.apply(event);
-        let picks = (0..seeds).map(|seed| Survivors::Picked(seed << 32 | index as u64));
-        for survivors in [Survivors::Nothing, Survivors::Everything].into_iter().chain(picks) {
-            let image = disk.after_power_cut(survivors);
+        let subsets =
+            (0..seeds).map(|seed| PersistedWrites::RandomSubset(seed << 32 | index as u64));
+        for persisted in [PersistedWrites::None, PersistedWrites::All].into_iter().chain(subsets) {
+            let image = disk.after_power_cut(persisted);
             if seen.insert((image.digest(), expected.acknowledged())) {
-                let description = format!("event {index}, {event}: {survivors:?}");
-                queue.send(Cut { description, image, expected: expected.clone() }).unwrap();
+                let description = format!("event {index}, {event}: {persisted:?}");
+                queue.send(PowerCut { description, image, expected: expected.clone() }).unwrap();
             }
         }
     }
     seen.len()
 }
 
-fn check_cut(cut: &Cut) -> bool {
+fn check_power_cut(cut: &PowerCut) -> bool {
     let directory = recording::fast_directory();
     cut.image.write_to(directory.path());
-    let good = catch_unwind(AssertUnwindSafe(|| cut.expected.check(directory.path()))).is_ok();
-    if !good {
+    let passed = catch_unwind(AssertUnwindSafe(|| cut.expected.check(directory.path()))).is_ok();
+    if !passed {
         eprintln!(
             "failed after a power cut at {}; acknowledged: {}",
             cut.description,
             cut.expected.acknowledged()
         );
     }
-    good
+    passed
 }

@@ -62,7 +62,7 @@ fn the_old_method_is_valid_until_the_shares_are_confirmed() {
     // Any two shares confirm the change, also on another replica and after a rotation of the
     // cluster key.
     root.call(&RotateClusterKey).unwrap();
-    while first.engine.reseal(first.now()).unwrap() != keycore_engine::Resealed::Complete {}
+    while first.engine.reseal(first.now()).unwrap() != keycore_engine::ResealOutcome::Complete {}
     world.advance(Duration::from_secs(11));
     run_maintenance(&first);
     second.follow();
@@ -118,11 +118,12 @@ fn confirmation_needs_valid_shares_of_the_latest_preparation() {
     let shares = prepare(&mut root);
     assert_eq!(root.refused(&confirmation(&replaced)), RefusalCode::WrongClusterState);
     let genuine = Share::parse(SharePurpose::Unseal, shares[0].expose()).unwrap();
-    let forged = Share::split(SharePurpose::Unseal, genuine.of(), &[1; 32], 2, 3).unwrap();
+    let forged = Share::split(SharePurpose::Unseal, genuine.split_id(), &[1; 32], 2, 3).unwrap();
     let forged: Vec<_> =
         forged.iter().map(|share| Secret::new(share.as_bytes().to_vec())).collect();
-    let of_four = Share::split(SharePurpose::Unseal, genuine.of(), &[1; 32], 2, 4).unwrap();
-    let from_other_split = Secret::new(of_four[3].as_bytes().to_vec());
+    let four_shares =
+        Share::split(SharePurpose::Unseal, genuine.split_id(), &[1; 32], 2, 4).unwrap();
+    let from_other_split = Secret::new(four_shares[3].as_bytes().to_vec());
     let copy = |index: usize| shares[index].duplicate();
     for wrong in [
         vec![copy(0)],
@@ -149,7 +150,7 @@ fn confirmation_needs_valid_shares_of_the_latest_preparation() {
 }
 
 #[test]
-fn a_preparation_that_nobody_confirms_ends_after_a_day_or_with_another_change() {
+fn unconfirmed_shares_expire_after_a_day_or_on_another_change() {
     let (world, first) = World::active();
     let mut root = first.client_of("root");
     let shares = prepare(&mut root);

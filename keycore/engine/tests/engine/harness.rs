@@ -35,18 +35,18 @@ pub(crate) struct World {
 struct Time {
     mono: AtomicU64,
     /// How far the wall clock is ahead of the true time.
-    ahead: AtomicI64,
+    offset_millis: AtomicI64,
 }
 
 impl Time {
     fn new() -> Arc<Self> {
-        Arc::new(Self { mono: AtomicU64::new(1_000_000), ahead: AtomicI64::new(0) })
+        Arc::new(Self { mono: AtomicU64::new(1_000_000), offset_millis: AtomicI64::new(0) })
     }
 
     fn now(&self) -> Now {
         let mono = self.mono.load(Ordering::SeqCst);
         let true_time = 1_790_000_000_000 + mono;
-        let wall = true_time.checked_add_signed(self.ahead.load(Ordering::SeqCst)).unwrap();
+        let wall = true_time.checked_add_signed(self.offset_millis.load(Ordering::SeqCst)).unwrap();
         Now { wall: UnixMillis(wall), mono: Duration::from_millis(mono) }
     }
 }
@@ -62,9 +62,9 @@ impl World {
     }
 
     /// Like [`World::active`], with custom options.
-    pub(crate) fn active_with(set: impl FnOnce(&mut Options)) -> (Self, Replica) {
+    pub(crate) fn active_with(configure: impl FnOnce(&mut Options)) -> (Self, Replica) {
         let world = Self::new();
-        let replica = world.limited(0, set);
+        let replica = world.replica_with_options(0, configure);
         let mut client = replica.client();
         client.call(&InitializeCluster).unwrap();
         client.call(&ActivateCluster { admin: name("root"), password: secret(PASSWORD) }).unwrap();
@@ -101,7 +101,7 @@ impl World {
         unseal: u8,
         password_cost: PasswordCost,
     ) -> Result<Replica, OpenError> {
-        self.open_by(store, watch, number, Some(&[unseal; 32]), password_cost)
+        self.open_with_secret(store, watch, number, Some(&[unseal; 32]), password_cost)
     }
 
     /// Opens a replica that is configured with the given unseal secret, if any.
@@ -110,10 +110,10 @@ impl World {
         number: u16,
         secret: Option<&[u8]>,
     ) -> Result<Replica, OpenError> {
-        self.open_by(self.store(), self.store(), number, secret, COST)
+        self.open_with_secret(self.store(), self.store(), number, secret, COST)
     }
 
-    fn open_by(
+    fn open_with_secret(
         &self,
         store: Box<dyn Store>,
         watch: Box<dyn Store>,
@@ -122,18 +122,22 @@ impl World {
         password_cost: PasswordCost,
     ) -> Result<Replica, OpenError> {
         let options = Options { password_cost, unseal_cost: COST, ..Options::new(number, 100) };
-        self.open_as(store, watch, unseal, options)
+        self.open_with_options(store, watch, unseal, options)
     }
 
     /// Opens a replica with custom options.
-    pub(crate) fn limited(&self, number: u16, limit: impl FnOnce(&mut Options)) -> Replica {
+    pub(crate) fn replica_with_options(
+        &self,
+        number: u16,
+        configure: impl FnOnce(&mut Options),
+    ) -> Replica {
         let mut options =
             Options { password_cost: COST, unseal_cost: COST, ..Options::new(number, 100) };
-        limit(&mut options);
-        self.open_as(self.store(), self.store(), Some(&[7; 32]), options).unwrap()
+        configure(&mut options);
+        self.open_with_options(self.store(), self.store(), Some(&[7; 32]), options).unwrap()
     }
 
-    pub(crate) fn open_as(
+    pub(crate) fn open_with_options(
         &self,
         store: Box<dyn Store>,
         watch: Box<dyn Store>,
@@ -151,7 +155,7 @@ impl World {
     /// Opens a replica whose store and audit log are files in `directory`, as in the daemon.
     pub(crate) fn on_disk(directory: &Path, number: u16) -> Replica {
         let store = || Box::new(SqliteStore::open(&directory.join("store.db")).unwrap());
-        let (chain, sink, _cut) =
+        let (chain, sink, _torn_record) =
             keycore_audit::file::open(&directory.join("audit"), number).unwrap();
         let log = Log::new(chain, Box::new(sink));
         let unseal = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
@@ -180,8 +184,8 @@ impl World {
     }
 
     /// Sets the wall clock's offset from the true time. Zero corrects the clock.
-    pub(crate) fn set_ahead(&self, time: Duration) {
-        self.time.ahead.store(i64::try_from(time.as_millis()).unwrap(), Ordering::SeqCst);
+    pub(crate) fn set_clock_offset(&self, time: Duration) {
+        self.time.offset_millis.store(i64::try_from(time.as_millis()).unwrap(), Ordering::SeqCst);
     }
 }
 
@@ -364,15 +368,15 @@ impl AuditTrail {
         engine.flush_audit().unwrap();
         let bytes = self.bytes.lock().unwrap();
         let mut rest = &bytes[..];
-        let mut seen = Vec::new();
+        let mut entries = Vec::new();
         while let Some((length, after)) = rest.split_first_chunk::<4>() {
             let (body, after) = after.split_at(u32::from_be_bytes(*length) as usize);
             let body: Body<'_> = postcard::from_bytes(body).unwrap();
-            assert_eq!(body.sequence, seen.len() as u64 + 1);
-            seen.push(read(&body.entry));
+            assert_eq!(body.sequence, entries.len() as u64 + 1);
+            entries.push(read(&body.entry));
             rest = &after[32..];
         }
-        seen
+        entries
     }
 
     pub(crate) fn syncs(&self) -> u64 {
@@ -401,10 +405,10 @@ impl Sink for AuditTrail {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.synced.fetch_add(1, Ordering::SeqCst);
-        let left = self.breaks_after.load(Ordering::SeqCst);
-        if left > 0 {
-            self.breaks_after.store(left - 1, Ordering::SeqCst);
-            self.broken.store(left == 1, Ordering::SeqCst);
+        let remaining_syncs = self.breaks_after.load(Ordering::SeqCst);
+        if remaining_syncs > 0 {
+            self.breaks_after.store(remaining_syncs - 1, Ordering::SeqCst);
+            self.broken.store(remaining_syncs == 1, Ordering::SeqCst);
         }
         Ok(())
     }

@@ -74,16 +74,19 @@ fn uses_and_refusals_are_recorded_with_their_context() {
 }
 
 #[test]
-fn a_data_key_is_new_and_its_ciphertext_opens() {
+fn data_keys_are_unique_and_their_ciphertext_decrypts() {
     let (_world, replica) = World::active();
     let web = &mut replica.client_of("web");
     let key = aes(web, "k");
     let mut seen = std::collections::HashSet::new();
-    for (length, with) in [(1, true), (32, true), (32, false), (MAX_DATA_KEY, true)] {
-        let created = recorded(web, &data_key(key, length, with)).unwrap();
+    for (length, with_plaintext_key) in [(1, true), (32, true), (32, false), (MAX_DATA_KEY, true)] {
+        let created = recorded(web, &data_key(key, length, with_plaintext_key)).unwrap();
         let opened = web.call(&decrypt(key, &created.ciphertext)).unwrap().bytes.expose().to_vec();
         assert_eq!(opened.len(), usize::from(length));
-        assert_eq!(created.plaintext.map(|plain| plain.expose() == opened), with.then_some(true));
+        assert_eq!(
+            created.plaintext.map(|plain| plain.expose() == opened),
+            with_plaintext_key.then_some(true)
+        );
         assert!(seen.insert(opened));
     }
     for length in [0, MAX_DATA_KEY + 1] {
@@ -94,29 +97,29 @@ fn a_data_key_is_new_and_its_ciphertext_opens() {
 }
 
 #[test]
-fn encrypting_again_needs_both_keys() {
+fn re_encryption_needs_both_keys() {
     let (_world, replica) = World::active();
     let web = &mut replica.client_of("web");
     let old = aes(web, "k");
-    let off = aes(web, "off");
+    let disabled = aes(web, "off");
     let sealed = web.call(&encrypt(old)).unwrap();
     let new = web.call(&keep(old)).unwrap().id;
     let mechanism = CipherMechanism::AesGcm { aad: b"another" };
-    let again =
+    let re_encrypt =
         |from, to| ReEncrypt { context: CONTEXT, from: decrypt(from, &sealed), to, mechanism };
-    let moved = recorded(web, &again(old, new)).unwrap();
-    let opened = web.call(&Decrypt { mechanism, ..decrypt(new, &moved) }).unwrap();
+    let re_encrypted = recorded(web, &re_encrypt(old, new)).unwrap();
+    let opened = web.call(&Decrypt { mechanism, ..decrypt(new, &re_encrypted) }).unwrap();
     assert_eq!(opened.bytes.expose(), DATA);
-    web.call(&set(off, StateChange::Disable)).unwrap();
+    web.call(&set(disabled, StateChange::Disable)).unwrap();
     let wrapping = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "w").id;
     for (from, to, code) in [
         (new, new, RefusalCode::DecryptionFailed),
         (old, old, RefusalCode::KeyNotSuitable),
         (wrapping, new, RefusalCode::KeyNotSuitable),
-        (old, off, RefusalCode::KeyDisabled),
-        (off, new, RefusalCode::KeyDisabled),
+        (old, disabled, RefusalCode::KeyDisabled),
+        (disabled, new, RefusalCode::KeyDisabled),
     ] {
-        assert_eq!(recorded(web, &again(from, to)), Err(code));
+        assert_eq!(recorded(web, &re_encrypt(from, to)), Err(code));
     }
 }
 

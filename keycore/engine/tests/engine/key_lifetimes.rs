@@ -78,7 +78,7 @@ fn a_session_key_belongs_to_its_session_on_every_replica() {
 fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
     let (world, replica) = World::active();
     let remote = world.replica(1);
-    let ends: [fn(&World, &Replica, &mut Client); 3] = [
+    let end_session_cases: [fn(&World, &Replica, &mut Client); 3] = [
         |_, _, web| {
             web.call(&Logout).unwrap();
         },
@@ -87,7 +87,7 @@ fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
         },
         |world, _, _| world.advance(Duration::from_hours(13)),
     ];
-    for (n, end) in ends.into_iter().enumerate() {
+    for (n, end) in end_session_cases.into_iter().enumerate() {
         let mut web = replica.client_of("web");
         for k in 0..3 {
             web.call(&session_key(&format!("k{k}"))).unwrap();
@@ -110,11 +110,11 @@ fn session_keys_are_gone_after_logout_expiry_and_forced_logout() {
 
 /// If sessions are shorter on one replica, a session ends earlier only there.
 #[test]
-fn a_session_key_lasts_as_long_as_its_sessions_token_wherever_it_was_made() {
+fn a_session_key_lives_until_the_token_expires_on_all_replicas() {
     let hour = Duration::from_hours(1);
     let (world, _) = World::active();
-    let long = world.limited(1, |options| options.session_lifetime = 30 * 24 * hour);
-    let short = world.limited(2, |options| options.session_lifetime = hour);
+    let long = world.replica_with_options(1, |options| options.session_lifetime = 30 * 24 * hour);
+    let short = world.replica_with_options(2, |options| options.session_lifetime = hour);
     let token = long.client().login("web", PASSWORD).unwrap().token;
     let duplicate = || keycore_wire::SessionToken(token.0.duplicate());
     let mut remote = short.client();
@@ -185,8 +185,9 @@ fn a_rotated_key_verifies_until_its_grace_period_ends() {
         client.call(&verify).unwrap();
     }
     assert_eq!(web.refused(&rotate(old.id, 0)), RefusalCode::AttributeFixed, "once");
-    let back = SetAttribute { key: old.id, change: AttributeChange::Set(Attribute::Sign, true) };
-    assert_eq!(web.refused(&back), RefusalCode::AttributeFixed);
+    let restore_sign =
+        SetAttribute { key: old.id, change: AttributeChange::Set(Attribute::Sign, true) };
+    assert_eq!(web.refused(&restore_sign), RefusalCode::AttributeFixed);
 
     remote.engine.run_maintenance(remote.now()).unwrap();
     other.call(&verify).unwrap();
@@ -199,7 +200,7 @@ fn a_rotated_key_verifies_until_its_grace_period_ends() {
 }
 
 #[test]
-fn a_rotated_tls_key_makes_handshakes_while_its_certificate_is_replaced() {
+fn a_rotated_tls_key_signs_handshakes_while_its_certificate_is_replaced() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");

@@ -17,7 +17,7 @@ use crate::harness::{Client, Replica, World, generate, handshake, name, random_k
 use crate::in_context::data_key;
 use crate::key_states::set;
 use crate::key_versions::{GCM, aes, decrypt, encrypt, keep};
-use crate::quorum::{OwnKey, propose, register};
+use crate::quorum::{PersonalKey, propose, register};
 
 const RULES: &str = include_str!("../../../../docs/quorum.md");
 const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
@@ -26,15 +26,15 @@ const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
 struct Fixture {
     world: World,
     replica: Replica,
-    ann: OwnKey,
-    ben: OwnKey,
+    ann: PersonalKey,
+    ben: PersonalKey,
 }
 
 impl Fixture {
     fn new() -> Self {
         let (world, replica) = World::active();
-        let ann = OwnKey::p256();
-        let ben = OwnKey::p256();
+        let ann = PersonalKey::p256();
+        let ben = PersonalKey::p256();
         let mut root = replica.client_of("root");
         for (user, key) in [("ann", &ann), ("ben", &ben)] {
             root.create_user(user, Role::CryptoUser).unwrap();
@@ -43,7 +43,7 @@ impl Fixture {
         Self { world, replica, ann, ben }
     }
 
-    fn key_of(&self, approver: &str) -> &OwnKey {
+    fn key_of(&self, approver: &str) -> &PersonalKey {
         if approver == "ann" { &self.ann } else { &self.ben }
     }
 
@@ -70,11 +70,12 @@ fn shared(
     usage: Attributes,
     label: &str,
     management: u8,
-    using: u8,
+    usage_threshold: u8,
 ) -> GenerateKey {
     let mut request = generate(algorithm, usage, label);
     request.template.share_with = vec![name("ann"), name("ben")];
-    (request.template.quorum_management, request.template.quorum_usage) = (management, using);
+    (request.template.quorum_management, request.template.quorum_usage) =
+        (management, usage_threshold);
     request
 }
 
@@ -119,9 +120,9 @@ struct Keys {
 }
 
 impl Keys {
-    fn new(web: &mut Client, management: u8, using: u8) -> Self {
+    fn new(web: &mut Client, management: u8, usage_threshold: u8) -> Self {
         let mut generate_shared = |algorithm, usage: Attributes, label| {
-            let mut request = shared(algorithm, usage, label, management, using);
+            let mut request = shared(algorithm, usage, label, management, usage_threshold);
             request.template.share_with.push(name("dan"));
             web.call(&request).unwrap()
         };
@@ -252,7 +253,7 @@ fn is_required(client: &mut Client, request: &[u8]) -> bool {
 #[test]
 fn key_operations_need_approvals_as_documented() {
     let documented = documented();
-    for (management, using, on) in [
+    for (management, usage_threshold, on) in [
         (2, 0, Some(QuorumService::KeyManagement)),
         (0, 2, Some(QuorumService::KeyUsage)),
         (1, 1, None),
@@ -262,7 +263,7 @@ fn key_operations_need_approvals_as_documented() {
             fixture.replica.client_of("root").create_user(user, Role::CryptoUser).unwrap();
         }
         let mut web = fixture.replica.client_of("web");
-        let keys = Keys::new(&mut web, management, using);
+        let keys = Keys::new(&mut web, management, usage_threshold);
         // Operations that need no approval may delete a key, so those that need approvals come
         // first.
         let (guarded, free): (Vec<_>, Vec<_>) =
@@ -272,7 +273,7 @@ fn key_operations_need_approvals_as_documented() {
             assert_eq!(
                 required,
                 service.is_some() && *service == on,
-                "{row} with {management} and {using}"
+                "{row} with {management} and {usage_threshold}"
             );
         }
     }
@@ -280,7 +281,7 @@ fn key_operations_need_approvals_as_documented() {
 }
 
 #[test]
-fn an_approval_signs_the_approved_data_once() {
+fn an_approval_allows_one_signature_of_the_approved_data() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
     let other = fixture.world.replica(1);
@@ -378,7 +379,7 @@ fn an_approval_covers_its_arguments_and_survives_a_refusal() {
     fixture.get_approval(&mut web, &label("new"));
     web.call(&label("new")).unwrap();
     assert_eq!(web.refused(&label("newer")), REQUIRED);
-    // The new key of a rotation asks for as many approvals, from the same users.
+    // The new key of a rotation requires the same number of approvals, from the same users.
     let rotate = RotateKey { idempotency_key: random_key(), key: key.id, grace_secs: 60 };
     assert_eq!(web.refused(&rotate), REQUIRED);
     fixture.get_approval(&mut web, &rotate);
@@ -423,12 +424,12 @@ fn one_token_holds_the_approvals_for_both_keys_of_a_wrap() {
 fn only_users_of_a_key_can_approve() {
     let fixture = Fixture::new();
     let mut root = fixture.replica.client_of("root");
-    let eve_key = OwnKey::p256();
+    let eve_key = PersonalKey::p256();
     for user in ["eve", "dan"] {
         root.create_user(user, Role::CryptoUser).unwrap();
     }
     register(&mut fixture.replica.client_of("eve"), "eve", KeyPurpose::Approval, &eve_key).unwrap();
-    register(&mut root, "root", KeyPurpose::Approval, &OwnKey::p256()).unwrap();
+    register(&mut root, "root", KeyPurpose::Approval, &PersonalKey::p256()).unwrap();
     let mut web = fixture.replica.client_of("web");
     let mut request = shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2);
     request.template.share_with.push(name("dan"));
@@ -474,8 +475,13 @@ fn only_users_of_a_key_can_approve() {
     for approver in ["ann", "ben"] {
         fixture.approve(&mut web, approver, &token).unwrap();
     }
-    register(&mut fixture.replica.client_of("dan"), "dan", KeyPurpose::Approval, &OwnKey::p256())
-        .unwrap();
+    register(
+        &mut fixture.replica.client_of("dan"),
+        "dan",
+        KeyPurpose::Approval,
+        &PersonalKey::p256(),
+    )
+    .unwrap();
     web.call(&UnshareKey { key: key.id, with: name("ann") }).unwrap();
     assert_eq!(web.refused(&sign(key.id, b"data")), REQUIRED);
 }
@@ -486,8 +492,13 @@ fn crypto_users_have_no_access_to_cluster_proposals() {
     let mut root = fixture.replica.client_of("root");
     for user in ["alice", "bob"] {
         root.create_user(user, Role::Admin).unwrap();
-        register(&mut fixture.replica.client_of(user), user, KeyPurpose::Approval, &OwnKey::p256())
-            .unwrap();
+        register(
+            &mut fixture.replica.client_of(user),
+            user,
+            KeyPurpose::Approval,
+            &PersonalKey::p256(),
+        )
+        .unwrap();
     }
     root.call(&QuorumSetValue { service: QuorumService::User, value: 2 }).unwrap();
     let token = propose(&mut root, &UserDelete { name: name("web") }).unwrap();
@@ -509,13 +520,14 @@ fn crypto_users_have_no_access_to_cluster_proposals() {
 fn a_keys_quorum_stays_reachable() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
-    for (management, using, code) in [
+    for (management, usage_threshold, code) in [
         (9, 0, RefusalCode::InvalidAttributes),
         (3, 0, RefusalCode::QuorumUnreachable),
         (0, 3, RefusalCode::QuorumUnreachable),
     ] {
-        let request = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", management, using);
-        assert_eq!(web.refused(&request), code, "{management} {using}");
+        let request =
+            shared(KeyAlgorithm::P256, Attributes::SIGN, "k", management, usage_threshold);
+        assert_eq!(web.refused(&request), code, "{management} {usage_threshold}");
     }
     let mut unshared = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0);
     unshared.template.share_with.clear();
@@ -532,7 +544,7 @@ fn a_keys_quorum_stays_reachable() {
     assert_eq!(web.refused(&unshare), RefusalCode::QuorumUnreachable);
     assert_eq!(root.refused(&remove), RefusalCode::QuorumUnreachable);
     assert_eq!(root.refused(&UserDelete { name: name("ann") }), RefusalCode::QuorumUnreachable);
-    // Self-approval does not make a value reachable: approvers are counted as if it were off.
+    // Self-approval does not make a threshold reachable: approvers are counted as if it were off.
     root.call(&QuorumSetPolicy { timeout_secs: None, self_approval: Some(true) }).unwrap();
     assert_eq!(
         web.refused(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k2", 3, 0)),
@@ -540,8 +552,13 @@ fn a_keys_quorum_stays_reachable() {
     );
     // With a third approver, any single one may leave.
     root.create_user("dan", Role::CryptoUser).unwrap();
-    register(&mut fixture.replica.client_of("dan"), "dan", KeyPurpose::Approval, &OwnKey::p256())
-        .unwrap();
+    register(
+        &mut fixture.replica.client_of("dan"),
+        "dan",
+        KeyPurpose::Approval,
+        &PersonalKey::p256(),
+    )
+    .unwrap();
     web.call(&ShareKey { key: key.id, with: name("dan") }).unwrap();
     root.call(&remove).unwrap();
     root.call(&UserDelete { name: name("ann") }).unwrap();
@@ -622,7 +639,7 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
     refused(body(&sign(keys.cipher.id, b"data")), RefusalCode::KeyNotSuitable);
     refused(body(&derive("pair")), RefusalCode::AlreadyExists);
     assert_eq!(fixture.world.store().revision().unwrap(), revision, "the store is unchanged");
-    // Operations that would succeed can be proposed. That does not carry them out.
+    // Operations that would succeed can be proposed. Proposing does not execute them.
     for row in ["DeleteKey", "Decrypt", "Sign", "RotateKey", "UnwrapKey", "DeriveKey", "TlsSign"] {
         web.call(&keycore_wire::QuorumPropose {
             operation: keycore_wire::Secret::new(keys.request(row)),
@@ -633,7 +650,7 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
 }
 
 #[test]
-fn encrypting_again_needs_the_approvals_of_either_key() {
+fn re_encryption_needs_the_approvals_of_each_key() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
     let free = aes(&mut web, "free");
@@ -644,20 +661,20 @@ fn encrypting_again_needs_the_approvals_of_either_key() {
     for (from, to) in [(free, one), (one, one), (one, two), (two, free)] {
         let context = AuditContext::default();
         let from = decrypt(from, &sealed);
-        let again = ReEncrypt { context, from, to, mechanism: GCM };
-        assert_eq!(web.refused(&again), REQUIRED);
-        fixture.get_approval(&mut web, &again);
+        let re_encrypt = ReEncrypt { context, from, to, mechanism: GCM };
+        assert_eq!(web.refused(&re_encrypt), REQUIRED);
+        fixture.get_approval(&mut web, &re_encrypt);
         let other_target = if to == one { two } else { one };
-        assert_eq!(web.refused(&ReEncrypt { to: other_target, ..again.clone() }), REQUIRED);
-        let moved = web.call(&again).unwrap();
-        assert_eq!(web.refused(&again), REQUIRED);
-        sealed = moved;
+        assert_eq!(web.refused(&ReEncrypt { to: other_target, ..re_encrypt.clone() }), REQUIRED);
+        let re_encrypted = web.call(&re_encrypt).unwrap();
+        assert_eq!(web.refused(&re_encrypt), REQUIRED);
+        sealed = re_encrypted;
     }
     web.call(&decrypt(free, &sealed)).unwrap();
 }
 
 #[test]
-fn the_approval_to_disable_a_key_deletes_none() {
+fn approval_to_disable_a_key_does_not_allow_deleting_it() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
     let old = web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k", 2, 0)).unwrap().id;

@@ -60,7 +60,7 @@ fn state_changes_are_idempotent() {
 }
 
 #[test]
-fn a_request_that_comes_late_undoes_no_later_change() {
+fn a_delayed_request_does_not_undo_a_later_change() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = aes(&mut web, "k");
@@ -76,7 +76,7 @@ fn a_request_that_comes_late_undoes_no_later_change() {
 }
 
 #[test]
-fn a_state_holds_for_every_use_on_another_replica() {
+fn key_state_is_enforced_for_every_operation_on_other_replicas() {
     let (world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let mut web = replica.client_of("web");
@@ -209,7 +209,7 @@ fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
     assert_eq!(web.refused(&set_attribute(old, Attribute::Destroyable, false)), KeyPendingDeletion);
     let before = records_of_keys(&world);
     for ahead in [2 * DAY, Duration::ZERO] {
-        world.set_ahead(ahead);
+        world.set_clock_offset(ahead);
         run_maintenance(&replica);
         run_maintenance(&world.replica(1));
     }

@@ -45,14 +45,14 @@ pub(crate) fn ids(client: &mut Client, key: KeyId) -> Vec<KeyId> {
     versions(client, key).versions.iter().map(|version| version.id).collect()
 }
 
-/// Counts the records of all kinds that belong to keys.
+/// Counts the key-related records of all kinds.
 pub(crate) fn records_of_keys(world: &World) -> u64 {
     let mut store = world.store();
     [4, 5, 16, 18, 22, 23, 28].into_iter().map(|kind| store.count(Kind(kind), None).unwrap()).sum()
 }
 
 #[test]
-fn old_ciphertexts_open_after_ten_rotations_and_two_centuries() {
+fn old_ciphertexts_decrypt_after_ten_rotations_and_two_centuries() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let mut all = vec![aes(&mut web, "k")];
@@ -79,7 +79,7 @@ fn old_ciphertexts_open_after_ten_rotations_and_two_centuries() {
 }
 
 #[test]
-fn no_version_is_deleted_alone() {
+fn a_kept_version_cannot_be_deleted_individually() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
@@ -103,7 +103,7 @@ fn no_version_is_deleted_alone() {
 }
 
 #[test]
-fn a_share_begins_and_ends_for_all_kept_versions() {
+fn sharing_and_unsharing_apply_to_all_kept_versions() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let mut web = replica.client_of("web");

@@ -46,7 +46,7 @@ fn a_key_is_found_by_id_label_and_public_key_and_deleted() {
 }
 
 #[test]
-fn other_users_keys_do_not_exist() {
+fn other_users_keys_are_not_found() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("mallory", Role::CryptoUser).unwrap();
     let info = replica.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "mine");
@@ -84,7 +84,7 @@ fn other_users_keys_do_not_exist() {
 }
 
 #[test]
-fn the_same_request_makes_one_key() {
+fn key_creation_is_idempotent() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
@@ -98,7 +98,7 @@ fn the_same_request_makes_one_key() {
 }
 
 #[test]
-fn lists_come_in_pages() {
+fn key_lists_are_paginated() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let mut created: Vec<_> = (0..5)
@@ -145,7 +145,7 @@ fn imports_keys_from_other_implementations() {
 }
 
 #[test]
-fn refuses_to_import_anything_else() {
+fn invalid_and_unsupported_keys_are_not_imported() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let good = p256::SecretKey::random(&mut rsa::rand_core::OsRng).to_pkcs8_der().unwrap();

@@ -12,7 +12,7 @@ const LIMIT: RefusalCode = RefusalCode::LimitReached;
 #[test]
 fn the_user_limit_is_enforced() {
     let (world, _) = World::active();
-    let replica = world.limited(1, |options| options.max_users = 4);
+    let replica = world.replica_with_options(1, |options| options.max_users = 4);
     let mut root = replica.client_of("root");
     // There are two users already, root and web.
     for user in ["a", "b"] {
@@ -27,7 +27,8 @@ fn the_user_limit_is_enforced() {
 fn per_user_and_total_key_limits_are_enforced() {
     let (world, first) = World::active();
     first.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let replica = world.limited(1, |options| (options.max_user_keys, options.max_keys) = (2, 3));
+    let replica =
+        world.replica_with_options(1, |options| (options.max_user_keys, options.max_keys) = (2, 3));
     let mut web = replica.client_of("web");
     let mut app = replica.client_of("app");
     let request = |label| generate(KeyAlgorithm::P256, Attributes::SIGN, label);
@@ -48,8 +49,9 @@ fn per_user_and_total_key_limits_are_enforced() {
 fn per_user_and_total_object_limits_are_enforced() {
     let (world, first) = World::active();
     first.client_of("root").create_user("app", Role::CryptoUser).unwrap();
-    let replica =
-        world.limited(1, |options| (options.max_user_objects, options.max_objects) = (2, 3));
+    let replica = world.replica_with_options(1, |options| {
+        (options.max_user_objects, options.max_objects) = (2, 3);
+    });
     let mut web = replica.client_of("web");
     let mut app = replica.client_of("app");
     let request = || crate::objects::certificate(b"1", "c", b"der");
@@ -65,7 +67,7 @@ fn per_user_and_total_object_limits_are_enforced() {
 #[test]
 fn session_keys_count_towards_the_users_limit() {
     let (world, _) = World::active();
-    let replica = world.limited(1, |options| options.max_user_keys = 3);
+    let replica = world.replica_with_options(1, |options| options.max_user_keys = 3);
     let request = |label, is_token| {
         let mut request = generate(KeyAlgorithm::P256, Attributes::SIGN, label);
         request.template.attributes = request.template.attributes.set(Attribute::Token, is_token);
@@ -98,7 +100,7 @@ fn the_share_limit_is_enforced() {
     for user in ["a", "b", "c"] {
         root.create_user(user, Role::CryptoUser).unwrap();
     }
-    let replica = world.limited(1, |options| options.max_key_shares = 2);
+    let replica = world.replica_with_options(1, |options| options.max_key_shares = 2);
     let mut web = replica.client_of("web");
     let mut request = generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     request.template.share_with = ["a", "b", "c"].map(name).to_vec();

@@ -48,7 +48,7 @@ fn peer(user: &str) -> PeerLogin {
 }
 
 #[test]
-fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
+fn only_six_of_ten_thousand_concurrent_password_guesses_are_checked() {
     const GUESSES: usize = 10_000;
     let (world, first) = World::active();
     let replicas = [first, world.replica(1), world.replica(2)];
@@ -85,10 +85,10 @@ fn ten_thousand_parallel_guesses_over_all_replicas_check_six() {
 /// A web server's workers log in like this at start-up. The password hash has its production cost,
 /// so all checks overlap.
 #[test]
-fn right_passwords_at_many_replicas_at_once_lock_nobody_out() {
+fn concurrent_valid_logins_on_many_replicas_cause_no_lockout() {
     let production_cost = |options: &mut Options| options.password_cost = PasswordCost::default();
     let (world, first) = World::active_with(production_cost);
-    let others = (1..12).map(|number| world.limited(number, production_cost));
+    let others = (1..12).map(|number| world.replica_with_options(number, production_cost));
     let replicas: Vec<_> = core::iter::once(first).chain(others).collect();
     let begin = Barrier::new(replicas.len());
     std::thread::scope(|scope| {
@@ -102,7 +102,7 @@ fn right_passwords_at_many_replicas_at_once_lock_nobody_out() {
 }
 
 #[test]
-fn a_peer_that_guesses_is_slowed_down_and_others_are_not() {
+fn failed_logins_are_throttled_per_peer() {
     let (world, replica) = World::active();
     let mut guesser = client_of_uid(&replica, 1234);
     let guess =
@@ -147,7 +147,7 @@ fn remote_guesses_count_against_their_address_or_its_ipv6_network() {
 }
 
 #[test]
-fn a_remote_client_has_no_uid_to_log_in_by() {
+fn remote_clients_cannot_log_in_by_uid() {
     let (_world, replica) = World::active();
     replica.client_of("root").call(&create("proxy", None, Some(0))).unwrap();
     client_of_uid(&replica, 0).call(&peer("proxy")).unwrap();
@@ -169,8 +169,8 @@ fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
         }
         assert_eq!(client.login(user, PASSWORD).unwrap_err().code, RefusalCode::AccountLocked);
     }
-    // One attempt is allowed after each pause, and each wrong one doubles the pause. These are the
-    // minutes since the last wrong attempt, and whether the next one is wrong.
+    // One attempt is allowed after each lockout period, and each wrong one doubles the period. Each
+    // case: the minutes since the last wrong attempt, and whether the next one is wrong.
     for (pause, wrong) in [(15, true), (30, true), (60, true), (120, false)] {
         world.advance(pause * MINUTE - Duration::from_millis(1));
         assert_eq!(

@@ -77,7 +77,7 @@ fn a_uid_logs_in_on_the_machine_that_it_was_set_on() {
 }
 
 #[test]
-fn the_last_uid_of_a_user_without_a_password_stays() {
+fn the_last_uid_of_a_passwordless_user_cannot_be_removed() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
     let [mut local, mut remote] = [&first, &second].map(|replica| replica.client_of("root"));
@@ -102,7 +102,7 @@ fn a_deleted_user_leaves_no_uid_on_any_machine() {
 }
 
 #[test]
-fn a_creation_that_is_repeated_on_another_machine_finds_its_user() {
+fn user_creation_is_idempotent_across_machines() {
     let (world, first) = World::active();
     let second = world.replica(SECOND);
     let [mut local, mut remote] = [&first, &second].map(|replica| replica.client_of("root"));

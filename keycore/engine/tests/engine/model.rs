@@ -17,11 +17,11 @@ use crate::harness::{Client, Replica, World, generate, name, random_key, secret}
 /// Wrong passwords in a row that lock an account.
 const MAX_WRONG_PASSWORDS: u8 = 6;
 
-/// Connections: the even ones are to the first replica, the odd ones to the second.
+/// Number of connections. Even ones go to the first replica, odd ones to the second.
 const CONNECTIONS: usize = 4;
 
 /// Longer than the throttling delay after wrong passwords, and shorter than any session.
-const STEP: Duration = Duration::from_secs(30);
+const STEP_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -45,7 +45,7 @@ enum Step {
         current: u8,
         new: u8,
     },
-    MakeKey {
+    CreateKey {
         label: u8,
     },
     DeleteKey {
@@ -81,7 +81,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(user, new)| Step::SetPassword { user, new }),
         1 => (password.clone(), password)
             .prop_map(|(current, new)| Step::ChangeOwnPassword { current, new }),
-        5 => label.clone().prop_map(|label| Step::MakeKey { label }),
+        5 => label.clone().prop_map(|label| Step::CreateKey { label }),
         2 => (user.clone(), label.clone())
             .prop_map(|(owner, label)| Step::DeleteKey { owner, label }),
         3 => (user, label.clone()).prop_map(|(owner, label)| Step::Sign { owner, label }),
@@ -107,7 +107,7 @@ struct Account {
     password: u8,
     /// Changes with each new password or re-created user, which invalidates earlier sessions.
     credential: u32,
-    wrong: u8,
+    failed_logins: u8,
     keys: BTreeMap<u8, KeyId>,
 }
 
@@ -115,26 +115,26 @@ struct Account {
 struct Model {
     users: BTreeMap<u8, Account>,
     logins: [Option<(u8, u32)>; CONNECTIONS],
-    credentials: u32,
+    credential_counter: u32,
 }
 
 impl Model {
     /// Makes a model with the admin 0 and the crypto user 1.
     fn new() -> Self {
         let mut model =
-            Self { users: BTreeMap::new(), logins: [None; CONNECTIONS], credentials: 0 };
+            Self { users: BTreeMap::new(), logins: [None; CONNECTIONS], credential_counter: 0 };
         model.add(0, Role::Admin);
         model.add(1, Role::CryptoUser);
         model
     }
 
     fn add(&mut self, user: u8, role: Role) {
-        self.credentials += 1;
+        self.credential_counter += 1;
         let account = Account {
             role,
             password: 0,
-            credential: self.credentials,
-            wrong: 0,
+            credential: self.credential_counter,
+            failed_logins: 0,
             keys: BTreeMap::new(),
         };
         self.users.insert(user, account);
@@ -150,22 +150,23 @@ impl Model {
 
     fn check_password(&mut self, user: u8, password: u8) -> Result<&mut Account, RefusalCode> {
         let account = self.users.get_mut(&user).ok_or(RefusalCode::BadCredentials)?;
-        if account.wrong >= MAX_WRONG_PASSWORDS {
+        if account.failed_logins >= MAX_WRONG_PASSWORDS {
             return Err(RefusalCode::AccountLocked);
         }
         if account.password != password {
-            account.wrong += 1;
+            account.failed_logins += 1;
             return Err(RefusalCode::BadCredentials);
         }
-        account.wrong = 0;
+        account.failed_logins = 0;
         Ok(account)
     }
 
     fn set_password(&mut self, user: u8, new: u8) -> Result<u32, RefusalCode> {
-        self.credentials += 1;
+        self.credential_counter += 1;
         let account = self.users.get_mut(&user).ok_or(RefusalCode::NotFound)?;
-        (account.password, account.wrong, account.credential) = (new, 0, self.credentials);
-        Ok(self.credentials)
+        (account.password, account.failed_logins, account.credential) =
+            (new, 0, self.credential_counter);
+        Ok(self.credential_counter)
     }
 
     /// Returns the expected result of a step. `created` is the id of the key, if the engine made
@@ -178,14 +179,14 @@ impl Model {
     ) -> Result<Response, RefusalCode> {
         const ADMIN: &[Role] = &[Role::Admin];
         const CRYPTO_USER: &[Role] = &[Role::CryptoUser];
-        const BOTH: &[Role] = &[Role::Admin, Role::CryptoUser];
+        const ANY_ROLE: &[Role] = &[Role::Admin, Role::CryptoUser];
         match step {
             Step::Login { user, password } => {
                 let credential = self.check_password(user, password)?.credential;
                 self.logins[connection] = Some((user, credential));
             }
             Step::Logout => {
-                self.actor(connection, BOTH)?;
+                self.actor(connection, ANY_ROLE)?;
                 self.logins[connection] = None;
             }
             Step::CreateUser { user, role } => {
@@ -211,19 +212,19 @@ impl Model {
             Step::SetPassword { user, new } => {
                 // Users who set their own password need the current one, even if they give their
                 // name. It is not given here.
-                match self.actor(connection, BOTH)? {
+                match self.actor(connection, ANY_ROLE)? {
                     actor if actor == user => return Err(RefusalCode::BadCredentials),
                     _ => self.actor(connection, ADMIN)?,
                 };
                 self.set_password(user, new)?;
             }
             Step::ChangeOwnPassword { current, new } => {
-                let actor = self.actor(connection, BOTH)?;
+                let actor = self.actor(connection, ANY_ROLE)?;
                 self.check_password(actor, current)?;
                 let credential = self.set_password(actor, new)?;
                 self.logins[connection] = Some((actor, credential));
             }
-            Step::MakeKey { label } => {
+            Step::CreateKey { label } => {
                 let actor = self.actor(connection, CRYPTO_USER)?;
                 let keys = &mut self.users.get_mut(&actor).unwrap().keys;
                 if keys.contains_key(&label) {
@@ -251,7 +252,7 @@ impl Model {
             Step::ListUsers => {
                 // Anybody may list users, but a client whose session has ended is refused so that
                 // it notices.
-                if self.actor(connection, BOTH) == Err(RefusalCode::SessionEnded) {
+                if self.actor(connection, ANY_ROLE) == Err(RefusalCode::SessionEnded) {
                     return Err(RefusalCode::SessionEnded);
                 }
                 return Ok(Response::Users(
@@ -304,7 +305,7 @@ impl Replicas {
 
     /// Lets every replica catch up with its siblings. In production this takes up to 25 ms.
     fn follow(&self) {
-        self.world.advance(STEP);
+        self.world.advance(STEP_INTERVAL);
         self.replicas.iter().for_each(|replica| {
             replica.follow();
         });
@@ -342,7 +343,7 @@ impl Replicas {
                 let new = secret(&password(new));
                 done(client.call(&UserChangePassword { name: None, current, new }))
             }
-            Step::MakeKey { label } => {
+            Step::CreateKey { label } => {
                 let request = generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &label_name(label));
                 map_response(client.call(&request), |created| Response::Key(created.id))
             }
@@ -366,9 +367,9 @@ impl Replicas {
     }
 
     /// Checks that every replica gives every user the right keys at the end.
-    fn agree_with(&self, model: &Model) {
+    fn assert_matches_model(&self, model: &Model) {
         for (user, account) in
-            model.users.iter().filter(|(_, account)| account.wrong < MAX_WRONG_PASSWORDS)
+            model.users.iter().filter(|(_, account)| account.failed_logins < MAX_WRONG_PASSWORDS)
         {
             for replica in &self.replicas {
                 let mut client = replica.client();
@@ -425,14 +426,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 
     #[test]
-    fn two_replicas_do_what_the_model_says(steps in vec((0..CONNECTIONS, step()), 1..80)) {
+    fn two_replicas_match_the_model(steps in vec((0..CONNECTIONS, step()), 1..80)) {
         let mut model = Model::new();
         let mut replicas = Replicas::new();
         for (index, (connection, step)) in steps.into_iter().enumerate() {
             replicas.follow();
             let response = replicas.apply(&model, connection, step);
             let (created, response) = match (step, response) {
-                (Step::MakeKey { .. }, Response::Key(id)) => (Some(id), Response::Done),
+                (Step::CreateKey { .. }, Response::Key(id)) => (Some(id), Response::Done),
                 (_, response) => (None, response),
             };
             let expected = model.apply(connection, step, created).unwrap_or_else(Response::Refused);
@@ -446,6 +447,6 @@ proptest! {
             );
         }
         replicas.follow();
-        replicas.agree_with(&model);
+        replicas.assert_matches_model(&model);
     }
 }

@@ -11,7 +11,7 @@ use keycore_wire::{
 
 use crate::harness::{Client, Replica, World, generate, name, random_key};
 
-/// The record kinds of given names and of their lookup index.
+/// The record kinds of application-assigned names and of their lookup index.
 const NAMES: [Kind; 2] = [Kind(19), Kind(20)];
 
 pub(crate) fn names(id: Option<&[u8]>, label: Option<&str>) -> GivenNames {
@@ -70,7 +70,7 @@ fn a_key_is_found_by_its_current_names_by_all_its_users() {
     let one = create_key(&mut web, "one");
     let two = create_key(&mut web, "two");
     web.call(&ShareKey { key: one, with: name("app") }).unwrap();
-    // Without given names, a key is found by its own id and label.
+    // Without application-assigned names, a key is found by its own id and label.
     for client in [&mut web, &mut app] {
         assert_eq!(ids(client, &with_id(&one.0)), [one]);
         assert_eq!(ids(client, &with_label("one")), [one]);
@@ -136,7 +136,7 @@ fn the_successor_of_a_rotated_key_has_its_names() {
         assert_eq!(ids(client, &with_label("k")), [new]);
         assert_eq!(ids(client, &with_id(&old.0)), [old]);
         assert_eq!(listed(client, &KeysWanted::One(new), 9)[0].names, given);
-        // The old one lost a usage.
+        // The old key is listed as changed, because it lost a usage.
         assert_eq!(page(client, KeysWanted::ChangedSince(seen), None, 9).keys.len(), 2);
     }
 }
@@ -217,17 +217,17 @@ fn a_session_key_is_private_to_its_session_until_made_permanent() {
         request
     };
     let key = web.call(&request("temporary")).unwrap().id;
-    let ends = web.call(&request("ends")).unwrap().id;
-    for key in [key, ends] {
+    let ephemeral_key = web.call(&request("ends")).unwrap().id;
+    for key in [key, ephemeral_key] {
         web.call(&SetGivenNames { key, names: names(Some(b"alias"), None) }).unwrap();
     }
-    let mut both = [key, ends];
+    let mut both = [key, ephemeral_key];
     both.sort_unstable();
     for which in [with_id(b"alias"), KeysWanted::OfSession] {
         assert_eq!(ids(&mut web, &which), both);
         assert!(ids(&mut other, &which).is_empty());
     }
-    assert_eq!(ids(&mut web, &with_label("ends")), [ends]);
+    assert_eq!(ids(&mut web, &with_label("ends")), [ephemeral_key]);
     assert!(ids(&mut web, &KeysWanted::All).is_empty());
 
     let keep = |key, label: &str| KeepKey { key, label: label.parse().unwrap() };

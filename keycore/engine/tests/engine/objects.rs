@@ -48,7 +48,7 @@ fn with_label(label: &str) -> ObjectsWanted {
 }
 
 #[test]
-fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_replaced() {
+fn objects_are_found_by_their_current_non_unique_names() {
     let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
     let mut web = this_replica.client_of("web");
@@ -87,7 +87,7 @@ fn objects_are_found_by_names_that_need_not_be_unique_and_under_new_ones_once_re
 }
 
 #[test]
-fn the_same_request_stores_one_object() {
+fn object_creation_is_idempotent() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let mut request = certificate(b"1", "once", b"der");
@@ -99,7 +99,7 @@ fn the_same_request_stores_one_object() {
 }
 
 #[test]
-fn other_users_objects_do_not_exist() {
+fn other_users_objects_are_not_found() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("mallory", Role::CryptoUser).unwrap();
     let request = certificate(b"1", "mine", b"der");
@@ -177,7 +177,7 @@ fn the_longest_object_fits_and_a_page_ends_before_a_reply_grows_too_long() {
 }
 
 #[test]
-fn a_user_who_owns_objects_stays_until_they_are_deleted() {
+fn a_user_who_owns_objects_cannot_be_deleted() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
     let mut web = replica.client_of("web");

@@ -255,8 +255,9 @@ fn macs_match_the_rfc_test_vectors() {
         let signer = Signer::Key(key);
         web.call(&VerifyData { signer, mechanism, prehashed: false, data, signature: &code })
             .unwrap();
-        let cut = VerifyData { signer, mechanism, prehashed: false, data, signature: &code[1..] };
-        assert_eq!(web.refused(&cut), RefusalCode::WrongSignature);
+        let truncated =
+            VerifyData { signer, mechanism, prehashed: false, data, signature: &code[1..] };
+        assert_eq!(web.refused(&truncated), RefusalCode::WrongSignature);
     }
     let crossed = SignData {
         key: cmac,
@@ -310,7 +311,7 @@ fn ciphertexts_round_trip_and_tampering_is_detected() {
 }
 
 #[test]
-fn a_gcm_nonce_is_never_the_callers_and_never_the_same() {
+fn gcm_nonces_are_engine_generated_and_unique() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = create_key(&mut web, KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k");

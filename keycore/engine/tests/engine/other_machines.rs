@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use keycore_engine::{Now, Resealed};
-use keycore_link::{Commit, CommitId, Machine, Seen};
+use keycore_engine::{Now, ResealOutcome};
+use keycore_link::{Commit, CommitId, Machine, ObservedMachine};
 use keycore_store::{Change, CommitError, CommitOutcome, Link, Revision, Sharing, Store};
 use keycore_wire::{
     Attributes, ChangeUnseal, EngineHealth, ForgetMachine, GivenNames, KeyAlgorithm, KeyId,
@@ -22,7 +22,7 @@ struct FakeLink(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
-    machines: Vec<Seen>,
+    machines: Vec<ObservedMachine>,
     max_changes: usize,
     max_bytes: usize,
 }
@@ -46,8 +46,8 @@ impl FakeLink {
             boot: id,
         };
         let machines = &mut self.0.lock().unwrap().machines;
-        machines.retain(|seen| seen.machine.number != number);
-        machines.push(Seen { machine, silent_millis, ahead_millis });
+        machines.retain(|observed| observed.machine.number != number);
+        machines.push(ObservedMachine { machine, silent_millis, ahead_millis });
     }
 }
 
@@ -66,11 +66,11 @@ impl Link for FakeLink {
     }
 
     fn forget(&self, machine: u16) -> bool {
-        self.0.lock().unwrap().machines.retain(|seen| seen.machine.number != machine);
+        self.0.lock().unwrap().machines.retain(|observed| observed.machine.number != machine);
         true
     }
 
-    fn machines(&self) -> Vec<Seen> {
+    fn machines(&self) -> Vec<ObservedMachine> {
         self.0.lock().unwrap().machines.clone()
     }
 
@@ -139,7 +139,7 @@ fn a_machine_that_is_ahead_keeps_the_new_wrapping_key_until_all_have_it() {
 }
 
 #[test]
-fn a_machine_that_is_gone_does_not_keep_the_new_wrapping_key_in_the_store() {
+fn an_unreachable_machine_does_not_prolong_the_key_handover() {
     let (world, _first, second, link) = two_machines();
     link.set(2, 0, Revision(0), 60_000);
     let mut root = second.client_of("root");
@@ -152,7 +152,7 @@ fn a_machine_that_is_gone_does_not_keep_the_new_wrapping_key_in_the_store() {
 }
 
 #[test]
-fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
+fn clock_skew_suspends_scheduled_deletions_and_is_reported() {
     let (world, _first, second, link) = two_machines();
     let mut web = second.client_of("web");
     let old = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
@@ -175,7 +175,7 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
     assert!(error.contains("clock is 40 s ahead of most others"), "{error}");
     assert!(exists(old));
     assert_eq!(problems(), [RefusalCode::ClockOff]);
-    // Only one of two others differs: that one is wrong.
+    // Only one of the two other machines disagrees, so the local clock is still trusted.
     link.set(2, 29_000, Revision(0), 0);
     second.engine.run_maintenance(second.now()).unwrap();
     assert!(!exists(old));
@@ -183,7 +183,7 @@ fn a_machine_whose_clock_is_off_deletes_nothing_by_time_and_says_so() {
 }
 
 #[test]
-fn a_machine_whose_clock_is_off_sets_no_deletion_date() {
+fn clock_skew_prevents_scheduling_a_deletion() {
     let (_world, _first, second, link) = two_machines();
     let mut web = second.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
@@ -196,13 +196,13 @@ fn a_machine_whose_clock_is_off_sets_no_deletion_date() {
 }
 
 #[test]
-fn a_date_from_a_machine_that_turns_out_to_be_behind_is_postponed() {
+fn a_deletion_date_set_by_a_slow_clock_is_postponed() {
     let (world, first) = World::active();
     let mut web = first.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "key").id;
     web.call(&RotateKey { idempotency_key: random_key(), key, grace_secs: 86_400 }).unwrap();
     // Machine 1 starts later, and has the right time.
-    world.set_ahead(Duration::from_hours(48));
+    world.set_clock_offset(Duration::from_hours(48));
     let link = FakeLink::default();
     link.set(0, -172_800_000, Revision(0), 0);
     link.set(2, 0, Revision(0), 0);
@@ -282,7 +282,7 @@ fn large_records_are_resealed_within_the_commit_limit() {
     }
     second.client_of("root").call(&RotateClusterKey).unwrap();
     link.0.lock().unwrap().max_bytes = 0;
-    while second.engine.reseal(second.now()).unwrap() != Resealed::Complete {}
+    while second.engine.reseal(second.now()).unwrap() != ResealOutcome::Complete {}
     let largest = link.0.lock().unwrap().max_bytes;
     assert!(
         (1 << 19..(1 << 20) + 2 * MAX_OBJECT).contains(&largest),

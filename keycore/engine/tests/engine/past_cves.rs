@@ -48,7 +48,7 @@ fn template(label: &str) -> KeyTemplate {
 fn zero_ecdsa_signatures_are_rejected() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
-    for (algorithm, half) in [
+    for (algorithm, scalar_len) in [
         (KeyAlgorithm::P256, 32),
         (KeyAlgorithm::P384, 48),
         (KeyAlgorithm::P521, 66),
@@ -59,16 +59,16 @@ fn zero_ecdsa_signatures_are_rejected() {
         let key = web.call(&generate).unwrap().id;
         let spki = web.call(&PublicKey { key: KeySelector::Id(key) }).unwrap().spki;
         let fixed = EcdsaEncoding::Fixed;
-        let mut zero_and_one = vec![0; 2 * half];
-        let mut one_and_zero = vec![0; 2 * half];
-        zero_and_one[2 * half - 1] = 1;
-        one_and_zero[half - 1] = 1;
+        let mut zero_and_one = vec![0; 2 * scalar_len];
+        let mut one_and_zero = vec![0; 2 * scalar_len];
+        zero_and_one[2 * scalar_len - 1] = 1;
+        one_and_zero[scalar_len - 1] = 1;
         let der = |content: &[u8]| [&[0x30, content.len().to_le_bytes()[0]], content].concat();
         for (encoding, signature) in [
-            (fixed, vec![0; 2 * half]),
+            (fixed, vec![0; 2 * scalar_len]),
             (fixed, zero_and_one),
             (fixed, one_and_zero),
-            (fixed, vec![0xff; 2 * half]),
+            (fixed, vec![0xff; 2 * scalar_len]),
             (EcdsaEncoding::Der, der(&[2, 1, 0, 2, 1, 0])),
             (EcdsaEncoding::Der, der(&[2, 1, 0, 2, 1, 1])),
             (EcdsaEncoding::Der, der(&[2, 1, 1, 2, 1, 0])),
@@ -115,7 +115,7 @@ fn explicit_curve_parameters_are_rejected() {
 /// CVE-2017-15361, "ROCA": both primes of this key are k·M + (65537^a mod M), M the product of the
 /// first 126 primes. It was made for this test.
 #[test]
-fn a_key_of_rocas_form_is_not_imported() {
+fn a_roca_vulnerable_key_is_not_imported() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = PlainKey::Pkcs8(Secret::new(include_bytes!("roca.der").to_vec()));

@@ -18,7 +18,7 @@ const SAMPLES: &str = include_str!("../../../../docs/wire-samples.md");
 /// The table's columns.
 const COLUMNS: [&str; 5] = ["nobody", "pre-officer", "admin", "crypto user", "appliance user"];
 
-/// Rows that are not named after their operation alone.
+/// Row names for the two variants of `UserChangePassword`.
 const OWN_PASSWORD: &str = "UserChangePassword, own";
 const OTHERS_PASSWORD: &str = "UserChangePassword, another's";
 
@@ -98,7 +98,7 @@ fn requests() -> BTreeMap<String, Vec<u8>> {
 }
 
 /// Returns whether a live engine allows the operation, for each role.
-fn answers(operation: &str, body: &[u8]) -> [bool; 5] {
+fn allowed_roles(operation: &str, body: &[u8]) -> [bool; 5] {
     let (_world, active) = World::active();
     let mut root = active.client_of("root");
     root.create_user("crypto", Role::CryptoUser).unwrap();
@@ -106,13 +106,13 @@ fn answers(operation: &str, body: &[u8]) -> [bool; 5] {
     let fresh = World::new();
     let initialized = fresh.replica(0);
     let (_sealed_world, sealed) = crate::unseal::sealed();
-    let mut nobody = match operation {
+    let mut anonymous = match operation {
         "InitializeCluster" | "InitializeBy" | "BackupRestore" => initialized.client(),
         "UnsealCluster" => sealed.client(),
         "Hello" => active.raw_client(),
         _ => active.client(),
     };
-    let anonymous_allowed = is_allowed(&mut nobody, body);
+    let anonymous_allowed = is_allowed(&mut anonymous, body);
     if !operation.starts_with("Initialize") {
         initialized.client().call(&InitializeCluster).unwrap();
     }
@@ -144,24 +144,25 @@ fn is_allowed(client: &mut Client, body: &[u8]) -> bool {
 }
 
 #[test]
-fn every_cell_is_what_a_live_engine_answers() {
+fn the_documented_permission_table_matches_the_engine() {
     let documented = documented();
     let requests = requests();
     let missing: Vec<_> = requests.keys().filter(|row| !documented.contains_key(*row)).collect();
     assert!(missing.is_empty(), "docs/permissions.md has no row for {missing:?}");
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for (row, cells) in &documented {
         let body = requests.get(row).unwrap_or_else(|| panic!("{row} is not an operation"));
-        let answers = answers(row, body);
-        for ((column, documented_answer), answered) in COLUMNS.iter().zip(cells).zip(answers) {
+        let allowed_roles = allowed_roles(row, body);
+        for ((column, documented_answer), answered) in COLUMNS.iter().zip(cells).zip(allowed_roles)
+        {
             if *documented_answer != answered {
-                wrong.push(format!(
+                mismatches.push(format!(
                     "{row} by {column}: documented {documented_answer}, answered {answered}"
                 ));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     println!("{} operations × {} roles agree", documented.len(), COLUMNS.len());
 }
 

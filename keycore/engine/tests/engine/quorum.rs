@@ -22,14 +22,14 @@ use keycore_wire::{
 
 use crate::harness::{Client, PASSWORD, Replica, World, name, random_key, secret};
 
-/// A user's own key, outside of the HSM.
-pub(crate) enum OwnKey {
+/// A user's personal signing key, held outside the HSM.
+pub(crate) enum PersonalKey {
     P256(EcdsaKeyPair),
     Ed25519(Ed25519KeyPair),
     Rsa(RsaKeyPair),
 }
 
-impl OwnKey {
+impl PersonalKey {
     pub(crate) fn p256() -> Self {
         Self::P256(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap())
     }
@@ -62,7 +62,7 @@ pub(crate) fn register(
     client: &mut Client,
     user: &str,
     purpose: KeyPurpose,
-    key: &OwnKey,
+    key: &PersonalKey,
 ) -> Result<(), Refusal> {
     let cluster = client.call(&ClusterInfo).unwrap().cluster.unwrap();
     let spki = key.spki();
@@ -73,19 +73,19 @@ pub(crate) fn register(
         .map(|_| ())
 }
 
-/// An active cluster with the admins root, alice and bob, of whom the last two have keys.
-struct Committee {
+/// An active cluster with the admins root, alice and bob. Alice and bob have approval keys.
+struct QuorumFixture {
     world: World,
     replica: Replica,
-    alice: OwnKey,
-    bob: OwnKey,
+    alice: PersonalKey,
+    bob: PersonalKey,
 }
 
-impl Committee {
+impl QuorumFixture {
     fn new() -> Self {
         let (world, replica) = World::active();
-        let alice = OwnKey::p256();
-        let bob = OwnKey::Ed25519(Ed25519KeyPair::generate().unwrap());
+        let alice = PersonalKey::p256();
+        let bob = PersonalKey::Ed25519(Ed25519KeyPair::generate().unwrap());
         let mut root = replica.client_of("root");
         for (user, key) in [("alice", &alice), ("bob", &bob)] {
             root.create_user(user, Role::Admin).unwrap();
@@ -94,11 +94,11 @@ impl Committee {
         Self { world, replica, alice, bob }
     }
 
-    /// Returns such a cluster in which `service` needs `value` approvals.
-    fn needing(service: QuorumService, value: u8) -> Self {
-        let committee = Self::new();
-        committee.replica.client_of("root").call(&QuorumSetValue { service, value }).unwrap();
-        committee
+    /// Creates the cluster, and sets the threshold of `service` to `value`.
+    fn with_threshold(service: QuorumService, value: u8) -> Self {
+        let fixture = Self::new();
+        fixture.replica.client_of("root").call(&QuorumSetValue { service, value }).unwrap();
+        fixture
     }
 
     fn approve(
@@ -201,8 +201,8 @@ fn admin_operations_need_approvals_as_documented() {
         ("UserList", None, |c| c.call(&UserList { after: None, limit: 1 }).map(|_| ())),
     ];
     for on in [QuorumService::User, QuorumService::Cluster, QuorumService::Quorum] {
-        let committee = Committee::needing(on, 2);
-        let mut root = committee.replica.client_of("root");
+        let fixture = QuorumFixture::with_threshold(on, 2);
+        let mut root = fixture.replica.client_of("root");
         for (operation, service, send) in &table {
             let refused = send(&mut root).err().map(|refusal| refusal.code) == Some(REQUIRED);
             assert_eq!(refused, *service == Some(on), "{operation} with a value for {on}");
@@ -212,8 +212,8 @@ fn admin_operations_need_approvals_as_documented() {
 
 #[test]
 fn proposals_show_the_unseal_method_but_not_the_secret() {
-    let committee = Committee::needing(QuorumService::Cluster, 2);
-    let mut root = committee.replica.client_of("root");
+    let fixture = QuorumFixture::with_threshold(QuorumService::Cluster, 2);
+    let mut root = fixture.replica.client_of("root");
     let change = |passphrase: &str| ChangeUnseal {
         method: UnsealMethod::Passphrase,
         secret: Some(secret(passphrase)),
@@ -225,31 +225,31 @@ fn proposals_show_the_unseal_method_but_not_the_secret() {
         )
     );
     for approver in ["alice", "bob"] {
-        committee.approve(&mut root, approver, &token).unwrap();
+        fixture.approve(&mut root, approver, &token).unwrap();
     }
     let custodians = PrepareCustodians { needed: 2, of: 3 };
     assert_eq!(root.refused(&custodians), REQUIRED);
     let other = propose(&mut root, &custodians).unwrap();
     assert!(other.text.ends_with("operation: PrepareCustodians\nunseal: 2 of 3 custodians\n"));
     root.call(&change("correct horse battery staple")).unwrap();
-    committee.world.advance(Duration::from_secs(11));
-    committee.replica.engine.run_maintenance(committee.replica.now()).unwrap();
+    fixture.world.advance(Duration::from_secs(11));
+    fixture.replica.engine.run_maintenance(fixture.replica.now()).unwrap();
     assert_eq!(root.refused(&change("correct horse battery staple")), REQUIRED, "it is used up");
 
     assert_eq!(root.refused(&RotateClusterKey), REQUIRED);
     let token = propose(&mut root, &RotateClusterKey).unwrap();
     for approver in ["alice", "bob"] {
-        committee.approve(&mut root, approver, &token).unwrap();
+        fixture.approve(&mut root, approver, &token).unwrap();
     }
     root.call(&RotateClusterKey).unwrap();
     assert_eq!(root.refused(&RotateClusterKey), REQUIRED);
 }
 
 #[test]
-fn an_approved_operation_is_done_once_with_its_own_arguments() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let other = committee.world.replica(1);
-    let mut root = committee.replica.client_of("root");
+fn an_approved_operation_runs_once_with_the_approved_arguments() {
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let other = fixture.world.replica(1);
+    let mut root = fixture.replica.client_of("root");
     let refusal = root.call(&create("carol", random_key())).unwrap_err();
     assert_eq!(refusal.detail, "Quorum approval is required for this operation");
 
@@ -265,10 +265,10 @@ fn an_approved_operation_is_done_once_with_its_own_arguments() {
     // One approval is too few, and an approver who signs twice counts once. Another replica accepts
     // signatures, too, whoever submits them.
     let mut alice = other.client_of("alice");
-    committee.approve(&mut alice, "alice", &token).unwrap();
-    assert_eq!(committee.approve(&mut alice, "alice", &token).unwrap().approvers, [name("alice")]);
+    fixture.approve(&mut alice, "alice", &token).unwrap();
+    assert_eq!(fixture.approve(&mut alice, "alice", &token).unwrap().approvers, [name("alice")]);
     assert_eq!(root.refused(&create("carol", random_key())), REQUIRED);
-    assert_eq!(committee.approve(&mut alice, "bob", &token).unwrap().approvers.len(), 2);
+    assert_eq!(fixture.approve(&mut alice, "bob", &token).unwrap().approvers.len(), 2);
 
     // The token is not valid for other arguments or for another session.
     assert_eq!(root.refused(&create("dave", random_key())), REQUIRED);
@@ -276,15 +276,12 @@ fn an_approved_operation_is_done_once_with_its_own_arguments() {
         root.refused(&UserCreate { role: Role::Admin, ..create("carol", random_key()) }),
         REQUIRED
     );
-    assert_eq!(
-        committee.replica.client_of("root").refused(&create("carol", random_key())),
-        REQUIRED
-    );
+    assert_eq!(fixture.replica.client_of("root").refused(&create("carol", random_key())), REQUIRED);
     root.call(&create("carol", random_key())).unwrap();
     assert_eq!(root.refused(&create("carol", random_key())), REQUIRED);
     assert!(root.call(&QuorumList).unwrap().tokens.is_empty());
 
-    let records = committee.replica.audit.map(&committee.replica.engine, |entry| {
+    let records = fixture.replica.audit.map(&fixture.replica.engine, |entry| {
         (entry.operation.to_owned(), entry.detail.to_owned())
     });
     let id = token.id;
@@ -298,18 +295,18 @@ fn an_approved_operation_is_done_once_with_its_own_arguments() {
 }
 
 #[test]
-fn keys_and_clusters_are_destroyed_once_when_it_is_approved() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut root = committee.replica.client_of("root");
+fn approved_zeroizations_run_once() {
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut root = fixture.replica.client_of("root");
     root.call(&QuorumSetValue { service: QuorumService::Cluster, value: 2 }).unwrap();
-    let mut web = committee.replica.client_of("web");
+    let mut web = fixture.replica.client_of("web");
     web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     let zeroize = ZeroizeKeys { user: name("web") };
     assert_eq!(root.refused(&zeroize), REQUIRED);
     let token = propose(&mut root, &zeroize).unwrap();
-    committee.approve(&mut root, "alice", &token).unwrap();
+    fixture.approve(&mut root, "alice", &token).unwrap();
     assert_eq!(root.refused(&zeroize), REQUIRED);
-    committee.approve(&mut root, "bob", &token).unwrap();
+    fixture.approve(&mut root, "bob", &token).unwrap();
     assert_eq!(root.refused(&ZeroizeKeys { user: name("alice") }), REQUIRED);
     assert_eq!(root.call(&zeroize).unwrap().keys, 1);
     assert_eq!(root.refused(&zeroize), REQUIRED);
@@ -321,39 +318,39 @@ fn keys_and_clusters_are_destroyed_once_when_it_is_approved() {
     assert!(token.text.contains(&cluster.to_string()), "{}", token.text);
     for approver in ["alice", "bob"] {
         assert_eq!(root.refused(&zeroize), REQUIRED, "before {approver}");
-        committee.approve(&mut root, approver, &token).unwrap();
+        fixture.approve(&mut root, approver, &token).unwrap();
     }
     root.call(&zeroize).unwrap();
-    assert!(committee.replica.engine.is_zeroized());
+    assert!(fixture.replica.engine.is_zeroized());
 }
 
 #[test]
 fn a_retried_user_creation_needs_no_new_approvals() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut root = committee.replica.client_of("root");
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut root = fixture.replica.client_of("root");
     let key = random_key();
     let token = propose(&mut root, &create("carol", key)).unwrap();
     for approver in ["alice", "bob"] {
-        committee.approve(&mut root, approver, &token).unwrap();
+        fixture.approve(&mut root, approver, &token).unwrap();
     }
     let created = root.call(&create("carol", key)).unwrap();
     assert_eq!(root.call(&create("carol", key)).unwrap(), created);
-    // These requests made no user: another name, another idempotency key, another admin.
+    // None of these is a retry: the name, the idempotency key or the admin differs.
     assert_eq!(root.refused(&create("dave", key)), RefusalCode::AlreadyExists);
     assert_eq!(root.refused(&create("carol", random_key())), REQUIRED);
-    assert_eq!(committee.replica.client_of("alice").refused(&create("carol", key)), REQUIRED);
+    assert_eq!(fixture.replica.client_of("alice").refused(&create("carol", key)), REQUIRED);
 }
 
 #[test]
-fn an_operation_that_fails_leaves_its_token() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut root = committee.replica.client_of("root");
+fn a_failed_operation_does_not_consume_its_token() {
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut root = fixture.replica.client_of("root");
     assert_eq!(propose(&mut root, &delete("nobody")).unwrap_err().code, RefusalCode::NotFound);
     let token = propose(&mut root, &delete("web")).unwrap();
     for approver in ["alice", "bob"] {
-        committee.approve(&mut root, approver, &token).unwrap();
+        fixture.approve(&mut root, approver, &token).unwrap();
     }
-    committee.replica.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
+    fixture.replica.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     for _ in 0..2 {
         assert_eq!(root.refused(&delete("web")), RefusalCode::OwnsKeys);
     }
@@ -363,12 +360,12 @@ fn an_operation_that_fails_leaves_its_token() {
 
 #[test]
 fn cluster_operations_that_would_fail_cannot_be_proposed() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut root = committee.replica.client_of("root");
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut root = fixture.replica.client_of("root");
     for service in [QuorumService::Cluster, QuorumService::Quorum] {
         root.call(&QuorumSetValue { service, value: 2 }).unwrap();
     }
-    let revision = committee.world.store().revision().unwrap();
+    let revision = fixture.world.store().revision().unwrap();
     let refused =
         |proposed: Result<QuorumToken, Refusal>, code| assert_eq!(proposed.unwrap_err().code, code);
     refused(propose(&mut root, &create("web", random_key())), RefusalCode::AlreadyExists);
@@ -386,27 +383,27 @@ fn cluster_operations_that_would_fail_cannot_be_proposed() {
     refused(propose(&mut root, &PrepareCustodians { needed: 3, of: 2 }), RefusalCode::Malformed);
     let unreachable = QuorumSetValue { service: QuorumService::User, value: 8 };
     refused(propose(&mut root, &unreachable), RefusalCode::QuorumUnreachable);
-    assert_eq!(committee.world.store().revision().unwrap(), revision, "the store is unchanged");
+    assert_eq!(fixture.world.store().revision().unwrap(), revision, "the store is unchanged");
 
-    // Operations that would succeed can be proposed. That does not carry them out.
+    // Operations that would succeed can be proposed. Proposing does not execute them.
     let cluster = root.call(&ClusterInfo).unwrap().cluster.unwrap();
     propose(&mut root, &ZeroizeCluster { cluster }).unwrap();
     propose(&mut root, &ZeroizeKeys { user: name("web") }).unwrap();
     propose(&mut root, &RotateClusterKey).unwrap();
     propose(&mut root, &delete("web")).unwrap();
-    assert_eq!(committee.world.store().revision().unwrap().0, revision.0 + 4);
-    assert!(!committee.replica.engine.is_zeroized());
+    assert_eq!(fixture.world.store().revision().unwrap().0, revision.0 + 4);
+    assert!(!fixture.replica.engine.is_zeroized());
 }
 
 #[test]
 fn a_token_of_another_session_is_reported_but_not_used() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut before = committee.replica.client_of("root");
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut before = fixture.replica.client_of("root");
     let token = propose(&mut before, &delete("web")).unwrap();
     for approver in ["alice", "bob"] {
-        committee.approve(&mut before, approver, &token).unwrap();
+        fixture.approve(&mut before, approver, &token).unwrap();
     }
-    let mut root = committee.replica.client_of("root");
+    let mut root = fixture.replica.client_of("root");
     let refusal = root.call(&delete("web")).unwrap_err();
     assert_eq!(refusal.code, REQUIRED);
     assert!(
@@ -419,50 +416,50 @@ fn a_token_of_another_session_is_reported_but_not_used() {
     assert!(root.call(&QuorumListOwn).unwrap().tokens.is_empty());
     assert_eq!(before.call(&QuorumListOwn).unwrap().tokens[0].id, token.id);
     // Another admin does not learn of this token.
-    let refusal = committee.replica.client_of("alice").call(&delete("web")).unwrap_err();
+    let refusal = fixture.replica.client_of("alice").call(&delete("web")).unwrap_err();
     assert_eq!(refusal.detail, "Quorum approval is required for this operation");
     before.call(&delete("web")).unwrap();
 }
 
 #[test]
 fn a_clock_jump_does_not_discard_approvals() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut root = committee.replica.client_of("root");
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut root = fixture.replica.client_of("root");
     let token = propose(&mut root, &delete("web")).unwrap();
     for approver in ["alice", "bob"] {
-        committee.approve(&mut root, approver, &token).unwrap();
+        fixture.approve(&mut root, approver, &token).unwrap();
     }
-    committee.world.set_ahead(Duration::from_hours(24 * 60));
-    let mut ahead = committee.replica.client_of("root");
+    fixture.world.set_clock_offset(Duration::from_hours(24 * 60));
+    let mut ahead = fixture.replica.client_of("root");
     let created = propose(&mut ahead, &create("carol", random_key())).unwrap();
-    committee.world.set_ahead(Duration::ZERO);
+    fixture.world.set_clock_offset(Duration::ZERO);
     root.call(&delete("web")).unwrap();
-    // A token that was proposed with the wrong clock does not last until that time, either.
+    // A token that was proposed while the clock was ahead is not valid after the correction either.
     assert!(root.call(&QuorumList).unwrap().tokens.iter().all(|token| token.id != created.id));
 }
 
 #[test]
-fn a_token_ends_with_its_time_its_session_and_its_approvers_keys() {
+fn a_token_is_invalidated_by_expiry_session_end_and_approver_key_changes() {
     let operation = || delete("web");
-    type End = fn(&Committee, &mut Client);
+    type End = fn(&QuorumFixture, &mut Client);
     let ends: [(&str, End); 4] = [
-        ("its time", |committee, _| committee.world.advance(Duration::from_mins(10))),
+        ("its time", |fixture, _| fixture.world.advance(Duration::from_mins(10))),
         ("its session", |_, root| {
             root.call(&Logout).unwrap();
             root.login("root", PASSWORD).unwrap();
         }),
-        ("an approver's new key", |committee, _| {
-            let mut alice = committee.replica.client_of("alice");
-            register(&mut alice, "alice", KeyPurpose::Approval, &OwnKey::p256()).unwrap();
+        ("an approver's new key", |fixture, _| {
+            let mut alice = fixture.replica.client_of("alice");
+            register(&mut alice, "alice", KeyPurpose::Approval, &PersonalKey::p256()).unwrap();
         }),
-        ("a higher value", |committee, _| {
-            let mut bob = committee.replica.client_of("bob");
+        ("a higher value", |fixture, _| {
+            let mut bob = fixture.replica.client_of("bob");
             bob.create_user("x", Role::Admin).unwrap_err();
             register(
-                &mut committee.replica.client_of("root"),
+                &mut fixture.replica.client_of("root"),
                 "root",
                 KeyPurpose::Approval,
-                &OwnKey::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).unwrap()),
+                &PersonalKey::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).unwrap()),
             )
             .unwrap();
             bob.call(&QuorumSetPolicy { timeout_secs: None, self_approval: Some(true) }).unwrap();
@@ -470,24 +467,24 @@ fn a_token_ends_with_its_time_its_session_and_its_approvers_keys() {
         }),
     ];
     for (case, end) in ends {
-        let committee = Committee::needing(QuorumService::User, 2);
-        let mut root = committee.replica.client_of("root");
+        let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+        let mut root = fixture.replica.client_of("root");
         let token = propose(&mut root, &operation()).unwrap();
         for approver in ["alice", "bob"] {
-            committee.approve(&mut root, approver, &token).unwrap();
+            fixture.approve(&mut root, approver, &token).unwrap();
         }
-        end(&committee, &mut root);
+        end(&fixture, &mut root);
         assert_eq!(root.refused(&operation()), REQUIRED, "{case}");
     }
 }
 
 #[test]
 fn only_valid_signatures_of_approvers_count() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut alice = committee.replica.client_of("alice");
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut alice = fixture.replica.client_of("alice");
     let token = propose(&mut alice, &delete("web")).unwrap();
     // Proposers can't approve their own proposals unless the policy allows it.
-    let own = committee.approve(&mut alice, "alice", &token).unwrap_err();
+    let own = fixture.approve(&mut alice, "alice", &token).unwrap_err();
     assert_eq!(own.code, RefusalCode::PermissionDenied);
     // A signature of something else, one by another key, one for a user without a key, and one for
     // an unknown user.
@@ -497,30 +494,30 @@ fn only_valid_signatures_of_approvers_count() {
         signature,
     };
     for (approver, signature, code) in [
-        ("bob", committee.bob.sign(&token.text.replace("web", "www")), RefusalCode::BadSignature),
-        ("bob", committee.alice.sign(&token.text), RefusalCode::BadSignature),
+        ("bob", fixture.bob.sign(&token.text.replace("web", "www")), RefusalCode::BadSignature),
+        ("bob", fixture.alice.sign(&token.text), RefusalCode::BadSignature),
         ("bob", Vec::new(), RefusalCode::BadSignature),
-        ("root", committee.bob.sign(&token.text), RefusalCode::BadSignature),
-        ("nobody", committee.bob.sign(&token.text), RefusalCode::NotFound),
+        ("root", fixture.bob.sign(&token.text), RefusalCode::BadSignature),
+        ("nobody", fixture.bob.sign(&token.text), RefusalCode::NotFound),
     ] {
         assert_eq!(alice.refused(&forged(approver, signature)), code, "{approver}");
     }
-    committee.approve(&mut alice, "bob", &token).unwrap();
+    fixture.approve(&mut alice, "bob", &token).unwrap();
     assert_eq!(alice.refused(&delete("web")), REQUIRED);
     alice.call(&QuorumSetPolicy { timeout_secs: Some(900), self_approval: Some(true) }).unwrap();
-    committee.approve(&mut alice, "alice", &token).unwrap();
+    fixture.approve(&mut alice, "alice", &token).unwrap();
     alice.call(&delete("web")).unwrap();
 }
 
 #[test]
 fn a_self_approval_lapses_when_the_policy_forbids_it() {
-    let committee = Committee::needing(QuorumService::User, 2);
-    let mut alice = committee.replica.client_of("alice");
+    let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
+    let mut alice = fixture.replica.client_of("alice");
     let self_approval = |on| QuorumSetPolicy { timeout_secs: None, self_approval: Some(on) };
     alice.call(&self_approval(true)).unwrap();
     let token = propose(&mut alice, &delete("web")).unwrap();
     for approver in ["alice", "bob"] {
-        committee.approve(&mut alice, approver, &token).unwrap();
+        fixture.approve(&mut alice, approver, &token).unwrap();
     }
     alice.call(&self_approval(false)).unwrap();
     assert_eq!(alice.refused(&delete("web")), REQUIRED);
@@ -528,8 +525,8 @@ fn a_self_approval_lapses_when_the_policy_forbids_it() {
 
 #[test]
 fn quorum_values_stay_reachable() {
-    let committee = Committee::new();
-    let mut root = committee.replica.client_of("root");
+    let fixture = QuorumFixture::new();
+    let mut root = fixture.replica.client_of("root");
     let set = |value| QuorumSetValue { service: QuorumService::User, value };
     for (value, code) in [
         (0, RefusalCode::Malformed),
@@ -541,7 +538,7 @@ fn quorum_values_stay_reachable() {
     let rules = root.call(&set(2)).unwrap();
     assert_eq!((rules.user, rules.cluster, rules.quorum, rules.approvers), (2, 1, 1, 2));
     assert_eq!((rules.timeout_secs, rules.self_approval), (600, false));
-    assert_eq!(committee.replica.client().call(&QuorumPolicy).unwrap(), rules);
+    assert_eq!(fixture.replica.client().call(&QuorumPolicy).unwrap(), rules);
 
     // An admin can't be deleted or lose the registered key if too few approvers would be left.
     let remove = UserRemoveKey { name: name("bob"), purpose: KeyPurpose::Approval };
@@ -565,9 +562,9 @@ fn a_second_factor_is_required_and_single_use() {
     let (world, first) = World::active();
     let second = world.replica(1);
     for key in [
-        OwnKey::p256(),
-        OwnKey::Ed25519(Ed25519KeyPair::generate().unwrap()),
-        OwnKey::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).unwrap()),
+        PersonalKey::p256(),
+        PersonalKey::Ed25519(Ed25519KeyPair::generate().unwrap()),
+        PersonalKey::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).unwrap()),
     ] {
         let mut root = first.client();
         let logged_in = root.login("root", PASSWORD);
@@ -588,11 +585,14 @@ fn a_second_factor_is_required_and_single_use() {
             |password| LoginChallenge { user: name("root"), password: secret(password) };
         assert_eq!(client.refused(&challenge_request("wrong one")), RefusalCode::BadCredentials);
         let challenge = client.call(&challenge_request(PASSWORD)).unwrap().text;
-        let signed = |text: &str, signer: &OwnKey| SignedLogin {
+        let signed = |text: &str, signer: &PersonalKey| SignedLogin {
             challenge: text.to_owned(),
             signature: signer.sign(text),
         };
-        assert_eq!(client.refused(&signed(&challenge, &OwnKey::p256())), RefusalCode::BadSignature);
+        assert_eq!(
+            client.refused(&signed(&challenge, &PersonalKey::p256())),
+            RefusalCode::BadSignature
+        );
         let later = challenge.replace("expires: 1", "expires: 9");
         assert_ne!(later, challenge);
         assert_eq!(client.refused(&signed(&later, &key)), RefusalCode::SessionEnded);
@@ -614,7 +614,7 @@ fn a_second_factor_is_required_and_single_use() {
 fn registering_a_key_needs_proof_of_possession() {
     let (_world, replica) = World::active();
     let mut root = replica.client_of("root");
-    let key = OwnKey::p256();
+    let key = PersonalKey::p256();
     let code = |result: Result<(), Refusal>| result.unwrap_err().code;
     // The proof names another user or another purpose.
     assert_eq!(

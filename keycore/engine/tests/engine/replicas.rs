@@ -54,9 +54,9 @@ fn key_creation_and_deletion_reach_the_other_replica() {
     first_client.call(&DeleteKey { key: info.id }).unwrap();
     assert_eq!(first_client.refused(&sign), RefusalCode::NotFound);
     first.follow();
-    assert!(second.engine.followed() < first.engine.followed());
+    assert!(second.engine.applied_revision() < first.engine.applied_revision());
     assert!(second.follow());
-    assert_eq!(second.engine.followed(), first.engine.followed());
+    assert_eq!(second.engine.applied_revision(), first.engine.applied_revision());
     assert_eq!(second_client.refused(&sign), RefusalCode::NotFound);
 }
 

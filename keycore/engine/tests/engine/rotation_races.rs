@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use keycore_engine::Resealed;
+use keycore_engine::ResealOutcome;
 use keycore_store::Kind;
 use keycore_wire::{
     ActivateCluster, ClusterState, InitializeBy, NewUnseal, Random, Role, RotateClusterKey,
@@ -20,7 +20,7 @@ const USER: Kind = Kind(2);
 fn rotate(replica: &Replica) {
     replica.client_of("root").call(&RotateClusterKey).unwrap();
     for _ in 0..100 {
-        if replica.engine.reseal(replica.now()).unwrap() == Resealed::Complete {
+        if replica.engine.reseal(replica.now()).unwrap() == ResealOutcome::Complete {
             return;
         }
     }

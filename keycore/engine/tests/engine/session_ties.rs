@@ -127,13 +127,13 @@ fn a_process_that_reconnects_within_a_minute_keeps_its_session() {
     second.call(&process(1)).unwrap();
     advance(&world, &replicas, 10 * MINUTE);
     sign(&mut second, key).unwrap();
-    // Its other connections don't count.
+    // The process's other connections are not tied to the session.
     let mut other = this_replica.client();
     other.call(&resume(&token)).unwrap();
     disconnect(other);
     advance(&world, &replicas, 10 * MINUTE);
     sign(&mut second, key).unwrap();
-    // The second connection counts now.
+    // The session is now tied to the second connection.
     disconnect(second);
     advance(&world, &replicas, 2 * MINUTE);
     assert_eq!(world.store().count(SESSION_TIES, None).unwrap(), 0);

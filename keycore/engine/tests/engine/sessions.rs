@@ -18,7 +18,7 @@ fn resume(token: &SessionToken) -> Resume {
     Resume { token: SessionToken(token.0.duplicate()) }
 }
 
-fn works(client: &mut Client) -> bool {
+fn is_session_valid(client: &mut Client) -> bool {
     match client.call(&Random { length: 1 }) {
         Ok(_) => true,
         Err(refusal) => {
@@ -29,7 +29,7 @@ fn works(client: &mut Client) -> bool {
 }
 
 #[test]
-fn a_token_is_good_on_every_replica() {
+fn a_token_is_valid_on_every_replica() {
     let (world, first) = World::active();
     let second = world.replica(1);
     let grant = first.client().login("web", PASSWORD).unwrap();
@@ -41,7 +41,7 @@ fn a_token_is_good_on_every_replica() {
         (resumed.user, resumed.role, resumed.expires_at),
         (grant.user, grant.role, grant.expires_at)
     );
-    assert!(works(&mut client));
+    assert!(is_session_valid(&mut client));
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_new_token_is_valid_before_the_replica_follows() {
     let grant = client.login("root", PASSWORD).unwrap();
     let mut second_client = second.client();
     second_client.call(&resume(&grant.token)).unwrap();
-    assert!(works(&mut second_client));
+    assert!(is_session_valid(&mut second_client));
     // A token that was logged out is not valid.
     client.call(&Logout).unwrap();
     second.follow();
@@ -71,9 +71,9 @@ fn resuming_never_makes_a_session_longer() {
     let resumed = client.call(&resume(&grant.token)).unwrap();
     assert_eq!((resumed.expires_at, resumed.lifetime_secs), (grant.expires_at, 3600));
     world.advance(HOUR - Duration::from_millis(1));
-    assert!(works(&mut client));
+    assert!(is_session_valid(&mut client));
     world.advance(Duration::from_millis(1));
-    assert!(!works(&mut client));
+    assert!(!is_session_valid(&mut client));
     assert_eq!(client.refused(&resume(&resumed.token)), RefusalCode::SessionEnded);
 }
 
@@ -94,8 +94,8 @@ fn a_modified_token_is_refused() {
         );
     }
     for length in [0, 1, bytes.len() - 1] {
-        let cut = SessionToken(Secret::new(bytes[..length].to_vec()));
-        assert_eq!(replica.client().refused(&resume(&cut)), RefusalCode::SessionEnded);
+        let truncated = SessionToken(Secret::new(bytes[..length].to_vec()));
+        assert_eq!(replica.client().refused(&resume(&truncated)), RefusalCode::SessionEnded);
     }
     let long = SessionToken(Secret::new(vec![1; 257]));
     assert_eq!(replica.client().refused(&resume(&long)), RefusalCode::Malformed);
@@ -114,15 +114,15 @@ fn logout_ends_the_session_everywhere() {
     assert_eq!(first_client.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
     assert_eq!(first.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     assert!(second.follow());
-    assert!(!works(&mut second_client));
+    assert!(!is_session_valid(&mut second_client));
     assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
     // A replica that starts later refuses it, too.
     assert_eq!(world.replica(2).client().refused(&resume(&token)), RefusalCode::SessionEnded);
-    assert!(works(&mut first.client_of("web")));
+    assert!(is_session_valid(&mut first.client_of("web")));
 }
 
 #[test]
-fn a_deleted_user_is_out_after_one_follow() {
+fn a_deleted_user_is_logged_out_after_one_poll() {
     let (world, first) = World::active();
     let second = world.replica(1);
     first.client_of("root").create_user("guest", Role::CryptoUser).unwrap();
@@ -131,15 +131,15 @@ fn a_deleted_user_is_out_after_one_follow() {
     first.follow();
     first.client_of("root").call(&UserDelete { name: name("guest") }).unwrap();
     second.follow();
-    assert!(!works(&mut guest));
+    assert!(!is_session_valid(&mut guest));
     // A new user of the old name inherits nothing.
     first.client_of("root").create_user("guest", Role::CryptoUser).unwrap();
     second.follow();
-    assert!(!works(&mut guest));
+    assert!(!is_session_valid(&mut guest));
 }
 
 #[test]
-fn needless_revocations_are_forgotten() {
+fn expired_revocations_are_pruned() {
     let (world, replica) = World::active();
     let kind = keycore_store::Kind(3);
     for _ in 0..3 {
@@ -172,7 +172,7 @@ fn own(client: &mut Client) -> SessionInfo {
 }
 
 #[test]
-fn a_list_has_each_session_once_and_ends_with_its_connections() {
+fn a_session_is_listed_once_and_only_while_connected() {
     let (world, replica) = World::active();
     let begun = replica.now().wall;
     let mut web = replica.client();
@@ -263,7 +263,7 @@ fn ended_sessions_are_not_listed_even_if_connected() {
     assert_eq!((web_sessions(&mut root), own(&mut web).connections), (1, 1));
     root.call(&UserLogout { name: name("web") }).unwrap();
     assert_eq!(web_sessions(&mut root), 0);
-    assert!(!works(&mut web));
+    assert!(!is_session_valid(&mut web));
     drop(other);
     world.advance(13 * HOUR);
     assert_eq!(list(&mut replica.client_of("root"), SessionsOf::All).unwrap().len(), 1);
@@ -281,11 +281,11 @@ fn ending_a_session_applies_everywhere_and_spares_other_sessions() {
     let session = own(&mut stolen).handle;
 
     first.client_of("root").call(&SessionEnd { session }).unwrap();
-    assert!(!works(&mut stolen));
+    assert!(!is_session_valid(&mut stolen));
     second.follow();
-    assert!(!works(&mut second_client));
+    assert!(!is_session_valid(&mut second_client));
     assert_eq!(second.client().refused(&resume(&token)), RefusalCode::SessionEnded);
-    assert!(works(&mut kept));
+    assert!(is_session_valid(&mut kept));
     let expected = format!("session {session}");
     let records = first.audit.map(&first.engine, |entry| {
         (entry.operation == "SessionEnd").then(|| (entry.outcome, entry.detail.to_owned()))
@@ -306,9 +306,9 @@ fn users_can_end_only_their_own_sessions() {
     let root_session = own(&mut root).handle;
     assert_eq!(web.refused(&SessionEnd { session: root_session }), RefusalCode::NotFound);
     assert_eq!(web.refused(&SessionEnd { session: SessionHandle([7; 16]) }), RefusalCode::NotFound);
-    assert!(works(&mut root));
+    assert!(is_session_valid(&mut root));
     web.call(&SessionEnd { session: own(&mut other).handle }).unwrap();
-    assert!(!works(&mut other));
+    assert!(!is_session_valid(&mut other));
     // A client that ends its own session is logged out.
     let session = own(&mut web).handle;
     web.call(&SessionEnd { session }).unwrap();
@@ -320,7 +320,7 @@ fn the_session_limit_refuses_logins_instead_of_evicting_sessions() {
     let (world, first) = World::active();
     let set = UserSetPeerUid { name: name("web"), peer_uid: Some(1000) };
     first.client_of("root").call(&set).unwrap();
-    let replica = world.limited(1, |options| options.max_user_sessions = 2);
+    let replica = world.replica_with_options(1, |options| options.max_user_sessions = 2);
     let mut proxy = replica.client();
     let mut other = replica.client_of("web");
     let token = proxy.login("web", PASSWORD).unwrap().token;
@@ -329,7 +329,7 @@ fn the_session_limit_refuses_logins_instead_of_evicting_sessions() {
     assert_eq!(thief.login("web", PASSWORD).unwrap_err().code, RefusalCode::TooManySessions);
     assert_eq!(thief.refused(&PeerLogin { user: name("web") }), RefusalCode::TooManySessions);
     assert_eq!(thief.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
-    assert!(works(&mut proxy) && works(&mut other));
+    assert!(is_session_valid(&mut proxy) && is_session_valid(&mut other));
     // A session counts once, however many connections it has. One that is new to this replica
     // counts like a login.
     let mut again = replica.client();
@@ -351,7 +351,7 @@ const IDLE: Duration = Duration::from_mins(30);
 
 /// Returns a replica that ends sessions after half an hour without use.
 fn with_idle_timeout(world: &World, number: u16) -> crate::harness::Replica {
-    world.limited(number, |options| options.session_idle = IDLE)
+    world.replica_with_options(number, |options| options.session_idle = IDLE)
 }
 
 #[test]
@@ -363,7 +363,7 @@ fn idle_sessions_expire_and_active_ones_do_not() {
     let just_under_idle = IDLE - Duration::from_millis(1);
     for _ in 0..5 {
         world.advance(just_under_idle);
-        assert!(works(&mut used));
+        assert!(is_session_valid(&mut used));
         // A ping does not count as use: it only shows that the connection is open.
         idle.call(&Ping).unwrap();
         let listed =
@@ -371,11 +371,11 @@ fn idle_sessions_expire_and_active_ones_do_not() {
         let idle_count = listed.sessions.iter().filter(|session| !session.current).count();
         assert_eq!(idle_count, usize::from(replica.now().mono < Duration::from_secs(1000) + IDLE));
     }
-    assert!(!works(&mut idle));
+    assert!(!is_session_valid(&mut idle));
     // Another request does not bring the session back.
-    assert!(!works(&mut idle));
+    assert!(!is_session_valid(&mut idle));
     idle.login("web", PASSWORD).unwrap();
-    assert!(works(&mut idle));
+    assert!(is_session_valid(&mut idle));
     let recorded = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
     assert!(
         recorded.iter().any(|detail| detail.contains("not used for longer than session-idle")),
@@ -384,7 +384,7 @@ fn idle_sessions_expire_and_active_ones_do_not() {
 }
 
 #[test]
-fn a_token_lasts_as_long_as_it_is_renewed_on_whichever_replica() {
+fn a_token_stays_valid_while_any_replica_renews_it() {
     let (world, _) = World::active();
     let first = with_idle_timeout(&world, 1);
     let second = with_idle_timeout(&world, 2);
@@ -440,7 +440,7 @@ fn logging_out_an_idle_session_also_ends_its_renewed_token() {
     let mut owner = first.client();
     assert_eq!(owner.refused(&resume(&owner_token)), RefusalCode::SessionEnded);
     // The session allows nothing but a logout, and does not count as an open one.
-    assert!(!works(&mut owner));
+    assert!(!is_session_valid(&mut owner));
     let own = SessionList { of: SessionsOf::Own, after: None, limit: 9 };
     assert_eq!(owner.refused(&own), RefusalCode::SessionEnded);
     let new = UserChangePassword {
@@ -455,13 +455,13 @@ fn logging_out_an_idle_session_also_ends_its_renewed_token() {
     );
     let mut root = first.client_of("root");
     assert_eq!(root.refused(&resume(&owner_token)), RefusalCode::SessionEnded);
-    assert!(works(&mut root), "the connection keeps its existing session");
-    assert!(works(&mut thief));
+    assert!(is_session_valid(&mut root), "the connection keeps its existing session");
+    assert!(is_session_valid(&mut thief));
 
     owner.call(&Logout).unwrap();
     assert_eq!(owner.refused(&Logout), RefusalCode::NotLoggedIn);
     second.follow();
-    assert!(!works(&mut thief));
+    assert!(!is_session_valid(&mut thief));
     for replica in [&first, &second] {
         let mut client = replica.client();
         assert_eq!(client.refused(&resume(&copy)), RefusalCode::SessionEnded);
@@ -478,7 +478,7 @@ fn an_idle_connection_can_log_out() {
     world.advance(IDLE / 2);
     let copy = replica.client().call(&resume(&token)).unwrap().token;
     world.advance(IDLE / 2);
-    assert!(!works(&mut client));
+    assert!(!is_session_valid(&mut client));
     client.call(&Logout).unwrap();
     assert_eq!(replica.client().refused(&resume(&copy)), RefusalCode::SessionEnded);
 }
@@ -486,8 +486,8 @@ fn an_idle_connection_can_log_out() {
 #[test]
 fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     let (world, _) = World::active();
-    let long = world.limited(1, |options| options.session_lifetime = 30 * 24 * HOUR);
-    let short = world.limited(2, |options| options.session_lifetime = HOUR);
+    let long = world.replica_with_options(1, |options| options.session_lifetime = 30 * 24 * HOUR);
+    let short = world.replica_with_options(2, |options| options.session_lifetime = HOUR);
     let assert_revoked_everywhere = |token: &SessionToken| {
         world.advance(3 * HOUR);
         // Each logout also deletes revocations that are no longer needed.

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use keycore_engine::{FollowError, Resealed};
-use keycore_link::{Content, Seen};
-use keycore_store::simulation::Cut;
+use keycore_engine::{FollowError, ResealOutcome};
+use keycore_link::{Content, ObservedMachine};
+use keycore_store::simulation::Partition;
 use keycore_store::{
     ApplyOutcome, Change, Commit, CommitId, CommitOutcome, Head, Link, SharedCopy, Sharing,
 };
@@ -20,7 +20,7 @@ use keycore_wire::{
     UserSetPeerUid, ZeroizeCluster,
 };
 
-use self::cluster::{Cluster, STALE_FOR, UNSEAL};
+use self::cluster::{Cluster, STALE_FOR, UNSEAL_SECRET};
 use crate::harness::{Client, PASSWORD, Replica, generate, name, secret};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -79,7 +79,7 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
     let kept = new_key(&mut local, "kept");
     let resume = Resume { token: local.login("web", PASSWORD).unwrap().token };
     cluster.advance(POLL_INTERVAL);
-    cluster.machines[1].cut(Cut::Everything);
+    cluster.machines[1].partition(Partition::Full);
     local.call(&DeleteKey { key: deleted }).unwrap();
 
     cluster.advance(STALE_FOR - Duration::from_secs(1));
@@ -94,21 +94,21 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
 
     // An engine that starts now can be unsealed as usual, but has the same deadline.
     let restarted = cluster.open(1, 1, &cluster.machines[1].sharing(), None).unwrap();
-    let mut late = restarted.client();
-    late.call(&UnsealCluster { part: Secret::new(UNSEAL.to_vec()) }).unwrap();
-    late.call(&PeerLogin { user: name("web") }).unwrap();
-    late.call(&sign(kept)).unwrap();
+    let mut restarted_client = restarted.client();
+    restarted_client.call(&UnsealCluster { part: Secret::new(UNSEAL_SECRET.to_vec()) }).unwrap();
+    restarted_client.call(&PeerLogin { user: name("web") }).unwrap();
+    restarted_client.call(&sign(kept)).unwrap();
 
     cluster.advance(Duration::from_secs(1));
     assert_eq!(remote.refused(&sign(deleted)), RefusalCode::CutOff);
-    assert_eq!(late.refused(&sign(kept)), RefusalCode::CutOff);
+    assert_eq!(restarted_client.refused(&sign(kept)), RefusalCode::CutOff);
     assert_eq!(isolated.client().refused(&resume), RefusalCode::CutOff);
     assert_eq!(problems(isolated), [RefusalCode::CutOff]);
     isolated.client().call(&ClusterInfo).unwrap();
     local.call(&sign(kept)).unwrap();
 
     // The copy has caught up, but the engine still has the deleted key in its cache.
-    cluster.machines[1].cut(Cut::Nothing);
+    cluster.machines[1].partition(Partition::None);
     assert!(cluster.machines[1].follow());
     assert_eq!(remote.refused(&sign(deleted)), RefusalCode::NotFound);
     remote.call(&sign(kept)).unwrap();
@@ -116,13 +116,13 @@ fn a_cut_off_machine_is_read_only_and_signs_until_stale_for_elapses() {
 }
 
 #[test]
-fn a_machine_that_is_cut_off_does_not_deny_what_it_cannot_know() {
+fn a_cut_off_machine_does_not_report_a_miss_as_not_found() {
     let cluster = Cluster::active(1);
-    let [mut local, mut remote, mut gone] = clients(&cluster);
-    let ended = Resume { token: gone.login("web", PASSWORD).unwrap().token };
-    gone.call(&Logout).unwrap();
+    let [mut local, mut remote, mut logged_out] = clients(&cluster);
+    let ended = Resume { token: logged_out.login("web", PASSWORD).unwrap().token };
+    logged_out.call(&Logout).unwrap();
     cluster.advance(POLL_INTERVAL);
-    cluster.machines[1].cut(Cut::Everything);
+    cluster.machines[1].partition(Partition::Full);
     assert_eq!(remote.refused(&sign(new_key(&mut local, "new"))), RefusalCode::ReadOnly);
     cluster.engines[0].client_of("root").call(&UserLogout { name: name("web") }).unwrap();
     let newer = Resume { token: local.login("web", PASSWORD).unwrap().token };
@@ -150,7 +150,7 @@ fn a_store_that_is_not_published_needs_no_contact() {
 }
 
 #[test]
-fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
+fn at_most_six_wrong_passwords_are_checked_despite_network_faults() {
     let mut max_checks = 0;
     for seed in 0..12 {
         let cluster = Cluster::active(seed);
@@ -159,13 +159,17 @@ fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
         let before = checks();
         cluster.network.set_faults(keycore_store::simulation::Faults::MANY);
         for round in 0..8 {
-            let cut = &cluster.machines[round % 3];
-            cut.cut(if round % 2 == 0 { Cut::Everything } else { Cut::Answers });
+            let machine = &cluster.machines[round % 3];
+            machine.partition(if round % 2 == 0 {
+                Partition::Full
+            } else {
+                Partition::RepliesOnly
+            });
             let guesses = cluster.engines.iter().map(|engine| {
                 Box::new(move || drop(engine.client().login("web", "a wrong password"))) as _
             });
             cluster.network.run_concurrently(guesses.collect());
-            cut.cut(Cut::Nothing);
+            machine.partition(Partition::None);
             cluster.advance(Duration::from_secs(5));
         }
         cluster.network.settle();
@@ -173,16 +177,16 @@ fn six_wrong_passwords_are_checked_in_all_whatever_the_network_does() {
         assert_eq!(refused.code, RefusalCode::AccountLocked, "seed {seed}");
         max_checks = max_checks.max(checks() - before);
     }
-    // An attempt whose commit got no answer counts, and is not checked.
+    // An attempt whose commit timed out counts as failed, but its password is not checked.
     assert_eq!(max_checks, 6);
 }
 
 #[test]
-fn right_passwords_at_many_engines_at_once_lock_nobody_out() {
+fn concurrent_valid_logins_on_many_machines_cause_no_lockout() {
     let cluster = Cluster::active(1);
     let open = |n: u16| {
         let machine = usize::from(n % 3);
-        cluster.open(machine, n, &cluster.machines[machine].sharing(), Some(UNSEAL)).unwrap()
+        cluster.open(machine, n, &cluster.machines[machine].sharing(), Some(UNSEAL_SECRET)).unwrap()
     };
     let engines: Vec<_> = (1..=12).map(open).collect();
     for _ in 0..5 {
@@ -192,7 +196,7 @@ fn right_passwords_at_many_engines_at_once_lock_nobody_out() {
 }
 
 #[test]
-fn one_request_makes_one_key_on_whichever_machines_it_is_repeated() {
+fn key_creation_is_idempotent_across_machines() {
     let cluster = Cluster::active(1);
     let request = generate(KeyAlgorithm::P256, Attributes::SIGN, "once");
     let created = &Mutex::new(Vec::new());
@@ -230,7 +234,7 @@ fn only_one_concurrent_initialization_succeeds() {
 }
 
 #[test]
-fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
+fn all_machines_follow_unseal_changes_rotation_and_zeroization() {
     let cluster = Cluster::active(1);
     let key = new_key(&mut cluster.engines[2].client_of("web"), "old");
     let mut root = cluster.engines[1].client_of("root");
@@ -241,10 +245,12 @@ fn all_machines_follow_another_secret_a_rotation_and_the_zeroization() {
         cluster.engines[2].engine.run_maintenance(cluster.engines[2].now()).unwrap();
     }
     // Machine 2 misses the whole rotation.
-    cluster.machines[2].cut(Cut::Everything);
+    cluster.machines[2].partition(Partition::Full);
     root.call(&RotateClusterKey).unwrap();
     let rotator = &cluster.engines[1];
-    assert!((0..20).any(|_| rotator.engine.reseal(rotator.now()).unwrap() == Resealed::Complete));
+    assert!(
+        (0..20).any(|_| rotator.engine.reseal(rotator.now()).unwrap() == ResealOutcome::Complete)
+    );
     cluster.network.settle();
     for mut client in clients(&cluster) {
         client.call(&sign(key)).unwrap();
@@ -266,7 +272,7 @@ fn a_diverged_machine_adopts_a_history_of_any_length() {
         cluster.advance(POLL_INTERVAL);
         let lost = ["one", "two"].map(|label| new_key(&mut local, label))[0];
         local.call(&sign(lost)).unwrap();
-        cluster.network.forget_commits(2);
+        cluster.network.drop_latest_commits(2);
         let keys: Vec<_> =
             (0..remote_commits).map(|n| new_key(&mut remote, &format!("key-{n}"))).collect();
         cluster.advance(POLL_INTERVAL);
@@ -289,26 +295,27 @@ fn forged(cluster: &Cluster, content: Content) -> Commit {
 }
 
 #[test]
-fn a_forged_change_that_a_sealed_replica_has_taken_stops_its_machine() {
+fn a_forged_commit_applied_while_sealed_stops_the_machine() {
     let cluster = Cluster::active(1);
     let [_, mut remote, _] = clients(&cluster);
     let key = new_key(&mut remote, "key");
     let record = cluster.network.records().pop().unwrap();
     let delete = Change::Delete { kind: record.kind, id: record.id, expect: record.version };
     let commit = forged(&cluster, Content::Changes(vec![delete]));
-    let take = |link| SharedCopy::open(&cluster.file(1), link).unwrap().take(&commit).unwrap();
-    assert_eq!(take(Arc::clone(&cluster.links[1])), ApplyOutcome::Forged);
-    assert_eq!(take(cluster.machines[1].sharing()), ApplyOutcome::Applied);
+    let apply = |link| SharedCopy::open(&cluster.file(1), link).unwrap().apply(&commit).unwrap();
+    assert_eq!(apply(Arc::clone(&cluster.links[1])), ApplyOutcome::Forged);
+    assert_eq!(apply(cluster.machines[1].sharing()), ApplyOutcome::Applied);
 
     let replica = &cluster.engines[1];
     assert!(matches!(replica.engine.follow(replica.now()), Err(FollowError::Forged)));
     assert_eq!(remote.refused(&sign(key)), RefusalCode::ShuttingDown);
-    let refused = cluster.open(1, 1, &cluster.machines[1].sharing(), Some(UNSEAL)).err().unwrap();
+    let refused =
+        cluster.open(1, 1, &cluster.machines[1].sharing(), Some(UNSEAL_SECRET)).err().unwrap();
     assert!(refused.to_string().contains("no engine of this cluster made"), "{refused}");
 }
 
 #[test]
-fn a_shared_store_that_claims_to_be_erased_empties_no_copy() {
+fn a_forged_erasure_does_not_empty_local_copies() {
     let cluster = Cluster::active(1);
     let mut copy = SharedCopy::open(&cluster.file(1), Arc::clone(&cluster.links[1])).unwrap();
     copy.begin_replacement(1, CommitId([1; 16])).unwrap();
@@ -317,9 +324,9 @@ fn a_shared_store_that_claims_to_be_erased_empties_no_copy() {
 }
 
 /// A link whose commits can be intercepted by a function.
-struct Intercepted<F>(Arc<Sharing>, F);
+struct InterceptedLink<F>(Arc<Sharing>, F);
 
-impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for Intercepted<F> {
+impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for InterceptedLink<F> {
     fn commit(&self, commit: &Commit) -> CommitOutcome {
         self.1().unwrap_or_else(|| self.0.link().commit(commit))
     }
@@ -336,7 +343,7 @@ impl<F: Fn() -> Option<CommitOutcome> + Send + Sync> Link for Intercepted<F> {
         self.0.link().forget(machine)
     }
 
-    fn machines(&self) -> Vec<Seen> {
+    fn machines(&self) -> Vec<ObservedMachine> {
         self.0.link().machines()
     }
 
@@ -354,8 +361,8 @@ fn an_outage_during_valid_logins_causes_no_permanent_lockout() {
         let fail = move || {
             (commits.fetch_add(1, Ordering::SeqCst) == 1).then_some(CommitOutcome::Unreachable)
         };
-        let link = Sharing::new(Box::new(Intercepted(Arc::clone(&cluster.links[1]), fail)));
-        let replica = cluster.open(1, index, &link, Some(UNSEAL)).unwrap();
+        let link = Sharing::new(Box::new(InterceptedLink(Arc::clone(&cluster.links[1]), fail)));
+        let replica = cluster.open(1, index, &link, Some(UNSEAL_SECRET)).unwrap();
         replica.client().login("web", PASSWORD).unwrap_err();
         replica
     };
@@ -367,18 +374,18 @@ fn an_outage_during_valid_logins_causes_no_permanent_lockout() {
 }
 
 #[test]
-fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
+fn a_blocked_commit_delays_neither_cache_misses_nor_deletions() {
     let cluster = Cluster::active(1);
-    let (hangs, hanging) = mpsc::channel();
+    let (blocked_tx, blocked_rx) = mpsc::channel();
     let hang = move || {
         let (release, released) = mpsc::channel::<()>();
-        hangs.send(release).unwrap();
+        blocked_tx.send(release).unwrap();
         let ended = released.recv_timeout(Duration::from_mins(1));
         assert_eq!(ended, Err(mpsc::RecvTimeoutError::Disconnected), "others waited for it");
         Some(CommitOutcome::Unknown)
     };
-    let link = Sharing::new(Box::new(Intercepted(Arc::clone(&cluster.links[1]), hang)));
-    let replica = cluster.open(1, 1, &link, Some(UNSEAL)).unwrap();
+    let link = Sharing::new(Box::new(InterceptedLink(Arc::clone(&cluster.links[1]), hang)));
+    let replica = cluster.open(1, 1, &link, Some(UNSEAL_SECRET)).unwrap();
     let mut local = cluster.engines[0].client();
     let resume = Resume { token: local.login("web", PASSWORD).unwrap().token };
     let key = new_key(&mut local, "cold");
@@ -390,7 +397,7 @@ fn a_commit_that_hangs_delays_neither_cold_keys_nor_deletions() {
             assert_eq!(refusal.code, RefusalCode::StoreUnavailable);
             assert!(refusal.detail.contains("may have been made"), "{refusal}");
         });
-        let _release = hanging.recv_timeout(Duration::from_mins(1)).unwrap();
+        let _release = blocked_rx.recv_timeout(Duration::from_mins(1)).unwrap();
         signer.call(&sign(key)).unwrap();
         local.call(&DeleteKey { key }).unwrap();
         cluster.advance(POLL_INTERVAL);

@@ -21,7 +21,7 @@ fn shared(client: &mut Client) -> Vec<KeyInfo> {
 }
 
 #[test]
-fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
+fn a_sharee_can_use_but_not_manage_a_key() {
     let (world, this_replica) = World::active();
     this_replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let other_replica = world.replica(1);
@@ -59,7 +59,7 @@ fn a_sharee_uses_a_key_and_does_nothing_else_with_it() {
 }
 
 #[test]
-fn a_shared_tls_key_makes_handshakes_and_is_gone_when_its_owner_deletes_it() {
+fn a_shared_tls_key_signs_handshakes_until_its_owner_deletes_it() {
     let (_world, replica) = World::active();
     replica.client_of("root").create_user("app", Role::CryptoUser).unwrap();
     let mut web = replica.client_of("web");
@@ -93,7 +93,7 @@ fn keys_are_shared_with_other_crypto_users_only() {
 }
 
 #[test]
-fn a_changed_attribute_holds_on_every_replica() {
+fn an_attribute_change_applies_on_every_replica() {
     let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
     let mut web = this_replica.client_of("web");

@@ -1,4 +1,4 @@
-//! A thief with the proxy's credentials can only get handshakes signed, and is audited.
+//! An attacker with the proxy's credentials can only get handshakes signed, and is audited.
 
 use keycore_audit::{Outcome, Subject};
 use keycore_wire::{
@@ -18,7 +18,7 @@ fn name() -> Vec<u8> {
     element(0x30, &element(0x31, &pair))
 }
 
-fn request_for(spki: &[u8]) -> Vec<u8> {
+fn csr_for(spki: &[u8]) -> Vec<u8> {
     element(0x30, &[&[2, 1, 0][..], &name(), spki, &[0xa0, 0]].concat())
 }
 
@@ -34,47 +34,46 @@ fn tbs_certificate(spki: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn a_tls_key_signs_handshakes_and_its_own_request_only() {
+fn a_tls_key_signs_only_handshakes_and_its_own_csr() {
     let (_world, replica) = World::active();
-    let mut thief = replica.client_of("web");
-    let info = thief.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls/www");
-    let other = thief.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls/other");
-    let mut spki_of = |id| thief.call(&PublicKey { key: KeySelector::Id(id) }).unwrap().spki;
+    let mut attacker = replica.client_of("web");
+    let info = attacker.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls/www");
+    let other = attacker.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls/other");
+    let mut spki_of = |id| attacker.call(&PublicKey { key: KeySelector::Id(id) }).unwrap().spki;
     let spki = spki_of(info.id);
     let other_spki = spki_of(other.id);
     let scheme = SignatureScheme::EcdsaP256Sha256;
 
     let client_verify =
         [&[b' '; 64], &b"TLS 1.3, client CertificateVerify"[..], &[0], &[0xab; 32]].concat();
-    let own_request = request_for(&spki);
+    let own_csr = csr_for(&spki);
     let forbidden = [
         ("TBSCertificate", tbs_certificate(&spki)),
         ("JWT", b"eyJhbGciOiJFUzI1NiJ9.eyJzdWIiOiJhZG1pbiJ9".to_vec()),
         ("client CertificateVerify", client_verify),
         ("bare digest", vec![0xab; 32]),
-        ("another key's request", request_for(&other_spki)),
-        ("request with trailing data", [&own_request[..], &[0]].concat()),
+        ("another key's request", csr_for(&other_spki)),
+        ("request with trailing data", [&own_csr[..], &[0]].concat()),
         ("handshake with trailing data", [&handshake()[..], &[0]].concat()),
         ("nothing", Vec::new()),
     ];
     for (case, message) in &forbidden {
         let tls = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message };
-        assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake, "{case}");
+        assert_eq!(attacker.refused(&tls), RefusalCode::NotATlsHandshake, "{case}");
         let sign = Sign { key: info.id, scheme, message };
-        assert_eq!(thief.refused(&sign), RefusalCode::NotATlsHandshake, "{case}");
+        assert_eq!(attacker.refused(&sign), RefusalCode::NotATlsHandshake, "{case}");
     }
     // Each operation signs its own kind of message only.
     let message = handshake();
     assert_eq!(
-        thief.refused(&Sign { key: info.id, scheme, message: &message }),
+        attacker.refused(&Sign { key: info.id, scheme, message: &message }),
         RefusalCode::NotATlsHandshake
     );
-    let tls =
-        TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message: &own_request };
-    assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake);
+    let tls = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message: &own_csr };
+    assert_eq!(attacker.refused(&tls), RefusalCode::NotATlsHandshake);
 
-    thief.call(&TlsSign { message: &message, ..tls }).unwrap();
-    thief.call(&Sign { key: info.id, scheme, message: &own_request }).unwrap();
+    attacker.call(&TlsSign { message: &message, ..tls }).unwrap();
+    attacker.call(&Sign { key: info.id, scheme, message: &own_csr }).unwrap();
 
     let refused = replica.audit.map(&replica.engine, |entry| {
         let attempt =
@@ -85,7 +84,7 @@ fn a_tls_key_signs_handshakes_and_its_own_request_only() {
 }
 
 #[test]
-fn a_key_for_signing_makes_no_handshakes() {
+fn a_general_signing_key_cannot_sign_handshakes() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").spki_sha256.unwrap();
@@ -108,10 +107,10 @@ fn tls13_handshakes_are_not_signed_with_pkcs1() {
     web.call(&sign(SignatureScheme::RsaPssSha256)).unwrap();
 }
 
-/// In TLS 1.3 a scheme of ECDSA names the curve. In TLS 1.2 and in certification requests it names
+/// In TLS 1.3 an ECDSA scheme names the curve. In TLS 1.2 and in certification requests it names
 /// the hash only.
 #[test]
-fn a_tls12_handshake_and_a_request_have_any_hash() {
+fn tls12_handshakes_and_csrs_accept_any_ecdsa_hash() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let info = web.generate(KeyAlgorithm::P384, Attributes::TLS_SERVER, "k");
@@ -119,7 +118,7 @@ fn a_tls12_handshake_and_a_request_have_any_hash() {
     let scheme = SignatureScheme::EcdsaP256Sha256;
     let mut tls12 = [&[7; 56][..], b"DOWNGRD\x01", &[3, 0, 29, 32]].concat();
     tls12.extend([9; 32]);
-    let request = request_for(&spki);
+    let request = csr_for(&spki);
     let handshake = handshake();
     let tls = |message| TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message };
     let signed = [
@@ -141,17 +140,17 @@ fn a_tls12_handshake_and_a_request_have_any_hash() {
 
 /// A client key never signs a server's messages, or a TLS 1.2 client's CertificateVerify.
 #[test]
-fn a_clients_key_signs_its_own_handshakes_and_request_only() {
+fn a_tls_client_key_signs_only_client_handshakes_and_its_own_csr() {
     let (_world, replica) = World::active();
-    let mut thief = replica.client_of("web");
-    let info = thief.generate(KeyAlgorithm::P256, Attributes::TLS_CLIENT, "tls/upstream");
-    let spki = thief.call(&PublicKey { key: KeySelector::Id(info.id) }).unwrap().spki;
+    let mut attacker = replica.client_of("web");
+    let info = attacker.generate(KeyAlgorithm::P256, Attributes::TLS_CLIENT, "tls/upstream");
+    let spki = attacker.call(&PublicKey { key: KeySelector::Id(info.id) }).unwrap().spki;
     let scheme = SignatureScheme::EcdsaP256Sha256;
-    let verify = |end: &str| {
-        [&[b' '; 64], format!("TLS 1.3, {end} CertificateVerify").as_bytes(), &[0], &[0xab; 32]]
+    let verify = |side: &str| {
+        [&[b' '; 64], format!("TLS 1.3, {side} CertificateVerify").as_bytes(), &[0], &[0xab; 32]]
             .concat()
     };
-    let own_request = request_for(&spki);
+    let own_csr = csr_for(&spki);
     let mut tls12_server = [&[7; 56][..], b"DOWNGRD\x01", &[3, 0, 29, 32]].concat();
     tls12_server.extend([9; 32]);
     let tls12_client = [&[1, 0, 0, 60, 3, 3][..], &[7; 300]].concat();
@@ -164,21 +163,24 @@ fn a_clients_key_signs_its_own_handshakes_and_request_only() {
         ("nothing", Vec::new()),
     ] {
         let tls = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "up", message: &message };
-        assert_eq!(thief.refused(&tls), RefusalCode::NotATlsHandshake, "{case}");
+        assert_eq!(attacker.refused(&tls), RefusalCode::NotATlsHandshake, "{case}");
         let sign = Sign { key: info.id, scheme, message: &message };
-        assert_eq!(thief.refused(&sign), RefusalCode::NotATlsHandshake, "{case}");
+        assert_eq!(attacker.refused(&sign), RefusalCode::NotATlsHandshake, "{case}");
     }
     let message = verify("client");
-    thief
+    attacker
         .call(&TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "up", message: &message })
         .unwrap();
-    thief.call(&Sign { key: info.id, scheme, message: &own_request }).unwrap();
+    attacker.call(&Sign { key: info.id, scheme, message: &own_csr }).unwrap();
     // A key's single purpose is permanent.
     let both = Attributes::TLS_SERVER.with(Attributes::TLS_CLIENT);
     assert_eq!(
-        thief.refused(&crate::harness::generate(KeyAlgorithm::P256, both, "both")),
+        attacker.refused(&crate::harness::generate(KeyAlgorithm::P256, both, "both")),
         RefusalCode::InvalidAttributes
     );
     let change = AttributeChange::Set(Attribute::TlsServer, true);
-    assert_eq!(thief.refused(&SetAttribute { key: info.id, change }), RefusalCode::AttributeFixed);
+    assert_eq!(
+        attacker.refused(&SetAttribute { key: info.id, change }),
+        RefusalCode::AttributeFixed
+    );
 }

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use keycore_engine::{FollowError, LeftBehind, OpenError, PasswordCost, Resealed};
+use keycore_engine::{FollowError, LeftBehind, OpenError, PasswordCost, ResealOutcome};
 use keycore_store::{
     Changes, GroupTag, IndexTag, Kind, Record, RecordId, Revision, Store, StoreError,
 };
@@ -106,12 +106,12 @@ fn swapped_modified_or_replayed_records_do_not_open() {
     let mut web = honest.client_of("web");
     let one = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "one");
     let two = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "two");
-    let mine = RecordId(one.id.0);
+    let own_record = RecordId(one.id.0);
     let others = RecordId(two.id.0);
     let mut store = world.store();
     let mut load = |kind, id| store.load(kind, id).unwrap().unwrap();
-    let public = load(PUBLIC, mine);
-    let private = load(PRIVATE, mine);
+    let public = load(PUBLIC, own_record);
+    let private = load(PRIVATE, own_record);
     let other_public = load(PUBLIC, others);
     let other_private = load(PRIVATE, others);
     let mut flipped = private.clone();
@@ -132,8 +132,8 @@ fn swapped_modified_or_replayed_records_do_not_open() {
             PRIVATE,
             Record { sealed: other_private.sealed.clone(), ..private.clone() },
         ),
-        ("the same with its version", PRIVATE, Record { id: mine, ..other_private }),
-        ("another key's public half", PUBLIC, Record { id: mine, ..other_public.clone() }),
+        ("the same with its version", PRIVATE, Record { id: own_record, ..other_private }),
+        ("another key's public half", PUBLIC, Record { id: own_record, ..other_public.clone() }),
         ("the public half as the private one", PRIVATE, public.clone()),
         ("another key's whole record", PUBLIC, other_public),
         (
@@ -144,7 +144,7 @@ fn swapped_modified_or_replayed_records_do_not_open() {
         ("a flipped bit", PRIVATE, flipped),
         ("nothing", PRIVATE, Record { sealed: Vec::new(), ..private }),
     ] {
-        overrides.lock().unwrap().insert((kind, mine), tampered);
+        overrides.lock().unwrap().insert((kind, own_record), tampered);
         let replica = world.open(tampering(), 1, 7).unwrap();
         let mut web = replica.client_of("web");
         let sign = Sign { key: one.id, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
@@ -183,7 +183,7 @@ fn a_replayed_user_record_stops_the_engine() {
 }
 
 #[test]
-fn nobody_becomes_admin_again_because_the_store_hides_its_users() {
+fn hiding_user_records_does_not_allow_a_second_activation() {
     let (world, honest) = World::active();
     honest.client_of("web").generate(KeyAlgorithm::P256, Attributes::SIGN, "k");
     let hiding = |hidden| {
@@ -245,7 +245,7 @@ fn a_rolled_back_cluster_key_stops_the_engine_until_restart() {
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").id;
     let sign = Sign { key, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
     honest.client_of("root").call(&RotateClusterKey).unwrap();
-    while honest.engine.reseal(honest.now()).unwrap() != Resealed::Complete {}
+    while honest.engine.reseal(honest.now()).unwrap() != ResealOutcome::Complete {}
     replica.follow();
     web.call(&sign).unwrap();
 

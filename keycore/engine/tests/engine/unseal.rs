@@ -151,7 +151,7 @@ fn wrong_shares_are_refused_and_a_failed_set_is_wiped() {
             .unwrap();
     let forged = keycore_backup::Share::split(
         keycore_backup::SharePurpose::Unseal,
-        genuine.of(),
+        genuine.split_id(),
         &[1; 32],
         2,
         3,
@@ -239,22 +239,25 @@ fn a_passphrase_is_stretched_and_a_key_is_not() {
 fn the_method_can_be_chosen_but_a_passphrase_is_never_used_as_a_key() {
     let world = World::new();
     let replica = world.unsealed_by(0, Some(b"correct horse battery staple")).unwrap();
-    let by = |method| InitializeBy { method };
-    assert_eq!(replica.client().refused(&by(UnsealMethod::Secret)), RefusalCode::UnsealSecretUnfit);
+    let initialize_with = |method| InitializeBy { method };
+    assert_eq!(
+        replica.client().refused(&initialize_with(UnsealMethod::Secret)),
+        RefusalCode::UnsealSecretUnfit
+    );
     let none = world.unsealed_by(1, None).unwrap();
     assert_eq!(
-        none.client().refused(&by(UnsealMethod::Passphrase)),
+        none.client().refused(&initialize_with(UnsealMethod::Passphrase)),
         RefusalCode::UnsealSecretUnfit
     );
     assert_eq!(none.client().refused(&InitializeCluster), RefusalCode::UnsealSecretUnfit);
     for (needed, of) in [(1, 3), (3, 2), (2, 17), (0, 0)] {
         let custodians = UnsealMethod::Custodians { needed, of };
-        assert_eq!(none.client().refused(&by(custodians)), RefusalCode::Malformed);
+        assert_eq!(none.client().refused(&initialize_with(custodians)), RefusalCode::Malformed);
     }
-    let created = replica.client().call(&by(UnsealMethod::Passphrase)).unwrap();
+    let created = replica.client().call(&initialize_with(UnsealMethod::Passphrase)).unwrap();
     assert!(created.shares.is_empty());
     assert_eq!(
-        replica.client().refused(&by(UnsealMethod::Passphrase)),
+        replica.client().refused(&initialize_with(UnsealMethod::Passphrase)),
         RefusalCode::WrongClusterState
     );
 }
@@ -288,13 +291,13 @@ fn forged_shares_are_throttled_so_that_they_do_not_fill_the_audit_log() {
     assert_eq!(refused.last(), Some(&RefusalCode::LoginThrottled));
     let records = sealed.audit.map(&sealed.engine, |entry| entry.operation == "UnsealCluster");
     assert!(records.iter().filter(|unseal| **unseal).count() <= 80, "{}", records.len());
-    // The limit ends by itself.
+    // The throttle expires.
     world.advance(Duration::from_secs(60));
     submit(&mut client, shares[0].expose()).unwrap();
     assert_eq!(progress(&submit(&mut client, shares[2].expose()).unwrap()).0, ClusterState::Active);
 }
 
-/// Nobody should have to call the custodians again because a disk was slow.
+/// Custodians must not have to resubmit their shares after a transient disk error.
 #[test]
 fn shares_are_kept_until_the_cluster_is_open() {
     let (world, _creator, shares) = custodian_cluster();

@@ -15,7 +15,7 @@ fn change(user: Option<&str>, current: Option<&str>, new: &str) -> UserChangePas
 }
 
 #[test]
-fn only_admins_manage_users_and_only_crypto_users_keys() {
+fn only_admins_manage_users_and_only_crypto_users_manage_keys() {
     let (_world, replica) = World::active();
     let mut admin = replica.client_of("root");
     let mut web = replica.client_of("web");
@@ -78,7 +78,7 @@ fn users_are_created_once_and_listed_in_pages() {
 }
 
 #[test]
-fn the_last_admin_and_owners_of_keys_stay() {
+fn the_last_admin_and_key_owners_cannot_be_deleted() {
     let (_world, replica) = World::active();
     let mut admin = replica.client_of("root");
     assert_eq!(admin.refused(&UserDelete { name: name("root") }), RefusalCode::LastAdmin);
@@ -173,7 +173,7 @@ fn parallel_guesses_over_all_replicas_share_one_counter() {
 }
 
 #[test]
-fn right_passwords_at_the_same_time_lock_nobody() {
+fn concurrent_valid_logins_cause_no_lockout() {
     let (_world, replica) = World::active();
     std::thread::scope(|scope| {
         for _ in 0..12 {
@@ -195,7 +195,7 @@ fn an_unknown_user_gets_the_same_refusal_as_a_wrong_password() {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "the test measures the real duration of a hash")]
-fn a_locked_account_costs_a_hash() {
+fn login_to_a_locked_account_still_computes_a_hash() {
     let (world, cheap) = World::active();
     for _ in 0..6 {
         cheap.client().login("web", "wrong one").unwrap_err();

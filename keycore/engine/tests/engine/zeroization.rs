@@ -11,7 +11,7 @@ use crate::harness::{PASSWORD, World, name, secret};
 use crate::hooked::{Hook, Hooked};
 
 #[test]
-fn a_destroyed_cluster_is_gone_on_every_replica_and_another_one_can_be_made() {
+fn zeroization_reaches_every_replica_and_allows_reinitialization() {
     let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
     let mut root = this_replica.client_of("root");
@@ -67,7 +67,7 @@ fn nothing_of_the_cluster_is_left_in_the_store() {
     let mut follower = world.store();
     reader.begin_export().unwrap();
     reader.export(None, 1).unwrap();
-    let seen = follower.revision().unwrap();
+    let old_revision = follower.revision().unwrap();
     // Like a sibling that makes a backup, this thread ends its export when it sees the empty store,
     // and not before.
     let sibling = std::thread::spawn(move || {
@@ -75,22 +75,22 @@ fn nothing_of_the_cluster_is_left_in_the_store() {
             std::thread::yield_now();
         }
         reader.end_export();
-        follower.revision().unwrap() > seen
+        follower.revision().unwrap() > old_revision
     });
     replica.client_of("root").call(&ZeroizeCluster { cluster }).unwrap();
     assert!(sibling.join().unwrap());
     let after = world.bytes_on_disk();
-    let survives = |piece: &[u8]| after.windows(piece.len()).any(|window| window == piece);
-    // Sealed records look random. So if a piece of 16 bytes is still there, it was not overwritten.
-    let looks_random = |piece: &&[u8]| {
-        let distinct: HashSet<_> = piece.iter().collect();
+    let survives = |block: &[u8]| after.windows(block.len()).any(|window| window == block);
+    // Sealed records look random. So if a 16-byte block is still there, it was not overwritten.
+    let looks_random = |block: &&[u8]| {
+        let distinct: HashSet<_> = block.iter().collect();
         // The schema is text, and stays.
-        distinct.len() > 12 && piece.iter().filter(|byte| !byte.is_ascii()).count() > 3
+        distinct.len() > 12 && block.iter().filter(|byte| !byte.is_ascii()).count() > 3
     };
-    let left = before.chunks(16).filter(looks_random).filter(|piece| survives(piece)).count();
-    let pieces = before.chunks(16).filter(looks_random).count();
-    assert!(pieces > 50, "{pieces}");
-    assert_eq!(left, 0, "of {pieces} pieces");
+    let surviving = before.chunks(16).filter(looks_random).filter(|block| survives(block)).count();
+    let blocks = before.chunks(16).filter(looks_random).count();
+    assert!(blocks > 50, "{blocks}");
+    assert_eq!(surviving, 0, "of {blocks} pieces");
 }
 
 #[test]

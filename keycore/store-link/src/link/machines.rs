@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use keycore_link::{Machine, Seen};
+use keycore_link::{Machine, ObservedMachine};
 
 /// Maximum interval between two machine lists for the engines, in milliseconds. The lists include
 /// each machine's time of silence, which changes constantly.
@@ -135,8 +135,8 @@ impl Machines {
     }
 
     /// All machines, by number.
-    pub(super) fn seen(&self, now: u64) -> Vec<Seen> {
-        let seen = |known: &TrackedMachine| Seen {
+    pub(super) fn seen(&self, now: u64) -> Vec<ObservedMachine> {
+        let seen = |known: &TrackedMachine| ObservedMachine {
             machine: known.machine.clone(),
             silent_millis: now.saturating_sub(known.changed_at),
             ahead_millis: known.ahead.iter().copied().max().unwrap_or(0),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use keycore_link::REPLICAS_OF_A_MACHINE;
+use keycore_link::MAX_REPLICAS_PER_MACHINE;
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, interval};
@@ -75,7 +75,7 @@ fn sockets(directory: &Path) -> BTreeMap<(u16, u64), PathBuf> {
         let name = entry.file_name();
         let number = name.to_str()?.strip_prefix("link-")?.strip_suffix(".sock")?.parse().ok()?;
         let inode = entry.metadata().ok()?.ino();
-        (number < REPLICAS_OF_A_MACHINE).then(|| ((number, inode), entry.path()))
+        (number < MAX_REPLICAS_PER_MACHINE).then(|| ((number, inode), entry.path()))
     };
     entries.filter_map(|entry| socket(entry.ok()?)).collect()
 }

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 
 use super::explore;
 
-const COMMITS: u8 = 3;
-const LOSSES: u8 = 2;
+/// Bounds of the explored state space.
+const MAX_COMMITS: u8 = 3;
+const MAX_LOSSES: u8 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
@@ -27,22 +28,22 @@ enum Comparison {
 
 impl Comparison {
     /// Whether `long` appears to extend `short`.
-    fn continues(self, short: &[u8], long: &[u8]) -> bool {
+    fn is_prefix(self, short: &[u8], long: &[u8]) -> bool {
         let at_same_revision = short.len().checked_sub(1).and_then(|last| long.get(last));
         at_same_revision.is_some() && (self == Self::WithoutId || at_same_revision == short.last())
     }
 
     fn are_equal(self, one: &[u8], other: &[u8]) -> bool {
-        one.len() == other.len() && self.continues(one, other)
+        one.len() == other.len() && self.is_prefix(one, other)
     }
 }
 
-fn steps(state: &State, comparison: Comparison) -> Vec<State> {
+fn successors(state: &State, comparison: Comparison) -> Vec<State> {
     let mut next = Vec::new();
     let store = &state.store;
     for (index, local) in state.copies.iter().enumerate() {
         if comparison.are_equal(local, store) {
-            if state.committed < COMMITS {
+            if state.committed < MAX_COMMITS {
                 let mut unanswered = state.clone();
                 unanswered.committed += 1;
                 unanswered.store.push(unanswered.committed);
@@ -51,22 +52,22 @@ fn steps(state: &State, comparison: Comparison) -> Vec<State> {
                 answered.acknowledged.insert(answered.committed);
                 next.extend([unanswered, answered]);
             }
-        } else if comparison.continues(local, store) {
-            let mut follows = state.clone();
-            follows.copies[index].extend(&store[local.len()..]);
-            next.push(follows);
-        } else if comparison.continues(store, local) {
-            let mut restores = state.clone();
-            restores.store.push(local[store.len()]);
-            next.push(restores);
+        } else if comparison.is_prefix(local, store) {
+            let mut after_follow = state.clone();
+            after_follow.copies[index].extend(&store[local.len()..]);
+            next.push(after_follow);
+        } else if comparison.is_prefix(store, local) {
+            let mut after_resend = state.clone();
+            after_resend.store.push(local[store.len()]);
+            next.push(after_resend);
         }
     }
-    if state.losses < LOSSES {
+    if state.losses < MAX_LOSSES {
         for number in 1..store.len().min(3) {
-            let mut lost = state.clone();
-            lost.store.truncate(store.len() - number);
-            lost.losses += 1;
-            next.push(lost);
+            let mut after_loss = state.clone();
+            after_loss.store.truncate(store.len() - number);
+            after_loss.losses += 1;
+            next.push(after_loss);
         }
     }
     next
@@ -89,7 +90,7 @@ fn check(comparison: Comparison) -> Result<usize, State> {
         committed: 0,
         losses: 0,
     };
-    explore(start, |state| steps(state, comparison), |state| is_invalid(state, comparison))
+    explore(start, |state| successors(state, comparison), |state| is_invalid(state, comparison))
 }
 
 #[test]

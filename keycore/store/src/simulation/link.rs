@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use keycore_link::{Commit, CommitId, Head, Machine, Seen};
+use keycore_link::{Commit, CommitId, Head, Machine, ObservedMachine};
 
-use super::{Bug, Cut, State, World};
+use super::{Bug, Partition, State, World};
 use crate::error::StoreError;
 use crate::sharing::{CommitOutcome, Link, Sharing};
 use crate::sqlite::{ApplyOutcome, MissingCommits, ReplicationState, SharedCopy};
@@ -21,7 +21,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// State of one machine's link.
 pub(super) struct LinkState {
     path: PathBuf,
-    pub(super) cut: Cut,
+    pub(super) partition: Partition,
     /// When the copy was last up to date.
     synced_at: Option<Duration>,
     /// The copy's head at that time.
@@ -37,7 +37,7 @@ impl LinkState {
     pub(super) fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
-            cut: Cut::Nothing,
+            partition: Partition::None,
             synced_at: None,
             synced_head: None,
             error: None,
@@ -70,7 +70,7 @@ impl Link for SimulatedLink {
 
     fn contact(&self) -> Option<Duration> {
         let state = self.world.state();
-        if state.bug == Some(Bug::SilenceIsContact) {
+        if state.bug == Some(Bug::StaleCopyReportedAsCurrent) {
             return Some(state.now);
         }
         state.machines[self.machine].synced_at
@@ -78,18 +78,20 @@ impl Link for SimulatedLink {
 
     fn forget(&self, machine: u16) -> bool {
         let mut state = self.world.state();
-        let is_reachable = state.machines[self.machine].cut == Cut::Nothing;
+        let is_reachable = state.machines[self.machine].partition == Partition::None;
         if is_reachable && let Some(removed) = state.machines.get_mut(usize::from(machine)) {
             removed.forgotten = true;
         }
         is_reachable
     }
 
-    fn machines(&self) -> Vec<Seen> {
+    fn machines(&self) -> Vec<ObservedMachine> {
         let state = self.world.state();
-        let own = state.machines[self.machine].ahead_millis;
+        let local_offset = state.machines[self.machine].ahead_millis;
         let known = state.machines.iter().enumerate().filter(|(_, machine)| !machine.forgotten);
-        known.filter_map(|(number, machine)| machine.seen(number, state.now, own)).collect()
+        known
+            .filter_map(|(number, machine)| machine.observe(number, state.now, local_offset))
+            .collect()
     }
 
     fn trouble(&self) -> Option<String> {
@@ -99,7 +101,7 @@ impl Link for SimulatedLink {
 
 impl LinkState {
     /// Returns this machine's status as other machines see it, or `None` if it never connected.
-    fn seen(&self, number: usize, now: Duration, own_ahead: i64) -> Option<Seen> {
+    fn observe(&self, number: usize, now: Duration, own_ahead: i64) -> Option<ObservedMachine> {
         let synced_at = self.synced_at?;
         let synced_head = self.synced_head?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap();
@@ -122,7 +124,11 @@ impl LinkState {
             boot: id,
         };
         let ahead_millis = self.ahead_millis - own_ahead;
-        Some(Seen { machine, silent_millis: millis(now.saturating_sub(synced_at)), ahead_millis })
+        Some(ObservedMachine {
+            machine,
+            silent_millis: millis(now.saturating_sub(synced_at)),
+            ahead_millis,
+        })
     }
 }
 
@@ -140,8 +146,8 @@ impl State {
 
     fn commit(&mut self, machine: usize, commit: &Commit) -> CommitOutcome {
         self.deliver_late(20);
-        let LinkState { cut, synced_at, .. } = self.machines[machine];
-        if cut != Cut::Nothing
+        let LinkState { partition, synced_at, .. } = self.machines[machine];
+        if partition != Partition::None
             && synced_at.is_none_or(|synced_at| self.now - synced_at >= REPLY_TIMEOUT)
         {
             return CommitOutcome::Unreachable;
@@ -151,7 +157,7 @@ impl State {
             return CommitOutcome::Made;
         }
         for _ in 0..MAX_ATTEMPTS {
-            if cut == Cut::Everything || self.random.percent(self.faults.lost) {
+            if partition == Partition::Full || self.random.percent(self.faults.lost) {
                 continue;
             }
             if self.random.percent(self.faults.late) {
@@ -162,19 +168,19 @@ impl State {
                 self.late.push(commit.clone());
             }
             let accepted = self.server.commit(commit);
-            if cut == Cut::Answers || self.random.percent(self.faults.unanswered) {
+            if partition == Partition::RepliesOnly || self.random.percent(self.faults.unanswered) {
                 continue;
             }
             // An earlier attempt may have succeeded.
-            let already_made =
-                self.server.has(commit.head.id) && self.bug != Some(Bug::ConflictWithoutId);
-            return if accepted || already_made {
+            let already_committed =
+                self.server.has(commit.head.id) && self.bug != Some(Bug::ConflictWithoutIdCheck);
+            return if accepted || already_committed {
                 CommitOutcome::Made
             } else {
                 CommitOutcome::Conflict(self.server.head())
             };
         }
-        if self.bug == Some(Bug::UnknownIsNotMade) {
+        if self.bug == Some(Bug::TimeoutReportedAsFailure) {
             return CommitOutcome::Unreachable;
         }
         CommitOutcome::Unknown
@@ -182,9 +188,10 @@ impl State {
 
     /// Brings a machine's copy up to date. Returns whether that succeeded.
     pub(super) fn follow(&mut self, machine: usize) -> bool {
-        let LinkState { cut, synced_head, ref replicas, ref path, .. } = self.machines[machine];
-        if cut != Cut::Nothing {
-            return self.bug == Some(Bug::SilenceIsContact);
+        let LinkState { partition, synced_head, ref replicas, ref path, .. } =
+            self.machines[machine];
+        if partition != Partition::None {
+            return self.bug == Some(Bug::StaleCopyReportedAsCurrent);
         }
         let Some(head) = self.server.head() else { return false };
         if synced_head != Some(head) {
@@ -224,7 +231,7 @@ impl State {
                 return if copy.check().unwrap() { Ok(Some(local_head)) } else { Err(FORGED) };
             }
             if head.revision <= local_head.revision {
-                let MissingCommits::These(lost) = copy.lost_by(head).unwrap() else {
+                let MissingCommits::These(lost) = copy.missing_commits(head).unwrap() else {
                     return Err(DIVERGED);
                 };
                 for commit in &lost {
@@ -237,7 +244,7 @@ impl State {
                 std::mem::swap(&mut first.content, &mut second.content);
             }
             for commit in updates {
-                match copy.take(&commit).unwrap() {
+                match copy.apply(&commit).unwrap() {
                     ApplyOutcome::Applied | ApplyOutcome::Known => {}
                     ApplyOutcome::Parted => return Err(DIVERGED),
                     ApplyOutcome::Forged => return Err(FORGED),

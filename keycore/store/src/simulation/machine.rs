@@ -6,7 +6,7 @@ use std::sync::Arc;
 use keycore_link::{ArchivedRecord, CommitId};
 
 use super::link::SimulatedLink;
-use super::{Cut, World};
+use super::{Partition, World};
 use crate::archive::Archive;
 use crate::error::StoreError;
 use crate::sharing::Sharing;
@@ -76,12 +76,12 @@ impl Machine {
     }
 
     /// Partitions the machine from the shared store, or reconnects it.
-    pub fn cut(&self, cut: Cut) {
-        self.world.state().machines[self.number].cut = cut;
+    pub fn partition(&self, partition: Partition) {
+        self.world.state().machines[self.number].partition = partition;
     }
 
     /// Sets how far the machine's clock is ahead, as other machines see it.
-    pub fn set_ahead(&self, millis: i64) {
+    pub fn set_clock_offset(&self, millis: i64) {
         self.world.state().machines[self.number].ahead_millis = millis;
     }
 

@@ -51,8 +51,8 @@ impl Server {
 
     /// Drops the latest commits, but never the first retained one.
     pub(super) fn forget(&mut self, number: usize) {
-        let kept = self.commits.len().saturating_sub(number).max(1);
-        self.commits.truncate(kept);
+        let retained = self.commits.len().saturating_sub(number).max(1);
+        self.commits.truncate(retained);
     }
 
     pub(super) fn keep(&mut self, max_commits: usize) {

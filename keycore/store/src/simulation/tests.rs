@@ -24,8 +24,8 @@ fn key() -> CommitKey {
 /// The outcome reported to a client that tried to create a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    Made,
-    NotMade,
+    Committed,
+    Failed,
     Unknown,
 }
 
@@ -49,14 +49,14 @@ fn create_record(store: &mut SharedStore, id: RecordId) -> Outcome {
         let version = counter.map(|counter| counter.version);
         let changes = [put(0xff, version, vec![count + 1]), put(id.0[0], None, Vec::new())];
         match store.commit(base, &changes) {
-            Ok(_) => return Outcome::Made,
+            Ok(_) => return Outcome::Committed,
             Err(CommitError::Conflict) => {}
-            Err(CommitError::Store(StoreError::Unreachable)) => return Outcome::NotMade,
+            Err(CommitError::Store(StoreError::Unreachable)) => return Outcome::Failed,
             Err(CommitError::Store(StoreError::OutcomeUnknown)) => return Outcome::Unknown,
             Err(error) => panic!("{error}"),
         }
     }
-    Outcome::NotMade
+    Outcome::Failed
 }
 
 /// Runs three machines with two replicas each, which create records during link faults and
@@ -83,13 +83,13 @@ fn run_history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Outcome
         replicas.iter().map(|(machine, sharing)| machine.store(sharing)).collect();
     cluster.set_faults(Faults::MANY);
     if let Some(bug) = bug {
-        cluster.plant(bug);
+        cluster.inject_bug(bug);
     }
 
     let reported = Mutex::new(BTreeMap::new());
     for round in 0..5 {
         let victim = &machines[(round + usize::try_from(seed).unwrap()) % machines.len()];
-        victim.cut([Cut::Nothing, Cut::Everything, Cut::Answers][round % 3]);
+        victim.partition([Partition::None, Partition::Full, Partition::RepliesOnly][round % 3]);
         // After a second, the link considers the shared store unreachable.
         cluster.advance(Duration::from_millis(if seed.is_multiple_of(2) { 1500 } else { 500 }));
         let tasks = stores.iter_mut().enumerate().map(|(number, store)| {
@@ -102,7 +102,7 @@ fn run_history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Outcome
             Box::new(task) as Box<dyn FnOnce() + Send>
         });
         cluster.run_concurrently(tasks.collect());
-        victim.cut(Cut::Nothing);
+        victim.partition(Partition::None);
     }
     cluster.settle();
 
@@ -118,7 +118,7 @@ fn run_history(seed: u64, bug: Option<Bug>) -> Result<BTreeMap<RecordId, Outcome
     }
     let exists = |id| records.iter().any(|record| record.id == id);
     for (&id, &outcome) in &reported {
-        if exists(id) != (outcome == Outcome::Made) && outcome != Outcome::Unknown {
+        if exists(id) != (outcome == Outcome::Committed) && outcome != Outcome::Unknown {
             return Err(format!("{id:?} was reported as {outcome:?}"));
         }
     }
@@ -138,7 +138,7 @@ fn reported_outcomes_hold_on_all_machines() {
             run_history(seed, None).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         outcomes.extend(reported.into_values());
     }
-    for outcome in [Outcome::Made, Outcome::NotMade, Outcome::Unknown] {
+    for outcome in [Outcome::Committed, Outcome::Failed, Outcome::Unknown] {
         let count = outcomes.iter().filter(|reported| **reported == outcome).count();
         assert!(count > 20, "{outcome:?} only {count} times");
     }
@@ -146,7 +146,8 @@ fn reported_outcomes_hold_on_all_machines() {
 
 #[test]
 fn histories_detect_each_injected_bug() {
-    for bug in [Bug::UnknownIsNotMade, Bug::AcknowledgedEarly, Bug::ConflictWithoutId] {
+    for bug in [Bug::TimeoutReportedAsFailure, Bug::AcknowledgedEarly, Bug::ConflictWithoutIdCheck]
+    {
         assert!((0..25).any(|seed| run_history(seed, Some(bug)).is_err()), "{bug:?}");
     }
 }
@@ -182,27 +183,29 @@ fn id(n: u8) -> RecordId {
 fn commits_lost_by_the_shared_store_are_resent() {
     let (_directory, cluster, [(one, sharing), (two, other)]) = two_machines();
     let mut store = one.store(&sharing);
-    (1..=5).for_each(|n| assert_eq!(create_record(&mut store, id(n)), Outcome::Made));
+    (1..=5).for_each(|n| assert_eq!(create_record(&mut store, id(n)), Outcome::Committed));
     let records = cluster.records();
-    cluster.forget_commits(3);
+    cluster.drop_latest_commits(3);
     assert_ne!(cluster.records(), records);
     assert!(two.follow() && one.follow() && two.follow());
     assert_eq!(cluster.records(), records);
     assert_eq!(two.records(), records);
-    assert_eq!(create_record(&mut two.store(&other), id(6)), Outcome::Made);
+    assert_eq!(create_record(&mut two.store(&other), id(6)), Outcome::Committed);
 }
 
 #[test]
 fn diverged_machine_reports_it_and_changes_nothing() {
     let (_directory, cluster, [(one, sharing), (two, other)]) = two_machines();
-    (1..=2).for_each(|n| assert_eq!(create_record(&mut one.store(&sharing), id(n)), Outcome::Made));
-    cluster.forget_commits(1);
+    (1..=2).for_each(|n| {
+        assert_eq!(create_record(&mut one.store(&sharing), id(n)), Outcome::Committed);
+    });
+    cluster.drop_latest_commits(1);
     assert!(two.follow());
-    assert_eq!(create_record(&mut two.store(&other), id(3)), Outcome::Made);
+    assert_eq!(create_record(&mut two.store(&other), id(3)), Outcome::Committed);
     let before = one.records();
     assert!(!one.follow());
     assert!(sharing.link().trouble().is_some());
-    assert_eq!(create_record(&mut one.store(&sharing), id(4)), Outcome::NotMade);
+    assert_eq!(create_record(&mut one.store(&sharing), id(4)), Outcome::Failed);
     assert_eq!(one.records(), before);
     assert_eq!(other.link().trouble(), None);
 }
@@ -210,10 +213,12 @@ fn diverged_machine_reports_it_and_changes_nothing() {
 #[test]
 fn machine_far_behind_copies_all_records() {
     let (_directory, cluster, [(one, sharing), (two, _other)]) = two_machines();
-    cluster.keep_commits(3);
-    two.cut(Cut::Everything);
-    (1..=9).for_each(|n| assert_eq!(create_record(&mut one.store(&sharing), id(n)), Outcome::Made));
-    two.cut(Cut::Nothing);
+    cluster.set_commit_retention(3);
+    two.partition(Partition::Full);
+    (1..=9).for_each(|n| {
+        assert_eq!(create_record(&mut one.store(&sharing), id(n)), Outcome::Committed);
+    });
+    two.partition(Partition::None);
     assert!(two.follow());
     assert_eq!(two.records(), cluster.records());
     assert_eq!(two.records().len(), 10);
@@ -224,13 +229,14 @@ fn contact_time_advances_only_while_connected() {
     let (_directory, cluster, [(one, sharing), (two, other)]) = two_machines();
     cluster.advance(Duration::from_secs(5));
     assert_eq!(sharing.link().contact(), Some(cluster.now()));
-    two.cut(Cut::Everything);
+    two.partition(Partition::Full);
     cluster.advance(Duration::from_secs(2));
     assert_eq!(other.link().contact(), Some(Duration::from_secs(5)));
     assert!(!other.link().refresh());
-    assert_eq!(create_record(&mut two.store(&other), id(1)), Outcome::NotMade);
-    assert_eq!(create_record(&mut one.store(&sharing), id(1)), Outcome::Made);
-    let silent: Vec<_> = sharing.link().machines().iter().map(|seen| seen.silent_millis).collect();
+    assert_eq!(create_record(&mut two.store(&other), id(1)), Outcome::Failed);
+    assert_eq!(create_record(&mut one.store(&sharing), id(1)), Outcome::Committed);
+    let silent: Vec<_> =
+        sharing.link().machines().iter().map(|observed| observed.silent_millis).collect();
     assert_eq!(silent, [0, 2000]);
     assert!(sharing.link().forget(1));
     assert_eq!(sharing.link().machines().len(), 1);

@@ -177,8 +177,8 @@ pub(super) fn add_to_counts(
     group: Option<&GroupTag>,
     step: i64,
 ) -> Result<(), Error> {
-    let whole_kind: &[u8] = &[];
-    for group in [Some(whole_kind), group.map(|group| group.0.as_slice())].into_iter().flatten() {
+    let all_groups: &[u8] = &[];
+    for group in [Some(all_groups), group.map(|group| group.0.as_slice())].into_iter().flatten() {
         db.prepare_cached(
             "INSERT INTO counts (kind, group_tag, records) VALUES (?1, ?2, ?3)
              ON CONFLICT DO UPDATE SET records = records + ?3",

@@ -62,7 +62,7 @@ impl SharedStore {
         let error = match sharing.link().commit(&commit) {
             // If the copy can't be written, other updates fail too, and the code that applies them
             // reports the cause.
-            CommitOutcome::Made => match self.copy.take(&commit) {
+            CommitOutcome::Made => match self.copy.apply(&commit) {
                 Ok(ApplyOutcome::Applied | ApplyOutcome::Known) => return Ok(commit.head.revision),
                 _ => StoreError::OutcomeUnknown,
             },
@@ -182,7 +182,8 @@ impl Store for SharedStore {
     /// A store that is being published for the first time is not shared yet.
     fn is_shared(&mut self) -> Result<bool, StoreError> {
         let store = &self.copy.store;
-        let copy = store.db.unchecked_transaction().and_then(|snapshot| tables::copy(&snapshot));
+        let copy =
+            store.db.unchecked_transaction().and_then(|snapshot| tables::copy_meta(&snapshot));
         let copy = copy.map_err(|error| store.fail(error))?;
         Ok(copy.is_some_and(|copy| copy.stage != tables::Stage::Publishing))
     }

@@ -75,7 +75,7 @@ fn record(n: u8, version: u64, content: &[u8]) -> Record {
 }
 
 #[test]
-fn a_lookup_is_planned_once() {
+fn lookups_reuse_their_query_plan() {
     let file = StoreFile::new();
     let mut store = file.open();
     let first = store
@@ -88,8 +88,8 @@ fn a_lookup_is_planned_once() {
     }
     for lookup in [read::LOAD, read::FIND] {
         let statement = store.db.prepare_cached(lookup).unwrap();
-        let ran = statement.get_status(StatementStatus::Run);
-        assert_eq!((ran, statement.get_status(StatementStatus::RePrepare)), (4, 0), "{lookup}");
+        let runs = statement.get_status(StatementStatus::Run);
+        assert_eq!((runs, statement.get_status(StatementStatus::RePrepare)), (4, 0), "{lookup}");
     }
 }
 

@@ -9,9 +9,9 @@ const NO_KEY: bool = false;
 
 #[test]
 fn a_key_quorum_is_reachable_if_enough_of_its_users_can_approve() {
-    // Whether the owner and the sharees have a registered key, then the most approvals that are
-    // possible for changing and for using the key.
-    for (owner, sharees, change, use_) in [
+    // Each case: whether the owner and the sharees have registered an approval key, then the
+    // highest reachable management and usage thresholds.
+    for (owner, sharees, max_management, max_usage) in [
         (HAS_KEY, &[][..], 0, 0),
         (NO_KEY, &[HAS_KEY], 1, 1),
         (HAS_KEY, &[HAS_KEY], 1, 1),
@@ -25,13 +25,17 @@ fn a_key_quorum_is_reachable_if_enough_of_its_users_can_approve() {
     ] {
         for value in 0..=MAX_QUORUM {
             let members = format!("{value} of owner {owner}, sharees {sharees:?}");
-            let fits = |max: u8| value <= 1 || value <= max;
+            let is_within = |max: u8| value <= 1 || value <= max;
             assert_eq!(
                 check(&key(value, 0), owner, sharees).is_ok(),
-                fits(change),
+                is_within(max_management),
                 "change: {members}"
             );
-            assert_eq!(check(&key(0, value), owner, sharees).is_ok(), fits(use_), "use: {members}");
+            assert_eq!(
+                check(&key(0, value), owner, sharees).is_ok(),
+                is_within(max_usage),
+                "use: {members}"
+            );
         }
     }
 }
@@ -57,8 +61,8 @@ fn key(quorum_management: u8, quorum_usage: u8) -> KeyInfo {
 
 #[test]
 fn a_cluster_quorum_is_reachable_if_enough_admins_can_approve() {
-    // Whether the admins have a registered key, whether self-approval is on, and the most approvals
-    // that are possible.
+    // Each case: whether the admins have registered an approval key, whether self-approval is on,
+    // and the highest reachable threshold.
     for (admins, self_approval, max) in [
         (&[HAS_KEY][..], false, 0),
         (&[HAS_KEY], true, 1),

@@ -213,7 +213,7 @@ fn check_validity(
     Ok(())
 }
 
-/// Reads one X.509 certificate of version 3. Refuses bytes after it.
+/// Parses one X.509 v3 certificate. Rejects trailing bytes.
 fn parse<'a>(der: &'a [u8], description: &str) -> Result<X509Certificate<'a>, Denial> {
     match x509_parser::parse_x509_certificate(der) {
         Ok(([], certificate)) if certificate.version() == X509Version::V3 => Ok(certificate),

@@ -31,7 +31,7 @@ const BOOLEAN: u8 = 0x01;
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
-/// Names that were checked.
+/// Subject alternative names that have been validated.
 pub(super) struct ValidNames<'a>(&'a [ClusterName]);
 
 /// Checks the names that the operator gave: 1 to [`MAX_CLUSTER_NAMES`], DNS names without
@@ -132,8 +132,8 @@ mod tests {
 
     #[test]
     fn only_host_names_are_accepted() {
-        for good in ["hsm", "hsm-1.example.org", "1.example", "xn--bcher-kva.example"] {
-            assert!(checked_names(&dns(good)).is_ok(), "{good}");
+        for valid in ["hsm", "hsm-1.example.org", "1.example", "xn--bcher-kva.example"] {
+            assert!(checked_names(&dns(valid)).is_ok(), "{valid}");
         }
         let long = format!("{}.org", "a.".repeat(126));
         for bad in [

@@ -34,13 +34,13 @@ pub(crate) fn change(
     engine.self_tests.check_rng_health()?;
     let secret = match &request.secret {
         None => None,
-        Some(given) if given.expose().len() > MAX_UNSEAL_PART => {
+        Some(submitted) if submitted.expose().len() > MAX_UNSEAL_PART => {
             return Err(unsuitable_secret(&format!(
                 "an unseal secret has at most {MAX_UNSEAL_PART} bytes"
             )));
         }
-        Some(given) => {
-            let bytes = SecretBytes::copy_from(&mut Zeroizing::new(given.expose().to_vec()))
+        Some(submitted) => {
+            let bytes = SecretBytes::copy_from(&mut Zeroizing::new(submitted.expose().to_vec()))
                 .map_err(|error| Denial::internal(format!("no locked memory: {error}")))?;
             Some(UnsealSecret::new(bytes).map_err(|error| unsuitable_secret(&error.to_string()))?)
         }
@@ -58,36 +58,36 @@ pub(crate) fn change(
     let admin = permission.actor()?;
     // Once the method has changed, the reply must not fail. So do everything fallible first.
     let before = lifecycle::status(engine, permission)?;
-    engine.transact_as(permission, |records| {
-        user_index::check_exists(records, admin)?;
-        custodians::forget(records)?;
-        rewrap_with(records, &method, now)
+    engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        custodians::discard_prepared(txn)?;
+        rewrap_with(txn, &method, now)
     })?;
-    let status =
-        lifecycle::status(engine, permission).unwrap_or_else(|_| changed(before, request.method));
+    let status = lifecycle::status(engine, permission)
+        .unwrap_or_else(|_| updated_status(before, request.method));
     Ok(NewUnseal { status: Box::new(status), shares: Vec::new() })
 }
 
 /// Stages changes: wraps the keyring by another method, and hands the wrapping key to the running
 /// replicas.
 pub(super) fn rewrap_with(
-    records: &mut Transaction<'_>,
+    txn: &mut Transaction<'_>,
     method: &NewUnsealMethod,
     now: Now,
 ) -> Result<(), Denial> {
-    check_no_handover(records)?;
-    let ring = records.keys().ring();
+    check_no_handover(txn)?;
+    let ring = txn.keys().ring();
     let old =
         ring.wrapping.as_ref().ok_or_else(|| Denial::internal("the ring was never wrapped"))?;
     let new = method.wrapping(old.version);
     let handover = Handover::new(ring.cluster(), old, &new, now)
         .map_err(|error| Denial::internal(error.to_string()))?;
-    records.put(SINGLETON_ID, None, &handover, Vec::new(), None)?;
-    records.put_cluster(|version| method.wrap(&ring, version))
+    txn.put(SINGLETON_ID, None, &handover, Vec::new(), None)?;
+    txn.put_cluster(|version| method.wrap(&ring, version))
 }
 
 /// Returns the earlier status, updated with the new method.
-fn changed(mut before: ClusterStatus, method: UnsealMethod) -> ClusterStatus {
+fn updated_status(mut before: ClusterStatus, method: UnsealMethod) -> ClusterStatus {
     if let Some(unseal) = &mut before.unseal {
         unseal.method = method;
     }
@@ -96,14 +96,14 @@ fn changed(mut before: ClusterStatus, method: UnsealMethod) -> ClusterStatus {
 
 /// Refuses while an earlier change of the method or of the cluster key is being handed over. A
 /// replica that has not applied it yet could not follow a second one.
-fn check_no_handover(records: &mut Transaction<'_>) -> Result<(), Denial> {
-    match records.load::<Handover>(SINGLETON_ID)? {
+fn check_no_handover(txn: &mut Transaction<'_>) -> Result<(), Denial> {
+    match txn.load::<Handover>(SINGLETON_ID)? {
         None => Ok(()),
         Some(found) => Err(handover_in_progress(&found.content)),
     }
 }
 
-/// Refuses because the record of the cluster key can't be changed now.
+/// Returns the denial for a change of the cluster key record during a handover.
 pub(crate) fn handover_in_progress(handover: &Handover) -> Denial {
     let subject = if handover.changes_unseal_method() { "unseal method" } else { "cluster key" };
     let detail =
@@ -114,11 +114,11 @@ pub(crate) fn handover_in_progress(handover: &Handover) -> Denial {
 impl Engine {
     /// Deletes the handover record once the handover is complete.
     pub(crate) fn end_handover(&self, now: Now) -> Result<(), Denial> {
-        self.transact(|records| {
-            if let Some(found) = records.load::<Handover>(SINGLETON_ID)?
+        self.transact(|txn| {
+            if let Some(found) = txn.load::<Handover>(SINGLETON_ID)?
                 && self.is_handed_over(&found, now)
             {
-                records.delete::<Handover>(SINGLETON_ID, found.version);
+                txn.delete::<Handover>(SINGLETON_ID, found.version);
             }
             Ok(())
         })
@@ -131,10 +131,8 @@ impl Engine {
     fn is_handed_over(&self, found: &PlainRecord<Handover>, now: Now) -> bool {
         let Some(sharing) = &self.sharing else { return found.content.is_over(now) };
         self.handover.is_over(found.version, now)
-            && sharing
-                .link()
-                .machines()
-                .iter()
-                .all(|seen| !is_in_contact(seen) || seen.machine.applied >= found.version)
+            && sharing.link().machines().iter().all(|observed| {
+                !is_in_contact(observed) || observed.machine.applied >= found.version
+            })
     }
 }

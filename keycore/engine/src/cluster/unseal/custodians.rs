@@ -15,7 +15,7 @@ use keycore_wire::{
 };
 
 use super::change::rewrap_with;
-use super::{new_method, wrong_part};
+use super::{new_method, wrong_share_or_secret};
 use crate::cluster::lifecycle;
 use crate::denial::Denial;
 use crate::options::Now;
@@ -49,10 +49,10 @@ pub(crate) fn prepare(
     let method = created.prepared().map_err(|error| Denial::internal(error.to_string()))?;
     let prepared = PreparedShares { made_at: now.wall, method };
     let admin = permission.actor()?;
-    engine.transact_as(permission, |records| {
-        user_index::check_exists(records, admin)?;
-        let before = records.load::<PreparedShares>(SINGLETON_ID)?.map(|found| found.version);
-        records.put(SINGLETON_ID, before, &prepared, Vec::new(), None)
+    engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        let before = txn.load::<PreparedShares>(SINGLETON_ID)?.map(|found| found.version);
+        txn.put(SINGLETON_ID, before, &prepared, Vec::new(), None)
     })?;
     Ok(PreparedCustodians {
         shares: core::mem::take(&mut created.shares),
@@ -69,15 +69,16 @@ pub(crate) fn confirm(
 ) -> Result<ClusterStatus, Denial> {
     let shares = parse(&request.shares)?;
     let [first, ..] = &shares[..] else { return Err(Denial::malformed("no share was given")) };
-    let split = first.of();
+    let split = first.split_id();
     // If there are more shares than needed, all of them must be consistent.
-    let secret = Share::combine(&shares).map_err(|error| wrong_part(error.to_string()))?;
+    let secret =
+        Share::combine(&shares).map_err(|error| wrong_share_or_secret(error.to_string()))?;
     let admin = permission.actor()?;
     let internal = |error: crate::error::UnsealError| Denial::internal(error.to_string());
-    let forged = || wrong_part("one of the shares is forged");
-    engine.transact_as(permission, |records| {
-        user_index::check_exists(records, admin)?;
-        let wrapped = records.cluster()?;
+    let forged = || wrong_share_or_secret("one of the shares is forged");
+    engine.transact_as(permission, |txn| {
+        user_index::check_exists(txn, admin)?;
+        let wrapped = txn.cluster()?;
         if wrapped.split() == Some(split) {
             // The change was made already, and the reply was lost.
             return if wrapped.is_opened_by(&*secret).map_err(internal)? {
@@ -86,7 +87,7 @@ pub(crate) fn confirm(
                 Err(forged())
             };
         }
-        let prepared = records.load::<PreparedShares>(SINGLETON_ID)?;
+        let prepared = txn.load::<PreparedShares>(SINGLETON_ID)?;
         let prepared = prepared.filter(|found| {
             found.content.method.split() == Some(split) && now.wall < found.content.expires_at()
         });
@@ -101,8 +102,8 @@ pub(crate) fn confirm(
         if shares.iter().any(|share| !method.has_share(share.index())) {
             return Err(forged());
         }
-        records.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
-        rewrap_with(records, &method, now)
+        txn.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
+        rewrap_with(txn, &method, now)
     })?;
     lifecycle::status(engine, permission)
 }
@@ -112,13 +113,13 @@ fn parse(shares: &[keycore_wire::Secret]) -> Result<Vec<Share>, Denial> {
         text if text.len() <= Share::MAX_TEXT => Share::parse(SharePurpose::Unseal, text),
         _ => Err(keycore_backup::ShareError::Unreadable(SharePurpose::Unseal)),
     });
-    parsed.collect::<Result<_, _>>().map_err(|error| wrong_part(error.to_string()))
+    parsed.collect::<Result<_, _>>().map_err(|error| wrong_share_or_secret(error.to_string()))
 }
 
-/// Stages a change: forgets shares that were prepared, if there are any.
-pub(super) fn forget(records: &mut Transaction<'_>) -> Result<(), Denial> {
-    if let Some(prepared) = records.load::<PreparedShares>(SINGLETON_ID)? {
-        records.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
+/// Stages a change: discards the prepared shares, if there are any.
+pub(super) fn discard_prepared(txn: &mut Transaction<'_>) -> Result<(), Denial> {
+    if let Some(prepared) = txn.load::<PreparedShares>(SINGLETON_ID)? {
+        txn.delete::<PreparedShares>(SINGLETON_ID, prepared.version);
     }
     Ok(())
 }
@@ -126,11 +127,11 @@ pub(super) fn forget(records: &mut Transaction<'_>) -> Result<(), Denial> {
 impl Engine {
     /// Deletes prepared shares that can't be confirmed any more.
     pub(crate) fn expire_prepared_shares(&self, now: Now) -> Result<(), Denial> {
-        self.transact(|records| {
-            let clock = self.clock.assess(now, records);
-            match records.load::<PreparedShares>(SINGLETON_ID)? {
+        self.transact(|txn| {
+            let clock = self.clock.assess(now, txn);
+            match txn.load::<PreparedShares>(SINGLETON_ID)? {
                 Some(found) if clock.is_over(found.content.expires_at(), found.version) => {
-                    forget(records)
+                    discard_prepared(txn)
                 }
                 _ => Ok(()),
             }

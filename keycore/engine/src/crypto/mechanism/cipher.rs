@@ -12,7 +12,7 @@ use keycore_wire::{CipherMechanism, Ciphertext, Secret};
 use zeroize::Zeroizing;
 
 use super::rsa_cipher::{self, Padding};
-use super::{bad_input, decryption_failed, not_offered};
+use super::{bad_input, decryption_failed, not_supported};
 use crate::crypto::material::{Material, SecretKey};
 use crate::denial::Denial;
 
@@ -35,7 +35,7 @@ pub(crate) fn encrypt(
             let bytes = rsa_cipher::encrypt(private, Padding::from_mechanism(mechanism)?, data)?;
             return Ok(Ciphertext { iv: Vec::new(), bytes });
         }
-        Material::Secret(_) => return Err(not_offered("a generic secret does not encrypt")),
+        Material::Secret(_) => return Err(not_supported("a generic secret does not encrypt")),
     };
     // A buffer that grows for the padding or the tag would leave a copy of the plaintext behind.
     let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + BLOCK_LEN));
@@ -73,7 +73,7 @@ pub(crate) fn encrypt(
             nonce.to_vec()
         }
         CipherMechanism::RsaOaep { .. } | CipherMechanism::RsaPkcs1 => {
-            return Err(not_offered(format!("an AES key has no {mechanism}")));
+            return Err(not_supported(format!("an AES key has no {mechanism}")));
         }
     };
     Ok(Ciphertext { iv, bytes: core::mem::take(&mut *bytes) })
@@ -93,7 +93,7 @@ pub(crate) fn decrypt(
             require_no_iv(iv)?;
             return rsa_cipher::decrypt(private, Padding::from_mechanism(mechanism)?, data);
         }
-        Material::Secret(_) => return Err(not_offered("a generic secret does not decrypt")),
+        Material::Secret(_) => return Err(not_supported("a generic secret does not decrypt")),
     };
     let mut bytes = Zeroizing::new(data.to_vec());
     match mechanism {
@@ -124,7 +124,7 @@ pub(crate) fn decrypt(
             bytes.truncate(length);
         }
         CipherMechanism::RsaOaep { .. } | CipherMechanism::RsaPkcs1 => {
-            return Err(not_offered(format!("an AES key has no {mechanism}")));
+            return Err(not_supported(format!("an AES key has no {mechanism}")));
         }
     }
     Ok(Secret::from(bytes))
@@ -172,18 +172,18 @@ fn aes(key: &SecretKey) -> Result<UnboundCipherKey, Unspecified> {
 
 /// Returns the given initialization vector, or a random one: CBC needs one that can't be predicted
 /// (SP 800-38A, appendix C).
-fn iv_or_random(given: &[u8]) -> Result<([u8; BLOCK_LEN], EncryptionContext), Denial> {
+fn iv_or_random(iv_bytes: &[u8]) -> Result<([u8; BLOCK_LEN], EncryptionContext), Denial> {
     let mut iv = [0; BLOCK_LEN];
-    if given.is_empty() {
+    if iv_bytes.is_empty() {
         rand::fill(&mut iv)?;
     } else {
-        iv = parse_iv(given)?;
+        iv = parse_iv(iv_bytes)?;
     }
     Ok((iv, EncryptionContext::Iv128(FixedLength::from(iv))))
 }
 
-fn parse_iv(given: &[u8]) -> Result<[u8; BLOCK_LEN], Denial> {
-    given.try_into().map_err(|_| bad_input("the initialization vector must have 16 bytes"))
+fn parse_iv(iv_bytes: &[u8]) -> Result<[u8; BLOCK_LEN], Denial> {
+    iv_bytes.try_into().map_err(|_| bad_input("the initialization vector must have 16 bytes"))
 }
 
 fn require_no_iv(iv: &[u8]) -> Result<(), Denial> {

@@ -8,10 +8,10 @@ use keycore_wire::der::SEQUENCE;
 use keycore_wire::{DeriveMechanism, Hash, KeyAlgorithm};
 use zeroize::Zeroizing;
 
-use super::{bad_input, hash, not_offered, unsupported_mechanism};
+use super::{bad_input, hash, not_supported, unsupported_mechanism};
 use crate::crypto::material::Material;
 use crate::crypto::private_key::PrivateKey;
-use crate::crypto::public_key::{PublicKey, PublicKind};
+use crate::crypto::public_key::{PublicKey, PublicKeyKind};
 use crate::denial::Denial;
 
 /// Derives `length` bytes.
@@ -35,7 +35,7 @@ pub(crate) fn derive(
         (Material::Secret(secret), DeriveMechanism::CounterKdf { hash, fixed_input }) => {
             let id = hash::algorithms(hash)
                 .counter_kdf
-                .ok_or_else(|| hash::not_offered_with("the counter KDF", hash))?;
+                .ok_or_else(|| hash::unsupported_hash("the counter KDF", hash))?;
             let algorithm = get_kbkdf_ctr_hmac_algorithm(id)
                 .ok_or_else(|| Denial::internal("aws-lc does not support this counter KDF"))?;
             let mut out = Zeroizing::new(vec![0; length]);
@@ -44,7 +44,7 @@ pub(crate) fn derive(
         }
         (Material::Secret(secret), DeriveMechanism::Hkdf { hash, salt, info }) => {
             let algorithm =
-                hash::algorithms(hash).hkdf.ok_or_else(|| hash::not_offered_with("HKDF", hash))?;
+                hash::algorithms(hash).hkdf.ok_or_else(|| hash::unsupported_hash("HKDF", hash))?;
             let mut out = Zeroizing::new(vec![0; length]);
             let info = [info];
             let prk = Salt::new(algorithm, salt).extract(secret.expose());
@@ -81,13 +81,15 @@ fn ecdh<T>(
         KeyAlgorithm::P256 => &agreement::ECDH_P256,
         KeyAlgorithm::P384 => &agreement::ECDH_P384,
         KeyAlgorithm::P521 => &agreement::ECDH_P521,
-        other => return Err(not_offered(format!("a key of type {other} has no ECDH"))),
+        other => return Err(not_supported(format!("a key of type {other} has no ECDH"))),
     };
     let invalid_peer_key = || bad_input("the peer's public key is not on this curve");
     let point = match peer {
         // Only named curves are accepted: explicit parameters could describe any curve.
         [SEQUENCE, ..] => match PublicKey::from_spki(peer).map_err(|_| invalid_peer_key())? {
-            PublicKey { kind: PublicKind::Ec(curve), bits } if Some(curve) == key.curve() => bits,
+            PublicKey { kind: PublicKeyKind::Ec(curve), bits } if Some(curve) == key.curve() => {
+                bits
+            }
             _ => return Err(invalid_peer_key()),
         },
         point => point,
@@ -98,7 +100,7 @@ fn ecdh<T>(
 }
 
 /// ANSI X9.63's KDF (SEC 1, section 3.6.1): the concatenated digests of secret, counter and
-/// information.
+/// SharedInfo.
 fn x963(hash: Hash, shared: &[u8], info: &[u8], length: usize) -> Zeroizing<Vec<u8>> {
     let mut out = Zeroizing::new(Vec::with_capacity(length + hash.digest_len()));
     let mut counter = 1u32;
@@ -120,8 +122,7 @@ mod tests {
 
     use super::*;
 
-    /// NIST's CAVP, "ANS X9.63-2001": the first vector of each hash, and the first with shared
-    /// information.
+    /// NIST's CAVP, "ANS X9.63-2001": the first vector of each hash, and the first with SharedInfo.
     #[test]
     #[rustfmt::skip]
     fn x963_gives_the_known_answers() {

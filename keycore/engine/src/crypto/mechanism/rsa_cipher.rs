@@ -10,7 +10,7 @@ use keycore_wire::{CipherMechanism, Hash, Secret};
 use subtle::{ConditionallySelectable, ConstantTimeLess};
 use zeroize::Zeroizing;
 
-use super::{bad_input, decryption_failed, hash, not_offered};
+use super::{bad_input, decryption_failed, hash, not_supported};
 use crate::crypto::private_key::{Pair, PrivateKey, sha256};
 use crate::denial::Denial;
 
@@ -34,14 +34,14 @@ impl<'a> Padding<'a> {
             | CipherMechanism::AesCbc
             | CipherMechanism::AesCbcPad
             | CipherMechanism::AesGcm { .. } => {
-                Err(not_offered(format!("a key pair has no {mechanism}")))
+                Err(not_supported(format!("a key pair has no {mechanism}")))
             }
         }
     }
 
     pub(super) fn oaep(hash: Hash, label: &'a [u8]) -> Result<Self, Denial> {
         let algorithm =
-            hash::algorithms(hash).oaep.ok_or_else(|| hash::not_offered_with("RSA-OAEP", hash))?;
+            hash::algorithms(hash).oaep.ok_or_else(|| hash::unsupported_hash("RSA-OAEP", hash))?;
         Ok(Self::Oaep { algorithm, label })
     }
 }
@@ -146,6 +146,6 @@ fn length_from(random: &[u8], max_len: usize) -> usize {
 fn require_rsa(key: &PrivateKey) -> Result<(), Denial> {
     match key.pair() {
         Pair::Rsa(_) => Ok(()),
-        _ => Err(not_offered(format!("a key of type {} does not encrypt", key.algorithm()))),
+        _ => Err(not_supported(format!("a key of type {} does not encrypt", key.algorithm()))),
     }
 }

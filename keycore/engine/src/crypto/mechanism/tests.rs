@@ -13,30 +13,30 @@ const PAGE: &str = include_str!("../../../../../docs/mechanisms.md");
 /// The assertion message for a mismatch.
 const MISMATCH: &str = "keycore_wire's is_of disagrees with the implementation";
 
-fn is_offered<T>(outcome: &Result<T, Denial>) -> bool {
+fn is_supported<T>(outcome: &Result<T, Denial>) -> bool {
     !matches!(outcome, Err(denial) if denial.refusal.code == RefusalCode::MechanismNotOffered)
 }
 
 #[test]
 fn declared_mechanisms_match_the_implementation() {
     // Longer RSA keys take seconds to generate.
-    let is_quick = |key: &KeyAlgorithm| !key.is_rsa() || *key == KeyAlgorithm::Rsa2048;
-    for algorithm in KeyAlgorithm::all().filter(is_quick) {
+    let is_fast_to_generate = |key: &KeyAlgorithm| !key.is_rsa() || *key == KeyAlgorithm::Rsa2048;
+    for algorithm in KeyAlgorithm::all().filter(is_fast_to_generate) {
         let key = Material::generate(algorithm).ok().unwrap();
         for mechanism in SignMechanism::all() {
             let signed = sign(&key, mechanism, false, b"data");
             let declared = check_sign(algorithm, mechanism).is_ok();
-            assert_eq!(is_offered(&signed), declared, "{MISMATCH}: {algorithm}, {mechanism}");
+            assert_eq!(is_supported(&signed), declared, "{MISMATCH}: {algorithm}, {mechanism}");
         }
         for mechanism in CipherMechanism::all() {
             let encrypted = encrypt(&key, mechanism, b"", &[0; 16], || Ok([0; 12]));
             let declared = check_cipher(algorithm, mechanism).is_ok();
-            assert_eq!(is_offered(&encrypted), declared, "{MISMATCH}: {algorithm}, {mechanism}");
+            assert_eq!(is_supported(&encrypted), declared, "{MISMATCH}: {algorithm}, {mechanism}");
         }
         for mechanism in DeriveMechanism::all() {
             let derived = derive(&key, mechanism, 16);
             assert_eq!(
-                is_offered(&derived),
+                is_supported(&derived),
                 mechanism.is_of(algorithm),
                 "{MISMATCH}: {algorithm}, {mechanism}"
             );
@@ -44,7 +44,7 @@ fn declared_mechanisms_match_the_implementation() {
         for mechanism in WrapMechanism::all() {
             let wrapped = wrap(&key, mechanism, &[0; 16], || Ok([0; 12]));
             assert_eq!(
-                is_offered(&wrapped),
+                is_supported(&wrapped),
                 mechanism.is_of(algorithm),
                 "{MISMATCH}: {algorithm}, {mechanism}"
             );
@@ -81,7 +81,8 @@ fn the_documentation_lists_the_supported_mechanisms() {
     assert!(PAGE.contains(&table), "docs/mechanisms.md should have this table:\n{table}");
 }
 
-/// Writes a row for each mechanism that some key has. HASH stands for one of its hashes.
+/// Writes a row for each mechanism that some key algorithm supports. HASH stands for one of its
+/// hashes.
 fn rows<T: Copy>(
     operation: &str,
     all: impl Iterator<Item = T>,

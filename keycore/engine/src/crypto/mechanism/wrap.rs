@@ -8,7 +8,7 @@ use keycore_wire::{Hash, KeyAlgorithm, Secret, WrapMechanism};
 use zeroize::Zeroizing;
 
 use super::rsa_cipher::{self, Padding};
-use super::{bad_input, cipher, decryption_failed, not_offered, unsupported_mechanism};
+use super::{bad_input, cipher, decryption_failed, not_supported, unsupported_mechanism};
 use crate::crypto::material::{Material, SecretKey};
 use crate::crypto::private_key::PrivateKey;
 use crate::denial::Denial;
@@ -31,7 +31,8 @@ pub(crate) fn wrap(
         (Material::Secret(secret), WrapMechanism::AesKwp) => key_wrap(secret, plain, true),
         (Material::Secret(secret), WrapMechanism::AesGcm) if secret.algorithm().is_aes() => {
             let nonce = nonce()?;
-            // With room for the tag: growing the buffer would leave the key in freed memory.
+            // Reserve capacity for the tag, because reallocation would leave the key in freed
+            // memory.
             let mut bytes = Zeroizing::new(Vec::with_capacity(plain.len() + MAX_TAG_LEN));
             bytes.extend_from_slice(plain);
             cipher::seal(secret, nonce, &[], &mut bytes)?;
@@ -75,7 +76,7 @@ pub(crate) fn unwrap(
         }
         (Material::Private(private), WrapMechanism::RsaAes(hash)) => {
             let modulus =
-                private.modulus_len().ok_or_else(|| not_offered("this key is not RSA"))?;
+                private.modulus_len().ok_or_else(|| not_supported("this key is not RSA"))?;
             let (head, tail) = wrapped.split_at_checked(modulus).ok_or_else(decryption_failed)?;
             let inner = rsa_cipher::decrypt(private, Padding::oaep(hash, &[])?, head)?;
             let algorithm = match inner.expose().len() {
@@ -110,7 +111,7 @@ fn kek(key: &SecretKey) -> Result<AesKek, Denial> {
     let cipher = match key.algorithm() {
         KeyAlgorithm::Aes128 => &AES_128,
         KeyAlgorithm::Aes256 => &AES_256,
-        other => return Err(not_offered(format!("a key of type {other} has no AES key wrap"))),
+        other => return Err(not_supported(format!("a key of type {other} has no AES key wrap"))),
     };
     Ok(AesKek::new(cipher, key.expose())?)
 }

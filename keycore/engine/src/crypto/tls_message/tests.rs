@@ -52,8 +52,8 @@ fn accepts_tls12_server_key_exchanges_on_each_group() {
 }
 
 #[test]
-fn refuses_everything_near_a_tls13_handshake() {
-    let good = certificate_verify(SERVER_CONTEXT, 32);
+fn rejects_mutated_tls13_handshakes() {
+    let valid = certificate_verify(SERVER_CONTEXT, 32);
     let mut messages = vec![
         certificate_verify(b"TLS 1.3, client CertificateVerify", 32),
         certificate_verify(b"TLS 1.3, server CertificateVerifz", 32),
@@ -64,14 +64,14 @@ fn refuses_everything_near_a_tls13_handshake() {
         certificate_verify(SERVER_CONTEXT, 47),
         certificate_verify(SERVER_CONTEXT, 49),
         certificate_verify(SERVER_CONTEXT, 64),
-        good[1..].to_vec(),
-        [b" ", &good[..]].concat(),
-        [&good[..], &[0]].concat(),
-        good[..good.len() - 1].to_vec(),
+        valid[1..].to_vec(),
+        [b" ", &valid[..]].concat(),
+        [&valid[..], &[0]].concat(),
+        valid[..valid.len() - 1].to_vec(),
     ];
-    // Each bit of the fixed part counts.
+    // Flipping any bit of the fixed prefix invalidates the message.
     for byte in 0..PADDING_LEN + SERVER_CONTEXT.len() + 1 {
-        let mut flipped = good.clone();
+        let mut flipped = valid.clone();
         flipped[byte] ^= 1;
         messages.push(flipped);
     }
@@ -84,29 +84,29 @@ fn refuses_everything_near_a_tls13_handshake() {
 }
 
 #[test]
-fn refuses_everything_near_a_tls12_key_exchange() {
+fn rejects_mutated_tls12_key_exchanges() {
     let point = point_of(&ECDH_P256);
-    let good = server_key_exchange(23, &point);
-    let with = |index: usize, value: u8| {
-        let mut changed = good.clone();
+    let valid = server_key_exchange(23, &point);
+    let with_byte = |index: usize, value: u8| {
+        let mut changed = valid.clone();
         changed[index] = value;
         changed
     };
-    let mut another_form = point.clone();
-    another_form[0] = 2;
+    let mut other_encoding = point.clone();
+    other_encoding[0] = 2;
     let mut off_curve = point.clone();
     off_curve[64] ^= 1;
-    let mut no_sentinel = good.clone();
+    let mut no_sentinel = valid.clone();
     no_sentinel[56..64].copy_from_slice(b"DOWNGRD\x00");
     for message in [
         no_sentinel,
-        with(64, 1),
-        with(64, 2),
-        with(66, 22),
-        with(66, 24),
-        with(67, 64),
-        with(67, 66),
-        server_key_exchange(23, &another_form),
+        with_byte(64, 1),
+        with_byte(64, 2),
+        with_byte(66, 22),
+        with_byte(66, 24),
+        with_byte(67, 64),
+        with_byte(67, 66),
+        server_key_exchange(23, &other_encoding),
         server_key_exchange(23, &point[..33]),
         server_key_exchange(23, &point[..63]),
         server_key_exchange(23, &off_curve),
@@ -115,11 +115,11 @@ fn refuses_everything_near_a_tls12_key_exchange() {
         server_key_exchange(29, &[5; 33]),
         server_key_exchange(30, &[5; 56]),
         server_key_exchange(256, &[5; 32]),
-        [&good[..], &[0]].concat(),
-        good[1..].to_vec(),
-        good[..good.len() - 1].to_vec(),
-        good[..68].to_vec(),
-        good[..64].to_vec(),
+        [&valid[..], &[0]].concat(),
+        valid[1..].to_vec(),
+        valid[..valid.len() - 1].to_vec(),
+        valid[..68].to_vec(),
+        valid[..64].to_vec(),
     ] {
         assert!(
             TlsMessage::parse(Side::Server, &message, EcdsaP256Sha256).is_err(),
@@ -196,7 +196,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_client_signs_its_own_tls13_handshake_and_nothing_near_it() {
+fn client_keys_accept_only_tls13_client_handshakes() {
     let parse = |message: &[u8]| TlsMessage::parse(Side::Client, message, EcdsaP256Sha256);
     for hash in [32, 48] {
         let message = certificate_verify(CLIENT_CONTEXT, hash);
@@ -216,9 +216,9 @@ fn a_client_signs_its_own_tls13_handshake_and_nothing_near_it() {
             Err(TlsMessageError::TranscriptHash)
         );
     }
-    let good = certificate_verify(CLIENT_CONTEXT, 32);
+    let valid = certificate_verify(CLIENT_CONTEXT, 32);
     for byte in 0..PADDING_LEN + CLIENT_CONTEXT.len() + 1 {
-        let mut flipped = good.clone();
+        let mut flipped = valid.clone();
         flipped[byte] ^= 1;
         assert_eq!(
             parse(&flipped),

@@ -28,7 +28,7 @@ fn body<T: Operation>(operation: &T) -> Vec<u8> {
     body
 }
 
-/// Returns a request of each operation, and more of those whose text depends on their content.
+/// Returns one request per operation, plus variants of those whose text depends on their arguments.
 fn requests() -> Vec<Vec<u8>> {
     let mut requests: Vec<_> = Request::TABLE.iter().map(|(_, name)| sample(name)).collect();
     requests.sort_unstable_by_key(|body| body[0]);
@@ -130,28 +130,28 @@ fn key_creation_variants() -> Vec<Vec<u8>> {
 
 #[test]
 fn audit_and_approval_texts_are_stable() {
-    let known = AuditFacts {
+    let known = AuditData {
         user: Some(UserId([3; 16])),
         name: Some(Arc::new("asker".parse().unwrap())),
         // The key of the samples.
         key: Some(KeyId([0xaa; 16])),
         label: Some("found".to_owned()),
-        ..AuditFacts::default()
+        ..AuditData::default()
     };
     let mut printed = String::new();
     for body in requests() {
         let request = Request::decode(&body).unwrap();
         printed += &format!("{}\n", request.name());
         let request = request.untimed();
-        let empty = AuditFacts::default();
-        let about = request.about(None);
-        for facts in [&empty, &known] {
-            let user = audit_user(about.target, facts);
-            let subject = audit_subject(about.target, facts);
+        let empty = AuditData::default();
+        let description = request.about(None);
+        for audit in [&empty, &known] {
+            let user = audit_user(description.target, audit);
+            let subject = audit_subject(description.target, audit);
             printed += &format!("  {:?} {:?}\n", user.map(|user| user.name), subject);
         }
-        if !about.details.is_empty() {
-            printed += &format!("  {}\n", about.details.print(sha256));
+        if !description.details.is_empty() {
+            printed += &format!("  {}\n", description.details.print(sha256));
         }
         for line in request.approval().print(sha256).lines() {
             printed += &format!("    {line}\n");
@@ -163,7 +163,7 @@ fn audit_and_approval_texts_are_stable() {
 }
 
 #[test]
-fn a_rotation_begins_with_the_old_key_and_ends_with_the_new_one() {
+fn rotation_records_name_the_old_key_and_then_the_new_key() {
     let body = sample("RotateKey");
     let request = Request::decode(&body).unwrap();
     let created = KeyInfo {
@@ -185,7 +185,7 @@ fn a_rotation_begins_with_the_old_key_and_ends_with_the_new_one() {
     let reply = Reply::from(created);
     for (reply, key) in [(None, [0xaa; 16]), (Some(&reply), [0xcc; 16])] {
         let target = request.about(reply).target;
-        let empty = AuditFacts::default();
+        let empty = AuditData::default();
         let subject = audit_subject(target, &empty);
         assert!(matches!(subject, Subject::Key { id: Some(id), .. } if id.0 == key), "{subject:?}");
     }

@@ -5,8 +5,9 @@ use keycore_wire::{AttributeTemplate, KeyTemplate};
 use super::*;
 
 fn set(names: &str) -> Attributes {
-    let each: Vec<Attribute> = names.split_whitespace().map(|name| name.parse().unwrap()).collect();
-    Attributes::of(&each)
+    let parsed: Vec<Attribute> =
+        names.split_whitespace().map(|name| name.parse().unwrap()).collect();
+    Attributes::of(&parsed)
 }
 
 fn template(attributes: Attributes) -> KeyTemplate {
@@ -40,25 +41,29 @@ const TABLE: &str = "
 ";
 
 #[test]
-fn every_attribute_is_chosen_and_changed_as_the_table_says() {
+fn attribute_rules_match_the_documented_table() {
     let rows: Vec<_> = TABLE.lines().filter(|line| !line.trim().is_empty()).collect();
     assert_eq!((rows.len(), ATTRIBUTE_RULES.len()), (Attribute::ALL.len(), Attribute::ALL.len()));
     for row in rows {
-        let [name, chosen, change] = row.split_whitespace().collect::<Vec<_>>()[..] else {
+        let [name, user_settable, change] = row.split_whitespace().collect::<Vec<_>>()[..] else {
             panic!("{row}")
         };
         let attribute: Attribute = name.parse().unwrap();
         let rule = ATTRIBUTE_RULES.iter().find(|rule| rule.attribute == attribute).unwrap();
         let expected = match change {
-            "never" => Change::Never,
-            "on" => Change::On,
-            "off" => Change::Off,
-            "both" => Change::Both,
-            "admin" => Change::Admin,
+            "never" => Mutability::Never,
+            "on" => Mutability::On,
+            "off" => Mutability::Off,
+            "both" => Mutability::Both,
+            "admin" => Mutability::Admin,
             other => panic!("{other}"),
         };
-        assert_eq!((rule.chosen, rule.change), (chosen == "chosen", expected), "{name}");
-        if chosen == "engine" {
+        assert_eq!(
+            (rule.user_settable, rule.change),
+            (user_settable == "chosen", expected),
+            "{name}"
+        );
+        if user_settable == "engine" {
             let requested = template(Attributes::SIGN.set(attribute, true));
             assert!(
                 for_new_key(Origin::Generated, KeyAlgorithm::P256, &requested, RsaPurposes::One)
@@ -109,12 +114,12 @@ fn usages_must_belong_to_one_purpose_of_the_key_type() {
         let purposes: Vec<_> = purposes.split('|').map(set).collect();
         for bits in 0..1024_u32 {
             let usage = Attributes::try_from(bits).unwrap();
-            let is_pkcs1_alone = usage.has(Attribute::Pkcs1Decrypt)
+            let is_pkcs1_without_decrypt = usage.has(Attribute::Pkcs1Decrypt)
                 && !usage.has_any(set("encrypt decrypt wrap unwrap"));
             let has_one_purpose =
-                purposes.iter().any(|purpose| purpose.has_all(usage)) && !is_pkcs1_alone;
+                purposes.iter().any(|purpose| purpose.has_all(usage)) && !is_pkcs1_without_decrypt;
             let signs_and_decrypts =
-                algorithm.is_rsa() && sign_and_decrypt.has_all(usage) && !is_pkcs1_alone;
+                algorithm.is_rsa() && sign_and_decrypt.has_all(usage) && !is_pkcs1_without_decrypt;
             let requested = usage.with(Attributes::DEFAULT);
             let is_allowed = |rsa| check_compatible(*algorithm, requested, rsa).is_ok();
             assert_eq!(is_allowed(RsaPurposes::One), has_one_purpose, "{algorithm}: {usage}");
@@ -179,7 +184,7 @@ fn attributes_reflect_the_origin_of_a_key() {
 }
 
 #[test]
-fn templates_are_for_keys_that_wrap() {
+fn only_wrapping_keys_may_have_templates() {
     let requested = |usage: Attributes| KeyTemplate {
         wrap_template: Some(AttributeTemplate::default()),
         ..KeyTemplate::new("k".parse().unwrap(), usage)
@@ -206,17 +211,17 @@ fn templates_are_for_keys_that_wrap() {
 
 /// Tries to turn every attribute on and off, as the owner and as an admin.
 #[test]
-fn attributes_change_in_the_direction_of_the_table() {
+fn attribute_changes_follow_the_mutability_rules() {
     for rule in ATTRIBUTE_RULES {
         for on in [false, true] {
             let current = Attributes::NONE.set(rule.attribute, !on);
             let is_allowed = |by_admin| check_change(current, rule.attribute, on, by_admin).is_ok();
             let expected = match rule.change {
-                Change::Never => (false, false),
-                Change::On => (on, false),
-                Change::Off => (!on, false),
-                Change::Both => (true, false),
-                Change::Admin => (false, true),
+                Mutability::Never => (false, false),
+                Mutability::On => (on, false),
+                Mutability::Off => (!on, false),
+                Mutability::Both => (true, false),
+                Mutability::Admin => (false, true),
             };
             assert_eq!(
                 (is_allowed(false), is_allowed(true)),

@@ -5,8 +5,9 @@ use keycore_wire::{AttributeTemplate, KeyId, UnixMillis, UserId};
 use super::*;
 
 fn set(names: &str) -> Attributes {
-    let each: Vec<Attribute> = names.split_whitespace().map(|name| name.parse().unwrap()).collect();
-    Attributes::of(&each)
+    let parsed: Vec<Attribute> =
+        names.split_whitespace().map(|name| name.parse().unwrap()).collect();
+    Attributes::of(&parsed)
 }
 
 fn key(names: &str) -> KeyInfo {
@@ -63,7 +64,7 @@ fn wrapping_requires_compatible_attributes() {
 
 #[test]
 fn attributes_of_unwrapped_keys_are_restricted() {
-    for (unwrapping, wanted, expected) in [
+    for (unwrapping, requested_names, expected) in [
         ("unwrap", "sign verify", Some("sign verify sensitive private")),
         ("unwrap", "decrypt extractable", Some("decrypt extractable sensitive private")),
         (
@@ -83,11 +84,11 @@ fn attributes_of_unwrapped_keys_are_restricted() {
         let actual = attributes_of_unwrapped(
             &key(unwrapping),
             KeyAlgorithm::Aes256,
-            &requested(wanted),
+            &requested(requested_names),
             RsaPurposes::One,
         )
         .ok();
-        assert_eq!(actual, expected.map(set), "{unwrapping} | {wanted}");
+        assert_eq!(actual, expected.map(set), "{unwrapping} | {requested_names}");
     }
     let template =
         AttributeTemplate { on: set("wrap-with-trusted"), off: set("extractable token") };
@@ -103,7 +104,7 @@ fn attributes_of_unwrapped_keys_are_restricted() {
 
 #[test]
 fn attributes_of_derived_keys_are_restricted() {
-    for (base, wanted, expected) in [
+    for (base, requested_names, expected) in [
         ("derive", "sign", Some("sign sensitive private")),
         ("derive", "sign extractable", Some("sign extractable sensitive private")),
         ("derive", "wrap", None),
@@ -113,7 +114,8 @@ fn attributes_of_derived_keys_are_restricted() {
         ("sign", "sign", None),
     ] {
         let actual =
-            attributes_of_derived(&key(base), KeyAlgorithm::Aes256, &requested(wanted)).ok();
-        assert_eq!(actual, expected.map(set), "{base} | {wanted}");
+            attributes_of_derived(&key(base), KeyAlgorithm::Aes256, &requested(requested_names))
+                .ok();
+        assert_eq!(actual, expected.map(set), "{base} | {requested_names}");
     }
 }

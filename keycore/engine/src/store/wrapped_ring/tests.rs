@@ -66,7 +66,7 @@ fn the_unseal_method_is_authenticated() {
         .iter()
         .map(|text| Share::parse(SharePurpose::Unseal, text.expose()).unwrap())
         .collect();
-    assert!(parsed.iter().all(|share| Some(share.of()) == wrapped.split()));
+    assert!(parsed.iter().all(|share| Some(share.split_id()) == wrapped.split()));
     let secret = Share::combine(&parsed[1..]).unwrap();
     assert!(wrapped.open(&*secret).is_ok());
     let Method::Custodians { salt, split, .. } = wrapped.method else { panic!("another method") };
@@ -91,11 +91,11 @@ fn a_cluster_of_the_first_format_opens() {
     let mut wrapped =
         WrappedRing { format: FORMAT_V1, cluster, method, key: Vec::new(), version: Revision(5) };
     let aad = wrapped.aad().unwrap();
-    encrypt(as_key(&wrapping).unwrap(), &aad, &key, &mut wrapped.key).unwrap();
+    encrypt(as_key_array(&wrapping).unwrap(), &aad, &key, &mut wrapped.key).unwrap();
     let sealed = postcard::to_allocvec(&wrapped).unwrap();
     let keys =
         open(&[1; 32], &Record { id: SINGLETON_ID, version: Revision(5), sealed }).ok().unwrap();
-    let same = SealingKeys::new(Keyring::first(cluster, &key).unwrap());
+    let same = SealingKeys::new(Keyring::new(cluster, &key).unwrap());
     let address = Address { kind: CLUSTER, id: SINGLETON_ID, version: Revision(1) };
     assert!(same.open(address, &keys.seal(address, b"content").unwrap()).is_ok());
 }
@@ -108,22 +108,24 @@ fn older_records_and_dropped_generations_are_rejected() {
     let first = new_ring().unwrap();
     let both = first.with_next(&new_key().unwrap()).unwrap();
     let second = both.newest_only();
-    let at = |ring: &Keyring, version| {
+    let record_at = |ring: &Keyring, version| {
         let version = Revision(version);
         Record { id: SINGLETON_ID, version, sealed: method.wrap(ring, version).unwrap() }
     };
-    let keys = open(&[1; 32], &at(&first, 3)).ok().unwrap();
+    let keys = open(&[1; 32], &record_at(&first, 3)).ok().unwrap();
     let generations =
         |keys: &SealingKeys| (keys.ring().oldest().number, keys.ring().newest().number);
     let mut follow = |record: &Record| catch_up(&mut store, &keys, record);
-    follow(&at(&both, 5)).unwrap();
-    follow(&at(&second, 7)).unwrap();
+    follow(&record_at(&both, 5)).unwrap();
+    follow(&record_at(&second, 7)).unwrap();
     // Older records, and newer ones that contain a dropped generation. Creating the latter requires
     // the wrapping key.
-    for outdated in [at(&first, 3), at(&both, 5), at(&both, 9), at(&first, 9)] {
+    for outdated in
+        [record_at(&first, 3), record_at(&both, 5), record_at(&both, 9), record_at(&first, 9)]
+    {
         let refused = follow(&outdated);
         assert!(matches!(refused, Err(FollowError::ClusterKeyPutBack { known: 2 })), "{refused:?}");
         assert_eq!(generations(&keys), (2, 2));
     }
-    follow(&at(&second, 9)).unwrap();
+    follow(&record_at(&second, 9)).unwrap();
 }

@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use keycore_audit::Outcome;
-use keycore_engine::Resealed;
+use keycore_engine::ResealOutcome;
 use keycore_store::{Kind, SqliteStore, Store};
 use keycore_wire::{
     ClusterInfo, ClusterState, ListKeys, MAX_PAGE, Sign, SignatureScheme, UserList,
 };
 
-use super::history::{ADMIN, Known, Step, client_of, label, recorded_as, replica_of, script};
+use super::history::{
+    ADMIN, ClusterModel, Step, audit_operation, client_of, label, replica_of, script,
+};
 use crate::harness::{Replica, World};
 
 /// The state that must survive a power cut.
@@ -18,12 +20,12 @@ use crate::harness::{Replica, World};
 pub(super) struct Expected {
     steps: Vec<Step>,
     acknowledged: usize,
-    known: Known,
+    model: ClusterModel,
 }
 
 impl Default for Expected {
     fn default() -> Self {
-        Self { steps: script(), acknowledged: 0, known: Known::default() }
+        Self { steps: script(), acknowledged: 0, model: ClusterModel::default() }
     }
 }
 
@@ -31,7 +33,7 @@ impl Expected {
     /// Records that a step was acknowledged.
     pub(super) fn acknowledge(&mut self, line: &str) {
         assert_eq!(line, self.acknowledged.to_string());
-        self.known = self.known.after(self.steps[self.acknowledged]);
+        self.model = self.model.after(self.steps[self.acknowledged]);
         self.acknowledged += 1;
     }
 
@@ -46,16 +48,16 @@ impl Expected {
         check_store(directory);
         let replica = World::on_disk(directory, 0);
         let found = observed_state(&replica, self);
-        let in_progress = self.steps.get(self.acknowledged).map(|&step| self.known.after(step));
+        let in_progress = self.steps.get(self.acknowledged).map(|&step| self.model.after(step));
         assert!(
-            found == self.known || Some(&found) == in_progress.as_ref(),
+            found == self.model || Some(&found) == in_progress.as_ref(),
             "found {found:?}\nacknowledged {:?}\nin progress {in_progress:?}",
-            self.known
+            self.model
         );
         sign_with_every_key(&replica, &found);
         // An interrupted rotation resumes and completes.
         let mut was_interrupted = false;
-        while replica.engine.reseal(replica.now()).unwrap() == Resealed::Batch {
+        while replica.engine.reseal(replica.now()).unwrap() == ResealOutcome::Batch {
             was_interrupted = true;
         }
         if was_interrupted {
@@ -74,7 +76,7 @@ impl Expected {
         let directory = directory.join("audit");
         let mut done = [Vec::new(), Vec::new()];
         let mut collect = |record: &keycore_audit::Record<'_>| {
-            let managed = self.steps.iter().filter_map(|&step| recorded_as(step));
+            let managed = self.steps.iter().filter_map(|&step| audit_operation(step));
             if record.entry.outcome == Outcome::Done
                 && let Some(name) = managed.into_iter().find(|name| *name == record.entry.operation)
             {
@@ -87,7 +89,7 @@ impl Expected {
             let steps = self.steps[..self.acknowledged].iter().enumerate();
             let acknowledged: Vec<_> = steps
                 .filter(|(index, _)| replica_of(*index) == replica)
-                .filter_map(|(_, &step)| recorded_as(step))
+                .filter_map(|(_, &step)| audit_operation(step))
                 .collect();
             let recorded = &done[usize::from(replica)];
             assert!(
@@ -113,16 +115,19 @@ fn check_store(directory: &Path) {
 }
 
 /// Returns the state that clients can observe through requests.
-fn observed_state(replica: &Replica, expected: &Expected) -> Known {
+fn observed_state(replica: &Replica, expected: &Expected) -> ClusterModel {
     let state = replica.client().call(&ClusterInfo).unwrap().state;
-    let mut found = Known { initialized: state != ClusterState::Uninitialized, ..Known::default() };
+    let mut found = ClusterModel {
+        initialized: state != ClusterState::Uninitialized,
+        ..ClusterModel::default()
+    };
     if state != ClusterState::Active {
         return found;
     }
-    let next = expected.steps.get(expected.acknowledged).map(|&step| expected.known.after(step));
-    let candidates = [Some(&expected.known), next.as_ref()];
+    let next = expected.steps.get(expected.acknowledged).map(|&step| expected.model.after(step));
+    let candidates = [Some(&expected.model), next.as_ref()];
     let admin =
-        candidates.into_iter().flatten().find(|known| known.users.contains_key(ADMIN)).unwrap();
+        candidates.into_iter().flatten().find(|model| model.users.contains_key(ADMIN)).unwrap();
     let page =
         client_of(replica, admin, ADMIN).call(&UserList { after: None, limit: MAX_PAGE }).unwrap();
     for info in page.users {
@@ -130,7 +135,7 @@ fn observed_state(replica: &Replica, expected: &Expected) -> Known {
         let accounts = candidates
             .into_iter()
             .flatten()
-            .filter_map(|known| known.users.get_key_value(info.name.as_str()));
+            .filter_map(|model| model.users.get_key_value(info.name.as_str()));
         for (&user, account) in accounts {
             let mut client = replica.client();
             if client.login(user, &account.password).is_err() {
@@ -156,7 +161,7 @@ fn observed_state(replica: &Replica, expected: &Expected) -> Known {
 }
 
 /// Checks that the public and secret records of every key exist and match.
-fn sign_with_every_key(replica: &Replica, found: &Known) {
+fn sign_with_every_key(replica: &Replica, found: &ClusterModel) {
     for (user, _) in found.users.iter().filter(|(_, account)| !account.keys.is_empty()) {
         let mut client = client_of(replica, found, user);
         let keys = client.call(&ListKeys { after: None, limit: MAX_PAGE }).unwrap().keys;

@@ -10,7 +10,7 @@ use keycore_wire::{
     KeyAlgorithm, ListKeys, PrepareCustodians, Role, Secret, UnsealCluster, UnsealMethod,
 };
 
-use super::disk::{Disk, Survivors};
+use super::disk::{Disk, PersistedWrites};
 use super::recording::{self, ACKNOWLEDGEMENTS, DIRECTORY, Event};
 use crate::harness::{PASSWORD, Replica, World, name, secret};
 
@@ -57,11 +57,13 @@ fn a_power_cut_leaves_the_secret_or_the_acknowledged_shares_valid() {
         if !replies.has_key {
             continue;
         }
-        for survivors in
-            [Survivors::Nothing, Survivors::Everything, Survivors::Picked(index as u64)]
-        {
+        for persisted in [
+            PersistedWrites::None,
+            PersistedWrites::All,
+            PersistedWrites::RandomSubset(index as u64),
+        ] {
             let directory = recording::fast_directory();
-            disk.after_power_cut(survivors).write_to(directory.path());
+            disk.after_power_cut(persisted).write_to(directory.path());
             match recover(directory.path(), &replies) {
                 UnsealMethod::Custodians { .. } => by_shares += 1,
                 _ => by_secret += 1,

@@ -18,11 +18,11 @@ const SECTOR: usize = 512;
 
 /// The unsynced writes that survive a power cut.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Survivors {
-    Nothing,
-    Everything,
-    /// The sectors that this seed picks.
-    Picked(u64),
+pub(super) enum PersistedWrites {
+    None,
+    All,
+    /// A random subset of the sectors, selected by this seed.
+    RandomSubset(u64),
 }
 
 /// Files by number and names by path, each with its durable state and pending changes.
@@ -87,15 +87,15 @@ impl Disk {
     }
 
     /// Returns the disk's content after a power cut.
-    pub(super) fn after_power_cut(&self, survivors: Survivors) -> Image {
-        let mut rng = Rng(match survivors {
-            Survivors::Picked(seed) => seed,
-            Survivors::Nothing | Survivors::Everything => 0,
+    pub(super) fn after_power_cut(&self, persisted: PersistedWrites) -> Image {
+        let mut rng = Rng(match persisted {
+            PersistedWrites::RandomSubset(seed) => seed,
+            PersistedWrites::None | PersistedWrites::All => 0,
         });
-        let changes = match survivors {
-            Survivors::Nothing => 0,
-            Survivors::Everything => self.name_changes.len(),
-            Survivors::Picked(_) => rng.below(self.name_changes.len() + 1),
+        let changes = match persisted {
+            PersistedWrites::None => 0,
+            PersistedWrites::All => self.name_changes.len(),
+            PersistedWrites::RandomSubset(_) => rng.below(self.name_changes.len() + 1),
         };
         let mut names = self.durable_names.clone();
         for (path, node) in &self.name_changes[..changes] {
@@ -108,7 +108,7 @@ impl Disk {
                 (path, Some(garbage))
             }
             Node::File(number) => {
-                let content = self.files[number].after_power_cut(survivors, &mut rng);
+                let content = self.files[number].after_power_cut(persisted, &mut rng);
                 (path, Some(content))
             }
         };
@@ -169,14 +169,14 @@ fn rename(names: &mut BTreeMap<PathBuf, Node>, path: &Path, node: Option<Node>) 
 }
 
 impl File {
-    fn after_power_cut(&self, survivors: Survivors, rng: &mut Rng) -> Vec<u8> {
+    fn after_power_cut(&self, persisted: PersistedWrites, rng: &mut Rng) -> Vec<u8> {
         let mut content = self.durable.clone();
-        match survivors {
-            Survivors::Nothing => {}
-            Survivors::Everything => {
+        match persisted {
+            PersistedWrites::None => {}
+            PersistedWrites::All => {
                 self.pending.iter().for_each(|change| change.apply_to(&mut content));
             }
-            Survivors::Picked(_) => {
+            PersistedWrites::RandomSubset(_) => {
                 // Vary the probability, to cover both sparse and nearly complete writes.
                 let eighths = rng.below(9);
                 for change in &self.pending {

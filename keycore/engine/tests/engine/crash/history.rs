@@ -1,11 +1,11 @@
-//! A scripted sequence of requests to two replicas, and the acknowledged state after each.
+//! A scripted sequence of requests to two replicas, and the expected state after each request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-use keycore_engine::Resealed;
+use keycore_engine::ResealOutcome;
 use keycore_wire::{
     ActivateCluster, Attributes, DeleteKey, FindKey, InitializeCluster, KeyAlgorithm, KeySelector,
     Logout, Operation, Role, UserChangePassword, UserCreate, UserDelete,
@@ -38,7 +38,7 @@ pub(super) enum Step {
     WrongPassword {
         user: &'static str,
     },
-    MakeKey {
+    CreateKey {
         user: &'static str,
         number: usize,
     },
@@ -46,8 +46,7 @@ pub(super) enum Step {
         user: &'static str,
         number: usize,
     },
-    /// Makes a new generation of the cluster key, seals all records again with it, and deletes the
-    /// old one.
+    /// Adds a generation of the cluster key, reseals all records with it, and deletes the old one.
     RotateClusterKey,
     /// Both replicas restart, which makes SQLite checkpoint its WAL.
     Restart,
@@ -58,7 +57,7 @@ pub(super) const ADMIN: &str = "root";
 /// The whole history.
 pub(super) fn script() -> Vec<Step> {
     use Step::{
-        Activate, CreateUser, DeleteKey, DeleteUser, Initialize, LoginLogout, MakeKey, Restart,
+        Activate, CreateKey, CreateUser, DeleteKey, DeleteUser, Initialize, LoginLogout, Restart,
         RotateClusterKey, SetPassword, WrongPassword,
     };
     let mut steps = vec![Initialize, Activate, CreateUser { user: "web" }, Restart];
@@ -68,10 +67,10 @@ pub(super) fn script() -> Vec<Step> {
             steps.push(CreateUser { user: "mail" });
         }
         steps.extend([
-            MakeKey { user, number: round * 4 },
-            MakeKey { user, number: round * 4 + 1 },
+            CreateKey { user, number: round * 4 },
+            CreateKey { user, number: round * 4 + 1 },
             WrongPassword { user },
-            MakeKey { user: other, number: round * 4 + 2 },
+            CreateKey { user: other, number: round * 4 + 2 },
             SetPassword { user, number: round },
             LoginLogout { user },
             DeleteKey { user, number: round * 4 },
@@ -97,7 +96,7 @@ pub(super) fn script() -> Vec<Step> {
 
 /// The cluster's state according to the replies.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct ClusterModel {
     pub(super) initialized: bool,
     /// Passwords and keys; empty before the activation.
     pub(super) users: BTreeMap<&'static str, Account>,
@@ -109,38 +108,38 @@ pub(super) struct Account {
     pub(super) keys: BTreeSet<usize>,
 }
 
-impl Known {
+impl ClusterModel {
     /// Returns the state after `step`.
     pub(super) fn after(&self, step: Step) -> Self {
-        let mut known = self.clone();
+        let mut model = self.clone();
         let account = |password| Account { password, keys: BTreeSet::new() };
         match step {
-            Step::Initialize => known.initialized = true,
-            Step::Activate => drop(known.users.insert(ADMIN, account(first_password(ADMIN)))),
+            Step::Initialize => model.initialized = true,
+            Step::Activate => drop(model.users.insert(ADMIN, account(first_password(ADMIN)))),
             Step::CreateUser { user } => {
-                known.users.insert(user, account(first_password(user)));
+                model.users.insert(user, account(first_password(user)));
             }
-            Step::DeleteUser { user } => drop(known.users.remove(user)),
+            Step::DeleteUser { user } => drop(model.users.remove(user)),
             Step::SetPassword { user, number } => {
-                known.users.get_mut(user).unwrap().password = later_password(user, number);
+                model.users.get_mut(user).unwrap().password = later_password(user, number);
             }
-            Step::MakeKey { user, number } => {
-                known.users.get_mut(user).unwrap().keys.insert(number);
+            Step::CreateKey { user, number } => {
+                model.users.get_mut(user).unwrap().keys.insert(number);
             }
             Step::DeleteKey { user, number } => {
-                assert!(known.users.get_mut(user).unwrap().keys.remove(&number));
+                assert!(model.users.get_mut(user).unwrap().keys.remove(&number));
             }
             Step::LoginLogout { .. }
             | Step::WrongPassword { .. }
             | Step::RotateClusterKey
             | Step::Restart => {}
         }
-        known
+        model
     }
 }
 
 /// Returns the management record that a step leaves in the audit log of its replica.
-pub(super) fn recorded_as(step: Step) -> Option<&'static str> {
+pub(super) fn audit_operation(step: Step) -> Option<&'static str> {
     match step {
         Step::Initialize => Some(InitializeCluster::NAME),
         Step::Activate => Some(ActivateCluster::NAME),
@@ -148,7 +147,7 @@ pub(super) fn recorded_as(step: Step) -> Option<&'static str> {
         Step::DeleteUser { .. } => Some(UserDelete::NAME),
         Step::SetPassword { .. } => Some(UserChangePassword::NAME),
         Step::LoginLogout { .. } => Some(Logout::NAME),
-        Step::MakeKey { .. } => Some(keycore_wire::GenerateKey::NAME),
+        Step::CreateKey { .. } => Some(keycore_wire::GenerateKey::NAME),
         Step::DeleteKey { .. } => Some(DeleteKey::NAME),
         Step::RotateClusterKey => Some(keycore_wire::RotateClusterKey::NAME),
         Step::WrongPassword { .. } | Step::Restart => None,
@@ -181,7 +180,7 @@ fn recorded() {
     let directory = Path::new(&directory);
     let mut acknowledgements = File::create(directory.join(ACKNOWLEDGEMENTS)).unwrap();
     let mut replicas = Some([0, 1].map(|number| World::on_disk(directory, number)));
-    let mut known = Known::default();
+    let mut model = ClusterModel::default();
     for (index, step) in script().into_iter().enumerate() {
         if step == Step::Restart {
             drop(replicas.take());
@@ -189,14 +188,14 @@ fn recorded() {
         }
         let replica = &replicas.as_ref().unwrap()[usize::from(replica_of(index))];
         replica.follow();
-        run_step(step, replica, &known);
-        known = known.after(step);
+        run_step(step, replica, &model);
+        model = model.after(step);
         let line = format!("{index}");
         assert_eq!(acknowledgements.write(line.as_bytes()).unwrap(), line.len());
     }
 }
 
-fn run_step(step: Step, replica: &Replica, known: &Known) {
+fn run_step(step: Step, replica: &Replica, model: &ClusterModel) {
     match step {
         Step::Restart => {}
         Step::Initialize => drop(replica.client().call(&InitializeCluster).unwrap()),
@@ -213,30 +212,30 @@ fn run_step(step: Step, replica: &Replica, known: &Known) {
                 password: Some(password),
                 peer_uid: None,
             };
-            client_of(replica, known, ADMIN).call(&create).unwrap();
+            client_of(replica, model, ADMIN).call(&create).unwrap();
         }
         Step::DeleteUser { user } => {
-            client_of(replica, known, ADMIN).call(&UserDelete { name: name(user) }).unwrap();
+            client_of(replica, model, ADMIN).call(&UserDelete { name: name(user) }).unwrap();
         }
         Step::SetPassword { user, number } => {
             let new = secret(&later_password(user, number));
             let change = UserChangePassword { name: Some(name(user)), current: None, new };
-            client_of(replica, known, ADMIN).call(&change).unwrap();
+            client_of(replica, model, ADMIN).call(&change).unwrap();
         }
         Step::RotateClusterKey => {
-            client_of(replica, known, ADMIN).call(&keycore_wire::RotateClusterKey).unwrap();
-            while replica.engine.reseal(replica.now()).unwrap() != Resealed::Complete {}
+            client_of(replica, model, ADMIN).call(&keycore_wire::RotateClusterKey).unwrap();
+            while replica.engine.reseal(replica.now()).unwrap() != ResealOutcome::Complete {}
         }
-        Step::LoginLogout { user } => drop(client_of(replica, known, user).call(&Logout).unwrap()),
+        Step::LoginLogout { user } => drop(client_of(replica, model, user).call(&Logout).unwrap()),
         Step::WrongPassword { user } => {
             drop(replica.client().login(user, "not this one").unwrap_err());
         }
-        Step::MakeKey { user, number } => {
+        Step::CreateKey { user, number } => {
             let request = generate(KeyAlgorithm::P256, Attributes::SIGN, &label(number));
-            client_of(replica, known, user).call(&request).unwrap();
+            client_of(replica, model, user).call(&request).unwrap();
         }
         Step::DeleteKey { user, number } => {
-            let mut client = client_of(replica, known, user);
+            let mut client = client_of(replica, model, user);
             let key = KeySelector::Label(label(number).parse().unwrap());
             let key = client.call(&FindKey { key }).unwrap().id;
             client.call(&DeleteKey { key }).unwrap();
@@ -245,8 +244,8 @@ fn run_step(step: Step, replica: &Replica, known: &Known) {
 }
 
 /// Returns a connection of a user, logged in with the known password.
-pub(super) fn client_of(replica: &Replica, known: &Known, user: &str) -> Client {
+pub(super) fn client_of(replica: &Replica, model: &ClusterModel, user: &str) -> Client {
     let mut client = replica.client();
-    client.login(user, &known.users[user].password).unwrap();
+    client.login(user, &model.users[user].password).unwrap();
     client
 }

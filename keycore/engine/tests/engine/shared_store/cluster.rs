@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::harness::{COST, PASSWORD, Replica, World, name, secret};
 
 pub(super) const STALE_FOR: Duration = Duration::from_secs(30);
-pub(super) const UNSEAL: &[u8] = &[7; 32];
+pub(super) const UNSEAL_SECRET: &[u8] = &[7; 32];
 
 /// Three machines with one engine each.
 pub(super) struct Cluster {
@@ -40,7 +40,7 @@ impl Cluster {
             let machine = cluster.network.machine(&cluster.file(number));
             cluster.links.push(machine.sharing());
             cluster.machines.push(machine);
-            let engine = cluster.open(number, 0, &cluster.links[number], Some(UNSEAL));
+            let engine = cluster.open(number, 0, &cluster.links[number], Some(UNSEAL_SECRET));
             cluster.engines.push(engine.unwrap());
         }
         cluster
@@ -87,7 +87,7 @@ impl Cluster {
             ..Options::new(replica_number(machine.number(), index), 100)
         };
         let store = || Box::new(machine.store(link));
-        self.world.open_as(store(), store(), unseal, options)
+        self.world.open_with_options(store(), store(), unseal, options)
     }
 
     /// Returns the path of a machine's copy.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hsm_history::{Event, Model, Verdict};
-use keycore_store::simulation::{Bug, Cut, Faults, Random};
+use keycore_store::simulation::{Bug, Faults, Partition, Random};
 use keycore_wire::{
     Attributes, DeleteKey, FindKey, KeyAlgorithm, KeyId, KeySelector, Refusal, RefusalCode,
 };
@@ -52,13 +52,13 @@ impl Model for OneLabel {
     type Operation = Observation;
 
     fn apply(&self, &key: &Key, observation: &Observation) -> Option<Key> {
-        let may_be = |id| key == Key::Unseen || key == Key::Is(id);
+        let could_be = |id| key == Key::Unseen || key == Key::Is(id);
         match *observation {
             Observation::Created(id) => {
                 (key == Key::Absent).then_some(id.map_or(Key::Unseen, Key::Is))
             }
-            Observation::Deleted(id) => may_be(id).then_some(Key::Absent),
-            Observation::Present(Some(id)) => may_be(id).then_some(Key::Is(id)),
+            Observation::Deleted(id) => could_be(id).then_some(Key::Absent),
+            Observation::Present(Some(id)) => could_be(id).then_some(Key::Is(id)),
             Observation::Present(None) => (key != Key::Absent).then_some(key),
             Observation::Missing(Some(id)) => (key != Key::Is(id)).then_some(key),
             Observation::Missing(None) => (key == Key::Absent).then_some(key),
@@ -87,7 +87,7 @@ struct History<'a> {
 
 impl History<'_> {
     /// Sends a request, and records the result.
-    fn send(&self, client: &mut Client, action: Action, is_cut: bool) {
+    fn send(&self, client: &mut Client, action: Action, is_partitioned: bool) {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap();
         let now = self.cluster.network.now();
         let tick = || nanos(now) + self.ticks.fetch_add(1, Ordering::SeqCst);
@@ -138,7 +138,7 @@ impl History<'_> {
         // Allow for stale reads. The last updates arrived at the start of the round.
         let began = match operation {
             _ if change.is_some() => sent_at,
-            _ if is_cut => nanos(now - STALE_FOR),
+            _ if is_partitioned => nanos(now - STALE_FOR),
             Observation::Present(_) => nanos(now),
             _ => sent_at,
         };
@@ -152,17 +152,22 @@ impl History<'_> {
         let cluster = self.cluster;
         cluster.network.set_faults(Faults::MANY);
         let victim = random.below(3);
-        let mut is_cut = false;
+        let mut is_partitioned = false;
         for _ in 0..ROUNDS {
             if random.percent(30) {
-                is_cut = !is_cut;
-                cluster.machines[victim].cut(if is_cut { Cut::Everything } else { Cut::Nothing });
+                is_partitioned = !is_partitioned;
+                cluster.machines[victim].partition(if is_partitioned {
+                    Partition::Full
+                } else {
+                    Partition::None
+                });
             }
             cluster.advance([POLL_INTERVAL, STALE_FOR * 2 / 3][random.below(2)]);
             let tasks = clients.iter_mut().enumerate().map(|(machine, client)| {
                 let action =
                     [Action::Create, Action::Delete, Action::Sign, Action::Find][random.below(4)];
-                Box::new(move || self.send(client, action, is_cut && machine == victim)) as _
+                Box::new(move || self.send(client, action, is_partitioned && machine == victim))
+                    as _
             });
             cluster.network.run_concurrently(tasks.collect());
         }
@@ -179,7 +184,7 @@ fn check(seed: u64, bug: Option<Bug>) -> Result<Vec<Event<Observation>>, String>
     let mut random = Random::new(seed);
     let mut all = Vec::new();
     if let Some(bug) = bug {
-        cluster.network.plant(bug);
+        cluster.network.inject_bug(bug);
     }
     for number in 0..HISTORIES_PER_CLUSTER {
         let (newest, ticks, events) = Default::default();
@@ -223,16 +228,16 @@ fn client_histories_are_linearizable() {
 }
 
 #[test]
-fn each_planted_bug_is_caught() {
+fn each_injected_bug_is_detected() {
     for bug in [
-        Bug::UnknownIsNotMade,
-        Bug::ConflictWithoutId,
+        Bug::TimeoutReportedAsFailure,
+        Bug::ConflictWithoutIdCheck,
         Bug::AcknowledgedEarly,
-        Bug::SilenceIsContact,
+        Bug::StaleCopyReportedAsCurrent,
         Bug::OutOfOrder,
     ] {
-        let caught = (0..5).find_map(|seed| check(seed, Some(bug)).err());
-        let caught = caught.unwrap_or_else(|| panic!("{bug:?} was not caught"));
-        println!("{bug:?}: {}", caught.split(':').next().unwrap());
+        let violation = (0..5).find_map(|seed| check(seed, Some(bug)).err());
+        let violation = violation.unwrap_or_else(|| panic!("{bug:?} was not caught"));
+        println!("{bug:?}: {}", violation.split(':').next().unwrap());
     }
 }

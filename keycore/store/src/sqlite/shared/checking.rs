@@ -8,7 +8,7 @@ use crate::authentication::{Authenticator, Checksum, digest};
 use crate::error::StoreError;
 use crate::sharing::Sharing;
 use crate::sqlite::shared::copy::SharedCopy;
-use crate::sqlite::shared::following::shared;
+use crate::sqlite::shared::following::shared_meta;
 use crate::sqlite::shared::tables::{self, CopyMeta};
 use crate::sqlite::{SqliteStore, archive, read};
 
@@ -18,7 +18,7 @@ const PAGE_SIZE: usize = 256;
 /// The result of verifying the copy's last commit.
 pub(in crate::sqlite) enum Verification {
     /// The commit is authentic. Holds the checksum of all records.
-    Good(Checksum),
+    Authentic(Checksum),
     /// Undecided: all records have to be read.
     Unknown,
     /// The commit is not authentic, or the records don't match it.
@@ -39,14 +39,14 @@ impl SharedCopy {
             let sharing = &self.sharing;
             let checked = check_commits(db, sharing).map_err(|error| self.store.fail(error))?;
             match checked {
-                Verification::Good(_) => return Ok(true),
+                Verification::Authentic(_) => return Ok(true),
                 Verification::Forged => return Ok(false),
                 Verification::Unknown => {}
             }
             // Forged records stay until they are replaced, so avoid the slow full read.
-            let copy = tables::copy(&self.store.db).map_err(|error| self.store.fail(error))?;
-            let copied = copy.map(|copy| copy.copied);
-            if self.forged.is_some() && self.forged == copied {
+            let copy = tables::copy_meta(&self.store.db).map_err(|error| self.store.fail(error))?;
+            let full_copies = copy.map(|copy| copy.full_copies);
+            if self.forged.is_some() && self.forged == full_copies {
                 return Ok(false);
             }
             // Use a separate snapshot, so that commits can continue while the records are read.
@@ -56,9 +56,9 @@ impl SharedCopy {
                 .unchecked_transaction()
                 .and_then(|snapshot| check_records(&mut self.store.db, &snapshot, &self.sharing));
             match checked.map_err(|error| self.store.fail(error))? {
-                Verification::Good(_) => return Ok(true),
+                Verification::Authentic(_) => return Ok(true),
                 Verification::Forged => {
-                    self.forged = copied;
+                    self.forged = full_copies;
                     return Ok(false);
                 }
                 // The copy was replaced in the meantime.
@@ -89,7 +89,7 @@ pub(super) fn check_retained(
     key: &Authenticator,
 ) -> rusqlite::Result<Verification> {
     let last = read::revision(db)?;
-    let (mut revision, mut sum) = match tables::last_verified(db)? {
+    let (mut revision, mut checksum) = match tables::last_verified(db)? {
         Some((head, encrypted)) if head.revision > copy.erased => {
             (head.revision, key.decrypt_checksum(encrypted, head.id))
         }
@@ -102,27 +102,27 @@ pub(super) fn check_retained(
             return Ok(Verification::Unknown);
         };
         let Some(changed) = commit.changed else { return Ok(Verification::Unknown) };
-        changed.iter().for_each(|record| key.toggle(&mut sum, record));
-        if !key.verifies(&commit.encoded, sum) {
+        changed.iter().for_each(|record| key.toggle(&mut checksum, record));
+        if !key.verifies(&commit.encoded, checksum) {
             return Ok(Verification::Forged);
         }
-        tables::mark_verified(db, revision, key.encrypt_checksum(sum, commit.id))?;
+        tables::mark_verified(db, revision, key.encrypt_checksum(checksum, commit.id))?;
     }
-    Ok(Verification::Good(sum))
+    Ok(Verification::Authentic(checksum))
 }
 
 fn check_commits(db: &mut Connection, sharing: &Sharing) -> rusqlite::Result<Verification> {
-    let nothing_to_do = Ok(Verification::Good(Checksum::EMPTY));
+    let nothing_to_do = Ok(Verification::Authentic(Checksum::EMPTY));
     let snapshot = db.transaction()?;
-    let Some(copy) = shared(&snapshot)? else { return nothing_to_do };
+    let Some(copy) = shared_meta(&snapshot)? else { return nothing_to_do };
     let Some(key) = sharing.key_since(copy.erased) else { return nothing_to_do };
     let key = Authenticator::new(&key);
-    if let Some(sum) = checksum_at(&snapshot, &copy, read::revision(&snapshot)?, &key)? {
-        return Ok(Verification::Good(sum));
+    if let Some(checksum) = checksum_at(&snapshot, &copy, read::revision(&snapshot)?, &key)? {
+        return Ok(Verification::Authentic(checksum));
     }
     drop(snapshot);
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let Some(copy) = shared(&transaction)? else { return nothing_to_do };
+    let Some(copy) = shared_meta(&transaction)? else { return nothing_to_do };
     let checked = check_retained(&transaction, &copy, &key)?;
     transaction.commit()?;
     Ok(checked)
@@ -135,15 +135,15 @@ pub(in crate::sqlite) fn check_records(
     snapshot: &Connection,
     sharing: &Sharing,
 ) -> rusqlite::Result<Verification> {
-    let Some(old_copy) = shared(snapshot)? else { return Ok(Verification::Unknown) };
+    let Some(old_copy) = shared_meta(snapshot)? else { return Ok(Verification::Unknown) };
     let Some(key) = sharing.key_since(old_copy.erased) else { return Ok(Verification::Unknown) };
     let key = Authenticator::new(&key);
     let first = read::revision(snapshot)?;
-    let mut sum = compute_checksum(snapshot, &key)?;
+    let mut checksum = compute_checksum(snapshot, &key)?;
 
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let last = read::revision(&transaction)?;
-    let Some(copy) = shared(&transaction)? else { return Ok(Verification::Unknown) };
+    let Some(copy) = shared_meta(&transaction)? else { return Ok(Verification::Unknown) };
     if copy.erased != old_copy.erased || tables::id(&transaction, first)? != Some(old_copy.id) {
         return Ok(Verification::Unknown);
     }
@@ -152,26 +152,26 @@ pub(in crate::sqlite) fn check_records(
     };
     for (kind, id) in changed {
         for record in [archive::load(snapshot, kind, id)?, archive::load(&transaction, kind, id)?] {
-            record.iter().for_each(|record| key.toggle(&mut sum, &digest(record)));
+            record.iter().for_each(|record| key.toggle(&mut checksum, &digest(record)));
         }
     }
     let commit = tables::retained(&transaction, last)?;
-    let Some(commit) = commit.filter(|commit| key.verifies(&commit.encoded, sum)) else {
+    let Some(commit) = commit.filter(|commit| key.verifies(&commit.encoded, checksum)) else {
         return Ok(Verification::Forged);
     };
-    tables::mark_verified(&transaction, last, key.encrypt_checksum(sum, commit.id))?;
+    tables::mark_verified(&transaction, last, key.encrypt_checksum(checksum, commit.id))?;
     transaction.commit()?;
-    Ok(Verification::Good(sum))
+    Ok(Verification::Authentic(checksum))
 }
 
 /// Reads all records and returns their checksum.
 pub(super) fn compute_checksum(db: &Connection, key: &Authenticator) -> rusqlite::Result<Checksum> {
-    let mut sum = Checksum::EMPTY;
+    let mut checksum = Checksum::EMPTY;
     let mut after = None;
     loop {
         let page = archive::export(db, after, PAGE_SIZE)?;
-        let Some(last) = page.last() else { return Ok(sum) };
+        let Some(last) = page.last() else { return Ok(checksum) };
         after = Some((last.kind, last.id));
-        page.iter().for_each(|record| key.toggle(&mut sum, &digest(record)));
+        page.iter().for_each(|record| key.toggle(&mut checksum, &digest(record)));
     }
 }

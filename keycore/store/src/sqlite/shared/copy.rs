@@ -35,7 +35,7 @@ pub enum ReplicationState {
     Publishing {
         /// The machine's number.
         machine: u16,
-        /// The machine's random mark.
+        /// The machine's random instance id.
         mark: CommitId,
         /// The last commit.
         head: Head,
@@ -45,14 +45,14 @@ pub enum ReplicationState {
     Joining {
         /// The machine's number.
         machine: u16,
-        /// The machine's random mark.
+        /// The machine's random instance id.
         mark: CommitId,
     },
     /// A copy of the shared store.
     Shared {
         /// The machine's number.
         machine: u16,
-        /// The machine's random mark.
+        /// The machine's random instance id.
         mark: CommitId,
         /// The last commit in the copy.
         head: Head,
@@ -102,7 +102,7 @@ impl SharedCopy {
     pub fn replication_state(&mut self) -> Result<ReplicationState, StoreError> {
         let read = || {
             let snapshot = self.store.db.unchecked_transaction()?;
-            Ok((read::revision(&snapshot)?, tables::copy(&snapshot)?))
+            Ok((read::revision(&snapshot)?, tables::copy_meta(&snapshot)?))
         };
         let (revision, copy) = read().map_err(|error| self.store.fail(error))?;
         Ok(match copy {
@@ -110,7 +110,7 @@ impl SharedCopy {
             Some(tables::CopyMeta { stage, machine, mark, id, .. }) => {
                 let head = Head { revision, id };
                 match stage {
-                    Stage::Publishing | Stage::PublishingAgain => {
+                    Stage::Publishing | Stage::Republishing => {
                         ReplicationState::Publishing { machine, mark, head }
                     }
                     Stage::Joining => ReplicationState::Joining { machine, mark },
@@ -217,7 +217,7 @@ impl SharedCopy {
 
 fn leave(db: &mut Connection, last: bool) -> Result<(), Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let Some(copy) = tables::copy(&transaction)? else { return Ok(()) };
+    let Some(copy) = tables::copy_meta(&transaction)? else { return Ok(()) };
     if copy.is_publishing() {
         return Err(Error::Copying);
     }

@@ -22,24 +22,44 @@ impl SharedCopy {
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be read or written.
-    pub fn take(&mut self, commit: &Commit) -> Result<ApplyOutcome, StoreError> {
-        let outcome = take(&mut self.store.db, &self.sharing, commit);
+    pub fn apply(&mut self, commit: &Commit) -> Result<ApplyOutcome, StoreError> {
+        let outcome = apply(&mut self.store.db, &self.sharing, commit);
         // `data_version` does not count this connection's own commits.
         self.store.cached_head = None;
         outcome.map_err(|error| self.fail(error))
     }
 
-    /// Returns the commits that a shared store with this head is missing.
+    /// The former name of [`Self::apply`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::apply`].
+    #[deprecated(note = "renamed to `apply`")]
+    pub fn take(&mut self, commit: &Commit) -> Result<ApplyOutcome, StoreError> {
+        self.apply(commit)
+    }
+
+    /// Returns the local commits that a shared store at `head` is missing.
     ///
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be read.
+    pub fn missing_commits(&mut self, head: Head) -> Result<MissingCommits, StoreError> {
+        missing_commits(&self.store.db, head).map_err(|error| self.store.fail(error))
+    }
+
+    /// The former name of [`Self::missing_commits`].
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::missing_commits`].
+    #[deprecated(note = "renamed to `missing_commits`")]
     pub fn lost_by(&mut self, head: Head) -> Result<MissingCommits, StoreError> {
-        lost_by(&self.store.db, head).map_err(|error| self.store.fail(error))
+        self.missing_commits(head)
     }
 
     /// Whether `head` is older than all commits that the copy retains. In that case,
-    /// [`SharedCopy::lost_by`] can't determine whether it belongs to the copy's history.
+    /// [`SharedCopy::missing_commits`] can't determine whether it belongs to the copy's history.
     ///
     /// # Errors
     ///
@@ -47,7 +67,7 @@ impl SharedCopy {
     pub fn is_too_far_ahead_of(&mut self, head: Head) -> Result<bool, StoreError> {
         let db = &self.store.db;
         let check = || {
-            Ok(shared(db)?.is_some()
+            Ok(shared_meta(db)?.is_some()
                 && head.revision < read::revision(db)?
                 && tables::id(db, head.revision)?.is_none())
         };
@@ -62,7 +82,7 @@ impl SharedCopy {
     pub fn commits(&mut self, after: Revision) -> Result<Vec<Commit>, StoreError> {
         let db = &self.store.db;
         let read_retained = || {
-            if shared(db)?.is_none() {
+            if shared_meta(db)?.is_none() {
                 Ok(Vec::new())
             } else {
                 tables::commits(db, after, usize::MAX)
@@ -82,7 +102,7 @@ impl SharedCopy {
         let head = Head { revision: Revision(0), id: zero_id };
         let mut commit = Commit { before: zero_id, head, machine: 0, content, mac: [0; 32] };
         loop {
-            match complete(&mut self.store.db, &self.sharing, base, &mut commit) {
+            match sign_draft(&mut self.store.db, &self.sharing, base, &mut commit) {
                 Ok(true) => return Ok(commit),
                 Ok(false) if self.check()? => {}
                 Ok(false) => return Err(self.fail(Error::Forged).into()),
@@ -92,7 +112,7 @@ impl SharedCopy {
     }
 }
 
-fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<ApplyOutcome, Error> {
+fn apply(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<ApplyOutcome, Error> {
     // Usually another replica has already applied the commit. Check that without the write lock.
     if let Err(outcome) = check_position(&*db.transaction()?, commit)? {
         return Ok(outcome);
@@ -107,12 +127,12 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Apply
     let before = match &key {
         None => None,
         Some(key) => match check_retained(&transaction, &copy, key)? {
-            Verification::Good(sum) => Some(sum),
+            Verification::Authentic(checksum) => Some(checksum),
             Verification::Unknown => None,
             Verification::Forged => return Ok(ApplyOutcome::Forged),
         },
     };
-    let changed = match apply(&transaction, revision, &commit.content) {
+    let changed = match apply_content(&transaction, revision, &commit.content) {
         Err(Error::Conflict | Error::Taken(_) | Error::Repeated(..)) => {
             return Ok(ApplyOutcome::Forged);
         }
@@ -123,18 +143,18 @@ fn take(db: &mut Connection, sharing: &Sharing, commit: &Commit) -> Result<Apply
     let before = if erases { Some(Checksum::EMPTY) } else { before };
     let proof = match key.as_ref().zip(before) {
         None => Proof::Changed(changed),
-        Some((key, mut sum)) => {
-            changed.iter().for_each(|record| key.toggle(&mut sum, record));
-            if !key.verifies(&encoded, sum) {
+        Some((key, mut checksum)) => {
+            changed.iter().for_each(|record| key.toggle(&mut checksum, record));
+            if !key.verifies(&encoded, checksum) {
                 return Ok(ApplyOutcome::Forged);
             }
-            Proof::Checksum(key.encrypt_checksum(sum, id))
+            Proof::Checksum(key.encrypt_checksum(checksum, id))
         }
     };
     if erases {
-        tables::forget_commits(&transaction)?;
+        tables::clear_commits(&transaction)?;
     }
-    tables::keep(&transaction, commit.head, &encoded, &proof)?;
+    tables::retain_commit(&transaction, commit.head, &encoded, &proof)?;
     let erased = if erases { revision } else { copy.erased };
     CopyMeta { id, erased, ..copy }.write(&transaction)?;
     transaction.commit()?;
@@ -149,7 +169,7 @@ fn check_position(
     db: &Connection,
     commit: &Commit,
 ) -> rusqlite::Result<Result<CopyMeta, ApplyOutcome>> {
-    let Some(copy) = shared(db)? else { return Ok(Err(ApplyOutcome::TooOld)) };
+    let Some(copy) = shared_meta(db)? else { return Ok(Err(ApplyOutcome::TooOld)) };
     let last = read::revision(db)?;
     let next = commit.head.revision;
     if next > last.next() {
@@ -162,9 +182,9 @@ fn check_position(
     Ok(Err(if same { ApplyOutcome::Known } else { ApplyOutcome::Parted }))
 }
 
-fn lost_by(db: &Connection, head: Head) -> rusqlite::Result<MissingCommits> {
+fn missing_commits(db: &Connection, head: Head) -> rusqlite::Result<MissingCommits> {
     let snapshot = db.unchecked_transaction()?;
-    if shared(&snapshot)?.is_none() || head.revision > read::revision(&snapshot)? {
+    if shared_meta(&snapshot)?.is_none() || head.revision > read::revision(&snapshot)? {
         return Ok(MissingCommits::These(Vec::new()));
     }
     if tables::id(&snapshot, head.revision)? != Some(head.id) {
@@ -174,13 +194,17 @@ fn lost_by(db: &Connection, head: Head) -> rusqlite::Result<MissingCommits> {
 }
 
 /// Returns the copy's metadata if it is in the shared state.
-pub(super) fn shared(db: &Connection) -> rusqlite::Result<Option<CopyMeta>> {
-    Ok(tables::copy(db)?.filter(|copy| copy.stage == Stage::Shared))
+pub(super) fn shared_meta(db: &Connection) -> rusqlite::Result<Option<CopyMeta>> {
+    Ok(tables::copy_meta(db)?.filter(|copy| copy.stage == Stage::Shared))
 }
 
 /// Applies a commit's changes within a transaction. Returns the digests of the changed records,
 /// both before and after the change.
-fn apply(db: &Connection, revision: Revision, content: &Content) -> Result<Vec<Digest>, Error> {
+fn apply_content(
+    db: &Connection,
+    revision: Revision,
+    content: &Content,
+) -> Result<Vec<Digest>, Error> {
     let changes = match content {
         Content::Changes(changes) => changes,
         Content::Erasure => {
@@ -203,7 +227,7 @@ fn apply(db: &Connection, revision: Revision, content: &Content) -> Result<Vec<D
 }
 
 /// Fills in a commit's header and MAC. Returns false if the copy has to be verified first.
-fn complete(
+fn sign_draft(
     db: &mut Connection,
     sharing: &Sharing,
     base: Option<Revision>,
@@ -215,7 +239,7 @@ fn complete(
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     // The machine may have left its cluster since the local commit was refused. The caller then
     // retries.
-    let copy = tables::copy(&transaction)?.ok_or(Error::Conflict)?;
+    let copy = tables::copy_meta(&transaction)?.ok_or(Error::Conflict)?;
     if copy.stage != Stage::Shared {
         return Err(Error::Copying);
     }
@@ -224,19 +248,21 @@ fn complete(
         return Err(Error::Conflict);
     }
     let key = Authenticator::new(&sharing.key_since(copy.erased).ok_or(Error::Sealed)?);
-    let Some(mut sum) = checksum_at(&transaction, &copy, last, &key)? else { return Ok(false) };
+    let Some(mut checksum) = checksum_at(&transaction, &copy, last, &key)? else {
+        return Ok(false);
+    };
     if commit.content == Content::Erasure {
-        sum = Checksum::EMPTY;
+        checksum = Checksum::EMPTY;
     } else {
         // Apply the changes to validate them. They are rolled back with the transaction.
-        let changed = apply(&transaction, last.next(), &commit.content)?;
-        changed.iter().for_each(|record| key.toggle(&mut sum, record));
+        let changed = apply_content(&transaction, last.next(), &commit.content)?;
+        changed.iter().for_each(|record| key.toggle(&mut checksum, record));
     }
     let mut id = [0; 16];
     rand::fill(&mut id).map_err(|_| Error::Random)?;
     commit.before = copy.id;
     commit.head = Head { revision: last.next(), id: CommitId(id) };
     commit.machine = copy.machine;
-    key.sign(commit, sum);
+    key.sign(commit, checksum);
     Ok(true)
 }

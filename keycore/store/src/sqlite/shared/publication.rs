@@ -76,12 +76,12 @@ impl SharedCopy {
 fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Head, Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let revision = read::revision(&transaction)?;
-    let copy = match tables::copy(&transaction)? {
+    let copy = match tables::copy_meta(&transaction)? {
         Some(copy) => {
             let stage = match copy.stage {
                 Stage::Joining => return Err(Error::Copying),
                 Stage::Publishing => Stage::Publishing,
-                Stage::Shared | Stage::PublishingAgain => Stage::PublishingAgain,
+                Stage::Shared | Stage::Republishing => Stage::Republishing,
             };
             CopyMeta { stage, machine, mark, ..copy }
         }
@@ -97,7 +97,7 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Head, Erro
                 mark,
                 id: CommitId(id),
                 erased,
-                copied: 0,
+                full_copies: 0,
             }
         }
     };
@@ -108,7 +108,7 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Head, Erro
 
 /// Returns the copy's metadata, or an error unless the store is being published.
 fn require_publishing(db: &Connection) -> Result<CopyMeta, Error> {
-    tables::copy(db)?.filter(CopyMeta::is_publishing).ok_or(Error::Copying)
+    tables::copy_meta(db)?.filter(CopyMeta::is_publishing).ok_or(Error::Copying)
 }
 
 fn founding_commit(db: &mut Connection, sharing: &Sharing) -> Result<Commit, Error> {
@@ -129,11 +129,11 @@ fn founding_commit(db: &mut Connection, sharing: &Sharing) -> Result<Commit, Err
         Proof::None
     } else {
         let key = Authenticator::new(&sharing.key_since(copy.erased).ok_or(Error::Sealed)?);
-        let sum = compute_checksum(db, &key)?;
-        key.sign(&mut commit, sum);
-        Proof::Checksum(key.encrypt_checksum(sum, copy.id))
+        let checksum = compute_checksum(db, &key)?;
+        key.sign(&mut commit, checksum);
+        Proof::Checksum(key.encrypt_checksum(checksum, copy.id))
     };
-    tables::keep(db, head, &commit.encode(), &proof)?;
+    tables::retain_commit(db, head, &commit.encode(), &proof)?;
     Ok(commit)
 }
 
@@ -149,8 +149,8 @@ fn end(db: &mut Connection, commit: &Commit) -> Result<(), Error> {
 
 fn abort(db: &mut Connection) -> Result<(), Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    match tables::copy(&transaction)? {
-        Some(copy) if copy.stage == Stage::PublishingAgain => {
+    match tables::copy_meta(&transaction)? {
+        Some(copy) if copy.stage == Stage::Republishing => {
             CopyMeta { stage: Stage::Shared, ..copy }.write(&transaction)?;
         }
         Some(copy) if copy.stage == Stage::Publishing => tables::remove(&transaction)?,

@@ -23,7 +23,7 @@ pub(super) struct Replacement {
     machine: u16,
     mark: CommitId,
     /// The key and the checksum of the records so far; `None` if the engine is sealed.
-    sum: Option<(Authenticator, Checksum)>,
+    checksum: Option<(Authenticator, Checksum)>,
 }
 
 impl SharedCopy {
@@ -38,8 +38,8 @@ impl SharedCopy {
         self.abort_replacement();
         let erased = begin(&mut self.store.db, machine, mark).map_err(|error| self.fail(error))?;
         let key = self.sharing.key_since(erased);
-        let sum = key.map(|key| (Authenticator::new(&key), Checksum::EMPTY));
-        self.replacement = Some(Replacement { machine, mark, sum });
+        let checksum = key.map(|key| (Authenticator::new(&key), Checksum::EMPTY));
+        self.replacement = Some(Replacement { machine, mark, checksum });
         Ok(())
     }
 
@@ -47,7 +47,7 @@ impl SharedCopy {
     /// before the first records are added.
     pub fn verify_replacement_with(&mut self, key: &CommitKey) {
         if let Some(replacement) = &mut self.replacement {
-            replacement.sum = Some((Authenticator::new(key), Checksum::EMPTY));
+            replacement.checksum = Some((Authenticator::new(key), Checksum::EMPTY));
         }
     }
 
@@ -61,8 +61,8 @@ impl SharedCopy {
         let Some(replacement) = &mut self.replacement else {
             return Err(self.fail(Error::Copying));
         };
-        if let Some((key, sum)) = &mut replacement.sum {
-            records.iter().for_each(|record| key.toggle(sum, &digest(record)));
+        if let Some((key, checksum)) = &mut replacement.checksum {
+            records.iter().for_each(|record| key.toggle(checksum, &digest(record)));
         }
         archive::import(&self.store.db, records).map_err(|error| self.fail(error))
     }
@@ -101,7 +101,7 @@ impl SharedCopy {
 /// erasure.
 fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Revision, Error> {
     let transaction = db.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let copy = match tables::copy(&transaction)? {
+    let copy = match tables::copy_meta(&transaction)? {
         Some(copy) if copy.stage == Stage::Publishing => return Err(Error::Copying),
         Some(copy) => copy,
         None if read::total(&transaction)? > 0 => return Err(Error::Occupied),
@@ -109,7 +109,7 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Revision, 
             tables::create(&transaction)?;
             let id = CommitId([0; 16]);
             let erased = Revision(0);
-            CopyMeta { stage: Stage::Joining, machine, mark, id, erased, copied: 0 }
+            CopyMeta { stage: Stage::Joining, machine, mark, id, erased, full_copies: 0 }
         }
     };
     if copy.stage == Stage::Joining {
@@ -121,15 +121,15 @@ fn begin(db: &mut Connection, machine: u16, mark: CommitId) -> Result<Revision, 
     db.pragma_update(None, "cache_size", -REPLACEMENT_CACHE_KIB)?;
     db.execute_batch("BEGIN IMMEDIATE")?;
     commit::clear(db)?;
-    tables::forget_commits(db)?;
+    tables::clear_commits(db)?;
     Ok(copy.erased)
 }
 
 fn end(db: &Connection, replacement: &Replacement, last: &Commit) -> Result<(), Error> {
-    let &Replacement { machine, mark, ref sum } = replacement;
+    let &Replacement { machine, mark, ref checksum } = replacement;
     let revision = last.head.revision;
     let id = last.head.id;
-    let copy = tables::copy(db)?.ok_or(Error::Copying)?;
+    let copy = tables::copy_meta(db)?.ok_or(Error::Copying)?;
     if archive::newest_version(db)? > revision {
         return Err(Error::Forged);
     }
@@ -139,20 +139,21 @@ fn end(db: &Connection, replacement: &Replacement, last: &Commit) -> Result<(), 
     if last.content == Content::Erasure {
         // Without this check, anyone with write access to the shared store could erase every
         // machine's copy.
-        let is_forged = sum.as_ref().is_some_and(|(key, sum)| !key.verifies(&encoded, *sum));
+        let is_forged =
+            checksum.as_ref().is_some_and(|(key, checksum)| !key.verifies(&encoded, *checksum));
         if is_forged || read::total(db)? > 0 {
             return Err(Error::Forged);
         }
         erased = revision;
-    } else if let Some((key, sum)) = sum {
-        if !key.verifies(&encoded, *sum) {
+    } else if let Some((key, checksum)) = checksum {
+        if !key.verifies(&encoded, *checksum) {
             return Err(Error::Forged);
         }
-        proof = Proof::Checksum(key.encrypt_checksum(*sum, id));
+        proof = Proof::Checksum(key.encrypt_checksum(*checksum, id));
     }
     commit::set_revision(db, revision)?;
-    tables::keep(db, last.head, &encoded, &proof)?;
-    let copied = copy.copied + 1;
-    CopyMeta { stage: Stage::Shared, machine, mark, id, erased, copied }.write(db)?;
+    tables::retain_commit(db, last.head, &encoded, &proof)?;
+    let full_copies = copy.full_copies + 1;
+    CopyMeta { stage: Stage::Shared, machine, mark, id, erased, full_copies }.write(db)?;
     Ok(db.execute_batch("COMMIT")?)
 }

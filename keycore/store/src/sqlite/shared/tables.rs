@@ -37,14 +37,17 @@ CREATE TABLE commits (
 ) STRICT;
 ";
 
+/// The replication state, stored in the column `standing`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// A local store is being published.
     Publishing = 1,
+    /// The store is a copy of the shared store.
     Shared = 2,
+    /// The store is waiting for its first full copy.
     Joining = 3,
     /// A copy is being published again, because the shared store was lost.
-    PublishingAgain = 4,
+    Republishing = 4,
 }
 
 /// The row of the table `copy`, without the time of the last contact.
@@ -52,18 +55,19 @@ pub(super) enum Stage {
 pub(super) struct CopyMeta {
     pub(super) stage: Stage,
     pub(super) machine: u16,
+    /// The machine's random instance id.
     pub(super) mark: CommitId,
     /// The last commit.
     pub(super) id: CommitId,
     /// The last commit that deleted all records; 0 if there is none.
     pub(super) erased: Revision,
     /// Number of times that all records were copied from the shared store.
-    pub(super) copied: u64,
+    pub(super) full_copies: u64,
 }
 
 impl CopyMeta {
     pub(super) fn is_publishing(&self) -> bool {
-        matches!(self.stage, Stage::Publishing | Stage::PublishingAgain)
+        matches!(self.stage, Stage::Publishing | Stage::Republishing)
     }
 
     pub(super) fn write(&self, db: &Connection) -> Result<()> {
@@ -79,14 +83,14 @@ impl CopyMeta {
             self.mark.0,
             self.id.0,
             self.erased.0,
-            self.copied
+            self.full_copies
         ])
         .map(drop)
     }
 }
 
 /// Returns the copy's metadata, or `None` for a local store.
-pub(super) fn copy(db: &Connection) -> Result<Option<CopyMeta>> {
+pub(super) fn copy_meta(db: &Connection) -> Result<Option<CopyMeta>> {
     if !is_shared(db)? {
         return Ok(None);
     }
@@ -98,7 +102,7 @@ pub(super) fn copy(db: &Connection) -> Result<Option<CopyMeta>> {
                 mark: CommitId(row.get(2)?),
                 id: CommitId(row.get(3)?),
                 erased: Revision(row.get(4)?),
-                copied: row.get(5)?,
+                full_copies: row.get(5)?,
             })
         })
         .map(Some)
@@ -109,7 +113,7 @@ fn stage(row: &Row<'_>) -> Result<Stage> {
         1 => Ok(Stage::Publishing),
         2 => Ok(Stage::Shared),
         3 => Ok(Stage::Joining),
-        4 => Ok(Stage::PublishingAgain),
+        4 => Ok(Stage::Republishing),
         invalid => Err(Error::IntegralValueOutOfRange(0, invalid)),
     }
 }
@@ -146,7 +150,7 @@ pub(in crate::sqlite) enum Proof {
 }
 
 /// Stores the latest commit, and prunes the oldest ones that exceed the limits.
-pub(in crate::sqlite) fn keep(
+pub(in crate::sqlite) fn retain_commit(
     db: &Connection,
     last: Head,
     encoded: &[u8],
@@ -174,8 +178,8 @@ pub(in crate::sqlite) fn keep(
             _ => break,
         }
     }
-    let (sum, changed) = match proof {
-        Proof::Checksum(sum) => (Some(sum), None),
+    let (checksum, changed) = match proof {
+        Proof::Checksum(checksum) => (Some(checksum), None),
         Proof::Changed(digests) => (None, Some(digests.as_flattened())),
         Proof::None => (None, None),
     };
@@ -183,11 +187,11 @@ pub(in crate::sqlite) fn keep(
         "INSERT INTO commits (revision, id, written, sum, changed, encoded)
          VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
     )?
-    .execute(params![last.revision.0, last.id.0, written, sum, changed, encoded])
+    .execute(params![last.revision.0, last.id.0, written, checksum, changed, encoded])
     .map(drop)
 }
 
-pub(super) fn forget_commits(db: &Connection) -> Result<()> {
+pub(super) fn clear_commits(db: &Connection) -> Result<()> {
     db.execute_batch("DELETE FROM commits")
 }
 
@@ -230,15 +234,15 @@ pub(super) fn retained(db: &Connection, revision: Revision) -> Result<Option<Ret
 }
 
 /// Marks a commit as verified, and stores the encrypted checksum after it.
-pub(super) fn mark_verified(db: &Connection, revision: Revision, sum: [u8; 32]) -> Result<()> {
+pub(super) fn mark_verified(db: &Connection, revision: Revision, checksum: [u8; 32]) -> Result<()> {
     db.prepare_cached("UPDATE commits SET sum = ?2, changed = NULL WHERE revision = ?1")?
-        .execute(params![revision.0, sum])
+        .execute(params![revision.0, checksum])
         .map(drop)
 }
 
-/// Returns the commits after `after`, in order, up to a total size of `bytes`. Returns at least one
+/// Returns the commits after `after`, in order, up to a total size of `max_bytes`. Returns at least one
 /// if there is any.
-pub(super) fn commits(db: &Connection, after: Revision, bytes: usize) -> Result<Vec<Commit>> {
+pub(super) fn commits(db: &Connection, after: Revision, max_bytes: usize) -> Result<Vec<Commit>> {
     let mut statement =
         db.prepare_cached("SELECT encoded FROM commits WHERE revision > ?1 ORDER BY revision")?;
     let mut commits = Vec::new();
@@ -247,7 +251,7 @@ pub(super) fn commits(db: &Connection, after: Revision, bytes: usize) -> Result<
     while let Some(row) = rows.next()? {
         let encoded = row.get_ref(0)?.as_blob()?;
         length += encoded.len();
-        if length > bytes && !commits.is_empty() {
+        if length > max_bytes && !commits.is_empty() {
             break;
         }
         commits.push(decode(encoded)?);

@@ -53,28 +53,28 @@ fn random_change() -> impl Strategy<Value = RandomChange> {
 }
 
 impl Model {
-    fn change(&self, draw: &RandomChange) -> Change {
-        let version = self.records.get(&(draw.kind, draw.id)).map(|record| record.version);
-        let expect = if draw.right_version {
+    fn change(&self, random: &RandomChange) -> Change {
+        let version = self.records.get(&(random.kind, random.id)).map(|record| record.version);
+        let expect = if random.right_version {
             version
         } else {
             Some(version.map_or(1, |version| version - 1))
         };
         let expect = expect.map(Revision);
-        let kind = Kind(draw.kind);
-        let id = id(draw.id);
+        let kind = Kind(random.kind);
+        let id = id(random.id);
         match expect {
-            Some(expect) if draw.delete => Change::Delete { kind, id, expect },
-            Some(expect) if draw.content.is_multiple_of(4) => {
-                Change::Reseal { kind, id, expect, sealed: vec![draw.content] }
+            Some(expect) if random.delete => Change::Delete { kind, id, expect },
+            Some(expect) if random.content.is_multiple_of(4) => {
+                Change::Reseal { kind, id, expect, sealed: vec![random.content] }
             }
             _ => Change::Put {
                 kind,
                 id,
                 expect,
-                sealed: vec![draw.content],
-                index: draw.tags.iter().copied().map(tag).collect(),
-                group: draw.group.map(group),
+                sealed: vec![random.content],
+                index: random.tags.iter().copied().map(tag).collect(),
+                group: random.group.map(group),
             },
         }
     }
@@ -207,8 +207,8 @@ fn compare(
     commits: &[Vec<RandomChange>],
 ) -> Result<(), TestCaseError> {
     let mut model = Model::default();
-    for (position, draws) in commits.iter().enumerate() {
-        let changes: Vec<_> = draws.iter().map(|draw| model.change(draw)).collect();
+    for (position, random_changes) in commits.iter().enumerate() {
+        let changes: Vec<_> = random_changes.iter().map(|random| model.change(random)).collect();
         let handle = &mut handles[position % 2];
         refresh(&mut **handle);
         let outcome = handle.commit(Revision(model.revision), &changes);

@@ -10,18 +10,18 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::Write;
 
-use disk::{Disk, Survivors};
+use disk::{Disk, PersistedWrites};
 use keycore_link::CommitId;
 use recording::{ACKNOWLEDGEMENTS, DIRECTORY, Event};
 
 use super::shared::key;
 use super::*;
-use crate::simulation::{Cut, Simulation};
+use crate::simulation::{Partition, Simulation};
 use crate::{ReplicationState, SharedCopy};
 
 #[test]
 #[ignore = "needs strace"]
-fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
+fn a_power_cut_at_any_write_or_sync_leaves_the_copy_consistent() {
     let recorded = "sqlite::tests::power_cut::recorded";
     let events = recording::record(recorded);
     let (writes, syncs) = recording::count_writes_and_syncs(&events);
@@ -35,15 +35,17 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_whole() {
             continue;
         }
         disk.apply(event);
-        for survivors in
-            [Survivors::Nothing, Survivors::Everything, Survivors::Picked(index as u64)]
-        {
-            let image = disk.after_power_cut(survivors);
+        for persisted in [
+            PersistedWrites::None,
+            PersistedWrites::All,
+            PersistedWrites::RandomSubset(index as u64),
+        ] {
+            let image = disk.after_power_cut(persisted);
             if seen.insert((image.digest(), acknowledged)) {
                 let directory = recording::fast_directory();
                 image.write_to(directory.path());
                 println!(
-                    "power cut at {index}, {event}; on disk: {survivors:?}; \
+                    "power cut at {index}, {event}; on disk: {persisted:?}; \
                      acknowledged: {acknowledged}"
                 );
                 states.insert(check(&directory.path().join("store.db"), acknowledged));
@@ -132,14 +134,14 @@ fn recorded() {
         create_records(&mut store, n);
         acknowledge(&mut store);
     }
-    machine.cut(Cut::Everything);
-    cluster.keep_commits(1);
+    machine.partition(Partition::Full);
+    cluster.set_commit_retention(1);
     assert!(other.follow());
     let changes = [delete(1, 1), delete(2, 2), put(3, Some(Revision(3)), b"new", &[1])];
     let base = other_store.revision().unwrap();
     other_store.commit(base, &changes).unwrap();
     create_records(&mut other_store, 20);
-    machine.cut(Cut::Nothing);
+    machine.partition(Partition::None);
     assert!(machine.follow());
     acknowledge(&mut store);
 

@@ -137,7 +137,7 @@ fn leaving_a_running_cluster_erases_the_copy() {
 }
 
 #[test]
-fn a_machine_with_a_cluster_of_its_own_does_not_join() {
+fn a_machine_with_a_local_cluster_cannot_join() {
     let cluster = Cluster::unpublished();
     cluster.machines[0].publish(&cluster.sharing[0]).unwrap();
     cluster.files[1].open().commit(Revision(0), &[put(1, None, b"mine", &[])]).unwrap();
@@ -153,21 +153,21 @@ fn commits_are_applied_only_in_order_and_unmodified() {
     let commits = cluster.copy(0).commits(Revision(0)).unwrap();
     let [one, two, three] = &commits[..] else { panic!("{commits:?}") };
     let mut copy = cluster.copy(1);
-    let mut take = |commit: &Commit| copy.take(commit).unwrap();
-    assert_eq!(take(two), ApplyOutcome::TooOld, "the first one was dropped");
+    let mut apply = |commit: &Commit| copy.apply(commit).unwrap();
+    assert_eq!(apply(two), ApplyOutcome::TooOld, "the first one was dropped");
     let with_other_content =
         |commit: &Commit| Commit { content: two.content.clone(), ..commit.clone() };
-    assert_eq!(take(&with_other_content(one)), ApplyOutcome::Forged);
-    assert_eq!(take(&Commit { content: Content::Erasure, ..one.clone() }), ApplyOutcome::Forged);
-    assert_eq!(take(one), ApplyOutcome::Applied);
-    assert_eq!(take(one), ApplyOutcome::Known);
-    // The third commit at the position of the second.
+    assert_eq!(apply(&with_other_content(one)), ApplyOutcome::Forged);
+    assert_eq!(apply(&Commit { content: Content::Erasure, ..one.clone() }), ApplyOutcome::Forged);
+    assert_eq!(apply(one), ApplyOutcome::Applied);
+    assert_eq!(apply(one), ApplyOutcome::Known);
+    // The third commit, with the revision and id of the second.
     let early = Commit { before: one.head.id, head: two.head, ..three.clone() };
-    assert_eq!(take(&early), ApplyOutcome::Forged);
+    assert_eq!(apply(&early), ApplyOutcome::Forged);
     let another = Head { id: CommitId([1; 16]), ..one.head };
-    assert_eq!(take(&Commit { head: another, ..one.clone() }), ApplyOutcome::Parted);
-    assert_eq!(take(&Commit { before: another.id, ..two.clone() }), ApplyOutcome::Parted);
-    assert_eq!((take(two), take(three)), (ApplyOutcome::Applied, ApplyOutcome::Applied));
+    assert_eq!(apply(&Commit { head: another, ..one.clone() }), ApplyOutcome::Parted);
+    assert_eq!(apply(&Commit { before: another.id, ..two.clone() }), ApplyOutcome::Parted);
+    assert_eq!((apply(two), apply(three)), (ApplyOutcome::Applied, ApplyOutcome::Applied));
     assert_eq!(cluster.machines[1].records(), cluster.machines[0].records());
 }
 
@@ -182,7 +182,7 @@ fn commits_applied_while_sealed_are_verified_after_unsealing() {
             if forged && commit.head.revision == Revision(2) {
                 commit.content = Content::Changes(vec![delete(1, 1)]);
             }
-            assert_eq!(copy.take(&commit).unwrap(), ApplyOutcome::Applied);
+            assert_eq!(copy.apply(&commit).unwrap(), ApplyOutcome::Applied);
         }
         let refused = cluster.store(1).commit(Revision(3), &[put(9, None, b"", &[])]).unwrap_err();
         assert!(matches!(refused, CommitError::Store(StoreError::Sealed { .. })), "{refused}");
@@ -250,16 +250,16 @@ fn records_can_change_while_all_are_checked() {
     let changes = [delete(1, 1), put(2, Some(Revision(2)), b"new", &[1]), put(10, None, b"", &[2])];
     cluster.store(0).commit(Revision(9), &changes).unwrap();
     let next = cluster.copy(0).commits(Revision(9)).unwrap();
-    assert_eq!(copy.take(&next[0]).unwrap(), ApplyOutcome::Applied);
+    assert_eq!(copy.apply(&next[0]).unwrap(), ApplyOutcome::Applied);
     cluster.sharing[1].set_key(Some(key(7)));
     let checked = check_records(&mut copy.store.db, &snapshot.db, &cluster.sharing[1]);
-    assert!(matches!(checked.unwrap(), Verification::Good(_)));
+    assert!(matches!(checked.unwrap(), Verification::Authentic(_)));
     assert!(copy.check().unwrap());
     assert_eq!(cluster.store(1).commit(Revision(10), &[delete(2, 10)]).unwrap(), Revision(11));
 }
 
 #[test]
-fn after_an_erasure_another_cluster_has_another_key() {
+fn an_erasure_discards_the_commit_key() {
     let cluster = Cluster::new();
     cluster.create_records(1..=3);
     // Another replica of the second machine applies the erasure, and the commits before it.
@@ -284,8 +284,8 @@ fn after_an_erasure_another_cluster_has_another_key() {
     cluster.create_records(4..=5);
     for commit in cluster.copy(0).commits(erased).unwrap() {
         // Neither replica may reject the new cluster as forged because of the old key.
-        assert_eq!(replica_copy.take(&commit).unwrap(), ApplyOutcome::Applied);
-        assert_eq!(copy.take(&commit).unwrap(), ApplyOutcome::Known);
+        assert_eq!(replica_copy.apply(&commit).unwrap(), ApplyOutcome::Applied);
+        assert_eq!(copy.apply(&commit).unwrap(), ApplyOutcome::Known);
     }
     assert!(replica.key().is_none());
     replica.set_key(Some(key(8)));
@@ -305,7 +305,7 @@ fn different_history_of_the_same_length_is_detected() {
     let other = Cluster::new();
     other.create_records(4..=6);
     let last = other.copy(0).commits(Revision(2)).unwrap().remove(0);
-    assert_eq!(copy.lost_by(last.head).unwrap(), MissingCommits::Parted);
+    assert_eq!(copy.missing_commits(last.head).unwrap(), MissingCommits::Parted);
     copy.begin_replacement(1, CommitId([1; 16])).unwrap();
     copy.replace(&other.copy(0).records(None, 99).unwrap()).unwrap();
     copy.end_replacement(&last).unwrap();
@@ -322,20 +322,20 @@ fn different_history_of_the_same_length_is_detected() {
 }
 
 #[test]
-fn a_copy_knows_what_the_shared_store_has_lost() {
+fn commits_missing_from_the_shared_store_are_found() {
     let cluster = Cluster::new();
     cluster.create_records(1..=4);
     let mut copy = cluster.copy(0);
     let commits = copy.commits(Revision(0)).unwrap();
     assert_eq!(
-        copy.lost_by(commits[1].head).unwrap(),
+        copy.missing_commits(commits[1].head).unwrap(),
         MissingCommits::These(commits[2..].to_vec())
     );
-    assert_eq!(copy.lost_by(commits[3].head).unwrap(), MissingCommits::These(vec![]));
+    assert_eq!(copy.missing_commits(commits[3].head).unwrap(), MissingCommits::These(vec![]));
     let ahead = Head { revision: Revision(9), id: CommitId([1; 16]) };
-    assert_eq!(copy.lost_by(ahead).unwrap(), MissingCommits::These(vec![]));
+    assert_eq!(copy.missing_commits(ahead).unwrap(), MissingCommits::These(vec![]));
     let diverged = Head { revision: Revision(2), ..ahead };
-    assert_eq!(copy.lost_by(diverged).unwrap(), MissingCommits::Parted);
+    assert_eq!(copy.missing_commits(diverged).unwrap(), MissingCommits::Parted);
 }
 
 #[test]
@@ -343,18 +343,19 @@ fn old_commits_are_pruned_by_count_and_size() {
     let cluster = Cluster::new();
     let copy = cluster.copy(0);
     let db = copy.store.db.unchecked_transaction().unwrap();
-    let keep = |revision, length| {
+    let retain_commit = |revision, length| {
         let head = Head { revision: Revision(revision), id: CommitId([1; 16]) };
-        tables::keep(&db, head, &vec![0; length], &Proof::None).unwrap();
+        tables::retain_commit(&db, head, &vec![0; length], &Proof::None).unwrap();
     };
-    let kept = || {
-        let kept = "SELECT count(*), min(revision) FROM commits";
-        db.query_row(kept, [], |row| Ok((row.get::<_, u64>(0)?, row.get::<_, u64>(1)?))).unwrap()
+    let retained = || {
+        let retained = "SELECT count(*), min(revision) FROM commits";
+        db.query_row(retained, [], |row| Ok((row.get::<_, u64>(0)?, row.get::<_, u64>(1)?)))
+            .unwrap()
     };
-    (1..=5000).for_each(|revision| keep(revision, 10));
-    assert_eq!(kept(), (4096, 905));
-    (5001..=5010).for_each(|revision| keep(revision, 10 << 20));
-    assert_eq!(kept(), (7, 5004), "64 MiB plus the oldest commit");
+    (1..=5000).for_each(|revision| retain_commit(revision, 10));
+    assert_eq!(retained(), (4096, 905));
+    (5001..=5010).for_each(|revision| retain_commit(revision, 10 << 20));
+    assert_eq!(retained(), (7, 5004), "64 MiB plus the oldest commit");
 }
 
 #[test]

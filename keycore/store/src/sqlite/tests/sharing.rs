@@ -53,7 +53,7 @@ fn processes_that_commit_at_once_lose_nothing() {
             Command::new(std::env::current_exe().unwrap())
                 .args([
                     "--exact",
-                    "sqlite::tests::sharing::child_of_the_test_above",
+                    "sqlite::tests::sharing::committing_child_process",
                     "--ignored",
                     "--quiet",
                 ])
@@ -70,7 +70,7 @@ fn processes_that_commit_at_once_lose_nothing() {
 
 #[test]
 #[ignore = "helper"]
-fn child_of_the_test_above() {
+fn committing_child_process() {
     let path = std::env::var_os("KEYCORE_STORE_TEST").expect("another test starts this one");
     add(&mut SqliteStore::open(Path::new(&path)).unwrap(), 20);
 }

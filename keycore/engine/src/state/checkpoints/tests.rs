@@ -69,7 +69,7 @@ fn all_anchors_of_64_machines_with_64_engines_are_listed() {
     request(&mut client, &ActivateCluster { admin: admin.clone(), password: password() }).unwrap();
     request(&mut client, &Login { user: admin, password: password() }).unwrap();
 
-    // The longest anchors that there can be.
+    // Anchors of the maximum encoded length.
     let anchor = |replica| AuditAnchor {
         replica,
         boot: u32::MAX,
@@ -80,9 +80,9 @@ fn all_anchors_of_64_machines_with_64_engines_are_listed() {
     };
     let put = |replicas: core::ops::Range<u16>| {
         engine
-            .transact(|records| {
+            .transact(|txn| {
                 replicas.clone().try_for_each(|replica| {
-                    records.put(anchor_id(replica), None, &anchor(replica), Vec::new(), None)
+                    txn.put(anchor_id(replica), None, &anchor(replica), Vec::new(), None)
                 })
             })
             .unwrap();

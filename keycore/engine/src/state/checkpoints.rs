@@ -49,7 +49,7 @@ const MAX_ANCHORS: usize = 1024;
 
 /// The state of audit checkpoints and anchors.
 #[derive(Default)]
-pub(crate) struct Notary {
+pub(crate) struct CheckpointState {
     key: OnceLock<Ed25519KeyPair>,
     /// Whether the log was compared with its anchor since the engine started.
     compared: AtomicBool,
@@ -61,9 +61,9 @@ pub(crate) struct Notary {
     pending: Mutex<Option<AuditAnchor>>,
 }
 
-/// No checkpoint could be made. Nothing is lost: the next call tries again.
+/// A checkpoint failed. Nothing is lost: the next call retries.
 #[derive(Debug, thiserror::Error)]
-pub enum NotaryError {
+pub enum CheckpointError {
     /// The log can't be written or read.
     #[error(transparent)]
     Log(#[from] AuditError),
@@ -75,7 +75,7 @@ pub enum NotaryError {
     RolledBack(#[from] RolledBack),
 }
 
-impl From<Denial> for NotaryError {
+impl From<Denial> for CheckpointError {
     fn from(denial: Denial) -> Self {
         Self::Store(if denial.reason.is_empty() {
             denial.refusal.detail
@@ -87,16 +87,20 @@ impl From<Denial> for NotaryError {
 
 impl Engine {
     /// Records that this replica starts or stops.
-    pub fn record_life_event(&self, event: LifeEvent, now: Now) -> Result<(), AuditError> {
+    pub fn record_lifecycle_event(
+        &self,
+        event: LifecycleEvent,
+        now: Now,
+    ) -> Result<(), AuditError> {
         let detail =
             format!("hsm-engine {}, process {}", env!("CARGO_PKG_VERSION"), self.options.pid);
         self.audit.append_engine_entry(&engine_entry(event.name(), &detail, now))
     }
 
-    /// The former name of [`Self::record_life_event`].
-    #[deprecated(note = "renamed to `record_life_event`")]
-    pub fn note_life(&self, event: LifeEvent, now: Now) -> Result<(), AuditError> {
-        self.record_life_event(event, now)
+    /// The former name of [`Self::record_lifecycle_event`].
+    #[deprecated(note = "renamed to `record_lifecycle_event`")]
+    pub fn note_life(&self, event: LifecycleEvent, now: Now) -> Result<(), AuditError> {
+        self.record_lifecycle_event(event, now)
     }
 
     /// Signs a checkpoint of the audit log if there are new records, and keeps it in the store as
@@ -107,12 +111,12 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// [`NotaryError`]. After [`NotaryError::RolledBack`] the engine refuses every request that has
-    /// to be recorded.
-    pub fn checkpoint_audit(&self, now: Now) -> Result<(), NotaryError> {
-        let Ok(sealing) = self.sealing() else { return Ok(()) };
-        let cluster = sealing.cluster();
-        let mut pending = locked(&self.notary.pending);
+    /// [`CheckpointError`]. After [`CheckpointError::RolledBack`] the engine refuses every request
+    /// that has to be recorded.
+    pub fn checkpoint_audit(&self, now: Now) -> Result<(), CheckpointError> {
+        let Ok(sealing_keys) = self.sealing_keys() else { return Ok(()) };
+        let cluster = sealing_keys.cluster();
+        let mut pending = locked(&self.checkpoints.pending);
         self.verify_audit_anchor(now)?;
         if self.audit.unsigned_records() > 0 {
             let key = self.audit_key()?;
@@ -125,23 +129,23 @@ impl Engine {
         if let Some(anchor) = &*pending {
             let id = anchor_id(self.options.replica);
             let anchored = anchor.sequence;
-            let is_anchored = self.transact(|records| {
-                let before = records.load::<AuditAnchor>(id)?;
+            let is_anchored = self.transact(|txn| {
+                let before = txn.load::<AuditAnchor>(id)?;
                 // The copy has caught up since the check above. The next call checks this anchor.
                 if before.as_ref().is_some_and(|before| !self.is_verified(&before.content)) {
                     return Ok(false);
                 }
                 let before = before.map(|record| record.version);
                 // The restore marker applies only to the anchor that is being replaced.
-                if let Some(restored) = records.load::<RestoredAnchor>(id)? {
-                    records.delete::<RestoredAnchor>(id, restored.version);
+                if let Some(restored) = txn.load::<RestoredAnchor>(id)? {
+                    txn.delete::<RestoredAnchor>(id, restored.version);
                 }
-                records.put(id, before, anchor, Vec::new(), None).map(|()| true)
+                txn.put(id, before, anchor, Vec::new(), None).map(|()| true)
             })?;
             if !is_anchored {
                 return self.verify_audit_anchor(now);
             }
-            *locked(&self.notary.verified) = Some(anchor.head);
+            *locked(&self.checkpoints.verified) = Some(anchor.head);
             *pending = None;
             let mut retention = self.options.audit_retention;
             // A clock that jumped ahead must not make records look old.
@@ -157,18 +161,17 @@ impl Engine {
     /// # Errors
     ///
     /// As [`Engine::checkpoint_audit`].
-    pub fn verify_audit_anchor(&self, now: Now) -> Result<(), NotaryError> {
-        if self.sealing().is_ok() && self.audit_rollback().is_none() {
+    pub fn verify_audit_anchor(&self, now: Now) -> Result<(), CheckpointError> {
+        if self.sealing_keys().is_ok() && self.audit_rollback().is_none() {
             let id = anchor_id(self.options.replica);
-            let (anchor, restored) =
-                self.transact(|records| Ok((records.load(id)?, records.load(id)?)))?;
+            let (anchor, restored) = self.transact(|txn| Ok((txn.load(id)?, txn.load(id)?)))?;
             self.check_anchor(anchor, restored, now)?;
         }
         self.audit_rollback().map_or(Ok(()), |rollback| Err(rollback.clone().into()))
     }
 
     fn is_verified(&self, anchor: &AuditAnchor) -> bool {
-        *locked(&self.notary.verified) == Some(anchor.head)
+        *locked(&self.checkpoints.verified) == Some(anchor.head)
     }
 
     /// Compares the log with its anchor, before the engine serves requests with these keys. A log
@@ -182,7 +185,7 @@ impl Engine {
         keys: &SealingKeys,
         now: Now,
     ) -> Result<(), FollowError> {
-        if self.notary.compared.load(Ordering::Acquire) {
+        if self.checkpoints.compared.load(Ordering::Acquire) {
             return Ok(());
         }
         let id = anchor_id(self.options.replica);
@@ -190,7 +193,7 @@ impl Engine {
             Ok((load::<AuditAnchor>(store, keys, id)?, load::<RestoredAnchor>(store, keys, id)?))
         })?;
         self.check_anchor(anchor, restored, now)?;
-        self.notary.compared.store(self.audit_rollback().is_none(), Ordering::Release);
+        self.checkpoints.compared.store(self.audit_rollback().is_none(), Ordering::Release);
         Ok(())
     }
 
@@ -213,7 +216,7 @@ impl Engine {
                 && !self.options.accepted_audit_losses.contains(&(replica, anchor.sequence))
             {
                 self.audit.close(rollback.to_string());
-                let _ = self.notary.rollback.set(rollback);
+                let _ = self.checkpoints.rollback.set(rollback);
                 return Ok(());
             }
             let head = keycore_audit::Head(anchor.head);
@@ -230,13 +233,13 @@ impl Engine {
             );
             self.audit.append_engine_entry(&engine_entry(operation, &detail, now))?;
         }
-        *locked(&self.notary.verified) = Some(anchor.head);
+        *locked(&self.checkpoints.verified) = Some(anchor.head);
         Ok(())
     }
 
     /// How the log differs from its anchor, if it does and the operator has not accepted that.
     pub(crate) fn audit_rollback(&self) -> Option<&RolledBack> {
-        self.notary.rollback.get()
+        self.checkpoints.rollback.get()
     }
 
     /// Describes how the log differs from its anchor; `None` if it matches.
@@ -244,7 +247,7 @@ impl Engine {
         Ok(match self.audit.head_at(anchor.sequence)? {
             HeadLookup::Was(head) if head.0 == anchor.head => None,
             HeadLookup::Was(_) => Some("has another record there".to_owned()),
-            HeadLookup::Future => Some(format!("ends at record {}", self.audit.records())),
+            HeadLookup::Future => Some(format!("ends at record {}", self.audit.last_sequence())),
             // The anchored record is older than the records that are kept. Those begin with a
             // checkpoint, which the verifier checks.
             HeadLookup::Unknown => None,
@@ -252,22 +255,22 @@ impl Engine {
     }
 
     fn audit_key(&self) -> Result<&Ed25519KeyPair, Denial> {
-        if let Some(key) = self.notary.key.get() {
+        if let Some(key) = self.checkpoints.key.get() {
             return Ok(key);
         }
-        let seed = self.transact(|records| {
-            if let Some(stored) = records.load::<AuditKey>(SINGLETON_ID)? {
+        let seed = self.transact(|txn| {
+            if let Some(stored) = txn.load::<AuditKey>(SINGLETON_ID)? {
                 return Ok(stored.content.seed);
             }
             let mut seed = Zeroizing::new([0; 32]);
             rand::fill(&mut *seed)?;
             let key = AuditKey { seed: Secret::new(seed.to_vec()) };
-            records.put(SINGLETON_ID, None, &key, Vec::new(), None)?;
+            txn.put(SINGLETON_ID, None, &key, Vec::new(), None)?;
             Ok(key.seed)
         })?;
         let pair = Ed25519KeyPair::from_seed_unchecked(seed.expose())
             .map_err(|_| Denial::internal("the audit key can't be used"))?;
-        Ok(self.notary.key.get_or_init(|| pair))
+        Ok(self.checkpoints.key.get_or_init(|| pair))
     }
 }
 
@@ -297,11 +300,11 @@ pub(crate) fn anchor_page(
 }
 
 fn anchors_after(engine: &Engine, after: Option<u16>, limit: usize) -> Result<AnchorPage, Denial> {
-    let cluster = engine.sealing()?.cluster();
+    let cluster = engine.sealing_keys()?.cluster();
     let mut public_key = [0; 32];
     public_key.copy_from_slice(engine.audit_key()?.public_key().as_ref());
-    let mut found = engine
-        .transact(|records| records.scan::<AuditAnchor>(None, after.map(anchor_id), limit + 1))?;
+    let mut found =
+        engine.transact(|txn| txn.scan::<AuditAnchor>(None, after.map(anchor_id), limit + 1))?;
     let more = found.len() > limit;
     found.truncate(limit);
     let anchors = found.into_iter().map(|record| record.content).collect();
@@ -310,14 +313,14 @@ fn anchors_after(engine: &Engine, after: Option<u16>, limit: usize) -> Result<An
 
 /// The start or the stop of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LifeEvent {
+pub enum LifecycleEvent {
     /// The replica started serving.
     Started,
     /// The replica is shutting down cleanly.
     Stopped,
 }
 
-impl LifeEvent {
+impl LifecycleEvent {
     fn name(self) -> &'static str {
         match self {
             Self::Started => "EngineStart",
@@ -335,13 +338,13 @@ fn micros(now: Now) -> u64 {
 }
 
 /// Deletes the anchor of a replica that was permanently removed.
-pub(crate) fn forget_anchor(records: &mut Transaction<'_>, replica: u16) -> Result<(), Denial> {
+pub(crate) fn delete_anchor(txn: &mut Transaction<'_>, replica: u16) -> Result<(), Denial> {
     let id = anchor_id(replica);
-    if let Some(anchor) = records.load::<AuditAnchor>(id)? {
-        records.delete::<AuditAnchor>(id, anchor.version);
+    if let Some(anchor) = txn.load::<AuditAnchor>(id)? {
+        txn.delete::<AuditAnchor>(id, anchor.version);
     }
-    if let Some(restored) = records.load::<RestoredAnchor>(id)? {
-        records.delete::<RestoredAnchor>(id, restored.version);
+    if let Some(restored) = txn.load::<RestoredAnchor>(id)? {
+        txn.delete::<RestoredAnchor>(id, restored.version);
     }
     Ok(())
 }
