@@ -6,7 +6,7 @@ use x509_parser::certificate::X509Certificate;
 use crate::key::{RemoteKey, SubjectKey};
 use crate::verify::verify;
 use crate::x509::{parse, require_ca};
-use crate::{Error, in_order, to_pem};
+use crate::{Error, sort_chain, to_pem};
 
 /// A certificate with the intermediate certificates that a server sends with it. The root is not
 /// among them.
@@ -46,7 +46,7 @@ impl Certificate {
     /// Returns the chain sorted for `key`: its certificate first, each followed by its issuer.
     pub(crate) fn sorted_for(&self, key: &RemoteKey<'_>) -> Result<Self, Error> {
         let all: Vec<_> = self.chain().collect();
-        let mut chain = in_order(&all, &key.subject().spki())?.into_iter();
+        let mut chain = sort_chain(&all, &key.subject().spki())?.into_iter();
         let der = chain.next().unwrap_or_else(|| self.der.clone());
         Ok(Self { der, issuers: chain.collect() })
     }

@@ -15,7 +15,7 @@ use crate::x509::{key_identifier, parse};
 /// # Errors
 ///
 /// [`Error::Unreadable`] if one is not a certificate.
-pub fn in_order<T: AsRef<[u8]>>(certificates: &[T], spki: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+pub fn sort_chain<T: AsRef<[u8]>>(certificates: &[T], spki: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
     let mut remaining = Vec::new();
     for der in certificates {
         if !remaining.iter().any(|(known, _)| *known == der.as_ref()) {
@@ -44,6 +44,16 @@ pub fn in_order<T: AsRef<[u8]>>(certificates: &[T], spki: &[u8]) -> Result<Vec<V
         index += 1;
     }
     Ok(chain.into_iter().map(|(der, _)| der.to_vec()).collect())
+}
+
+/// The former name of [`sort_chain`].
+///
+/// # Errors
+///
+/// The same as for that function.
+#[deprecated(note = "renamed to `sort_chain`")]
+pub fn in_order<T: AsRef<[u8]>>(certificates: &[T], spki: &[u8]) -> Result<Vec<Vec<u8>>, Error> {
+    sort_chain(certificates, spki)
 }
 
 /// Whether `ca` may have signed the certificate, judging by the key identifiers.

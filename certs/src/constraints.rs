@@ -12,7 +12,7 @@ use crate::x509::ip_address;
 /// Maximum number of constraints listed in an error message.
 const MAX_LISTED: usize = 5;
 
-/// Checks all names in `certificate` against the constraints of one CA above it.
+/// Checks all names in `certificate` against the constraints of one CA in its chain.
 ///
 /// # Errors
 ///
@@ -119,11 +119,11 @@ fn in_network(address: &[u8], base: &[u8]) -> bool {
 }
 
 fn in_directory_subtree(name: &X509Name<'_>, base: &X509Name<'_>) -> bool {
-    let same = |one: &RelativeDistinguishedName<'_>, other: &RelativeDistinguishedName<'_>| {
-        one.iter().count() == other.iter().count()
-            && one.iter().zip(other.iter()).all(|(one, other)| {
-                one.attr_type() == other.attr_type()
-                    && one.as_slice().eq_ignore_ascii_case(other.as_slice())
+    let same = |left: &RelativeDistinguishedName<'_>, right: &RelativeDistinguishedName<'_>| {
+        left.iter().count() == right.iter().count()
+            && left.iter().zip(right.iter()).all(|(left, right)| {
+                left.attr_type() == right.attr_type()
+                    && left.as_slice().eq_ignore_ascii_case(right.as_slice())
             })
     };
     let mut parts = name.iter_rdn();
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn dns_subtrees_match_whole_labels() {
-        for (name, base, inside) in [
+        for (name, base, is_contained) in [
             ("example.net", "example.net", true),
             ("WWW.Example.net", "example.net", true),
             ("*.example.net", "example.net", true),
@@ -167,7 +167,7 @@ mod tests {
             ("www.example.net", ".example.net", true),
             ("anything", "", true),
         ] {
-            assert_eq!(in_dns_subtree(name, base), inside, "{name} in {base}");
+            assert_eq!(in_dns_subtree(name, base), is_contained, "{name} in {base}");
         }
         let dns = GeneralName::DNSName;
         assert!(overlaps(&dns("*.example.net"), &dns("www.example.net")), "a wildcard covers it");

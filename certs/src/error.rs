@@ -58,7 +58,7 @@ pub enum Error {
     /// The DER in the PEM block can't be read.
     #[error("the {what} can't be read: {reason}")]
     Unreadable {
-        /// Certificate or request.
+        /// The kind of object: a certificate or a certificate request.
         what: &'static str,
         /// The parser's error.
         reason: String,
@@ -140,7 +140,7 @@ pub enum Error {
          Ed25519, or RSA of 2048 bits or more with PKCS#1 v1.5, and SHA-256 or longer"
     )]
     UnsupportedAlgorithm {
-        /// The key or the signature.
+        /// The item with that algorithm: a key or a signature.
         what: &'static str,
     },
     /// The new certificate does not verify with the issuer's public key: there is a bug in the

@@ -50,7 +50,9 @@ mod verify;
 mod x509;
 
 pub use certificate::Certificate;
+#[expect(deprecated, reason = "keeps the released path")]
 pub use chain::in_order;
+pub use chain::sort_chain;
 pub use challenge::tls_alpn_challenge;
 pub use client::ClientKey;
 pub use error::Error;

@@ -186,7 +186,7 @@ impl ServerNames {
 }
 
 /// An attribute of a subject, such as a common name: 1 to 64 characters (X.520's upper bound), none
-/// of them a control character, no space at the ends.
+/// of them a control character, no leading or trailing space.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubjectText(String);
 

@@ -33,18 +33,19 @@ pub trait ObjectStore {
     /// Deletes an object.
     fn delete(&self, request: DeleteObject) -> Result<(), Error>;
 
-    /// Calls `take` with each page of a listing, so that a long list need not be held in memory.
+    /// Calls `on_page` with each page of a listing, so that a long list need not be held in memory.
     fn each_page(
         &self,
-        which: &ObjectsWanted,
-        take: &mut dyn FnMut(ObjectPage),
+        selector: &ObjectsWanted,
+        on_page: &mut dyn FnMut(ObjectPage),
     ) -> Result<(), Error> {
         let mut after = None;
         loop {
-            let page = self.list(&ListObjects { which: which.clone(), after, limit: MAX_PAGE })?;
+            let page =
+                self.list(&ListObjects { which: selector.clone(), after, limit: MAX_PAGE })?;
             after = page.objects.last().map(|last| last.id);
             let is_last = !page.more;
-            take(page);
+            on_page(page);
             if is_last {
                 return Ok(());
             }
@@ -54,8 +55,8 @@ pub trait ObjectStore {
     /// Returns all objects with this label. The first is the one that [`with_label`] finds.
     fn all_labelled(&self, label: &GivenLabel) -> Result<Vec<ObjectInfo>, Error> {
         let mut objects = Vec::new();
-        let which = ObjectsWanted::WithLabel(label.clone());
-        self.each_page(&which, &mut |page| objects.extend(page.objects))?;
+        let selector = ObjectsWanted::WithLabel(label.clone());
+        self.each_page(&selector, &mut |page| objects.extend(page.objects))?;
         Ok(objects)
     }
 

@@ -11,7 +11,7 @@ use time::{Duration, OffsetDateTime, macros::datetime};
 
 use crate::names::{AlternativeName, InvalidCertificateName, ServerNames, SubjectText};
 
-/// Whole days that a certificate is valid: 1 to 36,500.
+/// The lifetime of a certificate in days: 1 to 36,500.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Days(u32);
 
@@ -53,8 +53,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// From an hour before `now`, because the clocks of some clients are slow, until `days` after
-    /// `now`.
+    /// Returns the period that ends `days` after `now`. It is backdated by an hour to allow for
+    /// clock skew.
     pub fn starting(now: OffsetDateTime, days: Days) -> Self {
         // The latest time that a certificate can contain (RFC 5280, section 4.1.2.5).
         let max_time = datetime!(9999-12-31 23:59:59 UTC);
@@ -243,8 +243,9 @@ mod tests {
         let validity = Validity::starting(now, Days::new(90).unwrap());
         assert_eq!(validity.not_before(), datetime!(2026-11-22 9:30:15 UTC));
         assert_eq!(validity.not_after(), datetime!(2027-02-20 10:30:15 UTC));
-        let late = Validity::starting(datetime!(9950-01-01 0:00 UTC), Days::new(36_500).unwrap());
-        assert_eq!(late.not_after(), datetime!(9999-12-31 23:59:59 UTC));
+        let far_future =
+            Validity::starting(datetime!(9950-01-01 0:00 UTC), Days::new(36_500).unwrap());
+        assert_eq!(far_future.not_after(), datetime!(9999-12-31 23:59:59 UTC));
     }
 
     #[test]

@@ -118,7 +118,7 @@ impl CertificateRequest {
                     for name in &alt_names.general_names {
                         match alternative_name(name) {
                             Ok(name) => names.push(name),
-                            Err(what) => other_name = other_name.or(Some(what)),
+                            Err(description) => other_name = other_name.or(Some(description)),
                         }
                     }
                 }
@@ -187,11 +187,21 @@ impl CertificateRequest {
     /// # Errors
     ///
     /// [`Error::RequestedName`] if there is another one, such as an e-mail address.
-    pub fn only_names(&self) -> Result<&[AlternativeName], Error> {
+    pub fn names_strict(&self) -> Result<&[AlternativeName], Error> {
         match &self.other_name {
             Some(what) => Err(Error::RequestedName { what: what.clone() }),
             None => Ok(&self.names),
         }
+    }
+
+    /// The former name of [`Self::names_strict`].
+    ///
+    /// # Errors
+    ///
+    /// The same as for that method.
+    #[deprecated(note = "renamed to `names_strict`")]
+    pub fn only_names(&self) -> Result<&[AlternativeName], Error> {
+        self.names_strict()
     }
 }
 

@@ -33,8 +33,8 @@ pub struct StoredSite {
 /// The renewal state of a site whose certificates the proxies order by ACME.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Renewal {
-    /// When a proxy should next process the site, in Unix time. This is also a lease: the proxy
-    /// that works on the site keeps extending it, so that another one takes over if it dies.
+    /// The time when a proxy should next process the site, in Unix time. This is also a lease: the
+    /// proxy that works on the site keeps extending it, so that another one takes over if it dies.
     pub due: u64,
     /// Whether to order a certificate even though the current one is not due.
     pub is_forced: bool,
@@ -82,12 +82,18 @@ impl StoredSite {
     }
 
     /// Extracts the site name from an object's label.
-    pub fn name_in(label: &GivenLabel) -> Option<&str> {
+    pub fn name_from_label(label: &GivenLabel) -> Option<&str> {
         label.as_str().strip_prefix(PREFIX)
     }
 
+    /// The former name of [`Self::name_from_label`].
+    #[deprecated(note = "renamed to `name_from_label`")]
+    pub fn name_in(label: &GivenLabel) -> Option<&str> {
+        Self::name_from_label(label)
+    }
+
     /// The object to write after a site was deleted.
-    pub fn removal() -> ObjectContent {
+    pub fn removal_marker() -> ObjectContent {
         ObjectContent {
             class: ObjectClass::Data,
             id: GivenId::default(),
@@ -97,9 +103,15 @@ impl StoredSite {
         }
     }
 
+    /// The former name of [`Self::removal_marker`].
+    #[deprecated(note = "renamed to `removal_marker`")]
+    pub fn removal() -> ObjectContent {
+        Self::removal_marker()
+    }
+
     /// Parses an object; `None` if it is not a valid site.
     pub fn from_content(content: &ObjectContent) -> Option<Self> {
-        let name = Self::name_in(&content.label)?.parse().ok()?;
+        let name = Self::name_from_label(&content.label)?.parse().ok()?;
         let mut chain = Vec::new();
         let mut rest = &content.value[..];
         while !rest.is_empty() {
@@ -215,7 +227,7 @@ mod tests {
         assert_eq!(
             (
                 StoredSite::from_content(&truncated),
-                StoredSite::from_content(&StoredSite::removal())
+                StoredSite::from_content(&StoredSite::removal_marker())
             ),
             (None, None)
         );

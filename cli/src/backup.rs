@@ -80,7 +80,7 @@ impl BackupCommand {
                     created.name,
                     describe(&created.content)
                 );
-                Ok(Output::new(text, view(&created)))
+                Ok(Output::new(text, to_json(&created)))
             }),
             Self::List => list(connection),
             Self::Verify { file, identity } => verify(connection, file, &identity.read()?),
@@ -167,7 +167,7 @@ fn restore(
             describe(&content),
             timestamp(content.made_at)
         );
-        return Ok(with_peer_logins(Output::new(text, content_view(&content)), client));
+        return Ok(with_peer_logins(Output::new(text, content_to_json(&content)), client));
     };
     send_chunks(&mut client, file)?;
     let created = client.call(&BackupEndBy { method }).map_err(|error| {
@@ -200,13 +200,13 @@ fn with_peer_logins(output: Output, client: Client) -> Output {
         }
     };
     let mut lines = String::new();
-    let mut views = Vec::new();
+    let mut json_values = Vec::new();
     for user in &users {
         let Some(uid) = user.peer_uid else { continue };
         lines.push_str(&format!("  uid {uid} as {} ({})\n", user.name, user.role));
-        views.push(json!({ "user": user.name, "role": user.role.to_string(), "uid": uid }));
+        json_values.push(json!({ "user": user.name, "role": user.role.to_string(), "uid": uid }));
     }
-    let output = output.with("peer_logins", views.into());
+    let output = output.with("peer_logins", json_values.into());
     if lines.is_empty() {
         return output;
     }
@@ -244,7 +244,7 @@ fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<O
     };
     let text =
         format!("{} is intact, every record decrypts: {}", file.display(), describe(&content));
-    Ok(Output::new(text, content_view(&content)))
+    Ok(Output::new(text, content_to_json(&content)))
 }
 
 /// Uploads a backup, and returns the engine's summary of it.
@@ -298,7 +298,7 @@ fn list(connection: &Connection) -> Result<Output, CliError> {
             after =
                 last.into_iter().chain(page.damaged.last().map(|(name, _)| name)).max().cloned();
             rows.extend(page.backups.iter().map(row));
-            backups.extend(page.backups.iter().map(view));
+            backups.extend(page.backups.iter().map(to_json));
             damaged.extend(page.damaged);
             if !page.more || after.is_none() {
                 break;
@@ -342,16 +342,16 @@ fn describe(content: &BackupContent) -> String {
     )
 }
 
-fn view(backup: &BackupInfo) -> Value {
-    let mut view = content_view(&backup.content);
-    view["name"] = backup.name.as_str().into();
-    view["bytes"] = backup.size.into();
-    view["recipients"] = backup.recipients.clone().into();
-    view["payload_sha256"] = backup.payload_sha256.as_str().into();
-    view
+fn to_json(backup: &BackupInfo) -> Value {
+    let mut json_value = content_to_json(&backup.content);
+    json_value["name"] = backup.name.as_str().into();
+    json_value["bytes"] = backup.size.into();
+    json_value["recipients"] = backup.recipients.clone().into();
+    json_value["payload_sha256"] = backup.payload_sha256.as_str().into();
+    json_value
 }
 
-fn content_view(content: &BackupContent) -> Value {
+fn content_to_json(content: &BackupContent) -> Value {
     json!({
         "cluster": content.cluster.to_string(),
         "revision": content.revision,

@@ -24,7 +24,7 @@ mod trust_anchor;
 
 pub(crate) use arguments::CertCommand;
 use arguments::{SubjectArguments, alternative_names, server_names};
-pub(crate) use check::require_confined;
+pub(crate) use check::require_never_exported;
 
 /// The maximum length of a certificate chain or request, in bytes.
 const MAX_FILE_LEN: usize = 256 * 1024;
@@ -149,8 +149,10 @@ fn server_profile(
     let mut subject = subject.to_subject();
     if let Some((path, request)) = request {
         if names.is_empty() {
-            names =
-                request.only_names().map_err(request_error(path, OVERRIDE_NAMES_ADVICE))?.to_vec();
+            names = request
+                .names_strict()
+                .map_err(request_error(path, OVERRIDE_NAMES_ADVICE))?
+                .to_vec();
         }
         if subject.common_name.is_none() {
             let requested =
@@ -159,9 +161,9 @@ fn server_profile(
             // that name.
             let is_replaced =
                 |name: &AlternativeName| !names.contains(name) && request.names().contains(name);
-            let is_kept =
+            let should_keep =
                 |name: &&SubjectText| !name.as_str().parse().is_ok_and(|name| is_replaced(&name));
-            subject.common_name = requested.filter(is_kept).cloned();
+            subject.common_name = requested.filter(should_keep).cloned();
         }
         if subject.organization.is_none() {
             let requested = request

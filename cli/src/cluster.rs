@@ -96,7 +96,7 @@ impl ClusterCommand {
                      re-encrypted in the background; hsm cluster info shows the progress. Earlier \
                      sessions end when it completes."
                 );
-                Ok(Output::new(text, view(&status)))
+                Ok(Output::new(text, to_json(&status)))
             }
             Self::Activate { admin, password } => {
                 let mut client = connection.connect()?;
@@ -105,9 +105,9 @@ impl ClusterCommand {
                 Ok(Output::new(
                     format!(
                         "{} is active, {admin} is its first admin; next: hsm login --user {admin}",
-                        name_of(&status)
+                        display_name(&status)
                     ),
-                    view(&status),
+                    to_json(&status),
                 ))
             }
             Self::Csr(csr) => csr.run(connection),
@@ -156,8 +156,8 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
         .zip(&problems)
         .map(|((endpoint, reply), problems)| {
             let mut engine = match reply {
-                Ok(status) => view(status),
-                Err(error) => json!({ "error": reason(error) }),
+                Ok(status) => to_json(status),
+                Err(error) => json!({ "error": error_reason(error) }),
             };
             if reply.is_ok() {
                 engine["troubles"] = health::json(problems);
@@ -182,7 +182,9 @@ fn info(connection: &Connection) -> Result<Output, CliError> {
                     text.push_str(&format!("\n{endpoint}: {line}"));
                 }
             }
-            Err(error) => text.push_str(&format!("\nunreachable: {endpoint}: {}", reason(error))),
+            Err(error) => {
+                text.push_str(&format!("\nunreachable: {endpoint}: {}", error_reason(error)));
+            }
         }
     }
     for (endpoint, problems) in endpoints.iter().zip(&problems) {
@@ -248,7 +250,7 @@ fn row(endpoint: &Endpoint, reply: &Result<ClusterStatus, Error>) -> [String; 11
 }
 
 /// Returns an engine's error without its address, which is already shown.
-fn reason(error: &Error) -> String {
+fn error_reason(error: &Error) -> String {
     match error {
         Error::NoEngine { engines } => match &engines[..] {
             [failure] => failure.reason.clone(),
@@ -258,11 +260,11 @@ fn reason(error: &Error) -> String {
     }
 }
 
-fn name_of(status: &ClusterStatus) -> String {
+fn display_name(status: &ClusterStatus) -> String {
     status.cluster.map_or_else(|| "the cluster".to_owned(), |cluster| format!("cluster {cluster}"))
 }
 
-fn view(status: &ClusterStatus) -> Value {
+fn to_json(status: &ClusterStatus) -> Value {
     json!({
         "cluster": status.cluster.map(|cluster| cluster.to_string()),
         "state": status.state.name(),
@@ -277,8 +279,8 @@ fn view(status: &ClusterStatus) -> Value {
         "users": status.users,
         "keys": status.keys,
         "failed_self_test": status.failed_self_test,
-        "restored": backups::restored(status),
-        "backups": backups::backups(status),
+        "restored": backups::restore_json(status),
+        "backups": backups::json(status),
         "unseal": unseal::json(status),
         "certificate": certificate::json(status),
     })

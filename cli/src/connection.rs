@@ -285,9 +285,10 @@ impl Connection {
         let mut session = if may_resume { self.session(&client)? } else { None };
         if session.is_none() && self.proposes.get() {
             return Err(CliError::NotLoggedIn {
-                what: "a proposal ends with its session, and the session of a single command ends \
+                problem:
+                    "a proposal ends with its session, and the session of a single command ends \
                        immediately"
-                    .to_owned(),
+                        .to_owned(),
                 advice: "log in first: hsm login --user NAME".to_owned(),
             });
         }
@@ -299,12 +300,12 @@ impl Connection {
             }
             None => {
                 let user = self.require_user(&client)?;
-                let given = match password.take() {
+                let secret = match password.take() {
                     Some(password) => password,
                     None => prompt_password(&user)?,
                 };
-                let identity = Identity::with_password(user.clone(), given.duplicate());
-                password = Some(given);
+                let identity = Identity::with_password(user.clone(), secret.duplicate());
+                password = Some(secret);
                 (user, identity)
             }
         };
@@ -335,8 +336,8 @@ impl Connection {
         {
             // If this fails, the session remains valid but expires earlier.
             if let Err(failure) = session.renew(&renewed) {
-                let what = "the session's idle timeout was not extended";
-                eprint(&format!("hsm: warning: {failure}; {what}\n"));
+                let problem = "the session's idle timeout was not extended";
+                eprint(&format!("hsm: warning: {failure}; {problem}\n"));
             }
         }
         let is_temporary = session.is_none();
@@ -349,8 +350,8 @@ impl Connection {
             proposes: self.proposes.get(),
         };
         let outcome = run(&logged_in);
-        let lost = outcome.as_ref().is_err_and(CliError::is_lost_connection);
-        if logged_in.is_temporary && !lost {
+        let is_disconnected = outcome.as_ref().is_err_and(CliError::is_lost_connection);
+        if logged_in.is_temporary && !is_disconnected {
             // Ignore errors: the session expires anyway, and the command's result takes precedence.
             let _ = logged_in.call(&Logout);
         }
@@ -384,7 +385,7 @@ impl Connection {
     }
 
     /// Returns whether `--peer` was given.
-    pub(crate) fn by_peer(&self) -> bool {
+    pub(crate) fn uses_peer_login(&self) -> bool {
         self.peer
     }
 
@@ -436,7 +437,7 @@ impl Connection {
         }
         let stored = self.session(client)?;
         stored.map(|session| session.user.clone()).ok_or_else(|| CliError::NotLoggedIn {
-            what: "nobody is logged in".to_owned(),
+            problem: "nobody is logged in".to_owned(),
             advice: "name the user with --user NAME, or log in first: hsm login --user NAME"
                 .to_owned(),
         })
@@ -444,7 +445,7 @@ impl Connection {
 
     /// Returns the password from the options or systemd's credentials, if there is one.
     pub(crate) fn configured_password(&self) -> Result<Option<Secret>, CliError> {
-        match password::given(self.password_file.as_deref(), self.password_fd)? {
+        match password::from_file_or_fd(self.password_file.as_deref(), self.password_fd)? {
             Some(password) => Ok(Some(password)),
             None => password::credential(),
         }

@@ -35,8 +35,8 @@ pub(crate) enum CliError {
     #[error("{0}")]
     Usage(String),
     /// There is no user to log in as, or no password.
-    #[error("{what}")]
-    NotLoggedIn { what: String, advice: String },
+    #[error("{problem}")]
+    NotLoggedIn { problem: String, advice: String },
     /// Other users can read a file or a directory with secrets.
     #[error("{} {problem}", .path.display())]
     Exposed { path: PathBuf, problem: String, advice: String },
@@ -56,8 +56,8 @@ pub(crate) enum CliError {
     #[error("{} exists already, and was left alone", .path.display())]
     KeyExists { path: PathBuf },
     /// The command did nothing, because it was not confirmed or a precondition is not met.
-    #[error("{what}: nothing was done")]
-    Declined { what: &'static str, advice: Option<&'static str> },
+    #[error("{problem}: nothing was done")]
+    Declined { problem: &'static str, advice: Option<&'static str> },
     /// An engine error with more specific advice than [`engine_advice`] has.
     #[error("{error}")]
     Advised { error: ClientError, advice: Cow<'static, str> },

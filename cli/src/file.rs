@@ -88,8 +88,8 @@ pub(crate) fn read_bytes_or_base64(
 
 /// Decodes Base64, and returns any other input unchanged.
 pub(crate) fn from_base64(bytes: Zeroizing<Vec<u8>>) -> Zeroizing<Vec<u8>> {
-    /// The Base64 length of the shortest signature, 16 bytes. That many random bytes look like
-    /// Base64 with a probability of 1 in 2^48.
+    /// The Base64 length of the shortest signature, which has 16 bytes. The probability that 24
+    /// random bytes are valid Base64 is 1 in 2^48.
     const MIN_LEN: usize = 24;
     let mut text = keycore_files::line(&bytes);
     text.retain(|byte| !byte.is_ascii_whitespace());
@@ -125,7 +125,7 @@ mod tests {
 
     /// If the path is replaced by another file after the check, the checked file is still read.
     #[test]
-    fn the_file_that_is_checked_is_the_one_that_is_read() {
+    fn replacing_the_path_after_the_check_has_no_effect() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
         let other = directory.path().join("other");

@@ -11,7 +11,7 @@ mod key;
 mod principal;
 mod records;
 
-pub(crate) use key::check_may_lose_version;
+pub(crate) use key::check_grace_period_allowed;
 
 #[derive(Subcommand)]
 pub(crate) enum KmsCommand {

@@ -138,7 +138,7 @@ fn log_in(connection: &Connection, method: LoginMethod) -> Result<Output, CliErr
         client.hello().cluster.filter(|_| client.hello().state == ClusterState::Active)
     else {
         return Err(CliError::NotLoggedIn {
-            what: "the cluster has no users yet".to_owned(),
+            problem: "the cluster has no users yet".to_owned(),
             advice: "first hsm cluster init, then hsm cluster activate".to_owned(),
         });
     };
@@ -168,7 +168,7 @@ fn log_in(connection: &Connection, method: LoginMethod) -> Result<Output, CliErr
             }
             client.call(&signed)?
         }
-        LoginMethod::Password if connection.by_peer() => {
+        LoginMethod::Password if connection.uses_peer_login() => {
             client.call(&PeerLogin { user: user.clone() })?
         }
         LoginMethod::Password => {

@@ -19,7 +19,7 @@ pub(crate) struct SkippedMachines(Vec<(MachineStatus, String)>);
 impl SkippedMachines {
     /// Returns all machines except that of the current engine.
     pub(crate) fn all_others(engine: &UserClient) -> Result<Self, CliError> {
-        let Some(MachineList { own, machines, .. }) = list(engine)? else {
+        let Some(MachineList { own: queried, machines, .. }) = list(engine)? else {
             return Ok(Self::default());
         };
         let with_advice = |machine: MachineStatus| {
@@ -32,7 +32,11 @@ impl SkippedMachines {
             (machine, advice)
         };
         Ok(Self(
-            machines.into_iter().filter(|status| status.machine != own).map(with_advice).collect(),
+            machines
+                .into_iter()
+                .filter(|status| status.machine != queried)
+                .map(with_advice)
+                .collect(),
         ))
     }
 
@@ -46,10 +50,10 @@ impl SkippedMachines {
         if self.0.is_empty() {
             return output;
         }
-        let views = self.0.iter().map(|(MachineStatus { machine, name, .. }, reason)| {
+        let json_values = self.0.iter().map(|(MachineStatus { machine, name, .. }, reason)| {
             json!({ "machine": machine, "name": name, "reason": reason })
         });
-        let output = output.with("machines_not_asked", views.collect());
+        let output = output.with("machines_not_asked", json_values.collect());
         self.describe().iter().fold(output, |output, machine| {
             output.note(format!("not queried, so its {items} are missing: {machine}"))
         })
@@ -110,7 +114,7 @@ pub(crate) fn describe(machine: &MachineStatus) -> String {
     format!("machine {} ({})", machine.machine, printable(&machine.name))
 }
 
-/// Two machines in contact, at revision 7.
+/// Returns two connected machines at revision 7.
 #[cfg(test)]
 pub(crate) fn sample() -> MachineList {
     let status = |machine| MachineStatus {

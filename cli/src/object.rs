@@ -106,7 +106,10 @@ impl ObjectCommand {
                     &format!("Delete the {class} {label} ({}) permanently? Type yes: ", object.id),
                 )?;
                 engine.call(&DeleteObject { object: object.id })?;
-                Ok(Output::new(format!("deleted {class} {label} ({})", object.id), view(&object)))
+                Ok(Output::new(
+                    format!("deleted {class} {label} ({})", object.id),
+                    to_json(&object),
+                ))
             }),
         }
     }
@@ -136,7 +139,7 @@ impl NewObject {
             let content = ObjectContent { class, id, label, value, attributes };
             engine.call(&CreateObject { idempotency_key: idempotency_key()?, content })
         })?;
-        let output = Output::new(details(&created), view(&created));
+        let output = Output::new(details(&created), to_json(&created));
         Ok(match extra_certificates {
             0 => output,
             extra_certificates => output.note(format!(
@@ -191,19 +194,19 @@ fn id_of_key(engine: &UserClient, spki: &[u8]) -> Result<GivenId, CliError> {
 }
 
 fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliError> {
-    let which = match object {
+    let selector = match object {
         ObjectArgument::Id(id) => ObjectsWanted::One(*id),
         ObjectArgument::Label(label) => ObjectsWanted::WithLabel(label.clone()),
     };
-    let mut matches = engine.call(&ListObjects { which, after: None, limit: 2 })?.objects;
+    let mut matches = engine.call(&ListObjects { which: selector, after: None, limit: 2 })?.objects;
     match (matches.pop(), matches.is_empty()) {
         (Some(object), true) => Ok(object),
         (Some(_), false) => Err(CliError::Declined {
-            what: "several objects have this label",
+            problem: "several objects have this label",
             advice: Some("name the object by its id, as hsm object list shows it"),
         }),
         (None, _) => Err(CliError::Declined {
-            what: "there is no such object",
+            problem: "there is no such object",
             advice: Some("see hsm object list"),
         }),
     }
@@ -226,19 +229,20 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
         })
         .collect();
     let text = table(["LABEL", "CLASS", "BYTES", "CREATED", "ID", "PKCS#11 ID"], &rows);
-    Ok(Output::new(text, json!({ "objects": objects.iter().map(view).collect::<Vec<_>>() })))
+    Ok(Output::new(text, json!({ "objects": objects.iter().map(to_json).collect::<Vec<_>>() })))
 }
 
 fn show(object: &ObjectInfo, out: &OutputFile) -> Result<Output, CliError> {
     let value = &object.content.value;
-    let mut data = view(object);
+    let mut data = to_json(object);
     let label = match object.content.class {
         ObjectClass::Certificate => "CERTIFICATE",
         ObjectClass::PublicKey => "PUBLIC KEY",
         ObjectClass::Data => {
             let text = BASE64.encode(value);
             data["value"] = text.clone().into();
-            let result = CryptoResult { what: "the data", bytes: value, text, is_secret: false };
+            let result =
+                CryptoResult { description: "the data", bytes: value, text, is_secret: false };
             return out.write_bytes(&result, data);
         }
     };
@@ -258,7 +262,7 @@ fn details(ObjectInfo { id, created_at, content, .. }: &ObjectInfo) -> String {
 }
 
 /// Formats an object as JSON.
-fn view(object: &ObjectInfo) -> Value {
+fn to_json(object: &ObjectInfo) -> Value {
     let ObjectInfo { id, owner, version, created_at, content } = object;
     json!({
         "id": id.to_string(),

@@ -200,8 +200,8 @@ fn replace_unsafe(text: &str, allowed: &[char]) -> String {
     // Leave space for a final newline: the text may be a secret, and reallocation would leave a
     // copy.
     let mut safe = String::with_capacity(text.len() + 1);
-    let is_kept = |c| !is_unprintable(c) || allowed.contains(&c);
-    safe.extend(text.chars().map(|c| if is_kept(c) { c } else { '\u{fffd}' }));
+    let is_safe = |c| !is_unprintable(c) || allowed.contains(&c);
+    safe.extend(text.chars().map(|c| if is_safe(c) { c } else { '\u{fffd}' }));
     safe
 }
 
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_readable_and_never_fail() {
+    fn any_timestamp_can_be_formatted() {
         assert_eq!(timestamp(UnixMillis(1_795_000_000_123)), "2026-11-18T11:06:40Z");
         assert_eq!(timestamp(UnixMillis(u64::MAX)), format!("{} ms after 1970", u64::MAX));
     }

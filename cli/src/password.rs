@@ -27,7 +27,7 @@ pub(crate) struct NewPassword {
 }
 
 impl NewPassword {
-    /// Reads the password from this file, or prompts for it if there is none.
+    /// Creates options that read the password from this file, or prompt for it if there is none.
     pub(crate) fn from_file_or_prompt(file: Option<&Path>) -> Self {
         Self { new_password_file: file.map(Path::to_owned), new_password_fd: None }
     }
@@ -39,10 +39,11 @@ impl NewPassword {
 
     /// Reads the new password, or prompts for it twice.
     pub(crate) fn read(&self, user: &str) -> Result<Secret, CliError> {
-        let password = match given(self.new_password_file.as_deref(), self.new_password_fd)? {
-            Some(password) => password,
-            None => prompt_new_password(user)?,
-        };
+        let password =
+            match from_file_or_fd(self.new_password_file.as_deref(), self.new_password_fd)? {
+                Some(password) => password,
+                None => prompt_new_password(user)?,
+            };
         // Don't count a byte order mark or line ending that an editor has added.
         let length = keycore_files::password(password.expose()).len();
         if (MIN_PASSWORD..=MAX_PASSWORD).contains(&length) {
@@ -108,7 +109,10 @@ fn trim_line_endings(text: &[u8]) -> &[u8] {
 }
 
 /// Reads the password from a file or a file descriptor, if either is given.
-pub(crate) fn given(file: Option<&Path>, fd: Option<u32>) -> Result<Option<Secret>, CliError> {
+pub(crate) fn from_file_or_fd(
+    file: Option<&Path>,
+    fd: Option<u32>,
+) -> Result<Option<Secret>, CliError> {
     match (file, fd) {
         (Some(path), _) => from_file(path).map(Some),
         (None, Some(fd)) => from_fd(fd).map(Some),
@@ -124,7 +128,7 @@ pub(crate) fn credential() -> Result<Option<Secret>, CliError> {
 /// Prompts for a secret. Fails if there is no terminal.
 pub(crate) fn prompt(question: &str) -> Result<Secret, CliError> {
     let no_terminal = || CliError::NotLoggedIn {
-        what: "no password is given, and there is no terminal to prompt on".to_owned(),
+        problem: "no password is given, and there is no terminal to prompt on".to_owned(),
         advice:
             "give one with --password-file or --password-fd, or log in first: hsm login --user \
              NAME. A user with a second factor must do both"
@@ -139,8 +143,8 @@ pub(crate) fn prompt(question: &str) -> Result<Secret, CliError> {
 
 fn prompt_new_password(user: &str) -> Result<Secret, CliError> {
     let no_new_password = |failure| match failure {
-        CliError::NotLoggedIn { what, .. } => CliError::NotLoggedIn {
-            what,
+        CliError::NotLoggedIn { problem, .. } => CliError::NotLoggedIn {
+            problem,
             advice: "give the new password with --new-password-file or --new-password-fd"
                 .to_owned(),
         },
@@ -150,13 +154,13 @@ fn prompt_new_password(user: &str) -> Result<Secret, CliError> {
     prompt_twice(&question, "passwords").map_err(no_new_password)
 }
 
-fn prompt_twice(question: &str, what: &str) -> Result<Secret, CliError> {
+fn prompt_twice(question: &str, noun: &str) -> Result<Secret, CliError> {
     let first = prompt(question)?;
     let second = prompt("Once more: ")?;
     if first.expose() == second.expose() {
         Ok(first)
     } else {
-        Err(CliError::Usage(format!("the two {what} differ; nothing was done")))
+        Err(CliError::Usage(format!("the two {noun} differ; nothing was done")))
     }
 }
 
@@ -189,11 +193,11 @@ fn from_fd(fd: u32) -> Result<Secret, CliError> {
 
 fn duplicate(fd: u32) -> io::Result<File> {
     let fd = i32::try_from(fd).map_err(|_| io::ErrorKind::InvalidInput)?;
-    let this = rustix::process::pidfd_open(
+    let pidfd = rustix::process::pidfd_open(
         rustix::process::getpid(),
         rustix::process::PidfdFlags::empty(),
     )?;
-    let copy = rustix::process::pidfd_getfd(this, fd, rustix::process::PidfdGetfdFlags::empty())?;
+    let copy = rustix::process::pidfd_getfd(pidfd, fd, rustix::process::PidfdGetfdFlags::empty())?;
     Ok(File::from(copy))
 }
 
@@ -240,13 +244,13 @@ mod tests {
     }
 
     #[test]
-    fn one_newline_is_cut_off() {
+    fn one_trailing_newline_is_stripped() {
         let (_directory, path) = file(b"two words\n\n", 0o600);
         assert_eq!(from_file(&path).unwrap().expose(), b"two words\n");
     }
 
     #[test]
-    fn files_that_others_read_are_refused() {
+    fn files_readable_by_others_are_refused() {
         for mode in [0o644, 0o604, 0o666] {
             let (_directory, path) = file(b"password", mode);
             let failure = from_file(&path).unwrap_err();

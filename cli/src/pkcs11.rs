@@ -162,19 +162,19 @@ impl Check {
         for key in keys {
             let Some((name, mechanism)) = signing_mechanism(session, key)? else { continue };
             let message = dummy_handshake();
-            let what = format!("with the key {name}");
+            let key_description = format!("with the key {name}");
             let signature = session.sign(&mechanism, key, &message).map_err(|error| {
-                library_error(&format!("can't sign {what}"), &error, LOG_ADVICE)
+                library_error(&format!("can't sign {key_description}"), &error, LOG_ADVICE)
             })?;
             verify(session, key, &mechanism, &message, &signature).map_err(|error| {
-                library_error(&format!("can't verify {what}"), &error, LOG_ADVICE)
+                library_error(&format!("can't verify {key_description}"), &error, LOG_ADVICE)
             })?;
-            return Ok(format!("{what}, {} bytes, verified", signature.len()));
+            return Ok(format!("{key_description}, {} bytes, verified", signature.len()));
         }
-        let which =
+        let label_clause =
             self.key.as_ref().map_or(String::new(), |label| format!(" with label {label:?}"));
         Err(check_error(
-            format!("the token has no RSA or EC key{which} that signs"),
+            format!("the token has no RSA or EC key{label_clause} that signs"),
             "generate one: hsm key generate-asymmetric-pair ec --curve p256 --label NAME --usage \
              sign",
         ))
@@ -252,7 +252,7 @@ fn objects(session: &Session) -> Result<String, CliError> {
         let template = [Some(Attribute::Class(ObjectClass::PRIVATE_KEY)), id];
         let template: Vec<_> = template.into_iter().flatten().collect();
         if session.find_objects(&template).map_err(list_error)?.is_empty() {
-            orphans.extend(names.iter().filter_map(label_of));
+            orphans.extend(names.iter().filter_map(parse_label));
         }
     }
     let mut text = format!("{} private keys, {} certificates", keys.len(), certificates.len());
@@ -262,7 +262,7 @@ fn objects(session: &Session) -> Result<String, CliError> {
     Ok(text)
 }
 
-fn label_of(attribute: &Attribute) -> Option<String> {
+fn parse_label(attribute: &Attribute) -> Option<String> {
     match attribute {
         Attribute::Label(label) => Some(format!("{:?}", String::from_utf8_lossy(label))),
         _ => None,
@@ -302,7 +302,7 @@ fn signing_mechanism(
     } else {
         return Ok(None);
     };
-    let label = attributes.iter().find_map(label_of).unwrap_or_default();
+    let label = attributes.iter().find_map(parse_label).unwrap_or_default();
     Ok(Some((label, mechanism)))
 }
 
@@ -327,13 +327,13 @@ fn verify(
     session.verify(mechanism, public, message, signature)
 }
 
-fn library_error(what: &str, error: &LibraryError, advice: &'static str) -> CliError {
+fn library_error(context: &str, error: &LibraryError, advice: &'static str) -> CliError {
     let reason = match error {
         // cryptoki's description of a return code is long and rarely matches the cause.
         LibraryError::Pkcs11(code, function) => format!("C_{function:?} returned {code:?}"),
         other => other.to_string(),
     };
-    check_error(format!("{what}: {reason}"), advice)
+    check_error(format!("{context}: {reason}"), advice)
 }
 
 fn check_error(problem: String, advice: &'static str) -> CliError {

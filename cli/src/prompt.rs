@@ -9,7 +9,7 @@ use crate::output::eprint;
 pub(crate) fn confirm(question: &str) -> Result<(), CliError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(CliError::Declined {
-            what: "this requires confirmation, and there is no terminal to prompt on",
+            problem: "this requires confirmation, and there is no terminal to prompt on",
             advice: Some("pass --yes to confirm"),
         });
     }
@@ -17,6 +17,6 @@ pub(crate) fn confirm(question: &str) -> Result<(), CliError> {
     eprint(question);
     match io::stdin().lock().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
-        _ => Err(CliError::Declined { what: "the answer was not yes", advice: None }),
+        _ => Err(CliError::Declined { problem: "the answer was not yes", advice: None }),
     }
 }

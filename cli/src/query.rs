@@ -25,10 +25,10 @@ pub(crate) fn key_by_spki(engine: &UserClient, spki: &[u8]) -> Result<Option<Key
 /// Fetches all pages of matching objects.
 pub(crate) fn list_objects(
     engine: &UserClient,
-    which: &ObjectsWanted,
+    selector: &ObjectsWanted,
 ) -> Result<Vec<ObjectInfo>, CliError> {
     let mut objects = Vec::new();
-    engine.client.each_page(which, &mut |page| objects.extend(page.objects))?;
+    engine.client.each_page(selector, &mut |page| objects.extend(page.objects))?;
     Ok(objects)
 }
 

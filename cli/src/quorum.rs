@@ -117,7 +117,7 @@ impl QuorumCommand {
                         token.approvers.len(),
                         token.needed
                     ),
-                    view(&token),
+                    to_json(&token),
                 ))
             }),
         }
@@ -143,10 +143,10 @@ impl TokenSignCommand {
                             // Approvers sign exactly these bytes, so nothing else is written to
                             // standard output.
                             let text = token.text.as_bytes().to_vec().into();
-                            return Ok(Output::bytes(text, view(&token)).note(proposed));
+                            return Ok(Output::bytes(text, to_json(&token)).note(proposed));
                         }
                         out.save(token.text.as_bytes(), 0o644)?;
-                        Ok(Output::new(format!("{}\n{proposed}", token.text), view(&token)))
+                        Ok(Output::new(format!("{}\n{proposed}", token.text), to_json(&token)))
                     }
                     Err(failure) => Err(failure),
                     Ok(_) => {
@@ -209,16 +209,16 @@ fn list(connection: &Connection) -> Result<Output, CliError> {
 /// session, and so can't be executed in this one.
 fn listing(tokens: &[QuorumToken], is_orphaned: impl Fn(&QuorumToken) -> bool) -> Output {
     let rows: Vec<_> = tokens.iter().map(row).collect();
-    let views: Vec<_> = tokens
+    let json_values: Vec<_> = tokens
         .iter()
         .map(|token| {
-            let mut view = view(token);
-            view["of_another_login"] = is_orphaned(token).into();
-            view
+            let mut json_value = to_json(token);
+            json_value["of_another_login"] = is_orphaned(token).into();
+            json_value
         })
         .collect();
     let headers = ["TOKEN", "PROPOSER", "OPERATION", "APPROVALS", "EXPIRES"];
-    let output = Output::new(table(headers, &rows), json!({ "tokens": views }));
+    let output = Output::new(table(headers, &rows), json!({ "tokens": json_values }));
     tokens.iter().filter(|token| is_orphaned(token)).fold(output, |output, token| {
         output.note(format!(
             "{} belongs to another of your sessions, and can only be used there: propose it again \
@@ -261,7 +261,7 @@ fn single_admin_warning(rules: &QuorumRules) -> Option<String> {
     if unprotected.is_empty() || unprotected.len() == values.len() {
         return None;
     }
-    let abilities: Vec<_> = unprotected.iter().map(|(_, _, ability)| *ability).collect();
+    let privileges: Vec<_> = unprotected.iter().map(|(_, _, privilege)| *privilege).collect();
     let set: Vec<_> = unprotected
         .iter()
         .map(|(service, ..)| {
@@ -270,7 +270,7 @@ fn single_admin_warning(rules: &QuorumRules) -> Option<String> {
         .collect();
     Some(format!(
         "hsm: warning: one admin alone can still {}. Set all three:\n  {}",
-        abilities.join("; "),
+        privileges.join("; "),
         set.join("\n  ")
     ))
 }
@@ -290,7 +290,7 @@ fn row(token: &QuorumToken) -> [String; 5] {
     ]
 }
 
-fn view(token: &QuorumToken) -> Value {
+fn to_json(token: &QuorumToken) -> Value {
     json!({
         "token": token.id.to_string(),
         "service": token.service.name(),

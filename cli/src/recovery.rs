@@ -76,11 +76,11 @@ impl Recovery {
         match users.into_iter().find(|user| user.name == self.name) {
             Some(user) if user.role == Role::CryptoUser => Ok(user),
             Some(_) => Err(CliError::Declined {
-                what: "this user is not a crypto user, and owns no keys or objects",
+                problem: "this user is not a crypto user, and owns no keys or objects",
                 advice: Some("set a new password instead: hsm user change-password NAME"),
             }),
             None => Err(CliError::Declined {
-                what: "there is no such user",
+                problem: "there is no such user",
                 advice: Some("see hsm user list"),
             }),
         }

@@ -106,7 +106,7 @@ fn list(
         return Err(error.into());
     }
     let rows: Vec<_> = merged.values().filter_map(|reports| row(reports)).collect();
-    let sessions: Vec<_> = merged.values().filter_map(|reports| view(reports)).collect();
+    let sessions: Vec<_> = merged.values().filter_map(|reports| to_json(reports)).collect();
     let headers = ["SESSION", "USER", "ROLE", "BEGAN", "ENDS", "LAST USED", "CONNECTIONS", "PEERS"];
     let unreachable: Vec<_> = errors
         .iter()
@@ -133,7 +133,7 @@ fn sessions_at(
     identity: &Arc<Identity>,
     of: &SessionsOf,
 ) -> Result<(u16, Vec<SessionInfo>), Error> {
-    let mut client = logged_in(endpoint, timeout, identity)?;
+    let mut client = connect_and_log_in(endpoint, timeout, identity)?;
     let mut sessions = Vec::new();
     let mut after = None;
     loop {
@@ -162,7 +162,7 @@ fn end(
             // The engine refuses this, because ending a session needs no approval.
             engine.call(&SessionEnd { session: handle }).map(|_| ())
         } else {
-            logged_in(endpoint, timeout, &engine.identity)
+            connect_and_log_in(endpoint, timeout, &engine.identity)
                 .and_then(|mut client| client.call(&SessionEnd { session: handle }))
                 .map(|_| ())
                 .map_err(CliError::from)
@@ -203,7 +203,7 @@ fn is_not_found(failure: &CliError) -> bool {
     failure.is_refusal(RefusalCode::NotFound)
 }
 
-fn logged_in(
+fn connect_and_log_in(
     endpoint: &Endpoint,
     timeout: Duration,
     identity: &Arc<Identity>,
@@ -232,7 +232,7 @@ fn row(reports: &[(&Endpoint, SessionInfo)]) -> Option<[String; 8]> {
     ])
 }
 
-fn view(reports: &[(&Endpoint, SessionInfo)]) -> Option<Value> {
+fn to_json(reports: &[(&Endpoint, SessionInfo)]) -> Option<Value> {
     let (_, first) = reports.first()?;
     let engines: Vec<_> = reports
         .iter()
@@ -241,7 +241,7 @@ fn view(reports: &[(&Endpoint, SessionInfo)]) -> Option<Value> {
                 "engine": endpoint.to_string(),
                 "connections": report.connections,
                 "last_used_at": timestamp(report.last_used_at),
-                "peers": report.peers.iter().map(peer_view).collect::<Vec<_>>(),
+                "peers": report.peers.iter().map(peer_to_json).collect::<Vec<_>>(),
             })
         })
         .collect();
@@ -271,7 +271,7 @@ fn peer(peer: &SessionPeer) -> String {
     }
 }
 
-fn peer_view(peer: &SessionPeer) -> Value {
+fn peer_to_json(peer: &SessionPeer) -> Value {
     match peer {
         SessionPeer::Process { uid, gid, pid } => json!({ "uid": uid, "gid": gid, "pid": pid }),
         SessionPeer::Remote { address, certificate } => {

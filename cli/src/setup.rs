@@ -93,7 +93,7 @@ impl Setup {
 fn reject_connection_options(connection: &Connection) -> Result<(), CliError> {
     if connection.has_engine_option()
         || connection.user.is_some()
-        || connection.by_peer()
+        || connection.uses_peer_login()
         || connection.configured_password()?.is_some()
     {
         return Err(CliError::Usage(

@@ -39,12 +39,12 @@ pub(crate) struct SignatureSource {
 }
 
 impl SignatureSource {
-    /// Signs with the private key in a file.
+    /// Creates a source that signs with the private key in a file.
     pub(crate) fn file(path: &Path) -> Self {
         Self { key: Some(path.to_owned()), sign_with: None, signature: None }
     }
 
-    /// Signs with an external command.
+    /// Creates a source that signs with an external command.
     pub(crate) fn command(command: &str) -> Self {
         Self { key: None, sign_with: Some(command.to_owned()), signature: None }
     }

@@ -65,15 +65,15 @@ pub(crate) struct NewSites {
 const MAX_ATTEMPTS: usize = 8;
 
 const NOT_FOUND: CliError =
-    CliError::Declined { what: "there is no such site", advice: Some("see hsm site list") };
+    CliError::Declined { problem: "there is no such site", advice: Some("see hsm site list") };
 
 const EXISTS: CliError = CliError::Declined {
-    what: "a site with that name already exists",
+    problem: "a site with that name already exists",
     advice: Some("see hsm site list, and pass --replace to change it"),
 };
 
 const AMBIGUOUS: CliError = CliError::Declined {
-    what: "several objects have the label of this site",
+    problem: "several objects have the label of this site",
     advice: Some(DUPLICATE_ADVICE),
 };
 
@@ -146,7 +146,7 @@ impl<'a> CertificateFile<'a> {
         let (spki, chain) = cert::read(path, |pem| {
             let certificate = Certificate::from_pem(pem)?;
             let spki = certificate.public_key()?.spki();
-            let chain = hsm_certs::in_order(&certificate.chain().collect::<Vec<_>>(), &spki)?;
+            let chain = hsm_certs::sort_chain(&certificate.chain().collect::<Vec<_>>(), &spki)?;
             Ok((spki, chain))
         })?;
         let certified = chain.first().map(|leaf| dns_names(leaf)).unwrap_or_default();
@@ -226,7 +226,7 @@ fn update(
         }
     }
     Err(CliError::Declined {
-        what: "the site's object is damaged, or keeps being changed concurrently",
+        problem: "the site's object is damaged, or keeps being changed concurrently",
         advice: Some("try again, or delete it: hsm object delete site:NAME"),
     })
 }
@@ -242,7 +242,7 @@ fn remove(
     let mut objects = Vec::new();
     for name in &names {
         let labelled = site_objects(engine, name)?;
-        sites.push(view(&first_site(&labelled).ok_or(NOT_FOUND)?));
+        sites.push(to_json(&first_site(&labelled).ok_or(NOT_FOUND)?));
         // The served object is deleted last, so that no proxy switches to a duplicate.
         objects.extend(labelled.into_iter().rev());
     }
@@ -250,7 +250,7 @@ fn remove(
     connection.confirm(yes, &format!("Stop serving {names}? Type yes: "))?;
     let deleted = engine.client.delete_all(&objects);
     // Notify the proxies even after an error, because some sites may have been deleted.
-    engine.client.put(&StoredSite::removal())?;
+    engine.client.put(&StoredSite::removal_marker())?;
     deleted?;
     Ok(Output::new(format!("removed {names}"), json!({ "sites": sites })))
 }
@@ -261,7 +261,7 @@ fn renew(engine: &UserClient, names: &[DnsName]) -> Result<Output, CliError> {
     let mut sites = sites.collect::<Result<Vec<_>, _>>()?;
     if sites.iter().any(|site| site.renewal.is_none()) {
         return Err(CliError::Declined {
-            what: "the site's certificate came from a file",
+            problem: "the site's certificate came from a file",
             advice: Some("add a new one: hsm site add --replace --cert FILE"),
         });
     }
@@ -281,14 +281,14 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut duplicates = BTreeSet::new();
     engine.client.each_page(&ObjectsWanted::All, &mut |page| {
         let labels = page.objects.iter().map(|object| &object.content.label);
-        for name in labels.filter_map(StoredSite::name_in) {
+        for name in labels.filter_map(StoredSite::name_from_label) {
             if !seen.insert(name.to_owned()) {
                 duplicates.insert(name.to_owned());
             }
         }
         let sites =
             page.objects.iter().filter_map(|object| StoredSite::from_content(&object.content));
-        entries.extend(sites.map(|site| (row(&site), view(&site))));
+        entries.extend(sites.map(|site| (row(&site), to_json(&site))));
     })?;
     entries.sort_by(|a, b| a.0.cmp(&b.0));
     let mut output = rows_table(entries.into_iter()).with("duplicates", json!(duplicates));
@@ -303,12 +303,15 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
 }
 
 fn sites_table(sites: &[StoredSite]) -> Output {
-    rows_table(sites.iter().map(|site| (row(site), view(site))))
+    rows_table(sites.iter().map(|site| (row(site), to_json(site))))
 }
 
 fn rows_table(entries: impl Iterator<Item = ([String; 4], Value)>) -> Output {
-    let (rows, views): (Vec<_>, Vec<_>) = entries.unzip();
-    Output::new(table(["NAME", "SOURCE", "EXPIRES", "STATE"], &rows), json!({ "sites": views }))
+    let (rows, json_values): (Vec<_>, Vec<_>) = entries.unzip();
+    Output::new(
+        table(["NAME", "SOURCE", "EXPIRES", "STATE"], &rows),
+        json!({ "sites": json_values }),
+    )
 }
 
 fn show(site: &StoredSite) -> Output {
@@ -320,7 +323,7 @@ fn show(site: &StoredSite) -> Output {
     properties.extend(failure.map(|failure| ("last failure", printable(failure))));
     let pem: String = site.chain.iter().map(|der| to_pem("CERTIFICATE", der)).collect();
     let text = format!("{}\n{pem}", fields(&properties).trim_end());
-    Output::new(text.trim_end(), view(site)).with("pem", pem.into())
+    Output::new(text.trim_end(), to_json(site)).with("pem", pem.into())
 }
 
 fn row(site: &StoredSite) -> [String; 4] {
@@ -329,7 +332,7 @@ fn row(site: &StoredSite) -> [String; 4] {
 }
 
 /// Formats a site as JSON.
-fn view(site: &StoredSite) -> Value {
+fn to_json(site: &StoredSite) -> Value {
     json!({
         "name": site.name.as_str(),
         "source": source(site),

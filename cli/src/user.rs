@@ -113,7 +113,7 @@ impl ChangeKey {
                 let user = engine.call(&UserRemoveKey { name: name.clone(), purpose })?;
                 Ok(Output::new(
                     format!("removed the key of {name}: {}", purpose.name()),
-                    view(&user),
+                    to_json(&user),
                 ))
             }
         }
@@ -135,10 +135,10 @@ impl UserCommand {
             Self::SetPeerUid { name, peer_uid, none: _ } => {
                 let user =
                     engine.call(&UserSetPeerUid { name: name.clone(), peer_uid: *peer_uid })?;
-                let who = peer_uid.map_or("no uid".to_owned(), |uid| format!("uid {uid}"));
+                let allowed_uid = peer_uid.map_or("no uid".to_owned(), |uid| format!("uid {uid}"));
                 Ok(Output::new(
-                    format!("{who} can log in as {name}; older sessions were ended"),
-                    view(&user),
+                    format!("{allowed_uid} can log in as {name}; older sessions were ended"),
+                    to_json(&user),
                 ))
             }
             Self::ChangeQuorum(ChangeQuorum::TokenSign(change)) => {
@@ -179,7 +179,7 @@ fn create(
         password,
         peer_uid,
     })?;
-    Ok(Output::new(format!("created user {name} ({role})"), view(&user)))
+    Ok(Output::new(format!("created user {name} ({role})"), to_json(&user)))
 }
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
@@ -198,10 +198,10 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
             ]
         })
         .collect();
-    let views: Vec<_> = users.iter().map(view).collect();
+    let json_values: Vec<_> = users.iter().map(to_json).collect();
     Ok(Output::new(
         table(["NAME", "ROLE", "LOCKED", "PEER UID", "CREATED", "ID"], &rows),
-        json!({ "users": views }),
+        json!({ "users": json_values }),
     ))
 }
 
@@ -223,7 +223,7 @@ fn change_password(
     ))
 }
 
-fn view(user: &UserInfo) -> Value {
+fn to_json(user: &UserInfo) -> Value {
     json!({
         "id": user.id.to_string(),
         "name": user.name,

@@ -150,7 +150,7 @@ fn path_length_decreases_along_the_chain() {
 }
 
 #[test]
-fn nothing_outlives_its_issuer() {
+fn certificates_do_not_outlive_their_issuer() {
     let engine = FakeEngine::with(&[("root", KeyAlgorithm::P256), ("site", KeyAlgorithm::P256)]);
     let root_key = engine.key("root");
     let root = root_ca(&root_key, &ca_profile("Short", 30)).unwrap();
@@ -159,9 +159,9 @@ fn nothing_outlives_its_issuer() {
     assert!(matches!(error, Error::OutlivesIssuer { .. }), "{error}");
 
     // A shorter lifetime doesn't help if the issuer's certificate expired long ago.
-    let then = OffsetDateTime::now_utc() - time::Duration::days(60);
+    let past = OffsetDateTime::now_utc() - time::Duration::days(60);
     let expired = CaProfile {
-        validity: Validity::starting(then, Days::new(30).unwrap()),
+        validity: Validity::starting(past, Days::new(30).unwrap()),
         ..ca_profile("Ended", 30)
     };
     let root = root_ca(&root_key, &expired).unwrap();

@@ -4,6 +4,6 @@
 
 mod chains;
 mod fake_engine;
-mod foreign;
+mod interop;
 mod requests;
 mod verifiers;

@@ -54,7 +54,7 @@ fn openssl_accepts_our_request() {
 }
 
 #[test]
-fn a_changed_request_is_refused() {
+fn tampered_request_is_refused() {
     let engine = FakeEngine::with(&[("site", KeyAlgorithm::P256)]);
     let pem = request(&engine.key("site"), &subject(), &names(&["a.example.org"])).unwrap();
     let base64: String = pem.lines().filter(|line| !line.starts_with('-')).collect();

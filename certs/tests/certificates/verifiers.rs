@@ -17,14 +17,14 @@ pub(crate) fn names(names: &[&str]) -> ServerNames {
     ServerNames::new(names.iter().map(|name| name.parse().unwrap())).unwrap()
 }
 
-/// Verifies a server's chain for `name` at the time `later` from now.
+/// Verifies a server's chain for `name` at the current time plus `time_offset`.
 pub(crate) fn webpki(
     server: &Certificate,
     root: &Certificate,
     name: &str,
-    later: Duration,
+    time_offset: Duration,
 ) -> Result<(), webpki::Error> {
-    verify(server, root, KeyUsage::server_auth(), later)?;
+    verify(server, root, KeyUsage::server_auth(), time_offset)?;
     let der = CertificateDer::from(server.der());
     EndEntityCert::try_from(&der)?
         .verify_is_valid_for_subject_name(&ServerName::try_from(name).unwrap())
@@ -39,7 +39,7 @@ fn verify(
     certificate: &Certificate,
     root: &Certificate,
     usage: KeyUsage,
-    later: Duration,
+    time_offset: Duration,
 ) -> Result<(), webpki::Error> {
     let root = CertificateDer::from(root.der());
     let chain: Vec<_> = certificate.chain().map(CertificateDer::from).collect();
@@ -49,7 +49,7 @@ fn verify(
         ALL_VERIFICATION_ALGS,
         &[anchor_from_trusted_cert(&root)?],
         &chain[1..],
-        UnixTime::since_unix_epoch(now + later),
+        UnixTime::since_unix_epoch(now + time_offset),
         usage,
         None,
         None,

@@ -9,7 +9,7 @@ use keycore_audit::{Command, Outcome, Peer, Record, RecordedContext};
 use keycore_wire::{Operation, RecordEvent};
 use serde_json::{Value, json};
 
-use super::record::{command, format_micros, outcome, peer_view, subject_view};
+use super::record::{command, format_micros, outcome, peer_to_json, subject_to_json};
 
 /// Version of the event format.
 const EVENT_VERSION: &str = "1.11";
@@ -47,7 +47,7 @@ pub(super) fn event(record: &Record<'_>) -> Value {
             "{}.{}.{}.{}",
             record.replica, record.boot, entry.connection, entry.time_micros
         ),
-        "requestParameters": subject_view(&entry.subject),
+        "requestParameters": subject_to_json(&entry.subject),
         "responseElements": Value::Null,
         "additionalEventData": {
             "replica": record.replica,
@@ -59,7 +59,7 @@ pub(super) fn event(record: &Record<'_>) -> Value {
             "command": command(entry.command),
             "opcode": format!("{:#04x}", entry.opcode),
             "outcome": outcome(entry.outcome),
-            "peer": entry.peer.map(peer_view),
+            "peer": entry.peer.map(peer_to_json),
         },
     });
     let (context, detail) = entry.context_and_detail();
@@ -82,7 +82,7 @@ pub(super) fn event(record: &Record<'_>) -> Value {
 /// Describes the event in the client's terms, and moves the engine's description to
 /// `additionalEventData`. A client can't make the event source look like the engine's.
 fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext<'_>) {
-    let RecordedContext { said: client, error, whole_sha256 } = *context;
+    let RecordedContext { said: client, error, whole_sha256: context_sha256 } = *context;
     let entry = &record.entry;
     event["additionalEventData"]["operation"] = entry.operation.into();
     event["additionalEventData"]["subject"] = event["requestParameters"].take();
@@ -113,7 +113,7 @@ fn add_context(event: &mut Value, record: &Record<'_>, context: &RecordedContext
         _ if client.parameters.is_empty() => {}
         _ => event["additionalEventData"]["parametersText"] = client.parameters.into(),
     }
-    if let Some(hash) = whole_sha256 {
+    if let Some(hash) = context_sha256 {
         event["additionalEventData"]["contextSha256"] = hash.into();
     }
 }

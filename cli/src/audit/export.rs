@@ -29,7 +29,7 @@ pub(crate) enum ExportFormat {
 impl ExportFormat {
     fn text(self, record: &Record<'_>, syslog: &Syslog<'_>) -> String {
         match self {
-            Self::Jsonl => json_text(&format_record(record).view),
+            Self::Jsonl => json_text(&format_record(record).json),
             Self::Cloudtrail | Self::CloudtrailFile => json_text(&cloudtrail::event(record)),
             Self::Syslog => syslog.line(record),
         }

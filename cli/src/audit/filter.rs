@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_in_three_forms() {
+    fn timestamps_dates_and_durations_are_parsed() {
         let micros = |text: &str| TimeArgument::from_str(text).map(|time| time.micros);
         assert_eq!(micros("2026-11-18T11:06:40.000001Z"), Ok(1_795_000_000_000_001));
         assert_eq!(micros("2026-11-18T12:06:40+01:00"), Ok(1_795_000_000_000_000));

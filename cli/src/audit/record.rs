@@ -11,7 +11,7 @@ use crate::output::{printable, timestamp};
 /// A record as a row of a table and as JSON.
 pub(super) struct FormattedRecord {
     pub(super) row: [String; 7],
-    pub(super) view: Value,
+    pub(super) json: Value,
 }
 
 /// The table's column headers.
@@ -32,7 +32,7 @@ pub(super) fn format_record(record: &Record<'_>) -> FormattedRecord {
         printable(&describe_detail(entry)),
     ];
     let (context, detail) = entry.context_and_detail();
-    let mut view = json!({
+    let mut json = json!({
         "time": format_micros(entry.time_micros),
         "time_micros": entry.time_micros,
         "replica": record.replica,
@@ -40,29 +40,29 @@ pub(super) fn format_record(record: &Record<'_>) -> FormattedRecord {
         "boot": record.boot,
         "connection": entry.connection,
         "session": entry.session.map(|session| HEXLOWER.encode(&session.0)),
-        "peer": entry.peer.map(peer_view),
+        "peer": entry.peer.map(peer_to_json),
         "user": entry.user.as_ref().map(|user| user.name),
         "user_id": entry.user.as_ref().and_then(|user| user.id).map(|id| id.to_string()),
         "command": command(entry.command),
         "opcode": format!("{:#04x}", entry.opcode),
         "operation": entry.operation,
-        "subject": subject_view(&entry.subject),
+        "subject": subject_to_json(&entry.subject),
         "outcome": outcome,
         "detail": detail,
         "head": HEXLOWER.encode(&record.head.0),
     });
-    if let Some(RecordedContext { said: client, error, whole_sha256 }) = context {
-        view["context"] = json!({
+    if let Some(RecordedContext { said: client, error, whole_sha256: context_sha256 }) = context {
+        json["context"] = json!({
             "service": client.service,
             "action": client.action,
             "principal": client.principal,
             "request_id": client.request_id,
             "parameters": client.parameters,
             "error": error,
-            "whole_sha256": whole_sha256,
+            "context_sha256": context_sha256,
         });
     }
-    FormattedRecord { row, view }
+    FormattedRecord { row, json }
 }
 
 /// Returns the engine's detail text, followed by the context that the client supplied.
@@ -115,7 +115,7 @@ pub(super) fn subject(subject: &Subject<'_>) -> String {
     }
 }
 
-pub(super) fn subject_view(subject: &Subject<'_>) -> Value {
+pub(super) fn subject_to_json(subject: &Subject<'_>) -> Value {
     match subject {
         Subject::None => Value::Null,
         Subject::User(name) => json!({ "user": name }),
@@ -133,7 +133,7 @@ pub(super) fn subject_view(subject: &Subject<'_>) -> Value {
     }
 }
 
-pub(super) fn peer_view(peer: Peer) -> Value {
+pub(super) fn peer_to_json(peer: Peer) -> Value {
     match peer {
         Peer::Local { uid, gid, pid } => json!({ "uid": uid, "gid": gid, "pid": pid }),
         Peer::Remote { address, certificate } => {

@@ -15,8 +15,8 @@ use crate::output::timestamp;
 /// Facility "log audit" (RFC 5424, table 1).
 const FACILITY: u8 = 13;
 
-/// Name of the structured data. This project has no enterprise number of its own, so it uses 32473,
-/// which is for examples (RFC 5612).
+/// The SD-ID of the structured data element. This project has no enterprise number of its own, so
+/// it uses 32473, which is reserved for documentation (RFC 5612).
 const SD_ID: &str = "hsmAudit@32473";
 
 /// The HOSTNAME of a line: 1 to 255 printable ASCII characters, `-` for none.
@@ -132,13 +132,13 @@ fn write_structured_data(record: &Record<'_>, line: &mut String) {
     parameter("outcome", outcome(entry.outcome));
     let (context, detail) = entry.context_and_detail();
     parameter("detail", detail);
-    if let Some(RecordedContext { said: client, error, whole_sha256 }) = context {
+    if let Some(RecordedContext { said: client, error, whole_sha256: context_sha256 }) = context {
         parameter("service", client.service);
         parameter("action", client.action);
         parameter("principal", client.principal);
         parameter("requestId", client.request_id);
         parameter("error", error);
-        parameter("contextSha256", whole_sha256.unwrap_or_default());
+        parameter("contextSha256", context_sha256.unwrap_or_default());
         parameter("parameters", client.parameters);
     }
     line.push(']');

@@ -30,15 +30,17 @@ pub(super) fn tail(
 ) -> Result<Output, CliError> {
     let (mut records, latest) = latest(dir, count, follow, filter)?;
     let lines = latest.iter().filter_map(|record| Some(format_record(&record.record()?)));
-    let (rows, views): (Vec<_>, Vec<_>) = lines.map(|line| (line.row, line.view)).unzip();
+    let (rows, json_values): (Vec<_>, Vec<_>) = lines.map(|line| (line.row, line.json)).unzip();
     if !follow {
-        return Ok(Output::new(table(HEADERS, &rows), json!({ "records": views })));
+        return Ok(Output::new(table(HEADERS, &rows), json!({ "records": json_values })));
     }
     let interrupted = Interrupt::new().map_err(stdout_error)?;
     let mut out = io::stdout().lock();
     let written = match output {
         Format::Table => write!(out, "{}", table(HEADERS, &rows)),
-        Format::Json => views.iter().try_for_each(|view| writeln!(out, "{}", json_text(view))),
+        Format::Json => {
+            json_values.iter().try_for_each(|json| writeln!(out, "{}", json_text(json)))
+        }
     };
     let mut widths = HEADERS.map(str::len);
     rows.iter().for_each(|row| widen(&mut widths, row));
@@ -58,11 +60,11 @@ pub(super) fn tail(
             && let Some(record) = records.next()?
         {
             if filter.matches(&record) {
-                let FormattedRecord { row, view } = format_record(&record);
+                let FormattedRecord { row, json } = format_record(&record);
                 widen(&mut widths, &row);
                 written = match output {
                     Format::Table => writeln!(out, "{}", aligned(&widths, &row)),
-                    Format::Json => writeln!(out, "{}", json_text(&view)),
+                    Format::Json => writeln!(out, "{}", json_text(&json)),
                 };
             }
         }
@@ -83,9 +85,9 @@ fn latest(
         let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?;
         let latest = last_matching(&mut records, count, filter)?;
         let first = latest.front().and_then(|first| Some(first.record()?.entry.time_micros));
-        let is_enough = latest.len() == count
+        let is_complete = latest.len() == count
             && first.is_none_or(|first| records.complete_since() <= Some(first));
-        if is_enough || records.complete_since().is_none() {
+        if is_complete || records.complete_since().is_none() {
             return Ok((records, latest));
         }
         segments *= 4;

@@ -41,7 +41,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
             ]
         })
         .collect();
-    let views: Vec<_> = report
+    let json_values: Vec<_> = report
         .replicas
         .iter()
         .map(|replica| {
@@ -60,7 +60,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
                 "changes": replica.changes.begun,
                 "changes_in_progress": replica.changes.in_progress,
                 "changes_unfinished": replica.changes.unfinished,
-                "unfinished": unfinished(replica).map(|line| line.view).collect::<Vec<_>>(),
+                "unfinished": list_unfinished(replica).map(|line| line.json).collect::<Vec<_>>(),
             })
         })
         .collect();
@@ -79,7 +79,7 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         "{}\n{} records, all in order and unchanged; {signatures}; {anchored}.\n{}{}",
         table(headers, &rows),
         report.records(),
-        describe_others(&others),
+        describe_other_logs(&others),
         describe_changes(&report.replicas)
     );
     let data = json!({
@@ -88,13 +88,13 @@ pub(super) fn verify(dir: &Path, trusted: &TrustedAnchors) -> Result<Output, Cli
         "anchors_checked":
             trusted.anchors.iter().filter(|anchor| local.contains(&anchor.replica)).count(),
         "chain_only": others,
-        "replicas": views,
+        "replicas": json_values,
     });
     Ok(Output::new(text, data))
 }
 
 /// Lists the logs that were checked against neither the key nor the anchors, if there are any.
-fn describe_others(others: &[u16]) -> String {
+fn describe_other_logs(others: &[u16]) -> String {
     let numbers: Vec<_> = others.iter().map(ToString::to_string).collect();
     match &numbers[..] {
         [] => String::new(),
@@ -107,8 +107,8 @@ fn describe_others(others: &[u16]) -> String {
 }
 
 /// Returns the changes without a recorded outcome that the report lists.
-fn unfinished(replica: &ReplicaReport) -> impl Iterator<Item = FormattedRecord> {
-    replica.changes.named.iter().filter_map(|begun| Some(format_record(&begun.record()?)))
+fn list_unfinished(replica: &ReplicaReport) -> impl Iterator<Item = FormattedRecord> {
+    replica.changes.named.iter().filter_map(|change| Some(format_record(&change.record()?)))
 }
 
 /// Summarizes the changes, and lists those without a recorded outcome.
@@ -116,22 +116,22 @@ fn describe_changes(replicas: &[ReplicaReport]) -> String {
     let sum = |part: fn(&Changes) -> u64| {
         replicas.iter().map(|replica| part(&replica.changes)).sum::<u64>()
     };
-    let begun = sum(|changes| changes.begun);
+    let total = sum(|changes| changes.begun);
     let unfinished_count = sum(|changes| changes.unfinished);
     let running = match sum(|changes| changes.in_progress) {
         0 => String::new(),
         running => format!(", {running} in progress"),
     };
     if unfinished_count == 0 {
-        return format!("{begun} changes{running}; every finished change has a recorded outcome.");
+        return format!("{total} changes{running}; every finished change has a recorded outcome.");
     }
-    let rows: Vec<_> = replicas.iter().flat_map(unfinished).map(|line| line.row).collect();
+    let rows: Vec<_> = replicas.iter().flat_map(list_unfinished).map(|line| line.row).collect();
     let more = match unfinished_count - rows.len() as u64 {
         0 => String::new(),
         more => format!("and {more} more\n"),
     };
     format!(
-        "{begun} changes{running}; {unfinished_count} have no record of their outcome: the engine \
+        "{total} changes{running}; {unfinished_count} have no record of their outcome: the engine \
          was killed in between, or could not write it. Check whether they took effect:\n{}{more}",
         table(HEADERS, &rows)
     )

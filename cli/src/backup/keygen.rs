@@ -88,12 +88,15 @@ impl Keygen {
             })?;
         }
         let files: Vec<_> = secrets.iter().map(|(path, _)| path.display().to_string()).collect();
-        let what = match self.shares {
+        let description = match self.shares {
             None => "the identity".to_owned(),
             Some(Split { threshold, .. }) => {
                 format!("shares, {threshold} of which can decrypt backups,")
             }
         };
-        Ok(Output::new(format!("wrote {what} to {}\n{configure}", files.join(", ")), data(&files)))
+        Ok(Output::new(
+            format!("wrote {description} to {}\n{configure}", files.join(", ")),
+            data(&files),
+        ))
     }
 }

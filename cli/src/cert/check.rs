@@ -40,12 +40,12 @@ impl Check {
         let certificate = file.map(|path| self.read_certificate(path)).transpose()?;
         let key =
             connection.as_user(|engine| match (file.zip(certificate.as_ref()), &self.key) {
-                (Some((path, certificate)), _) => self.key_of(engine, path, certificate),
+                (Some((path, certificate)), _) => self.find_key(engine, path, certificate),
                 (None, Some(key)) => engine.find(key),
                 (None, None) => Err(CliError::Usage("give --file or --key".to_owned())),
             })?;
         if self.confined {
-            require_confined(&key)?;
+            require_never_exported(&key)?;
         }
         let data = json!({ "key": key.id.to_string(), "confined": key.is_confined() });
         Ok(Output::new(format!("all checks passed for key {} ({})", key.label, key.id), data))
@@ -69,7 +69,7 @@ impl Check {
         }
     }
 
-    fn key_of(
+    fn find_key(
         &self,
         engine: &UserClient,
         path: &Path,
@@ -87,7 +87,7 @@ impl Check {
 }
 
 /// Fails if a copy of the key may exist outside the engines.
-pub(crate) fn require_confined(key: &KeyInfo) -> Result<(), CliError> {
+pub(crate) fn require_never_exported(key: &KeyInfo) -> Result<(), CliError> {
     if key.is_confined() {
         return Ok(());
     }

@@ -31,7 +31,7 @@ pub(super) fn lines<'a>(replies: impl Iterator<Item = &'a ClusterStatus>) -> Str
 }
 
 /// Returns as JSON when the cluster was restored, and from which backup.
-pub(super) fn restored(status: &ClusterStatus) -> Value {
+pub(super) fn restore_json(status: &ClusterStatus) -> Value {
     status.restored.as_deref().map_or(Value::Null, |restored| {
         json!({
             "revision": restored.revision,
@@ -42,7 +42,7 @@ pub(super) fn restored(status: &ClusterStatus) -> Value {
 }
 
 /// Returns as JSON the last backup and the failures since.
-pub(super) fn backups(status: &ClusterStatus) -> Value {
+pub(super) fn json(status: &ClusterStatus) -> Value {
     status.backups.as_deref().map_or(Value::Null, |health| {
         json!({
             "made_at": health.made_at.map(timestamp),

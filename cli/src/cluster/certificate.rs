@@ -11,7 +11,7 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use super::{name_of, view};
+use super::{display_name, to_json};
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::{self, OutputFile};
@@ -81,7 +81,7 @@ impl SetCertificate {
             });
         }
         let status = connection.as_user_if_any(&request)?;
-        Ok(Output::new(describe(&status), view(&status)))
+        Ok(Output::new(describe(&status), to_json(&status)))
     }
 }
 
@@ -112,7 +112,7 @@ fn set_certificate_request(chain: &Certificate, anchor: &Certificate) -> SetClus
 }
 
 fn describe(status: &ClusterStatus) -> String {
-    let mut text = format!("{} has a certificate", name_of(status));
+    let mut text = format!("{} has a certificate", display_name(status));
     if let Some(line) = line(status) {
         text.push_str(&format!("\n{line}"));
     }

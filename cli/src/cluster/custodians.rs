@@ -14,7 +14,7 @@ use keycore_wire::{
 use serde_json::json;
 
 use super::unseal::{SHARE_FILE_LEN, is_outcome_unknown, parse_share, write};
-use super::{name_of, view};
+use super::{display_name, to_json};
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::ReservedFile;
@@ -57,7 +57,10 @@ pub(super) fn change(
         split.threshold,
         split.count
     );
-    Ok(Output::new(text, json!({ "status": view(&status), "files": written, "confirmed": true })))
+    Ok(Output::new(
+        text,
+        json!({ "status": to_json(&status), "files": written, "confirmed": true }),
+    ))
 }
 
 fn prepare(connection: &Connection, split: Split) -> Result<PreparedCustodians, CliError> {
@@ -115,8 +118,8 @@ fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, CliError> {
             )),
         };
         let text = password::share_file(path)?;
-        let share =
-            parse_share(&text, Some(path)).map_err(|failure| invalid(problem_of(&failure)))?;
+        let share = parse_share(&text, Some(path))
+            .map_err(|failure| invalid(describe_problem(&failure)))?;
         if share.threshold() != split.threshold
             || *set.get_or_insert(share.split_id()) != share.split_id()
         {
@@ -127,7 +130,7 @@ fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, CliError> {
     files.iter().map(read_one).collect()
 }
 
-fn problem_of(failure: &CliError) -> String {
+fn describe_problem(failure: &CliError) -> String {
     match failure {
         CliError::Content { problem, .. } => problem.clone(),
         other => other.to_string(),
@@ -138,7 +141,7 @@ fn problem_of(failure: &CliError) -> String {
 pub(super) fn confirm(connection: &Connection, files: &[PathBuf]) -> Result<Output, CliError> {
     let shares = if files.is_empty() { prompt_shares()? } else { read_files(files)? };
     let status = send_shares(connection, shares, CONFIRM_AGAIN_ADVICE)?;
-    Ok(Output::new(confirmed(&status), json!({ "status": view(&status), "confirmed": true })))
+    Ok(Output::new(confirmed(&status), json!({ "status": to_json(&status), "confirmed": true })))
 }
 
 fn read_files(files: &[PathBuf]) -> Result<Vec<Secret>, CliError> {
@@ -153,22 +156,21 @@ fn read_files(files: &[PathBuf]) -> Result<Vec<Secret>, CliError> {
 fn prompt_shares() -> Result<Vec<Secret>, CliError> {
     let mut shares: Vec<(Share, Secret)> = Vec::new();
     loop {
-        let needed =
+        let total_suffix =
             shares.first().map_or(String::new(), |(share, _)| format!(" of {}", share.threshold()));
-        let text = password::prompt(&format!("Share {}{needed}: ", shares.len() + 1)).map_err(
-            |failure| match failure {
+        let text = password::prompt(&format!("Share {}{total_suffix}: ", shares.len() + 1))
+            .map_err(|failure| match failure {
                 CliError::NotLoggedIn { .. } => CliError::Usage(
                     "there is no terminal to prompt for the shares: give --share-file".to_owned(),
                 ),
                 other => other,
-            },
-        )?;
+            })?;
         let share = parse_share(&text, None::<&Path>)?;
         // A share that is given twice counts once.
         shares.retain(|(other, _)| other.index() != share.index());
-        let enough = shares.len() + 1 >= usize::from(share.threshold());
+        let has_threshold = shares.len() + 1 >= usize::from(share.threshold());
         shares.push((share, text));
-        if enough {
+        if has_threshold {
             return Ok(shares.into_iter().map(|(_, text)| text).collect());
         }
     }
@@ -196,7 +198,7 @@ fn confirmed(status: &ClusterStatus) -> String {
     format!(
         "custodians now unseal {}; set unseal = \"custodians\" in every engine's configuration. \
          Running engines keep running. Without enough of the shares every key is lost.",
-        name_of(status)
+        display_name(status)
     )
 }
 

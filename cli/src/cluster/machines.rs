@@ -24,7 +24,7 @@ pub(super) fn info(
         Ok(None) => Output::new(text, data),
         Ok(Some(list)) => Output::new(format!("{}\n\n{}", text.trim_end(), lines(&list)), data)
             .with("contact", contact(&list))
-            .with("machines", list.machines.iter().map(|status| view(&list, status)).collect()),
+            .with("machines", list.machines.iter().map(|status| to_json(&list, status)).collect()),
         Err(failure) => Output::new(text, data)
             .with("machines_error", failure.to_string().into())
             .note(format!("the machines are not shown, because that requires a login: {failure}")),
@@ -81,21 +81,21 @@ fn lines(list: &MachineList) -> String {
     let headers = ["MACHINE", "NAME", "ZONE", "STATE", "ENGINES", "APPLIED", "CLOCK", "ADDRESSES"];
     let rows: Vec<_> = list.machines.iter().map(|machine| row(list, machine)).collect();
     let mut lines = vec![table(headers, &rows).trim_end().to_owned()];
-    let own = list.own;
+    let queried = list.own;
     match &list.contact {
         Contact::Alone | Contact::InTouch => {}
         Contact::CutOff { since_secs, signs_for_secs } => lines.push(format!(
-            "machine {own} has been cut off for {since_secs} s: it changes nothing, and stops \
+            "machine {queried} has been cut off for {since_secs} s: it changes nothing, and stops \
              signing in {signs_for_secs} s. See the log of its hsm-store-link"
         )),
-        Contact::Parted { why } => lines.push(format!(
-            "machine {own} can't use the shared store, and changes nothing: {}",
-            printable(why)
+        Contact::Parted { why: reason } => lines.push(format!(
+            "machine {queried} can't use the shared store, and changes nothing: {}",
+            printable(reason)
         )),
     }
     if rejects_writes(list) {
         lines.push(format!(
-            "machine {own} can read the shared store but not write to it: hsm-engine store \
+            "machine {queried} can read the shared store but not write to it: hsm-engine store \
              status on that machine shows the cause"
         ));
     }
@@ -112,9 +112,9 @@ fn lines(list: &MachineList) -> String {
                 machine.silent_secs, machine.machine
             ));
         }
-        if clock_differs(machine) {
+        if has_clock_skew(machine) {
             lines.push(format!(
-                "warning: the clock of {name} differs from that of machine {own} by {}: check \
+                "warning: the clock of {name} differs from that of machine {queried} by {}: check \
                  the time service of both",
                 clock(machine)
             ));
@@ -126,8 +126,8 @@ fn lines(list: &MachineList) -> String {
 /// Returns whether the queried machine fails to write its own entry. In that case, the other
 /// machines may only appear to be silent.
 fn rejects_writes(list: &MachineList) -> bool {
-    let own = list.machines.iter().find(|machine| machine.machine == list.own);
-    list.contact == Contact::InTouch && own.is_some_and(is_silent)
+    let queried = list.machines.iter().find(|machine| machine.machine == list.own);
+    list.contact == Contact::InTouch && queried.is_some_and(is_silent)
 }
 
 fn row(list: &MachineList, machine: &MachineStatus) -> [String; 8] {
@@ -173,25 +173,26 @@ fn clock(machine: &MachineStatus) -> String {
     format!("{:+.1} s", (machine.clock_ahead_millis / 100) as f64 / 10.0)
 }
 
-fn clock_differs(machine: &MachineStatus) -> bool {
+/// Returns whether the machine's clock skew exceeds [`MAX_CLOCK_SKEW_MILLIS`].
+fn has_clock_skew(machine: &MachineStatus) -> bool {
     machine.clock_ahead_millis.unsigned_abs() > MAX_CLOCK_SKEW_MILLIS
 }
 
 fn contact(list: &MachineList) -> Value {
-    let mut view = match &list.contact {
+    let mut json_value = match &list.contact {
         Contact::Alone | Contact::InTouch => json!({}),
         Contact::CutOff { since_secs, signs_for_secs } => {
             json!({ "since_secs": since_secs, "signs_for_secs": signs_for_secs })
         }
-        Contact::Parted { why } => json!({ "reason": why }),
+        Contact::Parted { why: reason } => json!({ "reason": reason }),
     };
-    view["machine"] = list.own.into();
-    view["revision"] = list.revision.into();
-    view["state"] = contact_name(&list.contact).into();
-    view
+    json_value["machine"] = list.own.into();
+    json_value["revision"] = list.revision.into();
+    json_value["state"] = contact_name(&list.contact).into();
+    json_value
 }
 
-fn view(list: &MachineList, machine: &MachineStatus) -> Value {
+fn to_json(list: &MachineList, machine: &MachineStatus) -> Value {
     json!({
         "machine": machine.machine,
         "name": machine.name,
@@ -201,7 +202,7 @@ fn view(list: &MachineList, machine: &MachineStatus) -> Value {
         "engines": machine.engines,
         "applied": (!machine.has_left()).then_some(machine.applied),
         "clock_ahead_millis": machine.clock_ahead_millis,
-        "clock_differs": clock_differs(machine),
+        "clock_differs": has_clock_skew(machine),
         "silent_secs": machine.silent_secs,
         "stale_for_secs": machine.stale_for_secs,
     })
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_is_cut_off_does_not_advise_to_forget_the_others() {
+    fn disconnected_machine_does_not_suggest_forgetting_others() {
         let mut list = machines::sample();
         list.machines[1].silent_secs = 20;
         list.machines[1].applied = 4;
@@ -232,7 +233,7 @@ mod tests {
         list.contact = Contact::CutOff { since_secs: 20, signs_for_secs: 40 };
         let text = lines(&list);
         assert!(!text.contains("forget") && text.contains("signing in 40 s"), "{text}");
-        assert_eq!(view(&list, &list.machines[1])["state"], "unknown");
+        assert_eq!(to_json(&list, &list.machines[1])["state"], "unknown");
         list.contact = Contact::Parted { why: "a fork".to_owned() };
         assert!(lines(&list).ends_with("a fork"));
         assert_eq!(contact(&list)["state"], "parted");

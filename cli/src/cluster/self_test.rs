@@ -7,7 +7,7 @@ use keycore_client::{Endpoint, Error};
 use keycore_wire::{SelfTest, SelfTestReport};
 use serde_json::{Value, json};
 
-use super::{no_engine_error, reason};
+use super::{error_reason, no_engine_error};
 use crate::connection::{Connection, query_all};
 use crate::error::CliError;
 use crate::output::{Output, timestamp};
@@ -29,7 +29,7 @@ pub(super) fn run(connection: &Connection) -> Result<Output, CliError> {
         return Err(no_engine_error(reports));
     }
     let text: String = results().map(|(endpoint, report)| line(endpoint, report)).collect();
-    let engines: Vec<_> = results().map(|(endpoint, report)| view(endpoint, report)).collect();
+    let engines: Vec<_> = results().map(|(endpoint, report)| to_json(endpoint, report)).collect();
     Ok(Output::new(text, json!({ "engines": engines })))
 }
 
@@ -53,12 +53,12 @@ fn line(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> String {
             }
             text
         }
-        Err(error) => format!("unreachable: {endpoint}: {}\n", reason(error)),
+        Err(error) => format!("unreachable: {endpoint}: {}\n", error_reason(error)),
     }
 }
 
-fn view(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> Value {
-    let mut view = match report {
+fn to_json(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> Value {
+    let mut json_value = match report {
         Ok(report) => json!({
             "ran_at": timestamp(report.ran_at),
             "library": report.library,
@@ -68,8 +68,8 @@ fn view(endpoint: &Endpoint, report: &Result<SelfTestReport, Error>) -> Value {
                 json!({ "name": test.name, "source": test.source, "passed": test.passed })
             }).collect::<Vec<_>>(),
         }),
-        Err(error) => json!({ "error": reason(error) }),
+        Err(error) => json!({ "error": error_reason(error) }),
     };
-    view["engine"] = endpoint.to_string().into();
-    view
+    json_value["engine"] = endpoint.to_string().into();
+    json_value
 }

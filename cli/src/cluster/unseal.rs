@@ -14,7 +14,7 @@ use keycore_wire::{
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::{custodians, name_of, reason, view};
+use super::{custodians, display_name, error_reason, to_json};
 use crate::connection::Connection;
 use crate::error::CliError;
 use crate::file::ReservedFile;
@@ -58,8 +58,9 @@ impl UnsealOptions {
         let next = "next: hsm cluster activate --admin NAME";
         let Some(method) = self.method() else {
             let status = connection.connect()?.call(&InitializeCluster)?;
-            let text = format!("{} is initialized; {next}\n{SAFEKEEPING_ADVICE}", name_of(&status));
-            return Ok(Output::new(text, view(&status)));
+            let text =
+                format!("{} is initialized; {next}\n{SAFEKEEPING_ADVICE}", display_name(&status));
+            return Ok(Output::new(text, to_json(&status)));
         };
         let files = self.reserve_files()?;
         let created = connection.connect()?.call(&InitializeBy { method }).map_err(|error| {
@@ -69,7 +70,7 @@ impl UnsealOptions {
                 CliError::Engine(error)
             }
         })?;
-        let heading = format!("{} is initialized; {next}", name_of(&created.status));
+        let heading = format!("{} is initialized; {next}", display_name(&created.status));
         Ok(self.deliver_shares(heading, &created, files, LOST_OUTPUT_ADVICE))
     }
 
@@ -112,7 +113,7 @@ impl UnsealOptions {
         files: Vec<ReservedFile>,
         lost_advice: &'static str,
     ) -> Output {
-        let mut data = json!({ "status": view(&created.status) });
+        let mut data = json!({ "status": to_json(&created.status) });
         let Some(Split { threshold, count }) = self.custodians else {
             return Output::new(format!("{heading}\n{SAFEKEEPING_ADVICE}"), data);
         };
@@ -199,9 +200,9 @@ impl Change {
             "a new {} now unseals {}; put it into the unseal-file of every engine. Running \
              engines keep running.\n{SAFEKEEPING_ADVICE}",
             method.name(),
-            name_of(&changed.status)
+            display_name(&changed.status)
         );
-        Ok(Output::new(text, json!({ "status": view(&changed.status) })))
+        Ok(Output::new(text, json!({ "status": to_json(&changed.status) })))
     }
 }
 
@@ -289,7 +290,7 @@ impl UnsealInput {
                 let state = match reply {
                     Ok(status) => line(status).unwrap_or_else(|| "unsealed".to_owned()),
                     Err(error) if is_not_sealed(error) => "was not sealed".to_owned(),
-                    Err(error) => reason(error),
+                    Err(error) => error_reason(error),
                 };
                 [endpoint.to_string(), state]
             })
@@ -298,8 +299,8 @@ impl UnsealInput {
             .iter()
             .map(|(endpoint, reply)| {
                 let mut value = match reply {
-                    Ok(status) => view(status),
-                    Err(error) => json!({ "error": reason(error) }),
+                    Ok(status) => to_json(status),
+                    Err(error) => json!({ "error": error_reason(error) }),
                 };
                 value["engine"] = endpoint.to_string().into();
                 value

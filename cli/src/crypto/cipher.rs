@@ -59,25 +59,25 @@ pub(super) fn encrypt(
     cipher: &Cipher,
     data: &Data,
 ) -> Result<Output, CliError> {
-    let plain = file::read_secret(&data.data_file, MAX_CRYPTO_INPUT)?;
+    let plaintext = file::read_secret(&data.data_file, MAX_CRYPTO_INPUT)?;
     let key = cipher.find(engine)?;
     let aad = cipher.aad()?;
     let mechanism = cipher.mechanism(&key, &aad);
-    let encrypted = engine.call(&Encrypt { key: key.id, mechanism, iv: &[], data: &plain })?;
+    let encrypted = engine.call(&Encrypt { key: key.id, mechanism, iv: &[], data: &plaintext })?;
     let combined = [&encrypted.iv[..], &encrypted.bytes[..]].concat();
-    let view = json!({
+    let json_value = json!({
         "key": key.id.to_string(),
         "mechanism": mechanism.to_string(),
         "iv": BASE64.encode(&encrypted.iv),
         "ciphertext": BASE64.encode(&encrypted.bytes),
     });
     let result = CryptoResult {
-        what: "the ciphertext",
+        description: "the ciphertext",
         bytes: &combined,
         text: BASE64.encode(&combined),
         is_secret: false,
     };
-    data.out.write_bytes(&result, view)
+    data.out.write_bytes(&result, json_value)
 }
 
 /// Decrypts a file that begins with its initialization vector.
@@ -100,18 +100,23 @@ pub(super) fn decrypt(
             advice: None,
         });
     };
-    let plain =
+    let plaintext =
         engine.call_with_key(&key, &Decrypt { key: key.id, mechanism, iv, data: bytes })?.bytes;
-    let text = BASE64.encode(plain.expose());
+    let text = BASE64.encode(plaintext.expose());
     let shown = data.out.file().is_none().then_some(&text);
-    let view = json!({
+    let json_value = json!({
         "key": key.id.to_string(),
         "mechanism": mechanism.to_string(),
         "plaintext": shown,
     });
     data.out.write_bytes(
-        &CryptoResult { what: "the plaintext", bytes: plain.expose(), text, is_secret: true },
-        view,
+        &CryptoResult {
+            description: "the plaintext",
+            bytes: plaintext.expose(),
+            text,
+            is_secret: true,
+        },
+        json_value,
     )
 }
 
@@ -130,10 +135,10 @@ pub(super) fn digest(engine: &UserClient, hash: Hash, data: &Data) -> Result<Out
         engine.call(&Digest { hash, data: &content })?.bytes
     };
     let text = HEXLOWER.encode(&digest);
-    let view = json!({ "hash": hash.name(), "digest": text });
+    let json_value = json!({ "hash": hash.name(), "digest": text });
     data.out.write_bytes(
-        &CryptoResult { what: "the digest", bytes: &digest, text, is_secret: false },
-        view,
+        &CryptoResult { description: "the digest", bytes: &digest, text, is_secret: false },
+        json_value,
     )
 }
 
@@ -166,9 +171,12 @@ pub(super) fn random(
 ) -> Result<Output, CliError> {
     let bytes = engine.call(&Random { length })?.bytes;
     let text = HEXLOWER.encode(&bytes);
-    let view = if out.file().is_none() { json!({ "bytes": text }) } else { json!({}) };
-    let what = format!("{length} random bytes");
-    out.write_bytes(&CryptoResult { what: &what, bytes: &bytes, text, is_secret: true }, view)
+    let json_value = if out.file().is_none() { json!({ "bytes": text }) } else { json!({}) };
+    let description = format!("{length} random bytes");
+    out.write_bytes(
+        &CryptoResult { description: &description, bytes: &bytes, text, is_secret: true },
+        json_value,
+    )
 }
 
 impl Cipher {
@@ -198,13 +206,13 @@ mod tests {
     #[test]
     fn every_cipher_has_an_argument() {
         let hashes = Hash::ALL.into_iter();
-        let offered: Vec<_> = hashes
+        let available: Vec<_> = hashes
             .flat_map(|hash| {
                 CipherArgument::value_variants().iter().map(move |argument| (hash, argument))
             })
             .map(|(hash, argument)| argument.mechanism(hash, &[]))
             .collect();
-        assert!(CipherMechanism::all().all(|mechanism| offered.contains(&mechanism)));
+        assert!(CipherMechanism::all().all(|mechanism| available.contains(&mechanism)));
     }
 
     #[test]

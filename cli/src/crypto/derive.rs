@@ -14,7 +14,7 @@ use crate::output::Output;
 use crate::{file, signer};
 
 /// The maximum length of the salt and of the info parameter, in bytes.
-const MAX_INFO: usize = 16 * 1024;
+const MAX_INFO_LEN: usize = 16 * 1024;
 
 /// Options of a derivation.
 #[derive(Debug, Args)]
@@ -93,7 +93,7 @@ enum KeyType {
 impl Derivation {
     pub(super) fn run(&self, engine: &UserClient) -> Result<Output, CliError> {
         let read = |path: &Option<PathBuf>| {
-            path.as_deref().map_or(Ok(Vec::new()), |path| file::read(path, MAX_INFO))
+            path.as_deref().map_or(Ok(Vec::new()), |path| file::read(path, MAX_INFO_LEN))
         };
         let info = read(&self.info_file)?;
         let salt = read(&self.salt_file)?;

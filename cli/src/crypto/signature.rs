@@ -18,7 +18,7 @@ use crate::output::Output;
 use crate::signer;
 
 /// The maximum length of a signature in bytes. ML-DSA-87 needs 4,627.
-const MAX_SIGNATURE: usize = 8192;
+const MAX_SIGNATURE_LEN: usize = 8192;
 
 /// Signs with a TLS signature scheme.
 pub(super) fn sign_with_scheme(
@@ -56,12 +56,13 @@ pub(super) fn sign(
 fn write_signature(
     data: &Data,
     signature: &[u8],
-    mut view: serde_json::Value,
+    mut json_value: serde_json::Value,
 ) -> Result<Output, CliError> {
     let text = BASE64.encode(signature);
-    view["signature"] = json!(text);
-    let result = CryptoResult { what: "the signature", bytes: signature, text, is_secret: false };
-    data.out.write_bytes(&result, view)
+    json_value["signature"] = json!(text);
+    let result =
+        CryptoResult { description: "the signature", bytes: signature, text, is_secret: false };
+    data.out.write_bytes(&result, json_value)
 }
 
 /// Reads the message to sign, or its digest.
@@ -102,7 +103,7 @@ pub(super) fn verify(
     signature: &Path,
 ) -> Result<Output, CliError> {
     let data = message(data, verification.prehashed)?;
-    let signature = file::read_bytes_or_base64(signature, MAX_SIGNATURE)?;
+    let signature = file::read_bytes_or_base64(signature, MAX_SIGNATURE_LEN)?;
     let key_info = match verification.key {
         Some(key) => Some(engine.find(key)?),
         None => None,

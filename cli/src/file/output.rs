@@ -29,7 +29,7 @@ pub(crate) struct OutputFile {
 /// A binary result, which is written to a file or pipe as bytes, or printed as text.
 pub(crate) struct CryptoResult<'a> {
     /// A description for messages, such as "the signature".
-    pub(crate) what: &'a str,
+    pub(crate) description: &'a str,
     pub(crate) bytes: &'a [u8],
     /// The bytes in Base64, or in hexadecimal digits.
     pub(crate) text: String,
@@ -68,11 +68,16 @@ impl OutputFile {
         self.out.as_deref().is_some_and(|out| absolute(out) == absolute(path))
     }
 
-    /// Writes public text to the file, or prints it. `what` describes it in messages, and the path
-    /// is added to `data`.
-    pub(crate) fn write(&self, what: &str, content: &str, data: Value) -> Result<Output, CliError> {
+    /// Writes public text to the file, or prints it. `description` names it in messages, and the
+    /// path is added to `data`.
+    pub(crate) fn write(
+        &self,
+        description: &str,
+        content: &str,
+        data: Value,
+    ) -> Result<Output, CliError> {
         let result = CryptoResult {
-            what,
+            description,
             bytes: content.as_bytes(),
             text: content.to_owned(),
             is_secret: false,
@@ -108,12 +113,12 @@ impl OutputFile {
         match self.save(result.bytes, mode) {
             Ok(()) => {
                 data["file"] = json!(path);
-                Ok(Output::new(format!("wrote {} to {}", result.what, path.display()), data))
+                Ok(Output::new(format!("wrote {} to {}", result.description, path.display()), data))
             }
             // Print the result instead. It may have consumed approvals, so the command can't always
             // be repeated.
             Err(failure) if !result.is_secret => Ok(Output::new(result.text.clone(), data)
-                .note(format!("hsm: {failure}; this is {}:", result.what))
+                .note(format!("hsm: {failure}; this is {}:", result.description))
                 .partly_failed()),
             Err(failure) => Err(failure),
         }
@@ -129,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn bytes_go_to_standard_output_as_they_are_and_are_printed_as_text() {
+    fn output_is_raw_with_out_and_base64_without() {
         let result = CryptoResult {
-            what: "the bytes",
+            description: "the bytes",
             bytes: b"\xff\n",
             text: "/wo=".to_owned(),
             is_secret: true,
@@ -149,7 +154,7 @@ mod tests {
         let full = output(Some("/dev/full"));
         full.check().unwrap();
         let result = |is_secret| CryptoResult {
-            what: "it",
+            description: "the result",
             bytes: b"x",
             text: "eA==".to_owned(),
             is_secret,

@@ -81,7 +81,7 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(matches!(ReservedFile::new(&path, 100), Err(CliError::KeyExists { .. })));
         assert_eq!(std::fs::read(&path).unwrap(), b"content");
-        let nowhere = ReservedFile::new(&directory.path().join("none/x"), 100);
-        assert!(matches!(nowhere, Err(CliError::Write { .. })));
+        let missing_parent = ReservedFile::new(&directory.path().join("none/x"), 100);
+        assert!(matches!(missing_parent, Err(CliError::Write { .. })));
     }
 }

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_replaced_only_when_asked() {
+    fn existing_file_is_replaced_only_on_request() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("x");
         check_writable(&path, 100, false).unwrap();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_and_a_device_are_written_into() {
+    fn pipes_and_devices_are_written_directly() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pipe");
         rustix::fs::mknodat(CWD, &path, rustix::fs::FileType::Fifo, Mode::from_raw_mode(0o600), 0)

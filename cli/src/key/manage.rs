@@ -50,7 +50,7 @@ pub(super) fn set_attribute(
 ) -> Result<Output, CliError> {
     let key = resolve_id(engine, key)?;
     let Some(change) = change.change() else {
-        return Err(CliError::Declined { what: "no change was specified", advice: None });
+        return Err(CliError::Declined { problem: "no change was specified", advice: None });
     };
     let advice = match change {
         AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
@@ -135,7 +135,7 @@ pub(super) fn rotate(
     grace: GracePeriod,
 ) -> Result<Output, CliError> {
     let key = resolve_id(engine, key)?;
-    crate::kms::check_may_lose_version(engine, key)?;
+    crate::kms::check_grace_period_allowed(engine, key)?;
     let idempotency_key = idempotency_key()?;
     let grace_secs = grace.seconds;
     let new_key = engine.call(&RotateKey { idempotency_key, key, grace_secs })?;

@@ -61,7 +61,7 @@ pub(super) fn wrap(
         "wrapped": text,
     });
     let what = format!("key {}, wrapped,", key.label);
-    let result = CryptoResult { what: &what, bytes: &wrapped, text, is_secret: true };
+    let result = CryptoResult { description: &what, bytes: &wrapped, text, is_secret: true };
     let output = out.write_bytes(&result, data)?;
     let advice = "Data that they encrypted still requires them. Repeat the command with id:ID for \
                   each.";

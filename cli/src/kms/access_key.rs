@@ -69,14 +69,14 @@ impl AccessKeyCommand {
                 let stored = records::find::<AccessKey>(engine, id.as_str())?.ok_or_else(|| {
                     declined("there is no such access key", "see hsm kms access-key list")
                 })?;
-                let what = format!("the access key {id} of {}", stored.record.principal);
-                connection.confirm(*yes, &format!("Delete {what}? Type yes: "))?;
+                let description = format!("the access key {id} of {}", stored.record.principal);
+                connection.confirm(*yes, &format!("Delete {description}? Type yes: "))?;
                 // Delete the record last, so that an interrupted command can be repeated.
                 if let Some(key) = stored.record.credential.secret() {
                     ignore_refusal(RefusalCode::NotFound, engine.call(&DeleteKey { key }))?;
                 }
                 engine.call(&DeleteObject { object: stored.object })?;
-                Ok(Output::new(format!("deleted {what}"), view(&stored.record)))
+                Ok(Output::new(format!("deleted {description}"), to_json(&stored.record)))
             }),
         }
     }
@@ -103,7 +103,7 @@ impl NewAccessKey {
         let (access_key, secret) = connection.as_user(|engine| self.create(engine))?;
         let text = Zeroizing::new(client_configuration(&access_key, &secret));
         let Some(file) = file else {
-            let output = Output::new(text.as_str(), view(&access_key));
+            let output = Output::new(text.as_str(), to_json(&access_key));
             return Ok(output
                 .with("secret", secret.as_str().into())
                 .note("The secret is shown only this once.")
@@ -114,7 +114,7 @@ impl NewAccessKey {
         let message =
             format!("wrote the access key {} to {}", access_key.id, file.path().display());
         file.fill(text.as_bytes())?;
-        Ok(Output::new(message, view(&access_key)))
+        Ok(Output::new(message, to_json(&access_key)))
     }
 
     /// Creates the access key, and returns it with its secret. For Transit, the secret is the whole
@@ -176,17 +176,17 @@ fn client_configuration(access_key: &AccessKey, secret: &str) -> String {
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
     let all = records::list::<AccessKey>(engine, &AccessKey::in_group(""))?;
-    let views: Vec<_> = all.iter().map(|stored| view(&stored.record)).collect();
-    let row = |view: &Value| {
-        let cell = |name: &str| view[name].as_str().unwrap_or_default().to_owned();
+    let json_values: Vec<_> = all.iter().map(|stored| to_json(&stored.record)).collect();
+    let row = |json_value: &Value| {
+        let cell = |name: &str| json_value[name].as_str().unwrap_or_default().to_owned();
         ["id", "principal", "api", "created_at", "prefix"].map(cell)
     };
-    let rows: Vec<_> = views.iter().map(row).collect();
+    let rows: Vec<_> = json_values.iter().map(row).collect();
     let text = table(["ID", "PRINCIPAL", "API", "CREATED", "PREFIX"], &rows);
-    Ok(Output::new(text, json!({ "access_keys": views })))
+    Ok(Output::new(text, json!({ "access_keys": json_values })))
 }
 
-fn view(AccessKey { id, principal, created_at, credential }: &AccessKey) -> Value {
+fn to_json(AccessKey { id, principal, created_at, credential }: &AccessKey) -> Value {
     json!({
         "id": id,
         "principal": principal,

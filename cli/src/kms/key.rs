@@ -64,7 +64,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
         aliases.entry(alias.key.to_string()).or_default().push(alias.name.to_string());
     }
     let mut rows = Vec::new();
-    let mut views = Vec::new();
+    let mut json_values = Vec::new();
     let mut warnings = Vec::new();
     for Stored { record: key, .. } in records::list::<KeyRecord>(engine, &KeyRecord::in_group(""))?
     {
@@ -78,7 +78,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
                 printable(defect)
             ));
         }
-        views.push(json!({
+        json_values.push(json!({
             "key_id": key.id,
             "label": label,
             "created_at": created_at,
@@ -89,18 +89,18 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
         rows.push([label, created_at, aliases.join(",")]);
     }
     let output =
-        Output::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": views }));
+        Output::new(table(["LABEL", "CREATED", "ALIASES"], &rows), json!({ "keys": json_values }));
     Ok(warnings.into_iter().fold(output, Output::note))
 }
 
 /// Refuses a rotation with a grace period for a key whose clients rely on all its versions.
-pub(crate) fn check_may_lose_version(engine: &UserClient, key: KeyId) -> Result<(), CliError> {
+pub(crate) fn check_grace_period_allowed(engine: &UserClient, key: KeyId) -> Result<(), CliError> {
     let key = engine.call(&FindKey { key: KeySelector::Id(key) })?;
     let problem = if let Some(id) = key.label.as_str().strip_prefix("kms/")
         && records::find::<KeyRecord>(engine, id)?.is_some()
     {
         "this is a KMS key, and its ciphertexts would be lost after the grace period"
-    } else if is_offered_by_xks(engine, &key)? {
+    } else if is_exposed_through_xks(engine, &key)? {
         "AWS KMS may use this key through XKS, and its data would be lost after the grace period"
     } else {
         return Ok(());
@@ -109,7 +109,7 @@ pub(crate) fn check_may_lose_version(engine: &UserClient, key: KeyId) -> Result<
 }
 
 /// Returns whether any XKS access key is allowed to use this key.
-fn is_offered_by_xks(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
+fn is_exposed_through_xks(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliError> {
     let label = key.label.as_str();
     if key.algorithm != KeyAlgorithm::Aes256 || label.contains('/') {
         return Ok(false);
@@ -120,7 +120,7 @@ fn is_offered_by_xks(engine: &UserClient, key: &KeyInfo) -> Result<bool, CliErro
     for Stored { record: access_key, .. } in access_keys {
         if matches!(access_key.credential, Credential::Xks { .. })
             && records::find::<Principal>(engine, access_key.principal.as_str())?
-                .is_some_and(|principal| principal.record.has_key(&format!("xks/{label}")))
+                .is_some_and(|principal| principal.record.allows_key(&format!("xks/{label}")))
         {
             return Ok(true);
         }
@@ -144,7 +144,7 @@ fn adopt(
         // The id must be deterministic, because approvers may already have signed the new label.
         _ => Uuid::from_random(first.0),
     };
-    if KeySpec::of(&key.current).is_none() || key.current.quorum_usage > 1 {
+    if KeySpec::from_key(&key.current).is_none() || key.current.quorum_usage > 1 {
         return Err(declined(
             "KMS does not support this kind of key",
             "use AES-256 that encrypts, a key pair that signs, RSA that encrypts, or a secret of \
@@ -167,7 +167,7 @@ fn adopt(
     if existing_alias.as_ref().is_some_and(|alias| alias.record.key != id) {
         return Err(declined("another key has this alias", "choose another one"));
     }
-    if !force && is_offered_by_xks(engine, &key.current)? {
+    if !force && is_exposed_through_xks(engine, &key.current)? {
         return Err(declined(
             "AWS KMS may use this key through XKS, and would not find it under its new label",
             "if it does not use it, add --force",

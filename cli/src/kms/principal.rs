@@ -117,9 +117,9 @@ impl Permissions {
     }
 }
 
-fn replace_if_given<T: Clone>(old: &mut Vec<T>, given: &[T]) {
-    if !given.is_empty() {
-        given.clone_into(old);
+fn replace_if_given<T: Clone>(old: &mut Vec<T>, new: &[T]) {
+    if !new.is_empty() {
+        new.clone_into(old);
     }
 }
 
@@ -148,20 +148,20 @@ fn delete(engine: &UserClient, name: &PrincipalName) -> Result<Output, CliError>
 
 fn describe(principals: &[Principal]) -> String {
     let row = |principal: &Principal| {
-        let actions = joined(&principal.actions);
-        let keys = joined(&principal.keys);
+        let actions = join_patterns(&principal.actions);
+        let keys = join_patterns(&principal.keys);
         [
             principal.name.to_string(),
             actions,
             keys,
-            joined(&principal.aws_principals),
-            joined(&principal.via_services),
+            join_patterns(&principal.aws_principals),
+            join_patterns(&principal.via_services),
         ]
     };
     let rows: Vec<_> = principals.iter().map(row).collect();
     table(["NAME", "ACTIONS", "KEYS", "AWS PRINCIPALS", "VIA SERVICES"], &rows)
 }
 
-fn joined(patterns: &[impl ToString]) -> String {
+fn join_patterns(patterns: &[impl ToString]) -> String {
     printable(&patterns.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
 }

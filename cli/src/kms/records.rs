@@ -12,9 +12,10 @@ use crate::query::list_objects;
 /// Lists records, sorted by name.
 pub(super) fn list<R: Record>(
     engine: &UserClient,
-    which: &ObjectsWanted,
+    selector: &ObjectsWanted,
 ) -> Result<Vec<Stored<R>>, CliError> {
-    let records = Stored::<R>::among(&list_objects(engine, which)?).collect::<Result<Vec<_>, _>>();
+    let records =
+        Stored::<R>::from_objects(&list_objects(engine, selector)?).collect::<Result<Vec<_>, _>>();
     let mut records = records.map_err(|error| CliError::Usage(error.to_string()))?;
     records.sort_by_cached_key(|stored| stored.record.name());
     Ok(records)
@@ -46,8 +47,8 @@ pub(super) fn ignore_refusal<T>(
     }
 }
 
-pub(super) fn declined(what: &'static str, advice: &'static str) -> CliError {
-    CliError::Declined { what, advice: Some(advice) }
+pub(super) fn declined(problem: &'static str, advice: &'static str) -> CliError {
+    CliError::Declined { problem, advice: Some(advice) }
 }
 
 pub(super) fn now() -> UnixMillis {

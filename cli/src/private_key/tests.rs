@@ -27,18 +27,18 @@ fn pkcs8_is_passed_through() {
 }
 
 #[test]
-fn older_ec_files_become_pkcs8_of_the_same_key() {
-    // openssl writes the OID of the curve into such files; the crates leave it out.
-    let small = p256();
-    let large = SecretKey::<NistP384>::random(&mut OsRng);
-    let small_sec1 = sec1(&small.to_bytes(), "1.2.840.10045.3.1.7");
-    let large_sec1 = sec1(&large.to_bytes(), "1.3.132.0.34");
+fn sec1_keys_are_converted_to_pkcs8() {
+    // openssl writes the OID of the curve into such files; the p256 and p384 crates omit it.
+    let p256_key = p256();
+    let p384_key = SecretKey::<NistP384>::random(&mut OsRng);
+    let p256_sec1 = sec1(&p256_key.to_bytes(), "1.2.840.10045.3.1.7");
+    let p384_sec1 = sec1(&p384_key.to_bytes(), "1.3.132.0.34");
     let parameters = pem("EC PARAMETERS", &[6, 1, 0]);
-    let file = format!("{parameters}{}", pem("EC PRIVATE KEY", &small_sec1));
+    let file = format!("{parameters}{}", pem("EC PRIVATE KEY", &p256_sec1));
     let read = convert(file.as_bytes()).unwrap();
-    assert_eq!(SecretKey::from_pkcs8_der(read.expose()).unwrap(), small);
-    let read = convert(pem("EC PRIVATE KEY", &large_sec1).as_bytes()).unwrap();
-    assert_eq!(SecretKey::<NistP384>::from_pkcs8_der(read.expose()).unwrap(), large);
+    assert_eq!(SecretKey::from_pkcs8_der(read.expose()).unwrap(), p256_key);
+    let read = convert(pem("EC PRIVATE KEY", &p384_sec1).as_bytes()).unwrap();
+    assert_eq!(SecretKey::<NistP384>::from_pkcs8_der(read.expose()).unwrap(), p384_key);
 }
 
 #[test]
@@ -53,7 +53,7 @@ fn an_ec_file_without_its_curve_is_refused() {
 }
 
 #[test]
-fn older_rsa_files_become_pkcs8_of_the_same_key() {
+fn pkcs1_keys_are_converted_to_pkcs8() {
     // A small key is quick to generate. The engine would refuse it.
     let key = RsaPrivateKey::new(&mut OsRng, 1024).unwrap();
     let file = key.to_pkcs1_pem(LineEnding::LF).unwrap();
@@ -149,7 +149,7 @@ fn openssh_keys_are_read() {
 }
 
 #[test]
-fn a_failure_names_the_file() {
+fn error_names_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("key.pem");
     std::fs::write(&path, pem("ENCRYPTED PRIVATE KEY", b"x")).unwrap();

@@ -41,12 +41,12 @@ pub(super) fn collect(
     keys: &[KeyInfo],
     since: UnixMillis,
 ) -> Result<Vec<Finding>, Error> {
-    let kept = keys.iter().filter(|key| key.retired_until == Some(KEPT_FOR_EVER));
+    let retained = keys.iter().filter(|key| key.retired_until == Some(KEPT_FOR_EVER));
     let inventory = Inventory {
         hsm: format!("hsm --user={}", user.name),
         since,
         successors: keys.iter().filter_map(|key| Some((key.predecessor?, key))).collect(),
-        kept: kept.map(|key| key.id).collect(),
+        retained: retained.map(|key| key.id).collect(),
         key_pairs: keys.iter().filter_map(|key| Some((key.spki_sha256?, key))).collect(),
     };
     let mut findings = Vec::new();
@@ -100,13 +100,13 @@ impl Finding {
 }
 
 struct Inventory<'a> {
-    /// The start of a command that runs as the user.
+    /// The command prefix that runs `hsm` as the user.
     hsm: String,
     since: UnixMillis,
     /// The key that replaced each rotated key.
     successors: HashMap<KeyId, &'a KeyInfo>,
-    /// The old versions that have no grace period.
-    kept: HashSet<KeyId>,
+    /// The old versions that are retained indefinitely.
+    retained: HashSet<KeyId>,
     key_pairs: HashMap<SpkiSha256, &'a KeyInfo>,
 }
 
@@ -161,24 +161,25 @@ impl Inventory<'_> {
     fn add_removal(&self, finding: &mut Finding, key: &KeyInfo, versions: Option<&KeyVersions>) {
         let hsm = &self.hsm;
         let id = key.id;
-        // Kept versions, and those of a key that is not enabled, can only be deleted together.
-        let inseparable = versions.filter(|history| {
-            let has_kept_version =
-                history.versions.iter().any(|version| self.kept.contains(&version.id));
-            history.versions.len() > 1 && (has_kept_version || history.state != KeyState::Enabled)
+        // Retained versions, and those of a key that is not enabled, can only be deleted together.
+        let linked_versions = versions.filter(|history| {
+            let has_retained_version =
+                history.versions.iter().any(|version| self.retained.contains(&version.id));
+            history.versions.len() > 1
+                && (has_retained_version || history.state != KeyState::Enabled)
         });
         if key.quorum_management > 1 {
             finding.details.push(format!("changes need {} approvals", key.quorum_management));
         }
         if key.created_at >= self.since
-            && inseparable.is_some_and(|history| {
+            && linked_versions.is_some_and(|history| {
                 history.versions.iter().any(|version| version.created_at < self.since)
             })
         {
             finding.details.push("can't be deleted without its older versions".to_owned());
             return;
         }
-        let newest = inseparable.map_or(id, |history| history.current.id);
+        let newest = linked_versions.map_or(id, |history| history.current.id);
         if !key.attributes.has(Attribute::Destroyable) {
             if !key.attributes.has(Attribute::Modifiable) {
                 finding.details.push("can't be deleted, only disabled".to_owned());
@@ -187,7 +188,7 @@ impl Inventory<'_> {
             }
             finding.remove.push(format!("{hsm} key set-attribute id:{id} --on destroyable"));
         }
-        finding.remove.push(match inseparable {
+        finding.remove.push(match linked_versions {
             Some(_) => format!("{hsm} key schedule-deletion id:{newest}"),
             None => format!("{hsm} key delete id:{id}"),
         });

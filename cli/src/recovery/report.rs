@@ -102,8 +102,8 @@ impl Report<'_> {
                 "scheduled": scheduled.iter().map(key).collect::<Value>(),
                 "remaining": remaining.collect::<Value>(),
             },
-            "recent": self.group(true).map(view).collect::<Value>(),
-            "undetermined": self.group(false).map(view).collect::<Value>(),
+            "recent": self.group(true).map(to_json).collect::<Value>(),
+            "undetermined": self.group(false).map(to_json).collect::<Value>(),
             "audit_command": self.audit_command(),
         })
     }
@@ -138,7 +138,7 @@ fn describe(finding: &Finding) -> Vec<String> {
     lines
 }
 
-fn view(finding: &Finding) -> Value {
+fn to_json(finding: &Finding) -> Value {
     json!({
         "kind": finding.kind,
         "id": finding.id,

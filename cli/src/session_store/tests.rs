@@ -72,14 +72,14 @@ fn a_link_is_not_followed() {
     let (base, sessions) = sessions();
     sessions.save(CLUSTER, &local(), &user("alice"), &grant(60)).unwrap();
     let path = sessions.path(CLUSTER, &local(), &user("alice"));
-    let elsewhere = base.path().join("elsewhere");
-    std::fs::rename(&path, &elsewhere).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, &path).unwrap();
+    let target = base.path().join("elsewhere");
+    std::fs::rename(&path, &target).unwrap();
+    std::os::unix::fs::symlink(&target, &path).unwrap();
     assert!(sessions.find(CLUSTER, &local(), Some(&user("alice"))).is_err());
 }
 
 #[test]
-fn an_ended_session_is_removed() {
+fn expired_session_is_removed() {
     let (_base, sessions) = sessions();
     sessions.save(CLUSTER, &local(), &user("alice"), &grant(0)).unwrap();
     assert!(find(&sessions, Some(&user("alice"))).is_none());
@@ -113,7 +113,7 @@ fn renewal_replaces_the_token_but_does_not_undo_a_logout() {
 }
 
 #[test]
-fn only_the_token_that_was_resumed_is_replaced_or_forgotten() {
+fn only_the_resumed_token_is_renewed_or_deleted() {
     let (_base, sessions) = sessions();
     sessions.save(CLUSTER, &local(), &user("alice"), &grant(60)).unwrap();
     let [first, second] = [(), ()].map(|()| find(&sessions, None).unwrap());

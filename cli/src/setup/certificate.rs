@@ -71,7 +71,7 @@ fn warn_unless_confined(cluster: &Cluster<'_>, path: &Path) -> Result<(), CliErr
     };
     let selector = KeySelector::SpkiSha256(SpkiSha256(sha256(&public.spki())));
     let key = cluster.as_proxy(|session| find(session, selector))?;
-    if let Some(Err(failure)) = key.as_ref().map(cert::require_confined) {
+    if let Some(Err(failure)) = key.as_ref().map(cert::require_never_exported) {
         cluster.report.warn(format_args!("{}: {failure}", path.display()));
     }
     Ok(())
@@ -88,7 +88,7 @@ fn issue(
     let site_key = cluster.as_proxy(|session| {
         let key = ensure_key(session, &answers.site_name(), Attributes::TLS_SERVER, report)?;
         // Anybody who had the proxy's login could have put a key under this label.
-        cert::require_confined(key.info())?;
+        cert::require_never_exported(key.info())?;
         Ok(key.subject())
     })?;
     let names = ServerNames::new(answers.hosts.iter().cloned().map(AlternativeName::Dns));

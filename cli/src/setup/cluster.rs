@@ -197,7 +197,7 @@ impl<'a> PasswordUser<'a> {
     }
 
     pub(super) fn password(&self) -> Result<Secret, CliError> {
-        match password::given(self.trusted_file()?, None)? {
+        match password::from_file_or_fd(self.trusted_file()?, None)? {
             Some(password) => Ok(password),
             None => password::prompt(&format!("Password of {}: ", self.name))
                 .map_err(|failure| self.with_advice(failure)),
@@ -220,8 +220,8 @@ impl<'a> PasswordUser<'a> {
 
     /// Replaces the advice for a missing terminal, which names options of other commands.
     fn with_advice(&self, failure: CliError) -> CliError {
-        let CliError::NotLoggedIn { what, .. } = failure else { return failure };
-        CliError::NotLoggedIn { what, advice: format!("add `{}` to the answers", self.setting) }
+        let CliError::NotLoggedIn { problem, .. } = failure else { return failure };
+        CliError::NotLoggedIn { problem, advice: format!("add `{}` to the answers", self.setting) }
     }
 }
 

@@ -104,7 +104,10 @@ fn question<T, E: Display>(
         let mut line = String::new();
         let prompted = write!(io::stderr(), "{error_line}{text}{hint}: ");
         if !matches!(prompted.and_then(|()| io::stdin().read_line(&mut line)), Ok(1..)) {
-            return Err(CliError::Declined { what: "a question was not answered", advice: None });
+            return Err(CliError::Declined {
+                problem: "a question was not answered",
+                advice: None,
+            });
         }
         let answer = [line.trim(), default].into_iter().find(|answer| !answer.is_empty());
         error_line = match answer.map(&parse) {

@@ -8,7 +8,7 @@ use keycore_wire::{Contact, MachineList, MachineStatus};
 use super::Pending;
 use crate::machines::{describe, is_silent};
 
-/// A machine's last contact may be this many seconds later than its last report.
+/// The maximum time between a machine's last report and its last contact with the shared store.
 const MARGIN_SECS: u64 = 2;
 
 /// The progress of one change across the machines.
@@ -47,14 +47,14 @@ impl Progress {
         // store must have been restored to an earlier state since.
         let waited = now.duration_since(*self.first_poll.get_or_insert(now)).as_secs();
         let revision = self.revision;
-        let lacks_change = |machine: &&MachineStatus| {
+        let is_behind = |machine: &&MachineStatus| {
             let predates_change =
                 is_silent(machine) && u64::from(machine.silent_secs) > waited + MARGIN_SECS;
             machine.applied < revision || predates_change && !machine.has_left()
         };
-        for machine in list.machines.iter().filter(lacks_change) {
+        for machine in list.machines.iter().filter(is_behind) {
             let silent = u64::from(machine.silent_secs);
-            let (reason, cut_off_for) = if machine.engines == 0 {
+            let (reason, disconnected_secs) = if machine.engines == 0 {
                 let since = *self.without_engines.entry(machine.machine).or_insert(now);
                 let secs = now.duration_since(since).as_secs().max(silent);
                 ("none of its engines is connected".to_owned(), Some(secs))
@@ -69,10 +69,10 @@ impl Progress {
                 }
             };
             // A machine without engines may not report this setting.
-            let stale_for =
+            let stale_limit_secs =
                 [machine.stale_for_secs, max_stale_secs].into_iter().find(|&secs| secs > 0);
             let remaining = |(limit, secs)| (u64::from(limit) + MARGIN_SECS).saturating_sub(secs);
-            match stale_for.zip(cut_off_for).map(remaining) {
+            match stale_limit_secs.zip(disconnected_secs).map(remaining) {
                 Some(0) => self.stopped.push(machine.clone()),
                 stops_in => pending.push(Pending { name: describe(machine), reason, stops_in }),
             }
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_waited_for_until_it_has_the_change_or_has_stopped() {
+    fn machine_is_pending_until_it_applies_the_change_or_stops() {
         let mut progress = Progress::new(7);
         let mut list = sample();
         let now = Instant::now();

@@ -65,7 +65,7 @@ fn json_errors_are_one_object_on_standard_output() {
 }
 
 #[test]
-fn a_bad_key_file_is_found_before_any_engine_is_asked() {
+fn invalid_key_file_is_reported_before_connecting() {
     let hsm = Hsm::new();
     std::fs::write(
         hsm.path().join("key.pem"),
@@ -140,7 +140,7 @@ fn existing_secret_is_not_replaced_and_force_is_not_suggested() {
 }
 
 #[test]
-fn a_request_does_not_replace_the_key_that_it_is_for() {
+fn csr_does_not_overwrite_its_key_file() {
     let hsm = Hsm::new();
     for out in ["client.pem", "./client.pem"] {
         let request =

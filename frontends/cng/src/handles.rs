@@ -43,7 +43,7 @@ impl<T> Handles<T> {
         handle
     }
 
-    /// Runs with one object locked. Other handles can be used meanwhile.
+    /// Runs a closure with one object locked. Other handles can be used meanwhile.
     pub(crate) fn with<R>(
         &self,
         handle: usize,

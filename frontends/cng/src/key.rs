@@ -97,10 +97,10 @@ impl Key {
         let replaced =
             name.map(|name| draft.keys_to_overwrite(name)).transpose()?.unwrap_or_default();
         let generated = KeyPair::generate(name, draft.algorithm, draft.decrypts)?;
-        // Delete the key that the name currently opens last.
+        // Delete in reverse order, so that the key that the name resolves to is deleted last.
         if let Err(error) = replaced.iter().rev().try_for_each(KeyPair::delete_if_exists) {
-            // After a refusal the name still opens the old key, so the new one would be orphaned.
-            // After any other error the old key may be gone, so keep the new one.
+            // After a refusal the name still resolves to the old key, so the new one would be
+            // orphaned. After any other error the old key may be gone, so keep the new one.
             if error.status == NTE_PERM
                 && let Err(error) = generated.delete()
             {

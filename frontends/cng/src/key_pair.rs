@@ -48,7 +48,7 @@ impl KeyPair {
         Ok(found)
     }
 
-    /// Returns the key that each name opens.
+    /// Returns one key per name: the one that `NCryptOpenKey` would open.
     pub(crate) fn all() -> Result<Vec<Self>> {
         let mut all = Self::matching(&class_template(CKO_PRIVATE_KEY))?;
         let mut names = BTreeSet::new();
@@ -155,17 +155,17 @@ impl KeyPair {
 
     /// Returns the key's certificates, oldest first.
     fn certificates(&self, session: CK_SESSION_HANDLE) -> CoreResult<Vec<CK_OBJECT_HANDLE>> {
-        let wanted = class_template(CKO_CERTIFICATE)
+        let template = class_template(CKO_CERTIFICATE)
             .with_flag(CKA_TOKEN, true)
             .with(CKA_ID, self.id.clone())
             .with(CKA_PUBLIC_KEY_INFO, self.spki.clone());
-        find(session, &wanted)
+        find(session, &template)
     }
 
-    fn matching(wanted: &Template) -> Result<Vec<Self>> {
-        let wanted = wanted.clone().with_flag(CKA_TOKEN, true);
+    fn matching(template: &Template) -> Result<Vec<Self>> {
+        let template = template.clone().with_flag(CKA_TOKEN, true);
         in_session(|session| {
-            let found = find(session, &wanted)?.into_iter();
+            let found = find(session, &template)?.into_iter();
             found.filter_map(|private| Self::read(session, private).transpose()).collect()
         })
     }
@@ -224,8 +224,8 @@ fn class_template(class: CK_OBJECT_CLASS) -> Template {
     Template::default().with_number(CKA_CLASS, class)
 }
 
-fn find(session: CK_SESSION_HANDLE, wanted: &Template) -> CoreResult<Vec<CK_OBJECT_HANDLE>> {
-    MODULE.find_init(session, wanted)?;
+fn find(session: CK_SESSION_HANDLE, template: &Template) -> CoreResult<Vec<CK_OBJECT_HANDLE>> {
+    MODULE.find_init(session, template)?;
     let found = MODULE.find(session, usize::MAX)?;
     MODULE.find_final(session).map(|()| found)
 }

@@ -27,10 +27,12 @@ struct Buffer {
     remaining: Option<std::vec::IntoIter<KeyPair>>,
 }
 
-/// `NCryptEnumAlgorithms`: the algorithms that support any operation in `wanted`, or all for 0.
-pub(crate) fn algorithms(wanted: u32) -> (u32, *mut NCryptAlgorithmName) {
-    let has_operation =
-        |algorithm: &Algorithm| wanted == 0 || algorithm.class_and_operations().1 & wanted != 0;
+/// `NCryptEnumAlgorithms`: the algorithms that support any operation in `operation_mask`, or all
+/// algorithms if it is 0.
+pub(crate) fn algorithms(operation_mask: u32) -> (u32, *mut NCryptAlgorithmName) {
+    let has_operation = |algorithm: &Algorithm| {
+        operation_mask == 0 || algorithm.class_and_operations().1 & operation_mask != 0
+    };
     let all: Vec<_> = Algorithm::all().filter(has_operation).collect();
     let names: Vec<_> = all.iter().map(|algorithm| algorithm.name()).collect();
     let list = allocate(all.len(), &names, None, |index, texts| {

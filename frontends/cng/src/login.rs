@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_the_same_whichever_tool_has_stored_it() {
+    fn stored_passwords_are_decoded_from_utf8_and_utf16() {
         let in_ascii = ["correct horse battery", "even"];
         for password in in_ascii.into_iter().chain(["пароль", "Schlüssel 🔑", "密码密码"])
         {

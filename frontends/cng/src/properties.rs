@@ -138,14 +138,14 @@ impl Key {
 
     fn set_length(&mut self, bits: u32) -> Result<()> {
         let draft = self.draft()?;
-        let wanted = match draft.algorithm {
+        let requested = match draft.algorithm {
             Algorithm::Rsa { .. } => RSA_BITS.contains(&bits).then_some(Algorithm::Rsa { bits }),
             Algorithm::Ecdsa(_) => CURVES
                 .iter()
                 .find(|curve| draft.accepts_any_curve && curve.bits == bits)
                 .map(Algorithm::Ecdsa),
         };
-        draft.algorithm = wanted.ok_or_else(|| {
+        draft.algorithm = requested.ok_or_else(|| {
             Error::unsupported(format!(
                 "{} does not support {bits}-bit keys; RSA keys have 2048, 3072 or 4096 bits",
                 draft.algorithm.name()

@@ -11,7 +11,7 @@ use cryptoki_sys::{
     CK_FLAGS, CK_SESSION_HANDLE, CK_SLOT_ID, CKF_RW_SESSION, CKF_SERIAL_SESSION, CKR_PIN_INCORRECT,
     CKR_USER_NOT_LOGGED_IN,
 };
-use hsm_pkcs11_core::OneUser;
+use hsm_pkcs11_core::SingleUserLogins;
 use windows_sys::Win32::Foundation::NTE_PERM;
 
 use crate::error::{Error, Result};
@@ -35,21 +35,22 @@ impl Token {
     fn open() -> Result<Self> {
         let file = system::settings_file()?;
         let has_credential = system::credential()?.is_some();
-        let OneUser { by_pin, by_file, tls_key } = MODULE.initialize_for_one_user(&file)?;
+        let SingleUserLogins { by_pin, by_file, tls_key } =
+            MODULE.initialize_for_one_user(&file)?;
         let (slot, secrets) = match by_file {
             _ if has_credential => (by_pin, vec![tls_key]),
             Some((slot, password_file)) => (slot, vec![tls_key, password_file]),
             None => {
                 // The next call reads the settings again.
                 MODULE.finalize()?;
-                let instead = format!("add `user` and `password-file` to {}", file.display());
-                return Err(Error::config(format!("{}, or {instead}", no_credential())));
+                let alternative = format!("add `user` and `password-file` to {}", file.display());
+                return Err(Error::config(format!("{}, or {alternative}", no_credential())));
             }
         };
         Ok(Self { slot, secrets, idle: Vec::new() })
     }
 
-    /// Runs with the token locked. The first call reads the settings.
+    /// Calls `run` with the token locked. The first call reads the settings.
     fn with<T>(run: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         match &mut *lock(&TOKEN) {
             Some(token) => run(token),

@@ -31,14 +31,14 @@ impl Caller {
         let credential = &access_key.record.credential;
         let secret = credential.secret().ok_or_else(|| wrong_api(credential))?;
         signature.verify(
-            &cluster.day_key(secret, signature.day).await?.ok_or_else(invalid_credentials)?,
+            &cluster.date_key(secret, signature.day).await?.ok_or_else(invalid_credentials)?,
         )?;
         match (credential, xks_prefix) {
             (Credential::Kms { .. }, None) => {}
             (Credential::Xks { prefix, .. }, Some(requested)) if prefix.as_str() == requested => {}
             (Credential::Xks { prefix, .. }, Some(_)) => {
                 let reason = format!("This access key is for the path {prefix}/kms/xks/v1.");
-                return Err(Kind::UnknownOperation.because(reason));
+                return Err(Kind::UnknownOperation.error(reason));
             }
             _ => return Err(wrong_api(credential)),
         }
@@ -49,7 +49,7 @@ impl Caller {
     pub(crate) async fn from_token(cluster: Cluster<'_>, request: &Request) -> Result<Self> {
         let bearer = || request.header("authorization")?.strip_prefix("Bearer ");
         let token = request.header("x-vault-token").or_else(bearer);
-        let token = token.ok_or_else(|| Kind::NoCredentials.because("missing client token"))?;
+        let token = token.ok_or_else(|| Kind::NoCredentials.error("missing client token"))?;
         let access_key =
             find_access_key(cluster, token.split_once('.').ok_or_else(invalid_credentials)?.0)
                 .await?;
@@ -92,10 +92,10 @@ async fn find_access_key(cluster: Cluster<'_>, id: &str) -> Result<Rc<Stored<Acc
 }
 
 fn invalid_credentials() -> Error {
-    Kind::UnknownClient.because("The access key or token is not valid.")
+    Kind::UnknownClient.error("The access key or token is not valid.")
 }
 
 fn wrong_api(credential: &Credential) -> Error {
     Kind::UnknownClient
-        .because(format!("This access key was created with --for {}.", credential.api()))
+        .error(format!("This access key was created with --for {}.", credential.api()))
 }

@@ -11,13 +11,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use crate::error::{Kind, Result};
 
 /// Size limit of a KMS or XKS request body, which is read before the signature is verified.
-pub(crate) const MAX_SIGNED_BODY: usize = 256 * 1024;
+pub(crate) const MAX_SIGNED_BODY_LEN: usize = 256 * 1024;
 
 /// Memory that a request may use without a permit, so that large requests don't delay small ones.
-const MAX_UNRESERVED: usize = MAX_SIGNED_BODY;
+const MAX_UNRESERVED_SIZE: usize = MAX_SIGNED_BODY_LEN;
 
 /// Memory limit of one parsed body.
-const MAX_PARSED: usize = 64 << 20;
+const MAX_PARSED_SIZE: usize = 64 << 20;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -25,11 +25,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 static LARGE_READS: Semaphore = Semaphore::const_new(32);
 
 /// Limits the total memory of large parsed bodies. One permit is one byte.
-static PARSE_MEMORY: Semaphore = Semaphore::const_new(4 * MAX_PARSED);
+static PARSE_MEMORY: Semaphore = Semaphore::const_new(4 * MAX_PARSED_SIZE);
 
 pub(crate) async fn read(body: Incoming, limit: usize) -> Result<Bytes> {
-    let is_large = limit > MAX_UNRESERVED
-        && body.size_hint().upper().is_none_or(|upper| upper > MAX_UNRESERVED as u64);
+    let is_large = limit > MAX_UNRESERVED_SIZE
+        && body.size_hint().upper().is_none_or(|upper| upper > MAX_UNRESERVED_SIZE as u64);
     let reading = async {
         let _permit = if is_large { Some(LARGE_READS.acquire().await) } else { None };
         collect_chunks(Limited::new(body, limit)).await
@@ -37,9 +37,9 @@ pub(crate) async fn read(body: Incoming, limit: usize) -> Result<Bytes> {
     match tokio::time::timeout(READ_TIMEOUT, reading).await {
         Ok(Ok(body)) => Ok(body),
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            Err(Kind::TooLarge.because(format!("The request body must be at most {limit} bytes.")))
+            Err(Kind::TooLarge.error(format!("The request body must be at most {limit} bytes.")))
         }
-        _ => Err(Kind::Invalid.because("The request body is incomplete.")),
+        _ => Err(Kind::Invalid.error("The request body is incomplete.")),
     }
 }
 
@@ -68,9 +68,9 @@ pub(crate) fn parse(body: &[u8]) -> Result<ParsedBody> {
     match serde_json::from_slice(if body.is_empty() { b"null" } else { body }) {
         Ok(Value::Object(fields)) => Ok(ParsedBody { fields, _permit: permit }),
         Ok(Value::Null) => Ok(ParsedBody { fields: Map::new(), _permit: permit }),
-        Ok(_) => Err(Kind::InvalidJson.because("The body must be a JSON object.")),
+        Ok(_) => Err(Kind::InvalidJson.error("The body must be a JSON object.")),
         Err(error) => {
-            Err(Kind::InvalidJson.because(format!("The body is not valid UTF-8 JSON: {error}.")))
+            Err(Kind::InvalidJson.error(format!("The body is not valid UTF-8 JSON: {error}.")))
         }
     }
 }
@@ -83,13 +83,13 @@ fn reserve_memory(body: &[u8]) -> Result<Option<SemaphorePermit<'static>>> {
         b'[' | b',' => 150,
         _ => 3,
     };
-    let busy = |_| Kind::Throttled.because("Too many large requests are in progress; try again.");
+    let busy = |_| Kind::Throttled.error("Too many large requests are in progress; try again.");
     match body.iter().map(cost).sum() {
-        ..=MAX_UNRESERVED => Ok(None),
-        bytes if bytes <= MAX_PARSED => {
+        ..=MAX_UNRESERVED_SIZE => Ok(None),
+        bytes if bytes <= MAX_PARSED_SIZE => {
             PARSE_MEMORY.try_acquire_many(bytes as u32).map(Some).map_err(busy)
         }
-        _ => Err(Kind::TooLarge.because("The body has too many JSON values; send fewer at once.")),
+        _ => Err(Kind::TooLarge.error("The body has too many JSON values; send fewer at once.")),
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct Call<'a> {
     /// Whether cached key metadata may be used.
     allow_cached: Cell<bool>,
     /// Whether an engine has already audited this attempt as a key use.
-    is_recorded: Cell<bool>,
+    is_audited: Cell<bool>,
     /// The error of a failed input, if this attempt still returns a reply (as a batch does).
     failed_input: Cell<Option<Kind>>,
 }
@@ -66,7 +66,7 @@ impl<'a> Call<'a> {
             error_name,
             parameters: RefCell::new(parameters.into_iter().collect()),
             allow_cached: Cell::new(false),
-            is_recorded: Cell::new(false),
+            is_audited: Cell::new(false),
             failed_input: Cell::new(None),
         }
     }
@@ -86,7 +86,7 @@ impl<'a> Call<'a> {
             effect == Effect::Use && Instant::now() + 2 * delay < self.cluster.deadline
         });
         let outcome = loop {
-            self.is_recorded.set(false);
+            self.is_audited.set(false);
             self.failed_input.set(None);
             let outcome = operation().await;
             let should_retry = outcome.as_ref().is_err_and(|error| self.is_retryable(error));
@@ -99,7 +99,7 @@ impl<'a> Call<'a> {
             (&Err(Error { kind, .. }), _) | (_, Some(kind)) => {
                 self.record((self.error_name)(kind)).await;
             }
-            (Ok(_), None) if self.is_recorded.get() => {}
+            (Ok(_), None) if self.is_audited.get() => {}
             (Ok(_), None) => self.record("").await,
         }
         outcome
@@ -114,7 +114,7 @@ impl<'a> Call<'a> {
     }
 
     /// Marks the call as failed in the audit log, although it returns a reply.
-    pub(crate) fn fail_input(&self, kind: Kind) {
+    pub(crate) fn record_failed_input(&self, kind: Kind) {
         self.failed_input.set(Some(kind));
     }
 

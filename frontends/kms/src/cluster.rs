@@ -24,11 +24,11 @@ pub(crate) use key::{Key, Material};
 
 /// The first key in SigV4's derivation chain (`DateKey`). `None` if the secret is deleted or
 /// disabled.
-type DayKey = Option<Rc<[u8]>>;
+type DateKey = Option<Rc<[u8]>>;
 
-/// A cached day key and the time of its derivation. The lock is held while deriving, so concurrent
+/// A cached date key and the time of its derivation. The lock is held while deriving, so concurrent
 /// requests share one call to the engines.
-type DayKeySlot = Rc<Mutex<Option<(DayKey, Instant)>>>;
+type DateKeySlot = Rc<Mutex<Option<(DateKey, Instant)>>>;
 
 /// State shared by all requests.
 pub(crate) struct Gateway {
@@ -37,7 +37,7 @@ pub(crate) struct Gateway {
     records: records::Cache,
     versions: versions::Cache,
     /// Holds at most two days per access key, because the clock skew check rejects all others.
-    day_keys: RefCell<HashMap<(KeyId, String), DayKeySlot>>,
+    date_keys: RefCell<HashMap<(KeyId, String), DateKeySlot>>,
 }
 
 impl Gateway {
@@ -48,7 +48,7 @@ impl Gateway {
             config,
             records: records::Cache::new(),
             versions: versions::Cache::new(),
-            day_keys: RefCell::default(),
+            date_keys: RefCell::default(),
         }))
     }
 
@@ -58,10 +58,10 @@ impl Gateway {
         Cluster { gateway: self, started_at, deadline: started_at + timeout }
     }
 
-    /// Drops the cached day keys and records. Records are included because a store restored from a
+    /// Drops the cached date keys and records. Records are included because a store restored from a
     /// backup may have changed without a new revision.
     pub(crate) fn clear_caches(&self) {
-        self.day_keys.take();
+        self.date_keys.take();
         self.records.clear();
     }
 }
@@ -79,11 +79,11 @@ impl Cluster<'_> {
         Ok(self.gateway.pool.call(operation, self.deadline).await?)
     }
 
-    /// Returns the day key of a secret. An engine derives it, so the secret access key never enters
-    /// this process.
-    pub(crate) async fn day_key(self, secret: KeyId, day: &str) -> Result<DayKey> {
+    /// Returns the date key of a secret. An engine derives it, so the secret access key never
+    /// enters this process.
+    pub(crate) async fn date_key(self, secret: KeyId, day: &str) -> Result<DateKey> {
         let name = (secret, day.to_owned());
-        let slot = Rc::clone(self.gateway.day_keys.borrow_mut().entry(name).or_default());
+        let slot = Rc::clone(self.gateway.date_keys.borrow_mut().entry(name).or_default());
         let mut cached = self.lock(&slot).await?;
         // A missing secret is cached only briefly: it may still be replicating, or be enabled
         // again.

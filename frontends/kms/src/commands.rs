@@ -96,7 +96,7 @@ fn with_gateway(
         .enable_all()
         .build()?;
     let tasks = LocalSet::new();
-    let period = config.forget_after;
+    let period = config.max_secret_age;
     let gateway = tasks.block_on(&runtime, async { Gateway::start(config) })?;
     let mut job = Box::pin(job(Rc::clone(&gateway)));
     loop {

@@ -27,8 +27,9 @@ pub(crate) struct Config {
     pub(crate) xks_deadline: Duration,
     #[serde(deserialize_with = "whole_number::<1, 1000, _, _>")]
     pub(crate) xks_fleet_size: u16,
-    #[serde(deserialize_with = "duration::<1000, 900_000, _>")]
-    pub(crate) forget_after: Duration,
+    /// How long connections are reused and request signing keys are cached.
+    #[serde(rename = "forget-after", deserialize_with = "duration::<1000, 900_000, _>")]
+    pub(crate) max_secret_age: Duration,
     #[serde(deserialize_with = "whole_number::<1, 1_000_000, _, _>")]
     pub(crate) max_connections: u32,
     #[serde(deserialize_with = "log_filter")]
@@ -88,7 +89,7 @@ impl Default for Config {
             account: Account::default(),
             xks_deadline: Duration::from_millis(200),
             xks_fleet_size: 1,
-            forget_after: Duration::from_mins(5),
+            max_secret_age: Duration::from_mins(5),
             max_connections: 1024,
             log: "info".to_owned(),
             log_format: LogFormat::Text,
@@ -200,7 +201,8 @@ fn duration<'de, const MIN_MS: u64, const MAX_MS: u64, D: Deserializer<'de>>(
     keycore_files::duration(&String::deserialize(source)?, bounds).map_err(D::Error::custom)
 }
 
-/// Accepts malformed directives, unlike the engine: released configurations may contain them.
+/// Parses a log filter. Unlike the engine, it accepts malformed directives, because configurations
+/// for earlier releases may contain them.
 fn log_filter<'de, D: Deserializer<'de>>(source: D) -> Result<String, D::Error> {
     keycore_files::log_filter(&String::deserialize(source)?).map_err(D::Error::custom)
 }

@@ -82,13 +82,13 @@ impl From<ClientError> for Error {
 
 impl From<hsm_kms_records::UnreadableRecord> for Error {
     fn from(error: hsm_kms_records::UnreadableRecord) -> Self {
-        Kind::Internal.because(error.to_string())
+        Kind::Internal.error(error.to_string())
     }
 }
 
 impl From<aws_lc_rs::error::Unspecified> for Error {
     fn from(_: aws_lc_rs::error::Unspecified) -> Self {
-        Kind::Internal.because("The cryptographic library has failed.")
+        Kind::Internal.error("The cryptographic library has failed.")
     }
 }
 
@@ -132,7 +132,7 @@ pub(crate) enum Kind {
 
 impl Kind {
     /// Creates an error of this kind. The message is truncated, because it may quote the request.
-    pub(crate) fn because(self, message: impl Into<String>) -> Error {
+    pub(crate) fn error(self, message: impl Into<String>) -> Error {
         let mut message = message.into();
         message.truncate(message.floor_char_boundary(1024));
         Error { kind: self, message, cause: None }

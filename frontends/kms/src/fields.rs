@@ -52,7 +52,7 @@ impl<'a> Fields<'a> {
             _ if len > max => Kind::TooLarge,
             _ => return Ok(bytes),
         };
-        Err(kind.because(format!("{name} must have {min} to {max} bytes, and has {len}.")))
+        Err(kind.error(format!("{name} must have {min} to {max} bytes, and has {len}.")))
     }
 
     /// Returns an integer field. It may be quoted, as Vault's CLI sends it.
@@ -87,7 +87,7 @@ impl<'a> Fields<'a> {
             names.dedup();
             let text = text.unwrap_or_default();
             let names = names.join(", ");
-            Kind::Unsupported.because(format!("{name} {text} is not offered; use one of: {names}."))
+            Kind::Unsupported.error(format!("{name} {text} is not offered; use one of: {names}."))
         })
     }
 
@@ -102,13 +102,13 @@ impl<'a> Fields<'a> {
 }
 
 pub(crate) fn missing(name: &str) -> Error {
-    Kind::Invalid.because(format!("{name} is missing."))
+    Kind::Invalid.error(format!("{name} is missing."))
 }
 
 pub(crate) fn must_be(name: &str, expected: impl core::fmt::Display) -> Error {
-    Kind::Invalid.because(format!("{name} must be {expected}."))
+    Kind::Invalid.error(format!("{name} must be {expected}."))
 }
 
-pub(crate) fn unsupported(what: impl core::fmt::Display) -> Error {
-    Kind::Unsupported.because(format!("{what} is not offered by hsm-kms."))
+pub(crate) fn unsupported(feature: impl core::fmt::Display) -> Error {
+    Kind::Unsupported.error(format!("{feature} is not offered by hsm-kms."))
 }

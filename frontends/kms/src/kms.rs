@@ -71,7 +71,7 @@ macro_rules! operations {
             let operation = async || {
                 fields.deny_unknown(parameters)?;
                 if !fields.list("GrantTokens")?.is_empty() {
-                    return Err(Kind::InvalidGrantToken.because("Grants are not offered."));
+                    return Err(Kind::InvalidGrantToken.error("Grants are not offered."));
                 }
                 if fields.flag("DryRun")? {
                     // A dry run never uses the key, so no engine would report stale metadata.
@@ -152,9 +152,9 @@ pub(crate) async fn handle(
         request.header("x-amz-target").and_then(|target| target.strip_prefix("TrentService."));
     let Some(name) = name.filter(|_| is_post) else {
         let reason = "This is hsm-kms. Send POST / with X-Amz-Target: TrentService.OPERATION.";
-        return Err(Kind::UnknownOperation.because(reason));
+        return Err(Kind::UnknownOperation.error(reason));
     };
-    let body = body::read(body, body::MAX_SIGNED_BODY).await?;
+    let body = body::read(body, body::MAX_SIGNED_BODY_LEN).await?;
     let cluster = gateway.with_timeout(REQUEST_TIMEOUT);
     let caller = Caller::from_signature(cluster, request, &body, None).await?;
     let id = request.id.to_string();
@@ -201,9 +201,9 @@ fn drop_nulls(value: &mut Value) {
 }
 
 fn unknown_operation(operation: &str) -> Error {
-    match Action::NOT_OFFERED.contains(&operation) {
+    match Action::UNSUPPORTED.contains(&operation) {
         true => unsupported(operation),
-        false => Kind::UnknownOperation.because(format!("There is no operation {operation}.")),
+        false => Kind::UnknownOperation.error(format!("There is no operation {operation}.")),
     }
 }
 

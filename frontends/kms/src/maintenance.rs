@@ -55,8 +55,8 @@ async fn round(gateway: &Gateway, is_full_scan: bool) -> Result<()> {
         }
         after = next;
         if after.is_none() {
-            // This also generates the test key, for which the first XKS health check would have no
-            // time.
+            // This also generates the test key in advance, because that would take too long during
+            // the first XKS health check.
             return gateway.with_timeout(STEP_TIMEOUT).check_health().await;
         }
     }

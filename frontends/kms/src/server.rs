@@ -131,7 +131,7 @@ impl Shared {
         permit: Rc<OwnedSemaphorePermit>,
     ) {
         let opened = Instant::now();
-        let lifetime = self.gateway.config.forget_after;
+        let lifetime = self.gateway.config.max_secret_age;
         let service = service_fn(|request| {
             let shared = Rc::clone(&self);
             let permit = Rc::clone(&permit);

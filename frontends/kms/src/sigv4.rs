@@ -49,7 +49,7 @@ impl<'a> Signature<'a> {
         }
         if request.head.headers.contains_key("x-amz-security-token") {
             let reason = "Temporary credentials are not offered: send no X-Amz-Security-Token.";
-            return Err(Kind::UnknownClient.because(reason));
+            return Err(Kind::UnknownClient.error(reason));
         }
         let time = request.header("x-amz-date").unwrap_or_default();
         check_time(time, now)?;
@@ -61,13 +61,13 @@ impl<'a> Signature<'a> {
         Ok(Self { access_key, day, scope: [region, scope_service, end], string_to_sign, value })
     }
 
-    /// Verifies the signature. `day_key` is the HMAC of the day, keyed with `AWS4` and the secret.
-    pub(crate) fn verify(&self, day_key: &[u8]) -> Result<()> {
+    /// Verifies the signature. `date_key` is the HMAC of the day, keyed with `AWS4` and the secret.
+    pub(crate) fn verify(&self, date_key: &[u8]) -> Result<()> {
         let sign =
             |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), text.as_bytes());
         let [region, service, end] = self.scope;
         let steps = [service, end, &self.string_to_sign].into_iter();
-        let expected = steps.fold(sign(day_key, region), |key, text| sign(key.as_ref(), text));
+        let expected = steps.fold(sign(date_key, region), |key, text| sign(key.as_ref(), text));
         let sent = HEXLOWER.decode(self.value.as_bytes()).unwrap_or_default();
         if expected.as_ref().ct_eq(&sent).into() {
             return Ok(());
@@ -81,7 +81,7 @@ impl<'a> Signature<'a> {
 
 fn parameters(request: &Request) -> Result<[&str; 3]> {
     if !request.head.headers.contains_key("authorization") {
-        return Err(Kind::NoCredentials.because("The request is not signed."));
+        return Err(Kind::NoCredentials.error("The request is not signed."));
     }
     let field = request.header("authorization").unwrap_or_default();
     let parts = field.strip_prefix("AWS4-HMAC-SHA256 ").unwrap_or_default().split(',');
@@ -141,11 +141,11 @@ fn request_hash(request: &Request, signed_headers: &str, body: &[u8]) -> Result<
 }
 
 fn incomplete(message: impl Into<String>) -> Error {
-    Kind::IncompleteSignature.because(message)
+    Kind::IncompleteSignature.error(message)
 }
 
 fn invalid_signature(message: impl Into<String>) -> Error {
-    Kind::WrongRequestSignature.because(message)
+    Kind::WrongRequestSignature.error(message)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use batch::Reply;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(50);
 
 /// Size limit of a body. It is read only after the token has been verified.
-const MAX_BODY: usize = 4 << 20;
+const MAX_BODY_LEN: usize = 4 << 20;
 
 pub(crate) async fn handle(
     gateway: &Gateway,
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
 ) -> Result<Response> {
     let cluster = gateway.with_timeout(REQUEST_TIMEOUT);
     let caller = Caller::from_token(cluster, request).await?;
-    let body = body::read(body, MAX_BODY).await.and_then(|body| body::parse(&body));
+    let body = body::read(body, MAX_BODY_LEN).await.and_then(|body| body::parse(&body));
     let route = Route::from_request(request);
     let id = request.id.to_string();
     let action =
@@ -196,7 +196,7 @@ impl<'a> Route<'a> {
             ("DELETE", &["keys", name]) => route(Op::DeleteKey, name),
             ("GET", ["v1", "auth", "token", "lookup-self"]) => route(Op::LookUpToken, ""),
             _ => {
-                return Err(Kind::UnknownOperation.because(format!(
+                return Err(Kind::UnknownOperation.error(format!(
                     "{http_method} {} is not offered by hsm-kms. The endpoints under /v1/transit/ \
                      are keys, encrypt, decrypt, rewrap, datakey, sign, verify and hmac.",
                     uri.path()

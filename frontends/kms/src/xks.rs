@@ -29,12 +29,12 @@ pub(crate) async fn handle(
     body: Incoming,
 ) -> Result<Response> {
     let Route { prefix, name, target } = Route::from_request(request).ok_or_else(|| {
-        Kind::UnknownOperation.because("Paths must have the form [/PREFIX]/kms/xks/v1/health.")
+        Kind::UnknownOperation.error("Paths must have the form [/PREFIX]/kms/xks/v1/health.")
     })?;
     if request.head.method != Method::POST {
-        return Err(Kind::WrongMethod.because("Requests must use POST."));
+        return Err(Kind::WrongMethod.error("Requests must use POST."));
     }
-    let body = body::read(body, body::MAX_SIGNED_BODY).await?;
+    let body = body::read(body, body::MAX_SIGNED_BODY_LEN).await?;
     let cluster = gateway.with_timeout(gateway.config.xks_deadline);
     let caller = Caller::from_signature(cluster, request, &body, Some(prefix)).await?;
     let body = body::parse(&body);
@@ -152,7 +152,7 @@ async fn authorized_key(
     if uses_key {
         authorize_value(metadata, "kmsViaService", &call.caller.principal().via_services)?;
     }
-    let not_found = || Kind::NotFound.because(format!("No key has the label {id}."));
+    let not_found = || Kind::NotFound.error(format!("No key has the label {id}."));
     let label = id.parse().map_err(|_| not_found())?;
     let key = call.cluster.versions(&label, call.allow_cached()).await?.ok_or_else(not_found)?;
     Ok(Material { name: format!("The key {id}"), key })
@@ -165,7 +165,7 @@ fn authorize_value(metadata: Fields<'_>, name: &str, allowed: &[Pattern]) -> Res
     {
         return Ok(());
     }
-    Err(Kind::AccessDenied.because(format!("This key store does not serve {name} {value:?}.")))
+    Err(Kind::AccessDenied.error(format!("This key store does not serve {name} {value:?}.")))
 }
 
 fn describe(material: &Material) -> Value {

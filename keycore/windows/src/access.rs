@@ -1,4 +1,5 @@
-//! Checks whether a file's access control list (ACL) grants access to a broad group.
+//! Checks whether a file's access control list (ACL) grants access to a group that includes most
+//! accounts (a "broad" group).
 
 use core::ffi::c_void;
 use core::ptr::null_mut;
@@ -61,11 +62,11 @@ pub enum Right {
 impl Right {
     /// Returns the access mask bits that grant this right, or let their holder acquire it.
     fn mask(self) -> u32 {
-        let own = match self {
+        let direct = match self {
             Self::Read => GENERIC_READ | FILE_READ_DATA,
             Self::Write => GENERIC_WRITE | FILE_WRITE_DATA | FILE_APPEND_DATA,
         };
-        own | GENERIC_ALL | WRITE_DAC | WRITE_OWNER
+        direct | GENERIC_ALL | WRITE_DAC | WRITE_OWNER
     }
 }
 
@@ -100,10 +101,10 @@ pub fn broad_group_with(right: Right, file: &File) -> io::Result<Option<&'static
         return Ok(Some("Everyone"));
     }
     // SAFETY: the ACL is part of the descriptor, which is freed only on return.
-    for at in 0..unsafe { (*list).AceCount } {
+    for index in 0..unsafe { (*list).AceCount } {
         // SAFETY: as above.
-        let holder = unsafe { holder_of(right, list, at) }?;
-        if let Some(group) = holder.as_deref().and_then(broad_group) {
+        let grantee = unsafe { grantee_sid(right, list, index) }?;
+        if let Some(group) = grantee.as_deref().and_then(broad_group) {
             return Ok(Some(group));
         }
     }
@@ -115,10 +116,10 @@ pub fn broad_group_with(right: Right, file: &File) -> io::Result<Option<&'static
 /// # Safety
 ///
 /// `list` is a valid access control list.
-unsafe fn holder_of(right: Right, list: *const ACL, at: u16) -> io::Result<Option<String>> {
+unsafe fn grantee_sid(right: Right, list: *const ACL, index: u16) -> io::Result<Option<String>> {
     let mut entry = null_mut();
     // SAFETY: the list is valid, and GetAce checks the index.
-    if unsafe { GetAce(list, at.into(), &raw mut entry) } == 0 {
+    if unsafe { GetAce(list, index.into(), &raw mut entry) } == 0 {
         return Err(io::Error::last_os_error());
     }
     // SAFETY: every entry begins with a header.
@@ -147,11 +148,15 @@ unsafe fn holder_of(right: Right, list: *const ACL, at: u16) -> io::Result<Optio
 }
 
 fn broad_group(sid: &str) -> Option<&'static str> {
-    let of_domain = || {
+    let domain_group = || {
         let rest = sid.strip_prefix("S-1-5-21-")?;
-        BROAD_DOMAIN_GROUPS.iter().find(|(end, _)| rest.ends_with(end))
+        BROAD_DOMAIN_GROUPS.iter().find(|(suffix, _)| rest.ends_with(suffix))
     };
-    BROAD_GROUPS.iter().find(|(known, _)| *known == sid).or_else(of_domain).map(|(_, name)| *name)
+    BROAD_GROUPS
+        .iter()
+        .find(|(known, _)| *known == sid)
+        .or_else(domain_group)
+        .map(|(_, name)| *name)
 }
 
 /// Frees memory that Windows has allocated with `LocalAlloc`.

@@ -32,7 +32,8 @@ pub fn report_event(source: &str, severity: Severity, text: &str) -> io::Result<
         Severity::Warning => EVENTLOG_WARNING_TYPE,
         Severity::Information => EVENTLOG_INFORMATION_TYPE,
     };
-    // Event Viewer expands placeholders such as %1, and callers control the key names.
+    // Event Viewer expands placeholders such as %1, and the text may contain key names that callers
+    // choose.
     let text = wide(&text.replace('%', "% "));
     // SAFETY: the name is zero-terminated, and null selects the local machine.
     let log = unsafe { RegisterEventSourceW(null(), wide(source).as_ptr()) };
@@ -41,8 +42,8 @@ pub fn report_event(source: &str, severity: Severity, text: &str) -> io::Result<
     }
     let texts = [text.as_ptr()];
     // SAFETY: the log is open, and `texts` has one zero-terminated string.
-    let done = unsafe { ReportEventW(log, kind, 0, 1, null_mut(), 1, 0, texts.as_ptr(), null()) };
-    let outcome = if done == 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
+    let status = unsafe { ReportEventW(log, kind, 0, 1, null_mut(), 1, 0, texts.as_ptr(), null()) };
+    let outcome = if status == 0 { Err(io::Error::last_os_error()) } else { Ok(()) };
     // SAFETY: the log is open, and is not used again.
     unsafe { DeregisterEventSource(log) };
     outcome

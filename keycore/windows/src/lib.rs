@@ -2,7 +2,7 @@
 //! systems.
 
 #![cfg(windows)]
-#![allow(unsafe_code, reason = "this crate exists to keep it out of the others")]
+#![allow(unsafe_code, reason = "this crate keeps unsafe code out of the other crates")]
 #![deny(missing_docs)]
 
 mod access;

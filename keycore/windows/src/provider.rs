@@ -17,12 +17,12 @@ use crate::wide::wide;
 
 /// Pins the DLL that contains this code, so that `FreeLibrary` does not unload it.
 pub fn keep_library_loaded() {
-    static INSIDE: u16 = 0;
+    static ADDRESS_IN_DLL: u16 = 0;
     let flags = GET_MODULE_HANDLE_EX_FLAG_FROM_ADDRESS | GET_MODULE_HANDLE_EX_FLAG_PIN;
     let mut library = null_mut();
     // SAFETY: with these flags the pointer is only an address in the DLL, and is not read. The call
     // fails only for an address outside every DLL.
-    unsafe { GetModuleHandleExW(flags, &raw const INSIDE, &raw mut library) };
+    unsafe { GetModuleHandleExW(flags, &raw const ADDRESS_IN_DLL, &raw mut library) };
 }
 
 /// Registers a provider with the lowest priority, so that the default is unchanged. `file` is the

@@ -14,6 +14,6 @@ pub(crate) unsafe fn read(text: *const u16) -> String {
         return String::new();
     }
     // SAFETY: all code units up to the terminator are readable.
-    let units = (0..).map(|at| unsafe { text.add(at).read() }).take_while(|unit| *unit != 0);
+    let units = (0..).map(|index| unsafe { text.add(index).read() }).take_while(|unit| *unit != 0);
     String::from_utf16_lossy(&units.collect::<Vec<_>>())
 }

@@ -459,7 +459,8 @@ fn age(created_at: u64) -> Duration {
 pub(super) fn sort_chain(chain: &[u8], spki: &[u8]) -> Result<Vec<Vec<u8>>, AcmeError> {
     let chain = hsm_certs::Certificate::from_pem(chain).map_err(AcmeError::Certificates)?;
     let certificates: Vec<_> = chain.chain().collect();
-    let certificates = hsm_certs::in_order(&certificates, spki).map_err(AcmeError::Certificates)?;
+    let certificates =
+        hsm_certs::sort_chain(&certificates, spki).map_err(AcmeError::Certificates)?;
     if certificates.len() > MAX_CHAIN_LEN {
         return Err(AcmeError::Malformed("its chain has more than ten certificates"));
     }

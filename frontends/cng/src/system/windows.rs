@@ -22,12 +22,17 @@ const VALUE: &str = "Settings";
 const FILE: &str = "hsm_ksp.dll";
 
 pub(crate) fn settings_file() -> Result<PathBuf> {
-    let wrong = |what: String| {
-        Error::config(format!(r"the value {VALUE} of HKLM\{KEY} {what}: run register.ps1"))
+    let config_error = |problem: String| {
+        Error::config(format!(r"the value {VALUE} of HKLM\{KEY} {problem}: run register.ps1"))
     };
-    let named = machine_setting(KEY, VALUE);
-    let file = PathBuf::from(named.map_err(|error| wrong(format!("can't be read ({error})")))?);
-    if file.is_absolute() { Ok(file) } else { Err(wrong("is not an absolute path".to_owned())) }
+    let setting = machine_setting(KEY, VALUE);
+    let file =
+        PathBuf::from(setting.map_err(|error| config_error(format!("can't be read ({error})")))?);
+    if file.is_absolute() {
+        Ok(file)
+    } else {
+        Err(config_error("is not an absolute path".to_owned()))
+    }
 }
 
 pub(crate) fn credential() -> Result<Option<Credential>> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hsm_e2e::{Token, wait};
 
-/// The lines of the settings that log in as the user web.
+/// The settings that log in as the user `web` with a password file.
 pub(crate) const BY_FILE: &str = "user = 'web'\npassword-file = 'web'\n";
 
 /// The user web has the keys `ec` (P-256), `rsa` (2048 bits) and `aes`.
@@ -63,8 +63,8 @@ impl Cluster {
     pub(crate) fn await_deletion(&self) {
         wait::until("DeleteKey", Duration::from_secs(60), || {
             let records = self.site().hsm("audit tail --dir state/audit --operation DeleteKey");
-            let is_ours = |line: &str| line.contains(" web") && line.contains(" done");
-            records.success().lines().any(is_ours).then_some(())
+            let is_web_deletion = |line: &str| line.contains(" web") && line.contains(" done");
+            records.success().lines().any(is_web_deletion).then_some(())
         });
     }
 

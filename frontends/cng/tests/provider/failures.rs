@@ -78,14 +78,14 @@ fn a_wrong_password_is_sent_once_and_a_corrected_one_needs_no_restart() {
         assert_eq!(provider.key("ec"), Err(NTE_INCORRECT_PASSWORD));
     }
     assert!(cluster.log().contains("user web, password in") && !cluster.log().contains("not the"));
-    // As Windows PowerShell's Out-File saves it.
+    // The format that Windows PowerShell's Out-File writes.
     let saved = format!("\u{feff}{}\r\n", Token::PIN);
     fs::write(&file, saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).unwrap();
     assert_signs(&cluster, provider.key("ec").unwrap());
 }
 
 #[test]
-fn a_credential_wins_over_the_file_and_open_keys_follow_a_new_password() {
+fn credential_overrides_the_file_and_open_keys_survive_a_password_change() {
     let cluster = Cluster::start();
     let store = |password: &str| {
         let stored: Vec<_> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -205,9 +205,9 @@ fn null_pointers_and_wrong_handles_are_refused() {
     {
         assert_eq!(outcome, Err(NTE_INVALID_PARAMETER), "{index}");
     }
-    for wrong in [0, p, usize::MAX - 1] {
-        assert_eq!(Key(p, wrong).sign(Padding::None, SHA256.1), Err(NTE_INVALID_HANDLE));
-        assert_eq!(Key(p, wrong).delete(), Err(NTE_INVALID_HANDLE));
+    for invalid in [0, p, usize::MAX - 1] {
+        assert_eq!(Key(p, invalid).sign(Padding::None, SHA256.1), Err(NTE_INVALID_HANDLE));
+        assert_eq!(Key(p, invalid).delete(), Err(NTE_INVALID_HANDLE));
     }
     assert_eq!(Provider(k).free(), Err(NTE_INVALID_HANDLE));
     assert_eq!(call!(SecretAgreement(p, k, k, handle, 0)), Err(NTE_NOT_SUPPORTED));
@@ -216,7 +216,7 @@ fn null_pointers_and_wrong_handles_are_refused() {
 
 /// A panic would be returned as `NTE_FAIL`.
 #[test]
-fn no_names_values_or_sizes_make_it_panic() {
+fn arbitrary_arguments_do_not_panic() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     let keys = ["rsa", "ec"].map(|name| provider.key(name).unwrap());
@@ -231,9 +231,9 @@ fn no_names_values_or_sizes_make_it_panic() {
         ..Config::default()
     };
     let cases = (name, bytes, 0..2_usize, any::<u32>());
-    let tried = TestRunner::new(config).run(&cases, |(name, bytes, which, number)| {
-        let key = keys[which];
-        let draft = provider.create(["RSA", "ECDSA"][which], None, 0).unwrap();
+    let result = TestRunner::new(config).run(&cases, |(name, bytes, index, number)| {
+        let key = keys[index];
+        let draft = provider.create(["RSA", "ECDSA"][index], None, 0).unwrap();
         let paddings =
             [Padding::Pkcs1(Some(&name)), Padding::Pss(&name, number), Padding::Pkcs1(None)];
         let padding = paddings[number as usize % 3];
@@ -253,6 +253,6 @@ fn no_names_values_or_sizes_make_it_panic() {
         }
         Ok(())
     });
-    tried.unwrap();
+    result.unwrap();
     assert_signs(&cluster, keys[0]);
 }

@@ -36,7 +36,7 @@ fn the_provider_describes_itself_without_settings_or_engines() {
 }
 
 #[test]
-fn keys_of_each_algorithm_sign_what_openssl_verifies() {
+fn openssl_verifies_signatures_of_each_algorithm() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     for (algorithm, bits) in [
@@ -79,7 +79,7 @@ fn keys_of_each_algorithm_sign_what_openssl_verifies() {
 }
 
 #[test]
-fn keys_of_hsm_are_listed_if_cng_has_their_algorithm() {
+fn existing_keys_are_listed_if_cng_supports_their_algorithm() {
     let cluster = Cluster::start();
     cluster.make_key("edwards", KeyAlgorithm::Ed25519, Attributes::SIGN);
     cluster.make_key("koblitz", KeyAlgorithm::Secp256k1, Attributes::SIGN);
@@ -114,13 +114,13 @@ fn a_name_is_overwritten_only_on_request_and_only_when_the_new_key_exists() {
     assert_eq!((first.finalize(), second.finalize()), (Ok(first), Err(NTE_EXISTS)));
 
     cluster.hsm("key set-attribute rsa --off destroyable");
-    let kept = provider.key("rsa").unwrap();
+    let original = provider.key("rsa").unwrap();
     let draft = provider.create("ECDSA", Some("rsa"), NCRYPT_OVERWRITE_KEY_FLAG).unwrap();
-    assert_eq!((draft.finalize(), kept.delete()), (Err(NTE_PERM), Err(NTE_PERM)));
+    assert_eq!((draft.finalize(), original.delete()), (Err(NTE_PERM), Err(NTE_PERM)));
     assert_eq!(cluster.count_keys(), 4);
-    assert_signs(&cluster, kept);
+    assert_signs(&cluster, original);
 
-    // Two keys have the name, and only the one that it opens can be deleted.
+    // Two keys have the name, and only the one that it resolves to can be deleted.
     cluster.make_key("younger", KeyAlgorithm::P256, Attributes::SIGN);
     let twice = provider.key("twice").unwrap().public();
     cluster.hsm("key set-attribute younger --off destroyable");
@@ -131,7 +131,7 @@ fn a_name_is_overwritten_only_on_request_and_only_when_the_new_key_exists() {
 }
 
 #[test]
-fn keys_of_other_users_are_seen_only_if_the_settings_say_so() {
+fn shared_keys_are_visible_only_if_enabled() {
     let cluster = Cluster::start();
     for command in [
         "key generate-asymmetric-pair ec --curve p256 --label theirs",

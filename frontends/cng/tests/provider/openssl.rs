@@ -46,7 +46,7 @@ pub(crate) fn spki(blob: &[u8]) -> Vec<u8> {
     let number =
         |index: usize| u32::from_le_bytes(blob[4 * index..][..4].try_into().unwrap()) as usize;
     let identifier = |bytes| element(OBJECT_IDENTIFIER, &[bytes]);
-    let of_curve = |curve| {
+    let ec_spki = |curve| {
         assert_eq!(blob.len(), 8 + 2 * number(1));
         ([identifier(EC_PUBLIC_KEY), identifier(curve)], [&[4], &blob[8..]].concat())
     };
@@ -57,9 +57,9 @@ pub(crate) fn spki(blob: &[u8]) -> Vec<u8> {
             let key = element(SEQUENCE, &[&integer(modulus), &integer(exponent)]);
             ([identifier(RSA_ENCRYPTION), element(NULL, &[])], key)
         }
-        b"ECS1" => of_curve(SECP256R1),
-        b"ECS3" => of_curve(SECP384R1),
-        b"ECS5" => of_curve(SECP521R1),
+        b"ECS1" => ec_spki(SECP256R1),
+        b"ECS3" => ec_spki(SECP384R1),
+        b"ECS5" => ec_spki(SECP521R1),
         other => panic!("unknown blob magic {other:?}"),
     };
     let algorithm = element(SEQUENCE, &[&algorithm.concat()]);

@@ -23,7 +23,7 @@ pub(crate) fn assert_signs(cluster: &Cluster, key: Key) {
     assert!(verifies(cluster, &key.public(), SHA256, false, &signature));
 }
 
-/// #41, #67.
+/// Issues 41 and 67 of kms-integrations.
 #[test]
 fn dotnet_sign_rdpsign_and_certutil_open_keys_with_any_legacy_spec() {
     let cluster = Cluster::start();
@@ -35,7 +35,7 @@ fn dotnet_sign_rdpsign_and_certutil_open_keys_with_any_legacy_spec() {
     }
 }
 
-/// #69, #71.
+/// Issues 69 and 71 of kms-integrations.
 #[test]
 fn dotnet_and_mage_read_the_length_with_the_flag_persist_only() {
     let _cluster = Cluster::start();
@@ -50,7 +50,7 @@ fn dotnet_and_mage_read_the_length_with_the_flag_persist_only() {
     }
 }
 
-/// #20.
+/// Issue 20 of kms-integrations.
 #[test]
 fn signtool_with_a_digest_passes_padding_for_ecdsa() {
     let cluster = Cluster::start();
@@ -63,7 +63,7 @@ fn signtool_with_a_digest_passes_padding_for_ecdsa() {
     }
 }
 
-/// A comment in that provider's `object.cc`.
+/// Described in a comment in `object.cc` of kms-integrations.
 #[test]
 fn signtool_frees_the_provider_before_its_keys() {
     let cluster = Cluster::start();
@@ -76,7 +76,7 @@ fn signtool_frees_the_provider_before_its_keys() {
     assert_eq!(provider.key("rsa"), Err(NTE_INVALID_HANDLE));
 }
 
-/// #59, whose cause is not known. These are the calls that tie a certificate to a key.
+/// Issue 59, whose cause is not known. These are the calls that tie a certificate to a key.
 #[test]
 fn signtool_finds_the_key_of_a_certificate_from_the_store() {
     let cluster = Cluster::start();
@@ -118,10 +118,10 @@ fn signtool_finds_the_key_of_a_certificate_from_the_store() {
     assert_eq!(objects(), 0);
 }
 
-/// #66, which names signtool and .NET's CmsSigner on Windows 11. These are the properties that
+/// Issue 66, which names signtool and .NET's CmsSigner on Windows 11. These are the properties that
 /// `CngKey`, `RSACng` and `ECDsaCng` read.
 #[test]
-fn cms_signer_on_windows_11_learns_what_kind_of_key_it_has() {
+fn cms_signer_on_windows_11_reads_the_key_properties() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     assert_eq!(provider.get("Name"), Ok(text(hsm_ksp::PROVIDER_NAME)));
@@ -145,7 +145,7 @@ fn cms_signer_on_windows_11_learns_what_kind_of_key_it_has() {
 
 /// Issue 71310 of dotnet/runtime.
 #[test]
-fn dotnet_marks_an_ephemeral_key_which_ends_with_its_handle() {
+fn dotnet_ephemeral_key_is_deleted_with_its_handle() {
     let cluster = Cluster::start();
     let provider = Provider::open();
     let key = provider.create("ECDSA", None, 0).unwrap();

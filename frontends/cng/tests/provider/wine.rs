@@ -1,5 +1,5 @@
-//! The DLLs under Wine, in `host.c`. `$HSM_TEST_WINDOWS` has a directory for each architecture,
-//! with the provider, the host and `panics.dll`.
+//! Tests the DLLs under Wine, loaded by `host.c`. `$HSM_TEST_WINDOWS` has a directory for each
+//! architecture, with the provider, the host and `panics.dll`.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -19,17 +19,17 @@ use crate::openssl::{SHA256, verifies};
 #[test]
 #[ignore = "manual: cargo xtask windows --check"]
 fn the_64_bit_dll_works() {
-    try_dll("x64", "64");
+    check_dll("x64", "64");
 }
 
 /// Issue 18 of GoogleCloudPlatform/kms-integrations.
 #[test]
 #[ignore = "manual: cargo xtask windows --check"]
 fn the_32_bit_dll_works() {
-    try_dll("x86", "32");
+    check_dll("x86", "32");
 }
 
-fn try_dll(architecture: &str, bits: &str) {
+fn check_dll(architecture: &str, bits: &str) {
     let mut cluster = Cluster::start();
     let built = PathBuf::from(std::env::var_os("HSM_TEST_WINDOWS").expect("$HSM_TEST_WINDOWS"));
     let wine = Wine { prefix: cluster.site().path("wine"), built: built.join(architecture) };
@@ -58,7 +58,7 @@ fn refuses_insecure_files(cluster: &Cluster, wine: &Wine, host: &mut Host) {
 
     let settings = write_settings(cluster, BY_FILE);
     let add = ["reg", "add", r"HKLM\SOFTWARE\hsm-proxy\ksp", "/reg:64", "/v", "Settings", "/d"];
-    run(wine.command("wine").args(add).arg(in_wine(&settings))).success();
+    run(wine.command("wine").args(add).arg(wine_path(&settings))).success();
     // Wine maps the permissions of "others" to the group Everyone.
     for (name, mode, reason) in [
         ("ksp.toml", 0o666, "every user may change the settings"),
@@ -138,12 +138,12 @@ fn logs_in_by_credential_manager(cluster: &Cluster, mut host: Host) {
 }
 
 fn write_settings(cluster: &Cluster, lines: &str) -> PathBuf {
-    let log = in_wine(&cluster.site().path("ksp.log"));
+    let log = wine_path(&cluster.site().path("ksp.log"));
     cluster.write_settings(&format!("log = '{log}'\ntimeout = '20s'\n{lines}"))
 }
 
 /// Wine's drive Z is the root of this machine.
-fn in_wine(path: &Path) -> String {
+fn wine_path(path: &Path) -> String {
     format!("Z:{}", path.display()).replace('/', r"\")
 }
 

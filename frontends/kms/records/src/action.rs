@@ -37,7 +37,7 @@ actions! {
 
 impl Action {
     /// The AWS KMS actions that are not supported. Policies may name them, without effect.
-    pub const NOT_OFFERED: &[&str] = &[
+    pub const UNSUPPORTED: &[&str] = &[
         "ConnectCustomKeyStore",
         "CreateCustomKeyStore",
         "CreateGrant",
@@ -59,4 +59,8 @@ impl Action {
         "UpdateCustomKeyStore",
         "UpdatePrimaryRegion",
     ];
+
+    /// The former name of [`Self::UNSUPPORTED`].
+    #[deprecated(note = "renamed to `UNSUPPORTED`")]
+    pub const NOT_OFFERED: &[&str] = Self::UNSUPPORTED;
 }

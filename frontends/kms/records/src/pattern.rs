@@ -70,7 +70,7 @@ impl FromStr for ActionPattern {
         let matches = |name: &str| pattern.matches(&name.to_ascii_lowercase());
         let all = Action::ALL.iter().copied();
         let actions: Vec<_> = all.clone().filter(|action| matches(action.name())).collect();
-        if actions.is_empty() && !Action::NOT_OFFERED.iter().copied().any(matches) {
+        if actions.is_empty() && !Action::UNSUPPORTED.iter().copied().any(matches) {
             let similar = keycore_files::nearest(name, all.map(Action::name).chain(["ReEncrypt*"]));
             let advice =
                 similar.map(|name| format!("; did you mean kms:{name}?")).unwrap_or_default();

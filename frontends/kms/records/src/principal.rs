@@ -28,20 +28,38 @@ pub struct Principal {
 
 impl Principal {
     /// Returns whether one of the action patterns covers `action`.
-    pub fn may(&self, action: Action) -> bool {
+    pub fn allows_action(&self, action: Action) -> bool {
         self.actions.iter().any(|pattern| pattern.matches(action))
     }
 
+    /// The former name of [`Self::allows_action`].
+    #[deprecated(note = "renamed to `allows_action`")]
+    pub fn may(&self, action: Action) -> bool {
+        self.allows_action(action)
+    }
+
     /// Returns whether one of the key patterns matches a name such as `alias/orders`.
-    pub fn has_key(&self, name: &str) -> bool {
+    pub fn allows_key(&self, name: &str) -> bool {
         self.keys
             .iter()
             .any(|key| matches!(key, KeyPattern::Named(pattern) if pattern.matches(name)))
     }
 
+    /// The former name of [`Self::allows_key`].
+    #[deprecated(note = "renamed to `allows_key`")]
+    pub fn has_key(&self, name: &str) -> bool {
+        self.allows_key(name)
+    }
+
     /// Returns whether the pattern `own` covers keys created by `creator`.
-    pub fn has_keys_of(&self, creator: Option<&PrincipalName>) -> bool {
+    pub fn allows_keys_created_by(&self, creator: Option<&PrincipalName>) -> bool {
         creator == Some(&self.name) && self.keys.iter().any(|key| matches!(key, KeyPattern::Own))
+    }
+
+    /// The former name of [`Self::allows_keys_created_by`].
+    #[deprecated(note = "renamed to `allows_keys_created_by`")]
+    pub fn has_keys_of(&self, creator: Option<&PrincipalName>) -> bool {
+        self.allows_keys_created_by(creator)
     }
 }
 

@@ -24,8 +24,8 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
         String::new()
     }
 
-    /// Returns whether an update that was authorized for this state of the record is also
-    /// authorized for the other state.
+    /// Returns whether both versions of the record have the same access control, such as the same
+    /// key policy. If so, an update that was authorized for one is also authorized for the other.
     fn is_guarded_like(&self, _other: &Self) -> bool {
         true
     }
@@ -62,14 +62,22 @@ pub struct Stored<R> {
 
 impl<R: Record> Stored<R> {
     /// Parses the records of this kind in `objects`, and skips other objects.
-    pub fn among(objects: &[ObjectInfo]) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
-        let of_kind =
+    pub fn from_objects(
+        objects: &[ObjectInfo],
+    ) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
+        let matching =
             objects.iter().filter(|object| object.content.label.as_str().starts_with(R::KIND));
         let read = |object: &ObjectInfo| match serde_json::from_slice(&object.content.value) {
             Ok(record) => Ok(Self { object: object.id, version: object.version, record }),
             Err(source) => Err(UnreadableRecord { label: object.content.label.clone(), source }),
         };
-        of_kind.map(read)
+        matching.map(read)
+    }
+
+    /// The former name of [`Self::from_objects`].
+    #[deprecated(note = "renamed to `from_objects`")]
+    pub fn among(objects: &[ObjectInfo]) -> impl Iterator<Item = Result<Self, UnreadableRecord>> {
+        Self::from_objects(objects)
     }
 
     /// Returns the request that stores the modified record. It fails if the object has changed

@@ -43,11 +43,17 @@ impl KeySpec {
     }
 
     /// Returns the spec and usage of an engine key; `None` if it can't be used as a KMS key.
-    pub fn of(key: &KeyInfo) -> Option<(Self, KeyUsage)> {
+    pub fn from_key(key: &KeyInfo) -> Option<(Self, KeyUsage)> {
         let spec = Self::ALL.into_iter().find(|spec| spec.algorithm == key.algorithm)?;
         let usage =
             spec.usages().iter().find(|usage| key.attributes.has_any(usage.attributes()))?;
         Some((spec, *usage))
+    }
+
+    /// The former name of [`Self::from_key`].
+    #[deprecated(note = "renamed to `from_key`")]
+    pub fn of(key: &KeyInfo) -> Option<(Self, KeyUsage)> {
+        Self::from_key(key)
     }
 
     /// Returns whether this is `SYMMETRIC_DEFAULT`.

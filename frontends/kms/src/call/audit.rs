@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Call;
 
 /// The engines store at most 2,048 bytes for an audit context and an error name together.
-const MAX_CONTEXT: usize = 2048 - 40;
+const MAX_CONTEXT_LEN: usize = 2048 - 40;
 
 /// Timeout for delivering an audit event to the engines.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ impl Call<'_> {
     /// are replaced by their hashes, and then whole parameters if necessary.
     pub(super) fn parameters(&self) -> String {
         let all = self.parameters.borrow();
-        let available = MAX_CONTEXT - self.context("").size();
+        let available = MAX_CONTEXT_LEN - self.context("").size();
         let mut text = serde_json::to_string(&*all).unwrap_or_default();
         for strings_only in [true, false] {
             for max_len in [1024, 512, 256, 128] {

@@ -28,7 +28,7 @@ impl Call<'_> {
 
     /// Authorizes an action that involves no key.
     pub(crate) fn authorize(&self, action: Action) -> Result<()> {
-        match self.caller.principal().may(action) {
+        match self.caller.principal().allows_action(action) {
             true => Ok(()),
             false => Err(self.access_denied(action, "*", "that is not among its actions")),
         }
@@ -37,7 +37,7 @@ impl Call<'_> {
     /// Authorizes an action on a resource without a policy: `alias/NAME` or `xks/LABEL`.
     pub(crate) fn authorize_resource(&self, action: Action, name: &str) -> Result<()> {
         self.authorize(action)?;
-        match self.caller.principal().has_key(name) {
+        match self.caller.principal().allows_key(name) {
             true => Ok(()),
             false => Err(self.access_denied(action, name, "that is not among its keys")),
         }
@@ -61,7 +61,9 @@ impl Call<'_> {
             Verdict::Allowed => return Ok(()),
             Verdict::Denied => "the key policy denies it",
             Verdict::NotAllowed => "the key policy does not allow it",
-            Verdict::LeftToPrincipal if !principal.may(action) => "that is not among its actions",
+            Verdict::LeftToPrincipal if !principal.allows_action(action) => {
+                "that is not among its actions"
+            }
             Verdict::LeftToPrincipal if self.matches_key_patterns(key).await? => return Ok(()),
             Verdict::LeftToPrincipal => "that is not among its keys",
         };
@@ -71,13 +73,18 @@ impl Call<'_> {
     async fn matches_key_patterns(&self, key: &KeyRecord) -> Result<bool> {
         let principal = self.caller.principal();
         let id = key.id.to_string();
-        Ok(principal.has_keys_of(key.creator.as_ref())
-            || principal.has_key(&format!("key/{id}"))
-            || self.cluster.group::<Alias>(&id).await?.keys().any(|alias| principal.has_key(alias)))
+        Ok(principal.allows_keys_created_by(key.creator.as_ref())
+            || principal.allows_key(&format!("key/{id}"))
+            || self
+                .cluster
+                .group::<Alias>(&id)
+                .await?
+                .keys()
+                .any(|alias| principal.allows_key(alias)))
     }
 
     fn access_denied(&self, action: Action, resource: &str, reason: &str) -> Error {
-        Kind::AccessDenied.because(format!(
+        Kind::AccessDenied.error(format!(
             "User: {} is not authorized to perform: kms:{} on resource: {resource} because \
              {reason}",
             self.principal_arn,

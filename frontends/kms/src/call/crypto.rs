@@ -83,7 +83,7 @@ impl Call<'_> {
     async fn use_key<T: Operation>(&self, operation: &T) -> Result<T::Reply> {
         let reply = self.cluster.send(operation).await;
         // The engines throttle audit records of refusals, so the gateway audits those itself.
-        self.is_recorded.set(reply.is_ok());
+        self.is_audited.set(reply.is_ok());
         reply
     }
 }

@@ -36,7 +36,7 @@ impl Key {
             let required = usage.name();
             let reason =
                 format!("{arn} has the key usage {actual}, and this operation needs {required}.");
-            return Err(Kind::WrongUsage.because(reason));
+            return Err(Kind::WrongUsage.error(reason));
         }
         self.material.usable_version(attribute)
     }
@@ -60,7 +60,7 @@ impl Key {
         if number < oldest {
             let reason =
                 format!("Version {number} is too old: min_decryption_version is {oldest}.");
-            return Err(too_old.because(reason));
+            return Err(too_old.error(reason));
         }
         Ok(version)
     }
@@ -74,13 +74,13 @@ impl Key {
         if number < oldest {
             let reason =
                 format!("Version {number} is too old: min_encryption_version is {oldest}.");
-            return Err(Kind::Invalid.because(reason));
+            return Err(Kind::Invalid.error(reason));
         }
         Ok(())
     }
 
     fn version(&self, number: u32) -> Result<KeyId> {
-        let unknown = || Kind::WrongCiphertext.because(format!("The key has no version {number}."));
+        let unknown = || Kind::WrongCiphertext.error(format!("The key has no version {number}."));
         self.material.version_id(number).ok_or_else(unknown)
     }
 
@@ -99,7 +99,7 @@ impl Key {
         } else {
             return Ok(());
         };
-        Err(kind.because(format!("{} can't be rotated: {reason}.", self.arn())))
+        Err(kind.error(format!("{} can't be rotated: {reason}.", self.arn())))
     }
 }
 
@@ -115,24 +115,22 @@ impl Material {
     pub(crate) fn usable_version(&self, attribute: Attribute) -> Result<KeyId> {
         self.check_enabled()?;
         if !self.key.current.attributes.has(attribute) {
-            return Err(Kind::WrongUsage.because(format!("{} can't {attribute}.", self.name)));
+            return Err(Kind::WrongUsage.error(format!("{} can't {attribute}.", self.name)));
         }
         Ok(self.key.current.id)
     }
 
     pub(crate) fn check_enabled(&self) -> Result<()> {
         match self.key.state {
-            KeyState::Disabled => {
-                Err(Kind::Disabled.because(format!("{} is disabled.", self.name)))
-            }
-            _ => self.check_not_pending(),
+            KeyState::Disabled => Err(Kind::Disabled.error(format!("{} is disabled.", self.name))),
+            _ => self.check_not_pending_deletion(),
         }
     }
 
-    pub(crate) fn check_not_pending(&self) -> Result<()> {
+    pub(crate) fn check_not_pending_deletion(&self) -> Result<()> {
         match self.key.state {
             KeyState::PendingDeletion { .. } => {
-                Err(Kind::WrongState.because(format!("{} is pending deletion.", self.name)))
+                Err(Kind::WrongState.error(format!("{} is pending deletion.", self.name)))
             }
             _ => Ok(()),
         }
@@ -146,8 +144,7 @@ impl Material {
     }
 
     pub(crate) fn wrong_key_error(&self) -> Error {
-        Kind::WrongCiphertext
-            .because(format!("The ciphertext was not encrypted with {}.", self.name))
+        Kind::WrongCiphertext.error(format!("The ciphertext was not encrypted with {}.", self.name))
     }
 
     /// Returns the number of the newest version. Numbers start at 1.

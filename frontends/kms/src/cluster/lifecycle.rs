@@ -41,7 +41,7 @@ impl Cluster<'_> {
             return Ok(None);
         };
         let name = self.gateway.config.arn(format_args!("key/{id}"));
-        let spec_and_usage = KeySpec::of(&key.current);
+        let spec_and_usage = KeySpec::from_key(&key.current);
         Ok(spec_and_usage.map(|(spec, usage)| Key {
             stored,
             material: Material { name, key },
@@ -157,7 +157,7 @@ impl Cluster<'_> {
         let request = Decrypt { key, mechanism, iv: &encrypted.iv, data: &encrypted.bytes };
         match self.send(&DecryptInContext { context, request }).await?.bytes.expose() == data {
             true => Ok(()),
-            false => Err(Kind::Internal.because("The test key does not decrypt what it encrypts.")),
+            false => Err(Kind::Internal.error("The test key does not decrypt what it encrypts.")),
         }
     }
 

@@ -84,6 +84,7 @@ impl Cluster<'_> {
         Ok(self.query(Query::Name(name.to_owned())).await?.get(name).cloned())
     }
 
+    /// Returns the records of a [group](Record::group). The default group is the empty string.
     pub(crate) async fn group<R: Record>(self, group: &str) -> Result<Rc<Records<R>>> {
         self.query(Query::Group(group.to_owned())).await
     }
@@ -119,7 +120,7 @@ impl Cluster<'_> {
         self.gateway.records.clear();
         match created.none_if(Kind::AlreadyExists)? {
             Some(created) if created.content == creation.content => Ok(()),
-            _ => Err(Kind::AlreadyExists.because(format!("{} already exists.", record.name()))),
+            _ => Err(Kind::AlreadyExists.error(format!("{} already exists.", record.name()))),
         }
     }
 
@@ -141,18 +142,18 @@ impl Cluster<'_> {
                 Err(error) if error.is_interrupted_change() => {}
                 other => return other.map(drop),
             }
-            let deleted =
-                || Kind::NotFound.because(format!("{} was deleted.", stored.record.name()));
+            let deleted = || Kind::NotFound.error(format!("{} was deleted.", stored.record.name()));
             let (mut found, _) = self.page(ObjectsWanted::One(stored.object), None, 1).await?;
             let attempted = core::mem::replace(&mut changed, found.pop().ok_or_else(deleted)?);
-            // The caller was authorized against the earlier state of the record.
+            // The caller was authorized against an earlier version of the record, so retry only if
+            // its access control is unchanged.
             if ![stored, &attempted]
                 .iter()
                 .any(|earlier| earlier.record.is_guarded_like(&changed.record))
             {
                 let reason =
                     format!("{} was modified concurrently; try again.", stored.record.name());
-                return Err(Kind::Throttled.because(reason));
+                return Err(Kind::Throttled.error(reason));
             }
         }
     }
@@ -209,15 +210,15 @@ impl Cluster<'_> {
         let mut is_cacheable = true;
         loop {
             let page = self.list(selector.clone(), after, MAX_PAGE).await?;
-            // Cache only results that match the poll. The next poll could not invalidate data older
-            // than this one, nor an object created and deleted in between.
+            // Cache only results that are consistent with the last poll. The next poll would not
+            // detect data that is older than the last poll, or an object that was created and
+            // deleted between the two.
             is_cacheable &= page.revision >= poll.revision
                 && page.objects.iter().all(|object| object.version <= poll.revision);
             let records = match is_group {
                 true => parse_records(&page),
-                false => {
-                    Stored::<R>::among(&page.objects).collect::<core::result::Result<_, _>>()?
-                }
+                false => Stored::<R>::from_objects(&page.objects)
+                    .collect::<core::result::Result<_, _>>()?,
             };
             found.extend(records.into_iter().map(|stored| (stored.record.name(), Rc::new(stored))));
             after = page.objects.last().map(|last| last.id);
@@ -279,13 +280,13 @@ impl Cluster<'_> {
 /// grants nothing.
 fn parse_records<R: Record>(page: &ObjectPage) -> Vec<Stored<R>> {
     let warn = |problem: UnreadableRecord| tracing::warn!(%problem, "skipping a record");
-    Stored::among(&page.objects).filter_map(|read| read.map_err(warn).ok()).collect()
+    Stored::from_objects(&page.objects).filter_map(|read| read.map_err(warn).ok()).collect()
 }
 
 pub(super) fn check_size(content: &ObjectContent) -> Result<()> {
     match content.length() {
         ..=MAX_OBJECT => Ok(()),
-        length => Err(Kind::LimitReached.because(format!(
+        length => Err(Kind::LimitReached.error(format!(
             "A key's policy, description and tags are limited to {MAX_OBJECT} bytes in total; \
              these need {length}."
         ))),

@@ -52,7 +52,7 @@ pub(super) fn find<T: Copy>(key: &Key, table: &[(&str, T)], name: &str) -> Resul
         let supported = names(table).join(", ");
         let reason =
             format!("The algorithm {name} is not offered with {spec}; use one of: {supported}.");
-        Kind::WrongUsage.because(reason)
+        Kind::WrongUsage.error(reason)
     })
 }
 

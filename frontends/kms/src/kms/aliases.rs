@@ -25,12 +25,13 @@ pub(super) async fn create(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn update(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let (alias, old) = existing(call, Action::UpdateAlias, fields).await?;
+    let (alias, old) = find_alias(call, Action::UpdateAlias, fields).await?;
     let key = target(call, Action::UpdateAlias, fields).await?;
     let purpose = |key: &Key| (key.usage, key.spec.is_symmetric());
     if old.is_some_and(|old| purpose(&old) != purpose(&key)) {
-        return Err(Kind::Invalid
-            .because("An alias can only be moved to a key of the same type and usage."));
+        return Err(
+            Kind::Invalid.error("An alias can only be moved to a key of the same type and usage.")
+        );
     }
     let update = call.cluster.update(&alias, |alias| {
         (alias.key, alias.updated_at) = (key.id(), clock::now());
@@ -40,20 +41,20 @@ pub(super) async fn update(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 }
 
 pub(super) async fn delete(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
-    let (alias, _) = existing(call, Action::DeleteAlias, fields).await?;
+    let (alias, _) = find_alias(call, Action::DeleteAlias, fields).await?;
     call.cluster.delete(&alias).await.map(|()| json!({}))
 }
 
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     call.authorize(Action::ListAliases)?;
     let Page { limit, after } = Page::from_fields(fields)?;
-    let mut which = ObjectsWanted::All;
+    let mut selector = ObjectsWanted::All;
     if let Some(name) = fields.optional_string("KeyId")? {
         let id = resolve(call, name).await?;
         call.cluster.key(id, true).await?.ok_or_else(|| key_not_found(call, id))?;
-        which = Alias::in_group(&id.to_string());
+        selector = Alias::in_group(&id.to_string());
     }
-    let (aliases, next) = call.cluster.page::<Alias>(which, after, limit).await?;
+    let (aliases, next) = call.cluster.page::<Alias>(selector, after, limit).await?;
     let entries = aliases.iter().map(|Stored { record: alias, .. }| {
         json!({
             "AliasName": alias.name,
@@ -68,13 +69,13 @@ pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
 
 fn name(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<AliasName> {
     let name = fields.string("AliasName")?.parse::<AliasName>();
-    let name = name.map_err(|reason| Kind::InvalidAlias.because(format!("AliasName: {reason}")))?;
+    let name = name.map_err(|reason| Kind::InvalidAlias.error(format!("AliasName: {reason}")))?;
     call.authorize_resource(action, name.as_str())?;
     Ok(name)
 }
 
 /// Returns an alias, and its key unless that has been deleted.
-async fn existing(
+async fn find_alias(
     call: &Call<'_>,
     action: Action,
     fields: Fields<'_>,
@@ -88,10 +89,10 @@ async fn existing(
 
 async fn target(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
     let key = managed_key(call, action, fields.string("TargetKeyId")?).await?;
-    key.material.check_not_pending()?;
+    key.material.check_not_pending_deletion()?;
     if call.cluster.group::<Alias>(&key.id().to_string()).await?.len() >= MAX_ALIASES {
         return Err(
-            Kind::LimitReached.because(format!("A key can have at most {MAX_ALIASES} aliases."))
+            Kind::LimitReached.error(format!("A key can have at most {MAX_ALIASES} aliases."))
         );
     }
     Ok(key)

@@ -93,7 +93,7 @@ impl<'a> Cipher<'a> {
             return Self::new(key, version, &requested);
         }
         let (header, ..) = Header::split(blob).ok_or_else(|| {
-            Kind::WrongCiphertext.because(
+            Kind::WrongCiphertext.error(
                 "The ciphertext was not encrypted with a symmetric hsm-kms key. For RSA, specify \
                  the key and the encryption algorithm.",
             )
@@ -102,13 +102,13 @@ impl<'a> Cipher<'a> {
             && parameters::resolve(call, name).await? != header.key
         {
             return Err(
-                Kind::WrongKey.because(format!("The ciphertext was not encrypted with {name}."))
+                Kind::WrongKey.error(format!("The ciphertext was not encrypted with {name}."))
             );
         }
         let key = call.authorized_key(action, header.key, &requested.context).await?.ok_or_else(
             || {
                 // Clients match on this exact AWS message.
-                Kind::AccessDenied.because(
+                Kind::AccessDenied.error(
                     "The ciphertext refers to a customer master key that does not exist, does not \
                  exist in this region, or you are not allowed to access.",
                 )
@@ -123,7 +123,7 @@ impl<'a> Cipher<'a> {
     fn new(key: Key, version: KeyId, requested: &KeyParameters<'a>) -> Result<Self> {
         let oaep = algorithms::find(&key, algorithms::for_encryption(&key), requested.algorithm)?;
         if oaep.is_some() && !requested.context.is_empty() {
-            return Err(Kind::Invalid.because("RSA keys do not support an encryption context."));
+            return Err(Kind::Invalid.error("RSA keys do not support an encryption context."));
         }
         let aad = Header { key: key.id(), version }.aad(&requested.context);
         Ok(Self { key, version, aad, algorithm: requested.algorithm, oaep })

@@ -15,8 +15,8 @@ use crate::call::Call;
 use crate::error::{Kind, Result};
 use crate::fields::{Fields, missing};
 
-/// Limits the key pairs that are queued or being generated. RSA-4096 occupies the thread for
-/// seconds.
+/// Limits the number of key pairs that are queued or being generated. RSA-4096 occupies the thread
+/// for seconds.
 static PENDING_PAIRS: Semaphore = Semaphore::const_new(16);
 
 static PAIR_SPECS: [(&str, PairSpec); 8] = [
@@ -37,7 +37,7 @@ pub(super) async fn key<const WITH_PLAINTEXT: bool>(
     let length = match (fields.number("NumberOfBytes", 1..=1024)?, fields.value("KeySpec")) {
         (Some(length), None) => length as u16,
         (None, Some(_)) => fields.choice("KeySpec", &[("AES_256", 32), ("AES_128", 16)])?,
-        _ => return Err(Kind::Invalid.because("Send either NumberOfBytes or KeySpec.")),
+        _ => return Err(Kind::Invalid.error("Send either NumberOfBytes or KeySpec.")),
     };
     let action = match WITH_PLAINTEXT {
         true => Action::GenerateDataKey,
@@ -68,14 +68,14 @@ pub(super) async fn pair<const WITH_PLAINTEXT: bool>(
     };
     let to = Cipher::for_encryption(call, action, fields).await?;
     stop_if_dry_run(fields)?;
-    let busy = |_| Kind::Throttled.because("Too many key pairs are being generated; try again.");
+    let busy = |_| Kind::Throttled.error("Too many key pairs are being generated; try again.");
     let _permit = PENDING_PAIRS.try_acquire().map_err(busy)?;
     let task = tokio::task::spawn_blocking(move || {
         let created = spec.generate();
         zeroize::zeroize_stack::<{ 1 << 18 }>();
         created
     });
-    let failed = |_| Kind::Internal.because("Key pair generation failed.");
+    let failed = |_| Kind::Internal.error("Key pair generation failed.");
     let (private, public) = task.await.map_err(failed)??;
     let encrypted = call.encrypt(to.version, to.mechanism(), private.expose()).await?;
     Ok(json!({

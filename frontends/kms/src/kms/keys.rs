@@ -47,7 +47,7 @@ pub(super) async fn public_key(call: &Call<'_>, fields: Fields<'_>) -> Result<Va
     key.material.check_enabled()?;
     let current = &key.material.key.current;
     if current.spki_sha256.is_none() {
-        return Err(Kind::Unsupported.because(format!("{} has no public key.", key.arn())));
+        return Err(Kind::Unsupported.error(format!("{} has no public key.", key.arn())));
     }
     let spki = BASE64.encode(&call.cluster.public_key(current.id).await?);
     Ok(with_key_spec(&key, json!({ "KeyId": key.arn(), "PublicKey": spki })))
@@ -112,8 +112,8 @@ pub(super) async fn schedule_deletion(call: &Call<'_>, fields: Fields<'_>) -> Re
 
 pub(super) async fn cancel_deletion(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let key = managed_key(call, Action::CancelKeyDeletion, fields.string("KeyId")?).await?;
-    if key.material.check_not_pending().is_ok() {
-        return Err(Kind::WrongState.because(format!("{} is not pending deletion.", key.arn())));
+    if key.material.check_not_pending_deletion().is_ok() {
+        return Err(Kind::WrongState.error(format!("{} is not pending deletion.", key.arn())));
     }
     call.cluster.set_state(&key, StateChange::CancelDeletion).await?;
     Ok(json!({ "KeyId": key.arn() }))
@@ -121,7 +121,7 @@ pub(super) async fn cancel_deletion(call: &Call<'_>, fields: Fields<'_>) -> Resu
 
 async fn modifiable_key(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
     let key = managed_key(call, action, fields.string("KeyId")?).await?;
-    key.material.check_not_pending()?;
+    key.material.check_not_pending_deletion()?;
     Ok(key)
 }
 

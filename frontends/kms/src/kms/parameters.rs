@@ -11,7 +11,7 @@ use crate::error::{Error, Kind, Result};
 use crate::fields::{Fields, must_be};
 
 /// Size limit of an encryption context in bytes. Each pair counts four extra bytes.
-const MAX_CONTEXT: usize = 8192;
+const MAX_CONTEXT_LEN: usize = 8192;
 
 /// Finds a key by its id, an alias, or the ARN of either, and authorizes `action`.
 pub(super) async fn key(
@@ -28,7 +28,7 @@ pub(super) async fn key(
 pub(super) async fn managed_key(call: &Call<'_>, action: Action, name: &str) -> Result<Key> {
     if resource(call, name)?.starts_with("alias/") {
         let reason = format!("{} requires a key id or key ARN, not an alias.", action.name());
-        return Err(Kind::Invalid.because(reason));
+        return Err(Kind::Invalid.error(reason));
     }
     key(call, action, name, NO_CONTEXT).await
 }
@@ -41,7 +41,7 @@ pub(super) async fn resolve(call: &Call<'_>, name: &str) -> Result<Uuid> {
     }
     let id = resource.strip_prefix("key/").unwrap_or(resource).parse();
     id.map_err(|reason| {
-        Kind::NotFound.because(format!("Invalid keyId '{name}': {reason}, or alias/NAME"))
+        Kind::NotFound.error(format!("Invalid keyId '{name}': {reason}, or alias/NAME"))
     })
 }
 
@@ -51,18 +51,17 @@ fn resource<'a>(call: &Call<'_>, name: &'a str) -> Result<&'a str> {
     }
     let prefix = call.config().arn("");
     name.strip_prefix(&prefix).ok_or_else(|| {
-        Kind::NotFound
-            .because(format!("Key '{name}' does not exist: ARNs here begin with {prefix}"))
+        Kind::NotFound.error(format!("Key '{name}' does not exist: ARNs here begin with {prefix}"))
     })
 }
 
 /// The Kubernetes encryption provider matches on "does not exist".
 pub(super) fn key_not_found(call: &Call<'_>, id: Uuid) -> Error {
-    Kind::NotFound.because(format!("Key '{}key/{id}' does not exist", call.config().arn("")))
+    Kind::NotFound.error(format!("Key '{}key/{id}' does not exist", call.config().arn("")))
 }
 
 pub(super) fn alias_not_found(call: &Call<'_>, name: &str) -> Error {
-    Kind::NotFound.because(format!("Alias {} is not found.", call.config().arn(name)))
+    Kind::NotFound.error(format!("Alias {} is not found.", call.config().arn(name)))
 }
 
 pub(super) fn context<'a>(fields: Fields<'a>, name: &str) -> Result<EncryptionContext<'a>> {
@@ -75,15 +74,15 @@ pub(super) fn context<'a>(fields: Fields<'a>, name: &str) -> Result<EncryptionCo
         context.insert(key, value);
     }
     match size {
-        ..=MAX_CONTEXT => Ok(context),
-        _ => Err(must_be(name, format_args!("at most {MAX_CONTEXT} bytes"))),
+        ..=MAX_CONTEXT_LEN => Ok(context),
+        _ => Err(must_be(name, format_args!("at most {MAX_CONTEXT_LEN} bytes"))),
     }
 }
 
 /// Fails with [`Kind::DryRun`] if `DryRun` is set.
 pub(super) fn stop_if_dry_run(fields: Fields<'_>) -> Result<()> {
     match fields.flag("DryRun")? {
-        true => Err(Kind::DryRun.because("The request would have been tried, but DryRun is set.")),
+        true => Err(Kind::DryRun.error("The request would have been tried, but DryRun is set.")),
         false => Ok(()),
     }
 }
@@ -122,5 +121,5 @@ impl<Marker: FromStr + ToString + Ord> Page<Marker> {
 }
 
 pub(super) fn invalid_marker() -> Error {
-    Kind::InvalidMarker.because("Marker must be the last page's NextMarker.")
+    Kind::InvalidMarker.error("Marker must be the last page's NextMarker.")
 }

@@ -43,11 +43,11 @@ pub(super) async fn validate(
     key: &KeyRecord,
     fields: Fields<'_>,
 ) -> Result<Option<Policy>> {
-    let malformed = |reason: String| Kind::MalformedPolicy.because(reason);
+    let malformed = |reason: String| Kind::MalformedPolicy.error(reason);
     let text = fields.string("Policy")?;
     if text.len() > MAX_OBJECT {
         return Err(
-            Kind::LimitReached.because(format!("A policy must be at most {MAX_OBJECT} bytes."))
+            Kind::LimitReached.error(format!("A policy must be at most {MAX_OBJECT} bytes."))
         );
     }
     let policy = text.parse::<Policy>().map_err(|reason| malformed(reason.to_string()))?;
@@ -71,7 +71,7 @@ pub(super) async fn validate(
     if lockout_check.none_if(Kind::AccessDenied)?.is_none()
         && !fields.flag("BypassPolicyLockoutSafetyCheck")?
     {
-        return Err(Kind::MalformedPolicy.because(
+        return Err(Kind::MalformedPolicy.error(
             "With this policy you could not change the key's policy again. Allow yourself \
              kms:PutKeyPolicy, or set BypassPolicyLockoutSafetyCheck.",
         ));
@@ -82,7 +82,7 @@ pub(super) async fn validate(
 async fn key(call: &Call<'_>, action: Action, fields: Fields<'_>) -> Result<Key> {
     if fields.optional_string("PolicyName")?.is_some_and(|name| name != POLICY_NAME) {
         return Err(
-            Kind::NotFound.because(format!("A key has one policy, which is named {POLICY_NAME}."))
+            Kind::NotFound.error(format!("A key has one policy, which is named {POLICY_NAME}."))
         );
     }
     managed_key(call, action, fields.string("KeyId")?).await

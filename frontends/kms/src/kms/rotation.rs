@@ -22,7 +22,8 @@ pub(super) async fn disable(call: &Call<'_>, fields: Fields<'_>) -> Result<Value
 
 pub(super) async fn status(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     let key = managed_key(call, Action::GetKeyRotationStatus, fields.string("KeyId")?).await?;
-    let schedule = key.record().rotation.filter(|_| key.material.check_not_pending().is_ok());
+    let schedule =
+        key.record().rotation.filter(|_| key.material.check_not_pending_deletion().is_ok());
     Ok(json!({
         "KeyId": key.arn(),
         "KeyRotationEnabled": schedule.is_some(),

@@ -74,7 +74,7 @@ impl Scheme {
             call.bypass_cache();
             return Box::pin(self.check(call, action, fields)).await;
         }
-        Err(self.mismatch.because(format!("{} does not match Message.", self.field)))
+        Err(self.mismatch.error(format!("{} does not match Message.", self.field)))
     }
 
     /// Returns the key, the request for the engine, and the fields common to all replies.

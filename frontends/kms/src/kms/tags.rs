@@ -51,7 +51,7 @@ pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
         let is_reserved = name.to_ascii_lowercase().starts_with("aws:");
         if is_reserved || !(1..=128).contains(&name.chars().count()) || value.chars().count() > 256
         {
-            return Err(Kind::InvalidTag.because(format!(
+            return Err(Kind::InvalidTag.error(format!(
                 "A TagKey has 1 to 128 characters and does not begin with aws:, and a TagValue has \
                  at most 256. Change the tag {name:?}."
             )));
@@ -60,6 +60,6 @@ pub(super) fn merge(record: &mut KeyRecord, fields: Fields<'_>) -> Result<()> {
     }
     match record.tags.len() {
         ..=MAX_TAGS => Ok(()),
-        _ => Err(Kind::LimitReached.because(format!("A key can have at most {MAX_TAGS} tags."))),
+        _ => Err(Kind::LimitReached.error(format!("A key can have at most {MAX_TAGS} tags."))),
     }
 }

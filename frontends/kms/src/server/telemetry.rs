@@ -21,7 +21,7 @@ impl Telemetry {
         api: &'static str,
         request: &Request,
         result: &Result<Response>,
-        took: Duration,
+        elapsed: Duration,
     ) {
         let error = result.as_ref().err();
         let (outcome, should_warn) = match error.map(|error| error.kind) {
@@ -35,15 +35,30 @@ impl Telemetry {
         };
         let mut all = self.0.borrow_mut();
         let series = all.entry((api, outcome)).or_default();
-        series.durations.observe(took);
+        series.durations.observe(elapsed);
         let id = request.id;
         let problem = error.map(Error::log_message);
-        let asked = request.header("x-amz-target").unwrap_or(request.head.uri.path());
-        let asked = &asked[..asked.floor_char_boundary(300)];
-        if should_warn && let Some(more) = series.warnings.admit() {
-            tracing::warn!(api, asked, %id, ?took, problem, more, "request {outcome}");
+        let operation = request.header("x-amz-target").unwrap_or(request.head.uri.path());
+        let operation = &operation[..operation.floor_char_boundary(300)];
+        if should_warn && let Some(suppressed) = series.warnings.admit() {
+            tracing::warn!(
+                api,
+                asked = operation,
+                %id,
+                took = ?elapsed,
+                problem,
+                more = suppressed,
+                "request {outcome}"
+            );
         } else {
-            tracing::debug!(api, asked, %id, ?took, problem, "request {outcome}");
+            tracing::debug!(
+                api,
+                asked = operation,
+                %id,
+                took = ?elapsed,
+                problem,
+                "request {outcome}"
+            );
         }
     }
 

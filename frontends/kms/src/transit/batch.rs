@@ -8,8 +8,9 @@ use crate::call::Call;
 use crate::error::Result;
 use crate::fields::{Fields, must_be};
 
-const MAX_BATCH: usize = 10_000;
+const MAX_BATCH_LEN: usize = 10_000;
 
+/// The status and the `data` object of a response.
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) data: Value,
@@ -29,8 +30,8 @@ pub(super) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// `per_input` lists the parameters of each input, `per_request` those of the request as a
-    /// whole.
+    /// Parses a request. `per_input` lists the parameters of each input, `per_request` those of the
+    /// request as a whole.
     pub(super) fn parse(
         request: Fields<'a>,
         per_input: &[&str],
@@ -44,8 +45,11 @@ impl<'a> Batch<'a> {
         let batch_parameters = ["batch_input", "partial_failure_response_code", per_input[0]];
         parameters::deny_unknown(request, &[per_request, &batch_parameters])?;
         let inputs = request.list("batch_input")?;
-        if !(1..=MAX_BATCH).contains(&inputs.len()) {
-            return Err(must_be("batch_input", format_args!("a list of 1 to {MAX_BATCH} inputs")));
+        if !(1..=MAX_BATCH_LEN).contains(&inputs.len()) {
+            return Err(must_be(
+                "batch_input",
+                format_args!("a list of 1 to {MAX_BATCH_LEN} inputs"),
+            ));
         }
         let checked = inputs.iter().map(|input| {
             let input = Fields::from_value("Each entry of batch_input", input)?;
@@ -55,6 +59,7 @@ impl<'a> Batch<'a> {
         Ok(Self { request, inputs: Some(checked.collect::<Result<_>>()?) })
     }
 
+    /// Returns the first input.
     pub(super) fn first(&self) -> Fields<'a> {
         self.inputs.iter().flatten().next().copied().unwrap_or(self.request)
     }
@@ -79,7 +84,7 @@ impl<'a> Batch<'a> {
                 }
                 Err(error) => {
                     failures += 1;
-                    call.fail_input(error.kind);
+                    call.record_failed_input(error.kind);
                     call.audit_parameter("failedInputs", failures);
                     json!({ "error": error.message })
                 }

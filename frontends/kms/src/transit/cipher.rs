@@ -126,7 +126,7 @@ impl Aad {
 
     fn decrypt_request<'a>(&'a self, encrypted: &'a Versioned) -> Result<Decrypt<'a>> {
         let parts = encrypted.bytes.split_at_checked(if self.0.is_some() { NONCE_LEN } else { 0 });
-        let (iv, data) = parts.ok_or_else(|| Kind::Invalid.because("ciphertext is too short."))?;
+        let (iv, data) = parts.ok_or_else(|| Kind::Invalid.error("ciphertext is too short."))?;
         Ok(Decrypt { key: encrypted.version, mechanism: self.mechanism(), iv, data })
     }
 }

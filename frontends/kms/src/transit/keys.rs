@@ -22,10 +22,10 @@ const NO_CONTENT: Reply = Reply { status: StatusCode::NO_CONTENT, data: Value::N
 const RESTRICTIONS: [&str; 3] =
     ["deletion_allowed", "min_decryption_version", "min_encryption_version"];
 
-const PERIOD: &str = "auto_rotate_period";
+const ROTATION_PERIOD: &str = "auto_rotate_period";
 
 pub(super) async fn create(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    parameters::deny_unknown(fields, &[&["type", "key_size", PERIOD]])?;
+    parameters::deny_unknown(fields, &[&["type", "key_size", ROTATION_PERIOD]])?;
     create_if_absent(call, name, fields).await?;
     read_if_permitted(call, name).await
 }
@@ -62,8 +62,8 @@ pub(super) async fn create_if_absent(
         };
         match cluster.key(existing.record.key, false).await? {
             Some(key) if matches_request(&key) => Ok(true),
-            _ => Err(Kind::AlreadyExists.because(format!(
-                "{alias} names a deleted key, or one of another type or {PERIOD}."
+            _ => Err(Kind::AlreadyExists.error(format!(
+                "{alias} names a deleted key, or one of another type or {ROTATION_PERIOD}."
             ))),
         }
     };
@@ -131,13 +131,13 @@ pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     let mut names: Vec<_> = names.filter(|name| !name.contains('/')).collect();
     names.sort_unstable();
     match names.is_empty() {
-        true => Err(Kind::NotFound.because("There are no keys.")),
+        true => Err(Kind::NotFound.error("There are no keys.")),
         false => Ok(json!({ "keys": names }).into()),
     }
 }
 
 pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -> Result<Reply> {
-    parameters::deny_unknown(fields, &[&RESTRICTIONS, &[PERIOD]])?;
+    parameters::deny_unknown(fields, &[&RESTRICTIONS, &[ROTATION_PERIOD]])?;
     call.audit_parameter("settings", fields.0.clone());
     let period = period(fields)?;
     let action = match period {
@@ -151,7 +151,7 @@ pub(super) async fn configure(call: &Call<'_>, name: &str, fields: Fields<'_>) -
     }
     match period {
         Some(_) => key.material.check_enabled()?,
-        None => key.material.check_not_pending()?,
+        None => key.material.check_not_pending_deletion()?,
     }
     if action == Action::EnableKeyRotation {
         key.check_rotatable()?;
@@ -188,12 +188,12 @@ pub(super) async fn rotate(call: &Call<'_>, name: &str, fields: Fields<'_>) -> R
 }
 
 /// Frees the name immediately, and schedules the key's deletion with the minimum waiting period of
-/// the KMS API. So no API can destroy a key without a chance to recover it.
+/// the KMS API. This way, no API can destroy a key without a recovery period.
 pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
     let alias = parameters::alias(name)?;
     call.authorize_resource(Action::DeleteAlias, alias.as_str())?;
     let Some(alias) = call.cluster.record::<Alias>(alias.as_str()).await? else {
-        return Err(Kind::NotFound.because(format!("encryption key not found: {name}")));
+        return Err(Kind::NotFound.error(format!("encryption key not found: {name}")));
     };
     if let Some(key) =
         call.authorized_key(Action::DeleteAlias, alias.record.key, NO_CONTEXT).await?
@@ -201,7 +201,7 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
         call.authorize_key(Action::ScheduleKeyDeletion, key.record(), NO_CONTEXT).await?;
         if !key.record().transit.deletion_allowed {
             let reason = "deletion is not allowed for this key: set deletion_allowed in its config";
-            return Err(Kind::WrongState.because(reason));
+            return Err(Kind::WrongState.error(reason));
         }
         check_is_last_alias(call, &key, &alias.record).await?;
         let change = StateChange::ScheduleDeletion { after_secs: 7 * DAY_SECS };
@@ -210,13 +210,14 @@ pub(super) async fn delete(call: &Call<'_>, name: &str) -> Result<Reply> {
     call.cluster.delete(&alias).await.map(|()| NO_CONTENT)
 }
 
-/// A key in Vault has one name, so a client that deletes it does not expect others to break.
+/// Fails if the key has other aliases. A key in Vault has only one name, so a client that deletes
+/// it does not expect other names to stop working.
 async fn check_is_last_alias(call: &Call<'_>, key: &Key, alias: &Alias) -> Result<()> {
     let aliases = call.cluster.group::<Alias>(&key.id().to_string()).await?;
     let is_shared = aliases.keys().any(|name| name != alias.name.as_str());
     // The other aliases of a key that is pending deletion have stopped working already.
-    if is_shared && key.material.check_not_pending().is_ok() {
-        return Err(Kind::WrongState.because(format!(
+    if is_shared && key.material.check_not_pending_deletion().is_ok() {
+        return Err(Kind::WrongState.error(format!(
             "{} has other aliases, which would stop working. To remove only {}, call DeleteAlias \
              of the KMS API; ListAliases shows the others.",
             key.arn(),
@@ -253,11 +254,15 @@ fn period(fields: Fields<'_>) -> Result<Option<u32>> {
             keycore_files::duration(text, Duration::ZERO..=Duration::from_secs(max_secs.into()));
         period.ok().map(|period| period.as_secs() as u32)
     };
-    let Some(value) = fields.value(PERIOD) else { return Ok(None) };
-    match fields.number(PERIOD, 0..=max_secs).ok().flatten().or_else(|| with_unit(value.as_str()?))
+    let Some(value) = fields.value(ROTATION_PERIOD) else { return Ok(None) };
+    match fields
+        .number(ROTATION_PERIOD, 0..=max_secs)
+        .ok()
+        .flatten()
+        .or_else(|| with_unit(value.as_str()?))
     {
         Some(seconds @ (0 | 3600..)) => Ok(Some(seconds)),
-        _ => Err(must_be(PERIOD, "0, or from 1h to 3650d, in seconds or with one unit")),
+        _ => Err(must_be(ROTATION_PERIOD, "0, or from 1h to 3650d, in seconds or with one unit")),
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn key(call: &Call<'_>, action: Action, name: &str) -> Result<K
         return Ok(key);
     }
     call.authorize_resource(action, alias.as_str())?;
-    Err(Kind::NotFound.because(format!("encryption key not found: {name}")))
+    Err(Kind::NotFound.error(format!("encryption key not found: {name}")))
 }
 
 /// Returns the version to encrypt or sign with: `key_version`, or the newest by default.

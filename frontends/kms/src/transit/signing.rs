@@ -84,7 +84,7 @@ pub(super) async fn verify(call: &Call<'_>, name: &str, fields: Fields<'_>) -> R
     };
     let verdict = |is_valid: bool| {
         if !is_valid {
-            call.fail_input(if is_hmac { Kind::WrongMac } else { Kind::WrongSignature });
+            call.record_failed_input(if is_hmac { Kind::WrongMac } else { Kind::WrongSignature });
         }
         json!({ "valid": is_valid })
     };

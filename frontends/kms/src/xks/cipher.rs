@@ -11,8 +11,8 @@ use crate::cluster::Material;
 use crate::error::{Kind, Result, ResultExt};
 use crate::fields::{Fields, must_be};
 
-const MAX_TEXT: usize = 4300;
-const MAX_AAD: usize = 8192;
+const MAX_TEXT_LEN: usize = 4300;
+const MAX_AAD_LEN: usize = 8192;
 const TAG_LEN: usize = 16;
 
 /// First byte of `ciphertextMetadata`. The id of the key's version follows.
@@ -42,7 +42,7 @@ pub(super) async fn encrypt(call: &Call<'_>, key: &Material, fields: Fields<'_>)
         let check = Decrypt { key: version, mechanism, iv: &encrypted.iv, data: &encrypted.bytes };
         let decrypted = call.decrypt(check).await.none_if(Kind::WrongCiphertext)?;
         if decrypted.is_none_or(|decrypted| decrypted.expose().ct_ne(&plaintext).into()) {
-            return Err(Kind::Internal.because("A new ciphertext did not decrypt."));
+            return Err(Kind::Internal.error("A new ciphertext did not decrypt."));
         }
     }
     Ok(reply)
@@ -69,7 +69,7 @@ pub(super) async fn decrypt(call: &Call<'_>, key: &Material, fields: Fields<'_>)
         Some(Ok(version)) if iv.len() == 12 => KeyId(version),
         _ => {
             return Err(
-                Kind::WrongCiphertext.because("The ciphertext was not produced by this key store.")
+                Kind::WrongCiphertext.error("The ciphertext was not produced by this key store.")
             );
         }
     };
@@ -85,15 +85,15 @@ fn text_and_aad(call: &Call<'_>, fields: Fields<'_>, name: &str) -> Result<(Vec<
         return Err(must_be("encryptionAlgorithm", "AES_GCM"));
     }
     fields.string(name)?;
-    let aad = fields.bytes("additionalAuthenticatedData", 0..=MAX_AAD)?;
+    let aad = fields.bytes("additionalAuthenticatedData", 0..=MAX_AAD_LEN)?;
     call.audit_parameter("aadSha256", BASE64.encode(digest(&SHA256, &aad).as_ref()));
-    Ok((fields.bytes(name, 0..=MAX_TEXT)?, aad))
+    Ok((fields.bytes(name, 0..=MAX_TEXT_LEN)?, aad))
 }
 
 fn usable_version(key: &Material, usage: Attribute) -> Result<KeyId> {
     match key.key.current.algorithm {
         KeyAlgorithm::Aes256 => key.usable_version(usage),
-        other => Err(Kind::WrongUsage.because(format!("{} is {other}, not AES-256.", key.name))),
+        other => Err(Kind::WrongUsage.error(format!("{} is {other}, not AES-256.", key.name))),
     }
 }
 

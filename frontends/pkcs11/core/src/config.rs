@@ -14,10 +14,10 @@ use crate::fault::{Fault, Result};
 use crate::level::Level;
 use crate::system::{DEFAULT_LOG, Destination, remedy_if_world_writable};
 
+mod diagnostic;
 mod environment;
-mod mistake;
-pub(crate) mod one_user;
 mod reserved;
+pub(crate) mod single_user;
 mod value;
 
 use environment::Environment;
@@ -26,7 +26,7 @@ use environment::Environment;
 const DEFAULT_FILE: &str = "/etc/hsm/pkcs11.toml";
 
 /// Size limit of a settings file, in bytes.
-const MAX_FILE: usize = 1 << 20;
+const MAX_FILE_LEN: usize = 1 << 20;
 
 /// Settings of the library. All keys have a default.
 #[derive(Debug, PartialEq, Eq, Deserialize)]
@@ -145,7 +145,7 @@ impl Default for SlotConfig {
 impl Config {
     /// Reads the configuration. `reserved` is the text that the caller passed to `C_Initialize`.
     pub(crate) fn read(reserved: Option<&str>, trusts_environment: bool) -> Result<Self> {
-        Self::read_in(&Environment::from_process(trusts_environment), reserved)
+        Self::read_with_environment(&Environment::from_process(trusts_environment), reserved)
     }
 
     /// The PEM files for engines at `tcp://`.
@@ -157,10 +157,10 @@ impl Config {
         }
     }
 
-    fn read_in(environment: &Environment, reserved: Option<&str>) -> Result<Self> {
-        let named = reserved.and_then(reserved::config_file).map(PathBuf::from);
-        let named = named.or_else(|| environment.path("HSM_PKCS11_CONFIG"));
-        let mut config = match &named {
+    fn read_with_environment(environment: &Environment, reserved: Option<&str>) -> Result<Self> {
+        let explicit_path = reserved.and_then(reserved::config_file).map(PathBuf::from);
+        let explicit_path = explicit_path.or_else(|| environment.path("HSM_PKCS11_CONFIG"));
+        let mut config = match &explicit_path {
             Some(path) => Self::load(path)?.ok_or_else(|| unreadable(path, &missing()))?,
             None => Self::load(Path::new(DEFAULT_FILE))?.unwrap_or_default(),
         };
@@ -255,12 +255,13 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
         )));
     }
     // `file` stays open meanwhile, so that a pipe keeps its content.
-    let bytes = keycore_files::read(path, MAX_FILE).map_err(|error| unreadable(path, &error))?;
+    let bytes =
+        keycore_files::read(path, MAX_FILE_LEN).map_err(|error| unreadable(path, &error))?;
     let parse_error = |reason: String| invalid(format!("{}: {reason}", path.display()));
     let text = keycore_files::text(&bytes).map_err(|error| parse_error(error.to_string()))?;
     toml::from_str(&text)
         .map(Some)
-        .map_err(|error| parse_error(mistake::describe::<T>(&text, &error)))
+        .map_err(|error| parse_error(diagnostic::describe::<T>(&text, &error)))
 }
 
 fn missing() -> io::Error {
@@ -291,7 +292,7 @@ mod tests {
         let path = directory.path().join("pkcs11.toml");
         std::fs::write(&path, text).unwrap();
         let reserved = format!("config={}", path.display());
-        Config::read_in(&Environment::with(variables), Some(&reserved))
+        Config::read_with_environment(&Environment::with(variables), Some(&reserved))
     }
 
     fn reason(text: &str) -> String {
@@ -399,8 +400,11 @@ mod tests {
 
     #[test]
     fn an_explicitly_named_file_must_exist() {
-        let named = Config::read_in(&Environment::with(&[]), Some("config=/nonexistent/p.toml"));
-        let reason = named.unwrap_err().reason;
+        let explicit_path = Config::read_with_environment(
+            &Environment::with(&[]),
+            Some("config=/nonexistent/p.toml"),
+        );
+        let reason = explicit_path.unwrap_err().reason;
         assert!(reason.contains("/nonexistent/p.toml: "), "{reason}");
     }
 
@@ -410,7 +414,7 @@ mod tests {
         let fifo = directory.path().join("fifo");
         let large = directory.path().join("large");
         rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
-        std::fs::write(&large, "\n".repeat(MAX_FILE + 1)).unwrap();
+        std::fs::write(&large, "\n".repeat(MAX_FILE_LEN + 1)).unwrap();
         for (path, expected) in [
             (Path::new("/dev/zero"), "/dev/zero: it is a device"),
             (&fifo, "fifo: it is a FIFO"),
@@ -419,7 +423,7 @@ mod tests {
             let reason = Config::load(path).unwrap_err().reason;
             assert!(reason.contains(expected), "{reason}");
         }
-        let reason = one_user::read(Path::new("/dev/zero")).unwrap_err().reason;
+        let reason = single_user::read(Path::new("/dev/zero")).unwrap_err().reason;
         assert!(reason.contains("it is a device"), "{reason}");
     }
 

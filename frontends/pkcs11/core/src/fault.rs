@@ -39,8 +39,8 @@ impl Fault {
     }
 
     /// Creates the error for a function that this token does not support.
-    pub fn unsupported(what: &'static str) -> Self {
-        Self::new(CKR_FUNCTION_NOT_SUPPORTED, format!("{what} is not supported"))
+    pub fn unsupported(feature: &'static str) -> Self {
+        Self::new(CKR_FUNCTION_NOT_SUPPORTED, format!("{feature} is not supported"))
     }
 
     /// Returns the log level. Routine errors are logged at debug level.
@@ -78,7 +78,7 @@ impl From<Error> for Fault {
     /// application recovers when the engine does.
     fn from(error: Error) -> Self {
         let code = match &error {
-            Error::Refused(refusal) | Error::Login(refusal) => code_of(refusal),
+            Error::Refused(refusal) | Error::Login(refusal) => return_code(refusal),
             Error::Identity(_) => CKR_GENERAL_ERROR,
             _ => CKR_DEVICE_ERROR,
         };
@@ -91,7 +91,7 @@ impl From<Error> for Fault {
 }
 
 /// Maps an engine's refusal to a PKCS#11 return code.
-fn code_of(refusal: &Refusal) -> CK_RV {
+fn return_code(refusal: &Refusal) -> CK_RV {
     match refusal.code {
         RefusalCode::NotLoggedIn | RefusalCode::SessionEnded => CKR_USER_NOT_LOGGED_IN,
         RefusalCode::BadCredentials | RefusalCode::SecondFactorRequired => CKR_PIN_INCORRECT,

@@ -33,7 +33,7 @@ mod state;
 mod system;
 mod template;
 
-pub use config::one_user::OneUser;
+pub use config::single_user::SingleUserLogins;
 pub use fault::{Fault, Result};
 pub use level::Level;
 pub use mechanism::table::MechanismInfo;
@@ -46,6 +46,10 @@ pub use output::Room;
 pub use output::{BufferLen, Output};
 pub use state::session::SessionData;
 pub use template::{Attribute, Template};
+
+/// The former name of [`SingleUserLogins`].
+#[deprecated(note = "renamed to `SingleUserLogins`")]
+pub type OneUser = SingleUserLogins;
 
 /// The former name of [`SessionData`].
 #[deprecated(note = "renamed to `SessionData`")]

@@ -34,7 +34,7 @@ pub(crate) struct Log {
 struct RecentMessage {
     text: String,
     logged_at: Instant,
-    /// How often it was suppressed since.
+    /// The number of repeats that were suppressed since it was logged.
     suppressed: u64,
 }
 
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_gets_whole_lines() {
+    fn complete_lines_are_written_to_the_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("log");
         for text in ["one\ntwo", &"é".repeat(MAX_MESSAGE_LEN)] {

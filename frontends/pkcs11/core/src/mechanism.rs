@@ -17,7 +17,7 @@ pub struct Mechanism {
 /// The parameter of a mechanism: one variant for each structure of PKCS#11.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Parameter {
-    /// None, or one of length 0.
+    /// No parameter, or an empty one.
     None,
     /// An initialization vector, or any other unstructured parameter.
     Bytes(Vec<u8>),
@@ -68,9 +68,9 @@ pub enum Parameter {
     },
     /// `CK_HKDF_PARAMS`.
     Hkdf {
-        /// Whether to extract.
+        /// Whether to run the HKDF-Extract step.
         extract: bool,
-        /// Whether to expand.
+        /// Whether to run the HKDF-Expand step.
         expand: bool,
         /// The hash, as `CKM_…`.
         hash: CK_MECHANISM_TYPE,

@@ -13,7 +13,7 @@ use cryptoki_sys::{
 use keycore_client::blocking::OpenDescriptors;
 
 use crate::config::Config;
-use crate::config::one_user::{self, OneUser};
+use crate::config::single_user::{self, SingleUserLogins};
 use crate::fault::{Fault, Result};
 use crate::log::Log;
 use crate::module::login::end_sessions;
@@ -47,7 +47,8 @@ pub struct Module {
     /// The library's name in the log.
     pub(crate) name: &'static str,
     state: Mutex<State>,
-    /// Whether the process has forked since the last lock. If so, the connections are the parent's.
+    /// Whether the process has forked since the lock was last acquired. If so, the connections are
+    /// the parent's.
     is_forked: AtomicBool,
     descriptors: OnceLock<Arc<OpenDescriptors>>,
 }
@@ -115,8 +116,8 @@ impl Module {
     /// # Errors
     ///
     /// `CKR_GENERAL_ERROR` for an invalid file, `CKR_CRYPTOKI_ALREADY_INITIALIZED`.
-    pub fn initialize_for_one_user(&self, file: &Path) -> Result<OneUser> {
-        let (config, logins) = one_user::read(file)?;
+    pub fn initialize_for_one_user(&self, file: &Path) -> Result<SingleUserLogins> {
+        let (config, logins) = single_user::read(file)?;
         self.start(Settings { reserved: None, config: Arc::new(config), discovery: None }, true)?;
         Ok(logins)
     }
@@ -178,7 +179,7 @@ impl Module {
     pub fn before_fork(&'static self) {
         let guard = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         // An exiting thread has no thread-local storage left, so it forks without the lock.
-        let _ = FORK_GUARD.try_with(|held| held.replace(Some(guard)));
+        let _ = FORK_GUARD.try_with(|cell| cell.replace(Some(guard)));
     }
 
     /// Returns the descriptors of the parent's connections, including those in use by other
@@ -203,11 +204,11 @@ impl Module {
     }
 
     /// Returns the slot of a session.
-    pub(crate) fn slot_of(&self, session: CK_SESSION_HANDLE) -> Result<CK_SLOT_ID> {
+    pub(crate) fn session_slot(&self, session: CK_SESSION_HANDLE) -> Result<CK_SLOT_ID> {
         self.with(|library| Ok(library.session(session)?.slot))
     }
 
-    /// Runs with the log locked.
+    /// Calls `run` with the log locked.
     pub(crate) fn with_log<T>(&self, run: impl FnOnce(&mut Log) -> T) -> T {
         run(&mut self.lock().log)
     }

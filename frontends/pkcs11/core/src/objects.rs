@@ -72,10 +72,10 @@ pub enum AttributeAnswer {
 impl Key {
     /// Returns the attributes, adding those that engines omit for another user's key.
     pub(crate) fn attributes(&self) -> Attributes {
-        const OF_SHARED_KEYS: Attributes =
+        const SHARED_KEY_ATTRIBUTES: Attributes =
             Attributes::of(&[Attribute::Private, Attribute::Sensitive, Attribute::Token]);
         let reported = self.info.attributes;
-        if self.is_shared() { reported.with(OF_SHARED_KEYS) } else { reported }
+        if self.is_shared() { reported.with(SHARED_KEY_ATTRIBUTES) } else { reported }
     }
 
     /// Returns the PKCS#11 objects of this key: two for a key pair, one for a secret key.

@@ -45,7 +45,7 @@ pub(crate) enum Operation {
     /// A finished decryption whose result did not fit the caller's buffer.
     Decrypted {
         /// The ciphertext of a single-part decryption.
-        whole: Option<Vec<u8>>,
+        single_part: Option<Vec<u8>>,
         result: Zeroizing<Vec<u8>>,
     },
     Messages(Messages),
@@ -138,12 +138,12 @@ impl Operation {
         }
     }
 
-    /// Returns the length of the final output, for the single-part input `whole` if there is one.
-    pub(crate) fn length(&self, whole: Option<&[u8]>) -> Result<Length> {
+    /// Returns the length of the final output, for the `single_part` input if there is one.
+    pub(crate) fn length(&self, single_part: Option<&[u8]>) -> Result<Length> {
         match self {
             Self::Digest(data) => Ok(Length::Exactly(data.digest_len())),
             Self::Sign(signing) => Ok(Length::Exactly(signing.length())),
-            Self::Cipher(cipher) => cipher.final_len(whole),
+            Self::Cipher(cipher) => cipher.final_len(single_part),
             Self::Decrypted { result, .. } => Ok(Length::Exactly(result.len())),
             Self::Verify(_) | Self::Messages(_) => Err(wrong_function()),
         }
@@ -161,17 +161,21 @@ impl Operation {
         Ok(Vec::new())
     }
 
-    /// Finishes the operation, with the single-part input `whole` if there is one.
+    /// Finishes the operation, with the `single_part` input if there is one.
     pub(crate) fn complete(
         self,
         engine: &impl Engine,
-        whole: Option<&[u8]>,
+        single_part: Option<&[u8]>,
     ) -> Result<CipherOutput> {
         let bytes = match self {
-            Self::Digest(data) => data.complete(whole)?.to_vec().into(),
-            Self::Sign(signing) => signing.sign(engine, whole)?.into(),
-            Self::Cipher(cipher) => return cipher.end(engine, whole),
-            Self::Decrypted { whole: before, result } if before.as_deref() == whole => result,
+            Self::Digest(data) => data.complete(single_part)?.to_vec().into(),
+            Self::Sign(signing) => signing.sign(engine, single_part)?.into(),
+            Self::Cipher(cipher) => return cipher.end(engine, single_part),
+            Self::Decrypted { single_part: previous, result }
+                if previous.as_deref() == single_part =>
+            {
+                result
+            }
             Self::Decrypted { .. } => {
                 let reason = "the ciphertext differs from the one whose result is pending";
                 return Err(Fault::new(CKR_ENCRYPTED_DATA_INVALID, reason));

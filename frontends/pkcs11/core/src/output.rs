@@ -21,10 +21,16 @@ impl Output {
     /// Returns `bytes` if they fit, and otherwise their length.
     ///
     /// Use this only for output that can be recomputed, or that is kept until it is fetched.
-    pub fn fitting(bytes: Vec<u8>, buffer_len: BufferLen) -> Self {
+    pub fn for_buffer(bytes: Vec<u8>, buffer_len: BufferLen) -> Self {
         match buffer_len {
             Some(buffer_len) if buffer_len >= bytes.len() => Self::Bytes(bytes),
             _ => Self::Needs(bytes.len()),
         }
+    }
+
+    /// The former name of [`Self::for_buffer`].
+    #[deprecated(note = "renamed to `for_buffer`")]
+    pub fn fitting(bytes: Vec<u8>, buffer_len: BufferLen) -> Self {
+        Self::for_buffer(bytes, buffer_len)
     }
 }

@@ -71,7 +71,8 @@ pub(crate) struct Library {
 }
 
 impl State {
-    /// Gives up the parent's connections, engine sessions and the calls of its other threads.
+    /// Discards the parent's connections and engine sessions, and the calls that its other threads
+    /// had in progress.
     pub(crate) fn reset_after_fork(&mut self) {
         self.pin_cache.reset_after_fork();
         let Some(library) = &mut self.library else { return };

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_have_their_type_or_are_refused() {
+    fn values_of_the_wrong_type_are_refused() {
         let template = Template::default().with_flag(CKA_SIGN, true).with_number(CKA_VALUE_LEN, 32);
         assert_eq!(template.flag(CKA_SIGN), Ok(Some(true)));
         assert_eq!(template.number(CKA_VALUE_LEN), Ok(Some(32)));

@@ -231,7 +231,7 @@ impl<T> Argument for Buffer<T> {
 
 impl<T: Copy> Buffer<T> {
     /// Writes `elements`, or only their number for a length query.
-    pub(crate) fn list(&self, elements: &[T]) -> Result<()> {
+    pub(crate) fn write_list(&self, elements: &[T]) -> Result<()> {
         match self.buffer_len()? {
             Some(buffer_len) if buffer_len >= elements.len() => {
                 // SAFETY: the elements fit, as checked above.

@@ -9,7 +9,7 @@
 use core::ffi::{CStr, c_int, c_void};
 use core::sync::atomic::{AtomicUsize, Ordering};
 
-/// Each binding, and a part of the path of its native code.
+/// The name of each binding, and a substring of the path of its shared object.
 const BINDINGS: [(&str, &str); 3] = [
     ("PyKCS11", "PyKCS11/_LowLevel."),
     ("python-pkcs11", "pkcs11/_pkcs11."),
@@ -22,7 +22,7 @@ const UNKNOWN: usize = usize::MAX;
 /// search takes a lock of the loader, which a concurrent fork would leave locked in the child.
 static FOUND: AtomicUsize = AtomicUsize::new(UNKNOWN);
 
-/// Returns the name of such a binding, if one is loaded.
+/// Returns the name of a loaded binding that would lose a generated IV, if there is one.
 pub(crate) fn copying_binding() -> Option<&'static str> {
     let mut found = FOUND.load(Ordering::Relaxed);
     if found == UNKNOWN {

@@ -37,7 +37,7 @@ pub(crate) use exported;
 
 /// The functions that may be called before `C_Initialize`. All others then fail with
 /// `CKR_CRYPTOKI_NOT_INITIALIZED`, which takes precedence over other errors.
-const WITHOUT_INITIALIZATION: [&str; 4] =
+const ALLOWED_BEFORE_INITIALIZE: [&str; 4] =
     ["C_Initialize", "C_GetFunctionList", "C_GetInterfaceList", "C_GetInterface"];
 
 /// Runs a function, logs its error, and returns its code.
@@ -49,15 +49,15 @@ pub(crate) fn guard<T>(function: &'static str, run: impl FnOnce() -> Result<T>) 
         Ok(Err(fault)) => fault,
         Err(_) => Fault::new(CKR_GENERAL_ERROR, "internal error in this library: please report it"),
     };
-    let explain = || {
+    let report = || {
         let fault = match MODULE.slots() {
-            Err(uninitialized) if !WITHOUT_INITIALIZATION.contains(&function) => uninitialized,
+            Err(uninitialized) if !ALLOWED_BEFORE_INITIALIZE.contains(&function) => uninitialized,
             _ => fault,
         };
         MODULE.log(function, &fault);
         fault.code
     };
-    catch_unwind(AssertUnwindSafe(explain)).unwrap_or(CKR_GENERAL_ERROR)
+    catch_unwind(AssertUnwindSafe(report)).unwrap_or(CKR_GENERAL_ERROR)
 }
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_becomes_a_code() {
+    fn panic_becomes_a_return_code() {
         let panics = || -> Result<()> { panic!("expected") };
         assert_eq!(guard("C_Initialize", panics), CKR_GENERAL_ERROR);
         assert_eq!(guard("C_Initialize", || Ok(())), CKR_OK);

@@ -17,7 +17,7 @@ pub(crate) fn register_handlers() -> Result<()> {
     }
     // SAFETY: the handlers stay valid, because the library is never unloaded. In the child they
     // only close descriptors and release a lock that the same thread acquired.
-    let status = unsafe { libc::pthread_atfork(Some(before), Some(in_parent), Some(in_child)) };
+    let status = unsafe { libc::pthread_atfork(Some(prepare), Some(in_parent), Some(in_child)) };
     if status != 0 {
         IS_REGISTERED.store(false, Ordering::Relaxed);
         return Err(Fault::new(CKR_HOST_MEMORY, "out of memory while registering fork handlers"));
@@ -25,7 +25,7 @@ pub(crate) fn register_handlers() -> Result<()> {
     Ok(())
 }
 
-extern "C" fn before() {
+extern "C" fn prepare() {
     MODULE.before_fork();
 }
 

@@ -27,7 +27,7 @@ exported! {
 
     /// Returns the interfaces of all versions.
     fn C_GetInterfaceList(list[count]: Buffer<CK_INTERFACE>) {
-        list.list(all())
+        list.write_list(all())
     }
 
     /// Returns the interface of one version.
@@ -137,18 +137,20 @@ fn legacy_list() -> *mut CK_FUNCTION_LIST {
 ///
 /// # Errors
 ///
-/// `CKR_ARGUMENTS_BAD`. After `CKR_FUNCTION_NOT_SUPPORTED`, OpenSSL's provider would not ask for
-/// another version.
+/// `CKR_ARGUMENTS_BAD` if there is none. `CKR_FUNCTION_NOT_SUPPORTED` would keep OpenSSL's provider
+/// from trying another version.
 fn find(
     name: Option<&[u8]>,
     version: Option<CK_VERSION>,
     flags: CK_FLAGS,
 ) -> Result<*mut CK_INTERFACE> {
     let versions = [VERSION_3_2.version, VERSION_3_0.version, VERSION_2_40.version];
-    let is_wanted = |offered: &CK_VERSION| {
-        version.is_none_or(|wanted| (wanted.major, wanted.minor) == (offered.major, offered.minor))
+    let is_requested = |offered: &CK_VERSION| {
+        version.is_none_or(|requested| {
+            (requested.major, requested.minor) == (offered.major, offered.minor)
+        })
     };
-    let index = versions.iter().position(is_wanted).filter(|_| {
+    let index = versions.iter().position(is_requested).filter(|_| {
         name.is_none_or(|name| name == NAME.to_bytes()) && flags & !CKF_INTERFACE_FORK_SAFE == 0
     });
     let interface = index.map(|index| (&raw const INTERFACES.0[index]).cast_mut());
@@ -170,13 +172,13 @@ mod tests {
         let version = version.map(|(major, minor)| CK_VERSION { major, minor });
         let interface =
             find(name.map(str::as_bytes), version, flags).map_err(|fault| fault.code)?;
-        // SAFETY: `find` returns an interface, whose functions begin with their version.
+        // SAFETY: `find` returns an interface, whose function list begins with its version.
         let version = unsafe { (*interface).pFunctionList.cast::<CK_VERSION>().read() };
         Ok((version.major, version.minor))
     }
 
     #[test]
-    fn a_caller_gets_the_version_that_it_wants_or_the_newest() {
+    fn interface_version_defaults_to_the_newest() {
         for version in [(3, 2), (3, 0), (2, 40)] {
             assert_eq!(selected_version(Some("PKCS 11"), Some(version), 0), Ok(version));
             assert_eq!(selected_version(None, Some(version), CKF_INTERFACE_FORK_SAFE), Ok(version));

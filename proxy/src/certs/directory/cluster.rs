@@ -105,7 +105,7 @@ fn invalidate(directory: &CertificateDirectory, change: &Change) {
         Change::Reset(revision) => (*revision, None),
         Change::Object(object) => (object.version, Some(&object.content.label)),
     };
-    let host = label.and_then(StoredSite::name_in).and_then(|name| name.parse().ok());
+    let host = label.and_then(StoredSite::name_from_label).and_then(|name| name.parse().ok());
     if host.is_some() || label.is_none_or(|label| label.as_str() == StoredSite::REMOVALS) {
         cluster.applied_revision.store(revision, Relaxed);
         directory.invalidate(host.as_ref());

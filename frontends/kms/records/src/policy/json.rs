@@ -44,11 +44,12 @@ pub(super) fn one_or_many<'a>(
         None => Err(malformed(format!("{name} is missing"))),
         Some(Value::Array(list)) if list.is_empty() => Err(malformed(format!("{name} is empty"))),
         Some(Value::Array(list)) => Ok(list),
-        Some(one) => Ok(core::slice::from_ref(one)),
+        Some(value) => Ok(core::slice::from_ref(value)),
     }
 }
 
-/// Like [`one_or_many`], as strings. IAM accepts unquoted numbers and booleans.
+/// Like [`one_or_many`], but converts the values to strings. IAM accepts unquoted numbers and
+/// booleans.
 pub(super) fn strings(name: &str, element: Option<&Value>) -> Result<Vec<String>, MalformedPolicy> {
     let text = |value: &Value| match value {
         Value::String(text) if text.contains("${") => {

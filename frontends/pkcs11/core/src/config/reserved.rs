@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_found_among_other_words() {
+    fn config_file_is_found_among_other_parameters() {
         for (reserved, file) in [
             ("config=/etc/a.toml", Some("/etc/a.toml")),
             (" flags=x config='/with blank/a' b", Some("/with blank/a")),

@@ -82,13 +82,13 @@ impl Mechanism {
             (wrapping @ (WrapMechanism::AesKw | WrapMechanism::AesKwp), Parameter::None) => {
                 Ok(wrapping)
             }
-            (WrapMechanism::RsaOaep(_), Parameter::Oaep { hash, mask, label }) => {
+            (WrapMechanism::RsaOaep(_), Parameter::Oaep { hash, mask: mgf, label }) => {
                 without_label(label)?;
-                Ok(WrapMechanism::RsaOaep(table::hash_with_mask(*hash, *mask)?))
+                Ok(WrapMechanism::RsaOaep(table::hash_with_mgf(*hash, *mgf)?))
             }
-            (WrapMechanism::RsaAes(_), Parameter::Oaep { hash, mask, label }) => {
+            (WrapMechanism::RsaAes(_), Parameter::Oaep { hash, mask: mgf, label }) => {
                 without_label(label)?;
-                Ok(WrapMechanism::RsaAes(table::hash_with_mask(*hash, *mask)?))
+                Ok(WrapMechanism::RsaAes(table::hash_with_mgf(*hash, *mgf)?))
             }
             (WrapMechanism::AesKw | WrapMechanism::AesKwp, _) => {
                 Err(invalid_parameter("AES key wrap supports only the default IV"))
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn derivation_reads_the_function() {
+    fn derivation_parses_the_kdf() {
         let parameter = |derivation, shared: &[u8]| Mechanism {
             kind: CKM_ECDH1_DERIVE,
             parameter: Parameter::Ecdh { derivation, shared: shared.to_vec(), public: vec![4; 65] },
@@ -130,10 +130,10 @@ mod tests {
     }
 
     #[test]
-    fn wrapping_reads_the_hash_and_refuses_another_mask() {
-        let oaep = |mask| Mechanism {
+    fn wrapping_parses_the_hash_and_rejects_a_mismatched_mgf() {
+        let oaep = |mgf| Mechanism {
             kind: CKM_RSA_PKCS_OAEP,
-            parameter: Parameter::Oaep { hash: CKM_SHA256, mask, label: Vec::new() },
+            parameter: Parameter::Oaep { hash: CKM_SHA256, mask: mgf, label: Vec::new() },
         };
         let wrapping = oaep(CKG_MGF1_SHA256).wrapping();
         assert_eq!(wrapping, Ok(WrapMechanism::RsaOaep(Hash::Sha256)));

@@ -32,16 +32,16 @@ use crate::fault::{Fault, Result};
 /// `CK_MECHANISM_INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MechanismInfo {
-    /// Smallest key: bits, or bytes for AES and generic secrets.
+    /// `ulMinKeySize`: the minimum key size in bits, or in bytes for AES and generic secrets.
     pub smallest: CK_ULONG,
-    /// Largest key.
+    /// `ulMaxKeySize`: the maximum key size, in the same unit.
     pub largest: CK_ULONG,
-    /// `CKF_…` of the mechanism.
+    /// The operations that the mechanism supports, as `CKF_…`.
     pub flags: CK_FLAGS,
 }
 
-/// One mechanism.
-struct Row {
+/// A supported mechanism.
+struct Entry {
     kind: CK_MECHANISM_TYPE,
     #[cfg_attr(not(test), expect(dead_code, reason = "a test compares it with the documentation"))]
     name: &'static str,
@@ -73,8 +73,8 @@ pub(crate) enum Input {
     /// A digest that the caller has computed.
     Digest,
     /// A message or a DigestInfo, which is sent to the engine unchanged.
-    Whole,
-    /// Like `Whole`, but the MAC is truncated to the length in the parameter.
+    Raw,
+    /// Like `Raw`, but the MAC is truncated to the length in the parameter.
     Truncated,
 }
 
@@ -94,7 +94,7 @@ enum KeyTypes {
 
 macro_rules! row {
     ($kind:ident, $keys:expr, $capabilities:expr) => {
-        Row { kind: $kind, name: stringify!($kind), keys: $keys, capabilities: $capabilities }
+        Entry { kind: $kind, name: stringify!($kind), keys: $keys, capabilities: $capabilities }
     };
 }
 
@@ -105,10 +105,10 @@ const fn ecdsa(hash: Hash) -> SignMechanism {
 // CKM_RSA_X_509 is missing because the engine has no unpadded RSA. Nor does the engine create RSA
 // signatures with SHA-1 or SHA-224.
 #[rustfmt::skip]
-static TABLE: &[Row] = &[
+static TABLE: &[Entry] = &[
     row!(CKM_RSA_PKCS_KEY_PAIR_GEN, KeyTypes::Rsa, &[Capability::GenerateKeyPair]),
     row!(CKM_RSA_PKCS, KeyTypes::Rsa, &[
-        Capability::Sign(SignMechanism::RsaPkcs1DigestInfo, Input::Whole),
+        Capability::Sign(SignMechanism::RsaPkcs1DigestInfo, Input::Raw),
         Capability::Encrypt(CipherMechanism::RsaPkcs1),
     ]),
     row!(CKM_SHA256_RSA_PKCS, KeyTypes::Rsa, &[Capability::Sign(SignMechanism::RsaPkcs1(Sha256), Input::Message)]),
@@ -135,9 +135,9 @@ static TABLE: &[Row] = &[
     row!(CKM_ECDH1_DERIVE, KeyTypes::Ec, &[Capability::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
     row!(CKM_ECDH1_COFACTOR_DERIVE, KeyTypes::Ec, &[Capability::Derive(DeriveMechanism::Ecdh { peer: &[] })]),
     row!(CKM_EC_EDWARDS_KEY_PAIR_GEN, KeyTypes::Ed25519, &[Capability::GenerateKeyPair]),
-    row!(CKM_EDDSA, KeyTypes::Ed25519, &[Capability::Sign(SignMechanism::Ed25519, Input::Whole)]),
+    row!(CKM_EDDSA, KeyTypes::Ed25519, &[Capability::Sign(SignMechanism::Ed25519, Input::Raw)]),
     row!(CKM_ML_DSA_KEY_PAIR_GEN, KeyTypes::MlDsa, &[Capability::GenerateKeyPair]),
-    row!(CKM_ML_DSA, KeyTypes::MlDsa, &[Capability::Sign(SignMechanism::MlDsa, Input::Whole)]),
+    row!(CKM_ML_DSA, KeyTypes::MlDsa, &[Capability::Sign(SignMechanism::MlDsa, Input::Raw)]),
 
     row!(CKM_AES_KEY_GEN, KeyTypes::Aes, &[Capability::GenerateKey]),
     row!(CKM_AES_GCM, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesGcm { aad: &[] })]),
@@ -145,7 +145,7 @@ static TABLE: &[Row] = &[
     row!(CKM_AES_CBC, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCbc)]),
     row!(CKM_AES_CTR, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesCtr)]),
     row!(CKM_AES_ECB, KeyTypes::Aes, &[Capability::Encrypt(CipherMechanism::AesEcb)]),
-    row!(CKM_AES_CMAC, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Whole)]),
+    row!(CKM_AES_CMAC, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Raw)]),
     row!(CKM_AES_CMAC_GENERAL, KeyTypes::Aes, &[Capability::Sign(SignMechanism::AesCmac, Input::Truncated)]),
     row!(CKM_AES_KEY_WRAP, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKw)]),
     row!(CKM_AES_KEY_WRAP_KWP, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKwp)]),
@@ -153,11 +153,11 @@ static TABLE: &[Row] = &[
     row!(CKM_AES_KEY_WRAP_PAD, KeyTypes::Aes, &[Capability::Wrap(WrapMechanism::AesKwp)]),
 
     row!(CKM_GENERIC_SECRET_KEY_GEN, KeyTypes::Generic, &[Capability::GenerateKey]),
-    row!(CKM_SHA_1_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Whole)]),
-    row!(CKM_SHA224_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Whole)]),
-    row!(CKM_SHA256_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Whole)]),
-    row!(CKM_SHA384_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha384), Input::Whole)]),
-    row!(CKM_SHA512_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha512), Input::Whole)]),
+    row!(CKM_SHA_1_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Raw)]),
+    row!(CKM_SHA224_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Raw)]),
+    row!(CKM_SHA256_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Raw)]),
+    row!(CKM_SHA384_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha384), Input::Raw)]),
+    row!(CKM_SHA512_HMAC, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha512), Input::Raw)]),
     row!(CKM_SHA_1_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha1), Input::Truncated)]),
     row!(CKM_SHA224_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha224), Input::Truncated)]),
     row!(CKM_SHA256_HMAC_GENERAL, KeyTypes::Generic, &[Capability::Sign(SignMechanism::Hmac(Sha256), Input::Truncated)]),
@@ -207,7 +207,7 @@ pub(crate) fn capabilities(kind: CK_MECHANISM_TYPE) -> Result<&'static [Capabili
 /// `CKA_ALLOWED_MECHANISMS`: all mechanisms that a key may be used with.
 pub(crate) fn allowed_mechanisms(key: &KeyInfo) -> Vec<CK_MECHANISM_TYPE> {
     let is_allowed =
-        |row: &&Row| row.capabilities.iter().any(|capability| capability.is_allowed(key));
+        |row: &&Entry| row.capabilities.iter().any(|capability| capability.is_allowed(key));
     TABLE.iter().filter(is_allowed).map(|row| row.kind).collect()
 }
 
@@ -230,16 +230,16 @@ pub(crate) fn hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
 /// # Errors
 ///
 /// `CKR_MECHANISM_PARAM_INVALID`.
-pub(crate) fn hash_with_mask(kind: CK_MECHANISM_TYPE, mask: CK_ULONG) -> Result<Hash> {
+pub(crate) fn hash_with_mgf(kind: CK_MECHANISM_TYPE, mgf: CK_ULONG) -> Result<Hash> {
     let hash = hash(kind)?;
-    let expected_mask = match hash {
+    let expected_mgf = match hash {
         Sha1 => CKG_MGF1_SHA1,
         Sha224 => CKG_MGF1_SHA224,
         Sha256 => CKG_MGF1_SHA256,
         Sha384 => CKG_MGF1_SHA384,
         Sha512 => CKG_MGF1_SHA512,
     };
-    if mask == expected_mask {
+    if mgf == expected_mgf {
         Ok(hash)
     } else {
         Err(invalid_parameter(
@@ -255,7 +255,7 @@ pub(crate) fn hash_with_mask(kind: CK_MECHANISM_TYPE, mask: CK_ULONG) -> Result<
 /// `CKR_MECHANISM_PARAM_INVALID`.
 pub(crate) fn hmac_hash(kind: CK_MECHANISM_TYPE) -> Result<Hash> {
     match capabilities(kind) {
-        Ok([Capability::Sign(SignMechanism::Hmac(hash), Input::Whole)]) => Ok(*hash),
+        Ok([Capability::Sign(SignMechanism::Hmac(hash), Input::Raw)]) => Ok(*hash),
         _ => Err(invalid_parameter("the pseudorandom function must be HMAC with SHA-2")),
     }
 }
@@ -264,7 +264,7 @@ pub(crate) fn invalid_parameter(reason: impl Into<Cow<'static, str>>) -> Fault {
     Fault::new(CKR_MECHANISM_PARAM_INVALID, reason)
 }
 
-fn find(kind: CK_MECHANISM_TYPE) -> Result<&'static Row> {
+fn find(kind: CK_MECHANISM_TYPE) -> Result<&'static Entry> {
     TABLE.iter().find(|row| row.kind == kind).ok_or_else(|| {
         Fault::new(CKR_MECHANISM_INVALID, format!("there is no mechanism {kind:#x}"))
     })
@@ -290,7 +290,7 @@ impl Capability {
         let attributes = key.attributes;
         let algorithm = key.algorithm;
         match self {
-            Self::Sign(mechanism, Input::Message | Input::Whole)
+            Self::Sign(mechanism, Input::Message | Input::Raw)
                 if attributes.has_any(Attributes::TLS_BOUND) =>
             {
                 tls_scheme(mechanism, algorithm).is_some()
@@ -316,7 +316,7 @@ impl Capability {
 }
 
 impl KeyTypes {
-    fn has(self, algorithm: KeyAlgorithm) -> bool {
+    fn contains(self, algorithm: KeyAlgorithm) -> bool {
         match self {
             Self::None => false,
             Self::Rsa => algorithm.is_rsa(),
@@ -331,7 +331,7 @@ impl KeyTypes {
 
     /// Returns the minimum and maximum key size, in the unit that PKCS#11 specifies.
     fn sizes(self) -> (CK_ULONG, CK_ULONG) {
-        let sizes = || KeyAlgorithm::all().filter(|key| self.has(*key)).map(size);
+        let sizes = || KeyAlgorithm::all().filter(|key| self.contains(*key)).map(size);
         match self {
             Self::Generic | Self::Secret => (1, MAX_GENERIC_SECRET.into()),
             _ => (sizes().min().unwrap_or(0), sizes().max().unwrap_or(0)),
@@ -347,7 +347,8 @@ impl KeyTypes {
     }
 }
 
-/// Bits of an RSA modulus or a curve; bytes of a secret key or of an ML-DSA public key.
+/// Returns the key size: in bits for RSA and elliptic curves, and in bytes for secret keys and
+/// ML-DSA public keys.
 fn size(algorithm: KeyAlgorithm) -> CK_ULONG {
     match algorithm {
         KeyAlgorithm::Rsa2048 => 2048,
@@ -389,14 +390,14 @@ mod tests {
         TABLE.iter().flat_map(|row| row.capabilities).copied()
     }
 
-    fn some_key(has: impl Fn(KeyAlgorithm) -> bool) -> bool {
-        KeyAlgorithm::all().any(has)
+    fn any_algorithm(predicate: impl Fn(KeyAlgorithm) -> bool) -> bool {
+        KeyAlgorithm::all().any(predicate)
     }
 
     /// Compares mechanisms by name, ignoring hashes that come from a parameter.
     #[test]
     fn the_table_matches_the_engine_mechanisms() {
-        let signs = |mechanism: &SignMechanism| some_key(|key| mechanism.is_of(key));
+        let signs = |mechanism: &SignMechanism| any_algorithm(|key| mechanism.is_of(key));
         let engine: BTreeSet<_> =
             SignMechanism::all().filter(signs).map(|mechanism| mechanism.to_string()).collect();
         let table: BTreeSet<_> = all_capabilities()
@@ -411,14 +412,14 @@ mod tests {
             let hash = Hash::ALL.into_iter().find(|hash| name.ends_with(hash.name()));
             hash.map_or(name.clone(), |hash| name.replace(hash.name(), "HASH"))
         };
-        let encrypts = |mechanism: &CipherMechanism<'_>| some_key(|key| mechanism.is_of(key));
+        let encrypts = |mechanism: &CipherMechanism<'_>| any_algorithm(|key| mechanism.is_of(key));
         let wraps = |mechanism: &WrapMechanism| {
             // PKCS#11 has no way to return the nonce that the engine generates.
-            some_key(|key| mechanism.is_of(key)) && *mechanism != WrapMechanism::AesGcm
+            any_algorithm(|key| mechanism.is_of(key)) && *mechanism != WrapMechanism::AesGcm
         };
         // The parameter of CKM_ECDH1_DERIVE selects the KDF.
         let derives = |mechanism: &DeriveMechanism<'_>| {
-            some_key(|key| mechanism.is_of(key))
+            any_algorithm(|key| mechanism.is_of(key))
                 && !matches!(mechanism, DeriveMechanism::EcdhX963 { .. })
         };
         let engine: BTreeSet<_> = CipherMechanism::all()

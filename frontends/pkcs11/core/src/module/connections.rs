@@ -29,7 +29,7 @@ impl Module {
                 Ok(reply?)
             }
             Err(Error::Login(refusal)) => {
-                Err(self.login_was_refused(slot, connection.login, refusal))
+                Err(self.handle_refused_login(slot, connection.login, refusal))
             }
             // The connection is lost.
             Err(error) => Err(error.into()),
@@ -77,7 +77,7 @@ impl Module {
         if is_poll_due {
             match self.poll_machines(&mut connection.client, deadline) {
                 Err(Error::Login(refusal)) => {
-                    return Err(self.login_was_refused(slot, connection.login, refusal));
+                    return Err(self.handle_refused_login(slot, connection.login, refusal));
                 }
                 // The application's request may succeed without the machine list.
                 _ => self.record_relogin(slot, &mut connection),
@@ -94,7 +94,7 @@ impl Module {
                 self.record_session(slot, login, &identity);
                 Ok(Connection::new(client, login, identity.session_serial()))
             }
-            Err(Error::Login(refusal)) => Err(self.login_was_refused(slot, login, refusal)),
+            Err(Error::Login(refusal)) => Err(self.handle_refused_login(slot, login, refusal)),
             Err(error) => Err(error.into()),
         }
     }

@@ -17,7 +17,9 @@ use crate::fault::{Fault, Result};
 use crate::level::Level;
 use crate::module::Module;
 use crate::state::connection::Connection;
-use crate::state::login::{LoggedInUser, LoginAttempt, LoginStep, not_logged_in, refused_before};
+use crate::state::login::{
+    LoggedInUser, LoginAttempt, LoginStep, not_logged_in, pin_already_refused,
+};
 use crate::state::pin_cache::EngineSession;
 use crate::state::session::Session;
 use crate::system;
@@ -46,7 +48,7 @@ impl Module {
         pin: Option<&[u8]>,
         name: Option<&str>,
     ) -> Result<()> {
-        let slot = self.slot_of(session)?;
+        let slot = self.session_slot(session)?;
         match user {
             CKU_USER => {}
             CKU_CONTEXT_SPECIFIC => {
@@ -118,9 +120,9 @@ impl Module {
     ///
     /// `CKR_USER_NOT_LOGGED_IN`.
     pub fn logout(&self, session: CK_SESSION_HANDLE) -> Result<()> {
-        let slot = self.slot_of(session)?;
+        let slot = self.session_slot(session)?;
         if !self.with(|library| Ok(library.slot(slot)?.login.is_automatic()))? {
-            self.end_private_objects_of(slot);
+            self.destroy_private_objects(slot);
         }
         let (ended, idle, discovery) = self.with(|library| {
             let slot = library.session(session)?.slot;
@@ -178,7 +180,7 @@ impl Module {
             let new = login.strip_user_prefix(new);
             let old_digest = library.pin_cache.pin_digest(&user, old.expose())?;
             if library.pin_cache.is_refused(&old_digest) {
-                return Err(refused_before());
+                return Err(pin_already_refused());
             }
             let new_digest = library.pin_cache.pin_digest(&user, new.expose())?;
             Ok((old, new, old_digest, new_digest))
@@ -241,7 +243,7 @@ impl Module {
             Ok(client) => client,
             Err(Error::Login(refusal)) => {
                 if identity.password().is_some() {
-                    self.login_was_refused(slot, generation, refusal);
+                    self.handle_refused_login(slot, generation, refusal);
                 }
                 return Ok(false);
             }
@@ -283,7 +285,7 @@ impl Module {
                 current.session = session;
             }
             if let (Some(file), Some(password)) = (login.password_file.clone(), password) {
-                library.pin_cache.keep_password(file, password);
+                library.pin_cache.cache_password(file, password);
             }
             Ok(other_uid)
         });
@@ -299,7 +301,7 @@ impl Module {
 
     /// Handles a login that an engine has refused, for example after a password change. A wrong PIN
     /// logs the user out, so the application must pass a new one. Returns the call's error.
-    pub(crate) fn login_was_refused(
+    pub(crate) fn handle_refused_login(
         &self,
         slot: CK_SLOT_ID,
         generation: u64,

@@ -211,18 +211,18 @@ impl Module {
     }
 
     /// Destroys the objects of closed sessions.
-    pub(crate) fn end_objects_of(&self, slot: CK_SLOT_ID, sessions: &[CK_SESSION_HANDLE]) {
-        self.end_objects(slot, |cache| cache.end_sessions(sessions));
+    pub(crate) fn destroy_session_objects(&self, slot: CK_SLOT_ID, sessions: &[CK_SESSION_HANDLE]) {
+        self.destroy_objects(slot, |cache| cache.remove_sessions(sessions));
     }
 
     /// Destroys the private session objects of a slot, before its user logs out.
-    pub(crate) fn end_private_objects_of(&self, slot: CK_SLOT_ID) {
-        self.end_objects(slot, ObjectCache::end_private);
+    pub(crate) fn destroy_private_objects(&self, slot: CK_SLOT_ID) {
+        self.destroy_objects(slot, ObjectCache::remove_private);
     }
 
     /// Forgets session objects, and deletes the session keys among them on the engines. If that
     /// fails, the engines delete them when the login ends.
-    fn end_objects(
+    fn destroy_objects(
         &self,
         slot: CK_SLOT_ID,
         end: impl FnOnce(&mut ObjectCache) -> (Vec<UniqueId>, Vec<KeyId>),

@@ -23,8 +23,9 @@ mod iv_policy;
 impl Module {
     /// `C_EncryptInit`, `C_SignInit` and so on. `key` is ignored for a digest.
     ///
-    /// An AES-GCM encryption requires a zero IV, and [`Module::generated_iv`] returns the engine's
-    /// afterwards. [`Module::begin_encryption`] determines the IV up front instead.
+    /// An AES-GCM encryption requires an all-zero IV. The engine generates the real one, which
+    /// [`Module::generated_iv`] returns after the encryption. To get the IV before encrypting, use
+    /// [`Module::begin_encryption`].
     ///
     /// # Errors
     ///
@@ -137,12 +138,12 @@ impl Module {
         data: Option<&[u8]>,
         signature: &[u8],
     ) -> Result<()> {
-        let taken = self.with(|library| {
+        let acquired = self.with(|library| {
             let session = library.session(session)?;
             session.active.find(Purpose::Verify)?;
             Ok((session.slot, session.active.end(Purpose::Verify)))
         })?;
-        match taken {
+        match acquired {
             (slot, Some(Operation::Verify(verifying))) => {
                 verifying.verify(&SlotEngines { module: self, slot }, data, signature)
             }
@@ -164,7 +165,7 @@ impl Module {
     ///
     /// # Errors
     ///
-    /// Those of that method.
+    /// The same as for that method.
     #[deprecated(note = "renamed to `generated_iv`")]
     pub fn made_iv(&self, session: CK_SESSION_HANDLE) -> Result<Option<Vec<u8>>> {
         self.generated_iv(session)
@@ -180,18 +181,18 @@ impl Module {
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
         parameter: &mut MessageParameter,
-        additional: &[u8],
+        aad: &[u8],
         data: &[u8],
         buffer_len: BufferLen,
     ) -> Result<Output> {
         let (engine, messages) = self.messages(session, purpose)?;
         if purpose != Purpose::MessageEncrypt {
-            messages.decrypt(&engine, parameter, additional, data, buffer_len)
+            messages.decrypt(&engine, parameter, aad, data, buffer_len)
         } else if parameter.generator == CKG_NO_GENERATE {
-            iv_policy::check_callers_iv(self.gcm_iv(session)?, &parameter.iv)?;
-            messages.encrypt_with_given_iv(&engine, parameter, additional, data, buffer_len)
+            iv_policy::check_caller_iv(self.gcm_iv(session)?, &parameter.iv)?;
+            messages.encrypt_with_given_iv(&engine, parameter, aad, data, buffer_len)
         } else {
-            messages.encrypt(&engine, parameter, additional, data, buffer_len)
+            messages.encrypt(&engine, parameter, aad, data, buffer_len)
         }
     }
 
@@ -266,7 +267,7 @@ impl Module {
     ///
     /// `CKR_DEVICE_ERROR`.
     pub fn random(&self, session: CK_SESSION_HANDLE, length: usize) -> Result<Vec<u8>> {
-        let slot = self.slot_of(session)?;
+        let slot = self.session_slot(session)?;
         let mut bytes = Vec::with_capacity(length);
         while bytes.len() < length {
             let missing = u16::try_from(length - bytes.len()).unwrap_or(MAX_RANDOM);
@@ -276,17 +277,17 @@ impl Module {
         Ok(bytes)
     }
 
-    /// Finishes an operation, with the single-part input `whole` if there is one.
+    /// Finishes an operation, with the `single_part` input if there is one.
     fn complete(
         &self,
         session: CK_SESSION_HANDLE,
         purpose: Purpose,
-        whole: Option<&[u8]>,
+        single_part: Option<&[u8]>,
         buffer_len: BufferLen,
     ) -> Result<Output> {
-        let taken = self.with(|library| {
+        let acquired = self.with(|library| {
             let session = library.session(session)?;
-            let length = session.active.find(purpose)?.length(whole).inspect_err(|_| {
+            let length = session.active.find(purpose)?.length(single_part).inspect_err(|_| {
                 session.active.end(purpose);
             })?;
             let (max_len, is_exact) = match length {
@@ -305,18 +306,18 @@ impl Module {
                 _ => Ok(Err(max_len)),
             }
         })?;
-        let (slot, operation, ticket) = match taken {
-            Ok(taken) => taken,
+        let (slot, operation, ticket) = match acquired {
+            Ok(acquired) => acquired,
             Err(length) => return Ok(Output::Needs(length)),
         };
-        let output = operation.complete(&SlotEngines { module: self, slot }, whole);
+        let output = operation.complete(&SlotEngines { module: self, slot }, single_part);
         let mut output = match (output, ticket) {
             (output, None) => output?,
             (Ok(output), Some(ticket)) if Some(output.bytes.len()) > buffer_len => {
                 let length = output.bytes.len();
-                let whole = whole.map(<[u8]>::to_vec);
-                let waiting = Operation::Decrypted { whole, result: output.bytes };
-                self.check_in(session, purpose, ticket, Some(waiting));
+                let single_part = single_part.map(<[u8]>::to_vec);
+                let pending = Operation::Decrypted { single_part, result: output.bytes };
+                self.check_in(session, purpose, ticket, Some(pending));
                 return Ok(Output::Needs(length));
             }
             (output, Some(ticket)) => {

@@ -14,11 +14,11 @@ use crate::state::session::{Session, SessionData};
 /// `CK_SESSION_INFO`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// Its slot.
+    /// The slot of the session.
     pub slot: CK_SLOT_ID,
-    /// `CKS_…`.
+    /// The login and read/write state, as `CKS_…`.
     pub state: CK_STATE,
-    /// `CKF_…`.
+    /// The session flags, as `CKF_…`.
     pub flags: CK_FLAGS,
 }
 
@@ -55,8 +55,8 @@ impl Module {
     ///
     /// `CKR_SESSION_HANDLE_INVALID`.
     pub fn close_session(&self, session: CK_SESSION_HANDLE) -> Result<()> {
-        let slot = self.slot_of(session)?;
-        self.end_objects_of(slot, &[session]);
+        let slot = self.session_slot(session)?;
+        self.destroy_session_objects(slot, &[session]);
         let closed = self.with(|library| {
             let closed = library.sessions.remove(&session);
             Ok((closed, library.log_out_if_unused(slot)))
@@ -77,7 +77,7 @@ impl Module {
             let sessions = library.sessions.iter().filter(|(_, session)| session.slot == slot);
             Ok(sessions.map(|(handle, _)| *handle).collect::<Vec<_>>())
         })?;
-        self.end_objects_of(slot, &open);
+        self.destroy_session_objects(slot, &open);
         let closed = self.with(|library| {
             library.slot(slot)?;
             let closed: Vec<_> =
@@ -112,11 +112,25 @@ impl Module {
     /// # Errors
     ///
     /// `CKR_SESSION_HANDLE_INVALID`.
-    pub fn remember<T>(
+    pub fn with_session_data<T>(
         &self,
         session: CK_SESSION_HANDLE,
         change: impl FnOnce(&mut SessionData) -> T,
     ) -> Result<T> {
         self.with(|library| Ok(change(&mut library.session(session)?.data)))
+    }
+
+    /// The former name of [`Self::with_session_data`].
+    ///
+    /// # Errors
+    ///
+    /// The same as for that method.
+    #[deprecated(note = "renamed to `with_session_data`")]
+    pub fn remember<T>(
+        &self,
+        session: CK_SESSION_HANDLE,
+        change: impl FnOnce(&mut SessionData) -> T,
+    ) -> Result<T> {
+        self.with_session_data(session, change)
     }
 }

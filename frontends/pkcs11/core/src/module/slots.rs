@@ -113,7 +113,7 @@ impl Module {
     ///
     /// `CKR_FUNCTION_NOT_SUPPORTED` always.
     pub fn init_pin(&self, session: CK_SESSION_HANDLE) -> Result<()> {
-        self.slot_of(session)?;
+        self.session_slot(session)?;
         let reason = "this token has no security officer: an admin can reset its user's password \
              with `hsm user change-password`";
         Err(Fault::new(CKR_FUNCTION_NOT_SUPPORTED, reason))

@@ -1,4 +1,4 @@
-//! Ties the engine session of a slot to a connection; see [`SessionTie`].
+//! Binds the lifetime of a slot's engine session to a connection; see [`SessionTie`].
 
 use std::time::Instant;
 

@@ -66,7 +66,7 @@ const VERIFIES: Attributes = SIGNS.with(Attributes::SIGN);
 
 /// The attributes of keys.
 #[rustfmt::skip]
-const KEYS: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
+const KEY_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_KEY_TYPE,            PAIR,    PublicKey),
     (CKA_KEY_TYPE,            SECRET,  Computed(|key| number(secret_type(key.info.algorithm)))),
     (CKA_ID,                  ANY,     Computed(|key| Some(key.id.clone()))),
@@ -78,7 +78,7 @@ const KEYS: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
     (CKA_DESTROYABLE,         ANY,     has(Attribute::Destroyable)),
     (CKA_COPYABLE,            ANY,     Computed(|key| flag(!key.attributes().has(Attribute::Token)))),
     (CKA_LOCAL,               ANY,     has(Attribute::Local)),
-    (CKA_KEY_GEN_MECHANISM,   ANY,     Computed(|key| number(generated_by(key)))),
+    (CKA_KEY_GEN_MECHANISM,   ANY,     Computed(|key| number(generation_mechanism(key)))),
     (CKA_ALLOWED_MECHANISMS,  ANY,     Computed(|key| Some(mechanisms(key)))),
     (CKA_START_DATE,          ANY,     Empty),
     (CKA_END_DATE,            ANY,     Empty),
@@ -138,12 +138,12 @@ const KEYS: &[(CK_ATTRIBUTE_TYPE, KeyClasses, Source)] = &[
 enum Fallback {
     Flag(bool),
     Number(CK_ULONG),
-    Nothing,
+    Empty,
 }
 
 /// The attributes of certificates, data and public keys that are not derived from their value.
 #[rustfmt::skip]
-const OTHERS: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
+const DEFAULT_ATTRIBUTES: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
     use ObjectClass::{Certificate, Data, PublicKey};
     &[
     (CKA_PRIVATE,                    &[Certificate, Data, PublicKey], Fallback::Flag(false)),
@@ -151,18 +151,18 @@ const OTHERS: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
     (CKA_COPYABLE,                   &[Certificate, Data, PublicKey], Fallback::Flag(true)),
     (CKA_DESTROYABLE,                &[Certificate, Data, PublicKey], Fallback::Flag(true)),
     (CKA_TRUSTED,                    &[Certificate, PublicKey],       Fallback::Flag(false)),
-    (CKA_START_DATE,                 &[Certificate, PublicKey],       Fallback::Nothing),
-    (CKA_END_DATE,                   &[Certificate, PublicKey],       Fallback::Nothing),
+    (CKA_START_DATE,                 &[Certificate, PublicKey],       Fallback::Empty),
+    (CKA_END_DATE,                   &[Certificate, PublicKey],       Fallback::Empty),
     (CKA_CERTIFICATE_TYPE,           &[Certificate],                  Fallback::Number(CKC_X_509)),
     (CKA_CERTIFICATE_CATEGORY,       &[Certificate],                  Fallback::Number(0)),
     (CKA_JAVA_MIDP_SECURITY_DOMAIN,  &[Certificate],                  Fallback::Number(0)),
     (CKA_NAME_HASH_ALGORITHM,        &[Certificate],                  Fallback::Number(CKM_SHA_1)),
-    (CKA_URL,                        &[Certificate],                  Fallback::Nothing),
-    (CKA_HASH_OF_SUBJECT_PUBLIC_KEY, &[Certificate],                  Fallback::Nothing),
-    (CKA_HASH_OF_ISSUER_PUBLIC_KEY,  &[Certificate],                  Fallback::Nothing),
-    (CKA_APPLICATION,                &[Data],                         Fallback::Nothing),
-    (CKA_OBJECT_ID,                  &[Data],                         Fallback::Nothing),
-    (CKA_SUBJECT,                    &[PublicKey],                    Fallback::Nothing),
+    (CKA_URL,                        &[Certificate],                  Fallback::Empty),
+    (CKA_HASH_OF_SUBJECT_PUBLIC_KEY, &[Certificate],                  Fallback::Empty),
+    (CKA_HASH_OF_ISSUER_PUBLIC_KEY,  &[Certificate],                  Fallback::Empty),
+    (CKA_APPLICATION,                &[Data],                         Fallback::Empty),
+    (CKA_OBJECT_ID,                  &[Data],                         Fallback::Empty),
+    (CKA_SUBJECT,                    &[PublicKey],                    Fallback::Empty),
     (CKA_LOCAL,                      &[PublicKey],                    Fallback::Flag(false)),
     (CKA_KEY_GEN_MECHANISM,          &[PublicKey], Fallback::Number(CK_UNAVAILABLE_INFORMATION)),
     (CKA_VERIFY,                     &[PublicKey],                    Fallback::Flag(true)),
@@ -171,12 +171,12 @@ const OTHERS: &[(CK_ATTRIBUTE_TYPE, &[ObjectClass], Fallback)] = {
     (CKA_WRAP,                       &[PublicKey],                    Fallback::Flag(false)),
     (CKA_DERIVE,                     &[PublicKey],                    Fallback::Flag(false)),
     (CKA_ENCAPSULATE,                &[PublicKey],                    Fallback::Flag(false)),
-    (CKA_WRAP_TEMPLATE,              &[PublicKey],                    Fallback::Nothing),
+    (CKA_WRAP_TEMPLATE,              &[PublicKey],                    Fallback::Empty),
     ]
 };
 
 /// The attributes that are derived from the value of a certificate or a public key.
-const FROM_VALUE: &[CK_ATTRIBUTE_TYPE] = &[
+const DERIVED_ATTRIBUTES: &[CK_ATTRIBUTE_TYPE] = &[
     CKA_SUBJECT,
     CKA_ISSUER,
     CKA_SERIAL_NUMBER,
@@ -215,9 +215,9 @@ impl Object {
 
     /// Whether the object has all attributes of `template`, with the same values.
     pub(crate) fn matches(&self, template: &Template) -> bool {
-        template.attributes().iter().all(|wanted| {
-            let actual = self.attribute(wanted.kind);
-            matches!(actual, AttributeAnswer::Value(value) if value == *wanted.value)
+        template.attributes().iter().all(|expected| {
+            let actual = self.attribute(expected.kind);
+            matches!(actual, AttributeAnswer::Value(value) if value == *expected.value)
         })
     }
 }
@@ -232,7 +232,7 @@ impl Key {
         let value = match kind {
             CKA_CLASS => number(class),
             CKA_UNIQUE_ID => Some(UniqueId::Key(self.info.id, part).to_string().into_bytes()),
-            _ => match KEYS.iter().find(|row| row.0 == kind && row.1 & classes != 0) {
+            _ => match KEY_ATTRIBUTES.iter().find(|row| row.0 == kind && row.1 & classes != 0) {
                 Some((_, _, source)) => match source {
                     Always(on) => flag(*on),
                     Has(attributes) => flag(self.attributes().has_any(*attributes)),
@@ -259,21 +259,24 @@ pub(crate) fn code_of(kind: CK_ATTRIBUTE_TYPE) -> u64 {
 
 /// Whether keys have this attribute.
 pub(crate) fn is_key_attribute(kind: CK_ATTRIBUTE_TYPE) -> bool {
-    matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEYS.iter().any(|row| row.0 == kind)
+    matches!(kind, CKA_CLASS | CKA_UNIQUE_ID) || KEY_ATTRIBUTES.iter().any(|row| row.0 == kind)
 }
 
 /// Whether objects of this class have the attribute implicitly, so that it is not stored.
 pub(crate) fn is_implicit(class: ObjectClass, kind: CK_ATTRIBUTE_TYPE) -> bool {
     matches!(kind, CKA_CLASS | CKA_TOKEN | CKA_ID | CKA_LABEL | CKA_VALUE | CKA_CERTIFICATE_TYPE)
         || kind == CKA_TRUSTED
-        || class == ObjectClass::Certificate && FROM_VALUE.contains(&kind)
-        || class == ObjectClass::PublicKey && FROM_VALUE.contains(&kind) && kind != CKA_SUBJECT
+        || class == ObjectClass::Certificate && DERIVED_ATTRIBUTES.contains(&kind)
+        || class == ObjectClass::PublicKey
+            && DERIVED_ATTRIBUTES.contains(&kind)
+            && kind != CKA_SUBJECT
 }
 
 /// Returns all attributes of a session object.
 pub(crate) fn session_object_attributes(content: &ObjectContent, id: UniqueId) -> Template {
     let kinds = [CKA_CLASS, CKA_ID, CKA_LABEL, CKA_VALUE].iter();
-    let kinds = kinds.chain(FROM_VALUE).copied().chain(OTHERS.iter().map(|row| row.0));
+    let kinds =
+        kinds.chain(DERIVED_ATTRIBUTES).copied().chain(DEFAULT_ATTRIBUTES.iter().map(|row| row.0));
     let mut kinds: Vec<_> = kinds
         .chain(content.attributes.iter().map(|attribute| attribute.code as CK_ATTRIBUTE_TYPE))
         .collect();
@@ -303,22 +306,24 @@ fn content_attribute(content: &ObjectContent, kind: CK_ATTRIBUTE_TYPE) -> Option
         (ObjectClass::Certificate, _) => certificate_attribute(&content.value, kind),
         (ObjectClass::Data, _) => None,
     };
-    let given = || {
+    let stored = || {
         // Users can't mark their own objects as trusted.
-        let of_kind = |attribute: &&keycore_wire::ObjectAttribute| {
+        let is_match = |attribute: &&keycore_wire::ObjectAttribute| {
             attribute.code == code_of(kind) && kind != CKA_TRUSTED
         };
-        content.attributes.iter().find(of_kind).map(|attribute| attribute.value.clone())
+        content.attributes.iter().find(is_match).map(|attribute| attribute.value.clone())
     };
     let default = || {
-        let row = OTHERS.iter().find(|row| row.0 == kind && row.1.contains(&content.class))?;
+        let row = DEFAULT_ATTRIBUTES
+            .iter()
+            .find(|row| row.0 == kind && row.1.contains(&content.class))?;
         match row.2 {
             Fallback::Flag(on) => flag(on),
             Fallback::Number(value) => number(value),
-            Fallback::Nothing => Some(Vec::new()),
+            Fallback::Empty => Some(Vec::new()),
         }
     };
-    known.or_else(given).or_else(default)
+    known.or_else(stored).or_else(default)
 }
 
 fn certificate_attribute(der: &[u8], kind: CK_ATTRIBUTE_TYPE) -> Option<Vec<u8>> {
@@ -380,7 +385,7 @@ fn secret_type(algorithm: KeyAlgorithm) -> CK_ULONG {
 }
 
 /// Returns `CKA_KEY_GEN_MECHANISM`.
-fn generated_by(key: &Key) -> CK_MECHANISM_TYPE {
+fn generation_mechanism(key: &Key) -> CK_MECHANISM_TYPE {
     if !key.attributes().has(Attribute::Local) {
         return CK_UNAVAILABLE_INFORMATION;
     }

@@ -27,7 +27,7 @@ pub(crate) struct ObjectCache {
 }
 
 impl ObjectCache {
-    /// Returns an object.
+    /// Looks up an object by its id.
     pub(crate) fn object(&self, id: UniqueId) -> Option<Object> {
         match id {
             UniqueId::Key(id, part) => {
@@ -57,7 +57,7 @@ impl ObjectCache {
             .map(|(number, (_, object))| (UniqueId::Session(*number), object))
     }
 
-    /// Adds the session object that `build` builds from its new id.
+    /// Allocates an id, and adds the session object that `build` returns for it.
     pub(crate) fn add_session_object(
         &mut self,
         session: CK_SESSION_HANDLE,
@@ -98,38 +98,39 @@ impl ObjectCache {
 
     /// Removes the objects of closed sessions. Returns their ids, and the session keys to delete on
     /// the engines.
-    pub(crate) fn end_sessions(
+    pub(crate) fn remove_sessions(
         &mut self,
         sessions: &[CK_SESSION_HANDLE],
     ) -> (Vec<UniqueId>, Vec<KeyId>) {
-        self.end_matching(|session, _| sessions.contains(&session))
+        self.remove_matching(|session, _| sessions.contains(&session))
     }
 
-    /// Like [`Self::end_sessions`], but removes the private objects of all sessions.
-    pub(crate) fn end_private(&mut self) -> (Vec<UniqueId>, Vec<KeyId>) {
-        self.end_matching(|_, object| {
+    /// Like [`Self::remove_sessions`], but removes the private objects of all sessions.
+    pub(crate) fn remove_private(&mut self) -> (Vec<UniqueId>, Vec<KeyId>) {
+        self.remove_matching(|_, object| {
             object.is_none_or(|object| object.attributes.flag(CKA_PRIVATE) == Ok(Some(true)))
         })
     }
 
-    /// Removes the session objects for which `ends` returns true. It receives `None` for a key.
-    fn end_matching(
+    /// Removes the session objects for which `should_remove` returns true. For a session key, its
+    /// second argument is `None`.
+    fn remove_matching(
         &mut self,
-        ends: impl Fn(CK_SESSION_HANDLE, Option<&SessionObject>) -> bool,
+        should_remove: impl Fn(CK_SESSION_HANDLE, Option<&SessionObject>) -> bool,
     ) -> (Vec<UniqueId>, Vec<KeyId>) {
-        let ended = self
+        let removed = self
             .session_objects
-            .extract_if(.., |_, (session, object)| ends(*session, Some(object)));
-        let mut objects: Vec<_> = ended.map(|(number, _)| UniqueId::Session(number)).collect();
-        let ended = self.session_keys.extract_if(|_, session| ends(*session, None));
-        let keys: Vec<_> = ended.map(|(key, _)| key).collect();
+            .extract_if(.., |_, (session, object)| should_remove(*session, Some(object)));
+        let mut objects: Vec<_> = removed.map(|(number, _)| UniqueId::Session(number)).collect();
+        let removed = self.session_keys.extract_if(|_, session| should_remove(*session, None));
+        let keys: Vec<_> = removed.map(|(key, _)| key).collect();
         for key in &keys {
             objects.extend(self.keys.remove(*key).iter().flat_map(|key| key.unique_ids()));
         }
         (objects, keys)
     }
 
-    /// Gives up the session keys, so that only the parent deletes them.
+    /// Forgets the session keys in a forked child, so that only the parent deletes them.
     pub(crate) fn reset_after_fork(&mut self) {
         self.session_keys.clear();
     }

@@ -74,8 +74,8 @@ pub(crate) struct CachedList<T: ListEntry> {
     snapshot: Option<Snapshot>,
     /// Number of changes that this process has made.
     changes: u64,
-    /// The latest local change to each entry, by number. The result of an earlier query must not
-    /// undo it.
+    /// The sequence number of the latest local change to each entry. The result of an earlier query
+    /// must not undo it.
     changed: HashMap<T::Id, u64>,
 }
 

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_aes_key_keeps_its_bytes() {
+    fn aes_key_is_imported_unchanged() {
         let template = Template::default().with(CKA_VALUE, vec![3; 32]);
         let key = secret(CKK_AES, &template).unwrap();
         assert!(matches!(&key, PlainKey::Aes(_)) && bytes(&key) == [3; 32]);

@@ -166,7 +166,7 @@ mod tests {
 
     /// Splits keys that aws-lc has encoded into attributes, and reassembles them.
     #[test]
-    fn components_make_the_same_public_key() {
+    fn public_keys_round_trip_through_attributes() {
         let rsa = RsaKeyPair::generate(KeySize::Rsa2048).unwrap();
         let p521 = EcdsaKeyPair::generate(&ECDSA_P521_SHA512_ASN1_SIGNING).unwrap();
         let ed25519 = Ed25519KeyPair::generate().unwrap();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn older_forms_are_read() {
+    fn legacy_encodings_are_accepted() {
         let key = Ed25519KeyPair::generate().unwrap();
         let template = Template::default()
             .with_number(CKA_KEY_TYPE, CKK_EC_EDWARDS)

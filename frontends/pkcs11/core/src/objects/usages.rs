@@ -17,13 +17,13 @@ const WRAP: Attributes = Attributes::WRAP;
 const DERIVE: Attributes = Attributes::DERIVE;
 
 /// Usages that unwrapped and derived keys can't have.
-const NOT_UNWRAPPED_OR_DERIVED: Attributes = WRAP.with(DERIVE);
+const DENIED_IF_UNWRAPPED_OR_DERIVED: Attributes = WRAP.with(DERIVE);
 
-/// The usages that templates turn on or off.
+/// The usages that templates enable or disable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct RequestedUsages {
-    pub(crate) on: Attributes,
-    pub(crate) off: Attributes,
+    pub(crate) enabled: Attributes,
+    pub(crate) disabled: Attributes,
 }
 
 impl RequestedUsages {
@@ -35,14 +35,14 @@ impl RequestedUsages {
         for (kind, usage) in TEMPLATE_ATTRIBUTES.iter().filter(|(kind, _)| usages.contains(kind)) {
             for template in templates {
                 match template.flag(*kind)? {
-                    Some(true) => requested.on = requested.on.set(*usage, true),
-                    Some(false) => requested.off = requested.off.set(*usage, true),
+                    Some(true) => requested.enabled = requested.enabled.set(*usage, true),
+                    Some(false) => requested.disabled = requested.disabled.set(*usage, true),
                     None => {}
                 }
             }
         }
-        // If the two templates of a pair disagree, as on CKA_DERIVE, on takes precedence.
-        requested.off = requested.off.without(requested.on);
+        // If the two templates of a pair disagree, as on CKA_DERIVE, the usage is enabled.
+        requested.disabled = requested.disabled.without(requested.enabled);
         Ok(requested)
     }
 
@@ -64,38 +64,43 @@ impl RequestedUsages {
         let purposes = purposes(key_type).iter();
         let purposes: Vec<_> = purposes
             .filter(|purpose| {
-                !is_unwrapped_or_derived || !purpose.has_any(NOT_UNWRAPPED_OR_DERIVED)
+                !is_unwrapped_or_derived || !purpose.has_any(DENIED_IF_UNWRAPPED_OR_DERIVED)
             })
             .collect();
         // pkcs11-tool asks for generic secrets that encrypt.
         let is_generic =
             !matches!(key_type, CKK_RSA | CKK_EC | CKK_EC_EDWARDS | CKK_ML_DSA | CKK_AES);
-        let on = if is_generic && !strict { self.on.without(ENCRYPT.with(WRAP)) } else { self.on };
-        if on.is_empty() {
-            let defaults = purposes.iter().map(|purpose| purpose.without(self.off));
+        let enabled = if is_generic && !strict {
+            self.enabled.without(ENCRYPT.with(WRAP))
+        } else {
+            self.enabled
+        };
+        if enabled.is_empty() {
+            let defaults = purposes.iter().map(|purpose| purpose.without(self.disabled));
             return Ok(vec![
                 defaults.into_iter().find(|remaining| !remaining.is_empty()).unwrap_or_default(),
             ]);
         }
         let pairs = [SIGN, ENCRYPT, WRAP, DERIVE].into_iter();
-        let requested_pairs = pairs.filter(|purpose| on.has_any(*purpose));
-        let requested = requested_pairs.fold(Attributes::NONE, Attributes::with).without(self.off);
+        let requested_pairs = pairs.filter(|purpose| enabled.has_any(*purpose));
+        let requested =
+            requested_pairs.fold(Attributes::NONE, Attributes::with).without(self.disabled);
         if purposes.iter().any(|purpose| purpose.has_all(requested)) {
             return Ok(vec![requested]);
         }
-        // An operator can allow RSA keys that do both.
-        let both = requested.and(SIGN.with(ENCRYPT));
-        let is_for_both = key_type == CKK_RSA
+        // An operator can allow RSA keys that both sign and decrypt.
+        let dual_use = requested.and(SIGN.with(ENCRYPT));
+        let signs_and_decrypts = key_type == CKK_RSA
             && !is_unwrapped_or_derived
-            && both.has(Attribute::Sign)
-            && both.has(Attribute::Decrypt);
+            && dual_use.has(Attribute::Sign)
+            && dual_use.has(Attribute::Decrypt);
         let single = purposes
             .iter()
             .map(|purpose| requested.and(**purpose))
             .find(|remaining| !remaining.is_empty());
         match single {
-            Some(_) if strict && is_for_both && both == requested => Ok(vec![both]),
-            Some(single) if !strict && is_for_both => Ok(vec![both, single]),
+            Some(_) if strict && signs_and_decrypts && dual_use == requested => Ok(vec![dual_use]),
+            Some(single) if !strict && signs_and_decrypts => Ok(vec![dual_use, single]),
             Some(single) if !strict => Ok(vec![single]),
             _ => {
                 let reason = format!("keys of this type can't be used for {requested}");
@@ -128,7 +133,9 @@ mod tests {
         strict: bool,
     ) -> Option<Vec<String>> {
         let templates = templates.iter().map(|flags| {
-            flags.iter().fold(Template::default(), |all, (kind, on)| all.with_flag(*kind, *on))
+            flags
+                .iter()
+                .fold(Template::default(), |all, (kind, enabled)| all.with_flag(*kind, *enabled))
         });
         let templates: Vec<_> = templates.collect();
         let templates: Vec<_> = templates.iter().collect();
@@ -168,16 +175,16 @@ mod tests {
             assert_eq!(candidates(key_type, templates, false), expected);
             assert_eq!(candidates(key_type, templates, true), expected.filter(|_| strict));
         }
-        // An engine may allow both, so even strict mode tries it.
-        let both = &[&[(CKA_SIGN, true), (CKA_DECRYPT, true)][..]];
+        // An engine may allow dual use, so even strict mode tries it.
+        let dual_use = &[&[(CKA_SIGN, true), (CKA_DECRYPT, true)][..]];
         let expected = vec!["sign,verify,encrypt,decrypt".to_owned()];
-        assert_eq!(candidates(CKK_RSA, both, true), Some(expected));
+        assert_eq!(candidates(CKK_RSA, dual_use, true), Some(expected));
     }
 
     #[test]
     fn usages_that_the_key_type_lacks_are_refused() {
         assert_eq!(candidates(CKK_EC_EDWARDS, &[&[(CKA_DERIVE, true)]], false), None);
-        let requested = RequestedUsages { on: DERIVE, off: Attributes::NONE };
+        let requested = RequestedUsages { enabled: DERIVE, disabled: Attributes::NONE };
         assert!(
             requested.candidates(CKK_AES, true, false).is_err(),
             "a derived key can't have the usage derive"

@@ -138,7 +138,7 @@ impl ActiveOperations {
     pub(crate) fn reset_after_fork(&mut self) {
         for entry in &mut self.entries {
             let belongs_to_parent = match entry {
-                Entry::Idle(Operation::Cipher(cipher)) => cipher.holds_nonce(),
+                Entry::Idle(Operation::Cipher(cipher)) => cipher.has_fixed_nonce(),
                 Entry::CheckedOut(_) => true,
                 _ => false,
             };

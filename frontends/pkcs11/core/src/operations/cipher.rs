@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::data::{SecretBuffer, check_length, multi_part_active};
 use super::engine::Engine;
-use super::gcm::{Gcm, NONCE, TAG};
+use super::gcm::{Gcm, NONCE_LEN, TAG_LEN};
 use super::public_key::PublicKey;
 use super::signature::signature_len;
 use crate::fault::{Fault, Result};
@@ -25,13 +25,13 @@ use crate::mechanism::{Mechanism, Parameter};
 use crate::objects::Object;
 
 /// Length of an AES block, in bytes.
-const BLOCK: usize = 16;
+const BLOCK_LEN: usize = 16;
 
 /// Length of a full AES-GCM tag, in bits.
 pub(super) const TAG_BITS: CK_ULONG = 128;
 
 /// Maximum data per request, in bytes. It leaves space for the partial block that CTR resends.
-const MAX_REQUEST_LEN: usize = MAX_CRYPTO_INPUT - BLOCK;
+const MAX_REQUEST_LEN: usize = MAX_CRYPTO_INPUT - BLOCK_LEN;
 
 /// Maximum length of the AAD or OAEP label, in bytes, so that it fits in a request with the data.
 const MAX_AAD_LEN: usize = 32 * 1024;
@@ -42,7 +42,7 @@ pub(crate) struct Cipher {
     key: CipherKey,
     mode: Mode,
     /// Whether a part has been added.
-    has_begun: bool,
+    is_multi_part: bool,
     /// Input that is buffered until its block is complete, or until the end.
     buffered: SecretBuffer,
 }
@@ -63,7 +63,7 @@ enum CipherKey {
 enum Mode {
     Ecb,
     Cbc {
-        iv: [u8; BLOCK],
+        iv: [u8; BLOCK_LEN],
         is_padded: bool,
     },
     Ctr {
@@ -77,7 +77,7 @@ enum Mode {
     Gcm {
         /// Empty if the engine generates it.
         nonce: Vec<u8>,
-        additional: Vec<u8>,
+        aad: Vec<u8>,
     },
     /// AES-GCM over the engine's AES-CTR, for a given IV or a nonstandard IV or tag length.
     GcmOverCtr(Gcm),
@@ -113,12 +113,12 @@ impl Cipher {
     pub(crate) fn new(direction: Direction, mechanism: &Mechanism, key: &Object) -> Result<Self> {
         let mut cipher = Self::with_given_iv(direction, mechanism, key)?;
         if let (Direction::Encrypt, Mode::GcmOverCtr(gcm)) = (direction, &cipher.mode) {
-            if gcm.iv != [0; NONCE] || gcm.tag_len != TAG {
+            if gcm.iv != [0; NONCE_LEN] || gcm.tag_len != TAG_LEN {
                 return Err(invalid_parameter(
                     "the engine generates the AES-GCM IV: pass 12 zero bytes, and a 128-bit tag",
                 ));
             }
-            cipher.mode = Mode::Gcm { nonce: Vec::new(), additional: gcm.aad.clone() };
+            cipher.mode = Mode::Gcm { nonce: Vec::new(), aad: gcm.aad.clone() };
         }
         Ok(cipher)
     }
@@ -145,11 +145,11 @@ impl Cipher {
             _ => cipher,
         };
         let key = CipherKey::new(direction, cipher, key)?;
-        Ok(Self { direction, key, mode, has_begun: false, buffered: SecretBuffer::default() })
+        Ok(Self { direction, key, mode, is_multi_part: false, buffered: SecretBuffer::default() })
     }
 
     /// Whether this is an AES-GCM encryption whose IV is already fixed, and so must run only once.
-    pub(super) fn holds_nonce(&self) -> bool {
+    pub(super) fn has_fixed_nonce(&self) -> bool {
         self.direction == Direction::Encrypt && matches!(self.mode, Mode::GcmOverCtr(_))
     }
 
@@ -160,20 +160,20 @@ impl Cipher {
             (Mode::Ctr { .. }, _) => part,
             // Hold back the last block, which has the padding.
             (Mode::Cbc { is_padded: true, .. }, Direction::Decrypt) => {
-                total.saturating_sub(1) / BLOCK * BLOCK
+                total.saturating_sub(1) / BLOCK_LEN * BLOCK_LEN
             }
-            (Mode::Ecb | Mode::Cbc { .. }, _) => total / BLOCK * BLOCK,
+            (Mode::Ecb | Mode::Cbc { .. }, _) => total / BLOCK_LEN * BLOCK_LEN,
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. }, _) => 0,
         }
     }
 
-    /// Returns the length of the final output, for the single-part input `whole` if there is one.
+    /// Returns the length of the final output, for the `single_part` input if there is one.
     ///
     /// # Errors
     ///
     /// `CKR_DATA_LEN_RANGE`, `CKR_ENCRYPTED_DATA_LEN_RANGE`.
-    pub(crate) fn final_len(&self, whole: Option<&[u8]>) -> Result<Length> {
-        let total = self.buffered.len() + whole.map_or(0, <[u8]>::len);
+    pub(crate) fn final_len(&self, single_part: Option<&[u8]>) -> Result<Length> {
+        let total = self.buffered.len() + single_part.map_or(0, <[u8]>::len);
         let length_error = || match self.direction {
             Direction::Encrypt => {
                 Fault::new(CKR_DATA_LEN_RANGE, "this mechanism requires a multiple of 16 bytes")
@@ -185,14 +185,16 @@ impl Cipher {
         match (&self.mode, self.direction) {
             (Mode::Ctr { .. }, _) => Ok(Length::Exactly(total)),
             (Mode::Cbc { is_padded: true, .. }, Direction::Encrypt) => {
-                Ok(Length::Exactly((total / BLOCK + 1) * BLOCK))
+                Ok(Length::Exactly((total / BLOCK_LEN + 1) * BLOCK_LEN))
             }
             (Mode::Cbc { is_padded: true, .. }, Direction::Decrypt)
-                if total > 0 && total.is_multiple_of(BLOCK) =>
+                if total > 0 && total.is_multiple_of(BLOCK_LEN) =>
             {
                 Ok(Length::AtMost(total - 1))
             }
-            (Mode::Ecb | Mode::Cbc { is_padded: false, .. }, _) if total.is_multiple_of(BLOCK) => {
+            (Mode::Ecb | Mode::Cbc { is_padded: false, .. }, _)
+                if total.is_multiple_of(BLOCK_LEN) =>
+            {
                 Ok(Length::Exactly(total))
             }
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Encrypt) => {
@@ -211,7 +213,7 @@ impl Cipher {
 
     /// Processes one part of the input, and returns its output.
     pub(crate) fn add(&mut self, engine: &impl Engine, part: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
-        self.has_begun = true;
+        self.is_multi_part = true;
         if self.is_buffered() {
             self.buffered.add(part, self.max_input_len())?;
             return Ok(Zeroizing::default());
@@ -220,22 +222,22 @@ impl Cipher {
         self.stream(engine, part, length, false)
     }
 
-    /// Finishes the cipher, with the single-part input `whole` if there is one.
+    /// Finishes the cipher, with the `single_part` input if there is one.
     pub(crate) fn end(
         mut self,
         engine: &impl Engine,
-        whole: Option<&[u8]>,
+        single_part: Option<&[u8]>,
     ) -> Result<CipherOutput> {
-        if self.has_begun && whole.is_some() {
+        if self.is_multi_part && single_part.is_some() {
             return Err(multi_part_active());
         }
         if self.is_buffered() {
             let buffered = core::mem::take(&mut self.buffered);
-            return self.process_buffered(engine, whole.unwrap_or(&buffered));
+            return self.process_buffered(engine, single_part.unwrap_or(&buffered));
         }
-        let whole = whole.unwrap_or_default();
-        let length = self.buffered.len() + whole.len();
-        Ok(CipherOutput { bytes: self.stream(engine, whole, length, true)?, iv: None })
+        let single_part = single_part.unwrap_or_default();
+        let length = self.buffered.len() + single_part.len();
+        Ok(CipherOutput { bytes: self.stream(engine, single_part, length, true)?, iv: None })
     }
 
     /// Sends the first `length` bytes of the buffered input plus `part`. Buffers the rest: a
@@ -256,8 +258,8 @@ impl Cipher {
             &joined
         };
         let (mut ready, remainder) = data.split_at(length);
-        self.buffered.add(remainder, BLOCK)?;
-        let mut out = Zeroizing::new(Vec::with_capacity(length + BLOCK));
+        self.buffered.add(remainder, BLOCK_LEN)?;
+        let mut out = Zeroizing::new(Vec::with_capacity(length + BLOCK_LEN));
         while ready.len() > MAX_REQUEST_LEN {
             let (first, rest) = ready.split_at(MAX_REQUEST_LEN);
             self.send(engine, first, false, &mut out)?;
@@ -302,23 +304,23 @@ impl Cipher {
                 // output.
                 let first = *used;
                 let length = first + data.len();
-                if length.div_ceil(BLOCK) as u128 > *blocks_left {
+                if length.div_ceil(BLOCK_LEN) as u128 > *blocks_left {
                     return Err(Fault::new(CKR_DATA_LEN_RANGE, "the counter would overflow"));
                 }
                 let iv = counter.to_be_bytes();
                 if first == 0 {
                     call_engine(engine, direction, key, CipherMechanism::AesCtr, &iv, data, out)?;
                 } else {
-                    let data = Zeroizing::new([&[0; BLOCK][..first], data].concat());
-                    let mut whole = Zeroizing::new(Vec::with_capacity(length));
+                    let data = Zeroizing::new([&[0; BLOCK_LEN][..first], data].concat());
+                    let mut padded_output = Zeroizing::new(Vec::with_capacity(length));
                     let mechanism = CipherMechanism::AesCtr;
-                    call_engine(engine, direction, key, mechanism, &iv, &data, &mut whole)?;
-                    out.extend_from_slice(whole.get(first..).unwrap_or_default());
+                    call_engine(engine, direction, key, mechanism, &iv, &data, &mut padded_output)?;
+                    out.extend_from_slice(padded_output.get(first..).unwrap_or_default());
                 }
-                let blocks = (length / BLOCK) as u128;
+                let blocks = (length / BLOCK_LEN) as u128;
                 *counter = counter.wrapping_add(blocks);
                 *blocks_left -= blocks;
-                *used = length % BLOCK;
+                *used = length % BLOCK_LEN;
             }
             Mode::Ecb | Mode::Gcm { .. } | Mode::GcmOverCtr(_) | Mode::Rsa { .. } => {
                 call_engine(engine, direction, key, CipherMechanism::AesEcb, &[], data, out)?;
@@ -330,21 +332,19 @@ impl Cipher {
     /// Processes the complete input of a non-streaming mechanism.
     fn process_buffered(&self, engine: &impl Engine, data: &[u8]) -> Result<CipherOutput> {
         check_length(data.len(), self.max_input_len())?;
-        let (mechanism, iv, additional) = match &self.mode {
+        let (mechanism, iv, aad_len) = match &self.mode {
             Mode::GcmOverCtr(gcm) => return self.gcm_over_ctr(engine, gcm, data),
-            Mode::Gcm { nonce, additional } => {
-                (CipherMechanism::AesGcm { aad: additional }, &nonce[..], additional.len())
-            }
+            Mode::Gcm { nonce, aad } => (CipherMechanism::AesGcm { aad }, &nonce[..], aad.len()),
             Mode::Rsa { hash: Some(hash), label } => {
                 (CipherMechanism::RsaOaep { hash: *hash, label }, &[][..], label.len())
             }
             _ => (CipherMechanism::RsaPkcs1, &[][..], 0),
         };
-        check_length(additional, MAX_AAD_LEN)?;
+        check_length(aad_len, MAX_AAD_LEN)?;
         if let CipherKey::Public { key, .. } = &self.key {
             return Ok(CipherOutput { bytes: key.encrypt(mechanism, data)?.into(), iv: None });
         }
-        let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + TAG));
+        let mut bytes = Zeroizing::new(Vec::with_capacity(data.len() + TAG_LEN));
         let key = self.key.engine_id()?;
         let output = call_engine(engine, self.direction, key, mechanism, iv, data, &mut bytes)?;
         Ok(CipherOutput { bytes, iv: output.filter(|iv| !iv.is_empty()) })
@@ -354,7 +354,7 @@ impl Cipher {
         check_length(gcm.aad.len(), MAX_AAD_LEN)?;
         let key = self.key.engine_id()?;
         // CTR is its own inverse. The direction selects the usage that the key must have.
-        let ctr = |counter: &[u8; BLOCK], data: &[u8], out: &mut Vec<u8>| {
+        let ctr = |counter: &[u8; BLOCK_LEN], data: &[u8], out: &mut Vec<u8>| {
             call_engine(engine, self.direction, key, CipherMechanism::AesCtr, counter, data, out)
                 .map(drop)
         };
@@ -372,7 +372,7 @@ impl Cipher {
     fn tag_len(&self) -> usize {
         match &self.mode {
             Mode::GcmOverCtr(gcm) => gcm.tag_len,
-            _ => TAG,
+            _ => TAG_LEN,
         }
     }
 
@@ -411,15 +411,18 @@ impl Mode {
                 };
                 Ok(Self::Ctr { counter, blocks_left, used: 0 })
             }
-            (CipherMechanism::AesGcm { .. }, Parameter::Gcm { iv, additional, tag_bits }) => {
-                let gcm = Gcm::new(iv, additional, *tag_bits)?;
-                if direction == Direction::Decrypt && iv.len() == NONCE && gcm.tag_len == TAG {
-                    return Ok(Self::Gcm { nonce: gcm.iv, additional: gcm.aad });
+            (CipherMechanism::AesGcm { .. }, Parameter::Gcm { iv, additional: aad, tag_bits }) => {
+                let gcm = Gcm::new(iv, aad, *tag_bits)?;
+                if direction == Direction::Decrypt
+                    && iv.len() == NONCE_LEN
+                    && gcm.tag_len == TAG_LEN
+                {
+                    return Ok(Self::Gcm { nonce: gcm.iv, aad: gcm.aad });
                 }
                 Ok(Self::GcmOverCtr(gcm))
             }
-            (CipherMechanism::RsaOaep { .. }, Parameter::Oaep { hash, mask, label }) => {
-                let hash = table::hash_with_mask(*hash, *mask)?;
+            (CipherMechanism::RsaOaep { .. }, Parameter::Oaep { hash, mask: mgf, label }) => {
+                let hash = table::hash_with_mgf(*hash, *mgf)?;
                 Ok(Self::Rsa { hash: Some(hash), label: label.clone() })
             }
             (CipherMechanism::RsaPkcs1, Parameter::None) => {
@@ -440,7 +443,7 @@ impl CipherKey {
             (key, Direction::Encrypt) => {
                 let key = PublicKey::from_object(key)?;
                 check_type(mechanism, key.algorithm())?;
-                key.check_encrypts(mechanism)?;
+                key.check_can_encrypt(mechanism)?;
                 return Ok(Self::Public { modulus: key.modulus_len()?.unwrap_or(0), key });
             }
             (_, Direction::Decrypt) => {
@@ -449,11 +452,11 @@ impl CipherKey {
             }
         };
         check_type(mechanism, key.info.algorithm)?;
-        let needed = match mechanism {
+        let required = match mechanism {
             CipherMechanism::RsaPkcs1 => &[usage, Attribute::Pkcs1Decrypt][..],
             _ => &[usage],
         };
-        if let Some(missing) = needed.iter().find(|needed| !key.info.attributes.has(**needed)) {
+        if let Some(missing) = required.iter().find(|usage| !key.info.attributes.has(**usage)) {
             let reason = format!("the key {} lacks the attribute {missing}", key.info.label);
             return Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason));
         }

@@ -21,13 +21,13 @@ pub(crate) struct Data {
 enum Parts {
     None,
     Hashed(digest::Context),
-    Whole(SecretBuffer),
+    Buffered(SecretBuffer),
 }
 
 /// The complete input, or its digest.
 pub(crate) enum CompleteData<'a> {
     Digest(digest::Digest),
-    Given(&'a [u8]),
+    Borrowed(&'a [u8]),
     Buffered(SecretBuffer),
 }
 
@@ -38,7 +38,7 @@ impl Data {
     }
 
     /// Creates an input that is buffered for the engine, and must fit in one request.
-    pub(crate) fn whole() -> Self {
+    pub(crate) fn buffered() -> Self {
         Self { hash: None, parts: Parts::None }
     }
 
@@ -56,35 +56,36 @@ impl Data {
         if let Parts::None = self.parts {
             self.parts = match self.hash {
                 Some(hash) => Parts::Hashed(digest::Context::new(algorithm(hash))),
-                None => Parts::Whole(SecretBuffer::default()),
+                None => Parts::Buffered(SecretBuffer::default()),
             };
         }
         match &mut self.parts {
             Parts::None => {}
             Parts::Hashed(context) => context.update(part),
-            Parts::Whole(buffer) => buffer.add(part, MAX_CRYPTO_INPUT)?,
+            Parts::Buffered(buffer) => buffer.add(part, MAX_CRYPTO_INPUT)?,
         }
         Ok(())
     }
 
-    /// Returns the single-part input `whole`, or else the added parts.
+    /// Returns the `single_part` input, or else the added parts.
     ///
     /// # Errors
     ///
     /// `CKR_DATA_LEN_RANGE`; `CKR_OPERATION_NOT_INITIALIZED` if there are both.
-    pub(crate) fn complete(self, whole: Option<&[u8]>) -> Result<CompleteData<'_>> {
-        match (self.parts, self.hash, whole) {
-            (Parts::None, Some(hash), whole) => {
-                Ok(CompleteData::Digest(digest::digest(algorithm(hash), whole.unwrap_or_default())))
-            }
-            (Parts::None, None, whole) => {
-                let whole = whole.unwrap_or_default();
-                check_length(whole.len(), MAX_CRYPTO_INPUT)?;
-                Ok(CompleteData::Given(whole))
+    pub(crate) fn complete(self, single_part: Option<&[u8]>) -> Result<CompleteData<'_>> {
+        match (self.parts, self.hash, single_part) {
+            (Parts::None, Some(hash), single_part) => Ok(CompleteData::Digest(digest::digest(
+                algorithm(hash),
+                single_part.unwrap_or_default(),
+            ))),
+            (Parts::None, None, single_part) => {
+                let single_part = single_part.unwrap_or_default();
+                check_length(single_part.len(), MAX_CRYPTO_INPUT)?;
+                Ok(CompleteData::Borrowed(single_part))
             }
             (Parts::Hashed(context), _, None) => Ok(CompleteData::Digest(context.finish())),
-            (Parts::Whole(buffer), _, None) => Ok(CompleteData::Buffered(buffer)),
-            (Parts::Hashed(_) | Parts::Whole(_), _, Some(_)) => Err(multi_part_active()),
+            (Parts::Buffered(buffer), _, None) => Ok(CompleteData::Buffered(buffer)),
+            (Parts::Hashed(_) | Parts::Buffered(_), _, Some(_)) => Err(multi_part_active()),
         }
     }
 }
@@ -95,7 +96,7 @@ impl Deref for CompleteData<'_> {
     fn deref(&self) -> &[u8] {
         match self {
             Self::Digest(digest) => digest.as_ref(),
-            Self::Given(bytes) => bytes,
+            Self::Borrowed(bytes) => bytes,
             Self::Buffered(buffer) => buffer,
         }
     }

@@ -16,20 +16,20 @@ use crate::fault::{Fault, Result};
 use crate::mechanism::table::invalid_parameter;
 
 /// Length of the standard IV, in bytes.
-pub(crate) const NONCE: usize = 12;
+pub(crate) const NONCE_LEN: usize = 12;
 
 /// Length of a full tag, in bytes.
-pub(super) const TAG: usize = 16;
+pub(super) const TAG_LEN: usize = 16;
 
 /// Length of the longest IV, in bytes.
-const MAX_IV: usize = 256;
+const MAX_IV_LEN: usize = 256;
 
-const BLOCK: usize = 16;
+const BLOCK_LEN: usize = 16;
 
 /// AES-CTR with the key: takes the first counter block and the data, and appends the result.
-pub(super) trait Ctr: Fn(&[u8; BLOCK], &[u8], &mut Vec<u8>) -> Result<()> {}
+pub(super) trait Ctr: Fn(&[u8; BLOCK_LEN], &[u8], &mut Vec<u8>) -> Result<()> {}
 
-impl<F: Fn(&[u8; BLOCK], &[u8], &mut Vec<u8>) -> Result<()>> Ctr for F {}
+impl<F: Fn(&[u8; BLOCK_LEN], &[u8], &mut Vec<u8>) -> Result<()>> Ctr for F {}
 
 /// The validated parameters of one encryption or decryption.
 pub(super) struct Gcm {
@@ -44,11 +44,11 @@ impl Gcm {
     pub(super) fn new(iv: &[u8], aad: &[u8], tag_bits: CK_ULONG) -> Result<Self> {
         let tag_len = usize::try_from(tag_bits / 8)
             .ok()
-            .filter(|length| tag_bits.is_multiple_of(8) && (12..=TAG).contains(length))
+            .filter(|length| tag_bits.is_multiple_of(8) && (12..=TAG_LEN).contains(length))
             .ok_or_else(|| {
                 invalid_parameter("an AES-GCM tag must have 96, 104, 112, 120 or 128 bits")
             })?;
-        if !(1..=MAX_IV).contains(&iv.len()) {
+        if !(1..=MAX_IV_LEN).contains(&iv.len()) {
             return Err(invalid_parameter("an AES-GCM IV must have 1 to 256 bytes"));
         }
         Ok(Self { iv: iv.to_vec(), aad: aad.to_vec(), tag_len })
@@ -58,7 +58,7 @@ impl Gcm {
     pub(super) fn seal(&self, ctr: &impl Ctr, plaintext: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
         let ghash = ghash(ctr)?;
         let output = self.gctr(ctr, &ghash, plaintext)?;
-        let (mask, ciphertext) = output.split_at(BLOCK);
+        let (mask, ciphertext) = output.split_at(BLOCK_LEN);
         let tag = self.tag(ghash, mask, ciphertext);
         Ok([ciphertext, &tag[..self.tag_len]].concat().into())
     }
@@ -73,7 +73,7 @@ impl Gcm {
         let (ciphertext, tag) = sealed.split_at(length);
         let ghash = ghash(ctr)?;
         let output = self.gctr(ctr, &ghash, ciphertext)?;
-        let (mask, plaintext) = output.split_at(BLOCK);
+        let (mask, plaintext) = output.split_at(BLOCK_LEN);
         let expected = self.tag(ghash, mask, ciphertext);
         verify_slices_are_equal(&expected[..self.tag_len], tag).map_err(|_| invalid())?;
         Ok(plaintext.to_vec().into())
@@ -81,35 +81,36 @@ impl Gcm {
 
     /// Returns the block that masks the tag, followed by the encrypted or decrypted data.
     fn gctr(&self, ctr: &impl Ctr, ghash: &GHash, data: &[u8]) -> Result<Zeroizing<Vec<u8>>> {
-        const LOW: u128 = 0xffff_ffff;
-        let input = Zeroizing::new([&[0; BLOCK], data].concat());
+        const COUNTER_MASK: u128 = 0xffff_ffff;
+        let input = Zeroizing::new([&[0; BLOCK_LEN], data].concat());
         let mut output = Zeroizing::new(Vec::with_capacity(input.len()));
         let mut counter = u128::from_be_bytes(*self.pre_counter_block(ghash));
         let mut rest = &input[..];
         while !rest.is_empty() {
             // GCM's counter wraps at 32 bits and CTR's does not, so a request ends at the wrap.
-            let blocks = (LOW - (counter & LOW) + 1).min((MAX_CRYPTO_INPUT / BLOCK) as u128);
-            let length = usize::try_from(blocks).unwrap_or(1) * BLOCK;
+            let blocks = (COUNTER_MASK - (counter & COUNTER_MASK) + 1)
+                .min((MAX_CRYPTO_INPUT / BLOCK_LEN) as u128);
+            let length = usize::try_from(blocks).unwrap_or(1) * BLOCK_LEN;
             let (chunk, next) = rest.split_at(length.min(rest.len()));
             ctr(&counter.to_be_bytes(), chunk, &mut output)?;
-            counter = (counter & !LOW) | (counter.wrapping_add(blocks) & LOW);
+            counter = (counter & !COUNTER_MASK) | (counter.wrapping_add(blocks) & COUNTER_MASK);
             rest = next;
         }
         if output.len() == input.len() { Ok(output) } else { Err(wrong_reply()) }
     }
 
     /// Returns J0 of SP 800-38D, section 7.1.
-    fn pre_counter_block(&self, ghash: &GHash) -> Zeroizing<[u8; BLOCK]> {
-        if self.iv.len() != NONCE {
+    fn pre_counter_block(&self, ghash: &GHash) -> Zeroizing<[u8; BLOCK_LEN]> {
+        if self.iv.len() != NONCE_LEN {
             return hash(ghash.clone(), &[], &self.iv);
         }
-        let mut block = Zeroizing::new([0; BLOCK]);
-        block[..NONCE].copy_from_slice(&self.iv);
-        block[BLOCK - 1] = 1;
+        let mut block = Zeroizing::new([0; BLOCK_LEN]);
+        block[..NONCE_LEN].copy_from_slice(&self.iv);
+        block[BLOCK_LEN - 1] = 1;
         block
     }
 
-    fn tag(&self, ghash: GHash, mask: &[u8], ciphertext: &[u8]) -> Zeroizing<[u8; TAG]> {
+    fn tag(&self, ghash: GHash, mask: &[u8], ciphertext: &[u8]) -> Zeroizing<[u8; TAG_LEN]> {
         let mut tag = hash(ghash, &self.aad, ciphertext);
         for (byte, mask) in tag.iter_mut().zip(mask) {
             *byte ^= mask;
@@ -120,13 +121,13 @@ impl Gcm {
 
 /// Returns GHASH with the key's hash subkey.
 fn ghash(ctr: &impl Ctr) -> Result<GHash> {
-    let mut subkey = Zeroizing::new(Vec::with_capacity(BLOCK));
-    ctr(&[0; BLOCK], &[0; BLOCK], &mut subkey)?;
+    let mut subkey = Zeroizing::new(Vec::with_capacity(BLOCK_LEN));
+    ctr(&[0; BLOCK_LEN], &[0; BLOCK_LEN], &mut subkey)?;
     Ok(GHash::new(subkey[..].try_into().map_err(|_| wrong_reply())?))
 }
 
 /// Hashes two padded strings, followed by their lengths in bits.
-fn hash(mut ghash: GHash, first: &[u8], second: &[u8]) -> Zeroizing<[u8; BLOCK]> {
+fn hash(mut ghash: GHash, first: &[u8], second: &[u8]) -> Zeroizing<[u8; BLOCK_LEN]> {
     ghash.update_padded(first);
     ghash.update_padded(second);
     let lengths = [first, second].map(|bytes| (bytes.len() as u64 * 8).to_be_bytes());
@@ -153,7 +154,7 @@ mod tests {
             _ => &cipher::AES_256,
         };
         let key = EncryptingKey::ctr(UnboundCipherKey::new(algorithm, key).unwrap()).unwrap();
-        move |counter: &[u8; BLOCK], data: &[u8], out: &mut Vec<u8>| {
+        move |counter: &[u8; BLOCK_LEN], data: &[u8], out: &mut Vec<u8>| {
             let mut bytes = data.to_vec();
             key.less_safe_encrypt(&mut bytes, EncryptionContext::Iv128((*counter).into())).unwrap();
             out.extend(bytes);
@@ -168,7 +169,7 @@ mod tests {
         let mut checked = 0;
         for test in groups.into_iter().flat_map(|group| group.tests) {
             let Ok(gcm) = Gcm::new(&test.nonce, &test.aad, 128) else {
-                assert!(test.nonce.is_empty() || test.nonce.len() > MAX_IV, "{}", test.tc_id);
+                assert!(test.nonce.is_empty() || test.nonce.len() > MAX_IV_LEN, "{}", test.tc_id);
                 continue;
             };
             let ctr = ctr(&test.key);
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn short_and_odd_tags_are_refused() {
         for tag_bits in [0, 16, 32, 64, 88, 97, 127, 136, CK_ULONG::MAX] {
-            assert!(Gcm::new(&[1; NONCE], &[], tag_bits).is_err(), "{tag_bits}");
+            assert!(Gcm::new(&[1; NONCE_LEN], &[], tag_bits).is_err(), "{tag_bits}");
         }
     }
 }

@@ -9,7 +9,7 @@ use cryptoki_sys::{
 use super::Purpose;
 use super::cipher::{Cipher, Direction, TAG_BITS};
 use super::engine::Engine;
-use super::gcm::{NONCE, TAG};
+use super::gcm::{NONCE_LEN, TAG_LEN};
 use super::signature::{Signing, Verifying};
 use crate::fault::{Fault, Result};
 use crate::mechanism::table::invalid_parameter;
@@ -59,11 +59,11 @@ impl Messages {
         &self,
         engine: &impl Engine,
         parameter: &mut MessageParameter,
-        additional: &[u8],
+        aad: &[u8],
         data: &[u8],
         buffer_len: BufferLen,
     ) -> Result<Output> {
-        if parameter.iv.len() != NONCE || parameter.tag.len() != TAG {
+        if parameter.iv.len() != NONCE_LEN || parameter.tag.len() != TAG_LEN {
             return Err(invalid_parameter("IV generation requires a 12-byte IV and a 128-bit tag"));
         }
         let is_generated = matches!(parameter.generator, CKG_GENERATE | CKG_GENERATE_RANDOM);
@@ -73,7 +73,7 @@ impl Messages {
                  ulIvFixedBits to 0",
             ));
         }
-        seal(self.cipher(Direction::Encrypt, additional)?, engine, parameter, data, buffer_len)
+        seal(self.cipher(Direction::Encrypt, aad)?, engine, parameter, data, buffer_len)
     }
 
     /// Encrypts a message with the IV in `parameter`, and stores the tag there.
@@ -81,11 +81,11 @@ impl Messages {
         &self,
         engine: &impl Engine,
         parameter: &mut MessageParameter,
-        additional: &[u8],
+        aad: &[u8],
         data: &[u8],
         buffer_len: BufferLen,
     ) -> Result<Output> {
-        let cipher = self.cipher_with(Direction::Encrypt, parameter, additional)?;
+        let cipher = self.cipher_with(Direction::Encrypt, parameter, aad)?;
         seal(cipher, engine, parameter, data, buffer_len)
     }
 
@@ -94,11 +94,11 @@ impl Messages {
         &self,
         engine: &impl Engine,
         parameter: &MessageParameter,
-        additional: &[u8],
+        aad: &[u8],
         data: &[u8],
         buffer_len: BufferLen,
     ) -> Result<Output> {
-        let cipher = self.cipher_with(Direction::Decrypt, parameter, additional)?;
+        let cipher = self.cipher_with(Direction::Decrypt, parameter, aad)?;
         if buffer_len.is_none_or(|buffer_len| buffer_len < data.len()) {
             return Ok(Output::Needs(data.len()));
         }
@@ -125,9 +125,9 @@ impl Messages {
         Verifying::new(&self.mechanism, &self.key)?.verify(engine, Some(data), signature)
     }
 
-    fn cipher(&self, direction: Direction, additional: &[u8]) -> Result<Cipher> {
-        let iv = vec![0; NONCE];
-        let parameter = Parameter::Gcm { iv, additional: additional.to_vec(), tag_bits: TAG_BITS };
+    fn cipher(&self, direction: Direction, aad: &[u8]) -> Result<Cipher> {
+        let iv = vec![0; NONCE_LEN];
+        let parameter = Parameter::Gcm { iv, additional: aad.to_vec(), tag_bits: TAG_BITS };
         Cipher::new(direction, &Mechanism { kind: CKM_AES_GCM, parameter }, &self.key)
     }
 
@@ -135,11 +135,11 @@ impl Messages {
         &self,
         direction: Direction,
         message: &MessageParameter,
-        additional: &[u8],
+        aad: &[u8],
     ) -> Result<Cipher> {
         let tag_bits = CK_ULONG::try_from(message.tag.len() * 8).unwrap_or(0);
         let parameter =
-            Parameter::Gcm { iv: message.iv.clone(), additional: additional.to_vec(), tag_bits };
+            Parameter::Gcm { iv: message.iv.clone(), additional: aad.to_vec(), tag_bits };
         Cipher::with_given_iv(direction, &Mechanism { kind: CKM_AES_GCM, parameter }, &self.key)
     }
 }

@@ -43,9 +43,9 @@ impl PublicKey {
         let inconsistent = |reason| Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason);
         let algorithm = match &object {
             Object::PublicKey(key) => key.info.algorithm,
-            _ => match spki_of(&object) {
+            _ => match object_spki(&object) {
                 [] => return Err(inconsistent("this object is not a public key")),
-                spki => algorithm_of(spki).map_err(|NotDer| {
+                spki => spki_algorithm(spki).map_err(|NotDer| {
                     inconsistent("the public key is not an RSA, ECDSA, Ed25519 or ML-DSA key")
                 })?,
             },
@@ -60,7 +60,7 @@ impl PublicKey {
 
     /// SubjectPublicKeyInfo in DER.
     pub(crate) fn spki(&self) -> &[u8] {
-        spki_of(&self.object)
+        object_spki(&self.object)
     }
 
     /// Length of an RSA modulus in bytes, which is that of signatures and ciphertexts.
@@ -69,7 +69,7 @@ impl PublicKey {
     }
 
     /// Refuses a key that is not for signatures.
-    pub(crate) fn check_verifies(&self) -> Result<()> {
+    pub(crate) fn check_can_verify(&self) -> Result<()> {
         self.check(CKA_VERIFY, Attributes::SIGN.with(Attributes::TLS_BOUND))
     }
 
@@ -113,7 +113,7 @@ impl PublicKey {
     }
 
     /// Refuses a key that is not for encryption.
-    pub(crate) fn check_encrypts(&self, mechanism: CipherMechanism<'_>) -> Result<()> {
+    pub(crate) fn check_can_encrypt(&self, mechanism: CipherMechanism<'_>) -> Result<()> {
         self.check(CKA_ENCRYPT, Attributes::of(&[Attribute::Encrypt]))?;
         match (&self.object, mechanism) {
             (Object::PublicKey(key), CipherMechanism::RsaPkcs1)
@@ -200,7 +200,7 @@ pub(crate) fn fit_digest_to_curve(key: KeyAlgorithm, digest: &[u8]) -> Vec<u8> {
     number
 }
 
-fn spki_of(object: &Object) -> &[u8] {
+fn object_spki(object: &Object) -> &[u8] {
     match object {
         Object::PublicKey(key) => &key.spki,
         Object::Session(object) => &object.spki,
@@ -211,7 +211,7 @@ fn spki_of(object: &Object) -> &[u8] {
     }
 }
 
-fn algorithm_of(spki: &[u8]) -> core::result::Result<KeyAlgorithm, NotDer> {
+fn spki_algorithm(spki: &[u8]) -> core::result::Result<KeyAlgorithm, NotDer> {
     let info = PublicKeyInfo::read(spki)?;
     match (info.algorithm, info.curve) {
         (RSA_ENCRYPTION, _) => Ok(KeyAlgorithm::Rsa2048),

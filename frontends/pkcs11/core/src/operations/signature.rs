@@ -47,7 +47,7 @@ pub(crate) struct Signing {
 
 #[derive(Clone, Copy)]
 enum SigningKey {
-    Any(KeyId),
+    General(KeyId),
     TlsBound(TlsSigner),
 }
 
@@ -68,18 +68,18 @@ impl Signing {
             return Err(invalid_parameter("the salt length must equal the hash length"));
         }
         if info.attributes.has(Attribute::Sign) {
-            let signer = SigningKey::Any(info.id);
+            let signer = SigningKey::General(info.id);
             return Ok(Self { signer, scheme, data: scheme.data() });
         }
         if !info.attributes.has_any(Attributes::TLS_BOUND) {
             return Err(not_permitted(format!("the key {} lacks the attribute sign", info.label)));
         }
         match scheme.input {
-            Input::Message | Input::Whole
+            Input::Message | Input::Raw
                 if scheme.mechanism != SignMechanism::RsaPkcs1DigestInfo =>
             {
                 let signer = SigningKey::TlsBound(TlsSigner::new(info, scheme.mechanism)?);
-                Ok(Self { signer, scheme, data: Data::whole() })
+                Ok(Self { signer, scheme, data: Data::buffered() })
             }
             _ => Err(tls::message_required(info)),
         }
@@ -95,11 +95,11 @@ impl Signing {
         self.data.add(part)
     }
 
-    /// Signs the single-part input `whole`, or else the added parts.
-    pub(crate) fn sign(self, engine: &impl Engine, whole: Option<&[u8]>) -> Result<Vec<u8>> {
-        let data = self.data.complete(whole)?;
+    /// Signs the `single_part` input, or else the added parts.
+    pub(crate) fn sign(self, engine: &impl Engine, single_part: Option<&[u8]>) -> Result<Vec<u8>> {
+        let data = self.data.complete(single_part)?;
         match self.signer {
-            SigningKey::Any(key) => self.scheme.sign(engine, key, &data),
+            SigningKey::General(key) => self.scheme.sign(engine, key, &data),
             SigningKey::TlsBound(signer) => {
                 let signature = signer.sign(engine, &data)?;
                 match self.scheme.mechanism {
@@ -143,7 +143,7 @@ impl Verifying {
             }
             other => {
                 let key = PublicKey::from_object(other)?;
-                key.check_verifies()?;
+                key.check_can_verify()?;
                 let scheme = Scheme::new(mechanism, key.algorithm())?;
                 let length = key.modulus_len()?.unwrap_or(scheme.length);
                 (Verifier::Public(key), Scheme { length, ..scheme })
@@ -157,7 +157,7 @@ impl Verifying {
         self.data.add(part)
     }
 
-    /// Verifies the signature of the single-part input `whole`, or else of the added parts.
+    /// Verifies the signature of the `single_part` input, or else of the added parts.
     ///
     /// # Errors
     ///
@@ -165,11 +165,11 @@ impl Verifying {
     pub(crate) fn verify(
         self,
         engine: &impl Engine,
-        whole: Option<&[u8]>,
+        single_part: Option<&[u8]>,
         signature: &[u8],
     ) -> Result<()> {
         let Self { verifier, scheme, data } = self;
-        let data = data.complete(whole)?;
+        let data = data.complete(single_part)?;
         if signature.len() != scheme.length {
             let reason = format!("a signature by this key has {} bytes", scheme.length);
             return Err(Fault::new(CKR_SIGNATURE_LEN_RANGE, reason));
@@ -181,8 +181,8 @@ impl Verifying {
             }
             Verifier::Secret(key) if scheme.input == Input::Truncated => {
                 // The engine verifies only full-length MACs.
-                let code = scheme.sign(engine, *key, &data)?;
-                return constant_time::verify_slices_are_equal(&code, signature)
+                let expected = scheme.sign(engine, *key, &data)?;
+                return constant_time::verify_slices_are_equal(&expected, signature)
                     .map_err(|_| wrong_signature());
             }
             // aws-lc-rs verifies only the default salt length, but the engine verifies any.
@@ -197,21 +197,25 @@ impl Verifying {
 
 impl Scheme {
     fn new(mechanism: &Mechanism, key: KeyAlgorithm) -> Result<Self> {
-        let signs =
+        let capability =
             table::capabilities(mechanism.kind)?.iter().find_map(|capability| match capability {
-                Capability::Sign(signs, input) => Some((*signs, *input)),
+                Capability::Sign(base, input) => Some((*base, *input)),
                 _ => None,
             });
-        let (signs, input) = signs.ok_or_else(|| {
+        let (base, input) = capability.ok_or_else(|| {
             let reason = format!("the mechanism {:#x} does not sign", mechanism.kind);
             Fault::new(CKR_MECHANISM_INVALID, reason)
         })?;
-        let length = signature_len(signs, key);
-        let mut scheme = Self { key, mechanism: signs, input, length, has_default_salt_len: true };
-        match (signs, input, &mechanism.parameter) {
-            (SignMechanism::RsaPss(own), _, Parameter::Pss { hash, mask, salt }) => {
-                let hash = table::hash_with_mask(*hash, *mask)?;
-                if input == Input::Message && hash != own {
+        let length = signature_len(base, key);
+        let mut scheme = Self { key, mechanism: base, input, length, has_default_salt_len: true };
+        match (base, input, &mechanism.parameter) {
+            (
+                SignMechanism::RsaPss(mechanism_hash),
+                _,
+                Parameter::Pss { hash, mask: mgf, salt },
+            ) => {
+                let hash = table::hash_with_mgf(*hash, *mgf)?;
+                if input == Input::Message && hash != mechanism_hash {
                     return Err(invalid_parameter(
                         "the parameter's hash does not match the mechanism",
                     ));
@@ -243,10 +247,10 @@ impl Scheme {
         }
         if scheme.mechanism.is_of(key) {
             Ok(scheme)
-        } else if signs.is_of(key) {
+        } else if base.is_of(key) {
             Err(invalid_parameter("RSA signs with SHA-256, SHA-384 and SHA-512"))
         } else {
-            let reason = format!("a key of type {key} does not support {signs}");
+            let reason = format!("a key of type {key} does not support {base}");
             Err(Fault::new(CKR_KEY_TYPE_INCONSISTENT, reason))
         }
     }
@@ -259,7 +263,7 @@ impl Scheme {
                 | SignMechanism::RsaPss(hash)
                 | SignMechanism::Ecdsa(hash, _),
             ) => Data::hashed(hash),
-            _ => Data::whole(),
+            _ => Data::buffered(),
         }
     }
 
@@ -291,7 +295,7 @@ impl Scheme {
             (Input::Digest | Input::Message, mechanism) => {
                 Ok((mechanism, true, Cow::Borrowed(data)))
             }
-            (Input::Whole | Input::Truncated, mechanism) => {
+            (Input::Raw | Input::Truncated, mechanism) => {
                 Ok((mechanism, false, Cow::Borrowed(data)))
             }
         }
@@ -338,10 +342,10 @@ pub(super) fn signature_len(mechanism: SignMechanism, key: KeyAlgorithm) -> usiz
 }
 
 /// Validates the requested length of a truncated MAC.
-fn truncated_len(wanted: CK_ULONG, full_len: usize) -> Result<usize> {
-    usize::try_from(wanted)
+fn truncated_len(requested_len: CK_ULONG, full_len: usize) -> Result<usize> {
+    usize::try_from(requested_len)
         .ok()
-        .filter(|wanted| (1..=full_len).contains(wanted))
+        .filter(|requested_len| (1..=full_len).contains(requested_len))
         .ok_or_else(|| invalid_parameter("the requested MAC length is out of range"))
 }
 

@@ -284,7 +284,7 @@ fn wrong_keys_parameters_and_lengths_are_refused() {
 }
 
 #[test]
-fn a_digest_is_the_same_in_parts() {
+fn single_part_and_multi_part_digests_agree() {
     let message: Vec<u8> = (0..=255).cycle().take(100_000).collect();
     for seed in 0..8 {
         let mut data = Data::hashed(keycore_wire::Hash::Sha256);
@@ -348,10 +348,10 @@ fn single_part_and_multi_part_ciphers_agree() {
                 let begin = |purpose| cipher(engine, purpose, &mechanism).unwrap();
                 let encryption = begin(Purpose::Encrypt);
                 let expected = encryption.length(Some(data)).unwrap();
-                let whole = encryption.complete(engine, Some(data)).unwrap().bytes;
-                check(expected, whole.len());
+                let ciphertext = encryption.complete(engine, Some(data)).unwrap().bytes;
+                check(expected, ciphertext.len());
                 let decryption = begin(Purpose::Decrypt);
-                let decrypted = decryption.complete(engine, Some(&whole)).unwrap().bytes;
+                let decrypted = decryption.complete(engine, Some(&ciphertext)).unwrap().bytes;
                 assert_eq!(*decrypted, data, "{mechanism:?}, {length} bytes");
                 for seed in 0..4 {
                     if length > 1000 && seed < 3 {
@@ -359,9 +359,10 @@ fn single_part_and_multi_part_ciphers_agree() {
                     }
                     let parts =
                         run(engine, begin(Purpose::Encrypt), &split_randomly(data, seed)).unwrap();
-                    assert!(parts == *whole, "{mechanism:?}, {length} bytes, seed {seed}");
-                    let parts = run(engine, begin(Purpose::Decrypt), &split_randomly(&whole, seed))
-                        .unwrap();
+                    assert!(parts == *ciphertext, "{mechanism:?}, {length} bytes, seed {seed}");
+                    let parts =
+                        run(engine, begin(Purpose::Decrypt), &split_randomly(&ciphertext, seed))
+                            .unwrap();
                     assert!(parts == data, "{mechanism:?}, {length} bytes, seed {seed}");
                 }
             }
@@ -402,19 +403,21 @@ fn gcm_uses_the_nonce_from_the_engine() {
 }
 
 #[test]
-fn gcm_with_a_given_iv_matches_the_engines() {
+fn gcm_with_a_caller_iv_matches_the_engine_gcm() {
     with_engine(|engine| {
         let key = engine.object(KeyAlgorithm::Aes256, Attributes::ENCRYPT);
-        let given = || Cipher::with_given_iv(Direction::Encrypt, &gcm(&NONCE), &key).unwrap();
+        let with_caller_iv =
+            || Cipher::with_given_iv(Direction::Encrypt, &gcm(&NONCE), &key).unwrap();
         for length in [0, 1, 16, 1000, 65_519, 65_520, 65_521, 65_536] {
             let message = vec![3; length];
             let engine_gcm = cipher(engine, Purpose::Encrypt, &gcm(&[0; 12])).unwrap();
             let expected = run(engine, engine_gcm, &[&message]).unwrap();
             let actual =
-                run(engine, Operation::Cipher(given()), &split_randomly(&message, 3)).unwrap();
+                run(engine, Operation::Cipher(with_caller_iv()), &split_randomly(&message, 3))
+                    .unwrap();
             assert!(actual == expected, "{length} bytes");
         }
-        let too_long = given().end(engine, Some(&vec![0; 65_537]));
+        let too_long = with_caller_iv().end(engine, Some(&vec![0; 65_537]));
         assert_eq!(code(too_long), CKR_DATA_LEN_RANGE);
     });
 }
@@ -441,7 +444,7 @@ fn a_public_key_encrypts_without_an_engine() {
 }
 
 #[test]
-fn wrong_lengths_of_ciphers_are_refused() {
+fn invalid_cipher_lengths_are_refused() {
     let cbc = Mechanism { kind: CKM_AES_CBC, parameter: Parameter::Bytes(vec![5; 16]) };
     let pad = Mechanism { kind: CKM_AES_CBC_PAD, ..cbc.clone() };
     let counter = Parameter::Counter { bits: 8, block: [0xfe; 16] };
@@ -483,9 +486,8 @@ fn messages_carry_their_own_nonce_and_tag() {
         let Ok(Output::Bytes(ciphertext)) = output else { panic!("{output:?}") };
         assert_eq!((ciphertext.len(), &parameter.iv[..]), (4, &NONCE[..]));
         let decryption = messages(Purpose::MessageDecrypt);
-        let decrypt = |additional: &[u8]| {
-            decryption.decrypt(engine, &parameter, additional, &ciphertext, Some(4))
-        };
+        let decrypt =
+            |aad: &[u8]| decryption.decrypt(engine, &parameter, aad, &ciphertext, Some(4));
         assert_eq!(decrypt(b"aad"), Ok(Output::Bytes(b"text".to_vec())));
         assert_eq!(code(decrypt(b"other")), CKR_ENCRYPTED_DATA_INVALID);
         parameter.generator = CKG_NO_GENERATE;
@@ -512,8 +514,9 @@ fn a_saved_state_can_be_restored_twice() {
                 run(engine, operation, &[part]).unwrap()
             })
             .collect();
-        let whole = |data: &[u8]| sign(engine, &key, &plain(CKM_SHA256_HMAC), &[data]).unwrap();
-        assert_eq!(codes, [whole(b"first second"), whole(b"first third")]);
+        let single_part_mac =
+            |data: &[u8]| sign(engine, &key, &plain(CKM_SHA256_HMAC), &[data]).unwrap();
+        assert_eq!(codes, [single_part_mac(b"first second"), single_part_mac(b"first third")]);
         assert_eq!(code(saved.find(&[0; 32])), CKR_SAVED_STATE_INVALID);
     });
 }

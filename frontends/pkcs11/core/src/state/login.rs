@@ -254,7 +254,7 @@ impl Library {
         let (user, password) = login.credentials(pin, name)?;
         let pin_digest = self.pin_cache.pin_digest(&user, password.expose())?;
         if self.pin_cache.is_refused(&pin_digest) {
-            return Err(refused_before());
+            return Err(pin_already_refused());
         }
         let cached = self.pin_cache.take_session(&pin_digest);
         self.slot(slot)?.login.is_pending = true;
@@ -272,7 +272,7 @@ impl Library {
             return Vec::new();
         }
         if let Some((Some(pin_digest), session)) = slot.login.log_out() {
-            self.pin_cache.keep_session(pin_digest, session);
+            self.pin_cache.cache_session(pin_digest, session);
         }
         core::mem::take(&mut slot.idle)
     }
@@ -284,7 +284,7 @@ impl Library {
             match slot.login.log_out() {
                 Some((_, session)) if session.is_own => own.push(session),
                 Some((Some(pin_digest), session)) => {
-                    self.pin_cache.keep_session(pin_digest, session);
+                    self.pin_cache.cache_session(pin_digest, session);
                 }
                 _ => {}
             }
@@ -294,7 +294,8 @@ impl Library {
     }
 }
 
-pub(crate) fn refused_before() -> Fault {
+/// Returns the error for a PIN that the engines have already refused.
+pub(crate) fn pin_already_refused() -> Fault {
     let reason = "the engines have refused this PIN before. It is not sent again, so that the user \
                   is not locked; if it is right by now, restart this program";
     Fault::new(CKR_PIN_INCORRECT, reason)

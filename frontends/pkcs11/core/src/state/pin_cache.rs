@@ -94,7 +94,7 @@ impl PinCache {
     }
 
     /// Caches the session of a locally logged-out user, for the next login with this PIN.
-    pub(crate) fn keep_session(&mut self, pin_digest: PinDigest, session: EngineSession) {
+    pub(crate) fn cache_session(&mut self, pin_digest: PinDigest, session: EngineSession) {
         self.sessions.retain(|(other, _)| *other != pin_digest);
         push_bounded(&mut self.sessions, (pin_digest, session));
     }
@@ -114,7 +114,7 @@ impl PinCache {
     }
 
     /// Caches the content of a password file.
-    pub(crate) fn keep_password(&mut self, file: PathBuf, password: KnownPassword) {
+    pub(crate) fn cache_password(&mut self, file: PathBuf, password: KnownPassword) {
         self.passwords.insert(file, password);
     }
 
@@ -165,14 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn a_child_ends_no_session_of_its_parent() {
+    fn child_does_not_end_inherited_sessions() {
         let mut pin_cache = PinCache::new();
         let user = "web".parse().unwrap();
         let pin_digest = pin_cache.pin_digest(&user, b"secret").unwrap();
         let cached = || EngineSession { token: SessionToken(Secret::new(vec![1])), is_own: true };
-        pin_cache.keep_session(pin_digest, cached());
+        pin_cache.cache_session(pin_digest, cached());
         assert_eq!(pin_cache.take_own_sessions().len(), 1);
-        pin_cache.keep_session(pin_digest, cached());
+        pin_cache.cache_session(pin_digest, cached());
         pin_cache.reset_after_fork();
         assert!(pin_cache.take_own_sessions().is_empty());
         assert!(

@@ -8,7 +8,7 @@ use cryptoki_sys::CK_ULONG;
 pub(super) struct Caller {
     state: u64,
     memory: Vec<u8>,
-    /// The allocations of `place`, which must outlive their use.
+    /// The allocations of `allocate`, which must outlive their use.
     allocations: Vec<Box<[u8]>>,
 }
 
@@ -56,7 +56,7 @@ impl Caller {
     }
 
     /// Copies structures to a random, usually unaligned, address.
-    pub(super) fn place<T: Copy>(&mut self, structures: &[T]) -> *mut T {
+    pub(super) fn allocate<T: Copy>(&mut self, structures: &[T]) -> *mut T {
         let shift = self.below(8);
         let size = size_of_val(structures);
         let mut bytes = vec![0; shift + size].into_boxed_slice();
@@ -67,7 +67,7 @@ impl Caller {
         pointer.cast()
     }
 
-    /// Frees the allocations of `place`.
+    /// Frees the allocations of `allocate`.
     pub(super) fn forget(&mut self) {
         self.allocations.clear();
     }

@@ -57,15 +57,15 @@ mod tests {
 
     use super::*;
 
-    unsafe extern "C" fn create(_: *mut *mut c_void) -> CK_RV {
+    unsafe extern "C" fn create_mutex(_: *mut *mut c_void) -> CK_RV {
         CKR_OK
     }
 
-    unsafe extern "C" fn other(_: *mut c_void) -> CK_RV {
+    unsafe extern "C" fn mutex_callback(_: *mut c_void) -> CK_RV {
         CKR_OK
     }
 
-    const NOTHING: CK_C_INITIALIZE_ARGS = CK_C_INITIALIZE_ARGS {
+    const EMPTY_ARGS: CK_C_INITIALIZE_ARGS = CK_C_INITIALIZE_ARGS {
         CreateMutex: None,
         DestroyMutex: None,
         LockMutex: None,
@@ -83,13 +83,13 @@ mod tests {
     #[test]
     fn mutex_callbacks_require_os_locking() {
         let functions = CK_C_INITIALIZE_ARGS {
-            CreateMutex: Some(create),
-            DestroyMutex: Some(other),
-            LockMutex: Some(other),
-            UnlockMutex: Some(other),
-            ..NOTHING
+            CreateMutex: Some(create_mutex),
+            DestroyMutex: Some(mutex_callback),
+            LockMutex: Some(mutex_callback),
+            UnlockMutex: Some(mutex_callback),
+            ..EMPTY_ARGS
         };
-        assert_eq!(read(NOTHING), Ok(None));
+        assert_eq!(read(EMPTY_ARGS), Ok(None));
         assert_eq!(read(functions), Err(CKR_CANT_LOCK));
         assert_eq!(read(CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..functions }), Ok(None));
         assert_eq!(
@@ -102,7 +102,7 @@ mod tests {
     fn the_reserved_field_must_be_utf8() {
         let with = |text: &CStr| CK_C_INITIALIZE_ARGS {
             pReserved: text.as_ptr().cast_mut().cast(),
-            ..NOTHING
+            ..EMPTY_ARGS
         };
         assert_eq!(read(with(c"config=/etc/x")), Ok(Some("config=/etc/x".to_owned())));
         assert_eq!(read(with(c"\xff")), Err(CKR_ARGUMENTS_BAD));

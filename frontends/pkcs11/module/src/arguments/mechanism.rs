@@ -41,10 +41,10 @@ impl Argument for MechanismArgument {
 impl MechanismArgument {
     /// Returns the mechanism, or `None` for NULL, which cancels an operation.
     pub(crate) fn optional(&self) -> Option<Mechanism> {
-        self.0.read().map(|given| {
+        self.0.read().map(|mechanism| {
             // SAFETY: guaranteed by the caller of `from_raw`.
-            let parameter = unsafe { parameter(&given) };
-            Mechanism { kind: given.mechanism, parameter }
+            let parameter = unsafe { parameter(&mechanism) };
+            Mechanism { kind: mechanism.mechanism, parameter }
         })
     }
 
@@ -57,7 +57,7 @@ impl MechanismArgument {
     pub(crate) fn write_iv(&self, iv: &[u8]) -> Result<()> {
         let invalid = |reason| Fault::new(CKR_MECHANISM_PARAM_INVALID, reason);
         // SAFETY: guaranteed by the caller of `from_raw`.
-        let buffer = match self.0.read().and_then(|given| unsafe { gcm(&given) }) {
+        let buffer = match self.0.read().and_then(|mechanism| unsafe { gcm(&mechanism) }) {
             Some((buffer, Parameter::Gcm { iv: old, .. })) if old.len() == iv.len() => buffer,
             _ => return Err(invalid("CK_GCM_PARAMS changed during the call")),
         };
@@ -75,7 +75,8 @@ impl MechanismArgument {
     }
 }
 
-/// Has the kernel overwrite a buffer, so that a `const` array is an error instead of a SIGSEGV.
+/// Checks that a buffer is writable by letting the kernel overwrite it, so that a `const` array
+/// causes an error instead of a SIGSEGV.
 ///
 /// # Safety
 ///
@@ -96,14 +97,14 @@ unsafe fn probe_writable(buffer: *mut u8, length: usize) -> bool {
 ///
 /// # Safety
 ///
-/// `given` comes from a caller that follows PKCS#11. The helpers below require the same.
-unsafe fn parameter(given: &CK_MECHANISM) -> Parameter {
-    if given.ulParameterLen == 0 {
+/// `mechanism` comes from a caller that follows PKCS#11. The helpers below require the same.
+unsafe fn parameter(mechanism: &CK_MECHANISM) -> Parameter {
+    if mechanism.ulParameterLen == 0 {
         return Parameter::None;
     }
     // SAFETY: guaranteed by this function's contract.
     let parameter = unsafe {
-        match given.mechanism {
+        match mechanism.mechanism {
             CKM_RSA_PKCS_PSS
             | CKM_SHA1_RSA_PKCS_PSS
             | CKM_SHA224_RSA_PKCS_PSS
@@ -113,17 +114,17 @@ unsafe fn parameter(given: &CK_MECHANISM) -> Parameter {
             | CKM_SHA3_224_RSA_PKCS_PSS
             | CKM_SHA3_256_RSA_PKCS_PSS
             | CKM_SHA3_384_RSA_PKCS_PSS
-            | CKM_SHA3_512_RSA_PKCS_PSS => pss(given),
-            CKM_RSA_PKCS_OAEP => structure(given).and_then(|given| oaep(&given)),
-            CKM_RSA_AES_KEY_WRAP => oaep_with_aes(given),
-            CKM_AES_CTR => counter(given),
-            CKM_AES_GCM => gcm(given).map(|(_, parameter)| parameter),
-            CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(given),
-            CKM_HKDF_DERIVE | CKM_HKDF_DATA => hkdf(given),
-            CKM_SP800_108_COUNTER_KDF => counter_kdf(given),
-            CKM_EDDSA => eddsa(given),
-            CKM_ML_DSA => context(given, false),
-            CKM_HASH_ML_DSA_SHA224..=CKM_HASH_ML_DSA_SHAKE256 => context(given, true),
+            | CKM_SHA3_512_RSA_PKCS_PSS => pss(mechanism),
+            CKM_RSA_PKCS_OAEP => structure(mechanism).and_then(|params| oaep(&params)),
+            CKM_RSA_AES_KEY_WRAP => oaep_with_aes(mechanism),
+            CKM_AES_CTR => counter(mechanism),
+            CKM_AES_GCM => gcm(mechanism).map(|(_, parameter)| parameter),
+            CKM_ECDH1_DERIVE | CKM_ECDH1_COFACTOR_DERIVE => ecdh(mechanism),
+            CKM_HKDF_DERIVE | CKM_HKDF_DATA => hkdf(mechanism),
+            CKM_SP800_108_COUNTER_KDF => counter_kdf(mechanism),
+            CKM_EDDSA => eddsa(mechanism),
+            CKM_ML_DSA => context(mechanism, false),
+            CKM_HASH_ML_DSA_SHA224..=CKM_HASH_ML_DSA_SHAKE256 => context(mechanism, true),
             CKM_SHA_1_HMAC_GENERAL
             | CKM_SHA224_HMAC_GENERAL
             | CKM_SHA256_HMAC_GENERAL
@@ -133,40 +134,40 @@ unsafe fn parameter(given: &CK_MECHANISM) -> Parameter {
             | CKM_SHA3_256_HMAC_GENERAL
             | CKM_SHA3_384_HMAC_GENERAL
             | CKM_SHA3_512_HMAC_GENERAL
-            | CKM_AES_CMAC_GENERAL => structure(given).map(Parameter::Number),
-            _ => bytes(given.pParameter.cast(), given.ulParameterLen).map(Parameter::Bytes),
+            | CKM_AES_CMAC_GENERAL => structure(mechanism).map(Parameter::Number),
+            _ => bytes(mechanism.pParameter.cast(), mechanism.ulParameterLen).map(Parameter::Bytes),
         }
     };
     parameter.unwrap_or(Parameter::Unreadable)
 }
 
-unsafe fn pss(given: &CK_MECHANISM) -> Option<Parameter> {
+unsafe fn pss(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
-    let given: CK_RSA_PKCS_PSS_PARAMS = unsafe { structure(given) }?;
-    Some(Parameter::Pss { hash: given.hashAlg, mask: given.mgf, salt: given.sLen })
+    let params: CK_RSA_PKCS_PSS_PARAMS = unsafe { structure(mechanism) }?;
+    Some(Parameter::Pss { hash: params.hashAlg, mask: params.mgf, salt: params.sLen })
 }
 
-unsafe fn oaep(given: &CK_RSA_PKCS_OAEP_PARAMS) -> Option<Parameter> {
+unsafe fn oaep(params: &CK_RSA_PKCS_OAEP_PARAMS) -> Option<Parameter> {
     // SAFETY: as for `parameter`. `source` is ignored: it has only one valid value, and some
     // callers leave it 0 if there is no label.
-    let label = unsafe { bytes(given.pSourceData.cast(), given.ulSourceDataLen) }?;
-    Some(Parameter::Oaep { hash: given.hashAlg, mask: given.mgf, label })
+    let label = unsafe { bytes(params.pSourceData.cast(), params.ulSourceDataLen) }?;
+    Some(Parameter::Oaep { hash: params.hashAlg, mask: params.mgf, label })
 }
 
 /// `CKM_RSA_AES_KEY_WRAP`. The engine chooses the size of the temporary AES key, and the recipient
 /// can infer it.
-unsafe fn oaep_with_aes(given: &CK_MECHANISM) -> Option<Parameter> {
+unsafe fn oaep_with_aes(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
-    let given: CK_RSA_AES_KEY_WRAP_PARAMS = unsafe { structure(given) }?;
-    matches!(given.ulAESKeyBits, 128 | 192 | 256).then_some(())?;
+    let params: CK_RSA_AES_KEY_WRAP_PARAMS = unsafe { structure(mechanism) }?;
+    matches!(params.ulAESKeyBits, 128 | 192 | 256).then_some(())?;
     // SAFETY: as for `parameter`.
-    unsafe { oaep(&In(given.pOAEPParams.cast_const()).read()?) }
+    unsafe { oaep(&In(params.pOAEPParams.cast_const()).read()?) }
 }
 
-unsafe fn counter(given: &CK_MECHANISM) -> Option<Parameter> {
+unsafe fn counter(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
-    let given: CK_AES_CTR_PARAMS = unsafe { structure(given) }?;
-    Some(Parameter::Counter { bits: given.ulCounterBits, block: given.cb })
+    let params: CK_AES_CTR_PARAMS = unsafe { structure(mechanism) }?;
+    Some(Parameter::Counter { bits: params.ulCounterBits, block: params.cb })
 }
 
 /// `CK_GCM_PARAMS` before PKCS#11 2.40, which NSS still uses.
@@ -174,76 +175,77 @@ unsafe fn counter(given: &CK_MECHANISM) -> Option<Parameter> {
 #[derive(Clone, Copy)]
 struct OldGcmParams {
     iv: *mut CK_BYTE,
-    iv_length: CK_ULONG,
-    additional: *mut CK_BYTE,
-    additional_length: CK_ULONG,
+    iv_len: CK_ULONG,
+    aad: *mut CK_BYTE,
+    aad_len: CK_ULONG,
     tag_bits: CK_ULONG,
 }
 
-/// Also returns the address of the IV.
-unsafe fn gcm(given: &CK_MECHANISM) -> Option<(*mut CK_BYTE, Parameter)> {
+/// Reads `CK_GCM_PARAMS`. Also returns the address of the IV.
+unsafe fn gcm(mechanism: &CK_MECHANISM) -> Option<(*mut CK_BYTE, Parameter)> {
     // SAFETY: as for `parameter`.
     unsafe {
-        let given = structure(given).or_else(|| {
-            let old: OldGcmParams = structure(given)?;
+        let params = structure(mechanism).or_else(|| {
+            let old: OldGcmParams = structure(mechanism)?;
             Some(CK_GCM_PARAMS {
                 pIv: old.iv,
-                ulIvLen: old.iv_length,
+                ulIvLen: old.iv_len,
                 ulIvBits: 0,
-                pAAD: old.additional,
-                ulAADLen: old.additional_length,
+                pAAD: old.aad,
+                ulAADLen: old.aad_len,
                 ulTagBits: old.tag_bits,
             })
         })?;
-        let iv = bytes(given.pIv, given.ulIvLen)?;
-        let additional = bytes(given.pAAD, given.ulAADLen)?;
-        Some((given.pIv, Parameter::Gcm { iv, additional, tag_bits: given.ulTagBits }))
+        let iv = bytes(params.pIv, params.ulIvLen)?;
+        let aad = bytes(params.pAAD, params.ulAADLen)?;
+        Some((params.pIv, Parameter::Gcm { iv, additional: aad, tag_bits: params.ulTagBits }))
     }
 }
 
-unsafe fn ecdh(given: &CK_MECHANISM) -> Option<Parameter> {
+unsafe fn ecdh(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
     unsafe {
-        let given: CK_ECDH1_DERIVE_PARAMS = structure(given)?;
-        let shared = bytes(given.pSharedData, given.ulSharedDataLen)?;
-        let public = bytes(given.pPublicData, given.ulPublicDataLen)?;
-        Some(Parameter::Ecdh { derivation: given.kdf, shared, public })
+        let params: CK_ECDH1_DERIVE_PARAMS = structure(mechanism)?;
+        let shared = bytes(params.pSharedData, params.ulSharedDataLen)?;
+        let public = bytes(params.pPublicData, params.ulPublicDataLen)?;
+        Some(Parameter::Ecdh { derivation: params.kdf, shared, public })
     }
 }
 
-unsafe fn hkdf(given: &CK_MECHANISM) -> Option<Parameter> {
+unsafe fn hkdf(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
     unsafe {
-        let given: CK_HKDF_PARAMS = structure(given)?;
-        let salt = match given.ulSaltType {
+        let params: CK_HKDF_PARAMS = structure(mechanism)?;
+        let salt = match params.ulSaltType {
             0 | CKF_HKDF_SALT_NULL => Some(Vec::new()),
-            CKF_HKDF_SALT_DATA => Some(bytes(given.pSalt, given.ulSaltLen)?),
+            CKF_HKDF_SALT_DATA => Some(bytes(params.pSalt, params.ulSaltLen)?),
             _ => None,
         };
         Some(Parameter::Hkdf {
-            extract: given.bExtract != 0,
-            expand: given.bExpand != 0,
-            hash: given.prfHashMechanism,
+            extract: params.bExtract != 0,
+            expand: params.bExpand != 0,
+            hash: params.prfHashMechanism,
             salt,
-            info: bytes(given.pInfo, given.ulInfoLen)?,
+            info: bytes(params.pInfo, params.ulInfoLen)?,
         })
     }
 }
 
-/// Supports only a big-endian 32-bit counter, followed by any number of byte arrays.
-unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
+/// Reads `CK_SP800_108_KDF_PARAMS`. Supports only a big-endian 32-bit counter, followed by byte
+/// arrays.
+unsafe fn counter_kdf(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     const MAX_PARTS: CK_ULONG = 64;
     // SAFETY: as for `parameter`.
     unsafe {
-        let given: CK_SP800_108_KDF_PARAMS = structure(given)?;
-        let count = given.ulNumberOfDataParams;
-        if given.ulAdditionalDerivedKeys != 0 || !(1..=MAX_PARTS).contains(&count) {
+        let params: CK_SP800_108_KDF_PARAMS = structure(mechanism)?;
+        let count = params.ulNumberOfDataParams;
+        if params.ulAdditionalDerivedKeys != 0 || !(1..=MAX_PARTS).contains(&count) {
             return None;
         }
         let part = |index: CK_ULONG| -> Option<CK_PRF_DATA_PARAM> {
-            In(given.pDataParams.cast_const().wrapping_add(usize::try_from(index).ok()?)).read()
+            In(params.pDataParams.cast_const().wrapping_add(usize::try_from(index).ok()?)).read()
         };
-        if given.pDataParams.is_null() {
+        if params.pDataParams.is_null() {
             return None;
         }
         let first = part(0).filter(|part| part.type_ == CK_SP800_108_ITERATION_VARIABLE)?;
@@ -251,29 +253,29 @@ unsafe fn counter_kdf(given: &CK_MECHANISM) -> Option<Parameter> {
         (format.bLittleEndian == 0 && format.ulWidthInBits == 32).then_some(())?;
         let mut fixed_input = Vec::new();
         for index in 1..count {
-            let text = part(index).filter(|part| part.type_ == CK_SP800_108_BYTE_ARRAY)?;
-            fixed_input.extend(bytes(text.pValue.cast(), text.ulValueLen)?);
+            let array = part(index).filter(|part| part.type_ == CK_SP800_108_BYTE_ARRAY)?;
+            fixed_input.extend(bytes(array.pValue.cast(), array.ulValueLen)?);
         }
-        Some(Parameter::CounterKdf { function: given.prfType, fixed_input })
+        Some(Parameter::CounterKdf { function: params.prfType, fixed_input })
     }
 }
 
-unsafe fn eddsa(given: &CK_MECHANISM) -> Option<Parameter> {
+unsafe fn eddsa(mechanism: &CK_MECHANISM) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
     unsafe {
-        let given: CK_EDDSA_PARAMS = structure(given)?;
-        let context = bytes(given.pContextData, given.ulContextDataLen)?;
-        Some(Parameter::Context { hashed: given.phFlag != 0, context })
+        let params: CK_EDDSA_PARAMS = structure(mechanism)?;
+        let context = bytes(params.pContextData, params.ulContextDataLen)?;
+        Some(Parameter::Context { hashed: params.phFlag != 0, context })
     }
 }
 
-unsafe fn context(given: &CK_MECHANISM, hashed: bool) -> Option<Parameter> {
+unsafe fn context(mechanism: &CK_MECHANISM, hashed: bool) -> Option<Parameter> {
     // SAFETY: as for `parameter`.
     unsafe {
-        let given: CK_SIGN_ADDITIONAL_CONTEXT = structure(given)?;
+        let params: CK_SIGN_ADDITIONAL_CONTEXT = structure(mechanism)?;
         // The engines' signatures are randomized.
-        (given.hedgeVariant != CKH_DETERMINISTIC_REQUIRED).then_some(())?;
-        let context = bytes(given.pContext, given.ulContextLen)?;
+        (params.hedgeVariant != CKH_DETERMINISTIC_REQUIRED).then_some(())?;
+        let context = bytes(params.pContext, params.ulContextLen)?;
         Some(Parameter::Context { hashed, context })
     }
 }
@@ -283,9 +285,9 @@ unsafe fn context(given: &CK_MECHANISM, hashed: bool) -> Option<Parameter> {
 /// # Safety
 ///
 /// As for [`parameter`]. Every bit pattern must be a valid `T`.
-unsafe fn structure<T: Copy>(given: &CK_MECHANISM) -> Option<T> {
+unsafe fn structure<T: Copy>(mechanism: &CK_MECHANISM) -> Option<T> {
     // SAFETY: guaranteed by this function's contract.
-    unsafe { read_struct_at(given.pParameter, given.ulParameterLen) }
+    unsafe { read_struct_at(mechanism.pParameter, mechanism.ulParameterLen) }
 }
 
 /// Like [`structure`], but for a structure that another one points to.

@@ -10,7 +10,7 @@ use super::{Argument, In, copy};
 /// Maximum length of an IV or a tag, in bytes. No mechanism has longer ones.
 const MAX_LEN: CK_ULONG = 256;
 
-/// `CK_GCM_MESSAGE_PARAMS`, or nothing.
+/// A pointer to `CK_GCM_MESSAGE_PARAMS` and its length, which is 0 if there is no parameter.
 pub(crate) struct MessageArgument(*mut c_void, CK_ULONG);
 
 impl Argument for MessageArgument {
@@ -25,7 +25,7 @@ impl Argument for MessageArgument {
 impl MessageArgument {
     /// Copies the parameter from the caller.
     pub(crate) fn read(&self) -> Result<MessageParameter> {
-        let given = self.structure()?;
+        let params = self.structure()?;
         let bytes = |pointer: *const u8, length: usize| match length {
             0 => Vec::new(),
             // SAFETY: guaranteed by the caller of `from_raw`, and `structure` has checked the
@@ -33,27 +33,28 @@ impl MessageArgument {
             _ => unsafe { core::slice::from_raw_parts(pointer, length) }.to_vec(),
         };
         Ok(MessageParameter {
-            iv: bytes(given.pIv, given.ulIvLen as usize),
-            fixed_bits: given.ulIvFixedBits,
-            generator: given.ivGenerator,
-            tag: bytes(given.pTag, tag_length(&given) as usize),
+            iv: bytes(params.pIv, params.ulIvLen as usize),
+            fixed_bits: params.ulIvFixedBits,
+            generator: params.ivGenerator,
+            tag: bytes(params.pTag, tag_length(&params) as usize),
         })
     }
 
     /// Writes the tag, and the IV if the token has generated it.
     pub(crate) fn write(&self, output: &MessageParameter) -> Result<()> {
-        let given = self.structure()?;
-        let fits = output.iv.len() as CK_ULONG == given.ulIvLen
-            && output.tag.len() as CK_ULONG == tag_length(&given);
+        let params = self.structure()?;
+        let fits = output.iv.len() as CK_ULONG == params.ulIvLen
+            && output.tag.len() as CK_ULONG == tag_length(&params);
         if !fits {
             return Err(invalid_parameter());
         }
-        // SAFETY: guaranteed by the caller of `from_raw`, and the lengths are the caller's.
+        // SAFETY: guaranteed by the caller of `from_raw`, and the lengths match the caller's
+        // buffers.
         unsafe {
             if output.generator != CKG_NO_GENERATE {
-                copy(&output.iv, given.pIv);
+                copy(&output.iv, params.pIv);
             }
-            copy(&output.tag, given.pTag);
+            copy(&output.tag, params.pTag);
         }
         Ok(())
     }
@@ -69,19 +70,19 @@ impl MessageArgument {
         }
         In::<CK_GCM_MESSAGE_PARAMS>(self.0.cast())
             .read()
-            .filter(|given| {
-                let tag = tag_length(given);
-                given.ulIvLen <= MAX_LEN
+            .filter(|params| {
+                let tag = tag_length(params);
+                params.ulIvLen <= MAX_LEN
                     && tag <= MAX_LEN
-                    && (given.ulIvLen == 0 || !given.pIv.is_null())
-                    && (tag == 0 || !given.pTag.is_null())
+                    && (params.ulIvLen == 0 || !params.pIv.is_null())
+                    && (tag == 0 || !params.pTag.is_null())
             })
             .ok_or_else(invalid_parameter)
     }
 }
 
-fn tag_length(given: &CK_GCM_MESSAGE_PARAMS) -> CK_ULONG {
-    given.ulTagBits.div_ceil(8)
+fn tag_length(params: &CK_GCM_MESSAGE_PARAMS) -> CK_ULONG {
+    params.ulTagBits.div_ceil(8)
 }
 
 fn invalid_parameter() -> Fault {

@@ -17,8 +17,8 @@ exported! {
         key: CK_OBJECT_HANDLE,
     ) {
         let cancel = || MODULE.cancel(session, Purpose::Encrypt.flag());
-        let Some(given) = mechanism.optional() else { return cancel() };
-        match MODULE.begin_encryption(session, &given, key, copying_binding)? {
+        let Some(parsed) = mechanism.optional() else { return cancel() };
+        match MODULE.begin_encryption(session, &parsed, key, copying_binding)? {
             // Cancel on failure: without its IV, the result could never be decrypted.
             Some(iv) => mechanism.write_iv(&iv).or_else(|fault| cancel().and(Err(fault))),
             None => Ok(()),

@@ -50,7 +50,7 @@ exported! {
     ) {
         wrapped.fill(|buffer_len| {
             let bytes = MODULE.wrap_key(session, &mechanism.read()?, wrapping, key)?;
-            Ok(Output::fitting(bytes, buffer_len))
+            Ok(Output::for_buffer(bytes, buffer_len))
         })
     }
 

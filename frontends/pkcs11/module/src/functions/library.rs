@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_padded_and_never_cut_within_a_character() {
+    fn text_is_padded_or_truncated_at_a_character_boundary() {
         assert_eq!(&padded::<4>("ab"), b"ab  ");
         assert_eq!(&padded::<4>("abcde"), b"abcd");
         assert_eq!(&padded::<4>("abc\u{fc}"), b"abc ");

@@ -22,16 +22,16 @@ exported! {
     fn C_EncryptMessage(
         session: CK_SESSION_HANDLE,
         parameter[parameter_length]: MessageArgument,
-        additional[additional_length]: Bytes,
+        aad[aad_length]: Bytes,
         data[length]: Bytes,
         result[buffer_len]: Buffer<u8>,
     ) {
         let mut updated = parameter.read()?;
         let is_done = result.fill(|buffer_len| {
-            let additional = additional.read()?;
+            let aad = aad.read()?;
             let data = data.read()?;
             let purpose = Purpose::MessageEncrypt;
-            MODULE.process_message(session, purpose, &mut updated, additional, data, buffer_len)
+            MODULE.process_message(session, purpose, &mut updated, aad, data, buffer_len)
         })?;
         if is_done { parameter.write(&updated) } else { Ok(()) }
     }
@@ -40,7 +40,7 @@ exported! {
     fn C_EncryptMessageBegin(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
-        _additional[additional_length]: Bytes,
+        _additional[aad_length]: Bytes,
     ) {
         multi_part_unsupported()
     }
@@ -74,16 +74,16 @@ exported! {
     fn C_DecryptMessage(
         session: CK_SESSION_HANDLE,
         parameter[parameter_length]: MessageArgument,
-        additional[additional_length]: Bytes,
+        aad[aad_length]: Bytes,
         data[length]: Bytes,
         result[buffer_len]: Buffer<u8>,
     ) {
-        let mut given = parameter.read()?;
+        let mut parsed = parameter.read()?;
         result.fill(|buffer_len| {
-            let additional = additional.read()?;
+            let aad = aad.read()?;
             let data = data.read()?;
             let purpose = Purpose::MessageDecrypt;
-            MODULE.process_message(session, purpose, &mut given, additional, data, buffer_len)
+            MODULE.process_message(session, purpose, &mut parsed, aad, data, buffer_len)
         })
     }
 
@@ -91,7 +91,7 @@ exported! {
     fn C_DecryptMessageBegin(
         _session: CK_SESSION_HANDLE,
         _parameter[parameter_length]: MessageArgument,
-        _additional[additional_length]: Bytes,
+        _additional[aad_length]: Bytes,
     ) {
         multi_part_unsupported()
     }

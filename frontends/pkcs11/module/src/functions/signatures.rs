@@ -70,7 +70,7 @@ exported! {
     ) {
         let signature = signature.read()?;
         begin(session, Purpose::Verify, &mechanism, Some(key))?;
-        MODULE.remember(session, |session| session.signature = signature.to_vec())
+        MODULE.with_session_data(session, |session| session.signature = signature.to_vec())
     }
 
     /// Verifies the signature from `C_VerifySignatureInit`.
@@ -129,7 +129,7 @@ exported! {
 }
 
 fn take_signature(session: CK_SESSION_HANDLE) -> Result<Vec<u8>> {
-    MODULE.remember(session, |session| core::mem::take(&mut session.signature))
+    MODULE.with_session_data(session, |session| core::mem::take(&mut session.signature))
 }
 
 fn recovery_unsupported() -> Result<()> {

@@ -20,7 +20,7 @@ const MAX_PIN_LEN: usize = 64 + 1 + 1024;
 exported! {
     /// Lists the slots. All of them have a token.
     fn C_GetSlotList(_with_token: CK_BBOOL, slots[count]: Buffer<CK_SLOT_ID>) {
-        slots.list(&MODULE.slots()?)
+        slots.write_list(&MODULE.slots()?)
     }
 
     /// Describes a slot.
@@ -66,7 +66,7 @@ exported! {
 
     /// Lists the mechanisms of a token.
     fn C_GetMechanismList(slot: CK_SLOT_ID, mechanisms[count]: Buffer<CK_MECHANISM_TYPE>) {
-        mechanisms.list(&MODULE.mechanisms(slot)?)
+        mechanisms.write_list(&MODULE.mechanisms(slot)?)
     }
 
     /// Describes a mechanism.

@@ -99,9 +99,9 @@ impl Module {
         if is_renamed && info.attributes.has(KeyAttribute::Token) {
             self.call(resolved.slot, &SetGivenNames { key: info.id, names: names.clone() })?;
         }
-        let changed = Key::from(keycore_wire::NamedKey { info, names, spki: key.spki.clone() });
+        let renamed = Key::from(keycore_wire::NamedKey { info, names, spki: key.spki.clone() });
         self.with(|library| {
-            library.slot(resolved.slot)?.cache.keys.set(Arc::new(changed));
+            library.slot(resolved.slot)?.cache.keys.set(Arc::new(renamed));
             Ok(())
         })
     }
@@ -125,14 +125,14 @@ impl Module {
     ) -> Result<()> {
         let mut current = stored.clone();
         for _ in 0..MAX_ATTEMPTS {
-            let content = changed(&current.content, changes)?;
+            let content = with_changes(&current.content, changes)?;
             let replace = ReplaceObject { object: current.id, expected: current.version, content };
             match self.call(resolved.slot, &replace) {
                 Err(fault) if fault.refusal == Some(RefusalCode::ChangedMeanwhile) => {
-                    let which = ObjectsWanted::One(current.id);
-                    let list = ListObjects { which, after: None, limit: 1 };
-                    let read_again = self.call(resolved.slot, &list)?.objects.into_iter().next();
-                    current = read_again.ok_or_else(|| {
+                    let selector = ObjectsWanted::One(current.id);
+                    let list = ListObjects { which: selector, after: None, limit: 1 };
+                    let reloaded = self.call(resolved.slot, &list)?.objects.into_iter().next();
+                    current = reloaded.ok_or_else(|| {
                         Fault::new(CKR_OBJECT_HANDLE_INVALID, "the object was deleted concurrently")
                     })?;
                 }
@@ -182,7 +182,7 @@ impl Module {
 }
 
 /// Returns a copy of `content` with the changes applied.
-fn changed(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectContent> {
+fn with_changes(content: &ObjectContent, changes: &[&Attribute]) -> Result<ObjectContent> {
     let mut content = content.clone();
     for change in changes {
         match change.kind {

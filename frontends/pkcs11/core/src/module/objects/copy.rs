@@ -70,9 +70,9 @@ impl Module {
         self.with(|library| library.check_may_write(session, true))?;
         let label = template.bytes(CKA_LABEL).unwrap_or(key.label.as_bytes());
         let names = given_names(template.bytes(CKA_ID).unwrap_or(&key.id), label)?;
-        let wanted = readable_name(&names);
-        let persist = |taken| {
-            let label = engine_label(wanted, taken)?;
+        let requested_label = readable_name(&names);
+        let persist = |is_taken| {
+            let label = engine_label(requested_label, is_taken)?;
             self.call(resolved.slot, &KeepKey { key: key.info.id, label })
         };
         let info = match persist(false) {

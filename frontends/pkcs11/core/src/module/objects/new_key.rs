@@ -61,17 +61,17 @@ impl NewKey<'_> {
     }
 
     /// Returns the value of an attribute from the first template that has it.
-    fn given(&self, kind: CK_ATTRIBUTE_TYPE) -> &[u8] {
+    fn value(&self, kind: CK_ATTRIBUTE_TYPE) -> &[u8] {
         self.templates().into_iter().find_map(|template| template.bytes(kind)).unwrap_or_default()
     }
 
-    fn is_on(&self, kind: CK_ATTRIBUTE_TYPE, default: bool) -> Result<bool> {
+    fn flag_or(&self, kind: CK_ATTRIBUTE_TYPE, default: bool) -> Result<bool> {
         Ok(self.template.flag(kind)?.unwrap_or(default))
     }
 
     /// Whether the key outlives its session. In PKCS#11, the default is false.
     fn is_permanent(&self) -> Result<bool> {
-        self.is_on(CKA_TOKEN, false)
+        self.flag_or(CKA_TOKEN, false)
     }
 
     /// Refuses attributes that no key has, or that only the engine sets.
@@ -123,8 +123,8 @@ impl NewKey<'_> {
     /// `CKR_TEMPLATE_INCONSISTENT` if `strict` is set and the template can't be satisfied.
     fn attributes(&self, usage: Attributes, strict: bool) -> Result<Attributes> {
         let is_never_extractable = usage.has_any(NEVER_EXTRACTABLE);
-        let sensitive = self.is_on(CKA_SENSITIVE, true)?;
-        let extractable = self.is_on(CKA_EXTRACTABLE, false)?;
+        let sensitive = self.flag_or(CKA_SENSITIVE, true)?;
+        let extractable = self.flag_or(CKA_EXTRACTABLE, false)?;
         if strict && is_never_extractable && (!sensitive || extractable) {
             let reason = format!("a key for {usage} must be sensitive and not extractable");
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
@@ -136,9 +136,9 @@ impl NewKey<'_> {
             // that can be wrapped.
             .set(Attribute::Sensitive, sensitive || is_never_extractable || !extractable)
             .set(Attribute::Extractable, extractable && !is_never_extractable)
-            .set(Attribute::Modifiable, self.is_on(CKA_MODIFIABLE, true)?)
-            .set(Attribute::Destroyable, self.is_on(CKA_DESTROYABLE, true)?)
-            .set(Attribute::WrapWithTrusted, self.is_on(CKA_WRAP_WITH_TRUSTED, false)?)
+            .set(Attribute::Modifiable, self.flag_or(CKA_MODIFIABLE, true)?)
+            .set(Attribute::Destroyable, self.flag_or(CKA_DESTROYABLE, true)?)
+            .set(Attribute::WrapWithTrusted, self.flag_or(CKA_WRAP_WITH_TRUSTED, false)?)
             .set(Attribute::Pkcs1Decrypt, decrypts && self.names_mechanism(CKM_RSA_PKCS)))
     }
 
@@ -165,18 +165,18 @@ impl NewKey<'_> {
 
     /// Parses a wrap or unwrap template.
     fn nested(&self, kind: CK_ATTRIBUTE_TYPE) -> Result<Option<AttributeTemplate>> {
-        let given = Template::from_bytes(self.given(kind))?;
+        let nested = Template::from_bytes(self.value(kind))?;
         let mut template = AttributeTemplate::default();
-        for attribute in given.attributes() {
+        for attribute in nested.attributes() {
             let row = TEMPLATE_ATTRIBUTES.iter().find(|(kind, _)| *kind == attribute.kind);
-            let (Some((_, name)), Some(on)) = (row, given.flag(attribute.kind)?) else {
+            let (Some((_, name)), Some(on)) = (row, nested.flag(attribute.kind)?) else {
                 let reason = format!("a wrap or unwrap template can't have {:#x}", attribute.kind);
                 return Err(Fault::new(CKR_ATTRIBUTE_VALUE_INVALID, reason));
             };
-            let side = if on { &mut template.on } else { &mut template.off };
-            *side = side.set(*name, true);
+            let constraints = if on { &mut template.on } else { &mut template.off };
+            *constraints = constraints.set(*name, true);
         }
-        Ok((!given.attributes().is_empty()).then_some(template))
+        Ok((!nested.attributes().is_empty()).then_some(template))
     }
 }
 
@@ -200,13 +200,13 @@ impl Module {
         if !token {
             self.tie_session(slot)?;
         }
-        let names = given_names(new.given(CKA_ID), new.given(CKA_LABEL))?;
-        let wanted = readable_name(&names);
+        let names = given_names(new.value(CKA_ID), new.value(CKA_LABEL))?;
+        let requested_label = readable_name(&names);
         let requested = RequestedUsages::from_templates(&new.templates())?;
         let mut usages =
             requested.candidates(new.key_type, new.is_unwrapped_or_derived, strict)?.into_iter();
         let mut usage = usages.next().unwrap_or_default();
-        let mut label = engine_label(wanted, false)?;
+        let mut label = engine_label(requested_label, false)?;
         let info = loop {
             let template = KeyTemplate {
                 label: label.clone(),
@@ -222,14 +222,14 @@ impl Module {
                 Err(fault) => match fault.refusal {
                     Some(RefusalCode::InvalidAttributes) => usage = usages.next().ok_or(fault)?,
                     // The label is taken, or the key itself already exists.
-                    Some(RefusalCode::AlreadyExists) if label.as_str() == wanted => {
-                        label = engine_label(wanted, true)?;
+                    Some(RefusalCode::AlreadyExists) if label.as_str() == requested_label => {
+                        label = engine_label(requested_label, true)?;
                     }
                     _ => return Err(fault),
                 },
             }
         };
-        let missing = requested.on.without(info.attributes);
+        let missing = requested.enabled.without(info.attributes);
         if !missing.is_empty() {
             // Omit the label, so that the log can suppress repeats.
             let text = format!(
@@ -319,13 +319,13 @@ pub(super) fn given_names(id: &[u8], label: &[u8]) -> Result<GivenNames> {
     })
 }
 
-/// Returns the engine label for a key that the application calls `wanted`. If `wanted` is `taken`
-/// or is not a valid label, it is sanitized and gets a random suffix.
-pub(super) fn engine_label(wanted: &str, taken: bool) -> Result<KeyLabel> {
-    if !taken && let Ok(same) = wanted.parse() {
+/// Converts the label that the application has requested to an engine label. If it is taken or is
+/// not valid, it is sanitized and gets a random suffix.
+pub(super) fn engine_label(requested_label: &str, is_taken: bool) -> Result<KeyLabel> {
+    if !is_taken && let Ok(same) = requested_label.parse() {
         return Ok(same);
     }
-    let readable = wanted.chars().map(|c| if c.is_ascii_graphic() { c } else { '-' });
+    let readable = requested_label.chars().map(|c| if c.is_ascii_graphic() { c } else { '-' });
     let readable: String = readable.take(KeyLabel::MAX - 9).collect();
     let readable = if readable.is_empty() { "pkcs11" } else { &readable };
     let suffix = u32::from_ne_bytes(random()?);
@@ -351,22 +351,25 @@ mod tests {
             engine_label("web/www.example.org", false).unwrap().as_str(),
             "web/www.example.org"
         );
-        for (wanted, prefix) in [
+        for (requested_label, prefix) in [
             ("", "pkcs11-"),
             ("two words", "two-words-"),
             ("Schlüssel", "Schl-ssel-"),
             (&"a".repeat(100), "aaaa"),
         ] {
-            let label = engine_label(wanted, false).unwrap();
+            let label = engine_label(requested_label, false).unwrap();
             assert!(label.as_str().starts_with(prefix), "{label}");
-            assert_ne!(label, engine_label(wanted, false).unwrap());
+            assert_ne!(label, engine_label(requested_label, false).unwrap());
         }
-        let taken = engine_label("web", true).unwrap();
-        assert!(taken.as_str().starts_with("web-") && taken.as_str().len() == 12, "{taken}");
+        let suffixed = engine_label("web", true).unwrap();
+        assert!(
+            suffixed.as_str().starts_with("web-") && suffixed.as_str().len() == 12,
+            "{suffixed}"
+        );
     }
 
     #[test]
-    fn names_are_read_and_the_readable_one_is_found() {
+    fn names_are_parsed_and_the_printable_one_is_chosen() {
         for (id, label, expected, readable) in [
             (&[][..], "", "its own id, label \"\"", ""),
             (&[1], "é", "id 01, label \"é\"", "é"),

@@ -45,13 +45,13 @@ impl RemoteEntry for Key {
         filter: &Filter,
         after: Option<KeyId>,
     ) -> Result<(QueryResult<Self>, bool)> {
-        let which = match filter {
+        let selector = match filter {
             Filter::All => KeysWanted::All,
             Filter::ChangedSince(revision) => KeysWanted::ChangedSince(*revision),
             Filter::WithId(id) => KeysWanted::WithId(id.clone()),
             Filter::WithLabel(label) => KeysWanted::WithLabel(label.clone()),
         };
-        let page = module.call(slot, &ListNamedKeys { which, after, limit: MAX_PAGE })?;
+        let page = module.call(slot, &ListNamedKeys { which: selector, after, limit: MAX_PAGE })?;
         let entries = page.keys.into_iter().map(Self::from).collect();
         Ok((QueryResult { entries, revision: page.revision, total: page.total }, page.more))
     }
@@ -72,13 +72,13 @@ impl RemoteEntry for ObjectInfo {
         filter: &Filter,
         after: Option<ObjectId>,
     ) -> Result<(QueryResult<Self>, bool)> {
-        let which = match filter {
+        let selector = match filter {
             Filter::All => ObjectsWanted::All,
             Filter::ChangedSince(revision) => ObjectsWanted::ChangedSince(*revision),
             Filter::WithId(id) => ObjectsWanted::WithId(id.clone()),
             Filter::WithLabel(label) => ObjectsWanted::WithLabel(label.clone()),
         };
-        let page = module.call(slot, &ListObjects { which, after, limit: MAX_PAGE })?;
+        let page = module.call(slot, &ListObjects { which: selector, after, limit: MAX_PAGE })?;
         let result =
             QueryResult { entries: page.objects, revision: page.revision, total: page.total };
         Ok((result, page.more))
@@ -87,11 +87,11 @@ impl RemoteEntry for ObjectInfo {
 
 impl Module {
     /// Refreshes a list, at most every 100 ms unless `force` is set. Returns whether it queried an
-    /// engine. After deletions, the list remains complete only if `wanted` is [`Filter::All`].
+    /// engine. After deletions, the list remains complete only if `filter` is [`Filter::All`].
     pub(super) fn refresh<T: RemoteEntry>(
         &self,
         slot: CK_SLOT_ID,
-        wanted: &Filter,
+        filter: &Filter,
         force: bool,
     ) -> Result<bool> {
         let query = || {
@@ -102,7 +102,7 @@ impl Module {
         let Some(first) = query()? else { return Ok(false) };
         self.fetch::<T>(slot, &first)?;
         // The changes may reveal that some entries were deleted. If so, list all of them again.
-        if *wanted == Filter::All
+        if *filter == Filter::All
             && !self.is_complete::<T>(slot)?
             && let Some(second) = query()?
         {
@@ -134,7 +134,7 @@ impl Module {
         while more {
             let after = result.entries.last().map(ListEntry::id);
             let (next, has_more) = T::page(self, slot, &query.filter, after)?;
-            // Stop at an empty page, which would be requested forever.
+            // Stop at an empty page, which would otherwise be requested forever.
             more = has_more && !next.entries.is_empty();
             result.entries.extend(next.entries);
             result.total = next.total;

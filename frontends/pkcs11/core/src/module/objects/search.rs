@@ -131,18 +131,18 @@ impl Module {
         if !is_logged_in {
             return cached();
         }
-        let wants_all = *filter == Filter::All;
-        if is_complete || wants_all {
+        let is_unfiltered = *filter == Filter::All;
+        if is_complete || is_unfiltered {
             let was_refreshed = match self.refresh::<T>(slot, filter, false) {
                 // Serve from the cache while no engine is reachable.
                 Err(fault) if fault.code == CKR_DEVICE_ERROR && is_complete => return cached(),
                 other => other?,
             };
-            if !wants_all && !was_refreshed && cached()?.is_empty() {
+            if !is_unfiltered && !was_refreshed && cached()?.is_empty() {
                 // Another process may have just created it.
                 self.refresh::<T>(slot, filter, true)?;
             }
-            if wants_all || self.is_complete::<T>(slot)? {
+            if is_unfiltered || self.is_complete::<T>(slot)? {
                 return cached();
             }
         }
@@ -180,11 +180,11 @@ fn remove_lookalikes(keys: &mut Vec<Arc<Key>>, template: &Template) {
         return;
     }
     if id.is_some() || label.is_some() {
-        let is_wanted = |key: &&Arc<Key>| {
+        let is_match = |key: &&Arc<Key>| {
             id.is_none_or(|id| id == key.id)
                 && label.is_none_or(|label| label == key.label.as_bytes())
         };
-        if own.iter().any(is_wanted) {
+        if own.iter().any(is_match) {
             keys.retain(|key| !key.is_shared());
         }
         return;

@@ -47,7 +47,11 @@ impl Module {
             ));
         }
         require_attribute(&target, CKA_EXTRACTABLE, CKR_KEY_UNEXTRACTABLE)?;
-        let request = WrapKey { wrapping: id_of(&wrapping_key)?, key: id_of(&target)?, mechanism };
+        let request = WrapKey {
+            wrapping: engine_key_id(&wrapping_key)?,
+            key: engine_key_id(&target)?,
+            mechanism,
+        };
         let wrapped =
             self.call(wrapping_key.slot, &request).map_err(|fault| match fault.refusal {
                 // The wrapping key is not trusted, or this key does not match its wrap template.
@@ -74,7 +78,7 @@ impl Module {
         let wrapping_key =
             self.resolve_key(session, unwrapping, CKR_UNWRAPPING_KEY_HANDLE_INVALID)?;
         require_attribute(&wrapping_key, CKA_UNWRAP, CKR_KEY_FUNCTION_NOT_PERMITTED)?;
-        let unwrapping = id_of(&wrapping_key)?;
+        let unwrapping = engine_key_id(&wrapping_key)?;
         let class = template.required_number(CKA_CLASS)?;
         let key_type = template.required_number(CKA_KEY_TYPE)?;
         let form = match class {
@@ -122,8 +126,8 @@ impl Module {
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
         let key_type = template.number(CKA_KEY_TYPE)?.unwrap_or(CKK_GENERIC_SECRET);
-        let algorithm = derived(&mechanism, key_of(&base)?, key_type, template)?;
-        let key = id_of(&base)?;
+        let algorithm = derived_algorithm(&mechanism, engine_key(&base)?, key_type, template)?;
+        let key = engine_key_id(&base)?;
         let new =
             NewKey { session, key_type, template, public: None, is_unwrapped_or_derived: true };
         let created =
@@ -148,7 +152,7 @@ impl Module {
 }
 
 /// Returns the algorithm of a derived key.
-fn derived(
+fn derived_algorithm(
     mechanism: &DeriveMechanism<'_>,
     base: &Key,
     key_type: CK_KEY_TYPE,
@@ -161,13 +165,15 @@ fn derived(
         KeyAlgorithm::P521 => Some(66),
         _ => None,
     };
-    let wanted = template.number(CKA_VALUE_LEN)?;
-    let length = match (mechanism, wanted, shared) {
+    let requested_len = template.number(CKA_VALUE_LEN)?;
+    let length = match (mechanism, requested_len, shared) {
         // To shorten the secret, PKCS#11 keeps the last bytes, but the engine the first.
-        (DeriveMechanism::Ecdh { .. }, Some(wanted), Some(shared)) if wanted != shared => {
+        (DeriveMechanism::Ecdh { .. }, Some(requested_len), Some(shared))
+            if requested_len != shared =>
+        {
             let reason = format!(
                 "without a key derivation function, ECDH on this curve yields {shared} bytes, not \
-                 {wanted}: use CKD_SHA256_KDF"
+                 {requested_len}: use CKD_SHA256_KDF"
             );
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
@@ -189,7 +195,7 @@ fn require_attribute(
     Err(Fault::new(code, format!("the key does not have the attribute {kind:#x}")))
 }
 
-fn key_of(resolved: &ResolvedObject) -> Result<&Key> {
+fn engine_key(resolved: &ResolvedObject) -> Result<&Key> {
     match &resolved.object {
         Object::PrivateKey(key) | Object::PublicKey(key) | Object::SecretKey(key) => Ok(key),
         Object::Stored(_) | Object::Session(_) => {
@@ -199,8 +205,8 @@ fn key_of(resolved: &ResolvedObject) -> Result<&Key> {
     }
 }
 
-fn id_of(resolved: &ResolvedObject) -> Result<KeyId> {
-    Ok(key_of(resolved)?.info.id)
+fn engine_key_id(resolved: &ResolvedObject) -> Result<KeyId> {
+    Ok(engine_key(resolved)?.info.id)
 }
 
 #[cfg(test)]
@@ -218,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_derived_key_is_as_long_as_asked_or_as_the_shared_secret() {
+    fn derived_key_length_defaults_to_that_of_the_shared_secret() {
         let raw = DeriveMechanism::Ecdh { peer: &[] };
         let hashed = DeriveMechanism::EcdhX963 { peer: &[], hash: Hash::Sha256, info: &[] };
         let with_len = |bytes| Template::default().with_number(CKA_VALUE_LEN, bytes);
@@ -226,13 +232,16 @@ mod tests {
         let p384 = key(KeyAlgorithm::P384);
         let generic = CKK_GENERIC_SECRET;
         let all = KeyAlgorithm::GenericSecret(48);
-        assert_eq!(derived(&raw, &p384, generic, &none), Ok(all));
-        assert_eq!(derived(&raw, &p384, generic, &with_len(48)), Ok(all));
-        let shorter = derived(&raw, &p384, CKK_AES, &with_len(32));
+        assert_eq!(derived_algorithm(&raw, &p384, generic, &none), Ok(all));
+        assert_eq!(derived_algorithm(&raw, &p384, generic, &with_len(48)), Ok(all));
+        let shorter = derived_algorithm(&raw, &p384, CKK_AES, &with_len(32));
         assert_eq!(shorter.unwrap_err().code, CKR_TEMPLATE_INCONSISTENT);
-        assert_eq!(derived(&hashed, &p384, CKK_AES, &with_len(32)), Ok(KeyAlgorithm::Aes256));
-        assert!(derived(&hashed, &p384, CKK_AES, &none).is_err());
+        assert_eq!(
+            derived_algorithm(&hashed, &p384, CKK_AES, &with_len(32)),
+            Ok(KeyAlgorithm::Aes256)
+        );
+        assert!(derived_algorithm(&hashed, &p384, CKK_AES, &none).is_err());
         let p256 = key(KeyAlgorithm::P256);
-        assert_eq!(derived(&raw, &p256, CKK_AES, &none), Ok(KeyAlgorithm::Aes256));
+        assert_eq!(derived_algorithm(&raw, &p256, CKK_AES, &none), Ok(KeyAlgorithm::Aes256));
     }
 }

@@ -12,7 +12,7 @@ use crate::mechanism::table::invalid_parameter;
 use crate::mechanism::{Mechanism, Parameter};
 use crate::module::Module;
 use crate::operations::cipher::{Cipher, Direction};
-use crate::operations::gcm::NONCE;
+use crate::operations::gcm::NONCE_LEN;
 use crate::operations::{Operation, Purpose};
 
 const USE_CALLER: &str = "set gcm-iv = \"caller\" in the [[slot]] of pkcs11.toml, and pass a new \
@@ -35,15 +35,15 @@ impl Module {
         mechanism: &Mechanism,
         key: CK_OBJECT_HANDLE,
         copying_binding: impl FnOnce() -> Option<&'static str>,
-    ) -> Result<Option<[u8; NONCE]>> {
-        let Parameter::Gcm { iv, additional, tag_bits } = &mechanism.parameter else {
+    ) -> Result<Option<[u8; NONCE_LEN]>> {
+        let Parameter::Gcm { iv, additional: aad, tag_bits } = &mechanism.parameter else {
             return self.begin(session, Purpose::Encrypt, mechanism, Some(key)).map(|()| None);
         };
         let key = self.key(session, key)?;
         let setting = self.gcm_iv(session)?;
         let generated = choose(setting, iv, copying_binding)?;
         let iv = generated.map_or_else(|| iv.clone(), Vec::from);
-        let parameter = Parameter::Gcm { iv, additional: additional.clone(), tag_bits: *tag_bits };
+        let parameter = Parameter::Gcm { iv, additional: aad.clone(), tag_bits: *tag_bits };
         let mechanism = Mechanism { kind: mechanism.kind, parameter };
         let cipher = Cipher::with_given_iv(Direction::Encrypt, &mechanism, &key)?;
         self.with(|library| {
@@ -61,19 +61,19 @@ impl Module {
     }
 
     pub(super) fn gcm_iv(&self, session: CK_SESSION_HANDLE) -> Result<GcmIv> {
-        let slot = self.slot_of(session)?;
+        let slot = self.session_slot(session)?;
         self.with(|library| Ok(library.slot(slot)?.gcm_iv))
     }
 }
 
 /// Checks an IV that the caller wants to encrypt with.
-pub(super) fn check_callers_iv(setting: GcmIv, iv: &[u8]) -> Result<()> {
+pub(super) fn check_caller_iv(setting: GcmIv, iv: &[u8]) -> Result<()> {
     if setting != GcmIv::Caller {
         return Err(invalid_parameter(format!(
             "this token generates AES-GCM IVs. To use your own, {USE_CALLER}"
         )));
     }
-    if iv.len() < NONCE {
+    if iv.len() < NONCE_LEN {
         return Err(invalid_parameter("an AES-GCM encryption IV must have at least 12 bytes"));
     }
     // A program written for CloudHSM would encrypt every message with this IV.
@@ -91,9 +91,9 @@ fn choose(
     setting: GcmIv,
     iv: &[u8],
     copying_binding: impl FnOnce() -> Option<&'static str>,
-) -> Result<Option<[u8; NONCE]>> {
-    if setting == GcmIv::Caller || iv != [0; NONCE] {
-        return check_callers_iv(setting, iv).map(|()| None);
+) -> Result<Option<[u8; NONCE_LEN]>> {
+    if setting == GcmIv::Caller || iv != [0; NONCE_LEN] {
+        return check_caller_iv(setting, iv).map(|()| None);
     }
     if setting == GcmIv::Auto
         && let Some(binding) = copying_binding()
@@ -104,7 +104,7 @@ fn choose(
         )));
     }
     // 96 random bits (SP 800-38D, section 8.2.2), as in the engine. aws-lc reseeds after a fork.
-    let mut iv = [0; NONCE];
+    let mut iv = [0; NONCE_LEN];
     aws_lc_rs::rand::fill(&mut iv)
         .map_err(|_| Fault::new(CKR_GENERAL_ERROR, "the random number generator has failed"))?;
     Ok(Some(iv))
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_setting_decides_who_chooses_the_iv() {
+    fn setting_selects_the_iv_source() {
         let generated = Some(true);
         let given = Some(false);
         let refused = None;

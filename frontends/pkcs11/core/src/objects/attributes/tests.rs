@@ -62,7 +62,7 @@ fn both_halves_of_a_pair_report_their_attributes() {
 }
 
 #[test]
-fn a_tls_key_signs_and_a_shared_key_is_permanent_and_fixed() {
+fn tls_key_can_sign_and_shared_key_is_a_read_only_token_object() {
     let key = key(KeyAlgorithm::P256, Attributes::TLS_SERVER);
     let private = Object::PrivateKey(Arc::clone(&key));
     let public = Object::PublicKey(key);

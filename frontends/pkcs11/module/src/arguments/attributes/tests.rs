@@ -30,7 +30,7 @@ fn attribute(kind: CK_ATTRIBUTE_TYPE, value: &mut [u8]) -> CK_ATTRIBUTE {
 }
 
 #[test]
-fn templates_are_read_as_they_are_or_refused() {
+fn templates_are_copied_exactly_or_refused() {
     let mut refused = 0;
     for seed in 0..ROUNDS {
         let mut caller = Caller::new(seed);
@@ -38,15 +38,15 @@ fn templates_are_read_as_they_are_or_refused() {
         let structures: Vec<_> = (0..caller.below(12))
             .map(|_| {
                 let kind = caller.number();
-                let given = caller.bytes();
-                expected = expected.take().zip(given.value).map(|(mut before, value)| {
+                let raw = caller.bytes();
+                expected = expected.take().zip(raw.value).map(|(mut before, value)| {
                     before.push((kind, value));
                     before
                 });
-                CK_ATTRIBUTE { type_: kind, pValue: given.pointer.cast(), ulValueLen: given.length }
+                CK_ATTRIBUTE { type_: kind, pValue: raw.pointer.cast(), ulValueLen: raw.length }
             })
             .collect();
-        let template = argument(caller.place(&structures), structures.len()).template();
+        let template = argument(caller.allocate(&structures), structures.len()).template();
         let Some(expected) = expected else {
             refused += 1;
             assert_eq!(code(template), CKR_ATTRIBUTE_VALUE_INVALID, "seed {seed}");
@@ -60,7 +60,7 @@ fn templates_are_read_as_they_are_or_refused() {
 }
 
 #[test]
-fn answers_stay_within_their_buffers() {
+fn results_do_not_overrun_their_buffers() {
     for seed in 0..ROUNDS {
         let mut caller = Caller::new(seed);
         let count = caller.below(6);
@@ -78,12 +78,12 @@ fn answers_stay_within_their_buffers() {
                 _ => AttributeAnswer::Value(vec![0xbb; caller.below(33)]),
             })
             .collect();
-        let pointer = caller.place(&structures);
-        let answered = code(argument(pointer, count).write_answers(&answers));
+        let pointer = caller.allocate(&structures);
+        let status = code(argument(pointer, count).write_answers(&answers));
 
         let mut all_written = true;
         for (index, answer) in answers.iter().enumerate() {
-            // SAFETY: the structure that was placed there.
+            // SAFETY: a structure was copied to this address.
             let length = unsafe { pointer.wrapping_add(index).read_unaligned() }.ulValueLen;
             let written = match answer {
                 AttributeAnswer::Value(value) if value.len() <= buffer_lens[index] => value.len(),
@@ -97,7 +97,7 @@ fn answers_stay_within_their_buffers() {
             assert!(buffers[index][..written].iter().all(|byte| *byte == 0xbb), "seed {seed}");
             assert!(buffers[index][written..].iter().all(|byte| *byte == 0xaa), "seed {seed}");
         }
-        assert_eq!(answered == CKR_OK, all_written, "seed {seed}");
+        assert_eq!(status == CKR_OK, all_written, "seed {seed}");
     }
 }
 
@@ -127,7 +127,7 @@ fn an_unknown_attribute_does_not_affect_the_others() {
 }
 
 #[test]
-fn a_null_pointer_asks_for_the_length() {
+fn null_pointer_is_a_length_query() {
     let mut template =
         [CK_ATTRIBUTE { type_: CKA_ID, pValue: null_mut(), ulValueLen: CK_ULONG::MAX }];
     let answers = [AttributeAnswer::Value(vec![0; 20])];

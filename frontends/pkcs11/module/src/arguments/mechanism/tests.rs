@@ -13,30 +13,30 @@ const ROUNDS: u64 = 20_000;
 fn read<T: Copy>(caller: &mut Caller, kind: CK_ULONG, parameter: &[T]) -> Parameter {
     let mechanism = CK_MECHANISM {
         mechanism: kind,
-        pParameter: caller.place(parameter).cast(),
+        pParameter: caller.allocate(parameter).cast(),
         ulParameterLen: size_of_val(parameter) as CK_ULONG,
     };
-    let place = caller.place(&[mechanism]);
+    let pointer = caller.allocate(&[mechanism]);
     // SAFETY: the test owns all of this memory.
-    let read = unsafe { MechanismArgument::from_raw(place, ()) }.read().unwrap();
+    let read = unsafe { MechanismArgument::from_raw(pointer, ()) }.read().unwrap();
     assert_eq!(read.kind, kind);
     read.parameter
 }
 
-/// Returns the expected parameter, which is unreadable if any of `given` is invalid.
+/// Returns the expected parameter, which is unreadable if any of `arguments` is invalid.
 fn expected_parameter<const COUNT: usize>(
-    given: [&RawBytes; COUNT],
+    arguments: [&RawBytes; COUNT],
     build: impl FnOnce([Vec<u8>; COUNT]) -> Parameter,
 ) -> Parameter {
-    if given.iter().any(|given| given.value.is_none()) {
+    if arguments.iter().any(|argument| argument.value.is_none()) {
         return Parameter::Unreadable;
     }
-    build(given.map(|given| given.value.clone().unwrap()))
+    build(arguments.map(|argument| argument.value.clone().unwrap()))
 }
 
 /// Tries each structure with random pointers and lengths.
 #[test]
-fn parameters_are_read_as_they_are_or_refused() {
+fn parameters_are_copied_exactly_or_refused() {
     let mut unreadable = 0;
     for seed in 0..ROUNDS {
         let caller = &mut Caller::new(seed);
@@ -45,7 +45,7 @@ fn parameters_are_read_as_they_are_or_refused() {
         let number = caller.number();
         let (found, expected) = match seed % 8 {
             0 => {
-                let given = CK_GCM_PARAMS {
+                let params = CK_GCM_PARAMS {
                     pIv: first.pointer,
                     ulIvLen: first.length,
                     ulIvBits: number,
@@ -53,13 +53,15 @@ fn parameters_are_read_as_they_are_or_refused() {
                     ulAADLen: second.length,
                     ulTagBits: number,
                 };
-                let expected = expected_parameter([&first, &second], |[iv, additional]| {
-                    Parameter::Gcm { iv, additional, tag_bits: number }
+                let expected = expected_parameter([&first, &second], |[iv, aad]| Parameter::Gcm {
+                    iv,
+                    additional: aad,
+                    tag_bits: number,
                 });
-                (read(caller, CKM_AES_GCM, &[given]), expected)
+                (read(caller, CKM_AES_GCM, &[params]), expected)
             }
             1 => {
-                let given = CK_RSA_PKCS_OAEP_PARAMS {
+                let params = CK_RSA_PKCS_OAEP_PARAMS {
                     hashAlg: number,
                     mgf: CKG_MGF1_SHA256,
                     source: CKZ_DATA_SPECIFIED,
@@ -72,15 +74,16 @@ fn parameters_are_read_as_they_are_or_refused() {
                     label,
                 });
                 if number.is_multiple_of(2) {
-                    (read(caller, CKM_RSA_PKCS_OAEP, &[given]), expected)
+                    (read(caller, CKM_RSA_PKCS_OAEP, &[params]), expected)
                 } else {
-                    let oaep = caller.place(&[given]);
-                    let given = CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: oaep };
-                    (read(caller, CKM_RSA_AES_KEY_WRAP, &[given]), expected)
+                    let oaep = caller.allocate(&[params]);
+                    let params =
+                        CK_RSA_AES_KEY_WRAP_PARAMS { ulAESKeyBits: 256, pOAEPParams: oaep };
+                    (read(caller, CKM_RSA_AES_KEY_WRAP, &[params]), expected)
                 }
             }
             2 => {
-                let given = CK_ECDH1_DERIVE_PARAMS {
+                let params = CK_ECDH1_DERIVE_PARAMS {
                     kdf: number,
                     ulSharedDataLen: first.length,
                     pSharedData: first.pointer,
@@ -90,10 +93,10 @@ fn parameters_are_read_as_they_are_or_refused() {
                 let expected = expected_parameter([&first, &second], |[shared, public]| {
                     Parameter::Ecdh { derivation: number, shared, public }
                 });
-                (read(caller, CKM_ECDH1_DERIVE, &[given]), expected)
+                (read(caller, CKM_ECDH1_DERIVE, &[params]), expected)
             }
             3 => {
-                let given = CK_HKDF_PARAMS {
+                let params = CK_HKDF_PARAMS {
                     bExtract: 1,
                     bExpand: 0,
                     prfHashMechanism: number,
@@ -112,7 +115,7 @@ fn parameters_are_read_as_they_are_or_refused() {
                         salt: Some(salt),
                         info,
                     });
-                (read(caller, CKM_HKDF_DERIVE, &[given]), expected)
+                (read(caller, CKM_HKDF_DERIVE, &[params]), expected)
             }
             4 => {
                 let format = CK_SP800_108_COUNTER_FORMAT { bLittleEndian: 0, ulWidthInBits: 32 };
@@ -123,24 +126,24 @@ fn parameters_are_read_as_they_are_or_refused() {
                 };
                 let size = size_of_val(&format) as CK_ULONG;
                 let parts = [
-                    part(CK_SP800_108_ITERATION_VARIABLE, caller.place(&[format]).cast(), size),
+                    part(CK_SP800_108_ITERATION_VARIABLE, caller.allocate(&[format]).cast(), size),
                     part(CK_SP800_108_BYTE_ARRAY, first.pointer, first.length),
                     part(CK_SP800_108_BYTE_ARRAY, second.pointer, second.length),
                 ];
-                let given = CK_SP800_108_KDF_PARAMS {
+                let params = CK_SP800_108_KDF_PARAMS {
                     prfType: number,
                     ulNumberOfDataParams: 3,
-                    pDataParams: caller.place(&parts),
+                    pDataParams: caller.allocate(&parts),
                     ulAdditionalDerivedKeys: 0,
                     pAdditionalDerivedKeys: null_mut(),
                 };
                 let expected = expected_parameter([&first, &second], |texts| {
                     Parameter::CounterKdf { function: number, fixed_input: texts.concat() }
                 });
-                (read(caller, CKM_SP800_108_COUNTER_KDF, &[given]), expected)
+                (read(caller, CKM_SP800_108_COUNTER_KDF, &[params]), expected)
             }
             5 => {
-                let given = CK_EDDSA_PARAMS {
+                let params = CK_EDDSA_PARAMS {
                     phFlag: 1,
                     ulContextDataLen: first.length,
                     pContextData: first.pointer,
@@ -149,10 +152,10 @@ fn parameters_are_read_as_they_are_or_refused() {
                     hashed: true,
                     context,
                 });
-                (read(caller, CKM_EDDSA, &[given]), expected)
+                (read(caller, CKM_EDDSA, &[params]), expected)
             }
             6 => {
-                let given = CK_SIGN_ADDITIONAL_CONTEXT {
+                let params = CK_SIGN_ADDITIONAL_CONTEXT {
                     hedgeVariant: 0,
                     pContext: first.pointer,
                     ulContextLen: first.length,
@@ -161,12 +164,12 @@ fn parameters_are_read_as_they_are_or_refused() {
                     hashed: false,
                     context,
                 });
-                (read(caller, CKM_ML_DSA, &[given]), expected)
+                (read(caller, CKM_ML_DSA, &[params]), expected)
             }
             _ => {
-                let given = CK_RSA_PKCS_PSS_PARAMS { hashAlg: number, mgf: number, sLen: number };
+                let params = CK_RSA_PKCS_PSS_PARAMS { hashAlg: number, mgf: number, sLen: number };
                 let expected = Parameter::Pss { hash: number, mask: number, salt: number };
-                (read(caller, CKM_SHA256_RSA_PKCS_PSS, &[given]), expected)
+                (read(caller, CKM_SHA256_RSA_PKCS_PSS, &[params]), expected)
             }
         };
         unreadable += u64::from(expected == Parameter::Unreadable);
@@ -177,7 +180,7 @@ fn parameters_are_read_as_they_are_or_refused() {
 
 /// The pointers in a structure of the wrong size could be anything, so it must not be read.
 #[test]
-fn structures_of_another_length_are_unreadable() {
+fn structures_of_the_wrong_size_are_unreadable() {
     let with_structure = [
         (CKM_RSA_PKCS_PSS, size_of::<CK_RSA_PKCS_PSS_PARAMS>()),
         (CKM_RSA_PKCS_OAEP, size_of::<CK_RSA_PKCS_OAEP_PARAMS>()),
@@ -208,7 +211,7 @@ fn unstructured_and_empty_parameters_are_read() {
     assert_eq!(read(caller, CKM_SHA256_HMAC_GENERAL, &[9 as CK_ULONG]), Parameter::Number(9));
     let null = CK_MECHANISM { mechanism: CKM_AES_CBC, pParameter: null_mut(), ulParameterLen: 16 };
     // SAFETY: the test owns this memory.
-    let null = unsafe { MechanismArgument::from_raw(caller.place(&[null]), ()) };
+    let null = unsafe { MechanismArgument::from_raw(caller.allocate(&[null]), ()) };
     assert_eq!(null.read().unwrap().parameter, Parameter::Unreadable);
     // SAFETY: NULL is allowed.
     assert!(unsafe { MechanismArgument::from_raw(null_mut(), ()) }.optional().is_none());
@@ -216,34 +219,34 @@ fn unstructured_and_empty_parameters_are_read() {
 
 /// Options that the engines don't implement are refused, not ignored.
 #[test]
-fn other_forms_of_key_derivation_are_unreadable() {
+fn unsupported_kdf_options_are_unreadable() {
     let caller = &mut Caller::new(3);
-    let mut kdf = |little_endian, bits, further_keys| {
+    let mut kdf = |little_endian, bits, additional_keys| {
         let format =
             CK_SP800_108_COUNTER_FORMAT { bLittleEndian: little_endian, ulWidthInBits: bits };
         let part = CK_PRF_DATA_PARAM {
             type_: CK_SP800_108_ITERATION_VARIABLE,
-            pValue: caller.place(&[format]).cast(),
+            pValue: caller.allocate(&[format]).cast(),
             ulValueLen: size_of_val(&format) as CK_ULONG,
         };
-        let given = CK_SP800_108_KDF_PARAMS {
+        let params = CK_SP800_108_KDF_PARAMS {
             prfType: CKM_SHA256,
             ulNumberOfDataParams: 1,
-            pDataParams: caller.place(&[part]),
-            ulAdditionalDerivedKeys: further_keys,
+            pDataParams: caller.allocate(&[part]),
+            ulAdditionalDerivedKeys: additional_keys,
             pAdditionalDerivedKeys: null_mut(),
         };
-        read(caller, CKM_SP800_108_COUNTER_KDF, &[given])
+        read(caller, CKM_SP800_108_COUNTER_KDF, &[params])
     };
     let function = CKM_SHA256;
     assert_eq!(kdf(0, 32, 0), Parameter::CounterKdf { function, fixed_input: Vec::new() });
-    for (little_endian, bits, further_keys) in [(1, 32, 0), (0, 16, 0), (0, 32, 1)] {
-        assert_eq!(kdf(little_endian, bits, further_keys), Parameter::Unreadable);
+    for (little_endian, bits, additional_keys) in [(1, 32, 0), (0, 16, 0), (0, 32, 1)] {
+        assert_eq!(kdf(little_endian, bits, additional_keys), Parameter::Unreadable);
     }
 }
 
 #[test]
-fn a_constant_is_not_overwritten() {
+fn read_only_iv_buffer_is_refused() {
     static CONSTANT: [u8; 12] = [0; 12];
     let write = |iv: *mut u8| {
         let mut parameter = CK_GCM_PARAMS { pIv: iv, ulIvLen: 12, ..CK_GCM_PARAMS::default() };

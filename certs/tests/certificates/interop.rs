@@ -204,7 +204,7 @@ fn invalid_requested_names_fail_only_when_used() {
         arguments.extend(extension.iter().flat_map(|extension| ["-addext", extension]));
         CertificateRequest::from_pem(&request(&engine, &arguments)).unwrap()
     };
-    for (names, what) in [
+    for (names, description) in [
         ("DNS:a.example,email:x@a.example", "the e-mail address \"x@a.example\""),
         ("DNS:a.example,URI:https://a.example/", "the URI"),
         (
@@ -214,18 +214,18 @@ fn invalid_requested_names_fail_only_when_used() {
         ("DNS:a.example,DNS:a b", "the DNS name \"a b\""),
     ] {
         let read = read("/CN=a.example", Some(names));
-        let error = read.only_names().unwrap_err().to_string();
-        assert!(error.contains(what), "{what} is not in {error}");
+        let error = read.names_strict().unwrap_err().to_string();
+        assert!(error.contains(description), "{description} is not in {error}");
         assert_eq!(read.names(), crate::verifiers::names(&["a.example"]).as_slice());
     }
     let bare = read("/O= Müller /CN=a.example", None);
     assert_eq!(
-        bare.only_names().unwrap(),
+        bare.names_strict().unwrap(),
         names(&["a.example"]).as_slice(),
         "the common name is the fallback"
     );
     assert_eq!(bare.organization().unwrap().unwrap().as_str(), "Müller");
-    let person = read("/CN=Alice", None);
-    assert!(person.only_names().unwrap().is_empty());
-    assert_eq!(person.common_name().unwrap().unwrap().as_str(), "Alice");
+    let without_host = read("/CN=Alice", None);
+    assert!(without_host.names_strict().unwrap().is_empty());
+    assert_eq!(without_host.common_name().unwrap().unwrap().as_str(), "Alice");
 }

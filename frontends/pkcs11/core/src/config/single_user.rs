@@ -13,9 +13,9 @@ use crate::fault::Result;
 use crate::level::Level;
 use crate::system::Destination;
 
-/// The login methods of a single-user library.
+/// The slots of a single-user library, one for each login method.
 #[derive(Debug, PartialEq, Eq)]
-pub struct OneUser {
+pub struct SingleUserLogins {
     /// The slot that logs in with a user name and PIN.
     pub by_pin: CK_SLOT_ID,
     /// The slot that logs in automatically, and its password file, if a user is configured.
@@ -94,21 +94,21 @@ impl Settings {
         let paths = [&self.tls_ca, &self.tls_certificate, &self.tls_key, &self.password_file];
         let mut paths = paths.into_iter().flatten().map(|path| path.to_string_lossy());
         match paths.find(|path| path.contains(char::is_control)) {
-            Some(path) => Err(format!("{path:?}: {}", super::mistake::BACKSLASHES)),
+            Some(path) => Err(format!("{path:?}: {}", super::diagnostic::BACKSLASH_ADVICE)),
             None => Ok(()),
         }
     }
 }
 
 /// Reads the file. Relative paths are resolved against its directory.
-pub(crate) fn read(path: &Path) -> Result<(Config, OneUser)> {
+pub(crate) fn read(path: &Path) -> Result<(Config, SingleUserLogins)> {
     let settings: Settings = load(path)?.ok_or_else(|| unreadable(path, &missing()))?;
     settings.check().map_err(|reason| invalid(format!("{}: {reason}", path.display())))?;
     let resolve = |file: Option<PathBuf>| Some(path.parent()?.join(file?));
     let by_pin = SlotConfig { shared_keys: settings.shared_keys, ..SlotConfig::default() };
     let tls_key = resolve(settings.tls_key);
     let password_file = resolve(settings.password_file);
-    let logins = OneUser {
+    let logins = SingleUserLogins {
         by_pin: 0,
         by_file: password_file.clone().map(|file| (1, file)),
         tls_key: tls_key.clone().unwrap_or_default(),

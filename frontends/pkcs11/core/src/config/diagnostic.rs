@@ -4,7 +4,7 @@ use keycore_files::TomlError;
 use serde::de::DeserializeOwned;
 
 /// Advice for Windows paths: in double quotes, a backslash starts a TOML escape.
-pub(super) const BACKSLASHES: &str =
+pub(super) const BACKSLASH_ADVICE: &str =
     r"put a path with backslashes in single quotes, like 'C:\hsm\ca.pem'";
 
 /// Describes a parse error: its line, the problem, and the fix.
@@ -19,7 +19,7 @@ pub(super) fn describe<T: DeserializeOwned>(text: &str, error: &toml::de::Error)
     }
     let described = TomlError::new::<T>(text, error);
     if text.as_bytes()[..start].ends_with(b"\\") || error.message().contains("unicode value") {
-        return format!("line {}: {BACKSLASHES}", described.line());
+        return format!("line {}: {BACKSLASH_ADVICE}", described.line());
     }
     described.to_string()
 }
