@@ -1,6 +1,6 @@
 //! Certificates and their chains.
 
-use keycore_files::{Foreign, Kind, PemError, pem_of_kind};
+use keycore_files::{FileFormat, Kind, PemError, pem_of_kind};
 use x509_parser::certificate::X509Certificate;
 
 use crate::key::{RemoteKey, SubjectKey};
@@ -31,7 +31,7 @@ impl Certificate {
     pub fn from_pem(pem: &[u8]) -> Result<Self, Error> {
         let mut chain = match pem_of_kind(pem, Kind::Certificate) {
             Ok(blocks) => blocks.iter().map(|der| der.to_vec()).collect(),
-            Err(PemError::Foreign { found: Foreign::Certificate, .. }) => vec![pem.to_vec()],
+            Err(PemError::Foreign { found: FileFormat::Certificate, .. }) => vec![pem.to_vec()],
             Err(error) => return Err(Error::from_pem_error(error, "CERTIFICATE")),
         }
         .into_iter();

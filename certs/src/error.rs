@@ -1,6 +1,6 @@
 //! The errors of this crate.
 
-use keycore_files::{Foreign, PemError};
+use keycore_files::{FileFormat, PemError};
 use keycore_wire::{KeyAlgorithm, KeyLabel};
 use time::OffsetDateTime;
 
@@ -161,7 +161,7 @@ impl Error {
     /// Converts the error for a file that lacks the expected PEM block.
     pub(crate) fn from_pem_error(error: PemError, expected: &'static str) -> Self {
         match error {
-            PemError::NotPem { .. } | PemError::Foreign { found: Foreign::Empty, .. } => {
+            PemError::NotPem { .. } | PemError::Foreign { found: FileFormat::Empty, .. } => {
                 Self::NoPem { expected }
             }
             error => Self::File(error),

@@ -9,7 +9,7 @@ use keycore_client::Error;
 use keycore_client::blocking::Client;
 use keycore_wire::{
     CreateObject, DeleteObject, GivenLabel, IdempotencyKey, ListObjects, MAX_PAGE, ObjectContent,
-    ObjectInfo, ObjectPage, ObjectsWanted, Refusal, RefusalCode, ReplaceObject,
+    ObjectFilter, ObjectInfo, ObjectPage, Refusal, RefusalCode, ReplaceObject,
 };
 
 /// Maximum number of attempts to write an object that is being modified concurrently.
@@ -36,7 +36,7 @@ pub trait ObjectStore {
     /// Calls `on_page` with each page of a listing, so that a long list need not be held in memory.
     fn each_page(
         &self,
-        selector: &ObjectsWanted,
+        selector: &ObjectFilter,
         on_page: &mut dyn FnMut(ObjectPage),
     ) -> Result<(), Error> {
         let mut after = None;
@@ -55,7 +55,7 @@ pub trait ObjectStore {
     /// Returns all objects with this label. The first is the one that [`with_label`] finds.
     fn all_labelled(&self, label: &GivenLabel) -> Result<Vec<ObjectInfo>, Error> {
         let mut objects = Vec::new();
-        let selector = ObjectsWanted::WithLabel(label.clone());
+        let selector = ObjectFilter::WithLabel(label.clone());
         self.each_page(&selector, &mut |page| objects.extend(page.objects))?;
         Ok(objects)
     }
@@ -143,7 +143,7 @@ pub trait ObjectStore {
 
 /// Returns the request that lists the first object with this label.
 pub fn with_label(label: GivenLabel) -> ListObjects {
-    ListObjects { which: ObjectsWanted::WithLabel(label), after: None, limit: 1 }
+    ListObjects { which: ObjectFilter::WithLabel(label), after: None, limit: 1 }
 }
 
 impl ObjectStore for RefCell<Client> {

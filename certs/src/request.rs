@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use keycore_files::{Foreign, Kind, PemError, pem_of_kind};
+use keycore_files::{FileFormat, Kind, PemError, pem_of_kind};
 use rcgen::CertificateParams;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::certification_request::X509CertificationRequest;
@@ -84,7 +84,7 @@ impl CertificateRequest {
                 let expected = "CERTIFICATE REQUEST";
                 Self::from_der(blocks.first().ok_or(Error::NoPem { expected })?)
             }
-            Err(PemError::Foreign { found: Foreign::Request, .. }) => Self::from_der(pem),
+            Err(PemError::Foreign { found: FileFormat::Request, .. }) => Self::from_der(pem),
             Err(error) => Err(Error::from_pem_error(error, "CERTIFICATE REQUEST")),
         }
     }

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use keycore_backup::{CustodianShare, Identity};
 use keycore_client::Error as ClientError;
 use keycore_client::blocking::Client;
-use keycore_files::{Foreign, shell_path};
+use keycore_files::{FileFormat, shell_path};
 use keycore_wire::{
     BackupChunk, BackupContent, BackupCreate, BackupEnd, BackupEndBy, BackupInfo, BackupList,
     BackupRestore, BackupVerify, ClusterState, MAX_BACKUP_CHUNK, MAX_BACKUP_PAGE, RefusalCode,
@@ -120,7 +120,7 @@ const MAX_FILE_LEN: usize = 4 * Identity::MAX_TEXT;
 fn read_key_text(path: &Path) -> Result<Zeroizing<Vec<u8>>, CliError> {
     let text = keycore_files::utf8(&file::read_secret(path, MAX_FILE_LEN)?);
     let is_armored = text.trim_ascii_start().starts_with(b"-----BEGIN AGE ENCRYPTED FILE-----");
-    if is_armored || Foreign::of(&text) == Some(Foreign::Age) {
+    if is_armored || FileFormat::of(&text) == Some(FileFormat::Age) {
         let path = path.to_owned();
         let advice = format!(
             "decrypt it in memory, not on a disk: (umask 077; age -d -o /dev/shm/identity {}), \

@@ -9,10 +9,10 @@ use clap::Args;
 use keycore_client::blocking::Client;
 use keycore_client::{
     AddressError, Endpoint, EngineAddress, Error, Identity, RemoteAccess, SOCKET_DIRECTORY,
-    TlsFiles, TlsName, listed_engines, with_directories,
+    TlsFiles, TlsName, expand_directories, parse_engine_list,
 };
 use keycore_wire::{
-    Effect, FindKey, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector, Logout, Operation, QuorumPropose,
+    Effect, FindKey, KeyId, KeyInfo, KeySelector, Logout, NEVER_EXPIRES, Operation, QuorumPropose,
     RefusalCode, Secret, UserName, encode_request,
 };
 use zeroize::Zeroizing;
@@ -178,7 +178,7 @@ impl UserClient {
 
 fn rotation_advice(old: KeyId, old_key: Option<&KeyInfo>) -> String {
     match old_key {
-        Some(KeyInfo { retired_until: Some(end), .. }) if *end != KEPT_FOR_EVER => format!(
+        Some(KeyInfo { retired_until: Some(end), .. }) if *end != NEVER_EXPIRES => format!(
             "this key replaced id:{old}: use that key for older data and signatures. It is \
              deleted on {}",
             timestamp(*end)
@@ -214,12 +214,12 @@ impl Connection {
         let addresses: Vec<EngineAddress> = if !self.engines.is_empty() {
             self.engines.clone()
         } else if !listed.is_empty() {
-            listed_engines(&listed).map_err(|error| invalid_engine_list(&error))?
+            parse_engine_list(&listed).map_err(|error| invalid_engine_list(&error))?
         } else {
             vec![EngineAddress::Unix(SOCKET_DIRECTORY.into())]
         };
-        let addresses = with_directories(addresses)?;
-        Ok(self.tls_files().endpoints_certified_for(self.tls_name()?.as_ref(), addresses)?)
+        let addresses = expand_directories(addresses)?;
+        Ok(self.tls_files().endpoints_with_server_name(self.tls_name()?.as_ref(), addresses)?)
     }
 
     /// Loads the TLS settings for remote engines.
@@ -233,7 +233,7 @@ impl Connection {
             certificate: self.tls_certificate.clone(),
             key: self.tls_key.clone(),
         }
-        .or_from_variables(|name| std::env::var_os(name))
+        .or_from_env(|name| std::env::var_os(name))
     }
 
     /// Returns the name to verify remote engines against, if one is configured.
@@ -296,7 +296,7 @@ impl Connection {
             Some(session) => (session.user.clone(), session.identity()),
             None if self.peer => {
                 let user = self.require_user(&client)?;
-                (user.clone(), Identity::of_this_process(user))
+                (user.clone(), Identity::with_process_uid(user))
             }
             None => {
                 let user = self.require_user(&client)?;
@@ -498,14 +498,14 @@ mod tests {
 
     #[test]
     fn invalid_engine_list_is_a_usage_error() {
-        let error = listed_engines(OsStr::new("tcp://a:2223:tcp://b:2223")).unwrap_err();
+        let error = parse_engine_list(OsStr::new("tcp://a:2223:tcp://b:2223")).unwrap_err();
         assert_eq!(invalid_engine_list(&error).exit_code(), CliError::USAGE);
     }
 
     #[test]
     fn no_socket_error_names_the_directory() {
         let directory = tempfile::tempdir().unwrap();
-        let none = with_directories(vec![EngineAddress::Unix(directory.path().to_owned())]);
+        let none = expand_directories(vec![EngineAddress::Unix(directory.path().to_owned())]);
         let failure = CliError::from(none.unwrap_err());
         assert_eq!(failure.exit_code(), CliError::NO_ENGINE);
         assert!(failure.to_string().contains(&directory.path().display().to_string()), "{failure}");

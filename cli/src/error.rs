@@ -256,7 +256,7 @@ fn engine_exit_code(error: &ClientError) -> u8 {
             Blame::Content => CliError::REFUSED,
             Blame::Credentials => CliError::PERMISSION,
             Blame::Engine
-                if refusal.code.is_worth_retrying() && refusal.code != RefusalCode::Internal =>
+                if refusal.code.is_retryable() && refusal.code != RefusalCode::Internal =>
             {
                 CliError::TEMPORARY
             }

@@ -9,7 +9,7 @@ use data_encoding::BASE64;
 use hsm_certs::{Certificate, to_pem};
 use keycore_wire::{
     CreateObject, DeleteObject, GivenId, GivenLabel, GivenNameTooLong, KeyInfo, ListObjects,
-    MAX_OBJECT, ObjectClass, ObjectContent, ObjectId, ObjectInfo, ObjectsWanted,
+    MAX_OBJECT, ObjectClass, ObjectContent, ObjectFilter, ObjectId, ObjectInfo,
 };
 use serde_json::{Value, json};
 
@@ -195,8 +195,8 @@ fn id_of_key(engine: &UserClient, spki: &[u8]) -> Result<GivenId, CliError> {
 
 fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliError> {
     let selector = match object {
-        ObjectArgument::Id(id) => ObjectsWanted::One(*id),
-        ObjectArgument::Label(label) => ObjectsWanted::WithLabel(label.clone()),
+        ObjectArgument::Id(id) => ObjectFilter::One(*id),
+        ObjectArgument::Label(label) => ObjectFilter::WithLabel(label.clone()),
     };
     let mut matches = engine.call(&ListObjects { which: selector, after: None, limit: 2 })?.objects;
     match (matches.pop(), matches.is_empty()) {
@@ -213,7 +213,7 @@ fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliE
 }
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
-    let mut objects = list_objects(engine, &ObjectsWanted::All)?;
+    let mut objects = list_objects(engine, &ObjectFilter::All)?;
     objects.sort_by(|a, b| a.content.label.cmp(&b.content.label));
     let rows: Vec<_> = objects
         .iter()

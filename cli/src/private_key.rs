@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use keycore_files::{Foreign, Kind, PemError, pem_blocks, pem_of_kind, shell_path};
+use keycore_files::{FileFormat, Kind, PemError, pem_blocks, pem_of_kind, shell_path};
 use keycore_wire::{MAX_PKCS8, Secret};
 use p256::pkcs8::der::asn1::{AnyRef, ContextSpecific, OctetStringRef};
 use p256::pkcs8::der::{Reader, SliceReader, Tag, TagNumber};
@@ -54,7 +54,7 @@ impl KeyFileError {
 impl From<PemError> for KeyFileError {
     fn from(error: PemError) -> Self {
         match error {
-            PemError::Foreign { found: Foreign::Empty, .. } => {
+            PemError::Foreign { found: FileFormat::Empty, .. } => {
                 Self { problem: "it is empty".to_owned(), advice: None }
             }
             PemError::Foreign { found, .. } => Self {
@@ -76,7 +76,7 @@ fn convert(content: &[u8]) -> Result<Secret, KeyFileError> {
     let mut keys = blocks.iter().filter(|block| block.kind() == Kind::PrivateKey);
     let Some(key) = keys.next() else {
         return match pem_of_kind(content, Kind::PrivateKey) {
-            Err(PemError::Foreign { found: Foreign::PrivateKey, .. }) => from_der(content),
+            Err(PemError::Foreign { found: FileFormat::PrivateKey, .. }) => from_der(content),
             Err(error) => Err(error.into()),
             Ok(_) => Err(KeyFileError::damaged()),
         };

@@ -3,7 +3,7 @@
 use hsm_certs::ObjectStore;
 use keycore_client::Error;
 use keycore_wire::{
-    FindKey, KeyInfo, KeySelector, MAX_PAGE, ObjectInfo, ObjectsWanted, Operation, RefusalCode,
+    FindKey, KeyInfo, KeySelector, MAX_PAGE, ObjectFilter, ObjectInfo, Operation, RefusalCode,
     SpkiSha256, UserInfo, UserList,
 };
 
@@ -25,7 +25,7 @@ pub(crate) fn key_by_spki(engine: &UserClient, spki: &[u8]) -> Result<Option<Key
 /// Fetches all pages of matching objects.
 pub(crate) fn list_objects(
     engine: &UserClient,
-    selector: &ObjectsWanted,
+    selector: &ObjectFilter,
 ) -> Result<Vec<ObjectInfo>, CliError> {
     let mut objects = Vec::new();
     engine.client.each_page(selector, &mut |page| objects.extend(page.objects))?;

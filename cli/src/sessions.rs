@@ -10,8 +10,8 @@ use data_encoding::HEXLOWER;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
 use keycore_wire::{
-    Blame, MAX_SESSION_PAGE, RefusalCode, SessionEnd, SessionHandle, SessionInfo, SessionList,
-    SessionPeer, SessionsOf, UserName,
+    Blame, MAX_SESSION_PAGE, RefusalCode, SessionEnd, SessionFilter, SessionHandle, SessionInfo,
+    SessionList, SessionPeer, UserName,
 };
 use serde_json::{Value, json};
 
@@ -48,9 +48,9 @@ impl SessionCommand {
         connection.as_user(|engine| match self {
             Self::List { all, of } => {
                 let of = match of {
-                    Some(name) => SessionsOf::User(name.clone()),
-                    None if *all => SessionsOf::All,
-                    None => SessionsOf::Own,
+                    Some(name) => SessionFilter::User(name.clone()),
+                    None if *all => SessionFilter::All,
+                    None => SessionFilter::Own,
                 };
                 let (endpoints, skipped) = all_engines(connection, engine)?;
                 Ok(skipped.add_to(list(&endpoints, timeout, &engine.identity, &of)?, "sessions"))
@@ -77,7 +77,7 @@ fn list(
     endpoints: &[Endpoint],
     timeout: Duration,
     identity: &Arc<Identity>,
-    of: &SessionsOf,
+    of: &SessionFilter,
 ) -> Result<Output, CliError> {
     let replies = query_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, of));
     let mut merged = Merged::new();
@@ -131,7 +131,7 @@ fn sessions_at(
     endpoint: &Endpoint,
     timeout: Duration,
     identity: &Arc<Identity>,
-    of: &SessionsOf,
+    of: &SessionFilter,
 ) -> Result<(u16, Vec<SessionInfo>), Error> {
     let mut client = connect_and_log_in(endpoint, timeout, identity)?;
     let mut sessions = Vec::new();

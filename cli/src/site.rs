@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use hsm_certs::{Certificate, DnsName, ObjectStore, Renewal, StoredSite, dns_names, to_pem};
-use keycore_wire::{Attribute, ObjectContent, ObjectInfo, ObjectsWanted, UnixMillis};
+use keycore_wire::{Attribute, ObjectContent, ObjectFilter, ObjectInfo, UnixMillis};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -279,7 +279,7 @@ fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut entries = Vec::new();
     let mut seen = BTreeSet::new();
     let mut duplicates = BTreeSet::new();
-    engine.client.each_page(&ObjectsWanted::All, &mut |page| {
+    engine.client.each_page(&ObjectFilter::All, &mut |page| {
         let labels = page.objects.iter().map(|object| &object.content.label);
         for name in labels.filter_map(StoredSite::name_from_label) {
             if !seen.insert(name.to_owned()) {

@@ -10,8 +10,8 @@ use hsm_certs::to_pem;
 use keycore_audit::AuditKey;
 use keycore_client::{Endpoint, Error};
 use keycore_wire::{
-    AnchorPage, AuditAnchor, AuditAnchorList, AuditAnchors, ClusterId, ENGINES_OF_A_MACHINE,
-    ListAnchors, ListMachines, MAX_ANCHOR_PAGE, MAX_MACHINES, RefusalCode,
+    AnchorPage, AuditAnchor, AuditAnchorList, AuditAnchors, ClusterId, ListAnchors, ListMachines,
+    MAX_ANCHOR_PAGE, MAX_ENGINES_PER_MACHINE, MAX_MACHINES, RefusalCode,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -73,8 +73,8 @@ impl LogScope {
         match self {
             Self::All => 0..=u16::MAX,
             Self::Machine(number) => {
-                let first = number * ENGINES_OF_A_MACHINE;
-                first..=first + (ENGINES_OF_A_MACHINE - 1)
+                let first = number * MAX_ENGINES_PER_MACHINE;
+                first..=first + (MAX_ENGINES_PER_MACHINE - 1)
             }
         }
     }

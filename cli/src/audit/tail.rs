@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use keycore_audit::{KeptRecord, Merged};
+use keycore_audit::{Merged, OwnedRecord};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -79,7 +79,7 @@ fn latest(
     count: usize,
     follow: bool,
     filter: &Filter<'_>,
-) -> Result<(Merged, VecDeque<KeptRecord>), CliError> {
+) -> Result<(Merged, VecDeque<OwnedRecord>), CliError> {
     let mut segments = 1;
     loop {
         let mut records = Merged::latest(dir, filter.replicas(), follow, segments)?;
@@ -98,14 +98,14 @@ fn last_matching(
     records: &mut Merged,
     count: usize,
     filter: &Filter<'_>,
-) -> Result<VecDeque<KeptRecord>, CliError> {
+) -> Result<VecDeque<OwnedRecord>, CliError> {
     let mut latest = VecDeque::new();
     while let Some(record) = records.next()? {
         if count > 0 && filter.matches(&record) {
             if latest.len() == count {
                 latest.pop_front();
             }
-            latest.extend(KeptRecord::of(&record));
+            latest.extend(OwnedRecord::of(&record));
         }
     }
     Ok(latest)

@@ -4,7 +4,7 @@ use clap::Args;
 use data_encoding::HEXLOWER_PERMISSIVE;
 use keycore_client::Error;
 use keycore_wire::{
-    GivenId, GivenLabel, GivenNameTooLong, GivenNames, KeyId, KeysWanted, ListNamedKeys,
+    GivenId, GivenLabel, GivenNameTooLong, GivenNames, KeyFilter, KeyId, ListNamedKeys,
     RefusalCode, SetGivenNames,
 };
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ pub(super) fn set_names(
 
 /// Fetches the PKCS#11 names of a key. Older engines have none.
 pub(crate) fn fetch_names(engine: &UserClient, key: KeyId) -> Result<GivenNames, CliError> {
-    let list = ListNamedKeys { which: KeysWanted::One(key), after: None, limit: 1 };
+    let list = ListNamedKeys { which: KeyFilter::One(key), after: None, limit: 1 };
     match engine.call(&list) {
         Ok(page) => Ok(page.keys.into_iter().next().map(|key| key.names).unwrap_or_default()),
         Err(CliError::Engine(Error::Refused(refusal)))

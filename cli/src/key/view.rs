@@ -4,7 +4,7 @@ use core::array::from_fn;
 
 use data_encoding::HEXLOWER;
 use keycore_wire::{
-    Attribute, AttributeTemplate, Attributes, KEPT_FOR_EVER, KeyClass, KeyInfo, KeyState,
+    Attribute, AttributeTemplate, Attributes, KeyClass, KeyInfo, KeyState, NEVER_EXPIRES,
     UnixMillis,
 };
 use serde_json::{Value, json};
@@ -45,7 +45,7 @@ fn state_name(state: KeyState) -> &'static str {
 }
 
 fn is_kept_version(key: &KeyInfo) -> bool {
-    key.retired_until == Some(KEPT_FOR_EVER)
+    key.retired_until == Some(NEVER_EXPIRES)
 }
 
 fn end_of_grace(key: &KeyInfo) -> Option<UnixMillis> {

@@ -8,8 +8,8 @@ use hsm_kms_records::{
     Uuid,
 };
 use keycore_wire::{
-    AttributeChange, FindKey, KEPT_FOR_EVER, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector,
-    ListKeyVersions, ObjectsWanted, RefusalCode, SetAttribute,
+    AttributeChange, FindKey, KeyAlgorithm, KeyId, KeyInfo, KeyLabel, KeySelector, ListKeyVersions,
+    NEVER_EXPIRES, ObjectFilter, RefusalCode, SetAttribute,
 };
 use serde_json::json;
 
@@ -60,7 +60,7 @@ impl KmsKeyCommand {
 
 fn list(engine: &UserClient) -> Result<Output, CliError> {
     let mut aliases = BTreeMap::<_, Vec<_>>::new();
-    for Stored { record: alias, .. } in records::list::<Alias>(engine, &ObjectsWanted::All)? {
+    for Stored { record: alias, .. } in records::list::<Alias>(engine, &ObjectFilter::All)? {
         aliases.entry(alias.key.to_string()).or_default().push(alias.name.to_string());
     }
     let mut rows = Vec::new();
@@ -155,7 +155,7 @@ fn adopt(
     // deleted.
     if let [.., older, _] = key.versions[..]
         && engine.call(&FindKey { key: KeySelector::Id(older.id) })?.retired_until
-            != Some(KEPT_FOR_EVER)
+            != Some(NEVER_EXPIRES)
     {
         return Err(declined(
             "an older version of this key will be deleted when its grace period ends",

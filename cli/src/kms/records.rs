@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use hsm_kms_records::{Record, Stored};
-use keycore_wire::{ObjectsWanted, RefusalCode, UnixMillis};
+use keycore_wire::{ObjectFilter, RefusalCode, UnixMillis};
 
 use crate::connection::UserClient;
 use crate::error::CliError;
@@ -12,7 +12,7 @@ use crate::query::list_objects;
 /// Lists records, sorted by name.
 pub(super) fn list<R: Record>(
     engine: &UserClient,
-    selector: &ObjectsWanted,
+    selector: &ObjectFilter,
 ) -> Result<Vec<Stored<R>>, CliError> {
     let records =
         Stored::<R>::from_objects(&list_objects(engine, selector)?).collect::<Result<Vec<_>, _>>();

@@ -11,8 +11,8 @@ use keycore_client::Error;
 use keycore_client::blocking::Client;
 use keycore_files::shell_quote;
 use keycore_wire::{
-    Attribute, Attributes, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions,
-    ListKeyVersions, ListShares, ObjectInfo, ObjectsWanted, RefusalCode, SpkiSha256, UnixMillis,
+    Attribute, Attributes, KeyId, KeyInfo, KeySelector, KeyState, KeyVersions, ListKeyVersions,
+    ListShares, NEVER_EXPIRES, ObjectFilter, ObjectInfo, RefusalCode, SpkiSha256, UnixMillis,
     UserInfo,
 };
 
@@ -41,7 +41,7 @@ pub(super) fn collect(
     keys: &[KeyInfo],
     since: UnixMillis,
 ) -> Result<Vec<Finding>, Error> {
-    let retained = keys.iter().filter(|key| key.retired_until == Some(KEPT_FOR_EVER));
+    let retained = keys.iter().filter(|key| key.retired_until == Some(NEVER_EXPIRES));
     let inventory = Inventory {
         hsm: format!("hsm --user={}", user.name),
         since,
@@ -60,8 +60,7 @@ pub(super) fn collect(
     }
 
     let mut objects = Vec::new();
-    RefCell::new(client)
-        .each_page(&ObjectsWanted::All, &mut |page| objects.extend(page.objects))?;
+    RefCell::new(client).each_page(&ObjectFilter::All, &mut |page| objects.extend(page.objects))?;
     let mut labels = HashMap::<_, usize>::new();
     for object in &objects {
         *labels.entry(&object.content.label).or_default() += 1;
@@ -131,7 +130,7 @@ impl Inventory<'_> {
             finding.is_recent = true;
             finding.remove.clear();
             finding.details.push(format!("rotated on {}", timestamp(successor.created_at)));
-            if let Some(end) = key.retired_until.filter(|end| *end != KEPT_FOR_EVER)
+            if let Some(end) = key.retired_until.filter(|end| *end != NEVER_EXPIRES)
                 && key.attributes.has(Attribute::Destroyable)
             {
                 finding.details.push(format!("will be deleted on {}", timestamp(end)));

@@ -103,7 +103,7 @@ fn refusal_reason<T>(reply: Result<T, Error>) -> Result<Option<String>, Error> {
     match reply {
         Ok(_) => Ok(None),
         Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(None),
-        Err(Error::Refused(refusal)) if !refusal.code.is_worth_retrying() => {
+        Err(Error::Refused(refusal)) if !refusal.code.is_retryable() => {
             Ok(Some(refusal.to_string()))
         }
         Err(error) => Err(error),

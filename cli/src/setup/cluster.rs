@@ -75,7 +75,7 @@ impl Cluster<'_> {
         &self,
         work: impl FnOnce(&Session) -> Result<T, CliError> + Send,
     ) -> Result<T, CliError> {
-        let identity = Identity::of_this_process(self.proxy_user.clone());
+        let identity = Identity::with_process_uid(self.proxy_user.clone());
         self.proxy_account.impersonate(|| self.logged_in(&identity, work))
     }
 

@@ -104,7 +104,10 @@ impl Chain {
 
     /// Verifies and decodes the record at the start of `bytes`, which must continue this chain.
     /// Advances the chain, and returns the entry and the record's length.
-    pub(crate) fn follow<'a>(&mut self, bytes: &'a [u8]) -> Result<(Entry<'a>, usize), ChainError> {
+    pub(crate) fn verify_next<'a>(
+        &mut self,
+        bytes: &'a [u8],
+    ) -> Result<(Entry<'a>, usize), ChainError> {
         let (body, stored) = parse(bytes)?;
         let head = self.head.after(body);
         if head != stored {
@@ -118,7 +121,7 @@ impl Chain {
         if decoded.sequence != self.next {
             return Err(ChainError::Sequence(decoded.sequence));
         }
-        // A real log never gets this long, but a forged one may claim to.
+        // A genuine log never overflows the sequence number, but a forged one can.
         let next = self.next.checked_add(1).ok_or(ChainError::Sequence(self.next))?;
         *self = Self { next, head, boot: decoded.boot };
         Ok((decoded.entry, body.len() + OVERHEAD))
@@ -134,7 +137,7 @@ struct Body<'a> {
     entry: Entry<'a>,
 }
 
-/// Why some bytes are not the next record of a chain.
+/// The reason why bytes can't be accepted as the next record of a chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ChainError {
     /// The record is truncated.

@@ -35,9 +35,9 @@ pub struct Entry<'a> {
     pub command: Command,
     /// The wire protocol opcode; 0 if the event is not a protocol operation.
     pub opcode: u8,
-    /// Name of the operation.
+    /// The name of the operation.
     pub operation: &'a str,
-    /// The object of the operation.
+    /// The target of the operation.
     #[serde(borrow)]
     pub subject: Subject<'a>,
     /// The outcome.
@@ -70,10 +70,10 @@ pub struct User<'a> {
     pub name: &'a str,
 }
 
-/// The object of an operation.
+/// The target of an operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Subject<'a> {
-    /// No particular object, or the cluster.
+    /// No particular target, or the cluster as a whole.
     None,
     /// A user, by name.
     User(&'a str),
@@ -110,12 +110,12 @@ pub enum Subject<'a> {
 /// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The operation is about to start, and a record of its outcome follows. If there is none, the
-    /// engine died in between, and the change may or may not have been made.
+    /// The operation is about to start, and a record of its outcome follows. If that record is
+    /// missing, the engine crashed in between, and the change may or may not have been applied.
     Begun,
-    /// It succeeded.
+    /// The operation succeeded.
     Done,
-    /// It was refused.
+    /// The engine refused the operation.
     Refused(RefusalCode),
 }
 
@@ -177,7 +177,7 @@ impl Entry<'_> {
                 },
             },
             outcome: self.outcome,
-            detail: match AuditContext::comes_with(self.opcode) {
+            detail: match AuditContext::applies_to_opcode(self.opcode) {
                 true => truncate(self.detail, MAX_DETAIL_IN_CONTEXT),
                 false => truncate(self.detail, MAX_DETAIL),
             },

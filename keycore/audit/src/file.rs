@@ -33,6 +33,10 @@ pub(crate) use segment::{
 #[deprecated(note = "renamed to `ExpiredSegments`")]
 pub type Outlived = ExpiredSegments;
 
+/// The former name of [`TornTail`].
+#[deprecated(note = "renamed to `TornTail`")]
+pub type Cut = TornTail;
+
 /// Maximum segment length, in bytes. Reached only if no checkpoint is written.
 const MAX_SEGMENT_LEN: u64 = 256 << 20;
 
@@ -80,18 +84,18 @@ pub enum OpenError {
 /// The result of crash recovery when a log is opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Recovery {
-    /// The incomplete last record that a crash left, and that was removed.
-    pub cut: Option<Cut>,
+    /// The incomplete last record that a crash left behind, if recovery removed one.
+    pub cut: Option<TornTail>,
 }
 
-/// An incomplete record that was removed from a segment.
+/// An incomplete record at the end of a segment, which crash recovery has removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Cut {
-    /// The segment that it was removed from.
+pub struct TornTail {
+    /// The segment that was truncated.
     pub segment: PathBuf,
-    /// Its length in bytes.
+    /// The number of bytes removed.
     pub length: u64,
-    /// The file that its bytes were moved to.
+    /// The file in which the removed bytes are preserved.
     pub kept_in: PathBuf,
 }
 
@@ -165,7 +169,7 @@ pub struct FileSink {
     current: Option<OpenSegment>,
     /// Head after the last record that was written.
     head: Head,
-    /// Locked for as long as it is open.
+    /// The lock file. The lock is held until it is closed.
     lock: File,
 }
 
@@ -177,7 +181,7 @@ struct OpenSegment {
     end: u64,
     /// When this process created or opened the segment.
     opened_at: Instant,
-    /// Length up to which the segment is known to be durable, and the head there.
+    /// The length and the chain head of the segment at the last successful sync.
     synced: (u64, Head),
     /// Whether the last fdatasync failed. If so, the kernel may have dropped data that it could not
     /// write.
@@ -248,7 +252,7 @@ impl Sink for FileSink {
         let mut chain = header.chain();
         let mut offset = HEADER_LEN as usize;
         while chain.next <= sequence && offset < bytes.len() {
-            let (_, length) = chain.follow(&bytes[offset..]).map_err(|error| {
+            let (_, length) = chain.verify_next(&bytes[offset..]).map_err(|error| {
                 damaged(format!(
                     "{} at byte {offset}, record {}: {error}",
                     path.display(),
@@ -266,11 +270,11 @@ impl Sink for FileSink {
 
     fn outlived(
         &mut self,
-        keep: &Retention,
+        retention: &Retention,
         now_micros: u64,
         anchored: u64,
     ) -> io::Result<Option<ExpiredSegments>> {
-        retention::find_expired(&self.directory, keep, now_micros, anchored)
+        retention::find_expired(&self.directory, retention, now_micros, anchored)
     }
 
     fn remove_before(&mut self, first: u64) -> io::Result<()> {

@@ -32,10 +32,10 @@ pub use entry::context::{MAX_RECORDED_CONTEXT, RecordedContext, detail_in_contex
 pub use entry::{Command, Entry, MAX_DETAIL, Outcome, Subject, User};
 pub use log::{AuditError, HeadLookup, Log, Sink};
 pub use merged::Merged;
-pub use pairing::{Changes, Unfinished};
+pub use pairing::{Changes, UnfinishedChange};
 pub use peer::{CertificateSha256, Peer, network_of};
 pub use reader::{Reader, Trust};
-pub use record::{KeptRecord, Record};
+pub use record::{OwnedRecord, Record};
 pub use report::{ReplicaReport, Report, VerifyError, Violation};
 pub use retention::{ExpiredSegments, Retention};
 pub use space::{DiskSpace, SpaceWarning};
@@ -52,3 +52,11 @@ pub type Past = HeadLookup;
 /// The former name of [`Violation`].
 #[deprecated(note = "renamed to `Violation`")]
 pub type Wrong = Violation;
+
+/// The former name of [`OwnedRecord`].
+#[deprecated(note = "renamed to `OwnedRecord`")]
+pub type KeptRecord = OwnedRecord;
+
+/// The former name of [`UnfinishedChange`].
+#[deprecated(note = "renamed to `UnfinishedChange`")]
+pub type Unfinished = UnfinishedChange;

@@ -50,7 +50,8 @@ pub trait Sink: Send {
         Ok(HeadLookup::Unknown)
     }
 
-    /// Finds records up to `anchored` that need not be kept. A sink without files has none.
+    /// Returns the expired segments: those that exceed the retention limits and end at or before
+    /// record `anchored`. A sink without files has none.
     ///
     /// # Errors
     ///
@@ -90,11 +91,11 @@ const PRUNE_OPERATION: &str = "AuditPrune";
 /// The result of looking up an earlier head of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HeadLookup {
-    /// The head after that record.
+    /// The record exists, and this was the chain head after it.
     Was(Head),
     /// The log has not reached that record yet.
     Future,
-    /// Unknown: those records were deleted.
+    /// The head can't be determined, because those records were deleted.
     Unknown,
 }
 
@@ -110,7 +111,7 @@ pub enum AuditError {
     /// A checkpoint can't be signed.
     #[error("an audit checkpoint can't be signed")]
     Sign,
-    /// The engine found that the log does not match its anchor.
+    /// The log was closed, because the engine found that it does not match its anchor.
     #[error("the audit log is not the one that was anchored, so nothing is written to it")]
     Closed,
     /// The entry can't be encoded, which is a bug.
@@ -183,8 +184,8 @@ impl Log {
         self.chain.append(entry, &mut self.buffer).map_err(|_| AuditError::Entry)
     }
 
-    /// Writes the buffer to the sink. After that the records survive the death of this process, but
-    /// not yet a power cut.
+    /// Writes the buffer to the sink. The records then survive a crash of this process, but not yet
+    /// a power failure.
     ///
     /// # Errors
     ///
@@ -196,7 +197,7 @@ impl Log {
             self.buffer.clear();
             self.unsynced = true;
         }
-        // Records that were written but could not be made durable keep the log failed.
+        // After a failed sync, the log stays in the failed state until a sync succeeds.
         if self.sync_failed { self.sync_written() } else { Ok(()) }
     }
 
@@ -235,10 +236,16 @@ impl Log {
         self.chain.boot
     }
 
-    /// Number of records since this process's last checkpoint, or of all records if it has written
-    /// none.
-    pub fn unsigned(&self) -> u64 {
+    /// Returns the number of records that no checkpoint covers: those since this process's last
+    /// checkpoint, or all records if it has written none.
+    pub fn unsigned_records(&self) -> u64 {
         (self.chain.next - 1).saturating_sub(self.checkpoint)
+    }
+
+    /// The former name of [`Self::unsigned_records`].
+    #[deprecated(note = "renamed to `unsigned_records`")]
+    pub fn unsigned(&self) -> u64 {
+        self.unsigned_records()
     }
 
     /// Returns the head of the log after an earlier record; see [`Sink::head_at`].

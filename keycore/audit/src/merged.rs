@@ -13,11 +13,11 @@ use crate::verify::replicas_in;
 pub struct Merged {
     dir: PathBuf,
     /// The replicas to read; empty for all.
-    only: Vec<u16>,
+    replicas: Vec<u16>,
     follows: bool,
-    /// At least this many segments of each log are read.
+    /// The minimum number of trailing segments to read from each log.
     segments: usize,
-    /// The time from which no record of any log is skipped.
+    /// The time from which the stream is complete, because no log has skipped records after it.
     complete_since: Option<u64>,
     sources: Vec<Source>,
 }
@@ -31,21 +31,21 @@ struct Source {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Unknown,
-    /// It has been read, and has this time.
+    /// The record has been read, and has this timestamp.
     Ready(u64),
     Ended,
 }
 
 impl Merged {
-    /// Reads the logs under `dir` from the start: those of the replicas in `only`, or all if it is
+    /// Reads the logs under `dir` from the start: those of `replicas`, or all if it is
     /// empty. With `follows`, it waits for incomplete records to be finished, and picks up the logs
     /// of new replicas.
     ///
     /// # Errors
     ///
     /// [`VerifyError::Empty`] if there is no such log, or [`VerifyError::Io`].
-    pub fn new(dir: &Path, only: &[u16], follows: bool) -> Result<Self, VerifyError> {
-        Self::latest(dir, only, follows, usize::MAX)
+    pub fn new(dir: &Path, replicas: &[u16], follows: bool) -> Result<Self, VerifyError> {
+        Self::latest(dir, replicas, follows, usize::MAX)
     }
 
     /// As [`Merged::new`], but reads only the last `segments` segments (about 64 MiB each) of each
@@ -56,13 +56,13 @@ impl Merged {
     /// As [`Merged::new`].
     pub fn latest(
         dir: &Path,
-        only: &[u16],
+        replicas: &[u16],
         follows: bool,
         segments: usize,
     ) -> Result<Self, VerifyError> {
         let mut merged = Self {
             dir: dir.to_owned(),
-            only: only.to_vec(),
+            replicas: replicas.to_vec(),
             follows,
             segments,
             complete_since: None,
@@ -124,8 +124,9 @@ impl Merged {
 
     fn find_new_logs(&mut self) -> Result<(), VerifyError> {
         for replica in replicas_in(&self.dir)? {
-            let wanted = self.only.is_empty() || self.only.contains(&replica);
-            if wanted && !self.sources.iter().any(|source| source.reader.replica() == replica) {
+            let is_selected = self.replicas.is_empty() || self.replicas.contains(&replica);
+            if is_selected && !self.sources.iter().any(|source| source.reader.replica() == replica)
+            {
                 let mut reader = Reader::new(&self.dir, replica, Trust::default());
                 let directory = file::replica_directory(&self.dir, replica);
                 let start = file::find_tail_start(&directory, self.segments)

@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 
 use crate::entry::{Entry, Outcome, Subject};
-use crate::record::{KeptRecord, Record};
+use crate::record::{OwnedRecord, Record};
 
 /// Maximum number of unfinished changes that are listed. All are counted.
 const MAX_LISTED: usize = 1000;
@@ -19,21 +19,21 @@ const MAX_PENDING: usize = 1 << 16;
 /// Statistics of the changes in a log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Changes {
-    /// Changes that were begun.
+    /// The number of changes with a `Begun` record.
     pub begun: u64,
-    /// Changes without a record of their outcome: they may or may not have been made.
+    /// The number of changes without a recorded outcome. They may or may not have been applied.
     pub unfinished: u64,
-    /// Changes that the running engine may be making now.
+    /// The number of changes that the running engine may still be executing.
     pub in_progress: u64,
-    /// The first thousand of the unfinished changes, in order.
-    pub named: Vec<Unfinished>,
+    /// The first 1,000 unfinished changes, in order.
+    pub named: Vec<UnfinishedChange>,
 }
 
 /// A change without an outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfinished(KeptRecord);
+pub struct UnfinishedChange(OwnedRecord);
 
-impl Unfinished {
+impl UnfinishedChange {
     /// Returns its `Begun` record.
     pub fn record(&self) -> Option<Record<'_>> {
         self.0.record()
@@ -45,7 +45,7 @@ impl Unfinished {
 pub(crate) struct Pairing {
     boot: u32,
     /// Pending changes of this boot, by connection, opcode and time.
-    pending: HashMap<(u64, u8, u64), Vec<Unfinished>>,
+    pending: HashMap<(u64, u8, u64), Vec<UnfinishedChange>>,
     pending_count: usize,
     changes: Changes,
 }
@@ -62,18 +62,18 @@ impl Pairing {
         match entry.outcome {
             Outcome::Begun => {
                 self.changes.begun += 1;
-                let Some(kept) =
-                    KeptRecord::of(record).filter(|_| self.pending_count < MAX_PENDING)
+                let Some(owned) =
+                    OwnedRecord::of(record).filter(|_| self.pending_count < MAX_PENDING)
                 else {
                     self.changes.unfinished += 1;
                     return;
                 };
                 self.pending_count += 1;
-                self.pending.entry(key).or_default().push(Unfinished(kept));
+                self.pending.entry(key).or_default().push(UnfinishedChange(owned));
             }
             Outcome::Done | Outcome::Refused(_) => {
                 let Some(begun) = self.pending.get_mut(&key) else { return };
-                let has_same_subject = |begun: &Unfinished| {
+                let has_same_subject = |begun: &UnfinishedChange| {
                     begun.record().is_some_and(|record| same_subject(&record.entry, entry))
                 };
                 // If several began at the same time on one connection, pick the one with the same

@@ -21,8 +21,8 @@ use window::Window;
 pub struct Trust<'a> {
     /// The cluster's audit key, which must have signed every checkpoint.
     pub key: Option<AuditKey>,
-    /// The anchors of the replicas. The log of each must have the head that its anchor names. If a
-    /// replica has an anchor and no log, its log counts as deleted.
+    /// The anchors of the replicas. Each log must contain the head that its anchor records. If a
+    /// replica has an anchor but no log, its log is considered deleted.
     pub anchors: &'a [AuditAnchor],
 }
 
@@ -268,7 +268,8 @@ impl<'a> Reader<'a> {
         let rest = segment.window.rest();
         record.clear();
         record.extend_from_slice(&rest[..rest.len().min(Window::MARGIN)]);
-        let (entry, length) = chain.follow(record).map_err(|error| broken(offset, error.into()))?;
+        let (entry, length) =
+            chain.verify_next(record).map_err(|error| broken(offset, error.into()))?;
         let is_first = before.next == segment.header.first;
         let verified = if is_first && chain.boot != segment.header.boot {
             Err((12, Violation::Header))

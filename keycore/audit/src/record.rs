@@ -20,7 +20,7 @@ pub struct Record<'a> {
 
 /// An owned copy of a record, which stays valid when its reader advances.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptRecord {
+pub struct OwnedRecord {
     replica: u16,
     sequence: u64,
     boot: u32,
@@ -29,7 +29,7 @@ pub struct KeptRecord {
     entry: Vec<u8>,
 }
 
-impl KeptRecord {
+impl OwnedRecord {
     /// Copies a record. This succeeds for every record that a reader has returned.
     pub fn of(record: &Record<'_>) -> Option<Self> {
         let Record { replica, sequence, boot, head, entry } = record;

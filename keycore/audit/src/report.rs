@@ -10,12 +10,12 @@ use crate::pairing::Changes;
 /// A report about all logs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// One for each replica, by number.
+    /// One report per replica, ordered by replica number.
     pub replicas: Vec<ReplicaReport>,
 }
 
 impl Report {
-    /// Records of all replicas.
+    /// Returns the total number of records of all replicas.
     pub fn records(&self) -> u64 {
         self.replicas.iter().map(|replica| replica.records).sum()
     }
@@ -26,9 +26,9 @@ impl Report {
 pub struct ReplicaReport {
     /// The replica.
     pub replica: u16,
-    /// Segment files.
+    /// The number of segment files.
     pub segments: usize,
-    /// Number of the first record. It is above 1 if older segments were deleted.
+    /// The sequence number of the first record. It is above 1 if older segments were deleted.
     pub first: u64,
     /// Number of records. They are numbered from `first` on without a gap.
     pub records: u64,
@@ -36,13 +36,14 @@ pub struct ReplicaReport {
     pub boot: u32,
     /// Number of checkpoints. Their signatures were verified if a key was given.
     pub checkpoints: u64,
-    /// The last record covered by a checkpoint. Later records are protected only by the chain.
+    /// The sequence number of the last record that a checkpoint covers. Later records are protected
+    /// only by the hash chain.
     pub signed_to: u64,
     /// Head of the chain. Keep a copy elsewhere to prove later that the log was not truncated.
     pub head: Head,
     /// Times of the first and of the last record, in microseconds since 1970-01-01T00:00:00Z.
     pub span_micros: Option<(u64, u64)>,
-    /// Bytes of a record that the running engine is writing now.
+    /// The length of an incomplete record that the running engine is still writing, in bytes.
     pub in_progress: usize,
     /// Statistics of the changes, including those without a recorded outcome.
     pub changes: Changes,
@@ -69,7 +70,7 @@ pub enum VerifyError {
         path: PathBuf,
         /// Position of the error, in bytes from the beginning of the segment.
         offset: u64,
-        /// The number of the record that should be there.
+        /// The expected sequence number at that position.
         sequence: u64,
         /// The kind of violation.
         wrong: Violation,
@@ -83,7 +84,7 @@ pub enum Violation {
     Header,
     /// Records are missing before this segment: it does not start with the next sequence number.
     MissingBefore {
-        /// The number that it begins with.
+        /// The segment's first sequence number.
         found: u64,
     },
     /// The segment does not continue the one before it.

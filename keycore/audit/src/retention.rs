@@ -18,7 +18,7 @@ pub struct Retention {
 /// Segments that may be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpiredSegments {
-    /// The first record that is kept, which is a checkpoint.
+    /// The sequence number of the first retained record, which is a checkpoint.
     pub first_kept: u64,
     /// The head before that record.
     pub head: Head,

@@ -7,7 +7,7 @@ use crate::retention::Retention;
 /// Percentage of the size limit, or of the disk, at which the warnings start.
 const WARN_AT_PERCENT: u64 = 80;
 
-/// A disk with this many free bytes is never reported, however large it is.
+/// No warning is raised while this many bytes are free, regardless of the disk's size.
 const AMPLE_SPACE: u64 = 4 << 30;
 
 /// Size and free space of a file system, in bytes.
@@ -136,7 +136,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_low_disk_is_reported_until_there_is_a_margin() {
+    fn the_low_disk_warning_has_hysteresis() {
         let mut monitor = SpaceMonitor::default();
         for (total, available, is_low) in [
             (10 * GIB, 21 * GIB / 10, false),

@@ -25,9 +25,9 @@ pub fn verify(dir: &Path, trust: Trust<'_>) -> Result<Report, VerifyError> {
     walk(dir, None, trust, &ALL_REPLICAS, &mut |_| {})
 }
 
-/// As [`verify`], where `dir` belongs to one machine of a cluster, whose replicas have the numbers
-/// `own`. Only their logs are checked against the key and the anchors. Other logs predate the
-/// machine's joining the cluster, so only their chain is verified.
+/// Like [`verify`], for the directory of one machine of a cluster. `local_replicas` are the numbers
+/// of that machine's replicas. Only their logs are checked against the key and the anchors. Other
+/// logs were written before the machine joined the cluster, so only their chain is verified.
 ///
 /// # Errors
 ///
@@ -35,9 +35,9 @@ pub fn verify(dir: &Path, trust: Trust<'_>) -> Result<Report, VerifyError> {
 pub fn verify_own(
     dir: &Path,
     trust: Trust<'_>,
-    own: &RangeInclusive<u16>,
+    local_replicas: &RangeInclusive<u16>,
 ) -> Result<Report, VerifyError> {
-    walk(dir, None, trust, own, &mut |_| {})
+    walk(dir, None, trust, local_replicas, &mut |_| {})
 }
 
 /// Calls `on_record` with every record from the sequence number `from` on, of one replica or of
@@ -65,15 +65,15 @@ const ALL_REPLICAS: RangeInclusive<u16> = 0..=u16::MAX;
 
 fn walk(
     dir: &Path,
-    only: Option<u16>,
+    replica_filter: Option<u16>,
     trust: Trust<'_>,
-    own: &RangeInclusive<u16>,
+    local_replicas: &RangeInclusive<u16>,
     on_record: &mut dyn FnMut(&Record<'_>),
 ) -> Result<Report, VerifyError> {
     let mut replicas = Vec::new();
     for replica in replicas_in(dir)? {
-        if only.is_none_or(|only| only == replica) {
-            let trust = if own.contains(&replica) { trust } else { Trust::default() };
+        if replica_filter.is_none_or(|selected| selected == replica) {
+            let trust = if local_replicas.contains(&replica) { trust } else { Trust::default() };
             let mut reader = Reader::new(dir, replica, trust);
             let mut pairing = Pairing::default();
             while let Some(record) = reader.next()? {
@@ -89,10 +89,10 @@ fn walk(
     }
     let missing = |anchor: &&AuditAnchor| {
         anchor.sequence > 0
-            && own.contains(&anchor.replica)
+            && local_replicas.contains(&anchor.replica)
             && !replicas.iter().any(|report| report.replica == anchor.replica)
     };
-    if let Some(anchor) = trust.anchors.iter().find(missing).filter(|_| only.is_none()) {
+    if let Some(anchor) = trust.anchors.iter().find(missing).filter(|_| replica_filter.is_none()) {
         let wrong = Violation::RolledBack { anchor: anchor.sequence };
         let path = file::replica_directory(dir, anchor.replica);
         return Err(VerifyError::Broken { path, offset: 0, sequence: 1, wrong });

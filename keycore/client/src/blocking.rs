@@ -191,7 +191,7 @@ impl Client {
                         return Err(Error::Refused(refusal));
                     };
                     may_log_in = false;
-                    connection.session_ended(identity, &refusal);
+                    connection.on_session_ended(identity, &refusal);
                     if let Err(cause) = connection.login(identity, deadline) {
                         self.connection = None;
                         retry.record_error(self.endpoint(), &cause);

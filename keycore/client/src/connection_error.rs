@@ -19,8 +19,8 @@ pub(crate) enum ConnectionError {
     Closed,
     #[error("{prefix}{error}", prefix = message_prefix(.0), error = .0)]
     Protocol(#[from] ProtocolError),
-    #[error("no answer to {what} within {} ms", .after.as_millis())]
-    Timeout { what: &'static str, after: Duration },
+    #[error("no answer to {waiting_for} within {} ms", .after.as_millis())]
+    Timeout { waiting_for: &'static str, after: Duration },
     /// `hsm-proxy` matches on the prefix of this message in `EngineStatus::last_error`.
     #[error("login refused: {0}")]
     Login(Refusal),

@@ -12,7 +12,8 @@ use std::sync::Arc;
 pub struct OpenDescriptors([AtomicU64; Self::WORDS]);
 
 impl OpenDescriptors {
-    /// Descriptors above 65,535 are not tracked, so they stay open in a child.
+    /// The size of the bitmap. Descriptors above 65,535 are not tracked, so they stay open in a
+    /// child.
     const WORDS: usize = 1024;
 
     /// Creates an empty set.

@@ -29,16 +29,26 @@ fn source_suffix(source: Option<&io::Error>) -> String {
 /// # Errors
 ///
 /// [`AddressError`] if an entry is invalid.
-pub fn listed_engines(listed: &OsStr) -> Result<Vec<EngineAddress>, AddressError> {
-    match listed.to_str().filter(|text| text.contains("tcp://")) {
+pub fn parse_engine_list(list: &OsStr) -> Result<Vec<EngineAddress>, AddressError> {
+    match list.to_str().filter(|text| text.contains("tcp://")) {
         Some(text) => {
             text.split(',').filter(|address| !address.is_empty()).map(str::parse).collect()
         }
-        None => Ok(std::env::split_paths(listed)
+        None => Ok(std::env::split_paths(list)
             .filter(|path| !path.as_os_str().is_empty())
             .map(EngineAddress::Unix)
             .collect()),
     }
+}
+
+/// The former name of [`parse_engine_list`].
+///
+/// # Errors
+///
+/// See [`parse_engine_list`].
+#[deprecated(note = "renamed to `parse_engine_list`")]
+pub fn listed_engines(list: &OsStr) -> Result<Vec<EngineAddress>, AddressError> {
+    parse_engine_list(list)
 }
 
 /// Replaces each directory with the sockets in it.
@@ -46,7 +56,7 @@ pub fn listed_engines(listed: &OsStr) -> Result<Vec<EngineAddress>, AddressError
 /// # Errors
 ///
 /// [`NoSocket`] if a directory has none. The result is therefore only empty if `addresses` is.
-pub fn with_directories(addresses: Vec<EngineAddress>) -> Result<Vec<EngineAddress>, NoSocket> {
+pub fn expand_directories(addresses: Vec<EngineAddress>) -> Result<Vec<EngineAddress>, NoSocket> {
     let mut engines = Vec::new();
     for address in addresses {
         match address {
@@ -64,6 +74,16 @@ pub fn with_directories(addresses: Vec<EngineAddress>) -> Result<Vec<EngineAddre
     Ok(engines)
 }
 
+/// The former name of [`expand_directories`].
+///
+/// # Errors
+///
+/// See [`expand_directories`].
+#[deprecated(note = "renamed to `expand_directories`")]
+pub fn with_directories(addresses: Vec<EngineAddress>) -> Result<Vec<EngineAddress>, NoSocket> {
+    expand_directories(addresses)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,18 +96,18 @@ mod tests {
         }
         let [first, second] = ["engine-0.sock", "engine-1.sock"]
             .map(|name| EngineAddress::Unix(directory.path().join(name)));
-        let given = vec![EngineAddress::Unix(directory.path().to_owned()), first.clone()];
-        assert_eq!(with_directories(given).unwrap(), [first.clone(), second, first]);
+        let addresses = vec![EngineAddress::Unix(directory.path().to_owned()), first.clone()];
+        assert_eq!(expand_directories(addresses).unwrap(), [first.clone(), second, first]);
     }
 
     #[test]
     fn engine_lists_are_separated_by_colons_or_commas() {
-        let shown = |text: &str| {
-            let listed = listed_engines(OsStr::new(text)).unwrap();
-            listed.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+        let parse = |text: &str| {
+            let list = parse_engine_list(OsStr::new(text)).unwrap();
+            list.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(shown("/a.sock:/b.sock:"), "/a.sock /b.sock");
-        assert_eq!(shown("tcp://a:2223,tcp://b:2224,/c.sock"), "tcp://a:2223 tcp://b:2224 /c.sock");
-        listed_engines(OsStr::new("tcp://a:2223:tcp://b:2223")).unwrap_err();
+        assert_eq!(parse("/a.sock:/b.sock:"), "/a.sock /b.sock");
+        assert_eq!(parse("tcp://a:2223,tcp://b:2224,/c.sock"), "tcp://a:2223 tcp://b:2224 /c.sock");
+        parse_engine_list(OsStr::new("tcp://a:2223:tcp://b:2223")).unwrap_err();
     }
 }

@@ -141,7 +141,7 @@ impl FakeEngine {
         self.freeze(false);
         self.server = Some(spawn_local(async move {
             loop {
-                wait_until_thawed(&frozen).await;
+                wait_until_resumed(&frozen).await;
                 let Ok((stream, _)) = listener.accept().await else { return };
                 let behaviour = Rc::clone(&behaviour);
                 let cluster = Rc::clone(&cluster);
@@ -162,7 +162,7 @@ impl Drop for FakeEngine {
     }
 }
 
-async fn wait_until_thawed(frozen: &watch::Receiver<bool>) {
+async fn wait_until_resumed(frozen: &watch::Receiver<bool>) {
     let _ = frozen.clone().wait_for(|frozen| !frozen).await;
 }
 
@@ -174,11 +174,11 @@ async fn serve(
 ) {
     let (mut read, mut write) = stream.into_split();
     let (replies, mut to_write) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
-    let thaw = frozen.clone();
+    let writer_frozen = frozen.clone();
     let writer = spawn_local(async move {
         while let Some((due, bytes)) = to_write.recv().await {
             tokio::time::sleep_until(due).await;
-            wait_until_thawed(&thaw).await;
+            wait_until_resumed(&writer_frozen).await;
             if write.write_all(&bytes).await.is_err() {
                 return;
             }
@@ -187,7 +187,7 @@ async fn serve(
     let mut bytes = Vec::with_capacity(64 * 1024);
     let mut user = User::default();
     loop {
-        wait_until_thawed(frozen).await;
+        wait_until_resumed(frozen).await;
         while let Some(frame) = next_request(&mut bytes) {
             for (delay, bytes) in handle_request(behaviour, cluster, &mut user, &frame) {
                 let _ = replies.send((Instant::now() + delay, bytes));

@@ -23,8 +23,8 @@ pub use password_file::{IdentityError, password_credential, read_password, read_
 /// not lock the account.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The backoff after an engine has throttled the login. The engine forgets one failed login per
-/// second.
+/// The backoff after an engine has throttled the login. The engine's count of failed logins decays
+/// by one per second.
 const THROTTLED_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The maximum backoff after a wrong password.
@@ -113,7 +113,7 @@ pub(crate) struct LoginPermit(Arc<Identity>);
 /// The state that a connection keeps about its login.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TokenLease {
-    /// The serial number of the token, for [`Identity::token_refused`].
+    /// The serial number of the token, for [`Identity::on_token_refused`].
     pub(crate) serial: u64,
     /// When to renew the login.
     pub(crate) refresh_at: Option<Instant>,
@@ -162,8 +162,14 @@ impl Identity {
 
     /// Creates an identity that logs in by the uid of this process. This works over Unix sockets,
     /// for a user that was created with `hsm user create --peer-uid`.
-    pub fn of_this_process(user: UserName) -> Arc<Self> {
+    pub fn with_process_uid(user: UserName) -> Arc<Self> {
         Self::new(Some(user), None, State { by_peer: true, ..State::new() })
+    }
+
+    /// The former name of [`Self::with_process_uid`].
+    #[deprecated(note = "renamed to `with_process_uid`")]
+    pub fn of_this_process(user: UserName) -> Arc<Self> {
+        Self::with_process_uid(user)
     }
 
     /// Creates an identity from the token of an earlier login. It can't log in again once the token
@@ -201,8 +207,14 @@ impl Identity {
 
     /// Records that this process created the session, either with this identity or with the one
     /// whose token it adopted.
-    pub fn began_session(&self) {
+    pub fn mark_own_session(&self) {
         self.state().is_own = true;
+    }
+
+    /// The former name of [`Self::mark_own_session`].
+    #[deprecated(note = "renamed to `mark_own_session`")]
+    pub fn began_session(&self) {
+        self.mark_own_session();
     }
 
     /// Returns a number that changes with the session token, or `None` if there is no token.
@@ -283,7 +295,7 @@ impl Identity {
     }
 
     /// Records a successful login.
-    pub(crate) fn granted(&self, grant: SessionGrant, now: Instant) -> TokenLease {
+    pub(crate) fn on_login(&self, grant: SessionGrant, now: Instant) -> TokenLease {
         let mut state = self.state();
         state.refused = None;
         state.is_token_wanted = false;
@@ -308,7 +320,7 @@ impl Identity {
     }
 
     /// Discards the token with this serial number, after an engine has rejected it.
-    pub(crate) fn token_refused(&self, serial: u64, refusal: &Refusal, now: Instant) {
+    pub(crate) fn on_token_refused(&self, serial: u64, refusal: &Refusal, now: Instant) {
         let mut state = self.state();
         if state.token.as_ref().is_some_and(|token| token.serial == serial) {
             state.token = None;
@@ -323,7 +335,7 @@ impl Identity {
     }
 
     /// Starts or extends the backoff after an engine has rejected the password.
-    pub(crate) fn password_refused(&self, refusal: &Refusal, now: Instant) {
+    pub(crate) fn on_password_refused(&self, refusal: &Refusal, now: Instant) {
         let mut state = self.state();
         let previous = state.refused.as_ref().map(|previous| previous.backoff);
         let (wait, backoff) = match (refusal.code, previous) {

@@ -45,7 +45,9 @@ mod stream;
 mod system;
 mod tls;
 
-pub use discovery::{NoSocket, SOCKET_DIRECTORY, listed_engines, with_directories};
+pub use discovery::{NoSocket, SOCKET_DIRECTORY, expand_directories, parse_engine_list};
+#[expect(deprecated, reason = "released names")]
+pub use discovery::{listed_engines, with_directories};
 pub use endpoint::{
     AddressError, Endpoint, EngineAddress, TcpEndpoint, TlsName, TlsNameError, sockets_in,
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keycore_wire::{
-    Contact, ENGINES_OF_A_MACHINE, MAX_MACHINES, MachineList, MachineStatus, ZoneName,
+    Contact, MAX_ENGINES_PER_MACHINE, MAX_MACHINES, MachineList, MachineStatus, ZoneName,
 };
 
 use crate::endpoint::{Endpoint, EngineAddress};
@@ -42,13 +42,13 @@ impl Members {
     }
 
     /// Updates the machines from the list that the engine at `from` returned.
-    pub fn learn(&mut self, from: &Endpoint, list: &MachineList) {
+    pub fn update(&mut self, from: &Endpoint, list: &MachineList) {
         let is_usable = match list.contact {
             Contact::Alone => {
                 *self = Self::default();
                 return;
             }
-            // An engine that has just started has not heard of any machine yet.
+            // An engine that has just started does not know any machine yet.
             Contact::InTouch => !list.machines.is_empty(),
             // The list may be stale, but is better than none.
             Contact::CutOff { .. } | Contact::Parted { .. } => self.machines.is_empty(),
@@ -66,6 +66,12 @@ impl Members {
         } else if !was_listed && self.aliases.len() < MAX_MACHINES {
             self.aliases.push((address, list.own));
         }
+    }
+
+    /// The former name of [`Self::update`].
+    #[deprecated(note = "renamed to `update`")]
+    pub fn learn(&mut self, from: &Endpoint, list: &MachineList) {
+        self.update(from, list);
     }
 
     /// Returns the `configured` engines and those of the other machines, nearest first. `zone` is
@@ -149,7 +155,7 @@ impl Member {
             .iter()
             .filter_map(|text| text.parse().ok())
             .filter(|address| matches!(address, EngineAddress::Tcp { .. }))
-            .take(ENGINES_OF_A_MACHINE.into())
+            .take(MAX_ENGINES_PER_MACHINE.into())
             .collect();
         Self { number, zone, addresses }
     }
@@ -174,9 +180,9 @@ impl From<&MachineStatus> for Member {
 /// The distance of an engine from a client. Nearer engines are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Distance {
-    /// No engine is known to be nearer.
+    /// The nearest known engines.
     Near,
-    /// On another machine of the same zone, while the client's own machine has engines.
+    /// On another machine in the same zone. Only used if the client's machine has engines too.
     OtherMachine,
     /// In another zone.
     OtherZone,

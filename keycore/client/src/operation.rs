@@ -45,7 +45,7 @@ impl OperationInfo {
                 | RefusalCode::ClockOff
                 | RefusalCode::ReadOnly
         );
-        code.is_worth_retrying() && (self.repeatable || was_not_executed)
+        code.is_retryable() && (self.repeatable || was_not_executed)
     }
 }
 

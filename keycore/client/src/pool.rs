@@ -156,13 +156,13 @@ impl Pool {
                 Err(ReplyError::Refused(refusal)) => return Err(Error::Refused(refusal)),
                 Err(ReplyError::Undecodable { operation }) => {
                     let mut dispatch = self.inner.dispatch.borrow_mut();
-                    dispatch.undecodable(encoded.engine, operation);
+                    dispatch.on_undecodable_reply(encoded.engine, operation);
                     undecodable_replies += 1;
                     if !info.repeatable {
                         return Err(Error::OutcomeUnknown { operation });
                     }
                     if undecodable_replies > dispatch.engines().len() {
-                        return Err(dispatch.no_engine());
+                        return Err(dispatch.no_engine_error());
                     }
                 }
             }

@@ -26,7 +26,8 @@ const MAX_UNWRITTEN: usize = 1024 * 1024;
 /// The number of the engine's in-flight slots that are reserved for pings and logins.
 const RESERVED_SLOTS: usize = 2;
 
-/// One connection. `T` identifies the owner of a request and comes back with the reply.
+/// The protocol state of one connection. `T` is a tag that identifies a request, and is returned
+/// with its reply.
 pub(crate) struct Session<T> {
     incoming: ReadBuffer,
     outgoing: WriteBuffer,
@@ -159,8 +160,8 @@ impl<T> Session<T> {
     }
 
     /// Marks `bytes` bytes of [`Session::unwritten`] as written.
-    pub(crate) fn wrote(&mut self, bytes: usize) {
-        self.outgoing.wrote(bytes);
+    pub(crate) fn advance_write(&mut self, bytes: usize) {
+        self.outgoing.advance_write(bytes);
     }
 
     /// Returns the buffer to read into. It is never empty if all events are consumed before each
@@ -171,8 +172,8 @@ impl<T> Session<T> {
     }
 
     /// Marks `bytes` bytes of [`Session::read_buffer`] as filled.
-    pub(crate) fn received(&mut self, bytes: usize) {
-        self.incoming.received(bytes);
+    pub(crate) fn advance_read(&mut self, bytes: usize) {
+        self.incoming.advance_read(bytes);
     }
 
     /// Returns the next event, if it has been received completely.
@@ -191,7 +192,7 @@ impl<T> Session<T> {
             Expected::Request(tag) => {
                 Ok(Some(Event::Reply { tag, body: self.incoming.bytes(body) }))
             }
-            Expected::Hello => self.hello_received(body).map(Some),
+            Expected::Hello => self.on_hello(body).map(Some),
             Expected::Login(name) => {
                 let reply = decode_reply::<Login>(self.incoming.bytes(body.clone()));
                 self.incoming.wipe(body);
@@ -204,10 +205,7 @@ impl<T> Session<T> {
         }
     }
 
-    fn hello_received(
-        &mut self,
-        body: core::ops::Range<usize>,
-    ) -> Result<Event<'_, T>, ProtocolError> {
+    fn on_hello(&mut self, body: core::ops::Range<usize>) -> Result<Event<'_, T>, ProtocolError> {
         let reply =
             decode_reply::<Hello<'_>>(self.incoming.bytes(body)).map_err(|error| match error {
                 ReplyError::Refused(refusal) => ProtocolError::HelloRefused(refusal),

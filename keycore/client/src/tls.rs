@@ -40,7 +40,7 @@ pub enum TlsError {
     /// A file can't be read.
     #[error("can't read the {what} in {}: {source}", .path.display())]
     Unreadable {
-        /// The expected content of the file.
+        /// A description of the expected content, such as the CA or the key.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
@@ -72,7 +72,7 @@ pub enum TlsError {
     /// A file does not contain the expected PEM block.
     #[error("there is no {what} in PEM in {}: {source}", .path.display())]
     NotPem {
-        /// The expected content of the file.
+        /// A description of the expected content, such as the CA or the key.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
@@ -89,7 +89,7 @@ pub enum TlsError {
     /// The content of a file can't be used.
     #[error("the {what} in {} can't be used: {source}", .path.display())]
     Unusable {
-        /// The expected content of the file.
+        /// A description of the expected content, such as the CA or the key.
         what: &'static str,
         /// Path of the file.
         path: PathBuf,
@@ -102,7 +102,7 @@ impl TlsFiles {
     /// Fills in missing paths from `$HSM_TLS_CA`, `$HSM_TLS_CERTIFICATE` and `$HSM_TLS_KEY`.
     /// `variable` returns the value of an environment variable.
     #[must_use]
-    pub fn or_from_variables(self, variable: impl Fn(&str) -> Option<OsString>) -> Self {
+    pub fn or_from_env(self, variable: impl Fn(&str) -> Option<OsString>) -> Self {
         let from_env = |name| variable(name).filter(|path| !path.is_empty()).map(PathBuf::from);
         Self {
             ca: self.ca.or_else(|| from_env("HSM_TLS_CA")),
@@ -111,13 +111,20 @@ impl TlsFiles {
         }
     }
 
+    /// The former name of [`Self::or_from_env`].
+    #[deprecated(note = "renamed to `or_from_env`")]
+    #[must_use]
+    pub fn or_from_variables(self, variable: impl Fn(&str) -> Option<OsString>) -> Self {
+        self.or_from_env(variable)
+    }
+
     /// Returns the endpoints for these addresses. The files are only read if an address needs them.
     ///
     /// # Errors
     ///
     /// [`TlsError`] if a file is missing or invalid.
     pub fn endpoints(&self, addresses: Vec<EngineAddress>) -> Result<Vec<Endpoint>, TlsError> {
-        self.endpoints_certified_for(None, addresses)
+        self.endpoints_with_server_name(None, addresses)
     }
 
     /// Like [`TlsFiles::endpoints`], but verifies the engines' certificate against `name`, if
@@ -126,7 +133,7 @@ impl TlsFiles {
     /// # Errors
     ///
     /// See [`TlsFiles::endpoints`].
-    pub fn endpoints_certified_for(
+    pub fn endpoints_with_server_name(
         &self,
         name: Option<&TlsName>,
         addresses: Vec<EngineAddress>,
@@ -142,8 +149,22 @@ impl TlsFiles {
             .collect()
     }
 
+    /// The former name of [`Self::endpoints_with_server_name`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::endpoints_with_server_name`].
+    #[deprecated(note = "renamed to `endpoints_with_server_name`")]
+    pub fn endpoints_certified_for(
+        &self,
+        name: Option<&TlsName>,
+        addresses: Vec<EngineAddress>,
+    ) -> Result<Vec<Endpoint>, TlsError> {
+        self.endpoints_with_server_name(name, addresses)
+    }
+
     /// Loads the files, for engines whose addresses are discovered later. `name` has the same
-    /// meaning as in [`TlsFiles::endpoints_certified_for`].
+    /// meaning as in [`TlsFiles::endpoints_with_server_name`].
     ///
     /// # Errors
     ///

@@ -21,10 +21,10 @@ use crate::{directory, peer, replica, sandbox, unseal};
 ///
 /// # Errors
 ///
-/// [`StartError::WouldNotStart`] with every problem that would prevent the start.
+/// [`StartError::CheckFailed`] with every problem that would prevent the start.
 pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
-    // The unseal secret is read below, so this process is locked down first. Gaps are ignored here:
-    // each replica logs its own.
+    // The unseal secret is read below, so this process is locked down first. Protections that can't
+    // be applied are ignored here, because each replica logs them.
     let _gaps = keycore_secmem::lockdown::lock_down_process();
     let mut problems = Vec::new();
     let mut notes = notes(config);
@@ -61,7 +61,7 @@ pub(crate) fn check(config: &Config) -> Result<Vec<String>, StartError> {
         }
     }
     problems.extend(sandbox::check(config).err().map(StartError::from));
-    if problems.is_empty() { Ok(notes) } else { Err(StartError::WouldNotStart(problems)) }
+    if problems.is_empty() { Ok(notes) } else { Err(StartError::CheckFailed(problems)) }
 }
 
 /// Checks that the store is usable and that the secret unseals the cluster in it.
@@ -122,15 +122,15 @@ pub(crate) fn notes(config: &Config) -> Vec<String> {
         }
     }));
     notes.extend(peer::overflow_uid().and_then(|uid| {
-        let meaning = "in this container, that uid stands for every unmapped user";
+        let explanation = "in this container, that uid stands for every unmapped user";
         if uid == engine_uid {
             Some(format!(
-                "the engine runs as user {uid}: {meaning}, and only file permissions keep \
+                "the engine runs as user {uid}: {explanation}, and only file permissions keep \
                  them out; run it as another user"
             ))
         } else if config.allow_uids.contains(&uid) {
             Some(format!(
-                "allow-uids lists {uid}, but that user still may not connect: {meaning}; run \
+                "allow-uids lists {uid}, but that user still may not connect: {explanation}; run \
                  the client as another user"
             ))
         } else {

@@ -59,8 +59,8 @@ enum Command {
         #[arg(long, value_name = "N")]
         index: u16,
         /// Start at a lower priority, because other replicas are already serving.
-        #[arg(long)]
-        give_way: bool,
+        #[arg(long = "give-way")]
+        low_priority: bool,
     },
 }
 
@@ -86,9 +86,9 @@ pub fn run(cli: &Cli) -> ExitCode {
             None => with_config(command.config(), |loaded| command.run(&loaded)),
         },
         Command::Manual(manual) => return manual.run::<Cli>(),
-        Command::Replica { config, index, give_way } => with_config(config, |loaded| {
+        Command::Replica { config, index, low_priority } => with_config(config, |loaded| {
             keycore_service::log::init(&loaded.log, loaded.log_format);
-            replica::run(&loaded, *index, *give_way)
+            replica::run(&loaded, *index, *low_priority)
         }),
     };
     match outcome {

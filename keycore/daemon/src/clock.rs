@@ -6,7 +6,7 @@ use keycore_engine::Now;
 use keycore_wire::UnixMillis;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Reads both clocks for the engine.
+/// The engine's source of monotonic and wall-clock time.
 ///
 /// The monotonic clock is `CLOCK_BOOTTIME`. It keeps counting while the machine is suspended, so
 /// the local copy of a shared store ages correctly, and all processes of a machine read the same

@@ -111,9 +111,9 @@ pub struct Config {
     pub max_user_sessions: NonZeroUsize,
     /// Whether a replica sandboxes itself: `"best-effort"`, `"required"` or `"off"`.
     pub sandbox: Sandbox,
-    /// Audit logs to continue although they end before their anchor in the store:
-    /// `["REPLICA@RECORD"]`, as printed by the engine that refuses to start. Has no effect once the
-    /// log has been continued.
+    /// Truncated audit logs that the engine may append to, although they end before their anchor in
+    /// the store. The format is `["REPLICA@RECORD"]`, as printed by the engine that refuses to
+    /// start. An entry has no effect once the log has been appended to.
     pub accept_audit_loss: Vec<AuditLoss>,
     /// Level of the log: `"error"`, `"warn"`, `"info"`, `"debug"`, or a filter such as
     /// `"info,hsm_engine=debug"`.
@@ -175,7 +175,7 @@ impl SocketAccess {
 pub struct AuditLoss {
     /// The replica that owns the log.
     pub(crate) replica: u16,
-    /// Number of the last record that the anchor confirms.
+    /// The sequence number of the last record that the anchor covers.
     pub(crate) anchored: u64,
 }
 
@@ -533,8 +533,8 @@ mod tests {
         let path = directory.path().join("engine.toml");
         let text = "replicas = 3\r\n";
         let utf16 = "\u{feff}replicas = 3\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        for saved in [text.into(), [b"\xef\xbb\xbf", text.as_bytes()].concat(), utf16] {
-            std::fs::write(&path, saved).unwrap();
+        for encoded in [text.into(), [b"\xef\xbb\xbf", text.as_bytes()].concat(), utf16] {
+            std::fs::write(&path, encoded).unwrap();
             assert_eq!(Config::load(&path).unwrap().replicas, 3);
         }
     }

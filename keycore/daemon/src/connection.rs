@@ -11,7 +11,7 @@ use mio::event::Source;
 use crate::client_group::ClientGroup;
 use crate::clock::Clock;
 use crate::connection_id::ConnectionId;
-use crate::timed_job::{TimeSpent, TimedJob, TimedResult};
+use crate::timed_job::{RequestTiming, TimedJob, TimedResult};
 use crate::worker_pool::{Panicked, Task, WorkerPool};
 
 mod buffer;
@@ -35,7 +35,7 @@ pub(crate) struct TurnContext<'a> {
     /// Whether the process is shutting down, in which case no more requests are read.
     pub(crate) draining: bool,
     /// Whether this is the only connection with pending work.
-    pub(crate) is_only_ready: bool,
+    pub(crate) is_only_ready_connection: bool,
     /// Measures requests whose reply reports their duration.
     pub(crate) clock: Clock,
     /// When the event loop last woke up. Used as the arrival time of requests read in this turn.
@@ -45,10 +45,10 @@ pub(crate) struct TurnContext<'a> {
 /// The outcome of a connection's turn.
 #[derive(Debug)]
 pub(crate) enum Turn {
-    /// Nothing to do until the socket or a worker reports something.
+    /// The connection has no work until its socket becomes ready or a job completes.
     Idle,
-    /// There is more to do, after the other connections have had their turn.
-    Again,
+    /// The connection has more work, and yields to the other connections first.
+    Yield,
     /// The connection must be closed.
     Close(CloseReason),
 }
@@ -71,7 +71,7 @@ pub(crate) enum CloseReason {
     #[error("a frame was not finished within {} s", Deadlines::FRAME_TIMEOUT.as_secs())]
     UnfinishedFrame,
     #[error("the client read no reply for {} s", Deadlines::WRITE_TIMEOUT.as_secs())]
-    NotReading,
+    WriteTimeout,
 }
 
 impl CloseReason {
@@ -90,7 +90,10 @@ impl CloseReason {
 
     /// Whether the peer violated the protocol, which is logged as a warning.
     pub(crate) fn is_misbehaviour(&self) -> bool {
-        matches!(self, Self::Framing(_) | Self::NoHello | Self::UnfinishedFrame | Self::NotReading)
+        matches!(
+            self,
+            Self::Framing(_) | Self::NoHello | Self::UnfinishedFrame | Self::WriteTimeout
+        )
     }
 }
 
@@ -104,7 +107,7 @@ pub(crate) struct Connection {
     deadlines: Deadlines,
     /// The socket may have more to read. Edge-triggered: only a short read clears this.
     readable: bool,
-    /// Jobs in the pool.
+    /// The number of this connection's jobs in the worker pool.
     in_flight: usize,
     /// The current frame length limit, which is small until the hello is answered.
     frame_limit: usize,
@@ -115,7 +118,7 @@ pub(crate) struct Connection {
     /// The engine has refused a request and closes the connection after that reply.
     refused: bool,
     /// When the unread bytes arrived.
-    arrived: Duration,
+    arrived_at: Duration,
     /// Set if the peer may not connect. The first request gets this reply, and then the connection
     /// is closed.
     rejected: Option<Refusal>,
@@ -147,7 +150,7 @@ impl Connection {
             closing: false,
             eof: false,
             refused: false,
-            arrived: now,
+            arrived_at: now,
             rejected: None,
         }
     }
@@ -223,9 +226,9 @@ impl Connection {
         self.in_flight -= 1;
         let answer = match result {
             Ok(result) => {
-                let (finished, spent) = result.split();
+                let (finished, timing) = result.split();
                 let mut answer = engine.finish(&mut self.session, finished);
-                spent.write_to(&mut answer, now.mono);
+                timing.write_to(&mut answer, now.mono);
                 answer
             }
             Err(Panicked) => {
@@ -239,7 +242,7 @@ impl Connection {
         self.answer(request, &answer, now.mono);
     }
 
-    /// Whether the peer has missed one of its deadlines.
+    /// Returns the reason to close the connection if one of its deadlines has expired.
     pub(crate) fn expired_deadline(&self, now: Duration) -> Option<CloseReason> {
         self.deadlines.expired_deadline(now)
     }
@@ -285,7 +288,7 @@ impl Connection {
             let mut complete = true;
             while self.may_read(context) {
                 if frames == burst {
-                    return Ok(Turn::Again);
+                    return Ok(Turn::Yield);
                 }
                 complete = self.handle_frame(context, now, &mut started_at)?;
                 if !complete {
@@ -304,10 +307,10 @@ impl Connection {
                 return Ok(Turn::Idle);
             }
             if reads == Self::MAX_READS_PER_TURN {
-                return Ok(Turn::Again);
+                return Ok(Turn::Yield);
             }
             reads += 1;
-            self.arrived = context.woken_at;
+            self.arrived_at = context.woken_at;
             match self.stream.receive(&mut self.inbox) {
                 Ok((0, _)) => self.eof = true,
                 // A short read has emptied the socket (epoll(7)), and the next byte triggers an
@@ -351,8 +354,10 @@ impl Connection {
             return Ok(true);
         }
         let is_last = self.inbox.unread().len() == frame_len;
-        let is_idle =
-            context.is_only_ready && is_last && self.in_flight == 0 && context.pool.is_idle();
+        let is_idle = context.is_only_ready_connection
+            && is_last
+            && self.in_flight == 0
+            && context.pool.is_idle();
         let load = if is_idle { LoopLoad::Idle } else { LoopLoad::Busy };
         let step = context.engine.begin(&mut self.session, now, frame.body, load);
         self.inbox.consume(frame_len);
@@ -366,7 +371,8 @@ impl Connection {
                     // The clock is read once for each request: the end of one is the beginning of
                     // the next.
                     let end = context.clock.mono();
-                    TimeSpent::new(self.arrived, *started_at, end).write_to(&mut answer, end);
+                    RequestTiming::new(self.arrived_at, *started_at, end)
+                        .write_to(&mut answer, end);
                     *started_at = end;
                 }
                 self.answer(request, &answer, now.mono);
@@ -378,10 +384,17 @@ impl Connection {
 
     fn submit(&mut self, context: &TurnContext<'_>, request: u32, job: Job, now: Now) {
         let heavy = job.cost() == Cost::Heavy;
-        let brief = job.cost() == Cost::Signature;
+        let is_short = job.cost() == Cost::Signature;
         let group = self.group();
-        let job = TimedJob { job, arrived: self.arrived };
-        match context.pool.submit(Task { connection: self.id, group, request, heavy, brief, job }) {
+        let job = TimedJob { job, arrived_at: self.arrived_at };
+        match context.pool.submit(Task {
+            connection: self.id,
+            group,
+            request,
+            heavy,
+            is_short,
+            job,
+        }) {
             Ok(()) => self.in_flight += 1,
             Err(_full) => {
                 let refusal = Refusal::new(
@@ -419,7 +432,7 @@ mod tests {
         }
         for other in [
             CloseReason::Drained,
-            CloseReason::NotReading,
+            CloseReason::WriteTimeout,
             CloseReason::UnfinishedFrame,
             socket(ErrorKind::TimedOut),
             socket(ErrorKind::HostUnreachable),

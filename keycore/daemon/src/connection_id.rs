@@ -6,6 +6,6 @@
 pub(crate) struct ConnectionId {
     /// Index in the event loop's table of clients.
     pub(crate) slot: usize,
-    /// Counts the connections of this process.
+    /// A serial number that is unique within this process.
     pub(crate) serial: u64,
 }

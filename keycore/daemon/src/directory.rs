@@ -76,7 +76,11 @@ impl Directory<'_> {
         }
         let mode = metadata.mode() & 0o7777;
         if mode & 0o077 & !self.max_mode != 0 {
-            return Err(StartError::TooOpen { path: path.to_owned(), mode, wanted: self.mode });
+            return Err(StartError::TooOpen {
+                path: path.to_owned(),
+                mode,
+                expected_mode: self.mode,
+            });
         }
         Ok(true)
     }
@@ -182,9 +186,9 @@ impl Lock {
         }
     }
 
-    /// Acquires the lock at `path`, waiting up to [`Self::TIMEOUT`] for a previous holder. `what`
+    /// Acquires the lock at `path`, waiting up to [`Self::TIMEOUT`] for a previous holder. `role`
     /// names the kind of process in messages.
-    pub(crate) fn acquire(path: &Path, what: &str) -> Result<Self, StartError> {
+    pub(crate) fn acquire(path: &Path, role: &str) -> Result<Self, StartError> {
         let file = Self::open(path)?;
         let deadline = Instant::now() + Self::TIMEOUT;
         let mut has_logged = false;
@@ -195,15 +199,18 @@ impl Lock {
                 // flock(2) has no timeout, so this polls.
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
                     if !has_logged {
-                        tracing::info!("waiting for the previous {what}{} to end", holder(path));
+                        tracing::info!(
+                            "waiting for the previous {role}{} to end",
+                            describe_holder(path)
+                        );
                         has_logged = true;
                     }
                     std::thread::sleep(Self::RETRY_INTERVAL);
                 }
                 Err(rustix::io::Errno::WOULDBLOCK) => {
-                    let what = what.to_owned();
-                    let by = holder(path);
-                    return Err(StartError::Running { what, by, path: path.to_owned() });
+                    let role = role.to_owned();
+                    let holder = describe_holder(path);
+                    return Err(StartError::Running { role, holder, path: path.to_owned() });
                 }
                 Err(error) => return Err(StartError::io("lock", path)(error.into())),
             }
@@ -221,7 +228,7 @@ impl Lock {
 
 /// Describes the lock's holder for a message: " (process N)" from the pid file next to the lock, or
 /// an empty string if there is no such file.
-fn holder(lock: &Path) -> String {
+fn describe_holder(lock: &Path) -> String {
     let pid = read_pid(&lock.with_extension("pid"));
     pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
 }
@@ -241,7 +248,7 @@ mod tests {
         chmod(root.path(), 0o700);
         assert!(directory(root.path(), 0o750).restrictive_mode_note().unwrap().ends_with(&quoted));
         let error =
-            StartError::TooOpen { path: root.path().to_owned(), mode: 0o755, wanted: 0o700 };
+            StartError::TooOpen { path: root.path().to_owned(), mode: 0o755, expected_mode: 0o700 };
         assert!(error.to_string().ends_with(&quoted), "{error}");
     }
 
@@ -303,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn the_lock_holder_is_named() {
+    fn the_error_names_the_lock_holder() {
         let root = tempfile::tempdir().unwrap();
         let lock = root.path().join("supervisor.lock");
-        assert_eq!(holder(&lock), "");
+        assert_eq!(describe_holder(&lock), "");
         let _pid_file = PidFile::write(root.path().join("supervisor.pid")).unwrap();
-        assert_eq!(holder(&lock), format!(" (process {})", std::process::id()));
+        assert_eq!(describe_holder(&lock), format!(" (process {})", std::process::id()));
     }
 
     #[test]

@@ -341,14 +341,15 @@ impl EventLoop {
     /// group.
     fn serve_round(&mut self) {
         let Self { ready, clients, quotas, .. } = self;
-        quotas.divide(ready.iter().filter_map(|&slot| Some(clients.get(slot)?.connection.group())));
+        quotas
+            .allocate(ready.iter().filter_map(|&slot| Some(clients.get(slot)?.connection.group())));
         let context = TurnContext {
             engine: &self.engine,
             pool: &self.pool,
             max_in_flight: self.limits.max_in_flight,
             max_frame: self.limits.max_frame,
             draining: self.drain_until.is_some(),
-            is_only_ready: self.ready.len() == 1,
+            is_only_ready_connection: self.ready.len() == 1,
             clock: self.clock,
             woken_at: self.woken_at,
         };
@@ -373,7 +374,7 @@ impl EventLoop {
             has_deadlines |= client.connection.has_deadline();
             match turn {
                 Turn::Idle => {}
-                Turn::Again => {
+                Turn::Yield => {
                     client.queued = true;
                     self.requeue.push(slot);
                 }

@@ -19,8 +19,8 @@ const UNAVAILABLE: u8 = 69;
 /// used.
 pub(crate) const SOFTWARE: u8 = 70;
 
-/// `EX_TEMPFAIL` of sysexits.h: the cluster has changed and this process can't follow. A new
-/// process can.
+/// `EX_TEMPFAIL` of sysexits.h: the cluster has changed in a way that requires restarting this
+/// process.
 pub(crate) const RESTART: u8 = 75;
 
 /// Exits the process if the thread that holds it panics. Without the threads that follow the store
@@ -39,7 +39,7 @@ impl Drop for ExitOnPanic {
 /// The program can't start or can't continue.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
-    // Errors of the configuration.
+    // Configuration errors.
     #[error(transparent)]
     Config(#[from] LoadError),
     #[error("replica {index} is not among the {replicas} of the configuration")]
@@ -58,10 +58,14 @@ pub(crate) enum StartError {
     )]
     SharedWithoutCluster { path: PathBuf },
 
-    // Errors of the machine.
-    #[error("{path} is accessible to other users (mode {mode:04o}); run: chmod {wanted:04o} \
-             {quoted}", path = path.display(), quoted = keycore_files::shell_path(path))]
-    TooOpen { path: PathBuf, mode: u32, wanted: u32 },
+    // Errors in the environment: directories, sockets and locks.
+    #[error(
+        "{path} is accessible to other users (mode {mode:04o}); run: chmod {expected_mode:04o} \
+         {quoted}",
+        path = path.display(),
+        quoted = keycore_files::shell_path(path)
+    )]
+    TooOpen { path: PathBuf, mode: u32, expected_mode: u32 },
     #[error(
         "{path} belongs to user {owner}, and the engine runs as user {engine}; run it as the \
          owner, or chown it",
@@ -76,10 +80,10 @@ pub(crate) enum StartError {
     SocketInUse { path: PathBuf },
     #[error("can't listen at {address}: {source}; see listen-tcp")]
     Listen { address: SocketAddr, source: io::Error },
-    #[error("{what} is already running{by}: it holds {path}", path = path.display())]
-    Running { what: String, by: String, path: PathBuf },
+    #[error("{role} is already running{holder}: it holds {path}", path = path.display())]
+    Running { role: String, holder: String, path: PathBuf },
 
-    // Errors of the unseal secret.
+    // Unseal secret errors.
     #[error(
         "no unseal secret: set unseal-file in the configuration, or $CREDENTIALS_DIRECTORY with a \
          file `unseal`"
@@ -94,7 +98,7 @@ pub(crate) enum StartError {
              {max}", path = path.display())]
     UnsealLength { path: PathBuf, length: usize, min: usize, max: usize },
 
-    // Errors of the store, the audit log, the engine and the system.
+    // Store, audit log, engine and system errors.
     #[error("can't keep the unseal secret in locked memory: {0}")]
     Memory(#[from] keycore_secmem::SecmemError),
     #[error(transparent)]
@@ -107,8 +111,8 @@ pub(crate) enum StartError {
     Engine(#[from] OpenError),
     #[error("can't open the engine: {source}; note on the unseal secret: {hint}")]
     WrongUnseal { source: OpenError, hint: &'static str },
-    #[error("{what}: {source}")]
-    System { what: &'static str, source: io::Error },
+    #[error("{context}: {source}")]
+    System { context: &'static str, source: io::Error },
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
     #[error("{0}")]
@@ -124,7 +128,7 @@ pub(crate) enum StartError {
     #[error("no replica could start; see the log")]
     NoReplica,
     #[error("the engine failed to start: {}", list(.0))]
-    WouldNotStart(Vec<Self>),
+    CheckFailed(Vec<Self>),
 }
 
 impl StartError {
@@ -178,8 +182,8 @@ impl StartError {
     }
 
     /// For `map_err` on a system call that concerns no path.
-    pub(crate) fn system(what: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::System { what, source }
+    pub(crate) fn system(context: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::System { context, source }
     }
 }
 

@@ -1,5 +1,7 @@
-//! Replication between machines. `hsm-store-link` connects to a socket here, delivers the commits
-//! of other machines, and forwards this machine's commits to the shared store.
+//! Replication between machines. `hsm-store-link` ("the link") connects to a socket here, delivers
+//! the commits of other machines, and forwards this machine's commits to the shared store. Each
+//! machine keeps a local copy of that store ("the copy"). A store's head is the revision and id of
+//! its last commit.
 //!
 //! | thread | what it does |
 //! |---|---|
@@ -95,7 +97,7 @@ struct Shared {
 #[derive(Debug, Clone)]
 struct ReplicaInfo {
     index: u16,
-    /// The machine's number at the start of this process.
+    /// The machine's number when this process started.
     machine: u16,
     zone: Option<String>,
     address: Option<String>,
@@ -114,12 +116,13 @@ struct State {
     last_message_at: Duration,
     /// Why the link can't reach the shared store.
     unreachable: Option<String>,
-    /// Number of the last request.
+    /// The id of the last request.
     last_request_id: u64,
     pending_replies: HashMap<u64, SyncSender<Reply>>,
     /// The id and start time of the pending `Refresh` request.
     refresh: Option<(u64, Duration)>,
-    /// The shared store's head as of the last update; `None` before the first.
+    /// The shared store's head as of the last update. The outer `None` means that there was no
+    /// update yet, the inner one that the store has no cluster.
     shared: Option<Option<Head>>,
     condition: Condition,
     /// How the copy compared with the shared store in the last update.
@@ -127,9 +130,9 @@ struct State {
     peers: Peers,
     /// Whether the copy had all commits that the last update reported.
     complete: bool,
-    /// When the copy was last known to be current, on the monotonic clock.
+    /// The last contact: when the copy was last known to be up to date, on the monotonic clock.
     contact: Option<Duration>,
-    /// The last contact of the previous process.
+    /// The last contact that the previous process saved.
     saved_contact: Option<Duration>,
     /// Why changes are refused although the shared store is reachable.
     problem: Option<String>,
@@ -147,7 +150,7 @@ struct State {
     task: Option<Task>,
     /// The latest machine list, and when it was received.
     machines: (Vec<ObservedMachine>, Duration),
-    /// The copy's last commit.
+    /// The head of the local copy.
     copy: Option<Head>,
     /// The last commit that the engine has applied to its in-memory state.
     applied: Revision,
@@ -166,9 +169,9 @@ struct State {
 /// A task that the reader hands to the copier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Task {
-    /// The copy, which ends at this head, is older than the oldest commit in the shared store.
+    /// Copy all records, because the shared store no longer retains the commits after this head.
     CopyAll(Head),
-    /// The shared store has lost commits that the copy has.
+    /// Resend commits that the local copy has and the shared store has lost.
     Restore,
 }
 
@@ -467,23 +470,23 @@ impl State {
         if has_diverged || self.is_excluded { Revision(0) } else { self.applied }
     }
 
-    /// Problems that don't stop anything yet.
+    /// Returns the problems that don't cause failures yet.
     fn warnings(&self) -> impl Iterator<Item = String> {
-        let mismatch = self.record_counts.filter(|(shared, own)| shared != own);
-        self.condition.warnings.iter().cloned().chain(mismatch.map(|(shared, own)| {
+        let mismatch = self.record_counts.filter(|(shared, local)| shared != local);
+        self.condition.warnings.iter().cloned().chain(mismatch.map(|(shared, local)| {
             format!(
-                "the shared store has {shared} records instead of {own}, so no machine can join: \
-                 `hsm-engine store publish` fills it again"
+                "the shared store has {shared} records instead of {local}, so no machine can \
+                 join: `hsm-engine store publish` fills it again"
             )
         }))
     }
 
-    /// Why commits or updates fail although the shared store answers.
+    /// Returns why commits or updates fail although the shared store is reachable.
     fn failure(&self) -> Option<String> {
         let local = self.update_error.as_ref().or(self.copy_error.as_ref());
-        let local = local.map(|why| format!("this machine's copy can't be updated: {why}"));
+        let local = local.map(|reason| format!("this machine's copy can't be updated: {reason}"));
         let shared = self.condition.write_error.as_ref();
-        local.or_else(|| shared.map(|why| format!("the shared store rejects writes: {why}")))
+        local.or_else(|| shared.map(|reason| format!("the shared store rejects writes: {reason}")))
     }
 
     /// Returns the connection, if the shared store is reachable through it.
@@ -525,11 +528,11 @@ impl Link for StoreLink {
             match replies.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(Reply::Answer(Answer::Done)) => return CommitOutcome::Made,
                 Ok(Reply::Answer(Answer::Conflict(head))) => return CommitOutcome::Conflict(head),
-                Ok(Reply::Answer(Answer::Refused(why))) => {
-                    tracing::error!("the shared store refuses a change: {why}");
+                Ok(Reply::Answer(Answer::Refused(reason))) => {
+                    tracing::error!("the shared store refuses a change: {reason}");
                     let mut state = self.state();
                     // The reason for an outage names internal addresses, and is for the log only.
-                    state.refusal = state.unreachable.is_none().then_some(why);
+                    state.refusal = state.unreachable.is_none().then_some(reason);
                     return if sent { CommitOutcome::Unknown } else { CommitOutcome::Unreachable };
                 }
                 Ok(_) | Err(RecvTimeoutError::Timeout) => return CommitOutcome::Unknown,
@@ -555,8 +558,9 @@ impl Link for StoreLink {
                 _ => return false,
             };
             if state.refresh.is_some() || !state.condition.is_current() {
-                // The pending refresh may have begun too early. If so, the next one serves all
-                // callers that have arrived meanwhile.
+                // The pending refresh may have started before this call. If so, wait for it to
+                // finish: the next refresh then serves all callers that have arrived in the
+                // meantime.
                 state = self.wait(state, remaining);
                 continue;
             }

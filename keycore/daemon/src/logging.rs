@@ -19,7 +19,7 @@ impl RateLimit {
 
 impl Default for RateLimit {
     fn default() -> Self {
-        Self(Throttle::bursts(1, Self::PERIOD))
+        Self(Throttle::with_burst(1, Self::PERIOD))
     }
 }
 
@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_event_in_each_period_and_a_count_of_the_others() {
+    fn one_event_per_period_is_logged_with_the_suppressed_count() {
         let mut limit = RateLimit::default();
         assert_eq!(limit.admit(Duration::ZERO), Some(0));
         assert_eq!(limit.admit(Duration::from_secs(1)), None);

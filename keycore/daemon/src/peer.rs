@@ -26,26 +26,26 @@ impl From<Process> for Peer {
 /// `allow-uids`.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerFilter {
-    own: u32,
+    engine_uid: u32,
     allowed: Vec<u32>,
     /// The uid that the kernel reports for all users who are not mapped in this container.
     overflow_uid: Option<u32>,
 }
 
 impl PeerFilter {
-    /// Creates a filter for an engine that runs as user `own`. `overflow_uid` is the result of
-    /// [`overflow_uid`].
-    pub(crate) fn new(own: u32, allow_uids: &[u32], overflow_uid: Option<u32>) -> Self {
-        let mut allowed = vec![0, own];
+    /// Creates a filter for an engine that runs as user `engine_uid`. `overflow_uid` is the result
+    /// of [`overflow_uid`].
+    pub(crate) fn new(engine_uid: u32, allow_uids: &[u32], overflow_uid: Option<u32>) -> Self {
+        let mut allowed = vec![0, engine_uid];
         allowed.extend_from_slice(allow_uids);
         allowed.sort_unstable();
         allowed.dedup();
-        Self { own, allowed, overflow_uid }
+        Self { engine_uid, allowed, overflow_uid }
     }
 
     /// Whether `uid` is root or the engine's own user, who could also stop the engine.
     pub(crate) fn is_operator(&self, uid: u32) -> bool {
-        uid == 0 || uid == self.own
+        uid == 0 || uid == self.engine_uid
     }
 
     /// Whether a process of user `uid` may connect.
@@ -56,7 +56,7 @@ impl PeerFilter {
     /// Whether `uid` may stand for any user who is not mapped in this container. The engine's own
     /// uid is still accepted, because the socket's permissions exclude the others.
     pub(crate) fn is_ambiguous(&self, uid: u32) -> bool {
-        self.overflow_uid == Some(uid) && uid != self.own
+        self.overflow_uid == Some(uid) && uid != self.engine_uid
     }
 }
 

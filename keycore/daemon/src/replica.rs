@@ -31,17 +31,17 @@ use crate::timed_job::{TimedJob, TimedResult};
 use crate::unseal;
 use crate::worker_pool::WorkerPool;
 
-/// Limits a starting replica to a quarter of a busy CPU while other replicas serve. They, and a
-/// proxy on the same machine, are also carrying the load of the missing replica.
+/// The nice value during startup. It limits the replica to a quarter of a busy CPU, because the
+/// other replicas, and a proxy on the same machine, are carrying its load in the meantime.
 const NICE: i32 = 5;
 
-/// Serves as replica `index` until a signal or EOF on standard input. With `give_way`, startup runs
-/// at a lower priority than the replicas that are serving.
+/// Serves as replica `index` until a signal or EOF on standard input. With `low_priority`, startup
+/// runs at a lower priority than the replicas that are serving.
 ///
 /// # Errors
 ///
 /// If something that the configuration names can't be used, or the kernel's event queue fails.
-pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), StartError> {
+pub(crate) fn run(config: &Config, index: u16, low_priority: bool) -> Result<(), StartError> {
     if index >= config.replicas {
         return Err(StartError::NoSuchReplica { index, replicas: config.replicas });
     }
@@ -64,7 +64,7 @@ pub(crate) fn run(config: &Config, index: u16, give_way: bool) -> Result<(), Sta
     let _lock = Lock::acquire(&lock_path, &format!("replica {index}"))?;
     let link = StoreLink::start(config, index, clock, overflow_uid)?;
     let open = || open_engine(config, index, link.as_ref(), clock);
-    let open = || if give_way { at_low_priority(open) } else { open() };
+    let open = || if low_priority { at_low_priority(open) } else { open() };
     let engine = Arc::new(match &link {
         Some(link) => open_with_updates(open, &link.link, clock)?,
         None => open()?,
@@ -147,10 +147,11 @@ fn lock_down(index: u16, max_connections: usize) {
 /// others.
 fn raise_file_limit(max_connections: usize) {
     const RESERVED_FILES: u64 = 64;
-    let wanted = u64::try_from(max_connections).unwrap_or(u64::MAX).saturating_add(RESERVED_FILES);
-    if keycore_files::raise_open_files(wanted) < wanted {
+    let required =
+        u64::try_from(max_connections).unwrap_or(u64::MAX).saturating_add(RESERVED_FILES);
+    if keycore_files::raise_open_files(required) < required {
         tracing::warn!(
-            "max-connections = {max_connections} needs {wanted} file descriptors; raise \
+            "max-connections = {max_connections} needs {required} file descriptors; raise \
              RLIMIT_NOFILE (systemd: LimitNOFILE)"
         );
     }
@@ -216,8 +217,8 @@ fn open_engine(
         None => (Box::new(open_local_store(config)?) as Box<dyn Store>, open_store(config, None)?),
     };
     // Audit logs and their anchors use a replica number that is unique across all machines.
-    let own = || replica_number(number::load(&config.state_dir), index);
-    let number = link.map_or_else(own, |link| link.number);
+    let standalone_number = || replica_number(number::load(&config.state_dir), index);
+    let number = link.map_or_else(standalone_number, |link| link.number);
     let log = open_audit(&config.state_dir.join("audit"), number)?;
     let engine = Options::new(number, std::process::id());
     let options = Options {
@@ -299,9 +300,9 @@ mod tests {
 
     #[test]
     fn only_the_startup_work_runs_at_a_lower_priority() {
-        let own = getpriority_process(None).unwrap();
+        let initial_priority = getpriority_process(None).unwrap();
         let lowered = at_low_priority(|| Ok(getpriority_process(None).unwrap())).unwrap();
-        assert_eq!(lowered, (own + NICE).min(19));
-        assert_eq!(getpriority_process(None), Ok(own));
+        assert_eq!(lowered, (initial_priority + NICE).min(19));
+        assert_eq!(getpriority_process(None), Ok(initial_priority));
     }
 }

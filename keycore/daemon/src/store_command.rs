@@ -173,9 +173,9 @@ fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
                     requests.clear();
                     return Ok(message);
                 }
-                Progress::Failed(why) => {
+                Progress::Failed(reason) => {
                     requests.clear();
-                    return Err(StartError::CommandFailed(why));
+                    return Err(StartError::CommandFailed(reason));
                 }
                 Progress::Working(progress) if last_progress.as_ref() != Some(&progress) => {
                     eprintln!("{progress}");
@@ -205,8 +205,8 @@ fn execute(config: &Config, action: StoreAction) -> Result<String, StartError> {
     }
 }
 
-fn command_error(why: &str) -> StartError {
-    StartError::CommandFailed(why.to_owned())
+fn command_error(reason: &str) -> StartError {
+    StartError::CommandFailed(reason.to_owned())
 }
 
 /// Whether any replica runs.

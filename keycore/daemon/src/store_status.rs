@@ -44,9 +44,9 @@ struct StoreStatus {
     store: Option<String>,
     /// Why the link can't reach the shared store.
     unreachable: Option<String>,
-    /// Why no change is attempted.
+    /// Why writes are refused without being attempted.
     read_only: Option<String>,
-    /// Why attempted changes fail.
+    /// Why attempted writes fail.
     write_failure: Option<String>,
     warnings: Vec<String>,
 }
@@ -75,14 +75,14 @@ impl StoreStatus {
             last_contact_secs,
             in_contact: replicas.iter().any(|replica| replica.in_contact)
                 && last_contact_secs.is_some_and(|secs| secs <= IN_CONTACT_SECS),
-            diverged: replicas.iter().any(|replica| replica.parted),
+            diverged: replicas.iter().any(|replica| replica.diverged),
             signs_for_secs: cluster.map(|cluster| match last_contact_secs {
                 Some(secs) if !all_stale => cluster.stale_for.as_secs().saturating_sub(secs),
                 _ => 0,
             }),
             store: replicas.iter().find_map(|replica| replica.store.clone()),
             unreachable: replicas.iter().find_map(|replica| replica.unreachable.clone()),
-            read_only: replicas.iter().find_map(|replica| replica.trouble.clone()),
+            read_only: replicas.iter().find_map(|replica| replica.problem.clone()),
             write_failure: replicas.iter().find_map(|replica| replica.failure.clone()),
             warnings: warnings.cloned().unwrap_or_default(),
         })

@@ -74,9 +74,9 @@ struct Supervisor<'a> {
     poll: Poll,
     shutdown: Shutdown,
     child_exited: UnixStream,
-    /// Requests to reload the configuration.
+    /// Receives SIGHUP, which requests a configuration reload.
     hangups: Option<UnixStream>,
-    /// Requests to upgrade to the executable at `installed`.
+    /// Receives SIGUSR2, which requests an upgrade to the executable at `installed`.
     upgrades: UnixStream,
     /// The file that this process was started from.
     installed: PathBuf,
@@ -153,7 +153,7 @@ impl<'a> Supervisor<'a> {
             hangups,
             upgrades,
             installed: std::env::current_exe()?,
-            program: Program::Own,
+            program: Program::Current,
             previous_program: None,
             replicas,
             rolling_restart: RollingRestart::default(),
@@ -262,7 +262,7 @@ impl<'a> Supervisor<'a> {
     fn poll_ready(&mut self) {
         for replica in &mut self.replicas {
             let State::Running(process) = &mut replica.state else { continue };
-            if let Some(after) = process.became_ready() {
+            if let Some(after) = process.take_startup_time() {
                 if !self.ever_ready
                     && let Err(error) = notify::send(notify::READY)
                 {

@@ -10,51 +10,51 @@ use crate::clock::Clock;
 pub(crate) struct TimedJob {
     pub(crate) job: Job,
     /// On the monotonic clock.
-    pub(crate) arrived: Duration,
+    pub(crate) arrived_at: Duration,
 }
 
 /// The result of a job, with its timing.
 pub(crate) struct TimedResult {
     pub(crate) finished: Finished,
-    arrived: Duration,
+    arrived_at: Duration,
     computing: Duration,
 }
 
 impl TimedJob {
     /// Runs the job, on a worker.
     pub(crate) fn run(self, engine: &Engine, clock: Clock) -> TimedResult {
-        let Self { job, arrived } = self;
+        let Self { job, arrived_at } = self;
         let now = clock.now();
         let finished = engine.run(job, now);
-        TimedResult { finished, arrived, computing: clock.mono().saturating_sub(now.mono) }
+        TimedResult { finished, arrived_at, computing: clock.mono().saturating_sub(now.mono) }
     }
 }
 
 /// How long a request has taken so far.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TimeSpent {
-    arrived: Duration,
+pub(crate) struct RequestTiming {
+    arrived_at: Duration,
     computing: Duration,
 }
 
 impl TimedResult {
     /// Separates the result from its times.
-    pub(crate) fn split(self) -> (Finished, TimeSpent) {
-        let Self { finished, arrived, computing } = self;
-        (finished, TimeSpent { arrived, computing })
+    pub(crate) fn split(self) -> (Finished, RequestTiming) {
+        let Self { finished, arrived_at, computing } = self;
+        (finished, RequestTiming { arrived_at, computing })
     }
 }
 
-impl TimeSpent {
-    /// Creates the timing of a request that arrived at `arrived`, was processed from `started_at`
-    /// and is answered at `now`.
-    pub(crate) fn new(arrived: Duration, started_at: Duration, now: Duration) -> Self {
-        Self { arrived, computing: now.saturating_sub(started_at) }
+impl RequestTiming {
+    /// Creates the timing of a request that arrived at `arrived_at`, was processed from
+    /// `started_at` and is answered at `now`.
+    pub(crate) fn new(arrived_at: Duration, started_at: Duration, now: Duration) -> Self {
+        Self { arrived_at, computing: now.saturating_sub(started_at) }
     }
 
     /// Writes the times into an answer that has fields for them.
     pub(crate) fn write_to(self, answer: &mut Answer, now: Duration) {
-        let total = now.saturating_sub(self.arrived);
+        let total = now.saturating_sub(self.arrived_at);
         answer.set_timing(total.saturating_sub(self.computing), self.computing);
     }
 }

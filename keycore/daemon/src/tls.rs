@@ -75,8 +75,8 @@ impl ServerConfigCache {
             return Ok(None);
         };
         let revision = identity.revision();
-        if let Some((known, config)) = &self.0
-            && *known == revision
+        if let Some((cached_revision, config)) = &self.0
+            && *cached_revision == revision
         {
             return Ok(Some(Arc::clone(config)));
         }

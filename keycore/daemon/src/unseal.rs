@@ -39,7 +39,7 @@ fn read_file(config: &Config) -> Result<UnsealSecret, StartError> {
     let read_error = || StartError::io("read the unseal secret", &path);
     let (mut file, _) = open_secret_file(&path, readers).map_err(|error| match error {
         SecretFileError::TooOpen(mode) => {
-            StartError::TooOpen { path: path.clone(), mode, wanted: 0o600 }
+            StartError::TooOpen { path: path.clone(), mode, expected_mode: 0o600 }
         }
         other => read_error()(other.into()),
     })?;
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_is_named() {
+    fn the_error_names_a_missing_file() {
         let config =
             Config { unseal_file: Some("/nonexistent/unseal".into()), ..Config::default() };
         assert!(read(&config).err().unwrap().to_string().contains("/nonexistent/unseal"));

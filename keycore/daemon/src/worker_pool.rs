@@ -25,8 +25,8 @@ use crate::client_group::ClientGroup;
 use crate::connection_id::ConnectionId;
 use crate::priority;
 
-/// On a busy CPU, a worker gets a ninth of the event loop's share. A nice value of 15 does not
-/// speed up handshakes during a flood of RSA-4096 requests.
+/// The workers' nice value. On a busy CPU, a worker gets a ninth of the event loop's share. A value
+/// of 15 does not speed up handshakes during a flood of RSA-4096 requests.
 const NICE: i32 = 10;
 
 /// A job and the destination of its result.
@@ -41,7 +41,7 @@ pub(crate) struct Task<J> {
     /// Whether it takes tens of milliseconds or more: a password hash, a key generation.
     pub(crate) heavy: bool,
     /// Whether it never takes more than two milliseconds: a signature.
-    pub(crate) brief: bool,
+    pub(crate) is_short: bool,
     /// The work to run.
     pub(crate) job: J,
 }
@@ -155,7 +155,7 @@ impl<J: Send + 'static, R: Send + 'static> WorkerPool<J, R> {
         Ok(())
     }
 
-    /// Whether nothing waits and nothing runs.
+    /// Returns whether no job is queued or running.
     pub(crate) fn is_idle(&self) -> bool {
         let queue = lock(&self.shared.queue);
         queue.idle == self.threads && queue.waiting.len() == 0
@@ -200,13 +200,13 @@ impl<J, R> Shared<J, R> {
             results.completed.push(Completed { connection, request, result });
             let completed_count = results.completed.len();
             drop(results);
-            let (upcoming, waiting) = self.finish_job(heavy);
-            let is_batching =
-                upcoming.as_ref().is_some_and(|task| task.brief) && completed_count < waiting / 4;
+            let (next_task, waiting) = self.finish_job(heavy);
+            let is_batching = next_task.as_ref().is_some_and(|task| task.is_short)
+                && completed_count < waiting / 4;
             if !is_batching {
                 self.announce(notify);
             }
-            next = upcoming.or_else(|| self.next());
+            next = next_task.or_else(|| self.next());
         }
     }
 

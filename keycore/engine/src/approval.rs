@@ -130,7 +130,7 @@ impl QuorumSettings {
 
     /// Returns the highest number of approvals that a service of the cluster requires.
     pub(crate) fn max_required_approvals(&self) -> u8 {
-        QuorumService::OF_CLUSTER
+        QuorumService::CLUSTER_WIDE
             .map(|service| self.required_approvals(service))
             .into_iter()
             .max()

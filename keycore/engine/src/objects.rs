@@ -4,8 +4,8 @@
 use aws_lc_rs::rand;
 use keycore_store::{GroupTag, RecordId, Revision};
 use keycore_wire::{
-    CreateObject, DeleteObject, ListObjects, MAX_OBJECT, ObjectContent, ObjectId, ObjectInfo,
-    ObjectPage, ObjectsWanted, RefusalCode, ReplaceObject, UserId,
+    CreateObject, DeleteObject, ListObjects, MAX_OBJECT, ObjectContent, ObjectFilter, ObjectId,
+    ObjectInfo, ObjectPage, RefusalCode, ReplaceObject, UserId,
 };
 
 use crate::denial::Denial;
@@ -131,10 +131,10 @@ pub(crate) fn list(
         let total = txn.count::<StoredObject>(Some(&group))?;
         let mut page = Page::new(request.limit);
         let mut revision = txn.revision();
-        let lists_changes = matches!(request.which, ObjectsWanted::ChangedSince(_));
+        let lists_changes = matches!(request.which, ObjectFilter::ChangedSince(_));
         // The version and the id of the last object.
         let mut last = match request.which {
-            ObjectsWanted::ChangedSince(since) => (Revision(since), request.after),
+            ObjectFilter::ChangedSince(since) => (Revision(since), request.after),
             _ => (Revision(0), request.after),
         };
         loop {
@@ -168,19 +168,19 @@ fn chunk(
     txn: &mut Transaction<'_>,
     owner: UserId,
     group: &GroupTag,
-    which: &ObjectsWanted,
+    which: &ObjectFilter,
     (version, after): (Revision, Option<ObjectId>),
 ) -> Result<Vec<PlainRecord<StoredObject>>, Denial> {
     let (kind, name) = match which {
-        ObjectsWanted::All => {
+        ObjectFilter::All => {
             return txn.scan(Some(group), after.map(object_record), CHUNK_SIZE);
         }
-        ObjectsWanted::ChangedSince(_) => {
+        ObjectFilter::ChangedSince(_) => {
             return txn.scan_changed(group, version, after.map(object_record), CHUNK_SIZE);
         }
-        ObjectsWanted::One(id) => return Ok(find(txn, owner, *id)?.into_iter().collect()),
-        ObjectsWanted::WithId(id) => (TagKind::ObjectGivenId, id.as_bytes()),
-        ObjectsWanted::WithLabel(label) => (TagKind::ObjectGivenLabel, label.as_str().as_bytes()),
+        ObjectFilter::One(id) => return Ok(find(txn, owner, *id)?.into_iter().collect()),
+        ObjectFilter::WithId(id) => (TagKind::ObjectGivenId, id.as_bytes()),
+        ObjectFilter::WithLabel(label) => (TagKind::ObjectGivenLabel, label.as_str().as_bytes()),
     };
     let named = name_index::find(txn, kind, owner.0, name, after.map(|after| after.0), CHUNK_SIZE)?;
     let objects = named.into_iter().map(|id| {

@@ -76,7 +76,7 @@ pub struct Options {
 }
 
 // Clients rely on this to map audit logs to machines.
-const _: () = assert!(keycore_wire::ENGINES_OF_A_MACHINE == MAX_REPLICAS_PER_MACHINE);
+const _: () = assert!(keycore_wire::MAX_ENGINES_PER_MACHINE == MAX_REPLICAS_PER_MACHINE);
 
 impl Options {
     /// The number of this machine in the cluster.

@@ -228,7 +228,7 @@ pub(crate) fn set_value(
             "2 to {MAX_QUORUM} approvals can be required; 1 requires none"
         )));
     }
-    if request.service.is_of_key() {
+    if request.service.is_per_key() {
         return Err(Denial::malformed("a key's quorum values are set when it is created"));
     }
     change(engine, permission, |settings| match request.service {

@@ -8,7 +8,7 @@
 //! permissions. [`TomlError`] describes configuration errors, and [`FileStamp`] detects when a file
 //! must be reloaded.
 
-mod foreign;
+mod file_format;
 #[cfg(unix)]
 mod open_files;
 mod password;
@@ -24,7 +24,7 @@ mod shell;
 mod stamp;
 mod text;
 
-pub use foreign::Foreign;
+pub use file_format::FileFormat;
 #[cfg(unix)]
 pub use open_files::raise_open_files;
 #[expect(deprecated, reason = "a released name")]
@@ -39,10 +39,17 @@ pub use regular::open_regular;
 #[cfg(unix)]
 pub use rename::rename_to_new;
 pub use secret_file::{Readers, SecretFileError, open_secret_file, read_credential_file};
+#[expect(deprecated, reason = "a released name")]
+pub use settings::typed_as;
 pub use settings::{
-    InvalidDuration, LoadError, TomlError, UnknownLogLevel, correction, duration, duration_text,
-    key_on_line, load_config, log_filter, nearest, typed_as, unknown_key, whole_number,
+    InvalidDuration, LoadError, TomlError, UnknownLogLevel, ascii_equivalent, correction, duration,
+    duration_text, key_on_line, load_config, log_filter, nearest, unknown_key, whole_number,
 };
 pub use shell::{is_unprintable, shell_path, shell_quote};
 pub use stamp::FileStamp;
 pub use text::{NotText, line, text, utf8};
+
+// A re-export, because a type alias would break imports of the variants.
+#[deprecated(note = "renamed to `FileFormat`")]
+#[doc(hidden)]
+pub use file_format::FileFormat as Foreign;

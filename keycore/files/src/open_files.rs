@@ -2,13 +2,13 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft `RLIMIT_NOFILE` to `wanted`, or to the hard limit if that is lower. Child
+/// Raises the soft `RLIMIT_NOFILE` to `desired`, or to the hard limit if that is lower. Child
 /// processes inherit it. The usual soft limit of 1,024 only exists for programs that use
 /// `select(2)`. Returns the resulting limit; `u64::MAX` means unlimited.
-pub fn raise_open_files(wanted: u64) -> u64 {
+pub fn raise_open_files(desired: u64) -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current = current.unwrap_or(u64::MAX);
-    let raised = maximum.map_or(wanted, |maximum| maximum.min(wanted));
+    let raised = maximum.map_or(desired, |maximum| maximum.min(desired));
     let limit = Rlimit { current: Some(raised), maximum };
     if raised > current && setrlimit(Resource::Nofile, limit).is_ok() { raised } else { current }
 }

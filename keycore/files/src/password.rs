@@ -11,8 +11,8 @@ use crate::text::utf8;
 ///
 /// When verifying a password, try the original bytes first: a password that was set with such bytes
 /// must keep working.
-pub fn password(given: &[u8]) -> Zeroizing<Vec<u8>> {
-    let mut decoded = utf8(given);
+pub fn password(input: &[u8]) -> Zeroizing<Vec<u8>> {
+    let mut decoded = utf8(input);
     while let Some(b'\n' | b'\r') = decoded.last() {
         decoded.pop();
     }
@@ -31,8 +31,8 @@ pub fn password(given: &[u8]) -> Zeroizing<Vec<u8>> {
 
 /// Returns a hint why a password may have been rejected. It describes the file's format, and
 /// reveals nothing about the password itself.
-pub fn password_hint(given: &[u8]) -> Option<&'static str> {
-    let password = password(given);
+pub fn password_hint(input: &[u8]) -> Option<&'static str> {
+    let password = password(input);
     let Ok(text) = core::str::from_utf8(&password) else {
         return Some(
             "it is not in UTF-8, but perhaps in a code page of Windows: save its file in UTF-8",
@@ -58,8 +58,8 @@ pub fn password_hint(given: &[u8]) -> Option<&'static str> {
 
 /// The former name of [`password_hint`].
 #[deprecated(note = "renamed to `password_hint`")]
-pub fn password_doubt(given: &[u8]) -> Option<&'static str> {
-    password_hint(given)
+pub fn password_doubt(input: &[u8]) -> Option<&'static str> {
+    password_hint(input)
 }
 
 #[cfg(test)]
@@ -68,13 +68,13 @@ mod tests {
 
     #[test]
     fn encoding_and_line_ending_are_normalized() {
-        for saved in [
+        for encoded in [
             &b"Abcdefgh-1234567"[..],
             b"Abcdefgh-1234567\n",
             b"Abcdefgh-1234567\r\n",
             b"\xef\xbb\xbfAbcdefgh-1234567\r\n",
         ] {
-            assert_eq!(*password(saved), *b"Abcdefgh-1234567");
+            assert_eq!(*password(encoded), *b"Abcdefgh-1234567");
         }
         let utf16: Vec<u8> =
             "\u{feff}Schlüssel\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn likely_mistakes_get_a_hint() {
-        for (given, hint) in [
+        for (input, hint) in [
             (&b"M\xfcller 1234\n"[..], "UTF-8"),
             (b"\xef\xbb\xbf\r\n", "empty"),
             (b"# of web\nAbcdefgh\n", "lines"),
@@ -98,7 +98,7 @@ mod tests {
             ("Abcd\u{a0}efgh".as_bytes(), "non-breaking"),
             (b"Abcdefgh\0", "invisible"),
         ] {
-            assert!(password_hint(given).unwrap().contains(hint), "{hint}");
+            assert!(password_hint(input).unwrap().contains(hint), "{hint}");
         }
         for valid in [&b"Abcdefgh\r\n"[..], b"two words", b"it's", "Schl\u{fc}ssel".as_bytes()] {
             assert_eq!(password_hint(valid), None);

@@ -6,7 +6,7 @@ use data_encoding::BASE64;
 use memchr::memmem;
 use zeroize::Zeroizing;
 
-use crate::foreign::Foreign;
+use crate::file_format::FileFormat;
 use crate::text::{mixed_to_utf8, utf8};
 
 /// The type of a PEM block.
@@ -93,10 +93,10 @@ pub enum PemError {
         /// The length in bytes according to the DER header.
         expected: usize,
     },
-    /// The file is PEM, but has no block of the wanted type.
+    /// The file is PEM, but has only blocks of other types.
     #[error("it holds no {wanted}, but {found}{}", advice_on_blocks(found))]
     Others {
-        /// The wanted type.
+        /// The expected type.
         wanted: Kind,
         /// The labels of its blocks.
         found: String,
@@ -104,15 +104,15 @@ pub enum PemError {
     /// The file has another known format.
     #[error("it holds no {wanted}: it is {found}{}", advice(*found))]
     Foreign {
-        /// The wanted type.
+        /// The expected type.
         wanted: Kind,
         /// The detected format.
-        found: Foreign,
+        found: FileFormat,
     },
     /// The file has no PEM block and no known format.
     #[error("it holds no {wanted}: no line begins with -----BEGIN")]
     NotPem {
-        /// The wanted type.
+        /// The expected type.
         wanted: Kind,
     },
 }
@@ -121,7 +121,7 @@ fn not_base64(found: Option<char>) -> String {
     found.map_or_else(|| "it is not Base64".to_owned(), |found| format!("{found:?} is not Base64"))
 }
 
-fn advice(found: Foreign) -> String {
+fn advice(found: FileFormat) -> String {
     found.advice().map(|command| format!("; convert it to PEM: {command}")).unwrap_or_default()
 }
 
@@ -145,7 +145,10 @@ impl PemError {
             Self::Others { found, .. } => found.contains("PRIVATE KEY"),
             Self::Foreign { found, .. } => matches!(
                 found,
-                Foreign::PrivateKey | Foreign::Pkcs12 | Foreign::JavaKeystore | Foreign::Putty
+                FileFormat::PrivateKey
+                    | FileFormat::Pkcs12
+                    | FileFormat::JavaKeystore
+                    | FileFormat::Putty
             ),
             Self::NotPem { .. } => false,
         }
@@ -306,7 +309,7 @@ pub fn pem_of_kind(bytes: &[u8], wanted: Kind) -> Result<Vec<Zeroizing<Vec<u8>>>
         return Ok(found);
     }
     if blocks.is_empty() {
-        return Err(match Foreign::of(&utf8(bytes)) {
+        return Err(match FileFormat::of(&utf8(bytes)) {
             Some(found) => PemError::Foreign { wanted, found },
             None => PemError::NotPem { wanted },
         });

@@ -28,7 +28,7 @@ fn rename_with(
 ) -> io::Result<()> {
     match rename(from, to) {
         Err(error) if is_unsupported(&error) => {}
-        done => return done,
+        result => return result,
     }
     match link(from, to) {
         Err(error) if is_unsupported(&error) => {}
@@ -36,13 +36,13 @@ fn rename_with(
         Err(error) if !is_same_file(from, to) => return Err(error),
         _ => {
             // The file is complete under its new name, even if the old name can't be removed.
-            let _left_over = fs::remove_file(from);
+            let _best_effort = fs::remove_file(from);
             return Ok(());
         }
     }
     File::create_new(to)?;
     fs::rename(from, to).inspect_err(|_| {
-        let _empty = fs::remove_file(to);
+        let _best_effort = fs::remove_file(to);
     })
 }
 
@@ -89,17 +89,17 @@ mod tests {
             ("NFS, and the old name can't be removed", unsupported, old_name_gone),
             ("neither", unsupported, forbidden),
         ];
-        for (system, rename, link) in cases {
+        for (file_system, rename, link) in cases {
             let root = tempfile::tempdir().unwrap();
             let [from, to] = ["unfinished", "whole"].map(|name| root.path().join(name));
             fs::write(&from, "first").unwrap();
             rename_with(&from, &to, rename, link).unwrap();
-            assert!(!from.exists(), "{system}");
+            assert!(!from.exists(), "{file_system}");
             fs::write(&from, "second").unwrap();
             let refused = rename_with(&from, &to, rename, link).unwrap_err();
-            assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists, "{system}");
-            assert_eq!(fs::read(&to).unwrap(), b"first", "{system}");
-            assert!(from.exists(), "{system}");
+            assert_eq!(refused.kind(), io::ErrorKind::AlreadyExists, "{file_system}");
+            assert_eq!(fs::read(&to).unwrap(), b"first", "{file_system}");
+            assert!(from.exists(), "{file_system}");
         }
     }
 }

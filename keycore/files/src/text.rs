@@ -154,14 +154,14 @@ mod tests {
 
     #[test]
     fn all_encodings_decode_to_the_same_text() {
-        let wanted = "key = \"wörter\"\n";
-        for saved in [
-            wanted.as_bytes().to_vec(),
-            [UTF8_BOM, wanted.as_bytes()].concat(),
-            utf16(wanted, b"\xff\xfe", u16::to_le_bytes),
-            utf16(wanted, b"\xfe\xff", u16::to_be_bytes),
+        let expected = "key = \"wörter\"\n";
+        for encoded in [
+            expected.as_bytes().to_vec(),
+            [UTF8_BOM, expected.as_bytes()].concat(),
+            utf16(expected, b"\xff\xfe", u16::to_le_bytes),
+            utf16(expected, b"\xfe\xff", u16::to_be_bytes),
         ] {
-            assert_eq!(*text(&saved).unwrap(), wanted, "{saved:02x?}");
+            assert_eq!(*text(&encoded).unwrap(), expected, "{encoded:02x?}");
         }
         // Without a byte order mark, only ASCII can be distinguished from random bytes.
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
@@ -175,19 +175,19 @@ mod tests {
         let first = "# Größe\r\na = 1\r\n";
         let second = "b = \"ü\"\r\n[c]\r\n";
         let expected = format!("{first}{second}");
-        for saved in [
+        for encoded in [
             [first.as_bytes(), &little_endian(second)].concat(),
             [first.as_bytes(), b"\xff\xfe", &little_endian(second)].concat(),
             [b"\xff\xfe", &little_endian(&expected)[..]].concat(),
         ] {
-            assert_eq!(*text(&saved).unwrap(), expected, "{saved:02x?}");
+            assert_eq!(*text(&encoded).unwrap(), expected, "{encoded:02x?}");
         }
         let ascii = "b = 1\nc = 2\n";
         for (bom, bytes) in
             [(b"\xff\xfe", u16::to_le_bytes as fn(u16) -> [u8; 2]), (b"\xfe\xff", u16::to_be_bytes)]
         {
-            let saved = [utf16(first, bom, bytes), ascii.into()].concat();
-            assert_eq!(*text(&saved).unwrap(), format!("{first}{ascii}"));
+            let encoded = [utf16(first, bom, bytes), ascii.into()].concat();
+            assert_eq!(*text(&encoded).unwrap(), format!("{first}{ascii}"));
         }
         // Here each letter has two bytes that would be ASCII characters on their own.
         let chinese = utf16("# \u{4e2d}\n\u{4e2d}\n\u{4e2d}", b"\xff\xfe", u16::to_le_bytes);

@@ -20,11 +20,11 @@ pub struct Throttle {
 impl Throttle {
     /// Allows one line per second.
     pub fn new() -> Self {
-        Self::bursts(1, Duration::from_secs(1))
+        Self::with_burst(1, Duration::from_secs(1))
     }
 
     /// Allows one line per `period` on average, and up to `burst` lines at once.
-    pub fn bursts(burst: u64, period: Duration) -> Self {
+    pub fn with_burst(burst: u64, period: Duration) -> Self {
         let period_ms = millis(period);
         Self {
             start: Instant::now(),
@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn burst_passes_after_idle_time_then_one_line_per_period() {
-        let throttle = Throttle::bursts(3, Duration::from_millis(500));
+        let throttle = Throttle::with_burst(3, Duration::from_millis(500));
         let passed = |now_ms| {
             (0..10).filter(|_| throttle.admit_at(Duration::from_millis(now_ms)).is_some()).count()
         };

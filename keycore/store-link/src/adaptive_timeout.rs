@@ -7,9 +7,10 @@ use std::time::Duration;
 const MAX_FACTOR: u32 = 4;
 
 /// An answer within this time resets the timeouts.
-const FAST: Duration = Duration::from_millis(100);
+const FAST_RESPONSE: Duration = Duration::from_millis(100);
 
-/// Short timeouts find a dead server quickly, but would never let a slow one answer.
+/// A factor that scales timeouts. Short timeouts detect a dead server quickly, but would never let
+/// a slow one respond.
 #[derive(Default)]
 pub(crate) struct AdaptiveTimeout(AtomicU32);
 
@@ -20,7 +21,7 @@ impl AdaptiveTimeout {
 
     /// Records how a poll of the store has ended, and how long it took.
     pub(crate) fn record(&self, is_answered: bool, elapsed: Duration) {
-        let steps = match (is_answered, elapsed < FAST) {
+        let steps = match (is_answered, elapsed < FAST_RESPONSE) {
             (true, true) => 0,
             (false, false) => (self.0.load(Ordering::Relaxed) + 1).min(MAX_FACTOR - 1),
             _ => return,

@@ -12,7 +12,7 @@ use crate::shared::{Inspect, Inspection};
 ///
 /// # Errors
 ///
-/// [`StartError::WouldNotServe`] with everything that has to be corrected.
+/// [`StartError::CheckFailed`] with everything that has to be corrected.
 pub(crate) async fn check<S: Inspect>(
     config: &Config,
     store: &S,
@@ -47,14 +47,14 @@ pub(crate) async fn check<S: Inspect>(
         Err(error) => problems.push(format!("{}: {error}", directory.display())),
     }
     if !problems.is_empty() {
-        return Err(StartError::WouldNotServe(problems));
+        return Err(StartError::CheckFailed(problems));
     }
     let notes = notes.iter().map(|note| format!("note: {note}"));
     Ok(notes.chain(warnings.iter().map(|warning| format!("warning: {warning}"))).collect())
 }
 
-/// Returns a problem if the store has a head without the records that go with it. Only engines
-/// know how many there should be: `hsm-engine store status` reports smaller losses.
+/// Returns a problem if the store has a head but no cluster record. Only the engines know how many
+/// records there should be, so other losses are reported by `hsm-engine store status`.
 async fn check_records(store: &impl Inspect) -> Option<String> {
     if store.cluster_id().await.ok()?.is_some() {
         return None;

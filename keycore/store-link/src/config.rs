@@ -40,7 +40,7 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct EtcdConfig {
-    /// Its members. One that answers is enough.
+    /// The members' client URLs. One reachable member is enough.
     #[serde(deserialize_with = "value::non_empty_list")]
     pub endpoints: Vec<Endpoint>,
     /// Certificates of the authorities that sign the members' certificates.
@@ -65,7 +65,7 @@ impl EtcdConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct PostgresConfig {
-    /// The primary and the standbys that may become it. Only the primary is used.
+    /// The primary, and the standbys that may be promoted. Only the primary is used.
     #[serde(deserialize_with = "value::non_empty_list")]
     pub hosts: Vec<Host>,
     /// The database with the tables.

@@ -93,11 +93,11 @@ impl Tls {
             // During a CA rotation, the file has both the old and the new certificate.
             let anchors = tls::certificates(&files.ca).unwrap_or_default();
             let ca = (&files.ca, anchors.iter().filter_map(expiry).max());
-            let own = files.client.as_ref().map(|client| {
+            let client_certificate = files.client.as_ref().map(|client| {
                 let chain = tls::certificates(&client.certificate).unwrap_or_default();
                 (&client.certificate, earliest_expiry(&chain))
             });
-            for (path, expires_at) in own.into_iter().chain([ca]) {
+            for (path, expires_at) in client_certificate.into_iter().chain([ca]) {
                 let subject = format!("the certificate in {}", path.display());
                 warnings
                     .extend(expires_at.and_then(|expires_at| expiry_warning(&subject, expires_at)));

@@ -28,7 +28,7 @@ use tokio::time::{Instant, timeout};
 
 pub use self::endpoint::{Endpoint, InvalidEndpoint};
 
-use self::channel::{Call, CallError, Channel, OTHER_CLUSTER, Status};
+use self::channel::{CallError, Channel, OTHER_CLUSTER, Rpc, Status};
 use self::layout::{
     Keys, decode_commit, decode_head, decode_machine, decode_record, encode_head, encode_machine,
     encode_record,
@@ -37,7 +37,7 @@ use self::messages::{RangeRequest, RangeResponse, Transaction, TxnResponse};
 use crate::cluster_name::ClusterName;
 use crate::credentials::Tls;
 use crate::last_changes::{FinalState, last_changes};
-use crate::shared::{KEPT_COMMITS, PollResult, SharedStore, Unreachable, WriteOutcome};
+use crate::shared::{PollResult, RETAINED_COMMITS, SharedStore, Unreachable, WriteOutcome};
 
 /// Timeout for a poll, across all members.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,8 +51,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for calls that read or delete many keys.
 const BULK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often all endpoints are compared while the one in use lacks the cluster.
-const IDENTIFY_INTERVAL: Duration = Duration::from_secs(2);
+/// How often all endpoints are probed while the current one has no data for this cluster.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of changes per transaction. etcd needs `--max-txn-ops` for this.
 const MAX_CHANGES: usize = 9_000;
@@ -77,11 +77,11 @@ const REQUIRED_FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8
 pub struct Etcd {
     keys: Keys,
     /// The connection for polls and small requests.
-    quick: Channel,
+    control: Channel,
     /// The connection for large requests, opened on demand.
     bulk: Channel,
-    /// When the endpoints were last compared, and with which result.
-    identified: Mutex<Option<(Instant, Result<(), Unreachable>)>>,
+    /// The time and the result of the last probe of all endpoints.
+    last_probe: Mutex<Option<(Instant, Result<(), Unreachable>)>>,
 }
 
 /// The etcd settings are invalid.
@@ -98,10 +98,10 @@ pub enum EtcdConfigError {
 /// The check of etcd's request limits failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LimitsError {
-    /// It refuses transactions that clusters need.
+    /// etcd rejects transactions of the size that clusters need. Contains the missing flags.
     #[error("etcd refuses large transactions: start each member with {0}")]
     TooLow(String),
-    /// It did not answer.
+    /// etcd did not respond.
     #[error(transparent)]
     Unreachable(#[from] Unreachable),
 }
@@ -131,9 +131,9 @@ impl Etcd {
         if let (None, Some(endpoint)) = (&tls, endpoints.iter().find(|endpoint| endpoint.is_tls)) {
             return Err(EtcdConfigError::NoTls(endpoint.clone()));
         }
-        let quick = Channel::new(endpoints, tls);
-        let bulk = quick.fork();
-        Ok(Self { keys: Keys::new(cluster), quick, bulk, identified: Mutex::default() })
+        let control = Channel::new(endpoints, tls);
+        let bulk = control.with_new_connection();
+        Ok(Self { keys: Keys::new(cluster), control, bulk, last_probe: Mutex::default() })
     }
 
     /// Sends no-op transactions as large as a cluster's largest commits. Call this once at startup.
@@ -150,11 +150,11 @@ impl Etcd {
         large_value.if_value("-", &vec![0; MAX_TRANSACTION_SIZE]);
         let mut missing = Vec::new();
         for (transaction, flag) in [many_operations, large_value].into_iter().zip(REQUIRED_FLAGS) {
-            match self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await {
+            match self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await {
                 Err(CallError::Refused(status)) if status.is_limit() => missing.push(flag),
                 // A full etcd also refuses this. Later writes report that with better advice.
                 Ok(_) | Err(CallError::Refused(_)) => {}
-                Err(failure) => return Err(Unreachable::from(failure).into()),
+                Err(error) => return Err(Unreachable::from(error).into()),
             }
         }
         if missing.is_empty() { Ok(()) } else { Err(LimitsError::TooLow(missing.join(" "))) }
@@ -162,24 +162,24 @@ impl Etcd {
 
     /// Probes all endpoints, and pins the etcd cluster that they belong to.
     async fn identify(&self) -> Result<(), Unreachable> {
-        let identified = || self.identified.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((identified_at, result)) = &*identified()
-            && identified_at.elapsed() < IDENTIFY_INTERVAL
-            && self.quick.cluster_id() != 0
+        let last_probe = || self.last_probe.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((probed_at, result)) = &*last_probe()
+            && probed_at.elapsed() < PROBE_INTERVAL
+            && self.control.cluster_id() != 0
         {
             return result.clone();
         }
         let probes =
-            identity::probe(&self.quick, &self.keys.head, MEMBER_POLL_TIMEOUT, false).await;
-        let chosen = identity::choose(&probes, self.quick.cluster_id());
-        let result = chosen.map(|id| self.quick.pin(id)).map_err(Unreachable);
-        *identified() = Some((Instant::now(), result.clone()));
+            identity::probe(&self.control, &self.keys.head, MEMBER_POLL_TIMEOUT, false).await;
+        let chosen = identity::choose(&probes, self.control.cluster_id());
+        let result = chosen.map(|id| self.control.pin(id)).map_err(Unreachable);
+        *last_probe() = Some((Instant::now(), result.clone()));
         result
     }
 
-    /// Reads the head and the machines from the right etcd cluster.
+    /// Polls the store. Probes all endpoints if the pinned etcd cluster may be the wrong one.
     async fn poll_verified(&self) -> Result<PollResult, Unreachable> {
-        let pinned = self.quick.cluster_id();
+        let pinned = self.control.cluster_id();
         if pinned == 0 {
             self.identify().await?;
             return self.poll_once().await;
@@ -187,12 +187,12 @@ impl Etcd {
         let result = self.poll_once().await;
         let needs_probe = match &result {
             Ok(result) => result.head.is_none(),
-            Err(Unreachable(why)) => why.contains(OTHER_CLUSTER),
+            Err(Unreachable(reason)) => reason.contains(OTHER_CLUSTER),
         };
         if needs_probe {
             self.identify().await?;
         }
-        if self.quick.cluster_id() == pinned { result } else { self.poll_once().await }
+        if self.control.cluster_id() == pinned { result } else { self.poll_once().await }
     }
 
     async fn poll_once(&self) -> Result<PollResult, Unreachable> {
@@ -200,8 +200,8 @@ impl Etcd {
         let range =
             RangeRequest { first: &self.keys.head, end: Some(&end), ..RangeRequest::default() }
                 .encode();
-        let limit = self.quick.timeouts().scale(POLL_TIMEOUT);
-        let response = timeout(limit, self.quick.call(Call::Range, &range, MEMBER_POLL_TIMEOUT))
+        let limit = self.control.timeouts().scale(POLL_TIMEOUT);
+        let response = timeout(limit, self.control.call(Rpc::Range, &range, MEMBER_POLL_TIMEOUT))
             .await
             .map_err(|_| {
                 Unreachable(format!("etcd did not answer within {} s", limit.as_secs()))
@@ -222,10 +222,10 @@ impl Etcd {
     /// Executes a transaction on the connection that suits its size.
     async fn transact(&self, transaction: Transaction) -> Result<Bytes, CallError> {
         let message = transaction.encode();
-        let channel = if message.len() < BULK_THRESHOLD { &self.quick } else { &self.bulk };
+        let channel = if message.len() < BULK_THRESHOLD { &self.control } else { &self.bulk };
         // Add one second per 4 MiB, for slow networks.
         let extra = Duration::from_millis(message.len() as u64 >> 12);
-        channel.call(Call::Txn, &message, CALL_TIMEOUT + extra).await
+        channel.call(Rpc::Txn, &message, CALL_TIMEOUT + extra).await
     }
 
     /// Executes a transaction that writes a commit. If a condition fails, reads the head and the
@@ -239,11 +239,11 @@ impl Etcd {
         transaction.else_get(&self.keys.commit(head.revision));
         let response = match self.transact(transaction).await {
             Err(CallError::Refused(status)) => {
-                // etcd may apply the transaction that fills it and still report that it is full. An
-                // earlier attempt on another member may also have succeeded.
+                // etcd may apply the transaction that exhausts its quota and still report an error.
+                // An earlier attempt on another member may also have succeeded.
                 let key = self.keys.commit(head.revision);
                 let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
-                let response = self.bulk.call(Call::Range, &range, CALL_TIMEOUT).await?;
+                let response = self.bulk.call(Rpc::Range, &range, CALL_TIMEOUT).await?;
                 let stored =
                     RangeResponse::decode(&response)?.value().map(decode_commit).transpose()?;
                 let is_applied = stored.is_some_and(|commit| commit.head == head);
@@ -276,7 +276,7 @@ impl Etcd {
         transaction.if_value(&self.keys.publication, &publication.0);
         write(&mut transaction);
         transaction.else_get(&self.keys.head);
-        let response = match self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await {
+        let response = match self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await {
             Err(CallError::Refused(status)) => {
                 return Ok(WriteOutcome::Refused(status.advice()));
             }
@@ -302,7 +302,7 @@ impl Etcd {
                 count_only: true,
                 ..RangeRequest::default()
             };
-            let response = self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await?;
+            let response = self.bulk.call(Rpc::Range, &range.encode(), BULK_TIMEOUT).await?;
             let mut remaining = RangeResponse::decode(&response)?.count;
             let mut ids = 0..=u128::MAX;
             while remaining > 0 && outcome == WriteOutcome::Made {
@@ -338,7 +338,7 @@ impl Etcd {
         }
         transaction.else_get(&self.keys.head);
         transaction.else_get(&self.keys.commit(next.revision));
-        let response = self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
+        let response = self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
         let outcome = TxnResponse::decode(&response)?;
         if !outcome.succeeded {
             let stored = outcome.value(1).map(decode_commit).transpose()?;
@@ -412,7 +412,7 @@ impl Etcd {
                 revision,
                 ..RangeRequest::default()
             };
-            let response = self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await?;
+            let response = self.bulk.call(Rpc::Range, &range.encode(), BULK_TIMEOUT).await?;
             let page = RangeResponse::decode(&response)?;
             let count = page.entries.len() as u64;
             let records = page.entries.iter().map(|entry| decode_record(entry.value));
@@ -441,18 +441,18 @@ impl SharedStore for Etcd {
     async fn look(&self) -> Result<PollResult, Unreachable> {
         let started_at = Instant::now();
         let result = self.poll_verified().await;
-        self.quick.timeouts().record(result.is_ok(), started_at.elapsed());
+        self.control.timeouts().record(result.is_ok(), started_at.elapsed());
         result
     }
 
     fn identity(&self) -> String {
-        format!("etcd {:x} {}", self.quick.cluster_id(), self.keys.head)
+        format!("etcd {:x} {}", self.control.cluster_id(), self.keys.head)
     }
 
     async fn cluster_id(&self) -> Result<Option<[u8; 16]>, Unreachable> {
         let key = self.keys.record(CLUSTER_RECORD.0, CLUSTER_RECORD.1);
         let range = RangeRequest { first: &key, ..RangeRequest::default() }.encode();
-        let response = self.quick.call(Call::Range, &range, CALL_TIMEOUT).await?;
+        let response = self.control.call(Rpc::Range, &range, CALL_TIMEOUT).await?;
         let page = RangeResponse::decode(&response).map_err(CallError::from)?;
         let record = page.value().map(decode_record).transpose().map_err(CallError::from)?;
         Ok(record.and_then(|record| cluster_id(&record.sealed)))
@@ -463,7 +463,7 @@ impl SharedStore for Etcd {
         let mut transaction = Transaction::default();
         transaction.get(&self.keys.head);
         transaction.count(&first, &end);
-        let response = self.bulk.call(Call::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
+        let response = self.bulk.call(Rpc::Txn, &transaction.encode(), BULK_TIMEOUT).await?;
         let outcome = TxnResponse::decode(&response).map_err(CallError::from)?;
         let head = outcome.value(0).map(decode_head).transpose().map_err(CallError::from)?;
         Ok(head.zip(outcome.ranges.get(1).map(|records| records.count)))
@@ -483,12 +483,12 @@ impl SharedStore for Etcd {
             // A few commits are a regular update, which needs low latency.
             let is_update = last.0 - after.0 <= limit;
             let (channel, time_limit) =
-                if is_update { (&self.quick, CALL_TIMEOUT) } else { (&self.bulk, BULK_TIMEOUT) };
-            let response = channel.call(Call::Range, &range, time_limit).await?;
+                if is_update { (&self.control, CALL_TIMEOUT) } else { (&self.bulk, BULK_TIMEOUT) };
+            let response = channel.call(Rpc::Range, &range, time_limit).await?;
             let page = RangeResponse::decode(&response).map_err(CallError::from)?;
             for entry in &page.entries {
                 let commit = decode_commit(entry.value).map_err(CallError::from)?;
-                // Some were removed since the last page was read.
+                // Commits were pruned since the last page was read.
                 if !commits.is_empty() && commit.head.revision != next {
                     return Ok(commits);
                 }
@@ -509,7 +509,7 @@ impl SharedStore for Etcd {
         transaction.if_value(&self.keys.head, &encode_head(commit.base()));
         transaction.put(&self.keys.head, &encode_head(commit.head));
         transaction.put(&self.keys.commit(commit.head.revision), &commit.encode());
-        if let Some(old) = commit.head.revision.0.checked_sub(KEPT_COMMITS) {
+        if let Some(old) = commit.head.revision.0.checked_sub(RETAINED_COMMITS) {
             transaction.delete(&self.keys.commit(Revision(old)));
         }
         if let Some(outcome) = self.write_changes(commit, &mut transaction).await? {
@@ -557,13 +557,13 @@ impl SharedStore for Etcd {
         pages: mpsc::Sender<Vec<ArchivedRecord>>,
     ) -> Result<Option<Commit>, Unreachable> {
         let head = RangeRequest { first: &self.keys.head, ..RangeRequest::default() }.encode();
-        let response = self.bulk.call(Call::Range, &head, CALL_TIMEOUT).await?;
+        let response = self.bulk.call(Rpc::Range, &head, CALL_TIMEOUT).await?;
         let page = RangeResponse::decode(&response).map_err(CallError::from)?;
         let Some(head) = page.value() else { return Ok(None) };
         let last = self.keys.commit(decode_head(head).map_err(CallError::from)?.revision);
         let revision = page.revision;
         let last = RangeRequest { first: &last, revision, ..RangeRequest::default() }.encode();
-        let response = self.bulk.call(Call::Range, &last, BULK_TIMEOUT).await?;
+        let response = self.bulk.call(Rpc::Range, &last, BULK_TIMEOUT).await?;
         let page = RangeResponse::decode(&response).map_err(CallError::from)?;
         let last = page.value().map(decode_commit).transpose().map_err(CallError::from)?;
         let last = last.ok_or_else(|| Unreachable("etcd lacks the last commit".to_owned()))?;
@@ -632,7 +632,8 @@ impl SharedStore for Etcd {
     }
 
     async fn clear(&self, head: Head) -> Result<WriteOutcome, Unreachable> {
-        // Remove the rest like the leftovers of a publication, using the last commit's id for it.
+        // Delete the remaining keys as if they were left by an aborted publication, with the last
+        // commit's id as the publication id.
         let publication = head.id;
         let (first, end) = self.keys.all("machine");
         let mut transaction = Transaction::default();
@@ -646,7 +647,7 @@ impl SharedStore for Etcd {
         if let Some(other) = outcome.value(0) {
             return Ok(WriteOutcome::Conflict(Some(decode_head(other).map_err(CallError::from)?)));
         }
-        // If another publication has begun, that one removes the rest.
+        // If another publication has begun, it deletes the remaining keys itself.
         if self.delete_all(publication).await? == WriteOutcome::Made {
             self.transact_in_publication(publication, |txn| txn.delete(&self.keys.publication))
                 .await?;
@@ -686,18 +687,18 @@ impl Status {
 }
 
 impl From<CallError> for Unreachable {
-    fn from(failure: CallError) -> Self {
-        Self(match failure {
+    fn from(error: CallError) -> Self {
+        Self(match error {
             CallError::Unanswered(reason) => reason,
             CallError::Refused(status) => format!("etcd refuses: {}", status.advice()),
         })
     }
 }
 
-/// Returns a prefix of `ids` that holds about `wanted` of the `remaining` records, given that ids
+/// Returns a prefix of `ids` that holds about `count` of the `remaining` records, given that ids
 /// are uniformly random.
-fn id_prefix(ids: &RangeInclusive<u128>, remaining: u64, wanted: u64) -> RangeInclusive<u128> {
-    let parts = u128::from(remaining / wanted.max(1) + 1);
+fn id_prefix(ids: &RangeInclusive<u128>, remaining: u64, count: u64) -> RangeInclusive<u128> {
+    let parts = u128::from(remaining / count.max(1) + 1);
     *ids.start()..=*ids.start() + (*ids.end() - *ids.start()) / parts
 }
 

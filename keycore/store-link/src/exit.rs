@@ -22,10 +22,10 @@ pub(crate) enum StartError {
     Etcd(#[from] EtcdConfigError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("{what}: {source}")]
-    System { what: &'static str, source: io::Error },
+    #[error("{context}: {source}")]
+    System { context: &'static str, source: io::Error },
     #[error("the engines would have no shared store: {}", .0.join("\n  and: "))]
-    WouldNotServe(Vec<String>),
+    CheckFailed(Vec<String>),
     #[error("{0}")]
     NotRemoved(String),
 }
@@ -40,7 +40,7 @@ impl StartError {
     }
 
     /// For `map_err` on a system call.
-    pub(crate) fn system(what: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::System { what, source }
+    pub(crate) fn system(context: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::System { context, source }
     }
 }

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_change_of_a_record_counts() {
+    fn the_last_change_of_a_record_wins() {
         let kind = Kind(1);
         let expect = Revision(4);
         let [a, b, c] = [1, 2, 3].map(|byte| RecordId([byte; 16]));

@@ -1,5 +1,5 @@
 //! The main loop: polls the shared store, sends updates to the engines, and forwards their commits
-//! to the store.
+//! to the store. Each machine also writes a heartbeat record, called its entry, to the store.
 //!
 //! ```text
 //!  poll_loop ───▶ View ──▶ each engine's updates    every 25 ms, and when an engine asks
@@ -64,7 +64,7 @@ pub(crate) struct Link<S> {
     poll_requested: Notify,
     commit_cache: CommitCache,
     machines: RefCell<Machines>,
-    own: RefCell<OwnEntry>,
+    own_entry: RefCell<OwnEntry>,
     engines: RefCell<Vec<Rc<Engine>>>,
     warnings: RefCell<Vec<String>>,
 }
@@ -74,8 +74,8 @@ pub(crate) struct Link<S> {
 struct View {
     /// Sequence number of the last successful poll, or 0 if there was none.
     poll: u64,
-    /// When it began, in milliseconds of `CLOCK_BOOTTIME`.
-    asked_at: u64,
+    /// When that poll began, in milliseconds of `CLOCK_BOOTTIME`.
+    poll_started_at: u64,
     /// The shared store's head.
     head: Option<Head>,
     /// Incremented whenever the machine list must be resent to the engines.
@@ -96,7 +96,7 @@ impl View {
 /// Why the shared store can't be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Unavailable {
-    /// It does not answer.
+    /// The store does not respond.
     Unreachable(Rc<str>),
     /// Another machine uses this one's number, or the store holds another cluster.
     Excluded(Rc<str>),
@@ -125,7 +125,7 @@ impl<S: SharedStore + 'static> Link<S> {
             poll_requested: Notify::new(),
             commit_cache: CommitCache::default(),
             machines: RefCell::default(),
-            own: RefCell::new(OwnEntry::new(info.writer)),
+            own_entry: RefCell::new(OwnEntry::new(info.writer)),
             engines: RefCell::default(),
             warnings: RefCell::default(),
             info,
@@ -161,7 +161,7 @@ impl<S: SharedStore + 'static> Link<S> {
         let mut reasons = Vec::new();
         loop {
             let started_at = Instant::now();
-            let asked_at = clock::boot_millis();
+            let poll_started_at = clock::boot_millis();
             let silent_since = *unanswered.get_or_insert(started_at);
             let number = self.last_started_poll.get() + 1;
             self.last_started_poll.set(number);
@@ -181,14 +181,14 @@ impl<S: SharedStore + 'static> Link<S> {
                 Ok(Ok(result)) => {
                     unanswered = None;
                     reasons.clear();
-                    self.on_poll(result, number, asked_at);
+                    self.on_poll(result, number, poll_started_at);
                     POLL_INTERVAL
                 }
-                Ok(Err(Unreachable(why))) if silent_since.elapsed() >= UNREACHABLE_TIMEOUT => {
+                Ok(Err(Unreachable(reason))) if silent_since.elapsed() >= UNREACHABLE_TIMEOUT => {
                     // The first reason is often a mere timeout, and a later one is more specific.
-                    if reasons.len() < MAX_OUTAGE_REASONS && !reasons.contains(&why) {
-                        self.mark_unreachable(&why);
-                        reasons.push(why);
+                    if reasons.len() < MAX_OUTAGE_REASONS && !reasons.contains(&reason) {
+                        self.mark_unreachable(&reason);
+                        reasons.push(reason);
                     }
                     UNREACHABLE_POLL_INTERVAL
                 }
@@ -205,31 +205,32 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 
     /// Marks the shared store as unreachable.
-    fn mark_unreachable(&self, why: &str) {
-        tracing::warn!("{} is out of reach: {why}", self.info.store);
-        self.own.borrow_mut().clear_failure();
-        self.view.send_modify(|view| view.unavailable = Some(Unavailable::Unreachable(why.into())));
+    fn mark_unreachable(&self, reason: &str) {
+        tracing::warn!("{} is out of reach: {reason}", self.info.store);
+        self.own_entry.borrow_mut().clear_failure();
+        self.view
+            .send_modify(|view| view.unavailable = Some(Unavailable::Unreachable(reason.into())));
     }
 
     /// Processes the result of a poll.
-    fn on_poll(&self, result: PollResult, number: u64, asked_at: u64) {
+    fn on_poll(&self, result: PollResult, number: u64, poll_started_at: u64) {
         self.commit_cache.invalidate_if_diverged(result.head);
         let version = {
             let mut machines = self.machines.borrow_mut();
             machines.update(result.machines, clock::boot_millis(), clock::wall_millis());
             let is_other_store = self.view.borrow().condition.identity != self.store.identity();
-            if self.own.borrow_mut().observe(&machines, asked_at, is_other_store) {
+            if self.own_entry.borrow_mut().observe(&machines, poll_started_at, is_other_store) {
                 machines.reset_presence();
             }
             machines.version()
         };
-        let excluded = self.own.borrow().excluded().map(Unavailable::Excluded);
+        let excluded = self.own_entry.borrow().excluded().map(Unavailable::Excluded);
         self.view.send_modify(|view| {
             if view.is_unreachable() || view.poll == 0 {
                 tracing::info!("{} answers", self.info.store);
             }
             view.poll = number;
-            view.asked_at = asked_at;
+            view.poll_started_at = poll_started_at;
             view.head = result.head;
             view.machines = version;
             view.unavailable = excluded;
@@ -241,20 +242,21 @@ impl<S: SharedStore + 'static> Link<S> {
     /// Derives the store's condition from the machines' entries. Returns whether it has changed.
     fn update_condition(&self, view: &mut View) -> bool {
         let now = clock::boot_millis();
-        let own = self.own.borrow();
+        let entry = self.own_entry.borrow();
         let machines = self.machines.borrow();
         let mut condition = Condition::default();
         condition.identity.clone_from(&view.condition.identity);
         condition.present = machines.present(now).map(|machine| machine.number).collect();
-        condition.is_settling = own.is_settling(&machines, now);
-        // An entry is written after the commits that it reports, and read together with the head.
+        condition.is_settling = entry.is_settling(&machines, now);
+        // A machine writes its entry after the commits that the entry reports, and a poll reads the
+        // entries and the head atomically. So an entry ahead of the head means lost commits.
         condition.is_outdated = view.head.is_some_and(|head| {
             machines.present(now).any(|machine| machine.applied > head.revision)
         });
-        condition.write_error = own.write_error(now);
+        condition.write_error = entry.write_error(now);
         condition.warnings.clone_from(&self.warnings.borrow());
         let before = (view.owns_number, std::mem::replace(&mut view.condition, condition));
-        view.owns_number = own.owns_number();
+        view.owns_number = entry.owns_number();
         before.0 != view.owns_number || before.1 != view.condition
     }
 

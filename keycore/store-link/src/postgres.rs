@@ -32,13 +32,13 @@ use tokio_postgres::types::Type;
 pub use self::host::{Host, InvalidHost};
 
 use self::error::CallError;
-use self::primary::Primary;
+use self::primary::PrimaryPool;
 use self::rows::{Changes, Records, bigint};
 use self::session::{Login, Parameter, Session};
 use crate::adaptive_timeout::AdaptiveTimeout;
 use crate::cluster_name::ClusterName;
 use crate::credentials::{Password, Tls};
-use crate::shared::{KEPT_COMMITS, PollResult, SharedStore, Unreachable, WriteOutcome};
+use crate::shared::{PollResult, RETAINED_COMMITS, SharedStore, Unreachable, WriteOutcome};
 use crate::stored_value::encode;
 use crate::tls::{TlsError, TlsFiles};
 
@@ -63,7 +63,7 @@ const PAGE_SIZE: usize = 1 << 20;
 /// A cluster in PostgreSQL.
 pub struct Postgres {
     cluster: String,
-    primary: Primary,
+    primary: PrimaryPool,
     permits: Semaphore,
 }
 
@@ -94,7 +94,7 @@ impl Postgres {
             tls: account.tls.map(Tls::from_files).transpose()?,
             timeouts: AdaptiveTimeout::default(),
         };
-        let primary = Primary::new(hosts.to_vec(), login);
+        let primary = PrimaryPool::new(hosts.to_vec(), login);
         Ok(Self {
             cluster: cluster.to_string(),
             primary,
@@ -260,7 +260,7 @@ impl SharedStore for Postgres {
 
     async fn commit(&self, commit: &Commit) -> Result<WriteOutcome, Unreachable> {
         let revision = bigint(commit.head.revision);
-        let kept = KEPT_COMMITS.cast_signed();
+        let retained = RETAINED_COMMITS.cast_signed();
         let id = &commit.head.id.0[..];
         let before = &commit.before.0[..];
         let content = commit.encode();
@@ -271,7 +271,7 @@ impl SharedStore for Postgres {
             (&id, Type::BYTEA),
             (&before, Type::BYTEA),
             (&content, Type::BYTEA),
-            (&kept, Type::INT8),
+            (&retained, Type::INT8),
         ];
         parameters.extend(changes.parameters());
         let time_limit = match commit.content {

@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_stays_one_short_line() {
+    fn text_is_truncated_to_one_line() {
         assert_eq!(printable("zu groß\n\x1b[2J"), "zu groß\u{fffd}\u{fffd}[2J");
         assert_eq!(printable(&"x".repeat(10_000)).len(), MAX_CHARS);
     }

@@ -19,8 +19,8 @@ pub(crate) async fn remove<S: Inspect>(
     is_confirmed: bool,
 ) -> Result<String, StartError> {
     let name = format!("{}, cluster \"{cluster}\"", S::NAME);
-    let failed = |why: String| StartError::NotRemoved(format!("{name}: {why}"));
-    let unreachable = |Unreachable(why)| failed(why);
+    let failed = |reason: String| StartError::NotRemoved(format!("{name}: {reason}"));
+    let unreachable = |Unreachable(reason)| failed(reason);
     let inspection = store.inspect().await;
     let before = inspection.poll.ok_or_else(|| failed(inspection.problems.join("; ")))?;
     tokio::time::sleep(QUIET_PERIOD).await;
@@ -49,7 +49,7 @@ pub(crate) async fn remove<S: Inspect>(
     match store.clear(head).await.map_err(unreachable)? {
         WriteOutcome::Made => {}
         WriteOutcome::Conflict(_) => return Err(failed("it has changed meanwhile".to_owned())),
-        WriteOutcome::Refused(why) => return Err(failed(why)),
+        WriteOutcome::Refused(reason) => return Err(failed(reason)),
     }
     for machine in poll.machines {
         store.remove_machine(machine.number).await.map_err(unreachable)?;

@@ -12,11 +12,12 @@ use tokio::time::{sleep, timeout};
 /// How long a connection waits for a lookup if it can fall back on earlier addresses.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How long it waits otherwise. The lookup continues, and a later attempt uses its result.
+/// How long a connection waits for a lookup if there are no earlier addresses. The lookup
+/// continues, and a later attempt uses its result.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Delay between connection attempts to the addresses of one name (RFC 8305).
-const STAGGER: Duration = Duration::from_millis(100);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 
 /// Resolves one host name, and remembers its last addresses.
 pub(crate) struct Resolver {
@@ -58,8 +59,8 @@ impl Resolver {
         if !state.addresses.is_empty() {
             return Ok(state.addresses.clone());
         }
-        let why = state.error.as_deref().unwrap_or("no answer from the name server yet");
-        Err(io::Error::other(format!("can't resolve {}: {why}", self.host)))
+        let reason = state.error.as_deref().unwrap_or("no answer from the name server yet");
+        Err(io::Error::other(format!("can't resolve {}: {reason}", self.host)))
     }
 
     /// Uses a plain thread, because the runtime would wait for a blocking task at shutdown.
@@ -89,7 +90,7 @@ pub(crate) async fn connect_any(addresses: &[SocketAddr]) -> io::Result<TcpStrea
     for (&address, position) in addresses.iter().zip(0..) {
         attempts.spawn(async move {
             if position > 0 {
-                sleep(STAGGER * position).await;
+                sleep(ATTEMPT_DELAY * position).await;
             }
             TcpStream::connect(address).await
         });
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_last_addresses_outlast_a_lookup_that_hangs() {
+    async fn cached_addresses_are_used_while_a_lookup_hangs() {
         let resolver = Resolver::new("localhost", 7);
         resolver.state.send_modify(|state| state.is_running = true);
         let error = resolver.addresses().await.unwrap_err().to_string();

@@ -1,11 +1,14 @@
 //! The interface of a shared store. It orders commits and retains the data that a new machine
 //! needs. The engines decide everything else on their local copies.
+//!
+//! The *head* is the revision and id of the last commit. A *publication* is the initial upload of
+//! one machine's records to an empty store. A machine's *entry* is its heartbeat record.
 
 use keycore_link::{ArchivedRecord, Commit, CommitId, Head, Machine, Revision};
 use tokio::sync::mpsc;
 
 /// Number of recent commits that a shared store retains.
-pub(crate) const KEPT_COMMITS: u64 = 4096;
+pub(crate) const RETAINED_COMMITS: u64 = 4096;
 
 /// A shared store: etcd, or a database. Calls may run concurrently.
 #[expect(async_fn_in_trait, reason = "used by this program alone, on one thread")]
@@ -175,8 +178,8 @@ pub struct PollResult {
 pub enum WriteOutcome {
     /// The write was applied.
     Made,
-    /// The store has this other head, so the write was not applied. For a publication, `None` means
-    /// that another one has begun.
+    /// The write was not applied, because the store has this other head. For a publication, `None`
+    /// means that another publication has begun.
     Conflict(Option<Head>),
     /// The store rejects the write for this reason, for example because it is too large or the
     /// store is full. This call changed nothing, but an earlier unanswered attempt may have.

@@ -158,7 +158,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let der = keys.first().map_or(&[][..], |der| der);
     match PrivateKeyDer::try_from(der) {
         Ok(key) => Ok(key.clone_key()),
-        Err(why) => Err(unusable(path)(rustls::Error::General(why.to_owned()))),
+        Err(reason) => Err(unusable(path)(rustls::Error::General(reason.to_owned()))),
     }
 }
 

@@ -270,8 +270,14 @@ pub struct AttributeTemplate {
 
 impl AttributeTemplate {
     /// Whether a key with `attributes` may be wrapped under this template.
-    pub fn fits(self, attributes: Attributes) -> bool {
+    pub fn matches(self, attributes: Attributes) -> bool {
         attributes.has_all(self.on) && !attributes.has_any(self.off)
+    }
+
+    /// The former name of [`Self::matches`].
+    #[deprecated(note = "renamed to `matches`")]
+    pub fn fits(self, attributes: Attributes) -> bool {
+        self.matches(attributes)
     }
 }
 
@@ -301,8 +307,8 @@ mod tests {
     #[test]
     fn template_checks_required_and_forbidden_attributes() {
         let template = AttributeTemplate { on: Attributes::SIGN, off: Attributes::WRAP };
-        assert!(template.fits(Attributes::SIGN.with(Attributes::DERIVE)));
-        assert!(!template.fits(Attributes::of(&[Attribute::Sign])));
-        assert!(!template.fits(Attributes::SIGN.set(Attribute::Unwrap, true)));
+        assert!(template.matches(Attributes::SIGN.with(Attributes::DERIVE)));
+        assert!(!template.matches(Attributes::of(&[Attribute::Sign])));
+        assert!(!template.matches(Attributes::SIGN.set(Attribute::Unwrap, true)));
     }
 }

@@ -71,7 +71,7 @@ impl<'a> Reader<'a> {
     ///
     /// [`NotDer`] if the next element has another tag or a wrong length.
     pub fn take(&mut self, tag: u8) -> Result<&'a [u8], NotDer> {
-        self.take_whole(tag).map(|(_, content)| content)
+        self.take_with_encoding(tag).map(|(_, content)| content)
     }
 
     /// Reads the next element, which must have `tag`. Returns its full encoding and its content.
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
     /// # Errors
     ///
     /// As [`take`](Self::take).
-    pub fn take_whole(&mut self, tag: u8) -> Result<(&'a [u8], &'a [u8]), NotDer> {
+    pub fn take_with_encoding(&mut self, tag: u8) -> Result<(&'a [u8], &'a [u8]), NotDer> {
         let (&actual_tag, rest) = self.0.split_first().ok_or(NotDer)?;
         let (&first, rest) = rest.split_first().ok_or(NotDer)?;
         let (length, header) = match first {
@@ -101,6 +101,16 @@ impl<'a> Reader<'a> {
         }
         self.0 = &self.0[element.len()..];
         Ok((element, &element[header..]))
+    }
+
+    /// The former name of [`Self::take_with_encoding`].
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::take_with_encoding`].
+    #[deprecated(note = "renamed to `take_with_encoding`")]
+    pub fn take_whole(&mut self, tag: u8) -> Result<(&'a [u8], &'a [u8]), NotDer> {
+        self.take_with_encoding(tag)
     }
 
     /// Returns the tag of the next element.
@@ -129,7 +139,7 @@ impl<'a> Reader<'a> {
 /// # Errors
 ///
 /// [`NotDer`] if the signature is malformed, or if r or s is longer than `length`.
-pub fn ecdsa_numbers(signature: &[u8], length: usize) -> Result<Vec<u8>, NotDer> {
+pub fn ecdsa_to_fixed(signature: &[u8], length: usize) -> Result<Vec<u8>, NotDer> {
     let mut outer = Reader::new(signature);
     let mut sequence = Reader::new(outer.take(SEQUENCE)?);
     let mut fixed = Vec::with_capacity(2 * length);
@@ -141,6 +151,16 @@ pub fn ecdsa_numbers(signature: &[u8], length: usize) -> Result<Vec<u8>, NotDer>
         fixed.extend_from_slice(number);
     }
     Ok(fixed)
+}
+
+/// The former name of [`ecdsa_to_fixed`].
+///
+/// # Errors
+///
+/// See [`ecdsa_to_fixed`].
+#[deprecated(note = "renamed to `ecdsa_to_fixed`")]
+pub fn ecdsa_numbers(signature: &[u8], length: usize) -> Result<Vec<u8>, NotDer> {
+    ecdsa_to_fixed(signature, length)
 }
 
 /// A SubjectPublicKeyInfo (RFC 5280, section 4.1.2.7).
@@ -207,7 +227,10 @@ mod tests {
         let mut reader = Reader::new(&[0x02, 1, 5, 0x04, 2, 8, 9]);
         assert_eq!(reader.take(INTEGER), Ok(&[5][..]));
         assert_eq!(reader.next_tag(), Some(OCTET_STRING));
-        assert_eq!(reader.take_whole(OCTET_STRING), Ok((&[0x04, 2, 8, 9][..], &[8, 9][..])));
+        assert_eq!(
+            reader.take_with_encoding(OCTET_STRING),
+            Ok((&[0x04, 2, 8, 9][..], &[8, 9][..]))
+        );
         assert!(reader.is_empty());
         assert_eq!(reader.end(), Ok(()));
     }
@@ -215,9 +238,9 @@ mod tests {
     #[test]
     fn ecdsa_numbers_are_padded_and_never_truncated() {
         let signature = [0x30, 7, 0x02, 2, 0, 0x80, 0x02, 1, 5];
-        assert_eq!(ecdsa_numbers(&signature, 2), Ok(vec![0, 0x80, 0, 5]));
-        assert_eq!(ecdsa_numbers(&signature, 0), Err(NotDer));
-        assert_eq!(ecdsa_numbers(&signature[..8], 2), Err(NotDer));
+        assert_eq!(ecdsa_to_fixed(&signature, 2), Ok(vec![0, 0x80, 0, 5]));
+        assert_eq!(ecdsa_to_fixed(&signature, 0), Err(NotDer));
+        assert_eq!(ecdsa_to_fixed(&signature[..8], 2), Err(NotDer));
     }
 
     #[test]

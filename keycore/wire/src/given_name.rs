@@ -88,7 +88,7 @@ impl From<GivenLabel> for String {
 }
 
 impl fmt::Display for GivenId {
-    /// Writes it in hexadecimal.
+    /// Writes the id in hexadecimal.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         Hex(&self.0).fmt(f)
     }
@@ -101,7 +101,7 @@ impl fmt::Debug for GivenId {
 }
 
 impl fmt::Display for GivenLabel {
-    /// Writes it quoted and escaped, because it may be any text.
+    /// Writes the label quoted and escaped, because it may be any text.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.0.escape_debug())
     }

@@ -133,7 +133,7 @@ impl SignMechanism {
     }
 
     /// Whether keys of this algorithm can sign with it.
-    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+    pub fn supports_key(self, key: KeyAlgorithm) -> bool {
         match self {
             Self::RsaPkcs1(hash) | Self::RsaPss(hash) => {
                 key.is_rsa() && RSA_SIGNATURE_HASHES.contains(&hash)
@@ -145,6 +145,12 @@ impl SignMechanism {
             Self::Hmac(_) => matches!(key, KeyAlgorithm::GenericSecret(_)),
             Self::AesCmac => key.is_aes(),
         }
+    }
+
+    /// The former name of [`Self::supports_key`].
+    #[deprecated(note = "renamed to `supports_key`")]
+    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+        self.supports_key(key)
     }
 
     /// Returns the default mechanism for keys of this algorithm.
@@ -257,7 +263,7 @@ impl CipherMechanism<'_> {
     }
 
     /// Whether keys of this algorithm can encrypt with it.
-    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+    pub fn supports_key(self, key: KeyAlgorithm) -> bool {
         match self {
             Self::AesEcb | Self::AesCtr | Self::AesCbc | Self::AesCbcPad | Self::AesGcm { .. } => {
                 key.is_aes()
@@ -265,6 +271,12 @@ impl CipherMechanism<'_> {
             Self::RsaOaep { hash, .. } => key.is_rsa() && RSA_OAEP_HASHES.contains(&hash),
             Self::RsaPkcs1 => key.is_rsa(),
         }
+    }
+
+    /// The former name of [`Self::supports_key`].
+    #[deprecated(note = "renamed to `supports_key`")]
+    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+        self.supports_key(key)
     }
 }
 
@@ -339,7 +351,7 @@ impl DeriveMechanism<'_> {
     }
 
     /// Whether it can derive keys from keys of this algorithm.
-    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+    pub fn supports_key(self, key: KeyAlgorithm) -> bool {
         match self {
             Self::Ecdh { .. } | Self::EcdhX963 { .. } => {
                 key.is_ec() && key != KeyAlgorithm::Secp256k1
@@ -351,6 +363,12 @@ impl DeriveMechanism<'_> {
                 key.class() == KeyClass::SecretKey && HKDF_HASHES.contains(&hash)
             }
         }
+    }
+
+    /// The former name of [`Self::supports_key`].
+    #[deprecated(note = "renamed to `supports_key`")]
+    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+        self.supports_key(key)
     }
 }
 
@@ -391,7 +409,7 @@ impl WrapMechanism {
     }
 
     /// Whether keys of this algorithm can wrap others with it.
-    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+    pub fn supports_key(self, key: KeyAlgorithm) -> bool {
         match self {
             Self::AesKw | Self::AesKwp => key.is_aes() && key != KeyAlgorithm::Aes192,
             Self::AesGcm => key.is_aes(),
@@ -400,6 +418,12 @@ impl WrapMechanism {
             }
         }
     }
+
+    /// The former name of [`Self::supports_key`].
+    #[deprecated(note = "renamed to `supports_key`")]
+    pub fn is_of(self, key: KeyAlgorithm) -> bool {
+        self.supports_key(key)
+    }
 }
 
 impl FromStr for WrapMechanism {
@@ -407,7 +431,8 @@ impl FromStr for WrapMechanism {
 
     /// Accepts only mechanisms that some key supports.
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_supported = |mechanism: &Self| KeyAlgorithm::all().any(|key| mechanism.is_of(key));
+        let is_supported =
+            |mechanism: &Self| KeyAlgorithm::all().any(|key| mechanism.supports_key(key));
         find_by_name(Self::all().filter(is_supported), |mechanism| mechanism.to_string(), text)
     }
 }
@@ -452,7 +477,7 @@ mod tests {
         }
         for mechanism in WrapMechanism::all() {
             let parsed = mechanism.to_string().parse();
-            let is_offered = KeyAlgorithm::all().any(|key| mechanism.is_of(key));
+            let is_offered = KeyAlgorithm::all().any(|key| mechanism.supports_key(key));
             assert_eq!(parsed.ok(), is_offered.then_some(mechanism), "{mechanism}");
         }
         assert!(
@@ -504,8 +529,11 @@ mod tests {
     fn every_scheme_is_a_mechanism_of_its_algorithm() {
         for algorithm in KeyAlgorithm::all() {
             let mut schemes = algorithm.schemes().iter();
-            assert!(schemes.all(|scheme| scheme.mechanism().is_of(algorithm)), "{algorithm}");
-            assert!(SignMechanism::best(algorithm).is_of(algorithm), "{algorithm}");
+            assert!(
+                schemes.all(|scheme| scheme.mechanism().supports_key(algorithm)),
+                "{algorithm}"
+            );
+            assert!(SignMechanism::best(algorithm).supports_key(algorithm), "{algorithm}");
         }
     }
 }

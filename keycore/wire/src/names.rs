@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accepts_up_to_the_limit_and_says_what_is_allowed() {
+    fn names_are_validated_and_errors_state_the_rules() {
         assert_eq!("alice@ops".parse::<UserName>().unwrap().as_str(), "alice@ops");
         assert!("a".repeat(31).parse::<UserName>().is_ok());
         assert!("a".repeat(32).parse::<UserName>().is_err());

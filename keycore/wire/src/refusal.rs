@@ -4,7 +4,7 @@ use core::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The party that has to act for a refused request to succeed.
+/// The category of a refusal, by the party that has to act for the request to succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Blame {
     /// The client program: the request is malformed or violates the protocol.
@@ -51,11 +51,17 @@ macro_rules! codes {
 
             /// Whether a retry is likely to succeed: at another engine, a moment later, or after a
             /// new login.
-            pub fn is_worth_retrying(self) -> bool {
+            pub fn is_retryable(self) -> bool {
                 match self {
                     $(Self::$name => $retry,)*
                     Self::Other(_) => false,
                 }
+            }
+
+            /// The former name of [`Self::is_retryable`].
+            #[deprecated(note = "renamed to `is_retryable`")]
+            pub fn is_worth_retrying(self) -> bool {
+                self.is_retryable()
             }
 
             /// Returns the variant's name, for logs and JSON.
@@ -142,9 +148,9 @@ codes! {
     OwnsKeys = 73, Content, false;
     /// The attributes are incompatible with each other, or with the key's algorithm or origin.
     InvalidAttributes = 74, Content, false;
-    /// The key's attributes forbid this change.
+    /// The attribute is immutable: the key's attributes forbid this change.
     AttributeFixed = 75, Content, false;
-    /// The object or the key's state has changed since it was read. Read it again.
+    /// Write conflict: the object or the key's state has changed since it was read. Read it again.
     ChangedMeanwhile = 76, Content, false;
     /// The key is disabled. Its owner can enable it.
     KeyDisabled = 77, Content, false;
@@ -195,14 +201,15 @@ codes! {
     CertificateOfAnotherKey = 106, Content, false;
     /// The certificate does not chain to the trust anchor.
     UntrustedCertificate = 107, Content, false;
-    /// This engine has been cut off from the other machines for too long, so it may not know what
-    /// was deleted. Try another engine.
+    /// Stale replica: this engine has had no updates from the other machines for too long, so it
+    /// may not know about deletions. Try another engine.
     CutOff = 108, Engine, true;
-    /// The machine's clock differs from those of most other machines, so the engine neither
-    /// schedules deletions nor runs those that are due. Nothing was done: try another engine.
+    /// Clock skew: the machine's clock differs from those of most other machines, so the engine
+    /// neither schedules deletions nor runs those that are due. The request had no effect. Try
+    /// another engine.
     ClockOff = 109, Engine, true;
     /// This engine can't reach the shared store, so it refuses changes and password logins. It
-    /// still uses the keys that it has. Nothing was done: try another engine.
+    /// still uses the keys that it has. The request had no effect. Try another engine.
     ReadOnly = 110, Engine, true;
 }
 

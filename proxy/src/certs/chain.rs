@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use keycore_files::{
-    Foreign, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
+    FileFormat, Kind, MAX_CERTIFICATE_FILE, PemBlock, PemError, pem_blocks, pem_of_kind,
 };
 use keycore_wire::SpkiSha256;
 use rustls::pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
@@ -162,7 +162,7 @@ impl Chain {
 /// [`ChainError`], including when the file contains a private key in any format.
 fn parse_pem(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, ChainError> {
     let to_error = |source: PemError| match &source {
-        PemError::Foreign { found: Foreign::Empty, .. } => {
+        PemError::Foreign { found: FileFormat::Empty, .. } => {
             ChainError::Empty { path: path.to_owned() }
         }
         // This error says what the file is, and how to convert it.

@@ -155,7 +155,7 @@ impl CertificateDirectory {
             read_permits: Semaphore::new(MAX_CONCURRENT_READS),
             rate_limit: SharedBucket::new(MAX_LOOKUP_RATE),
             lookups,
-            log_throttle: Throttle::bursts(LOG_BURST, Duration::from_secs(1)),
+            log_throttle: Throttle::with_burst(LOG_BURST, Duration::from_secs(1)),
             earliest_expiry: Mutex::default(),
         }
     }

@@ -39,7 +39,7 @@ impl AddedField {
         let value = String::from_utf8_lossy(self.value.as_bytes());
         let non_ascii = value.chars().find(|c| !c.is_ascii())?;
         let shown = if non_ascii.is_whitespace() { ' ' } else { non_ascii };
-        let advice = keycore_files::typed_as(non_ascii).map_or_else(
+        let advice = keycore_files::ascii_equivalent(non_ascii).map_or_else(
             || "browsers and servers read it as other characters".to_owned(),
             |ascii| format!("write {ascii} in its place"),
         );

@@ -23,7 +23,7 @@ pub(crate) struct RefusedRequests {
 
 impl RefusedRequests {
     pub(crate) fn new(metrics: Arc<Metrics>) -> Self {
-        let throttle = |_| Throttle::bursts(BURST, PERIOD);
+        let throttle = |_| Throttle::with_burst(BURST, PERIOD);
         Self { metrics, throttles: RefusedRequest::ALL.map(throttle) }
     }
 

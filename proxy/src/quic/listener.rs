@@ -94,7 +94,7 @@ impl Listener {
             readiness: UdpSocket::from_std(port.socket(slot).0.try_clone()?)?,
             socket: Socket::new(port, slot, metrics),
             token_key: Arc::new(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, &*secret)),
-            resets: Throttle::bursts(RESET_RATE.0, RESET_RATE.1),
+            resets: Throttle::with_burst(RESET_RATE.0, RESET_RATE.1),
             buffer: vec![0; BATCH_SIZE * MESSAGE_SIZE],
         })
     }

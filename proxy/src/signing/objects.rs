@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hsm_certs::ObjectStore;
 use keycore_client::Error;
-use keycore_wire::{GivenLabel, ListObjects, MAX_PAGE, ObjectInfo, ObjectPage, ObjectsWanted};
+use keycore_wire::{GivenLabel, ListObjects, MAX_PAGE, ObjectFilter, ObjectInfo, ObjectPage};
 
 /// The objects of the proxy's crypto user.
 pub trait SharedObjects: ObjectStore + Send + Sync {
@@ -60,7 +60,7 @@ impl ChangeTracker {
         };
         let mut after = None;
         loop {
-            let which = ObjectsWanted::ChangedSince(since);
+            let which = ObjectFilter::ChangedSince(since);
             let page = self.objects.list(&ListObjects { which, after, limit: MAX_PAGE })?;
             (since, after) = (page.revision, page.objects.last().map(|last| last.id));
             page.objects.into_iter().map(Change::Object).for_each(&mut report);

@@ -62,7 +62,7 @@ impl TicketKeys {
         ring.generate_local(period_now())?;
         Ok(Arc::new(Self {
             ring: RwLock::new(Arc::new(ring)),
-            log_throttle: Throttle::bursts(1, Duration::from_secs(600)),
+            log_throttle: Throttle::with_burst(1, Duration::from_secs(600)),
         }))
     }
 

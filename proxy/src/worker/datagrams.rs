@@ -50,7 +50,7 @@ pub(super) struct QuicLoad {
 
 impl Default for QuicLoad {
     fn default() -> Self {
-        let failures = Throttle::bursts(FAILURE_RATE.0, FAILURE_RATE.1);
+        let failures = Throttle::with_burst(FAILURE_RATE.0, FAILURE_RATE.1);
         Self { handshakes: Cell::default(), force_retry_until: Cell::default(), failures }
     }
 }

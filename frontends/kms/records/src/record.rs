@@ -2,8 +2,8 @@
 
 use aws_lc_rs::digest::{SHA256, digest};
 use keycore_wire::{
-    CreateObject, GivenId, GivenLabel, IdempotencyKey, KeyId, ObjectClass, ObjectContent, ObjectId,
-    ObjectInfo, ObjectsWanted, ReplaceObject,
+    CreateObject, GivenId, GivenLabel, IdempotencyKey, KeyId, ObjectClass, ObjectContent,
+    ObjectFilter, ObjectId, ObjectInfo, ReplaceObject,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -31,13 +31,13 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
     }
 
     /// Selects the record with this name.
-    fn named(name: &str) -> ObjectsWanted {
-        ObjectsWanted::WithLabel(label::<Self>(name))
+    fn named(name: &str) -> ObjectFilter {
+        ObjectFilter::WithLabel(label::<Self>(name))
     }
 
     /// Selects the records of a group.
-    fn in_group(group: &str) -> ObjectsWanted {
-        ObjectsWanted::WithId(given_id::<Self>(group))
+    fn in_group(group: &str) -> ObjectFilter {
+        ObjectFilter::WithId(given_id::<Self>(group))
     }
 
     /// Returns the request that creates the record.

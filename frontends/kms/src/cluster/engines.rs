@@ -23,14 +23,14 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
     let name = settings.tls_name.as_ref();
     let identity = match settings.password_file.clone().or_else(password_credential) {
         Some(file) => Identity::from_file(user, &file)?,
-        None => Identity::of_this_process(user),
+        None => Identity::with_process_uid(user),
     };
     let files = TlsFiles {
         ca: settings.tls_ca.clone(),
         certificate: settings.tls_certificate.clone(),
         key: settings.tls_key.clone(),
     };
-    let configured = files.endpoints_certified_for(name, settings.engines.clone())?;
+    let configured = files.endpoints_with_server_name(name, settings.engines.clone())?;
     let access = files.ca.as_ref().map(|_| files.access(name)).transpose()?;
     let pool = Pool::start(PoolOptions {
         identity: Some(identity),
@@ -54,7 +54,7 @@ pub(super) fn connect(settings: &HsmSettings) -> Result<Pool, EnginesError> {
             let located = match &access {
                 Some(access) => {
                     for (from, list) in updated_pool.machine_lists() {
-                        members.learn(&from, &list);
+                        members.update(&from, &list);
                     }
                     members.engines(&endpoints, access, zone.as_ref())
                 }

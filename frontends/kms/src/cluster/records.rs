@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use hsm_kms_records::{Record, Stored, UnreadableRecord};
 use keycore_wire::{
-    DeleteObject, ListObjects, MAX_OBJECT, MAX_PAGE, ObjectContent, ObjectId, ObjectPage,
-    ObjectsWanted,
+    DeleteObject, ListObjects, MAX_OBJECT, MAX_PAGE, ObjectContent, ObjectFilter, ObjectId,
+    ObjectPage,
 };
 use lru::LruCache;
 use tokio::sync::Mutex;
@@ -92,7 +92,7 @@ impl Cluster<'_> {
     /// Returns up to `limit` records following `after`, and the next cursor if there are more.
     pub(crate) async fn page<R: Record>(
         self,
-        selector: ObjectsWanted,
+        selector: ObjectFilter,
         mut after: Option<ObjectId>,
         limit: usize,
     ) -> Result<(Vec<Stored<R>>, Option<ObjectId>)> {
@@ -143,7 +143,7 @@ impl Cluster<'_> {
                 other => return other.map(drop),
             }
             let deleted = || Kind::NotFound.error(format!("{} was deleted.", stored.record.name()));
-            let (mut found, _) = self.page(ObjectsWanted::One(stored.object), None, 1).await?;
+            let (mut found, _) = self.page(ObjectFilter::One(stored.object), None, 1).await?;
             let attempted = core::mem::replace(&mut changed, found.pop().ok_or_else(deleted)?);
             // The caller was authorized against an earlier version of the record, so retry only if
             // its access control is unchanged.
@@ -249,14 +249,14 @@ impl Cluster<'_> {
         let started_at = Instant::now();
         let mut unchanged = None;
         if let Some(last) = cache.last_poll.get() {
-            let page = self.list(ObjectsWanted::ChangedSince(last.revision), None, 1).await?;
+            let page = self.list(ObjectFilter::ChangedSince(last.revision), None, 1).await?;
             let is_same = page.total == last.total && page.revision >= last.revision;
             unchanged = (is_same && page.objects.is_empty()).then_some(page);
         }
         let ObjectPage { revision, total, .. } = match unchanged {
             Some(page) => page,
             None => {
-                let page = self.list(ObjectsWanted::One(ObjectId([0; 16])), None, 1).await?;
+                let page = self.list(ObjectFilter::One(ObjectId([0; 16])), None, 1).await?;
                 cache.clear();
                 page
             }
@@ -268,7 +268,7 @@ impl Cluster<'_> {
 
     async fn list(
         self,
-        selector: ObjectsWanted,
+        selector: ObjectFilter,
         after: Option<ObjectId>,
         limit: u16,
     ) -> Result<ObjectPage> {

@@ -4,7 +4,7 @@
 use std::rc::Rc;
 
 use hsm_kms_records::{Action, Alias, AliasName, Record, Stored};
-use keycore_wire::ObjectsWanted;
+use keycore_wire::ObjectFilter;
 use serde_json::{Value, json};
 
 use super::parameters::{Page, alias_not_found, key_not_found, managed_key, resolve};
@@ -48,7 +48,7 @@ pub(super) async fn delete(call: &Call<'_>, fields: Fields<'_>) -> Result<Value>
 pub(super) async fn list(call: &Call<'_>, fields: Fields<'_>) -> Result<Value> {
     call.authorize(Action::ListAliases)?;
     let Page { limit, after } = Page::from_fields(fields)?;
-    let mut selector = ObjectsWanted::All;
+    let mut selector = ObjectFilter::All;
     if let Some(name) = fields.optional_string("KeyId")? {
         let id = resolve(call, name).await?;
         call.cluster.key(id, true).await?.ok_or_else(|| key_not_found(call, id))?;

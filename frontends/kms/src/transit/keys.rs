@@ -5,7 +5,7 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use hsm_kms_records::{Action, Alias, AliasName, KeyRecord, KeySpec, KeyUsage};
 use http::StatusCode;
-use keycore_wire::{Attribute, KeyAlgorithm, KeyVersion, ObjectsWanted, StateChange};
+use keycore_wire::{Attribute, KeyAlgorithm, KeyVersion, ObjectFilter, StateChange};
 use serde_json::{Map, Value, json};
 
 use super::batch::Reply;
@@ -125,7 +125,7 @@ pub(super) async fn read(call: &Call<'_>, name: &str) -> Result<Reply> {
 
 pub(super) async fn list(call: &Call<'_>) -> Result<Reply> {
     call.authorize(Action::ListAliases)?;
-    let (aliases, _) = call.cluster.page::<Alias>(ObjectsWanted::All, None, usize::MAX).await?;
+    let (aliases, _) = call.cluster.page::<Alias>(ObjectFilter::All, None, usize::MAX).await?;
     let names =
         aliases.iter().filter_map(|alias| alias.record.name.as_str().strip_prefix("alias/"));
     let mut names: Vec<_> = names.filter(|name| !name.contains('/')).collect();

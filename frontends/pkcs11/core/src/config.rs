@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cryptoki_sys::CKR_GENERAL_ERROR;
-use keycore_client::{EngineAddress, SOCKET_DIRECTORY, TlsFiles, TlsName, listed_engines};
+use keycore_client::{EngineAddress, SOCKET_DIRECTORY, TlsFiles, TlsName, parse_engine_list};
 use keycore_wire::UserName;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -212,12 +212,12 @@ impl Config {
         }
         if self.engines.is_empty() {
             self.engines = match environment.variable("HSM_ENGINES") {
-                Some(listed) => listed_engines(&listed)
+                Some(listed) => parse_engine_list(&listed)
                     .map_err(|error| invalid(format!("$HSM_ENGINES: {error}")))?,
                 None => vec![EngineAddress::Unix(SOCKET_DIRECTORY.into())],
             };
         }
-        let files = self.tls_files().or_from_variables(|name| environment.variable(name));
+        let files = self.tls_files().or_from_env(|name| environment.variable(name));
         (self.tls_ca, self.tls_certificate, self.tls_key) =
             (files.ca, files.certificate, files.key);
         if self.tls_name.is_none()

@@ -28,7 +28,7 @@ pub(crate) const MAX_DETAIL_IN_CONTEXT: usize = MAX_RECORDED_CONTEXT + MAX_FRAMI
 /// The context in a record.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecordedContext<'a> {
-    /// The context that the client sent.
+    /// The context as supplied by the client. The engine does not verify it.
     pub said: AuditContext<'a>,
     /// The error of an event that the client reported; otherwise empty.
     pub error: &'a str,
@@ -40,7 +40,7 @@ impl<'a> Entry<'a> {
     /// Splits the detail into the context and the engine's own text. The context is `None` if it is
     /// absent or empty.
     pub fn context_and_detail(&self) -> (Option<RecordedContext<'a>>, &'a str) {
-        match AuditContext::comes_with(self.opcode).then(|| parse(self.detail)).flatten() {
+        match AuditContext::applies_to_opcode(self.opcode).then(|| parse(self.detail)).flatten() {
             Some((context, rest)) => {
                 ((context != RecordedContext::default()).then_some(context), rest)
             }

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use crate::chain::{self, Chain, ChainError};
 use crate::file::segment::{self, HEADER_LEN, Header, HeaderError};
-use crate::file::{Cut, OpenError, OpenSegment, Recovery, private_file_options, read_segment};
+use crate::file::{OpenError, OpenSegment, Recovery, TornTail, private_file_options, read_segment};
 
 /// Returns the chain at the end of the last segment, and that segment, ready for the next record.
 pub(super) fn recover(
@@ -49,7 +49,7 @@ pub(super) fn recover(
         let mut chain = header.chain();
         let mut end = HEADER_LEN as usize;
         while end < bytes.len() {
-            match chain.follow(&bytes[end..]) {
+            match chain.verify_next(&bytes[end..]) {
                 Ok((_, length)) => end += length,
                 Err(error) if is_torn(error, &bytes[end..]) => break,
                 Err(error) => {
@@ -103,11 +103,16 @@ fn is_torn(error: ChainError, rest: &[u8]) -> bool {
 }
 
 /// Moves the torn tail to a separate file, so that nothing is lost if it was misjudged.
-fn move_torn_tail(file: &File, segment: &Path, end: usize, torn: &[u8]) -> std::io::Result<Cut> {
+fn move_torn_tail(
+    file: &File,
+    segment: &Path,
+    end: usize,
+    torn: &[u8],
+) -> std::io::Result<TornTail> {
     let kept_in = segment.with_extension(format!("{end}.torn"));
     let mut copy = private_file_options().create(true).truncate(true).open(&kept_in)?;
     copy.write_all(torn)?;
     copy.sync_all()?;
     file.set_len(end as u64)?;
-    Ok(Cut { segment: segment.to_owned(), length: torn.len() as u64, kept_in })
+    Ok(TornTail { segment: segment.to_owned(), length: torn.len() as u64, kept_in })
 }

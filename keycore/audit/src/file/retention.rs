@@ -81,7 +81,7 @@ fn checkpoint_at_start(path: &Path) -> io::Result<Option<(Head, u64)>> {
     open_regular(path)?.take(max_len as u64).read_to_end(&mut bytes)?;
     let Ok(header) = Header::decode(&bytes) else { return Ok(None) };
     let mut chain = header.chain();
-    let Ok((entry, _)) = chain.follow(&bytes[HEADER_LEN as usize..]) else { return Ok(None) };
+    let Ok((entry, _)) = chain.verify_next(&bytes[HEADER_LEN as usize..]) else { return Ok(None) };
     let is_checkpoint = matches!(entry.subject, Subject::Checkpoint { .. });
     Ok(is_checkpoint.then_some((header.head, entry.time_micros)))
 }

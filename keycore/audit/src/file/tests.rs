@@ -84,8 +84,11 @@ fn tail_torn_at_any_byte_is_recovered() {
     for length in 0..original.len() {
         fs::write(&last, &original[..length]).unwrap();
         let (mut log, recovery) = open_small(dir.path());
-        let kept = log.next_sequence() - 1;
-        assert!((count_before..=14).contains(&kept), "cut at {length}: {kept} records are left");
+        let recovered = log.next_sequence() - 1;
+        assert!(
+            (count_before..=14).contains(&recovered),
+            "cut at {length}: {recovered} records are left"
+        );
         if let Some(cut) = &recovery.cut {
             let torn = fs::read(&cut.kept_in).unwrap();
             assert_eq!(torn.len() as u64, cut.length);
@@ -95,7 +98,7 @@ fn tail_torn_at_any_byte_is_recovered() {
         log.append(&entry("after the crash")).unwrap();
         log.sync().unwrap();
         let report = verify(dir.path(), Trust::default()).unwrap();
-        assert_eq!((report.records(), report.replicas[0].head), (kept + 1, log.head()));
+        assert_eq!((report.records(), report.replicas[0].head), (recovered + 1, log.head()));
         // The next round continues this log.
         drop(log);
         for path in segments(dir.path()).into_iter().filter(|path| *path > last) {
@@ -168,7 +171,7 @@ fn unsynced_records_are_rewritten_after_a_failed_fdatasync() {
 }
 
 #[test]
-fn a_directory_that_vanishes_fails_the_log_until_it_is_back() {
+fn writes_fail_while_the_directory_is_missing() {
     let dir = write_log(0);
     let (mut log, _) = open_small(dir.path());
     let directory = replica_directory(dir.path(), 0);

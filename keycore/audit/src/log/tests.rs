@@ -49,7 +49,7 @@ impl Disk {
         let mut rest = &disk.bytes[..];
         let mut details = Vec::new();
         while !rest.is_empty() {
-            let (entry, length) = chain.follow(rest).unwrap();
+            let (entry, length) = chain.verify_next(rest).unwrap();
             details.push(entry.detail.to_owned());
             rest = &rest[length..];
         }

@@ -114,10 +114,10 @@ type Tampering = fn(&Path, &Path);
 #[test]
 fn every_tampering_is_reported_with_its_record() {
     let unchanged: Tampering = |_, _| {};
-    // Two starts of 6 records and 3 checkpoints each, 18 in all; segments end before a checkpoint.
+    // Two boots with 6 records and 3 checkpoints each, 18 in all. Segments end before a checkpoint.
     #[rustfmt::skip]
     let table: [(&str, Tampering, Verdict, Verdict); 15] = [
-        // what was done, the function that does it, result without and with the key and the anchor
+        // Columns: description, tampering, verdict without the key and anchor, verdict with them.
         ("nothing", unchanged, None, None),
         ("flipped bit", |dir, _| edit(&segments(dir)[0], |bytes| {
             let second = records(bytes)[1].clone();
@@ -205,15 +205,15 @@ fn a_log_without_its_oldest_segments_verifies_from_the_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     extend(dir.path(), 0, 1, 40);
     let trust = Trust { key: Some(public_key(1)), anchors: &[] };
-    let whole = verify(dir.path(), trust).unwrap().replicas.remove(0);
+    let intact = verify(dir.path(), trust).unwrap().replicas.remove(0);
     let all = file::list(&replica_directory(dir.path(), 0)).unwrap();
     assert!(all.len() > 3);
     for (_, path) in &all[..2] {
         fs::remove_file(path).unwrap();
     }
     let rest = verify(dir.path(), trust).unwrap().replicas.remove(0);
-    assert_eq!((rest.first, rest.head), (all[2].0, whole.head));
-    assert_eq!(rest.first + rest.records, whole.records + 1);
+    assert_eq!((rest.first, rest.head), (all[2].0, intact.head));
+    assert_eq!(rest.first + rest.records, intact.records + 1);
     // A checkpoint signed with another key proves nothing, and neither does an ordinary record.
     let other_key = Trust { key: Some(public_key(2)), anchors: &[] };
     assert_eq!(verdict(dir.path(), other_key), Some((all[2].0, Violation::Signature)));
@@ -230,7 +230,7 @@ fn a_log_without_its_oldest_segments_verifies_from_the_checkpoint() {
 }
 
 #[test]
-fn each_start_counts_in_the_boot_counter() {
+fn each_start_increments_the_boot_counter() {
     let dir: TempDir = tempfile::tempdir().unwrap();
     for boot in 1..=3 {
         assert_eq!(extend(dir.path(), 0, 1, 2).boot, boot);

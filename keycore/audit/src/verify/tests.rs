@@ -226,7 +226,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_overwritten_range_passes(
+    fn any_overwritten_range_is_detected(
         start in 0..2000usize,
         garbage in proptest::collection::vec(any::<u8>(), 1..64),
     ) {

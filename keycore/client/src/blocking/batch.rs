@@ -36,7 +36,7 @@ impl Client {
     /// request's index to `on_reply`.
     ///
     /// Requests that get no reply must be repeated with [`Client::call`], which fails over.
-    pub fn call_together(
+    pub fn call_batch(
         &mut self,
         requests: &[&SmallRequest],
         deadline: Instant,
@@ -55,5 +55,16 @@ impl Client {
             self.connection = None;
             self.engines.mark_failed(self.current);
         }
+    }
+
+    /// The former name of [`Self::call_batch`].
+    #[deprecated(note = "renamed to `call_batch`")]
+    pub fn call_together(
+        &mut self,
+        requests: &[&SmallRequest],
+        deadline: Instant,
+        on_reply: impl FnMut(usize, Zeroizing<Vec<u8>>),
+    ) {
+        self.call_batch(requests, deadline, on_reply);
     }
 }

@@ -77,7 +77,7 @@ impl Connection {
                 Received::Hello(hello) => return Ok((connection, hello)),
                 Received::Nothing if Instant::now() >= deadline => {
                     return Err(ConnectionError::Timeout {
-                        what: "the hello",
+                        waiting_for: "the hello",
                         after: started.elapsed(),
                     });
                 }
@@ -108,7 +108,7 @@ impl Connection {
                 Credential::Login { login, permit } => (self.session.login(&login), Some(permit)),
                 Credential::Wait if Instant::now() >= deadline => {
                     return Err(ConnectionError::Timeout {
-                        what: "another login",
+                        waiting_for: "another login",
                         after: started.elapsed(),
                     });
                 }
@@ -122,9 +122,9 @@ impl Connection {
             sent.map_err(|_| ConnectionError::NoCapacity)?;
             match self.wait_for_login(deadline, started)? {
                 Ok(grant) => {
-                    self.token_serial = Some(identity.granted(grant, Instant::now()).serial);
+                    self.token_serial = Some(identity.on_login(grant, Instant::now()).serial);
                     if permit.is_some() {
-                        identity.began_session();
+                        identity.mark_own_session();
                     }
                     return Ok(());
                 }
@@ -132,7 +132,7 @@ impl Connection {
                     let resumed = permit.is_none();
                     let refusal =
                         if resumed { refusal } else { identity.with_password_hint(refusal) };
-                    if !self.login_refused(identity, &refusal, permit) {
+                    if !self.on_login_refused(identity, &refusal, permit) {
                         return Err(ConnectionError::Login(refusal));
                     }
                 }
@@ -141,9 +141,9 @@ impl Connection {
     }
 
     /// Discards the session token after the engine has rejected it.
-    pub(super) fn session_ended(&mut self, identity: &Identity, refusal: &Refusal) {
+    pub(super) fn on_session_ended(&mut self, identity: &Identity, refusal: &Refusal) {
         if let Some(serial) = self.token_serial.take() {
-            identity.token_refused(serial, refusal, Instant::now());
+            identity.on_token_refused(serial, refusal, Instant::now());
         }
     }
 
@@ -183,7 +183,8 @@ impl Connection {
                     return Err(RequestError::Deadline { sent });
                 }
                 Received::Nothing if Instant::now() >= until && pinged => {
-                    let cause = ConnectionError::Timeout { what: "a ping", after: silence_limit };
+                    let cause =
+                        ConnectionError::Timeout { waiting_for: "a ping", after: silence_limit };
                     return Err(RequestError::Lost { cause, sent });
                 }
                 Received::Nothing if Instant::now() >= until => {
@@ -229,7 +230,7 @@ impl Connection {
                 }
                 Received::Nothing if pinged || Instant::now() >= deadline => {
                     return Err(ConnectionError::Timeout {
-                        what: "requests",
+                        waiting_for: "requests",
                         after: started.elapsed(),
                     });
                 }
@@ -253,7 +254,7 @@ impl Connection {
                 Received::Login(result) => return Ok(result),
                 Received::Nothing if Instant::now() >= deadline => {
                     return Err(ConnectionError::Timeout {
-                        what: "the login",
+                        waiting_for: "the login",
                         after: started.elapsed(),
                     });
                 }
@@ -263,7 +264,7 @@ impl Connection {
     }
 
     /// Records a refused login. Returns whether another credential may succeed.
-    fn login_refused(
+    fn on_login_refused(
         &mut self,
         identity: &Arc<Identity>,
         refusal: &Refusal,
@@ -272,12 +273,12 @@ impl Connection {
         let now = Instant::now();
         match (permit, refusal.code) {
             (Some(_permit), code) if is_password_refusal(code) => {
-                identity.password_refused(refusal, now);
+                identity.on_password_refused(refusal, now);
                 // If this was a renewal, the old session is still valid.
                 identity.has_session(now)
             }
             (None, code) if code.blame() != Blame::Engine => {
-                self.session_ended(identity, refusal);
+                self.on_session_ended(identity, refusal);
                 true
             }
             _ => false,
@@ -300,7 +301,7 @@ impl Connection {
                     self.write_timeout = remaining;
                 }
                 match self.stream.write(self.session.unwritten()) {
-                    Ok(wrote) => self.session.wrote(wrote),
+                    Ok(written) => self.session.advance_write(written),
                     Err(error) if is_temporary(&error) => {}
                     Err(error) => return Err(ConnectionError::Io(error)),
                 }
@@ -312,7 +313,7 @@ impl Connection {
             }
             match self.stream.read(self.session.read_buffer()) {
                 Ok(0) => return Err(ConnectionError::Closed),
-                Ok(read) => self.session.received(read),
+                Ok(read) => self.session.advance_read(read),
                 Err(error) if is_temporary(&error) => {}
                 Err(error) => return Err(ConnectionError::Io(error)),
             }

@@ -16,7 +16,7 @@ use crate::identity::Identity;
 use crate::members::Distance;
 use crate::operation::should_avoid_engine;
 
-/// How long a failed engine is tried last.
+/// How long a failed engine stays at the end of the connection order.
 const AVOID_DURATION: Duration = Duration::from_secs(5);
 
 /// The engines of a cluster, shared by the clients of a process.
@@ -43,12 +43,12 @@ impl Engines {
     /// Creates a set of engines. Connections to them are registered in `descriptors`.
     pub fn new(endpoints: Vec<Endpoint>, descriptors: Arc<OpenDescriptors>) -> Arc<Self> {
         let near = endpoints.into_iter().map(|endpoint| (endpoint, Distance::Near));
-        Self::at_distances(near.collect(), descriptors)
+        Self::with_distances(near.collect(), descriptors)
     }
 
     /// Like [`Engines::new`], for engines that are sorted by distance. An engine is only used while
     /// all nearer ones fail.
-    pub fn at_distances(
+    pub fn with_distances(
         engines: Vec<(Endpoint, Distance)>,
         descriptors: Arc<OpenDescriptors>,
     ) -> Arc<Self> {
@@ -63,6 +63,15 @@ impl Engines {
             created_at: Instant::now(),
             descriptors,
         })
+    }
+
+    /// The former name of [`Self::with_distances`].
+    #[deprecated(note = "renamed to `with_distances`")]
+    pub fn at_distances(
+        engines: Vec<(Endpoint, Distance)>,
+        descriptors: Arc<OpenDescriptors>,
+    ) -> Arc<Self> {
+        Self::with_distances(engines, descriptors)
     }
 
     /// Returns all endpoints, regardless of their health.
@@ -186,10 +195,13 @@ impl Engines {
     }
 }
 
+/// An engine's priority in the connection order, highest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
+    /// The engine has failed, and is due for a retry.
     Due,
     Healthy,
+    /// The engine has failed recently.
     Avoided,
 }
 
@@ -243,7 +255,7 @@ mod tests {
     fn a_far_engine_is_tried_when_the_near_ones_have_failed() {
         let all = [("/a", Distance::Near), ("/b", Distance::Near), ("/c", Distance::OtherZone)];
         let all = all.map(|(path, distance)| (Endpoint::Unix(path.into()), distance));
-        let engines = Engines::at_distances(all.to_vec(), Arc::default());
+        let engines = Engines::with_distances(all.to_vec(), Arc::default());
         assert_eq!((engines.nearest(), engines.order(1)), (2, vec![1, 0, 2]));
         engines.mark_failed(0);
         assert_eq!(engines.order(0), [1, 2, 0]);

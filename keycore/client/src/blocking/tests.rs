@@ -146,7 +146,7 @@ fn session_is_used_until_expiry_if_renewal_fails() {
                     lifetime_secs: 100,
                 };
                 second
-                    .granted(grant, Instant::now().checked_sub(Duration::from_secs(age)).unwrap());
+                    .on_login(grant, Instant::now().checked_sub(Duration::from_secs(age)).unwrap());
                 let mut client = Client::connect(&endpoints, Duration::from_secs(5)).unwrap();
                 assert_eq!(client.login(&second).is_ok(), is_valid, "{age}");
             }

@@ -51,7 +51,7 @@ fn token(credential: &Credential) -> &[u8] {
 
 #[test]
 fn peer_login_is_repeated_when_the_token_is_lost() {
-    let identity = Identity::of_this_process("web".parse().unwrap());
+    let identity = Identity::with_process_uid("web".parse().unwrap());
     let now = Instant::now();
     for token in [&b"first"[..], b"second"] {
         let credential = identity.credential(now);
@@ -60,10 +60,10 @@ fn peer_login_is_repeated_when_the_token_is_lost() {
         };
         assert_eq!(login.user.as_str(), "web");
         assert!(matches!(identity.credential(now), Credential::Wait));
-        let serial = identity.granted(grant(token, 3600), now).serial;
+        let serial = identity.on_login(grant(token, 3600), now).serial;
         drop(permit);
         assert!(matches!(identity.credential(now), Credential::Resume { .. }));
-        identity.token_refused(serial, &Refusal::new(RefusalCode::SessionEnded, ""), now);
+        identity.on_token_refused(serial, &Refusal::new(RefusalCode::SessionEnded, ""), now);
     }
 }
 
@@ -72,10 +72,10 @@ fn utf16_line_ending_is_not_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("password");
     for bytes in [u16::to_be_bytes, u16::to_le_bytes] {
-        let saved: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(bytes).collect();
-        write(&path, &saved, 0o600);
+        let encoded: Vec<u8> = "\u{feff}secret\r\n".encode_utf16().flat_map(bytes).collect();
+        write(&path, &encoded, 0o600);
         let identity = from_file(&path).unwrap();
-        assert_eq!(password(&identity.credential(Instant::now())), saved);
+        assert_eq!(password(&identity.credential(Instant::now())), encoded);
     }
 }
 
@@ -121,7 +121,7 @@ fn one_connection_uses_the_password_while_others_wait_for_its_token() {
     let first = identity.credential(now);
     assert_eq!(password(&first), b"password");
     assert!(matches!(identity.credential(now), Credential::Wait));
-    identity.granted(grant(b"token", 100), now);
+    identity.on_login(grant(b"token", 100), now);
     drop(first);
     assert_eq!(token(&identity.credential(now)), b"token");
     let late = now + Duration::from_secs(95);
@@ -143,12 +143,12 @@ fn dropping_the_permit_allows_another_login() {
 fn late_refusal_of_an_old_token_keeps_the_new_one() {
     let now = Instant::now();
     let identity = with_password();
-    let old = identity.granted(grant(b"old", 100), now).serial;
+    let old = identity.on_login(grant(b"old", 100), now).serial;
     let refusal = Refusal::new(RefusalCode::SessionEnded, "");
-    identity.token_refused(old, &refusal, now);
+    identity.on_token_refused(old, &refusal, now);
     assert!(identity.token().is_none());
-    identity.granted(grant(b"new", 100), now);
-    identity.token_refused(old, &refusal, now);
+    identity.on_login(grant(b"new", 100), now);
+    identity.on_token_refused(old, &refusal, now);
     assert_eq!(identity.token().unwrap().0.expose(), b"new");
 }
 
@@ -162,14 +162,14 @@ fn password_backoff_grows_and_resets_when_the_file_changes() {
     let mut now = Instant::now();
     for pause in [1, 2, 4, 8, 16, 32, 60, 60] {
         assert_eq!(password(&identity.credential(now)), b"wrong");
-        identity.password_refused(&refusal, now);
+        identity.on_password_refused(&refusal, now);
         now += MINUTE * pause;
         assert!(
             matches!(identity.credential(now - Duration::from_secs(1)), Credential::Refused(_)),
             "{pause}"
         );
     }
-    identity.password_refused(&refusal, now);
+    identity.on_password_refused(&refusal, now);
     write(&path, b"another", 0o600);
     assert_eq!(password(&identity.credential(now)), b"another");
     fs::remove_file(&path).unwrap();
@@ -185,7 +185,7 @@ fn throttled_login_uses_a_short_backoff() {
     for (refusal, pause) in
         [(&throttled, 2), (&throttled, 2), (&wrong, 60), (&throttled, 2), (&wrong, 120)]
     {
-        identity.password_refused(refusal, now);
+        identity.on_password_refused(refusal, now);
         now += Duration::from_secs(pause);
         let just_before = now - Duration::from_millis(1);
         assert!(matches!(identity.credential(just_before), Credential::Refused(_)), "{pause}");
@@ -198,15 +198,19 @@ fn token_identity_cannot_log_in_after_its_session_ends() {
     let now = Instant::now();
     let identity = Identity::with_token(SessionToken(Secret::new(b"token".to_vec())));
     let Credential::Resume { serial, .. } = identity.credential(now) else { panic!() };
-    identity.token_refused(serial, &Refusal::new(RefusalCode::SessionEnded, "log in again"), now);
+    identity.on_token_refused(
+        serial,
+        &Refusal::new(RefusalCode::SessionEnded, "log in again"),
+        now,
+    );
     let Credential::Refused(refusal) = identity.credential(now + MINUTE * 99) else { panic!() };
     assert_eq!(refusal.to_string(), "log in again");
 }
 
 #[test]
 fn debug_shows_no_secret() {
-    let shown = format!("{:?}", with_password());
-    assert!(shown.contains("web") && !shown.contains("password\""), "{shown}");
+    let debug_output = format!("{:?}", with_password());
+    assert!(debug_output.contains("web") && !debug_output.contains("password\""), "{debug_output}");
 }
 
 #[test]

@@ -36,9 +36,9 @@ fn list(zones: &[&str]) -> MachineList {
     MachineList { own: 0, revision: 1, contact: Contact::InTouch, machines }
 }
 
-fn learned(from: &str, list: &MachineList) -> Members {
+fn members_from(from: &str, list: &MachineList) -> Members {
     let mut members = Members::default();
-    members.learn(&endpoint_at(from), list);
+    members.update(&endpoint_at(from), list);
     members
 }
 
@@ -50,7 +50,7 @@ fn used(members: &Members, configured: &str, zone: &str) -> Vec<String> {
 
 #[test]
 fn local_machine_comes_first_then_its_zone() {
-    let members = learned("/e", &list(&["a", "b", "a"]));
+    let members = members_from("/e", &list(&["a", "b", "a"]));
     let expected = ["/e Near", "tcp://m2:1 OtherMachine", "tcp://m1:1 OtherZone"];
     assert_eq!(used(&members, "/e", ""), expected);
     let expected = ["/e Near", "tcp://m1:1 OtherMachine", "tcp://m2:1 OtherZone"];
@@ -59,7 +59,7 @@ fn local_machine_comes_first_then_its_zone() {
 
 #[test]
 fn address_alias_is_in_the_zone_of_its_machine() {
-    let members = learned("tcp://alias:1", &list(&["a", "b"]));
+    let members = members_from("tcp://alias:1", &list(&["a", "b"]));
     assert_eq!(used(&members, "tcp://m0:1", ""), ["tcp://m0:1 Near", "tcp://m1:1 Near"]);
     let expected = ["tcp://m1:1 Near", "tcp://alias:1 OtherZone", "tcp://m0:1 OtherZone"];
     assert_eq!(used(&members, "tcp://alias:1", "b"), expected);
@@ -67,7 +67,7 @@ fn address_alias_is_in_the_zone_of_its_machine() {
 
 #[test]
 fn only_an_up_to_date_list_removes_a_machine() {
-    let mut members = learned("/e", &list(&["a", "b"]));
+    let mut members = members_from("/e", &list(&["a", "b"]));
     let before = members.clone();
     let contact = Contact::CutOff { since_secs: 5, signs_for_secs: 25 };
     let cut_off = MachineList { contact, ..list(&["a"]) };
@@ -75,13 +75,13 @@ fn only_an_up_to_date_list_removes_a_machine() {
     stopped.machines[1].engines = 0;
     stopped.machines[1].addresses = Vec::new();
     for reported in [&cut_off, &stopped, &list(&[])] {
-        members.learn(&endpoint_at("/e"), reported);
+        members.update(&endpoint_at("/e"), reported);
         assert_eq!(members, before, "{reported:?}");
     }
-    members.learn(&endpoint_at("/e"), &list(&["a"]));
+    members.update(&endpoint_at("/e"), &list(&["a"]));
     assert_eq!(used(&members, "/e", ""), ["/e Near"]);
-    assert_eq!(learned("/e", &cut_off), members, "an old list is better than none");
-    members.learn(&endpoint_at("/e"), &MachineList { contact: Contact::Alone, ..list(&[]) });
+    assert_eq!(members_from("/e", &cut_off), members, "an old list is better than none");
+    members.update(&endpoint_at("/e"), &MachineList { contact: Contact::Alone, ..list(&[]) });
     assert_eq!(members, Members::default());
 }
 
@@ -90,7 +90,7 @@ fn machine_list_is_bounded_and_ignores_unix_sockets() {
     let mut reported = list(&["a"; 100]);
     reported.machines[1].addresses = vec!["/e".to_owned(), "tcp://\x1b".to_owned()];
     reported.machines[2].addresses = (1..100).map(|port| format!("tcp://m2:{port}")).collect();
-    let members = learned("/e", &reported);
+    let members = members_from("/e", &reported);
     assert_eq!(members.machines().len(), MAX_MACHINES);
     assert_eq!(members.machines()[1].addresses(), []);
     assert_eq!(members.machines()[2].addresses().len(), 64);
@@ -98,8 +98,8 @@ fn machine_list_is_bounded_and_ignores_unix_sockets() {
 
 #[test]
 fn peer_login_is_never_sent_to_a_remote_engine() {
-    let engines = learned("/e", &list(&["a", "b"])).engines(&[], &access(), None);
-    let identity = crate::Identity::of_this_process("web".parse().unwrap());
+    let engines = members_from("/e", &list(&["a", "b"])).engines(&[], &access(), None);
+    let identity = crate::Identity::with_process_uid("web".parse().unwrap());
     let now = std::time::Instant::now();
     assert!(identity.credential_for(&engines[0].0, now).is_none());
     assert!(identity.take_token_request());

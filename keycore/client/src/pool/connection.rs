@@ -23,18 +23,18 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>, index: usize) {
     let connect_timeout = dispatch.borrow().connect_timeout();
     let mut backoff = Backoff::new();
     while !dispatch.borrow_mut().finish_removal(index) {
-        dispatch.borrow_mut().connecting(index);
+        dispatch.borrow_mut().on_connecting(index);
         let cause = match timeout(connect_timeout, AsyncStream::connect(&endpoint)).await {
             Ok(Ok(mut stream)) => {
-                dispatch.borrow_mut().opened(index, Instant::now());
+                dispatch.borrow_mut().on_connected(index, Instant::now());
                 poll_fn(|cx| pump(&mut stream, &mut dispatch.borrow_mut(), index, cx)).await
             }
             Ok(Err(error)) => ConnectionError::Connect(error),
             Err(_elapsed) => {
-                ConnectionError::Timeout { what: "the connection", after: connect_timeout }
+                ConnectionError::Timeout { waiting_for: "the connection", after: connect_timeout }
             }
         };
-        if dispatch.borrow_mut().lost(index, &cause, Instant::now()) {
+        if dispatch.borrow_mut().on_disconnected(index, &cause, Instant::now()) {
             backoff = Backoff::new();
         }
         let delay = backoff.next_delay();
@@ -51,7 +51,7 @@ fn pump(
     index: usize,
     cx: &mut Context<'_>,
 ) -> Poll<ConnectionError> {
-    dispatch.set_writer(index, None);
+    dispatch.set_io_waker(index, None);
     let mut stream = Pin::new(stream);
     for reads in 0.. {
         if reads == MAX_READS_PER_POLL {
@@ -70,14 +70,14 @@ fn pump(
                 if read == 0 {
                     return Poll::Ready(ConnectionError::Closed);
                 }
-                dispatch.received(index, read, Instant::now());
+                dispatch.on_bytes_received(index, read, Instant::now());
             }
         }
     }
     if let Some(cause) = dispatch.take_close_cause(index) {
         return Poll::Ready(cause);
     }
-    dispatch.set_writer(index, Some(cx.waker().clone()));
+    dispatch.set_io_waker(index, Some(cx.waker().clone()));
     loop {
         let Some(session) = dispatch.session(index) else {
             return Poll::Ready(ConnectionError::Closed);
@@ -91,7 +91,7 @@ fn pump(
         }
         match stream.as_mut().poll_write(cx, session.unwritten()) {
             Poll::Pending => return Poll::Pending,
-            Poll::Ready(Ok(wrote)) => session.wrote(wrote),
+            Poll::Ready(Ok(written)) => session.advance_write(written),
             Poll::Ready(Err(error)) => return Poll::Ready(ConnectionError::Io(error)),
         }
     }

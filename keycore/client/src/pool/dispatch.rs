@@ -48,11 +48,11 @@ pub(super) struct Dispatch {
     budget: Option<HedgeBudget>,
     /// Latencies of all engines.
     latency: LatencyHistogram,
-    /// The engine that wins the next tie.
+    /// The round-robin index that breaks ties between engines of equal cost.
     rotation: usize,
     counters: PoolCounters,
     /// The deadline of the timer, if it is set.
-    armed: Option<Instant>,
+    timer_deadline: Option<Instant>,
     ticker: Option<Waker>,
     waiting_for_usable: Vec<Waker>,
 }
@@ -75,7 +75,7 @@ impl Dispatch {
             latency: LatencyHistogram::new(),
             rotation: 0,
             counters: PoolCounters::default(),
-            armed: None,
+            timer_deadline: None,
             ticker: None,
             waiting_for_usable: Vec::new(),
             options,
@@ -156,8 +156,8 @@ impl Dispatch {
         self.engines[index].take_close_cause()
     }
 
-    pub(super) fn set_writer(&mut self, index: usize, writer: Option<Waker>) {
-        self.engines[index].set_writer(writer);
+    pub(super) fn set_io_waker(&mut self, index: usize, io_waker: Option<Waker>) {
+        self.engines[index].set_io_waker(io_waker);
     }
 
     pub(super) fn call(&mut self, key: CallKey) -> Option<&mut Call> {
@@ -222,20 +222,20 @@ impl Dispatch {
         }
     }
 
-    pub(super) fn connecting(&mut self, index: usize) {
-        self.engines[index].connecting();
+    pub(super) fn on_connecting(&mut self, index: usize) {
+        self.engines[index].on_connecting();
     }
 
     /// Handles a newly connected socket, and queues the hello.
-    pub(super) fn opened(&mut self, index: usize, now: Instant) {
-        self.engines[index].opened(&self.options, now);
+    pub(super) fn on_connected(&mut self, index: usize, now: Instant) {
+        self.engines[index].on_connected(&self.options, now);
         self.arm(now + self.options.connect_timeout);
     }
 
     /// Processes `bytes` bytes that were read into the session's buffer.
-    pub(super) fn received(&mut self, index: usize, bytes: usize, now: Instant) {
+    pub(super) fn on_bytes_received(&mut self, index: usize, bytes: usize, now: Instant) {
         let was_healthy = self.engines[index].is_healthy();
-        self.engines[index].bytes_received(bytes, now);
+        self.engines[index].on_bytes_received(bytes, now);
         while let Some(session) = self.engines[index].session() {
             match session.next_event() {
                 Ok(None) => break,
@@ -249,12 +249,12 @@ impl Dispatch {
                         Tag::Ping => None,
                         Tag::Store => {
                             let reply = decode_reply::<StoreHealth>(body);
-                            self.engines[index].store_status_received(&self.options, reply, now);
+                            self.engines[index].on_store_status(&self.options, reply, now);
                             None
                         }
                         Tag::Machines => {
                             let reply = decode_reply::<ListMachines>(body);
-                            self.engines[index].machine_list_received(&self.options, reply, now);
+                            self.engines[index].on_machine_list(&self.options, reply, now);
                             None
                         }
                         Tag::Call { key, .. } => {
@@ -276,21 +276,21 @@ impl Dispatch {
                             })
                         }
                     };
-                    self.engines[index].reply_received(tag);
+                    self.engines[index].on_reply(tag);
                     if let Some(latency) = elapsed {
                         self.latency.add(latency);
                         self.engines[index].record_latency(latency);
                     }
                     if let Some((key, refusal)) = refusal {
-                        self.refused(key, index, refusal, now);
+                        self.on_refusal(key, index, refusal, now);
                     }
                 }
-                Ok(Some(Event::Hello(_))) => self.engines[index].hello_received(&self.options, now),
+                Ok(Some(Event::Hello(_))) => self.engines[index].on_hello(&self.options, now),
                 Ok(Some(Event::LoggedIn(grant))) => {
                     self.engines[index].logged_in(&self.options, grant, now);
                 }
                 Ok(Some(Event::LoginRefused(refusal))) => {
-                    self.engines[index].login_refused(&self.options, refusal, now);
+                    self.engines[index].on_login_refused(&self.options, refusal, now);
                 }
             }
         }
@@ -299,7 +299,7 @@ impl Dispatch {
             self.arm(next);
         }
         if self.engines[index].is_healthy() && !was_healthy {
-            self.became_healthy(now);
+            self.on_recovered(now);
         } else if !self.queue.is_empty() {
             self.drain_queue(now);
         }
@@ -307,8 +307,13 @@ impl Dispatch {
 
     /// Handles a lost connection by failing its requests over to other engines. Returns whether the
     /// connection had been stable.
-    pub(super) fn lost(&mut self, index: usize, cause: &ConnectionError, now: Instant) -> bool {
-        let (pending, was_stable) = self.engines[index].lost(cause, now);
+    pub(super) fn on_disconnected(
+        &mut self,
+        index: usize,
+        cause: &ConnectionError,
+        now: Instant,
+    ) -> bool {
+        let (pending, was_stable) = self.engines[index].on_disconnected(cause, now);
         for tag in pending {
             let Tag::Call { key, .. } = tag else { continue };
             let Some(call) = self.call(key) else { continue };
@@ -320,7 +325,7 @@ impl Dispatch {
                 let operation = call.info.name;
                 self.fail(key, Error::OutcomeUnknown { operation });
             } else if call.requests_sent >= MAX_REQUESTS_SENT {
-                let error = self.no_engine();
+                let error = self.no_engine_error();
                 self.fail(key, error);
             } else {
                 self.counters.failovers += 1;
@@ -331,13 +336,13 @@ impl Dispatch {
     }
 
     /// Closes the connection of an engine whose reply can't be decoded.
-    pub(super) fn undecodable(&mut self, index: usize, operation: &'static str) {
+    pub(super) fn on_undecodable_reply(&mut self, index: usize, operation: &'static str) {
         self.engines[index]
             .close_with(ConnectionError::Protocol(ProtocolError::Undecodable(operation)));
     }
 
     /// Returns the error for a call that no engine can accept.
-    pub(super) fn no_engine(&self) -> Error {
+    pub(super) fn no_engine_error(&self) -> Error {
         match self.members().find_map(Engine::login_refusal) {
             Some(refusal) => Error::Login(refusal.clone()),
             None => Error::NoEngine { engines: self.members().map(Engine::failure).collect() },
@@ -370,7 +375,7 @@ impl Dispatch {
         let is_avoided =
             |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
         healthy.or_else(|| self.best_of(key, is_avoided)).or_else(|| {
-            // If all are frozen, send it to one anyway: it may recover first.
+            // If all engines appear frozen, use one anyway: it may be the first to recover.
             let is_unsent = self.call(key)?.attempts().next().is_none();
             if is_unsent { self.best_of(key, |_, engine| engine.is_ready()) } else { None }
         })
@@ -448,17 +453,17 @@ impl Dispatch {
     }
 
     /// Handles a refusal, and retries the call if the operation and the refusal code allow it.
-    fn refused(&mut self, key: CallKey, index: usize, refusal: Refusal, now: Instant) {
+    fn on_refusal(&mut self, key: CallKey, index: usize, refusal: Refusal, now: Instant) {
         let session_ended = requires_login(refusal.code);
         if session_ended {
-            self.engines[index].session_ended(&self.options, &refusal, now);
+            self.engines[index].on_session_ended(&self.options, &refusal, now);
         }
         let can_log_in = self.options.identity.is_some();
         if is_engine_unavailable(refusal.code) && can_log_in {
-            self.engines[index].stopped(&refusal, now);
+            self.engines[index].on_unavailable(&refusal, now);
         } else if should_avoid_engine(refusal.code) {
             let changes = self.call(key).is_some_and(|call| call.info.changes);
-            self.engines[index].store_failed(changes, &refusal, now);
+            self.engines[index].on_store_error(changes, &refusal, now);
         }
         let Some(call) = self.call(key) else { return };
         let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !session_ended);
@@ -491,7 +496,7 @@ impl Dispatch {
 
     /// Handles the recovery of an engine, which can now take queued calls and those of frozen
     /// engines.
-    fn became_healthy(&mut self, now: Instant) {
+    fn on_recovered(&mut self, now: Instant) {
         for waker in self.waiting_for_usable.drain(..) {
             waker.wake();
         }
@@ -536,7 +541,7 @@ impl Dispatch {
 }
 
 enum ReplyOutcome {
-    /// Contains the latency, if it should be recorded.
+    /// The reply completed the call. Contains the latency, if it should be recorded.
     Completed(Option<Duration>),
     Refused(Refusal),
 }

@@ -59,13 +59,13 @@ impl Tag {
     }
 }
 
-/// One engine.
+/// The pool's state for one engine.
 pub(super) struct Engine {
     endpoint: Endpoint,
     name: Arc<str>,
     distance: Distance,
     machine_poll: MachinePoll,
-    store: StorePoll,
+    store_poll: StorePoll,
     /// How often the engine has ended this pool's session.
     pub(super) ended_sessions: u64,
     membership: Membership,
@@ -74,10 +74,10 @@ pub(super) struct Engine {
     /// The time at which each call in flight is due for a hedge. Only roughly sorted, because the
     /// delay adapts.
     pub(super) hedges: VecDeque<(Instant, CallKey)>,
-    /// Other engines get store changes until this time, because this one failed to make one.
-    no_changes_until: Option<Instant>,
-    /// Other engines get all requests until this time, because this one failed to read its store.
-    no_requests_until: Option<Instant>,
+    /// Until this time, store writes go to other engines, because a write failed on this one.
+    avoid_writes_until: Option<Instant>,
+    /// Until this time, all requests go to other engines, because a store read failed on this one.
+    avoid_requests_until: Option<Instant>,
     phase: Phase,
     login: Login,
     ready: bool,
@@ -86,10 +86,10 @@ pub(super) struct Engine {
     suspect: bool,
     session: Option<Session<Tag>>,
     /// Why the connection has to be closed.
-    cause: Option<ConnectionError>,
+    close_cause: Option<ConnectionError>,
     /// The waker of the I/O task. It is taken on use, so the task is woken only once.
-    writer: Option<Waker>,
-    /// The number of quick requests in flight.
+    io_waker: Option<Waker>,
+    /// The number of quick requests in flight: those that a healthy engine answers in milliseconds.
     quick_in_flight: usize,
     /// When data last arrived, or when `quick_in_flight` last became nonzero if that was later.
     silent_since: Instant,
@@ -129,21 +129,21 @@ impl Engine {
             endpoint,
             distance,
             machine_poll: MachinePoll::Due(now),
-            store: StorePoll::default(),
+            store_poll: StorePoll::default(),
             ended_sessions: 0,
             membership: Membership::Member,
             latency: LatencyHistogram::new(),
             hedges: VecDeque::new(),
-            no_changes_until: None,
-            no_requests_until: None,
+            avoid_writes_until: None,
+            avoid_requests_until: None,
             phase: Phase::Down { since: now },
             login: Login::Idle { refresh_at: None },
             ready: false,
             ready_since: None,
             suspect: false,
             session: None,
-            cause: None,
-            writer: None,
+            close_cause: None,
+            io_waker: None,
             quick_in_flight: 0,
             silent_since: now,
             last_received: now,
@@ -243,10 +243,10 @@ impl Engine {
     /// Returns the cost of sending one more request to this engine, in units of queued requests.
     /// The cheapest engine gets the request.
     pub(super) fn request_cost(&self, changes: bool) -> usize {
-        /// The system call and the wake-ups on both sides, which a batched request avoids.
+        /// An idle engine: a system call and wake-ups on both sides, which a batched write avoids.
         const WAKE_COST: usize = 8;
-        /// A busy engine reads all new requests at once, and needs no wake-up.
-        const JOIN_COST: usize = 4;
+        /// A busy engine: it reads all new requests at once, and needs no wake-up.
+        const BUSY_ENGINE_COST: usize = 4;
         /// A round trip to another machine, which takes as long as this many signatures.
         const NETWORK_COST: usize = 8;
         /// A round trip to another zone.
@@ -254,13 +254,13 @@ impl Engine {
         /// Exceeds any queue length, so that any other engine is preferred.
         const REFUSAL_COST: usize = 1 << 20;
         let in_flight = self.in_flight();
-        let joins_a_write =
+        let has_pending_write =
             self.session.as_ref().is_some_and(|session| !session.unwritten().is_empty());
         in_flight
             + match in_flight {
-                _ if joins_a_write => 0,
+                _ if has_pending_write => 0,
                 0 => WAKE_COST,
-                _ => JOIN_COST,
+                _ => BUSY_ENGINE_COST,
             }
             + match self.distance {
                 Distance::Near => 0,
@@ -271,16 +271,17 @@ impl Engine {
     }
 
     fn will_refuse(&self, changes: bool) -> bool {
-        self.no_requests_until.is_some() || changes && self.no_changes_until.is_some()
+        self.avoid_requests_until.is_some() || changes && self.avoid_writes_until.is_some()
     }
 
-    /// Avoids the engine after it failed to use its store. An engine that is cut off from the other
-    /// machines can't make changes but still signs, so a refused change only diverts changes.
-    pub(super) fn store_failed(&mut self, changes: bool, refusal: &Refusal, now: Instant) {
+    /// Avoids the engine after a store error. An engine that is partitioned from the other machines
+    /// can't write but still signs, so a refused write only diverts writes.
+    pub(super) fn on_store_error(&mut self, changes: bool, refusal: &Refusal, now: Instant) {
         if !self.will_refuse(changes) {
             warn!(engine = %self.endpoint, %refusal, changes, "temporarily avoiding the engine");
         }
-        let until = if changes { &mut self.no_changes_until } else { &mut self.no_requests_until };
+        let until =
+            if changes { &mut self.avoid_writes_until } else { &mut self.avoid_requests_until };
         *until = Some(now + AVOID_DURATION);
     }
 
@@ -318,32 +319,32 @@ impl Engine {
         }
     }
 
-    pub(super) fn connecting(&mut self) {
+    pub(super) fn on_connecting(&mut self) {
         // While reconnecting after a failure, the state remains `Down`.
         if self.last_error.is_none() {
             self.phase = Phase::Connecting;
         }
     }
 
-    pub(super) fn opened(&mut self, options: &PoolOptions, now: Instant) {
+    pub(super) fn on_connected(&mut self, options: &PoolOptions, now: Instant) {
         self.phase = Phase::AwaitingHello { until: now + options.connect_timeout };
         self.session = Some(Session::new(&options.client_name));
         self.machine_poll = MachinePoll::Due(now);
-        self.store.due = Some(now);
+        self.store_poll.due = Some(now);
         self.login = Login::Idle { refresh_at: None };
-        self.cause = None;
+        self.close_cause = None;
         self.quick_in_flight = 0;
         self.last_received = now;
-        self.no_changes_until = None;
-        self.no_requests_until = None;
+        self.avoid_writes_until = None;
+        self.avoid_requests_until = None;
     }
 
     /// Handles the reply to the hello.
-    pub(super) fn hello_received(&mut self, options: &PoolOptions, now: Instant) {
+    pub(super) fn on_hello(&mut self, options: &PoolOptions, now: Instant) {
         self.phase = Phase::Open;
         self.last_error = None;
         match &options.identity {
-            None => self.become_ready(now),
+            None => self.mark_ready(now),
             Some(identity) => self.log_in(identity, options, now),
         }
     }
@@ -360,14 +361,14 @@ impl Engine {
         let Some(session) = &mut self.session else { return Err(SendError::Full) };
         session.request(Tag::Call { key, quick }, body, secret)?;
         self.counters.requests += 1;
-        self.sent(quick, now);
+        self.on_request_sent(quick, now);
         Ok(())
     }
 
     /// Records received bytes. Returns whether the engine had been suspected of being frozen.
-    pub(super) fn bytes_received(&mut self, bytes: usize, now: Instant) -> bool {
+    pub(super) fn on_bytes_received(&mut self, bytes: usize, now: Instant) -> bool {
         if let Some(session) = &mut self.session {
-            session.received(bytes);
+            session.advance_read(bytes);
         }
         self.last_received = now;
         self.silent_since = now;
@@ -379,7 +380,7 @@ impl Engine {
     }
 
     /// Records a reply.
-    pub(super) fn reply_received(&mut self, tag: Tag) {
+    pub(super) fn on_reply(&mut self, tag: Tag) {
         if tag.is_quick() {
             self.quick_in_flight = self.quick_in_flight.saturating_sub(1);
         }
@@ -412,16 +413,20 @@ impl Engine {
     pub(super) fn close_with(&mut self, cause: ConnectionError) {
         self.ready = false;
         self.last_error = Some(cause.to_string());
-        self.cause.get_or_insert(cause);
-        self.wake_writer();
+        self.close_cause.get_or_insert(cause);
+        self.wake_io_task();
     }
 
     pub(super) fn take_close_cause(&mut self) -> Option<ConnectionError> {
-        self.cause.take()
+        self.close_cause.take()
     }
 
     /// Handles a lost connection. Returns its requests in flight, and whether it had been stable.
-    pub(super) fn lost(&mut self, cause: &ConnectionError, now: Instant) -> (Vec<Tag>, bool) {
+    pub(super) fn on_disconnected(
+        &mut self,
+        cause: &ConnectionError,
+        now: Instant,
+    ) -> (Vec<Tag>, bool) {
         let connected = self.session.is_some();
         let was_stable =
             self.ready_since.take().is_some_and(|since| now.duration_since(since) >= STABLE_AFTER);
@@ -441,7 +446,7 @@ impl Engine {
         }
         self.ready = false;
         self.suspect = false;
-        self.cause = None;
+        self.close_cause = None;
         self.quick_in_flight = 0;
         self.login = Login::Idle { refresh_at: None };
         self.token_serial = None;
@@ -450,18 +455,18 @@ impl Engine {
 
     /// Handles timeouts, logins and pings that are due at `now`.
     pub(super) fn tick(&mut self, options: &PoolOptions, now: Instant) {
-        self.no_changes_until.take_if(|until| *until <= now);
-        self.no_requests_until.take_if(|until| *until <= now);
+        self.avoid_writes_until.take_if(|until| *until <= now);
+        self.avoid_requests_until.take_if(|until| *until <= now);
         match (&self.phase, &self.login) {
             (Phase::AwaitingHello { until }, _) if *until <= now => {
                 self.close_with(ConnectionError::Timeout {
-                    what: "the hello",
+                    waiting_for: "the hello",
                     after: options.connect_timeout,
                 });
             }
             (Phase::Open, Login::InFlight { until, .. }) if *until <= now => {
                 self.close_with(ConnectionError::Timeout {
-                    what: "the login",
+                    waiting_for: "the login",
                     after: options.login_timeout,
                 });
             }
@@ -477,7 +482,7 @@ impl Engine {
         }
         if self.silence(now).is_some_and(|silence| silence >= options.drop_after) {
             self.close_with(ConnectionError::Timeout {
-                what: "requests",
+                waiting_for: "requests",
                 after: options.drop_after,
             });
         }
@@ -490,7 +495,7 @@ impl Engine {
                 .as_mut()
                 .is_some_and(|session| session.internal_request(Tag::Ping, &Ping).is_ok());
             if pinged {
-                self.sent(true, now);
+                self.on_request_sent(true, now);
             } else {
                 // Even a ping can't be sent: slow requests use up the limit, or the engine is not
                 // reading.
@@ -506,7 +511,7 @@ impl Engine {
         options: &PoolOptions,
         suspect_after: Option<Duration>,
     ) -> Option<Instant> {
-        if self.cause.is_some() {
+        if self.close_cause.is_some() {
             return None;
         }
         let login = match (&self.phase, &self.login) {
@@ -524,16 +529,16 @@ impl Engine {
                 Some(self.silent_since + limit.min(options.drop_after))
             }
         };
-        let avoid_until = self.no_changes_until.into_iter().chain(self.no_requests_until);
+        let avoid_until = self.avoid_writes_until.into_iter().chain(self.avoid_requests_until);
         login.into_iter().chain(silence).chain(avoid_until).min()
     }
 
     /// Sets the waker of the I/O task, or `None` while that task is running.
-    pub(super) fn set_writer(&mut self, writer: Option<Waker>) {
-        self.writer = writer;
+    pub(super) fn set_io_waker(&mut self, io_waker: Option<Waker>) {
+        self.io_waker = io_waker;
     }
 
-    fn become_ready(&mut self, now: Instant) {
+    fn mark_ready(&mut self, now: Instant) {
         if self.ready_since.is_none() {
             info!(engine = %self.endpoint, "the engine is ready");
             self.counters.connects += 1;
@@ -546,19 +551,19 @@ impl Engine {
         self.login_refusal = None;
     }
 
-    fn sent(&mut self, quick: bool, now: Instant) {
+    fn on_request_sent(&mut self, quick: bool, now: Instant) {
         if quick {
             if self.quick_in_flight == 0 {
                 self.silent_since = now;
             }
             self.quick_in_flight += 1;
         }
-        self.wake_writer();
+        self.wake_io_task();
     }
 
-    fn wake_writer(&mut self) {
-        if let Some(writer) = self.writer.take() {
-            writer.wake();
+    fn wake_io_task(&mut self) {
+        if let Some(io_waker) = self.io_waker.take() {
+            io_waker.wake();
         }
     }
 }

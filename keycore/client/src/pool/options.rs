@@ -16,8 +16,8 @@ pub struct PoolOptions {
     pub endpoints: Vec<Endpoint>,
     /// The credentials. Without them, only operations that need no login can be used.
     pub identity: Option<Arc<Identity>>,
-    /// Name and version of this program, for the engine's log; at most 64 bytes are kept. Default:
-    /// this crate's.
+    /// The name and version of this program, for the engine's log; truncated to 64 bytes. Default:
+    /// the name and version of this crate.
     pub client_name: String,
     /// Whether, and how soon, a late request is also sent to a second engine. Default: as
     /// [`Hedging::default`].
@@ -32,8 +32,8 @@ pub struct PoolOptions {
     pub fail_fast_after: Duration,
     /// How often an idle connection is pinged. Default: 1 s.
     pub ping_interval: Duration,
-    /// How long an engine may leave a quick request unanswered before its connection is closed.
-    /// Default: 10 s.
+    /// The timeout for quick requests. If an engine stays unresponsive for this long, its
+    /// connection is closed. Default: 10 s.
     pub drop_after: Duration,
     /// The maximum number of calls that can be queued for a connection. Default: 65,536.
     pub max_waiting: usize,

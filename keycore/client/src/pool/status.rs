@@ -64,9 +64,10 @@ pub struct EngineCounters {
     pub losses: u64,
     /// Times that the engine was suspected of being frozen.
     pub suspicions: u64,
-    /// Quick operations, such as signatures, for which this engine replied first.
+    /// The number of latency samples: quick operations, such as signatures, for which this engine
+    /// replied first.
     pub timed_answers: u64,
-    /// The sum of their latencies, each measured from sending.
+    /// The sum of those latencies, each measured from when the request was sent.
     pub answer_time: Duration,
 }
 

@@ -16,8 +16,8 @@ pub(super) async fn run(dispatch: Rc<RefCell<Dispatch>>) {
     loop {
         poll_fn(|cx| {
             let mut dispatch = dispatch.borrow_mut();
-            dispatch.wake_when_armed(cx.waker());
-            let Some(deadline) = dispatch.armed() else { return Poll::Pending };
+            dispatch.set_timer_waker(cx.waker());
+            let Some(deadline) = dispatch.timer_deadline() else { return Poll::Pending };
             if sleep.deadline() != deadline {
                 sleep.as_mut().reset(deadline);
             }

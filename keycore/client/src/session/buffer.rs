@@ -41,7 +41,7 @@ impl ReadBuffer {
         &mut self.bytes[self.end..]
     }
 
-    pub(super) fn received(&mut self, bytes: usize) {
+    pub(super) fn advance_read(&mut self, bytes: usize) {
         self.end = (self.end + bytes).min(self.bytes.len());
     }
 
@@ -108,7 +108,7 @@ impl WriteBuffer {
         &self.bytes[self.written..]
     }
 
-    pub(super) fn wrote(&mut self, bytes: usize) {
+    pub(super) fn advance_write(&mut self, bytes: usize) {
         self.written = (self.written + bytes).min(self.bytes.len());
         if self.written == self.bytes.len() {
             if self.secret {

@@ -44,7 +44,7 @@ fn written(session: &mut Session<usize>) -> Vec<u32> {
         rest = &rest[frame_len..];
     }
     assert!(rest.is_empty());
-    session.wrote(bytes.len());
+    session.advance_write(bytes.len());
     ids
 }
 
@@ -67,7 +67,7 @@ fn feed(
         let length = bytes.len().min(space.len());
         assert!(length > 0, "no space to read into");
         space[..length].copy_from_slice(&bytes[..length]);
-        session.received(length);
+        session.advance_read(length);
         bytes = &bytes[length..];
     }
 }
@@ -123,8 +123,8 @@ fn an_engine_that_announces_absurd_limits_is_still_usable_and_bounded() {
 
     let mut session = established(Limits { max_frame: u32::MAX, max_in_flight: u16::MAX });
     let body = vec![0; MAX_FRAME - 8];
-    let taken = (0..100).take_while(|&tag| session.request(tag, &body, false).is_ok()).count();
-    assert_eq!(taken, 8, "at most 1 MiB is buffered");
+    let accepted = (0..100).take_while(|&tag| session.request(tag, &body, false).is_ok()).count();
+    assert_eq!(accepted, 8, "at most 1 MiB is buffered");
     assert!(matches!(
         session.request(9, &vec![0; MAX_FRAME], false),
         Err(SendError::TooLong { .. })
@@ -180,7 +180,7 @@ fn login_replies_are_distinguished_from_other_replies() {
     let id = written(&mut session)[0];
     let bytes = reply(id, &Err(Refusal::new(RefusalCode::SessionEnded, "gone")));
     session.read_buffer()[..bytes.len()].copy_from_slice(&bytes);
-    session.received(bytes.len());
+    session.advance_read(bytes.len());
     let Ok(Some(Event::LoginRefused(refusal))) = session.next_event() else { panic!() };
     assert_eq!(refusal.code, RefusalCode::SessionEnded);
 }
@@ -193,7 +193,7 @@ proptest! {
     fn chunks_and_order_do_not_matter(
         lengths in prop::collection::vec(0_usize..30_000, 1..6),
         order in Just((0..6_usize).collect::<Vec<_>>()).prop_shuffle(),
-        cuts in prop::collection::vec(1_usize..20_000, 1..40),
+        chunk_sizes in prop::collection::vec(1_usize..20_000, 1..40),
     ) {
         let mut session = established(LIMITS);
         for tag in 0..lengths.len() {
@@ -209,10 +209,10 @@ proptest! {
             }).unwrap();
         }
         let mut replies = Vec::new();
-        let mut cuts = cuts.iter().cycle();
+        let mut chunk_sizes = chunk_sizes.iter().cycle();
         let mut rest = bytes.as_slice();
         while !rest.is_empty() {
-            let (chunk, later) = rest.split_at(rest.len().min(*cuts.next().unwrap()));
+            let (chunk, later) = rest.split_at(rest.len().min(*chunk_sizes.next().unwrap()));
             replies.extend(feed(&mut session, chunk).unwrap());
             rest = later;
         }
@@ -244,7 +244,7 @@ fn a_reply_can_be_decoded_by_the_operation_it_belongs_to() {
     let id = written(&mut session)[0];
     let bytes = reply(id, &Ok(Reply::Done(Done)));
     session.read_buffer()[..bytes.len()].copy_from_slice(&bytes);
-    session.received(bytes.len());
+    session.advance_read(bytes.len());
     let Ok(Some(Event::Reply { tag: 1, body })) = session.next_event() else { panic!() };
     assert_eq!(decode_reply::<Ping>(body), Ok(Done));
 }

@@ -29,7 +29,7 @@ pub enum ConfigError {
         /// A one-line description of the problem.
         message: String,
     },
-    /// `socket-dir` leaves no room for the sockets' names.
+    /// `socket-dir` is so long that the socket paths would exceed the limit.
     #[error(
         "socket-dir: the path of a socket in it would be {length} bytes long, Linux allows \
          {limit}; choose a shorter one"
@@ -51,8 +51,7 @@ pub enum ConfigError {
         /// Number of replicas.
         replicas: u16,
     },
-    /// An address whose port is 0, so that clients couldn't know it, or that two replicas would
-    /// share.
+    /// An address has port 0, which clients can't connect to, or is listed for two replicas.
     #[error(
         "listen-tcp: {address} has no port or is listed twice; the usual ports are 2223 to 2225"
     )]
@@ -71,7 +70,7 @@ pub enum ConfigError {
         /// Number of replicas.
         replicas: u16,
     },
-    /// The cluster can't be unsealed by a file and by custodians at the same time.
+    /// An unseal file is configured together with custodians.
     #[error("unseal = \"custodians\" and unseal-file contradict each other; remove one of them")]
     UnsealTwice,
     /// Backups without a directory, or without recipients.

@@ -32,7 +32,7 @@ impl Inbox {
         frame::split(self.unread(), limit)
     }
 
-    /// Bytes that are not read yet.
+    /// Returns the bytes that have not been consumed yet.
     pub(crate) fn unread(&self) -> &[u8] {
         &self.bytes[self.start..self.end]
     }

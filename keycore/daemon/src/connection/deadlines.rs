@@ -74,7 +74,7 @@ impl Deadlines {
         } else if is_expired(self.frame_since, Self::FRAME_TIMEOUT) {
             Some(CloseReason::UnfinishedFrame)
         } else if is_expired(self.write_since, Self::WRITE_TIMEOUT) {
-            Some(CloseReason::NotReading)
+            Some(CloseReason::WriteTimeout)
         } else {
             None
         }
@@ -139,7 +139,7 @@ mod tests {
         deadlines.on_reply_queued(s(8));
         deadlines.on_write(false, 20, s(14));
         assert!(deadlines.expired_deadline(s(15)).is_none());
-        assert!(matches!(deadlines.expired_deadline(s(16)), Some(CloseReason::NotReading)));
+        assert!(matches!(deadlines.expired_deadline(s(16)), Some(CloseReason::WriteTimeout)));
         deadlines.on_write(true, 0, s(16));
         assert!(!deadlines.is_running());
     }

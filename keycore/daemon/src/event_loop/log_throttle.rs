@@ -23,7 +23,7 @@ pub(super) struct LogThrottle {
 }
 
 impl LogThrottle {
-    /// A connection was closed before its first request.
+    /// Logs a connection that was closed before its first request.
     pub(super) fn rejected(&mut self, rejection: &Rejection, now: Duration) {
         let limit = match rejection {
             Rejection::User(_) | Rejection::OverflowUid(_) | Rejection::Credentials(_) => {
@@ -40,7 +40,7 @@ impl LogThrottle {
         }
     }
 
-    /// A client on another machine has not completed its TLS handshake.
+    /// Logs a remote client's failed TLS handshake.
     pub(super) fn handshake_failed(
         &mut self,
         address: SocketAddr,
@@ -53,14 +53,14 @@ impl LogThrottle {
         }
     }
 
-    /// Accepting a connection has failed.
+    /// Logs a failure of `accept`.
     pub(super) fn accept_failed(&mut self, error: &io::Error, now: Duration) {
         if let Some(more) = self.accept.admit(now) {
             tracing::error!(more, "can't take connections: {error}; trying again");
         }
     }
 
-    /// A connection was closed.
+    /// Logs a closed connection.
     pub(super) fn closed(&mut self, peer: Peer, reason: &CloseReason, now: Duration) {
         if !reason.is_misbehaviour() {
             tracing::debug!(%peer, "connection closed: {reason}");

@@ -29,7 +29,7 @@ struct Quota {
 impl Quotas {
     /// Computes the quotas of a round. `ready` yields the group of each connection that wants a
     /// turn.
-    pub(super) fn divide(&mut self, ready: impl Iterator<Item = ClientGroup>) {
+    pub(super) fn allocate(&mut self, ready: impl Iterator<Item = ClientGroup>) {
         self.groups.clear();
         for group in ready {
             self.groups.entry(group).or_default().connections += 1;
@@ -67,7 +67,7 @@ mod tests {
     /// Returns each group's turns and frames per turn, given its number of ready connections.
     fn round(ready: &[(ClientGroup, usize)]) -> Vec<(usize, usize)> {
         let mut quotas = Quotas::default();
-        quotas.divide(ready.iter().flat_map(|&(group, count)| std::iter::repeat_n(group, count)));
+        quotas.allocate(ready.iter().flat_map(|&(group, count)| std::iter::repeat_n(group, count)));
         ready
             .iter()
             .map(|&(group, count)| {
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn a_group_that_was_not_ready_waits_for_the_next_round() {
         let mut quotas = Quotas::default();
-        quotas.divide([ALICE].into_iter());
+        quotas.allocate([ALICE].into_iter());
         assert_eq!(quotas.take(BOB), None);
     }
 }

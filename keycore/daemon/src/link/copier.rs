@@ -31,7 +31,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay from process start until a joining machine begins to copy. Every replica has to know the
 /// machine's number before the first record is stored.
 const JOIN_DELAY: Duration = Duration::from_secs(1);
-/// How long a replica without a link waits for a connected replica to take a request.
+/// How long a replica without a link leaves a request to the replicas that have one.
 const DEFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the thread.
@@ -60,7 +60,7 @@ pub(super) fn start(
         let _guard = ExitOnPanic;
         loop {
             let task = copier.link.await_task();
-            if let Err(error) = copier.work(task)
+            if let Err(error) = copier.run_once(task)
                 && let Some(more) = copier.failures.admit(copier.link.0.clock.mono())
             {
                 tracing::error!(more, "the machine's copy can't be brought up to date: {error}");
@@ -70,7 +70,7 @@ pub(super) fn start(
     Ok(())
 }
 
-/// Returns the path of the lock whose holder copies for all replicas of the machine.
+/// Returns the path of the lock that ensures that only one replica of the machine copies at a time.
 pub(crate) fn lock_path(config: &Config) -> PathBuf {
     config.state_dir.join("copy.lock")
 }
@@ -85,7 +85,8 @@ struct Copier {
     requests: RequestFiles,
     /// The status that was last written for `hsm-engine store status`.
     status: Option<status::ReplicaStatus>,
-    /// The request that is being left to replicas with a link, and since when.
+    /// The id of the request that this replica has deferred to replicas with a link, and since
+    /// when.
     deferred: Option<(u64, Instant)>,
     /// When an interrupted publication was first noticed.
     interrupted: Option<Instant>,
@@ -110,7 +111,7 @@ enum CopyError {
 }
 
 impl Copier {
-    fn work(&mut self, task: Option<Task>) -> Result<(), CopyError> {
+    fn run_once(&mut self, task: Option<Task>) -> Result<(), CopyError> {
         let replication = self.copy.replication_state()?;
         let saved_number = number::load(&self.config.state_dir);
         let number = follower::machine(&replication).map_or(saved_number, |(number, _)| number);
@@ -176,14 +177,14 @@ impl Copier {
         let answer = self.link.call(|request| FromEngine::Count { request });
         self.next_count = Instant::now() + COUNT_INTERVAL.max(started_at.elapsed() * 200);
         if let Some(Answer::Count(head, shared)) = answer
-            && let Some(own) = self.copy.count_at(head)?
+            && let Some(local) = self.copy.count_at(head)?
         {
-            let before = self.link.state().record_counts.replace((shared, own));
-            if shared != own && before.is_none_or(|(shared, own)| shared == own) {
-                tracing::error!(shared, own, "the shared store does not have all records");
+            let before = self.link.state().record_counts.replace((shared, local));
+            if shared != local && before.is_none_or(|(shared, local)| shared == local) {
+                tracing::error!(shared, own = local, "the shared store does not have all records");
             }
         }
-        Ok(self.link.state().record_counts.is_none_or(|(shared, own)| shared == own))
+        Ok(self.link.state().record_counts.is_none_or(|(shared, local)| shared == local))
     }
 
     fn is_join_delay_over(&self, replication: &ReplicationState) -> bool {
@@ -199,7 +200,7 @@ impl Copier {
     fn unreachable_error(&self) -> CopyError {
         let state = self.link.state();
         CopyError::Unreachable(match &state.unreachable {
-            Some(why) => format!("the shared store is out of reach: {why}"),
+            Some(reason) => format!("the shared store is out of reach: {reason}"),
             None if state.connection.is_some() => "hsm-store-link does not answer".to_owned(),
             None => "no hsm-store-link is connected to this machine's engines: start it, and \
                  check its log"
@@ -230,7 +231,7 @@ impl Copier {
             }
             // Either another machine has restored them, or the next update reports a divergence.
             Some(Answer::Conflict(_)) => Ok(()),
-            Some(Answer::Refused(why)) => Err(CopyError::Refused(why)),
+            Some(Answer::Refused(reason)) => Err(CopyError::Refused(reason)),
             _ => Err(self.unreachable_error()),
         }
     }
@@ -252,10 +253,10 @@ impl Copier {
         if self.requests.pending() != Some(request) {
             return Ok(());
         }
-        // The request of an interrupted command must not discard records later. Only a join
-        // continues after a restart.
+        // If the command's lock is free, the command was interrupted, and its request must not
+        // discard records later. Only a join continues after a restart.
         if request.action != StoreAction::Join
-            && let Ok(Some(_command_is_gone)) = Lock::try_acquire(&self.requests.lock_path())
+            && let Ok(Some(_command_lock)) = Lock::try_acquire(&self.requests.lock_path())
         {
             self.requests.clear();
             return Ok(());
@@ -280,8 +281,8 @@ impl Copier {
     }
 }
 
-fn refused(why: &str) -> CopyError {
-    CopyError::Refused(why.to_owned())
+fn refused(reason: &str) -> CopyError {
+    CopyError::Refused(reason.to_owned())
 }
 
 impl StoreLink {

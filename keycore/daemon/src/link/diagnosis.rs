@@ -1,4 +1,4 @@
-//! Explains why a machine can't use a shared store that answers, and names a safe next step.
+//! Explains why a machine can't use a reachable shared store, and suggests a safe next step.
 //!
 //! These texts also appear in refusals, which are truncated to 256 bytes.
 
@@ -15,7 +15,7 @@ pub(super) fn diagnose(
 ) -> Option<String> {
     let problem = match sync_status {
         SyncStatus::NotShared => return None,
-        SyncStatus::Emptied => "the shared store has lost this cluster",
+        SyncStatus::ClusterMissing => "the shared store has lost this cluster",
         SyncStatus::Older => "the shared store is older than this machine",
         _ if peers.is_other_store => "the link reaches a different shared store than before",
         SyncStatus::Diverged => {
@@ -38,8 +38,8 @@ pub(super) fn diagnose(
         }
         _ => return None,
     };
-    let is_refilled = matches!(sync_status, SyncStatus::Emptied | SyncStatus::Older);
-    let absent = peers.describe_absent().filter(|_| is_refilled || peers.is_other_store);
+    let needs_publishing = matches!(sync_status, SyncStatus::ClusterMissing | SyncStatus::Older);
+    let absent = peers.describe_absent().filter(|_| needs_publishing || peers.is_other_store);
     let advice = if condition.is_settling {
         "waiting for the other machines".to_owned()
     } else if let Some(absent) = absent {

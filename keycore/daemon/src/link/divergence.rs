@@ -16,8 +16,8 @@ use super::json_file;
 pub(super) struct Divergence {
     file: PathBuf,
     head: Option<Head>,
-    /// Whether the divergence is inferred only from an older shared store. Other machines may then
-    /// have all of this machine's changes.
+    /// Whether the divergence is only inferred from the shared store being older than the copy. In
+    /// that case other machines may have all of this machine's changes.
     is_provisional: bool,
 }
 
@@ -27,7 +27,8 @@ impl Divergence {
         Self { head: json_file::read(&file), file, is_provisional: false }
     }
 
-    /// Reports a known divergence of the copy at head `copy` as such, rather than as a stale copy.
+    /// Corrects `sync_status` to `Diverged` if the local copy, whose head is `copy`, is known to
+    /// have diverged and only appears to be stale.
     pub(super) fn refine(&self, sync_status: SyncStatus, copy: Option<Head>) -> SyncStatus {
         match sync_status {
             SyncStatus::TooOld | SyncStatus::Incomplete
@@ -61,7 +62,9 @@ impl Divergence {
                 self.is_provisional |= self.head.is_none();
                 copy
             }
-            SyncStatus::Older | SyncStatus::Emptied if self.is_provisional && !is_newest => None,
+            SyncStatus::Older | SyncStatus::ClusterMissing if self.is_provisional && !is_newest => {
+                None
+            }
             SyncStatus::Complete => None,
             SyncStatus::NotShared => self.head,
             _ => self.head.filter(|&head| Some(head) == copy),
@@ -93,7 +96,7 @@ mod tests {
         let restarted = || Divergence::read(dir.path(), 0);
         assert_eq!(restarted().refine(SyncStatus::TooOld, own), SyncStatus::TooOld);
         restarted().record(SyncStatus::Diverged, own, true).unwrap();
-        restarted().record(SyncStatus::Emptied, own, true).unwrap();
+        restarted().record(SyncStatus::ClusterMissing, own, true).unwrap();
         assert_eq!(restarted().refine(SyncStatus::TooOld, own), SyncStatus::Diverged);
         assert_eq!(restarted().refine(SyncStatus::TooOld, other), SyncStatus::TooOld);
         assert!(restarted().is_replaced_by(other) && !restarted().is_replaced_by(own));

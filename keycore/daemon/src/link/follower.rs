@@ -1,4 +1,4 @@
-//! Applies updates from the shared store to this machine's copy, and compares the two.
+//! Applies updates from the shared store to the local copy, and compares their histories.
 
 use std::time::Duration;
 
@@ -24,18 +24,19 @@ pub(super) struct Follower {
 pub(super) enum SyncStatus {
     /// The store is not shared, or not yet.
     NotShared,
-    /// The copy has everything that the shared store had.
+    /// The local copy has all commits that the shared store reported.
     Complete,
-    /// More commits are to come.
+    /// The shared store has more commits to send.
     Incomplete,
     /// The shared store no longer retains the commits that the copy lacks.
     TooOld,
     /// The shared store lacks commits that were applied: it was restored from a backup.
     Lost,
-    /// The shared store lacks more commits than the copy keeps: an old snapshot was restored.
+    /// The shared store lacks more commits than the local copy retains: an old snapshot was
+    /// restored.
     Older,
     /// The shared store no longer has the cluster.
-    Emptied,
+    ClusterMissing,
     /// The shared store has lost commits of this machine, and has different ones in their place.
     Diverged,
     /// A commit was not made by this cluster's engines.
@@ -51,7 +52,8 @@ impl Follower {
         Self { copy, clock, head_since: None, saved_at: Duration::ZERO, replication: None }
     }
 
-    /// The machine's number and mark, if it belongs to a cluster.
+    /// Returns the machine's number and mark (a random id that reveals a reassigned number), if it
+    /// belongs to a cluster.
     pub(super) fn machine(&mut self) -> Result<Option<(u16, CommitId)>, StoreError> {
         self.copy.replication_state().map(|replication| machine(&replication))
     }
@@ -80,10 +82,10 @@ impl Follower {
     }
 
     /// Applies `commits`, and compares the copy with the head that the shared store had at
-    /// `asked_at`.
+    /// `poll_started_at`.
     pub(super) fn apply(
         &mut self,
-        asked_at: Duration,
+        poll_started_at: Duration,
         shared: Option<Head>,
         commits: &[Commit],
     ) -> Result<SyncStatus, StoreError> {
@@ -94,7 +96,7 @@ impl Follower {
             return Ok(SyncStatus::NotShared);
         };
         self.set_head(local);
-        let Some(shared) = shared else { return Ok(SyncStatus::Emptied) };
+        let Some(shared) = shared else { return Ok(SyncStatus::ClusterMissing) };
         for commit in commits {
             if commit.head.revision <= local.revision {
                 continue;
@@ -118,7 +120,7 @@ impl Follower {
             return Ok(SyncStatus::Incomplete);
         }
         // Commits applied after the poll began are expected to be missing from its result.
-        let is_poll_newer = self.head_since.is_some_and(|(_, since)| asked_at > since);
+        let is_poll_newer = self.head_since.is_some_and(|(_, since)| poll_started_at > since);
         Ok(match self.copy.missing_commits(shared)? {
             MissingCommits::These(commits) if is_poll_newer && !commits.is_empty() => {
                 SyncStatus::Lost
@@ -129,7 +131,8 @@ impl Follower {
         })
     }
 
-    /// Saves in the store that the copy was current at `contact`, unless that was done recently.
+    /// Persists `contact`, the time at which the copy was last up to date, unless that was done
+    /// recently.
     pub(super) fn save_contact(&mut self, contact: Duration) -> Result<(), StoreError> {
         let now = self.clock.now();
         if now.mono.saturating_sub(self.saved_at) < Self::SAVE_INTERVAL {
@@ -138,7 +141,7 @@ impl Follower {
         self.saved_at = now.mono;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let wall = now.wall.0.saturating_sub(millis(now.mono.saturating_sub(contact)));
-        // Another replica may have done it.
+        // Another replica may have saved it recently.
         let is_old = |last: u64| wall.abs_diff(last) >= millis(Self::SAVE_INTERVAL);
         if self.copy.last_contact()?.is_none_or(is_old) {
             self.copy.record_contact(wall)

@@ -29,8 +29,8 @@ pub(super) fn bind(config: &Config, index: u16) -> Result<(UnixListener, SocketF
 
 /// Returns the filter for the link's uid: the configured user, root, and the engine's own user.
 pub(super) fn filter(link_uid: Option<u32>, overflow_uid: Option<u32>) -> PeerFilter {
-    let own = rustix::process::geteuid().as_raw();
-    PeerFilter::new(own, link_uid.as_slice(), overflow_uid)
+    let engine_uid = rustix::process::geteuid().as_raw();
+    PeerFilter::new(engine_uid, link_uid.as_slice(), overflow_uid)
 }
 
 /// Starts the accept thread, and returns the channel that delivers the connections.

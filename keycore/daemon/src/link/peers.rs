@@ -1,4 +1,4 @@
-//! The other machines, as a safeguard against a shared store that is not the cluster's.
+//! Tracks the other machines, to detect a link that is connected to the wrong shared store.
 //!
 //! A store that is empty, old or new to this machine may be a wrong address or a copy, while the
 //! others still use the original. Writing to it would split the cluster. So a machine remembers
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::json_file;
 
-/// The store and the machines that this machine was last in contact with.
+/// The shared store and the set of machines at this machine's last contact.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Membership {
     /// The store's [`Condition::identity`].
@@ -31,7 +31,7 @@ pub(super) struct Peer {
 /// The state of the other machines, according to their entries in the store that the link reaches.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Peers {
-    /// The machine has not accepted this store.
+    /// Whether the store differs from the one that this machine has accepted.
     pub(super) is_other_store: bool,
     /// Known machines that don't use this store.
     pub(super) absent: Vec<Peer>,
@@ -48,7 +48,7 @@ impl Membership {
         store: &str,
         machines: impl Iterator<Item = &'a ObservedMachine>,
     ) -> Self {
-        let machines = machines.map(|seen| &seen.machine).filter(|machine| !machine.has_left());
+        let machines = machines.map(|status| &status.machine).filter(|machine| !machine.has_left());
         Self { store: store.to_owned(), machines: machines.map(Peer::from).collect() }
     }
 
@@ -70,23 +70,23 @@ impl Membership {
 }
 
 impl Peers {
-    /// Evaluates the store's entries for machine `own`, whose copy ends at `revision`.
+    /// Evaluates the store's entries for machine `own_number`, whose copy ends at `revision`.
     pub(super) fn new(
         membership: Option<&Membership>,
-        (own, revision): (u16, Revision),
+        (own_number, revision): (u16, Revision),
         machines: &[ObservedMachine],
         condition: &Condition,
     ) -> Self {
-        let entries = || machines.iter().map(|seen| &seen.machine);
+        let entries = || machines.iter().map(|status| &status.machine);
         let is_present = |machine: &Machine| condition.present.contains(&machine.number);
         let is_accounted_for = |peer: &Peer| {
-            peer.number == own
+            peer.number == own_number
                 || entries()
                     .any(|entry| entry.mark == peer.mark && (is_present(entry) || entry.has_left()))
         };
         let known = membership.iter().flat_map(|membership| &membership.machines);
         let newest = entries()
-            .filter(|machine| machine.number != own && is_present(machine))
+            .filter(|machine| machine.number != own_number && is_present(machine))
             .max_by_key(|machine| machine.applied);
         Self {
             is_other_store: membership

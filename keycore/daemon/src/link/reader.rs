@@ -114,7 +114,7 @@ impl Reader {
         }
     }
 
-    /// Sends the link the cluster and the store that this machine belongs to.
+    /// Sends the ids of this machine's cluster and accepted store to the link.
     fn announce(&mut self, writer: &Writer) -> Result<(), StoreError> {
         let cluster = self.follower.cluster_id()?;
         self.announced_store = self.membership.as_ref().map(|membership| membership.store.clone());
@@ -125,10 +125,10 @@ impl Reader {
     fn on_message(&mut self, message: FromLink) -> io::Result<()> {
         match message {
             FromLink::Hello { .. } => return Err(io::Error::other("a second hello")),
-            FromLink::News { asked_at, head, commits } => {
-                let asked_at = Clock::from_boottime(Duration::from_millis(asked_at));
+            FromLink::News { asked_at: poll_started_at, head, commits } => {
+                let poll_started_at = Clock::from_boottime(Duration::from_millis(poll_started_at));
                 // A time in the future would extend `stale-for`.
-                self.on_update(asked_at.min(self.link.0.clock.mono()), head, &commits);
+                self.on_update(poll_started_at.min(self.link.0.clock.mono()), head, &commits);
                 if self.follower.identity_differs_from(self.announced_identity) {
                     return Err(io::Error::other(
                         "reconnecting to announce this machine's new number",
@@ -147,18 +147,18 @@ impl Reader {
                 state.shared = None;
                 state.complete = false;
             }
-            FromLink::Excluded(why) => {
+            FromLink::Excluded(reason) => {
                 let mut state = self.link.state();
                 state.is_excluded = true;
                 state.unreachable = None;
-                state.set_problem(Some(why));
+                state.set_problem(Some(reason));
             }
-            FromLink::Unreachable(why) => {
+            FromLink::Unreachable(reason) => {
                 let mut state = self.link.state();
                 if state.unreachable.is_none() {
-                    tracing::warn!("the shared store is out of reach: {why}");
+                    tracing::warn!("the shared store is out of reach: {reason}");
                 }
-                state.unreachable = Some(why);
+                state.unreachable = Some(reason);
             }
             FromLink::Answer { request, answer } => self.on_answer(request, answer),
             FromLink::Records { request, records, last } => {
@@ -178,7 +178,7 @@ impl Reader {
         Ok(())
     }
 
-    fn on_update(&mut self, asked_at: Duration, shared: Option<Head>, commits: &[Commit]) {
+    fn on_update(&mut self, poll_started_at: Duration, shared: Option<Head>, commits: &[Commit]) {
         let link = self.link.clone();
         {
             let mut state = link.state();
@@ -192,7 +192,7 @@ impl Reader {
         }
         // While all records are copied, updates are dropped. The link repeats them.
         let Ok(_writing) = link.0.writing.try_lock() else { return };
-        match self.update(asked_at, shared, commits) {
+        match self.update(poll_started_at, shared, commits) {
             Ok(()) => link.state().update_error = None,
             Err(error) => {
                 self.log_error(&error);
@@ -207,21 +207,22 @@ impl Reader {
     /// Applies the commits if the store is the cluster's, and records how the copy compares to it.
     fn update(
         &mut self,
-        asked_at: Duration,
+        poll_started_at: Duration,
         shared: Option<Head>,
         commits: &[Commit],
     ) -> Result<(), StoreError> {
         let condition = self.link.state().condition.clone();
         let is_accepted = self.is_store_accepted()?;
         let commits = if is_accepted { commits } else { &[] };
-        let sync_status = self.follower.apply(asked_at, shared, commits)?;
+        let sync_status = self.follower.apply(poll_started_at, shared, commits)?;
         let copy = self.follower.head();
         let sync_status = self.divergence.refine(sync_status, copy);
         let is_replaced = self.divergence.is_replaced_by(copy);
         let peers = self.peers();
-        // Until the link has settled, the store may turn out to be another cluster's.
-        let is_decided = is_accepted && !condition.is_settling;
-        if is_decided
+        // Until the other machines have had time to write their entries, the store may still turn
+        // out to be the wrong one.
+        let is_store_confirmed = is_accepted && !condition.is_settling;
+        if is_store_confirmed
             && let Err(error) = self.divergence.record(sync_status, copy, peers.newer.is_none())
         {
             self.log_error(&error);
@@ -235,7 +236,7 @@ impl Reader {
             state.restart = Some("this machine has taken over the shared store's history");
         }
         let is_complete =
-            sync_status == SyncStatus::Complete && is_decided && condition.is_current();
+            sync_status == SyncStatus::Complete && is_store_confirmed && condition.is_current();
         let follower = state.follower.upgrade().filter(|_| state.copy != copy);
         state.set_problem(diagnose(sync_status, &peers, &condition));
         state.shared = Some(shared);
@@ -244,12 +245,12 @@ impl Reader {
         state.copy = copy;
         state.complete = is_complete;
         state.task = match (sync_status, copy) {
-            (SyncStatus::TooOld, Some(copy)) if is_decided => Some(Task::CopyAll(copy)),
-            (SyncStatus::Lost, _) if is_decided => Some(Task::Restore),
+            (SyncStatus::TooOld, Some(copy)) if is_store_confirmed => Some(Task::CopyAll(copy)),
+            (SyncStatus::Lost, _) if is_store_confirmed => Some(Task::Restore),
             _ => None,
         };
         if is_complete {
-            state.contact = state.contact.max(Some(asked_at));
+            state.contact = state.contact.max(Some(poll_started_at));
             state.copy_error = None;
         }
         let current =
@@ -262,7 +263,7 @@ impl Reader {
         self.link.report_position();
         if let Some(current) = current {
             self.save_membership(current);
-            if let Err(error) = self.follower.save_contact(asked_at) {
+            if let Err(error) = self.follower.save_contact(poll_started_at) {
                 self.log_error(&error);
             }
         }
@@ -333,8 +334,8 @@ impl Reader {
 }
 
 impl State {
-    /// Sets the reason why nothing can be changed although the shared store answers, and logs
-    /// changes.
+    /// Sets the reason why writes are refused although the shared store is reachable, and logs it
+    /// when it changes.
     fn set_problem(&mut self, problem: Option<String>) {
         if self.problem != problem {
             match &problem {

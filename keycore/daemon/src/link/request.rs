@@ -22,7 +22,7 @@ pub(crate) enum StoreAction {
     Replace,
     /// Use the shared store without the machines that have not appeared in it.
     Accept,
-    /// Copy the shared store's records.
+    /// Join the cluster by copying the shared store's records.
     Join,
     /// Make the store standalone again. It keeps the records if `last`, and is emptied otherwise.
     Leave { last: bool },
@@ -33,7 +33,8 @@ pub(crate) enum StoreAction {
 /// A request from the command to the engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoreRequest {
-    /// Identifies the request, so that the outcome of an earlier one is not mistaken for its own.
+    /// Identifies the request, so that the outcome of an earlier request is not mistaken for this
+    /// one's.
     pub(crate) number: u64,
     #[serde(rename = "want")]
     pub(crate) action: StoreAction,

@@ -8,7 +8,7 @@ use super::{State, StoreLink};
 /// How long a replica waits for `hsm-store-link` to connect.
 pub(crate) const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long it waits for its copy to catch up.
+/// How long a replica waits for the local copy to catch up.
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl StoreLink {
@@ -29,8 +29,8 @@ impl StoreLink {
         }
     }
 
-    /// Adopts the previous process's last contact, from which `stale-for` counts, unless the copy
-    /// is known to lack changes.
+    /// Restores the last contact time that the previous process saved, unless the local copy is
+    /// known to lack changes. `stale-for` is measured from that time.
     pub(crate) fn resume_last_contact(&self) {
         let mut state = self.state();
         let is_behind =

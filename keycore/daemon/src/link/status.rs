@@ -11,22 +11,24 @@ use super::{StoreLink, json_file};
 use crate::config::Config;
 use crate::directory::read_pid;
 
-/// A replica is in contact if its copy was current this recently.
+/// A replica counts as in contact if the local copy was up to date within this time.
 const MAX_CONTACT_AGE: Duration = Duration::from_secs(2);
 
 /// The state of one replica's link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaStatus {
-    /// The process that wrote it.
+    /// The id of the process that wrote the status.
     pub(crate) pid: u32,
     /// The link's description of the shared store; `None` if no link is connected.
     pub(crate) store: Option<String>,
     /// Why the shared store is unreachable.
     pub(crate) unreachable: Option<String>,
-    /// Why nothing can be changed although the shared store answers.
-    pub(crate) trouble: Option<String>,
+    /// Why writes are refused although the shared store is reachable.
+    #[serde(rename = "trouble")]
+    pub(crate) problem: Option<String>,
     /// Whether the shared store and this machine have diverged.
-    pub(crate) parted: bool,
+    #[serde(rename = "parted")]
+    pub(crate) diverged: bool,
     #[serde(default)]
     pub(crate) in_contact: bool,
     /// Whether the last contact is older than `stale-for`, so that no key can be used.
@@ -47,8 +49,8 @@ impl StoreLink {
             pid: std::process::id(),
             store: is_connected.then(|| state.store.clone()),
             unreachable: state.unreachable.clone(),
-            trouble: state.problem.clone(),
-            parted: state.sync_status == Some(SyncStatus::Diverged),
+            problem: state.problem.clone(),
+            diverged: state.sync_status == Some(SyncStatus::Diverged),
             in_contact: age.is_some_and(|age| age < MAX_CONTACT_AGE),
             is_stale: age.is_none_or(|age| age >= self.0.info.stale_for),
             failure: state.failure(),

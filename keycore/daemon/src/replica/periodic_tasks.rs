@@ -22,8 +22,8 @@ use crate::link::StoreLink;
 pub(super) struct PeriodicTasks([PeriodicTask; 7]);
 
 impl PeriodicTasks {
-    /// How often the store is followed and records are written. A deleted key stops working within
-    /// this time and the time to read the store, far below the promised 100 ms.
+    /// How often the store is polled for changes and audit records are written. A deleted key stops
+    /// working within this time plus one store read, far below the documented 100 ms.
     const PERIOD: Duration = Duration::from_millis(25);
     /// Maximum number of periods to skip before the store is read again. The pause doubles with
     /// each consecutive failure.

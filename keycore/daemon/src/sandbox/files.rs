@@ -21,17 +21,17 @@ pub(super) fn confine(policy: &Policy) -> Result<(), ConfineError> {
     // rustix reads the page size once, on some kernels from /proc, and caches it. Reading it after
     // this point would panic.
     let _cached = rustix::param::page_size();
-    let everything = AccessFs::from_all(TARGET_VERSION);
+    let all_access = AccessFs::from_all(TARGET_VERSION);
     let status = Ruleset::default()
         .set_compatibility(CompatLevel::HardRequirement)
         .handle_access(AccessFs::from_all(OLDEST_VERSION))
         .map_err(|_| ConfineError::NoLandlock)?
         .set_compatibility(CompatLevel::BestEffort)
-        .handle_access(everything)?
+        .handle_access(all_access)?
         .handle_access(AccessNet::from_all(TARGET_VERSION))?
         .scope(Scope::from_all(TARGET_VERSION))?
         .create()?
-        .add_rules(path_beneath_rules(&policy.write, everything & !AccessFs::Execute))?
+        .add_rules(path_beneath_rules(&policy.write, all_access & !AccessFs::Execute))?
         .add_rules(path_beneath_rules(
             &policy.read,
             AccessFs::from_read(TARGET_VERSION) & !AccessFs::Execute,
@@ -43,7 +43,7 @@ pub(super) fn confine(policy: &Policy) -> Result<(), ConfineError> {
     if status.ruleset == RulesetStatus::NotEnforced {
         return Err(ConfineError::NoLandlock);
     }
-    // Test the result: this file exists and everybody may read it.
+    // Verify the sandbox with a file that exists and is world-readable.
     if can_read(Path::new("/proc/self/status")) {
         return Err(ConfineError::Ineffective("reading other files"));
     }

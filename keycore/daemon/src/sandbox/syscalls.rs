@@ -173,7 +173,7 @@ fn clone3() -> Result<BpfProgram, BackendError> {
 }
 
 fn allowed() -> Result<BpfProgram, BackendError> {
-    let only = |argument, operator, value| {
+    let rule_for_argument = |argument, operator, value| {
         let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value)?;
         SeccompRule::new(vec![condition])
     };
@@ -184,10 +184,16 @@ fn allowed() -> Result<BpfProgram, BackendError> {
         ALLOWED_SYSCALLS.iter().chain(LEGACY_SYSCALLS).map(|&call| (call, Vec::new())).collect();
     rules.insert(
         libc::SYS_prctl,
-        vec![only(0, SeccompCmpOp::Eq, name)?, only(0, SeccompCmpOp::Eq, mode)?],
+        vec![
+            rule_for_argument(0, SeccompCmpOp::Eq, name)?,
+            rule_for_argument(0, SeccompCmpOp::Eq, mode)?,
+        ],
     );
     // Threads only, no processes.
-    rules.insert(libc::SYS_clone, vec![only(0, SeccompCmpOp::MaskedEq(thread), thread)?]);
+    rules.insert(
+        libc::SYS_clone,
+        vec![rule_for_argument(0, SeccompCmpOp::MaskedEq(thread), thread)?],
+    );
     // `clone3` has its own filter. It must be allowed here, because the stricter action wins.
     rules.insert(libc::SYS_clone3, Vec::new());
     rules.extend(

@@ -11,16 +11,16 @@ use keycore_store::{Change, Changes, Kind, RecordId, Revision, SqliteStore, Stor
 
 use super::*;
 
-const ATTEMPT: &str = "HSM_ENGINE_SANDBOX_ATTEMPT";
-const STATE: &str = "HSM_ENGINE_SANDBOX_STATE";
+const ATTEMPT_VAR: &str = "HSM_ENGINE_SANDBOX_ATTEMPT";
+const STATE_VAR: &str = "HSM_ENGINE_SANDBOX_STATE";
 
 /// How an attempt ended.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    Succeeds,
-    Fails,
+    Succeeded,
+    Failed,
     /// Killed by SIGSYS.
-    IsKilled,
+    Killed,
 }
 
 /// An attempt; its argument is the state directory.
@@ -28,25 +28,25 @@ type Attempt = fn(&Path) -> io::Result<()>;
 
 /// Operations that an attacker may try, and operations that the engine needs.
 const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
-    ("write a file of the state directory", Outcome::Succeeds, |state| {
+    ("write a file of the state directory", Outcome::Succeeded, |state| {
         fs::write(state.join("a"), "x")
     }),
-    ("read it, rename it, remove it", Outcome::Succeeds, |state| {
+    ("read it, rename it, remove it", Outcome::Succeeded, |state| {
         fs::write(state.join("b"), "x")?;
         fs::rename(state.join("b"), state.join("c"))?;
         fs::read(state.join("c"))?;
         fs::remove_file(state.join("c"))
     }),
-    ("start a thread", Outcome::Succeeds, |_| {
+    ("start a thread", Outcome::Succeeded, |_| {
         std::thread::Builder::new()
             .spawn(|| ())?
             .join()
             .map_err(|_| io::Error::other("it panicked"))
     }),
-    ("lock memory", Outcome::Succeeds, |_| {
+    ("lock memory", Outcome::Succeeded, |_| {
         keycore_secmem::SecretBytes::zeroed(32).map(drop).map_err(io::Error::other)
     }),
-    ("follow 40,000 changes of the store", Outcome::Succeeds, |state| {
+    ("follow 40,000 changes of the store", Outcome::Succeeded, |state| {
         let mut store = SqliteStore::open(&state.join("store.db")).map_err(io::Error::other)?;
         let mut revision = Revision(0);
         for commit in 0..4_u32 {
@@ -68,19 +68,19 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
             _ => Err(io::Error::other("not all changes")),
         }
     }),
-    ("read /etc/passwd", Outcome::Fails, |_| fs::read("/etc/passwd").map(drop)),
-    ("read another process's memory", Outcome::Fails, |_| fs::File::open("/proc/1/mem").map(drop)),
-    ("list the parent of the state directory", Outcome::Fails, |state| {
+    ("read /etc/passwd", Outcome::Failed, |_| fs::read("/etc/passwd").map(drop)),
+    ("read another process's memory", Outcome::Failed, |_| fs::File::open("/proc/1/mem").map(drop)),
+    ("list the parent of the state directory", Outcome::Failed, |state| {
         fs::read_dir(state.join("..")).map(drop)
     }),
-    ("write beside the state directory", Outcome::Fails, |state| {
+    ("write beside the state directory", Outcome::Failed, |state| {
         fs::write(state.join("../d"), "x")
     }),
-    ("start a process", Outcome::Fails, |_| Command::new("/bin/true").status().map(drop)),
-    ("exec another program", Outcome::IsKilled, |_| Err(Command::new("/bin/true").exec())),
-    ("connect over TCP", Outcome::IsKilled, |_| TcpStream::connect("127.0.0.1:9").map(drop)),
-    ("listen on TCP", Outcome::IsKilled, |_| TcpListener::bind("127.0.0.1:0").map(drop)),
-    ("connect to another Unix socket", Outcome::IsKilled, |_| {
+    ("start a process", Outcome::Failed, |_| Command::new("/bin/true").status().map(drop)),
+    ("exec another program", Outcome::Killed, |_| Err(Command::new("/bin/true").exec())),
+    ("connect over TCP", Outcome::Killed, |_| TcpStream::connect("127.0.0.1:9").map(drop)),
+    ("listen on TCP", Outcome::Killed, |_| TcpListener::bind("127.0.0.1:0").map(drop)),
+    ("connect to another Unix socket", Outcome::Killed, |_| {
         UnixStream::connect("/run/x").map(drop)
     }),
 ];
@@ -89,7 +89,7 @@ const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
 #[test]
 #[ignore = "helper"]
 fn attempt() {
-    let (Ok(number), Ok(state)) = (std::env::var(ATTEMPT), std::env::var(STATE)) else {
+    let (Ok(number), Ok(state)) = (std::env::var(ATTEMPT_VAR), std::env::var(STATE_VAR)) else {
         panic!("another test starts this one")
     };
     let state = Path::new(&state);
@@ -108,14 +108,14 @@ fn the_sandbox_allows_only_required_operations() {
     for (number, (name, expected, _)) in ATTEMPTS.iter().enumerate() {
         let status = Command::new(std::env::current_exe().unwrap())
             .args(["--ignored", "--exact", "sandbox::tests::attempt", "--nocapture"])
-            .env(ATTEMPT, number.to_string())
-            .env(STATE, &state)
+            .env(ATTEMPT_VAR, number.to_string())
+            .env(STATE_VAR, &state)
             .output()
             .unwrap();
         let outcome = match (status.status.code(), status.status.signal()) {
-            (Some(0), _) => Outcome::Succeeds,
-            (Some(1), _) => Outcome::Fails,
-            (_, Some(libc::SIGSYS)) => Outcome::IsKilled,
+            (Some(0), _) => Outcome::Succeeded,
+            (Some(1), _) => Outcome::Failed,
+            (_, Some(libc::SIGSYS)) => Outcome::Killed,
             _ => panic!("{name}: {status:?}"),
         };
         assert_eq!(&outcome, expected, "{name}: {}", String::from_utf8_lossy(&status.stderr));

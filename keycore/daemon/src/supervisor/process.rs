@@ -64,8 +64,8 @@ impl ReplicaProcess {
         self.child.id()
     }
 
-    /// How long the start took, if the replica has begun to serve since the last call.
-    pub(super) fn became_ready(&mut self) -> Option<Duration> {
+    /// Returns the startup time if the replica has become ready since the last call.
+    pub(super) fn take_startup_time(&mut self) -> Option<Duration> {
         let ready_pipe = self.ready_pipe.as_mut().filter(|_| self.ready.is_none())?;
         let is_ready = ready_pipe.read(&mut [0; 64]).is_ok_and(|count| count > 0);
         is_ready.then(|| self.ready.insert(Instant::now()).duration_since(self.started))

@@ -12,7 +12,7 @@ use std::process::Command;
 #[derive(Debug)]
 pub(super) enum Program {
     /// The supervisor's own executable.
-    Own,
+    Current,
     Opened(File),
 }
 
@@ -23,8 +23,9 @@ impl Program {
 
     pub(super) fn command(&self) -> Command {
         let mut command = match self {
-            Self::Own => Command::new("/proc/self/exe"),
-            // The child has this descriptor until the kernel has loaded the program.
+            Self::Current => Command::new("/proc/self/exe"),
+            // The child inherits this descriptor, which stays open until `exec` has loaded the
+            // program.
             Self::Opened(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
         };
         command.arg0("hsm-engine");

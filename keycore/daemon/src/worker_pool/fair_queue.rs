@@ -12,7 +12,7 @@ use crate::connection_id::ConnectionId;
 #[derive(Debug)]
 pub(super) struct FairQueue<J> {
     waiting: HashMap<ClientGroup, GroupQueue<J>>,
-    /// Each group that has jobs waiting, once.
+    /// The round-robin order of the groups that have queued jobs.
     rotation: VecDeque<ClientGroup>,
     length: usize,
 }
@@ -21,7 +21,7 @@ pub(super) struct FairQueue<J> {
 #[derive(Debug)]
 struct GroupQueue<J> {
     connections: HashMap<ConnectionId, VecDeque<Task<J>>>,
-    /// Each of its connections that has jobs waiting, once.
+    /// The round-robin order of the group's connections that have queued jobs.
     rotation: VecDeque<ConnectionId>,
     length: usize,
 }
@@ -128,7 +128,7 @@ mod tests {
             group,
             request: job,
             heavy: false,
-            brief: false,
+            is_short: false,
             job,
         }
     }

@@ -102,7 +102,7 @@ mod tests {
             group: ClientGroup::Local(uid),
             request,
             heavy,
-            brief: !heavy,
+            is_short: !heavy,
             job: (),
         }
     }

@@ -17,7 +17,7 @@ fn task<J>(slot: usize, request: u32, job: J) -> Task<J> {
         group: ClientGroup::Local(slot as u32),
         request,
         heavy: false,
-        brief: true,
+        is_short: true,
         job,
     }
 }
@@ -69,7 +69,7 @@ impl Fixture {
 #[test]
 fn workers_have_a_lower_priority_than_the_event_loop() {
     let (sender, priority) = mpsc::channel();
-    let own = rustix::process::getpriority_process(None).unwrap();
+    let initial_priority = rustix::process::getpriority_process(None).unwrap();
     let pool = WorkerPool::start(
         size(2),
         size(10),
@@ -78,12 +78,12 @@ fn workers_have_a_lower_priority_than_the_event_loop() {
     )
     .unwrap();
     pool.submit(task(0, 0, ())).unwrap();
-    assert_eq!(priority.recv_timeout(TIMEOUT), Ok((own + NICE).min(19)));
-    assert_eq!(rustix::process::getpriority_process(None), Ok(own));
+    assert_eq!(priority.recv_timeout(TIMEOUT), Ok((initial_priority + NICE).min(19)));
+    assert_eq!(rustix::process::getpriority_process(None), Ok(initial_priority));
 }
 
 #[test]
-fn a_pool_is_idle_when_nothing_waits_and_nothing_runs() {
+fn a_pool_is_idle_without_queued_or_running_jobs() {
     let mut fixture = Fixture::new(1, 10);
     for request in 0..2 {
         fixture.pool.submit(task(1, request, Some(request))).unwrap();
@@ -104,7 +104,7 @@ fn a_pool_is_idle_when_nothing_waits_and_nothing_runs() {
 }
 
 #[test]
-fn results_carry_the_connection_and_request_that_asked() {
+fn results_carry_their_connection_and_request_id() {
     let mut fixture = Fixture::new(2, 10);
     fixture.pool.submit(task(1, 11, Some(100))).unwrap();
     fixture.pool.submit(task(2, 22, Some(200))).unwrap();
@@ -183,7 +183,7 @@ fn results_are_batched_under_load_and_none_is_lost() {
     assert!(announced <= 41 - 10, "{announced} announcements for 41 results");
 
     // Results don't wait for a job that may take long.
-    let slow_task = |request| Task { brief: false, ..task(1, request, Some(request)) };
+    let slow_task = |request| Task { is_short: false, ..task(1, request, Some(request)) };
     for request in 0..=20 {
         fixture.pool.submit(slow_task(request)).unwrap();
     }

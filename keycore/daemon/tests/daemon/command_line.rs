@@ -6,31 +6,31 @@ use std::path::Path;
 
 use keycore_wire::InitializeCluster;
 
-use crate::fixture::{Daemon, Site};
+use crate::fixture::{Daemon, TestEnv};
 
 #[test]
 fn check_accepts_a_good_configuration_and_opens_nothing() {
-    let site = Site::new("replicas = 3");
-    let (status, _) = site.run_to_exit("check");
+    let env = TestEnv::new("replicas = 3");
+    let (status, _) = env.run_to_exit("check");
     assert_eq!(status.code(), Some(0));
-    assert!(!site.path("state").exists() && !site.path("run").exists());
+    assert!(!env.path("state").exists() && !env.path("run").exists());
 }
 
 /// A configuration line, the advice expected in the error message, and a function that sets up the
 /// problem.
-type StartupProblem = (&'static str, &'static str, fn(&Site));
+type StartupProblem = (&'static str, &'static str, fn(&TestEnv));
 
 const STARTUP_PROBLEMS: &[StartupProblem] = &[
-    ("", "chmod 0700", |site| create_dir(&site.path("state"), 0o755)),
-    ("", "chmod 0700", |site| create_dir(&site.path("run"), 0o755)),
-    ("", "chmod 0700", |site| create_dir(&site.path("backups"), 0o755)),
-    ("", "can't read the unseal secret", |site| fs::remove_file(site.path("unseal")).unwrap()),
-    ("", "chmod 0600", |site| chmod(&site.path("unseal"), 0o644)),
-    ("", "it must have 16 to", |site| site.write_unseal("too short")),
-    ("", "is not a keycore store", |site| {
-        create_dir(&site.path("state"), 0o700);
-        fs::write(site.path("state/store.db"), "not a database".repeat(100)).unwrap();
-        chmod(&site.path("state/store.db"), 0o600);
+    ("", "chmod 0700", |env| create_dir(&env.path("state"), 0o755)),
+    ("", "chmod 0700", |env| create_dir(&env.path("run"), 0o755)),
+    ("", "chmod 0700", |env| create_dir(&env.path("backups"), 0o755)),
+    ("", "can't read the unseal secret", |env| fs::remove_file(env.path("unseal")).unwrap()),
+    ("", "chmod 0600", |env| chmod(&env.path("unseal"), 0o644)),
+    ("", "it must have 16 to", |env| env.write_unseal("too short")),
+    ("", "is not a keycore store", |env| {
+        create_dir(&env.path("state"), 0o700);
+        fs::write(env.path("state/store.db"), "not a database".repeat(100)).unwrap();
+        chmod(&env.path("state/store.db"), 0o600);
     }),
     // An address reserved for documentation (RFC 5737), which no machine has.
     ("listen-tcp = ['192.0.2.1:2223']", "see listen-tcp", |_| {}),
@@ -48,18 +48,18 @@ fn chmod(path: &Path, mode: u32) {
 #[test]
 fn check_finds_every_startup_problem() {
     for (config, advice, set_up) in STARTUP_PROBLEMS {
-        let site = Site::new(&format!("replicas = 1\n{config}"));
+        let env = TestEnv::new(&format!("replicas = 1\n{config}"));
         let backups = format!(
             "[backup]\ndirectory = {:?}\nrecipients = \
              ['age1zvkyg2lqzraa2lnjvqej32nkuu0ues2s82hzrye869xeexvn73equnujwj']\n",
-            site.path("backups")
+            env.path("backups")
         );
-        let text = fs::read_to_string(site.config()).unwrap() + &backups;
-        fs::write(site.config(), text).unwrap();
-        set_up(&site);
+        let text = fs::read_to_string(env.config()).unwrap() + &backups;
+        fs::write(env.config(), text).unwrap();
+        set_up(&env);
         for command in ["check", "run"] {
-            fs::write(site.path("log"), "").unwrap();
-            let (status, output) = site.run_to_exit(command);
+            fs::write(env.path("log"), "").unwrap();
+            let (status, output) = env.run_to_exit(command);
             assert_eq!(status.code(), Some(70), "{command} with {advice}: {output}");
             assert!(output.contains(advice), "{command}: {output}");
         }
@@ -68,26 +68,26 @@ fn check_finds_every_startup_problem() {
 
 #[test]
 fn check_reports_all_problems_at_once() {
-    let site = Site::new("");
-    create_dir(&site.path("state"), 0o755);
-    site.write_unseal("too short");
-    let (_, output) = site.run_to_exit("check");
+    let env = TestEnv::new("");
+    create_dir(&env.path("state"), 0o755);
+    env.write_unseal("too short");
+    let (_, output) = env.run_to_exit("check");
     assert!(output.contains("chmod 0700") && output.contains("it must have 16 to"), "{output}");
 }
 
 #[test]
 fn startup_errors_are_printed_even_if_logging_is_off() {
-    let site = Site::new("log = 'off'");
-    create_dir(&site.path("state"), 0o755);
-    let (status, output) = site.run_to_exit("run");
+    let env = TestEnv::new("log = 'off'");
+    create_dir(&env.path("state"), 0o755);
+    let (status, output) = env.run_to_exit("run");
     assert_eq!(status.code(), Some(70));
     assert!(output.contains("chmod 0700"), "{output}");
 }
 
 #[test]
-fn a_second_supervisor_names_the_first() {
+fn a_second_supervisor_reports_the_pid_of_the_first() {
     let daemon = Daemon::start("replicas = 1");
-    let (status, output) = daemon.site().run_to_exit("run");
+    let (status, output) = daemon.env().run_to_exit("run");
     assert_eq!(status.code(), Some(70), "{output}");
     assert!(
         output.contains(&format!("supervisor is already running (process {})", daemon.pid())),
@@ -98,42 +98,42 @@ fn a_second_supervisor_names_the_first() {
 #[test]
 fn an_unknown_key_exits_with_64_before_anything_is_opened() {
     for command in ["check", "run"] {
-        let site = Site::new("replica = 2");
-        let (status, output) = site.run_to_exit(command);
+        let env = TestEnv::new("replica = 2");
+        let (status, output) = env.run_to_exit(command);
         assert_eq!(status.code(), Some(64), "{output}");
         let expected = format!(
             "{}: line 5: unknown key `replica`; did you mean `replicas`?",
-            site.config().display()
+            env.config().display()
         );
         assert!(output.contains(&expected), "{output}");
-        assert!(!site.path("state").exists() && !site.path("run").exists());
+        assert!(!env.path("state").exists() && !env.path("run").exists());
     }
 }
 
 #[test]
 fn a_missing_configuration_exits_with_64() {
-    let site = Site::new("");
-    fs::remove_file(site.config()).unwrap();
-    assert_eq!(site.run_to_exit("check").0.code(), Some(64));
+    let env = TestEnv::new("");
+    fs::remove_file(env.config()).unwrap();
+    assert_eq!(env.run_to_exit("check").0.code(), Some(64));
 }
 
 #[test]
 fn a_missing_unseal_secret_exits_with_70() {
-    let site = Site::new("");
-    fs::remove_file(site.path("unseal")).unwrap();
-    let (status, output) = site.run_to_exit("run");
+    let env = TestEnv::new("");
+    fs::remove_file(env.path("unseal")).unwrap();
+    let (status, output) = env.run_to_exit("run");
     assert_eq!(status.code(), Some(70), "{output}");
     assert!(output.contains("can't read the unseal secret"), "{output}");
-    assert!(!site.path("run/supervisor.pid").exists());
+    assert!(!env.path("run/supervisor.pid").exists());
 }
 
 #[test]
-fn directories_that_others_may_enter_are_refused() {
+fn directories_accessible_to_other_users_are_refused() {
     for name in ["state", "run"] {
-        let site = Site::new("");
-        fs::create_dir(site.path(name)).unwrap();
-        fs::set_permissions(site.path(name), Permissions::from_mode(0o755)).unwrap();
-        let (status, output) = site.run_to_exit("run");
+        let env = TestEnv::new("");
+        fs::create_dir(env.path(name)).unwrap();
+        fs::set_permissions(env.path(name), Permissions::from_mode(0o755)).unwrap();
+        let (status, output) = env.run_to_exit("run");
         assert_eq!(status.code(), Some(70), "{output}");
         assert!(output.contains("chmod 0700"), "{output}");
     }
@@ -146,13 +146,13 @@ fn a_wrong_unseal_secret_exits_with_70() {
     daemon.close_stdin();
     assert!(daemon.await_exit().success());
     // The same secret, as an editor may save it.
-    daemon.site().write_unseal("\u{feff}an unseal secret of a test \r\n");
-    let (status, output) = daemon.site().run_to_exit("check");
+    daemon.env().write_unseal("\u{feff}an unseal secret of a test \r\n");
+    let (status, output) = daemon.env().run_to_exit("check");
     assert!(status.success(), "{output}");
-    daemon.site().write_unseal("'an unseal secret of a test'\n");
+    daemon.env().write_unseal("'an unseal secret of a test'\n");
     for command in ["check", "run"] {
-        fs::write(daemon.site().path("log"), "").unwrap();
-        let (status, output) = daemon.site().run_to_exit(command);
+        fs::write(daemon.env().path("log"), "").unwrap();
+        let (status, output) = daemon.env().run_to_exit(command);
         assert_eq!(status.code(), Some(70), "{command}: {output}");
         assert!(output.contains("does not open this cluster"), "{command}: {output}");
         assert!(output.contains("in quotation marks"), "{command}: {output}");

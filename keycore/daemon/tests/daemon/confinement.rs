@@ -45,10 +45,10 @@ fn a_crash_leaves_no_core_dump() {
     let before = fs::read_dir(std::env::current_dir().unwrap()).unwrap().count();
     send_signal(pid, Signal::ABORT);
     daemon.await_replica(0, Some(pid));
-    let log = daemon.site().log();
+    let log = daemon.env().log();
     assert!(log.contains("signal 6 (SIGABRT)") && !log.contains("core dumped"), "{log}");
     assert_eq!(fs::read_dir(std::env::current_dir().unwrap()).unwrap().count(), before);
-    let has_core_file = [daemon.site().path("state"), daemon.site().path("")].map(|directory| {
+    let has_core_file = [daemon.env().path("state"), daemon.env().path("")].map(|directory| {
         fs::read_dir(directory)
             .into_iter()
             .flatten()
@@ -59,7 +59,7 @@ fn a_crash_leaves_no_core_dump() {
 }
 
 #[test]
-fn without_a_sandbox_the_log_says_so() {
+fn a_disabled_sandbox_is_logged() {
     let daemon = Daemon::start("replicas = 1\nsandbox = 'off'");
     let pid = daemon.await_replica(0, None);
     assert_eq!(status(pid, "Seccomp_filters"), "0");

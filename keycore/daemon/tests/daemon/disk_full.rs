@@ -9,7 +9,7 @@ use keycore_wire::{
     ReplyError, Role, Secret, StoreHealth, UserCreate,
 };
 
-use crate::fixture::{Site, await_some};
+use crate::fixture::{TestEnv, await_some};
 use crate::peer::Peer;
 
 /// Arguments: `$1` is the directory of the audit log, `$2` the program, `$3` its configuration,
@@ -35,7 +35,7 @@ done
 
 /// An engine whose audit log lies on a disk of 256 KiB.
 struct SmallDisk {
-    site: Site,
+    env: TestEnv,
     script: Child,
     commands: Option<ChildStdin>,
     replies: BufReader<ChildStdout>,
@@ -50,10 +50,10 @@ impl SmallDisk {
             let output = Command::new("unshare").args(**flags).args(probe).output();
             output.is_ok_and(|output| output.status.success())
         })?;
-        let site = Site::new("replicas = 1\naudit-retention.mib = 128");
-        let audit = site.path("state/audit");
+        let env = TestEnv::new("replicas = 1\naudit-retention.mib = 128");
+        let audit = env.path("state/audit");
         std::fs::create_dir_all(&audit).unwrap();
-        for directory in [site.path("state"), audit.clone()] {
+        for directory in [env.path("state"), audit.clone()] {
             std::fs::set_permissions(
                 directory,
                 std::os::unix::fs::PermissionsExt::from_mode(0o700),
@@ -63,8 +63,8 @@ impl SmallDisk {
         let mut script = Command::new("unshare")
             .args(*allowed)
             .args(["sh", "-c", SCRIPT, "sh"])
-            .args([&audit, Path::new(env!("CARGO_BIN_EXE_hsm-engine")), &site.config()])
-            .args([site.path("saved"), site.path("log")])
+            .args([&audit, Path::new(env!("CARGO_BIN_EXE_hsm-engine")), &env.config()])
+            .args([env.path("saved"), env.path("log")])
             .env_remove("CREDENTIALS_DIRECTORY")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -72,18 +72,18 @@ impl SmallDisk {
             .unwrap();
         let commands = script.stdin.take();
         let replies = BufReader::new(script.stdout.take().unwrap());
-        Some(Self { site, script, commands, replies })
+        Some(Self { env, script, commands, replies })
     }
 
     fn command(&mut self, name: &str) {
         writeln!(self.commands.as_ref().unwrap(), "{name}").unwrap();
         let mut answer = String::new();
         self.replies.read_line(&mut answer).unwrap();
-        assert_eq!(answer.trim_end(), name, "the log:\n{}", self.site.log());
+        assert_eq!(answer.trim_end(), name, "the log:\n{}", self.env.log());
     }
 
     fn connect(&self) -> Peer {
-        let socket = self.site.path("run/engine-0.sock");
+        let socket = self.env.path("run/engine-0.sock");
         await_some("the engine to serve", || {
             let mut peer = Peer::connect(&socket).ok()?;
             peer.try_hello().ok().map(|_| peer)
@@ -92,7 +92,7 @@ impl SmallDisk {
 
     fn saved(&mut self) -> PathBuf {
         self.command("save");
-        self.site.path("saved")
+        self.env.path("saved")
     }
 }
 
@@ -135,7 +135,7 @@ fn refusal<T: Operation>(answer: Result<T::Reply, ReplyError>) -> Option<keycore
 /// Counts the messages in the engine's own log that audit records are kept in memory.
 fn kept_in_memory_messages(engine: &SmallDisk) -> usize {
     engine
-        .site
+        .env
         .log()
         .matches("ERROR audit records wait in memory: the audit log can't be written: No space")
         .count()
@@ -171,9 +171,9 @@ fn a_full_disk_refuses_changes_until_space_is_freed() {
         refusal::<UserCreate>(admin.call(&user(first))).is_none().then_some(())
     });
     await_some("the recovery in the log", || {
-        engine.site.log().contains("over: audit records wait in memory").then_some(())
+        engine.env.log().contains("over: audit records wait in memory").then_some(())
     });
-    assert_eq!(kept_in_memory_messages(&engine), 1, "repeated:\n{}", engine.site.log());
+    assert_eq!(kept_in_memory_messages(&engine), 1, "repeated:\n{}", engine.env.log());
 
     let saved = engine.saved();
     let trust = keycore_audit::Trust::default();
@@ -195,10 +195,10 @@ fn a_low_disk_is_logged_and_reported_while_requests_still_succeed() {
 
     engine.command("free");
     await_some("the end of the warning", || {
-        engine.site.log().contains("over: the disk of the audit log is nearly full").then_some(())
+        engine.env.log().contains("over: the disk of the audit log is nearly full").then_some(())
     });
     assert_eq!(admin.call(&StoreHealth).unwrap().warning, None);
-    assert_eq!(engine.site.log().matches(&format!("WARN audit space: {warning}")).count(), 1);
+    assert_eq!(engine.env.log().matches(&format!("WARN audit space: {warning}")).count(), 1);
 }
 
 #[test]
@@ -210,5 +210,5 @@ fn a_log_near_its_limit_is_logged_and_reported() {
     let warning = await_some("the warning", || admin.call(&StoreHealth).unwrap().warning);
     assert!(warning.contains("80% of its limit of 128 MiB"), "{warning}");
     let line = format!("WARN audit space: {warning}");
-    await_some("the line in the log", || engine.site.log().contains(&line).then_some(()));
+    await_some("the line in the log", || engine.env.log().contains(&line).then_some(()));
 }

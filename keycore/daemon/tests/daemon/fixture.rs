@@ -16,18 +16,18 @@ use crate::peer::Peer;
 /// Timeout for any step of a test. Only a bug can exceed it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The directories and the configuration of a daemon, whether it runs or not.
-pub(crate) struct Site {
+/// The directories and the configuration of a daemon, which need not be running.
+pub(crate) struct TestEnv {
     engines: EngineDirectory,
     _dir: TempDir,
 }
 
 pub(crate) struct Daemon {
-    site: Site,
+    env: TestEnv,
     supervisor: Program,
 }
 
-impl Site {
+impl TestEnv {
     /// Writes a configuration with what every test needs, followed by `config`.
     pub(crate) fn new(config: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
@@ -73,8 +73,7 @@ impl Site {
         (output.status.code(), String::from_utf8(text).unwrap())
     }
 
-    /// Starts the daemon. `prefix` is empty, or a program with arguments that starts another, such
-    /// as `unshare`.
+    /// Starts the daemon. `prefix` is an optional wrapper command, such as `unshare`.
     fn spawn(&self, prefix: &[&str]) -> Program {
         let mut run = self.command_under(prefix, "run");
         Program::start(run.arg("--exit-with-stdin").stdin(Stdio::piped()))
@@ -105,13 +104,13 @@ impl Daemon {
         Self::start_under(&[], config)
     }
 
-    /// Like `start`, but through a program that starts another, such as `unshare`.
+    /// Like `start`, but through a wrapper command, such as `unshare`.
     pub(crate) fn start_under(prefix: &[&str], config: &str) -> Self {
-        let site = Site::new(config);
-        let supervisor = site.spawn(prefix);
-        let daemon = Self { site, supervisor };
+        let env = TestEnv::new(config);
+        let supervisor = env.spawn(prefix);
+        let daemon = Self { env, supervisor };
         let replicas =
-            if fs::read_to_string(daemon.site.config()).unwrap().contains("replicas = 1\n") {
+            if fs::read_to_string(daemon.env.config()).unwrap().contains("replicas = 1\n") {
                 1
             } else {
                 2
@@ -124,11 +123,11 @@ impl Daemon {
 
     /// Starts another supervisor after the first has exited.
     pub(crate) fn restart(&mut self) {
-        self.supervisor = self.site.spawn(&[]);
+        self.supervisor = self.env.spawn(&[]);
     }
 
-    pub(crate) fn site(&self) -> &Site {
-        &self.site
+    pub(crate) fn env(&self) -> &TestEnv {
+        &self.env
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -136,7 +135,7 @@ impl Daemon {
     }
 
     pub(crate) fn socket(&self, index: u16) -> PathBuf {
-        self.site.engines.replica(index).socket()
+        self.env.engines.replica(index).socket()
     }
 
     pub(crate) fn connect(&self, index: u16) -> Peer {
@@ -144,22 +143,20 @@ impl Daemon {
     }
 
     pub(crate) fn replica_pid(&self, index: u16) -> Option<u32> {
-        let pid = self.site.engines.replica(index).pid().ok()?;
+        let pid = self.env.engines.replica(index).pid().ok()?;
         Some(pid.as_raw_pid().cast_unsigned())
     }
 
     /// Waits until replica `index` serves in a process other than `before`; returns its process id.
     pub(crate) fn await_replica(&self, index: u16, before: Option<u32>) -> u32 {
-        await_some(&format!("replica {index}; the log:\n{}", self.site.log()), || {
+        await_some(&format!("replica {index}; the log:\n{}", self.env.log()), || {
             let pid = self.replica_pid(index).filter(|&pid| Some(pid) != before)?;
             Peer::connect(&self.socket(index)).ok()?.try_hello().ok().map(|_| pid)
         })
     }
 
     pub(crate) fn await_log(&self, text: &str) {
-        await_some(&format!("{text:?} in the log"), || {
-            self.site.log().contains(text).then_some(())
-        });
+        await_some(&format!("{text:?} in the log"), || self.env.log().contains(text).then_some(()));
     }
 
     /// Closes the daemon's standard input, which makes the daemon stop.
@@ -168,7 +165,7 @@ impl Daemon {
     }
 
     pub(crate) fn await_exit(&mut self) -> ExitStatus {
-        let log = self.site.log();
+        let log = self.env.log();
         await_some(&format!("the supervisor to end; the log:\n{log}"), || {
             self.supervisor.child().try_wait().unwrap()
         })
@@ -180,15 +177,15 @@ impl Drop for Daemon {
         // The replicas exit as well, because their standard input closes. Other tests check that.
         self.supervisor.kill();
         if std::thread::panicking() {
-            eprintln!("the daemon's log:\n{}", self.site.log());
+            eprintln!("the daemon's log:\n{}", self.env.log());
         }
     }
 }
 
 /// Calls `poll` until it returns a value. For events in other processes that have no notification.
 #[track_caller]
-pub(crate) fn await_some<T>(what: &str, poll: impl FnMut() -> Option<T>) -> T {
-    wait::until(what, TIMEOUT, poll)
+pub(crate) fn await_some<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
+    wait::until(description, TIMEOUT, poll)
 }
 
 pub(crate) fn send_signal(pid: u32, signal: Signal) {

@@ -142,7 +142,7 @@ fn a_peer_that_reads_no_replies_gets_backpressure() {
 
 #[test]
 fn every_request_of_a_large_client_group_is_answered() {
-    const CROWD: usize = 150;
+    const GROUP_SIZE: usize = 150;
     const PINGS: u32 = 60;
     let daemon = Daemon::start("replicas = 1");
     let mut admin = daemon.connect(0).greet();
@@ -151,13 +151,13 @@ fn every_request_of_a_large_client_group_is_answered() {
     admin.call(&ActivateCluster { admin: "admin".parse().unwrap(), password: password() }).unwrap();
     admin.call(&Login { user: "admin".parse().unwrap(), password: password() }).unwrap();
     // Connections without a login form one client group; the admin's connection is in another.
-    let mut crowd: Vec<_> = (0..CROWD).map(|_| daemon.connect(0).greet()).collect();
+    let mut connections: Vec<_> = (0..GROUP_SIZE).map(|_| daemon.connect(0).greet()).collect();
     let pings: Vec<u8> = (0..PINGS).flat_map(|id| request(id, &Ping)).collect();
-    for peer in &mut crowd {
+    for peer in &mut connections {
         peer.stream.write_all(&pings).unwrap();
     }
     admin.stream.write_all(&pings).unwrap();
-    for peer in crowd.iter_mut().chain([&mut admin]) {
+    for peer in connections.iter_mut().chain([&mut admin]) {
         for id in 0..PINGS {
             assert_eq!(peer.receive().unwrap().unwrap().0, id);
         }

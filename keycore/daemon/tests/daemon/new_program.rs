@@ -55,7 +55,7 @@ fn a_broken_new_program_leaves_the_engines_running() {
     daemon.await_log("its check failed (exit status: 1)");
     assert_eq!([0, 1].map(|index| daemon.replica_pid(index)), before);
 
-    // This one passes the check, and never serves.
+    // This executable passes the check, but never becomes ready.
     install("/bin/true", &file);
     send_signal(daemon.pid(), Signal::USR2);
     daemon.await_log("the new program did not start");

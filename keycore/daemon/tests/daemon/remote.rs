@@ -31,13 +31,13 @@ fn ca() -> (Issuer<'static, KeyPair>, rcgen::Certificate) {
 
 #[test]
 fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() {
-    // The configuration can't ask for any free port.
+    // The configuration does not accept port 0, so pick a free port here.
     let port = hsm_hosts::address::free::<1>()[0].port();
     let daemon = Daemon::start(&format!(
         "replicas = 1\nsandbox = 'required'\nlisten-tcp = ['127.0.0.1:{port}']\n"
     ));
     let (issuer, anchor) = ca();
-    let path = |name: &str| daemon.site().path(name);
+    let path = |name: &str| daemon.env().path(name);
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["proxy-1".to_owned()]).unwrap();
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -73,7 +73,7 @@ fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() 
 
     let mut remote = connect("127.0.0.1", TIMEOUT).unwrap();
     assert_eq!(remote.call(&ClusterInfo).unwrap().users, 1);
-    let by_uid = Identity::of_this_process("admin".parse().unwrap());
+    let by_uid = Identity::with_process_uid("admin".parse().unwrap());
     assert!(matches!(remote.login(&by_uid), Err(Error::Login(_))));
     let by_password =
         Identity::with_password("admin".parse().unwrap(), Secret::new(PASSWORD.to_vec()));
@@ -87,6 +87,6 @@ fn a_confined_engine_serves_other_machines_once_the_cluster_has_a_certificate() 
     assert!(engines[0].reason.contains("certificate"), "{engines:?}");
     let address = format!("tcp://localhost:{port}").parse().unwrap();
     let name = "127.0.0.1".parse().unwrap();
-    let named = files.endpoints_certified_for(Some(&name), vec![address]).unwrap();
+    let named = files.endpoints_with_server_name(Some(&name), vec![address]).unwrap();
     Client::connect(&named, TIMEOUT).unwrap();
 }

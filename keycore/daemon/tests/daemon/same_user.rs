@@ -1,4 +1,4 @@
-//! Other processes of the engine's user can read nothing of a replica, as it is not dumpable.
+//! A replica is not dumpable, so other processes of the same user can't inspect it.
 //!
 //! Each test and the programs that it starts run without capabilities. Otherwise `CAP_SYS_PTRACE`
 //! would give root access. A process without capabilities also can't read one that has some,
@@ -69,7 +69,7 @@ fn without_capabilities(test: fn()) {
     let run = move || {
         // Programs started by root would get the capabilities back. Those of other users have none.
         for (_, capability) in CapabilitySet::all().iter_names() {
-            let _only_root_may = remove_capability_from_bounding_set(capability);
+            let _requires_root = remove_capability_from_bounding_set(capability);
         }
         let status = fs::read_to_string("/proc/thread-self/status").unwrap();
         let root = rustix::process::geteuid().is_root();

@@ -62,12 +62,12 @@ fn slow_requests_block_nobody_and_a_reused_slot_gets_no_stale_reply() {
     let daemon = start_active("max-queue = 64");
     let mut other = daemon.connect(0).greet();
     for _ in 0..5 {
-        let mut guesser = daemon.connect(0).greet();
+        let mut login_client = daemon.connect(0).greet();
         for _ in 0..20 {
-            guesser.send(&wrong_login()).unwrap();
+            login_client.send(&wrong_login()).unwrap();
         }
         other.ping();
-        drop(guesser);
+        drop(login_client);
         // The new connection probably gets the slot of the closed one, whose jobs are still
         // running.
         let mut next = daemon.connect(0).greet();
@@ -102,10 +102,10 @@ fn a_full_queue_refuses_instead_of_growing() {
 #[test]
 fn connections_above_the_limit_are_closed_until_one_leaves() {
     let daemon = Daemon::start("replicas = 1\nmax-connections = 3");
-    let mut kept: Vec<_> = (0..3).map(|_| daemon.connect(0).greet()).collect();
+    let mut admitted: Vec<_> = (0..3).map(|_| daemon.connect(0).greet()).collect();
     assert!(daemon.connect(0).sees_disconnect());
-    kept.iter_mut().for_each(Peer::ping);
-    kept.pop();
+    admitted.iter_mut().for_each(Peer::ping);
+    admitted.pop();
     crate::fixture::await_some("a free connection slot", || {
         Peer::connect(&daemon.socket(0)).ok()?.try_hello().ok()
     });
@@ -118,7 +118,7 @@ fn the_refusal_of_an_unlisted_user_names_allow_uids() {
     let daemon = Daemon::start("replicas = 1\nmax-connections = 4");
     // File permissions keep most users out. The engine checks those who get past them.
     for (path, mode) in [("", 0o755), ("run", 0o755), ("run/engine-0.sock", 0o666)] {
-        fs::set_permissions(daemon.site().path(path), Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(daemon.env().path(path), Permissions::from_mode(mode)).unwrap();
     }
     let socket = daemon.socket(0);
     let unlisted = std::thread::spawn(move || {
@@ -129,11 +129,11 @@ fn the_refusal_of_an_unlisted_user_names_allow_uids() {
         // Many refused connections don't use up the limit of connections.
         (refusal, (0..30).map(|_| Peer::connect(&socket).unwrap()).collect::<Vec<_>>())
     });
-    let (refusal, crowd) = unlisted.join().unwrap();
+    let (refusal, connections) = unlisted.join().unwrap();
     assert!(refusal.contains("54321") && refusal.contains("allow-uids"), "{refusal}");
-    let mut own: Vec<_> = (0..4).map(|_| daemon.connect(0).greet()).collect();
-    own.iter_mut().for_each(Peer::ping);
-    drop(crowd);
+    let mut admitted: Vec<_> = (0..4).map(|_| daemon.connect(0).greet()).collect();
+    admitted.iter_mut().for_each(Peer::ping);
+    drop(connections);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keycore_link::{FromEngine, FromLink, VERSION};
 
-use crate::fixture::{Daemon, Site, await_some};
+use crate::fixture::{Daemon, TestEnv, await_some};
 
 mod link;
 mod simulated;
@@ -17,9 +17,9 @@ use simulated::{SimulatedLink, SimulatedStore};
 const CLUSTER: &str = "replicas = 1\nsandbox = 'required'\n[cluster]\nstale-for = '30s'";
 
 #[test]
-fn without_the_section_nothing_listens_for_a_link() {
+fn there_is_no_link_socket_without_the_cluster_section() {
     let daemon = Daemon::start("replicas = 1");
-    assert!(!daemon.site().path("run/link-0.sock").exists());
+    assert!(!daemon.env().path("run/link-0.sock").exists());
     let pid = daemon.replica_pid(0).unwrap();
     let threads = fs::read_dir(format!("/proc/{pid}/task"))
         .unwrap()
@@ -33,7 +33,7 @@ fn only_one_live_link_is_accepted() {
         "listen-tcp = ['{}']\n{CLUSTER}",
         hsm_hosts::address::free::<1>()[0]
     ));
-    let socket = daemon.site().path("run/link-0.sock");
+    let socket = daemon.env().path("run/link-0.sock");
     assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o600);
     let mut link = Connection::open(&socket);
     let FromEngine::Hello { version, machine, replica, address, stale_for_secs, .. } = link.next()
@@ -57,7 +57,7 @@ fn only_one_live_link_is_accepted() {
 #[test]
 fn a_link_of_another_version_is_refused_with_the_reason() {
     let daemon = Daemon::start(CLUSTER);
-    let mut link = Connection::open(&daemon.site().path("run/link-0.sock"));
+    let mut link = Connection::open(&daemon.env().path("run/link-0.sock"));
     link.next();
     link.send(&FromLink::Hello { version: VERSION + 1, store: String::new() });
     assert!(link.sees_disconnect());
@@ -66,10 +66,10 @@ fn a_link_of_another_version_is_refused_with_the_reason() {
 
 #[test]
 fn check_opens_no_socket_for_a_link() {
-    let site = Site::new(CLUSTER);
-    let (status, output) = site.run_to_exit("check");
+    let env = TestEnv::new(CLUSTER);
+    let (status, output) = env.run_to_exit("check");
     assert!(status.success(), "{output}");
-    assert!(!site.path("run").exists());
+    assert!(!env.path("run").exists());
 }
 
 /// A machine: its engine, and the link to the shared store.
@@ -87,18 +87,18 @@ impl Machine {
     }
 
     fn connect(&mut self, store: &SimulatedStore) {
-        self.link = Some(store.link(self.daemon.site().path("run/link-0.sock")));
+        self.link = Some(store.link(self.daemon.env().path("run/link-0.sock")));
     }
 
     /// Runs `hsm-engine store`, which has to succeed.
     fn store(&self, args: &[&str]) -> String {
-        let (code, output) = self.daemon.site().run(&[&["store"], args].concat());
+        let (code, output) = self.daemon.env().run(&[&["store"], args].concat());
         assert_eq!(code, Some(0), "{args:?}: {output}");
         output
     }
 
     fn refused(&self, args: &[&str]) -> String {
-        let (code, output) = self.daemon.site().run(&[&["store"], args].concat());
+        let (code, output) = self.daemon.env().run(&[&["store"], args].concat());
         assert_eq!(code, Some(70), "{args:?}: {output}");
         output
     }
@@ -118,7 +118,7 @@ fn an_empty_store_is_published_and_joined_and_left() {
     let before = other.daemon.replica_pid(0);
     assert!(other.store(&["join"]).contains("this is machine 1"));
     other.daemon.await_replica(0, before);
-    assert!(other.daemon.site().path("state/audit/engine-64").exists());
+    assert!(other.daemon.env().path("state/audit/engine-64").exists());
     assert!(other.store(&["status"]).contains("This is machine 1"));
     let status = await_some("contact", || {
         let status = other.store(&["status", "--json"]);
@@ -156,7 +156,7 @@ fn the_request_of_an_interrupted_command_is_dropped() {
     let store = SimulatedStore::default();
     let machine = Machine::start(&store);
     machine.store(&["publish"]);
-    let request = machine.daemon.site().path("state/wish");
+    let request = machine.daemon.env().path("state/wish");
     fs::write(&request, r#"{"number":1,"want":{"leave":{"last":true}}}"#).unwrap();
     await_some("the request to be dropped", || (!request.exists()).then_some(()));
     assert!(machine.store(&["status"]).contains("The store is shared"));
@@ -169,16 +169,16 @@ fn a_shared_copy_is_refused_without_the_cluster_section() {
     machine.store(&["publish"]);
     machine.daemon.close_stdin();
     machine.daemon.await_exit();
-    let site = machine.daemon.site();
-    assert_eq!(site.run(&["check"]).0, Some(0));
+    let env = machine.daemon.env();
+    assert_eq!(env.run(&["check"]).0, Some(0));
     assert!(machine.refused(&["publish"]).contains("no engine runs here"));
-    let config = fs::read_to_string(site.config()).unwrap();
+    let config = fs::read_to_string(env.config()).unwrap();
     let standalone = config.split_once("[cluster]").unwrap().0;
-    fs::write(site.config(), standalone).unwrap();
+    fs::write(env.config(), standalone).unwrap();
     for command in [&["check"][..], &["run"]] {
-        let (code, output) = site.run(command);
+        let (code, output) = env.run(command);
         assert!(matches!(code, Some(64 | 70)), "{output}");
         assert!(output.contains("a copy of a store that several machines share"), "{output}");
     }
-    assert_eq!(site.run(&["store", "publish"]).0, Some(64));
+    assert_eq!(env.run(&["store", "publish"]).0, Some(64));
 }

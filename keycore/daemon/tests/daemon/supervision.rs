@@ -16,7 +16,7 @@ fn replicas(daemon: &Daemon) -> [u32; 2] {
 fn assert_cleaned_up(daemon: &Daemon) {
     for name in ["engine-0.sock", "engine-0.pid", "engine-1.sock", "engine-1.pid", "supervisor.pid"]
     {
-        assert!(!daemon.site().path("run").join(name).exists(), "{name} is left");
+        assert!(!daemon.env().path("run").join(name).exists(), "{name} is left");
     }
 }
 
@@ -51,7 +51,7 @@ fn signals_stop_all_processes() {
 fn sighup_reloads_the_replicas_one_at_a_time() {
     let daemon = Daemon::start("");
     let before = replicas(&daemon);
-    let good = std::fs::read_to_string(daemon.site().config()).unwrap();
+    let good = std::fs::read_to_string(daemon.env().config()).unwrap();
     for (text, reason) in [
         ("replicas = 'many'", "expected a whole number"),
         ("replicas = 3", "requires a restart"),
@@ -59,7 +59,7 @@ fn sighup_reloads_the_replicas_one_at_a_time() {
     ] {
         let others = good.lines().filter(|line| !line.starts_with(text.split(' ').next().unwrap()));
         let changed: Vec<_> = others.chain([text]).collect();
-        std::fs::write(daemon.site().config(), changed.join("\n")).unwrap();
+        std::fs::write(daemon.env().config(), changed.join("\n")).unwrap();
         send_signal(daemon.pid(), Signal::HUP);
         daemon.await_log(reason);
     }
@@ -69,7 +69,7 @@ fn sighup_reloads_the_replicas_one_at_a_time() {
     send_signal(before[1], Signal::HUP);
     daemon.await_log("SIGHUP does nothing here");
 
-    std::fs::write(daemon.site().config(), format!("{good}zone = 'hall-3'\n")).unwrap();
+    std::fs::write(daemon.env().config(), format!("{good}zone = 'hall-3'\n")).unwrap();
     send_signal(daemon.pid(), Signal::HUP);
     daemon.await_replica(0, Some(before[0]));
     daemon.await_replica(1, Some(before[1]));

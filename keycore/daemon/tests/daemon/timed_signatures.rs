@@ -23,7 +23,7 @@ fn secret() -> Secret {
 }
 
 /// Returns the connection of a crypto user.
-fn web(daemon: &Daemon) -> Peer {
+fn connect_crypto_user(daemon: &Daemon) -> Peer {
     let mut root = daemon.connect(0).greet();
     root.call(&InitializeCluster).unwrap();
     root.call(&ActivateCluster { admin: "root".parse().unwrap(), password: secret() }).unwrap();
@@ -33,29 +33,33 @@ fn web(daemon: &Daemon) -> Peer {
     let idempotency_key = IdempotencyKey([1; 16]);
     let password = Some(secret());
     root.call(&UserCreate { idempotency_key, name, role, password, peer_uid: None }).unwrap();
-    let mut web = daemon.connect(0).greet();
-    web.call(&Login { user: "web".parse().unwrap(), password: secret() }).unwrap();
-    web
+    let mut client = daemon.connect(0).greet();
+    client.call(&Login { user: "web".parse().unwrap(), password: secret() }).unwrap();
+    client
 }
 
 /// Sends all requests for signatures at once. Returns the times that the engine reports, in the
 /// order of the requests, and the total time measured here.
-fn sign(web: &mut Peer, algorithm: KeyAlgorithm, label: &str) -> (Vec<TimedSignature>, Duration) {
+fn sign(
+    client: &mut Peer,
+    algorithm: KeyAlgorithm,
+    label: &str,
+) -> (Vec<TimedSignature>, Duration) {
     let template = KeyTemplate::new(label.parse().unwrap(), Attributes::TLS_SERVER);
     let idempotency_key = IdempotencyKey([label.as_bytes()[0]; 16]);
-    let key = web.call(&GenerateKey { idempotency_key, algorithm, template }).unwrap();
+    let key = client.call(&GenerateKey { idempotency_key, algorithm, template }).unwrap();
     let message =
         [&[b' '; 64], &b"TLS 1.3, server CertificateVerify"[..], &[0], &[0xab; 32]].concat();
     let key = key.spki_sha256.unwrap();
     let scheme = algorithm.schemes()[0];
     let sign = TlsSignTimed(TlsSign { key, scheme, site: "www.example.org", message: &message });
     // This request loads the key.
-    web.call(&sign).unwrap();
+    client.call(&sign).unwrap();
     let first = 1_000_000;
     let bytes: Vec<u8> = (first..first + COUNT).flat_map(|id| request(id, &sign)).collect();
     let start = Instant::now();
-    web.stream.write_all(&bytes).unwrap();
-    let mut replies: Vec<_> = (0..COUNT).map(|_| web.receive().unwrap().unwrap()).collect();
+    client.stream.write_all(&bytes).unwrap();
+    let mut replies: Vec<_> = (0..COUNT).map(|_| client.receive().unwrap().unwrap()).collect();
     let elapsed = start.elapsed();
     replies.sort_by_key(|(id, _)| *id);
     let signatures =
@@ -70,10 +74,10 @@ fn micros(time: u32) -> Duration {
 #[test]
 fn a_timed_signature_reports_queueing_and_computing_time() {
     let daemon = Daemon::start("replicas = 1");
-    let mut web = web(&daemon);
+    let mut client = connect_crypto_user(&daemon);
     for algorithm in [KeyAlgorithm::P256, KeyAlgorithm::Rsa2048] {
         assert!(algorithm.schemes()[0] != SignatureScheme::Ed25519);
-        let (signatures, elapsed) = sign(&mut web, algorithm, &algorithm.to_string());
+        let (signatures, elapsed) = sign(&mut client, algorithm, &algorithm.to_string());
         let computing: Duration = signatures.iter().map(|timed| micros(timed.computing_us)).sum();
         for timed in &signatures {
             assert!(timed.computing_us > 0, "{timed:?}");

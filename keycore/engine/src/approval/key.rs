@@ -25,7 +25,7 @@ pub(crate) const MAX_USER_PROPOSALS: usize = 16;
 
 /// Returns which of a key's thresholds applies to an operation; see the table in docs/quorum.md.
 pub(crate) fn service_of(request: &Request<'_>) -> Option<QuorumService> {
-    request.action(None).rule().approvals.filter(|service| service.is_of_key())
+    request.action(None).rule().approvals.filter(|service| service.is_per_key())
 }
 
 /// Whether an operation on a key needs approvals.

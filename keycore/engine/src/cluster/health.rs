@@ -1,6 +1,6 @@
 //! Reports the problems that keep this engine from serving requests, for health checks.
 
-use keycore_wire::EngineTroubles;
+use keycore_wire::EngineProblems;
 
 use crate::denial::Denial;
 use crate::lock::locked;
@@ -10,7 +10,7 @@ use crate::state::Engine;
 
 /// Returns each problem as the refusal that it causes. A wrong clock is included, although it only
 /// affects deletions.
-pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineTroubles {
+pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> EngineProblems {
     let is_sealed = engine.sealing_keys.get().is_none() && engine.unsealing.is_sealed();
     let denials = [
         engine.failed_self_test().map(Denial::self_test_failed),
@@ -21,5 +21,5 @@ pub(crate) fn list(engine: &Engine, _permission: &Permission, now: Now) -> Engin
         engine.clock.problem(),
     ];
     let denials = denials.into_iter().flatten().map(|denial| denial.refusal);
-    EngineTroubles { troubles: denials.chain(locked(&engine.store_problem).clone()).collect() }
+    EngineProblems { troubles: denials.chain(locked(&engine.store_problem).clone()).collect() }
 }

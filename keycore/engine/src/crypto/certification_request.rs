@@ -20,7 +20,7 @@ pub(crate) fn check(message: &[u8], spki: &[u8]) -> Result<(), NotDer> {
         return Err(NotDer);
     }
     check_name(info.take(SEQUENCE)?)?;
-    if info.take_whole(SEQUENCE)?.0 != spki {
+    if info.take_with_encoding(SEQUENCE)?.0 != spki {
         return Err(NotDer);
     }
     check_attributes(info.take(CONTEXT_0)?)?;

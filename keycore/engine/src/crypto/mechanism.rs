@@ -40,7 +40,7 @@ pub(crate) fn sign(
 /// Checks that keys of this algorithm support the signature mechanism. It needs no key, so that a
 /// proposal can be checked before anybody approves it.
 pub(crate) fn check_sign(algorithm: KeyAlgorithm, mechanism: SignMechanism) -> Result<(), Denial> {
-    if mechanism.is_of(algorithm) {
+    if mechanism.supports_key(algorithm) {
         Ok(())
     } else {
         Err(unsupported_mechanism(algorithm, mechanism))
@@ -52,7 +52,7 @@ pub(crate) fn check_cipher(
     algorithm: KeyAlgorithm,
     mechanism: CipherMechanism<'_>,
 ) -> Result<(), Denial> {
-    if mechanism.is_of(algorithm) {
+    if mechanism.supports_key(algorithm) {
         Ok(())
     } else {
         Err(unsupported_mechanism(algorithm, mechanism))

@@ -2,7 +2,7 @@
 
 use keycore_store::{RecordId, Revision};
 use keycore_wire::{
-    GivenId, GivenLabel, KeyId, KeyLabel, KeysWanted, ListNamedKeys, MAX_PAGE, NamedKey,
+    GivenId, GivenLabel, KeyFilter, KeyId, KeyLabel, ListNamedKeys, MAX_PAGE, NamedKey,
     NamedKeyPage, Role, UserId,
 };
 
@@ -39,7 +39,7 @@ pub(crate) fn list(
 ) -> Result<NamedKeyPage, Denial> {
     let user = permission.actor()?;
     let others = match request.which {
-        KeysWanted::WithLabel(_) => other_crypto_users(engine, user),
+        KeyFilter::WithLabel(_) => other_crypto_users(engine, user),
         _ => Vec::new(),
     };
     engine.transact(|txn| {
@@ -49,14 +49,14 @@ pub(crate) fn list(
         let total = txn.count::<PublicKeyPart>(Some(&owner_tag))? + shares;
         let mut list = KeyLister { txn, permission, user, after: request.after };
         let results = match &request.which {
-            KeysWanted::All => list.all()?,
-            KeysWanted::ChangedSince(since) => list.changed(Revision(*since))?,
-            KeysWanted::One(id) => list.load_accessible([*id])?,
-            KeysWanted::WithId(id) => list.find_by_id(id)?,
-            KeysWanted::WithLabel(label) => {
+            KeyFilter::All => list.all()?,
+            KeyFilter::ChangedSince(since) => list.changed(Revision(*since))?,
+            KeyFilter::One(id) => list.load_accessible([*id])?,
+            KeyFilter::WithId(id) => list.find_by_id(id)?,
+            KeyFilter::WithLabel(label) => {
                 list.find_by_label(label, if shares == 0 { &[] } else { &others })?
             }
-            KeysWanted::OfSession => list.session_keys()?,
+            KeyFilter::OfSession => list.session_keys()?,
         };
         let mut page = Page::new(request.limit);
         let mut revision = txn.revision();
@@ -68,7 +68,7 @@ pub(crate) fn list(
             if !page.add(to_named_key(txn, user, key)?) {
                 break;
             }
-            if matches!(request.which, KeysWanted::ChangedSince(_)) {
+            if matches!(request.which, KeyFilter::ChangedSince(_)) {
                 revision = version;
             }
         }

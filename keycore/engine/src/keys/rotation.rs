@@ -5,8 +5,8 @@ use core::time::Duration;
 
 use keycore_store::RecordId;
 use keycore_wire::{
-    Attribute, Attributes, GivenNames, IdempotencyKey, KEPT_FOR_EVER, KeyId, KeyInfo, KeySelector,
-    KeyTemplate, KeyVersion, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
+    Attribute, Attributes, GivenNames, IdempotencyKey, KeyId, KeyInfo, KeySelector, KeyTemplate,
+    KeyVersion, NEVER_EXPIRES, RefusalCode, RotateAndKeep, RotateKey, UnixMillis, UserId,
 };
 
 use crate::approval::ApprovalQuery;
@@ -111,7 +111,7 @@ pub(crate) fn rotate(
     engine.self_tests.check_rng_health()?;
     let (mut public, secret) = keys::build_records(&new, &Material::generate(old.algorithm)?, now)?;
     public.info.predecessor = Some(request.key);
-    let until = request.grace.map_or(KEPT_FOR_EVER, |grace| now.wall.plus(grace));
+    let until = request.grace.map_or(NEVER_EXPIRES, |grace| now.wall.plus(grace));
     let created = engine.transact(|txn| {
         if let Some(created) = find_created(txn, owner, request)? {
             return Ok(Some(created));
@@ -182,7 +182,7 @@ fn list_versions(
         if keep {
             check_not_due(version.info(), new.created_at)?;
             version.lifecycle.kept = true;
-            version.key.content.info.retired_until = Some(KEPT_FOR_EVER);
+            version.key.content.info.retired_until = Some(NEVER_EXPIRES);
             cancel_retirement(txn, version.key.id)?;
         }
         version.write(txn)?;

@@ -82,7 +82,7 @@ impl Authorized {
     /// operation needs none, or if the key has a threshold of its own, which is checked once the
     /// key is found.
     pub(crate) fn service(&self) -> Option<QuorumService> {
-        self.approvals.filter(|service| !service.is_of_key())
+        self.approvals.filter(|service| !service.is_per_key())
     }
 
     /// Finds the approvals that the action needs. Reads the store if there is a

@@ -44,7 +44,7 @@ pub(crate) fn check_wrap(wrapping: &KeyInfo, target: &KeyInfo) -> Result<(), Den
         );
     }
     match wrapping.wrap_template {
-        Some(template) if !template.fits(target_attributes) => {
+        Some(template) if !template.matches(target_attributes) => {
             refused("the key does not match the wrapping key's template")
         }
         _ => Ok(()),

@@ -167,7 +167,7 @@ mod tests {
         for hash in Hash::ALL {
             let digest = mechanism::digest(hash, b"abc");
             assert!(is_known(digest.as_ref()), "HASHES lacks {hash} of \"abc\"");
-            let has_hmac = SignMechanism::Hmac(hash).is_of(KeyAlgorithm::GenericSecret(4));
+            let has_hmac = SignMechanism::Hmac(hash).supports_key(KeyAlgorithm::GenericSecret(4));
             assert!(!has_hmac || is_known(&hmac(hash).unwrap()), "HASHES lacks HMAC with {hash}");
         }
     }

@@ -141,7 +141,7 @@ impl AuditWriter {
     /// Counts the records since the last checkpoint, including those in the queue.
     pub(crate) fn unsigned_records(&self) -> u64 {
         let queued = locked(&self.queue).len() as u64;
-        queued + locked(&self.log).unsigned()
+        queued + locked(&self.log).unsigned_records()
     }
 
     /// Returns the sequence number of the last record.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use keycore_wire::{
-    MAX_SESSION_PAGE, RefusalCode, SessionEnd, SessionList, SessionPage, SessionsOf, UserId,
+    MAX_SESSION_PAGE, RefusalCode, SessionEnd, SessionFilter, SessionList, SessionPage, UserId,
     UserName,
 };
 
@@ -25,9 +25,9 @@ pub(crate) fn list(
     let actor = permission.actor()?;
     let snapshot = engine.snapshot();
     let user_filter: Option<UserId> = match &request.of {
-        SessionsOf::Own => Some(actor),
-        SessionsOf::All => None,
-        SessionsOf::User(name) => {
+        SessionFilter::Own => Some(actor),
+        SessionFilter::All => None,
+        SessionFilter::User(name) => {
             let user = snapshot.users.iter().find(|(_, user)| *user.name == *name);
             Some(*user.ok_or_else(Denial::no_user)?.0)
         }

@@ -13,7 +13,7 @@ use keycore_store::Kind;
 use keycore_wire::{
     Attributes, AuditAnchors, BackupChunk, BackupContent, BackupCreate, BackupEnd, BackupEndBy,
     BackupInfo, BackupList, BackupRestore, BackupVerify, ClusterInfo, ClusterState, ClusterStatus,
-    InitializeCluster, KeyAlgorithm, KeyPurpose, KeySelector, KeysWanted, ObjectsWanted, PublicKey,
+    InitializeCluster, KeyAlgorithm, KeyFilter, KeyPurpose, KeySelector, ObjectFilter, PublicKey,
     QuorumApprove, QuorumService, QuorumSetValue, Refusal, RefusalCode, Resume, Role,
     RotateClusterKey, Secret, SessionToken, SetGivenNames, Sign, SignatureScheme, StateChange,
     UnsealCluster, UnsealMethod, UserChangePassword, UserList, ZeroizeCluster,
@@ -195,7 +195,7 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
         web.generate(KeyAlgorithm::Ed25519, Attributes::SIGN, &format!("e{n}"));
     }
     let given = named_keys::names(Some(b"given"), None);
-    let by_id = KeysWanted::WithId(given.id.clone().unwrap());
+    let by_id = KeyFilter::WithId(given.id.clone().unwrap());
     web.call(&SetGivenNames { key: key.id, names: given }).unwrap();
     let certificate = web.call(&objects::certificate(b"given", "", b"der")).unwrap();
     for _ in 0..6 {
@@ -251,7 +251,7 @@ fn a_restored_cluster_has_the_same_keys_users_and_policies() {
         message: b"the same key signs this",
     };
     assert_eq!(named_keys::ids(&mut restored_web, &by_id), [key.id]);
-    let same_id = ObjectsWanted::WithId(certificate.content.id.clone());
+    let same_id = ObjectFilter::WithId(certificate.content.id.clone());
     assert_eq!(objects::listed(&mut restored_web, &same_id, 9), [certificate]);
     let signature = restored_web.call(&sign).unwrap();
     verify_p256(&spki, sign.message, &signature.bytes);

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use keycore_store::Kind;
 use keycore_wire::{
-    Attribute, AttributeChange, Attributes, DeleteKey, GivenNames, KeepKey, KeyAlgorithm, KeyId,
-    KeysWanted, ListNamedKeys, Logout, NamedKey, NamedKeyPage, RefusalCode, Role, RotateKey,
+    Attribute, AttributeChange, Attributes, DeleteKey, GivenNames, KeepKey, KeyAlgorithm,
+    KeyFilter, KeyId, ListNamedKeys, Logout, NamedKey, NamedKeyPage, RefusalCode, Role, RotateKey,
     SetAttribute, SetGivenNames, ShareKey, Sign, SignatureScheme, UnshareKey,
 };
 
@@ -21,20 +21,20 @@ pub(crate) fn names(id: Option<&[u8]>, label: Option<&str>) -> GivenNames {
     }
 }
 
-fn with_id(id: &[u8]) -> KeysWanted {
-    KeysWanted::WithId(id.to_vec().try_into().unwrap())
+fn with_id(id: &[u8]) -> KeyFilter {
+    KeyFilter::WithId(id.to_vec().try_into().unwrap())
 }
 
-fn with_label(label: &str) -> KeysWanted {
-    KeysWanted::WithLabel(label.to_owned().try_into().unwrap())
+fn with_label(label: &str) -> KeyFilter {
+    KeyFilter::WithLabel(label.to_owned().try_into().unwrap())
 }
 
-fn page(client: &mut Client, which: KeysWanted, after: Option<KeyId>, limit: u16) -> NamedKeyPage {
+fn page(client: &mut Client, which: KeyFilter, after: Option<KeyId>, limit: u16) -> NamedKeyPage {
     client.call(&ListNamedKeys { which, after, limit }).unwrap()
 }
 
 /// Returns all keys of a list, in pages of `limit`.
-fn listed(client: &mut Client, which: &KeysWanted, limit: u16) -> Vec<NamedKey> {
+fn listed(client: &mut Client, which: &KeyFilter, limit: u16) -> Vec<NamedKey> {
     let mut found = Vec::new();
     let mut after = None;
     loop {
@@ -47,7 +47,7 @@ fn listed(client: &mut Client, which: &KeysWanted, limit: u16) -> Vec<NamedKey> 
     }
 }
 
-pub(crate) fn ids(client: &mut Client, which: &KeysWanted) -> Vec<KeyId> {
+pub(crate) fn ids(client: &mut Client, which: &KeyFilter) -> Vec<KeyId> {
     listed(client, which, 256).iter().map(|key| key.info.id).collect()
 }
 
@@ -97,7 +97,7 @@ fn a_key_is_found_by_its_current_names_by_all_its_users() {
     web.call(&SetGivenNames { key: one, names: only_id.clone() }).unwrap();
     assert_eq!(ids(&mut web, &with_id(&[1])), [two]);
     assert_eq!(ids(&mut app, &with_label("one")), [one], "its own label again");
-    assert_eq!(listed(&mut app, &KeysWanted::One(one), 9)[0].names, only_id);
+    assert_eq!(listed(&mut app, &KeyFilter::One(one), 9)[0].names, only_id);
 
     // Only the owner names a key, and only as long as it is modifiable.
     let rename = SetGivenNames { key: one, names: given };
@@ -107,7 +107,7 @@ fn a_key_is_found_by_its_current_names_by_all_its_users() {
     assert_eq!(web.refused(&rename), RefusalCode::AttributeFixed);
 
     web.call(&UnshareKey { key: one, with: name("app") }).unwrap();
-    for which in [with_id(&[2]), with_label("one"), KeysWanted::One(one), KeysWanted::All] {
+    for which in [with_id(&[2]), with_label("one"), KeyFilter::One(one), KeyFilter::All] {
         assert!(ids(&mut app, &which).is_empty(), "{which:?}");
     }
     // A user with whom a named key is shared finds it by its names.
@@ -128,16 +128,16 @@ fn the_successor_of_a_rotated_key_has_its_names() {
     web.call(&ShareKey { key: old, with: name("app") }).unwrap();
     let given = names(Some(b"id"), None);
     web.call(&SetGivenNames { key: old, names: given.clone() }).unwrap();
-    let seen = page(&mut app, KeysWanted::All, None, 9).revision;
+    let seen = page(&mut app, KeyFilter::All, None, 9).revision;
     let rotate = RotateKey { idempotency_key: random_key(), key: old, grace_secs: 60 };
     let new = web.call(&rotate).unwrap().id;
     for client in [&mut web, &mut app] {
         assert_eq!(ids(client, &with_id(b"id")), [new]);
         assert_eq!(ids(client, &with_label("k")), [new]);
         assert_eq!(ids(client, &with_id(&old.0)), [old]);
-        assert_eq!(listed(client, &KeysWanted::One(new), 9)[0].names, given);
+        assert_eq!(listed(client, &KeyFilter::One(new), 9)[0].names, given);
         // The old key is listed as changed, because it lost a usage.
-        assert_eq!(page(client, KeysWanted::ChangedSince(seen), None, 9).keys.len(), 2);
+        assert_eq!(page(client, KeyFilter::ChangedSince(seen), None, 9).keys.len(), 2);
     }
 }
 
@@ -153,7 +153,7 @@ fn lists_include_shared_keys_and_can_be_limited_to_changes() {
     let mut expected = [&shared[..], &[own]].concat();
     expected.sort_unstable();
     for limit in [1, 4, 10, 256] {
-        let found = listed(&mut app, &KeysWanted::All, limit);
+        let found = listed(&mut app, &KeyFilter::All, limit);
         assert!(found.iter().map(|key| &key.info.id).eq(&expected));
         assert!(found.iter().all(|key| !key.spki.is_empty()));
         let shows_token_attribute = |key: &NamedKey| key.info.attributes.has(Attribute::Token);
@@ -163,7 +163,7 @@ fn lists_include_shared_keys_and_can_be_limited_to_changes() {
             "shared keys hide this attribute"
         );
     }
-    let first = page(&mut app, KeysWanted::All, None, 4);
+    let first = page(&mut app, KeyFilter::All, None, 4);
     assert_eq!((first.more, first.total), (true, 10));
 
     // Changes to another user's keys are listed only if those keys are shared.
@@ -177,7 +177,7 @@ fn lists_include_shared_keys_and_can_be_limited_to_changes() {
     let mut since = first.revision;
     let mut after = None;
     loop {
-        let page = page(&mut app, KeysWanted::ChangedSince(since), after, 1);
+        let page = page(&mut app, KeyFilter::ChangedSince(since), after, 1);
         assert_eq!(page.total, 11);
         seen.extend(page.keys.into_iter().map(|key| key.info.id));
         (since, after) = (page.revision, seen.last().copied());
@@ -186,9 +186,9 @@ fn lists_include_shared_keys_and_can_be_limited_to_changes() {
         }
     }
     assert_eq!(seen, [shared[5], own, shared[1], all[1]]);
-    assert!(ids(&mut app, &KeysWanted::ChangedSince(since)).is_empty());
+    assert!(ids(&mut app, &KeyFilter::ChangedSince(since)).is_empty());
     web.call(&DeleteKey { key: shared[0] }).unwrap();
-    assert_eq!(page(&mut app, KeysWanted::ChangedSince(since), None, 9).total, 10);
+    assert_eq!(page(&mut app, KeyFilter::ChangedSince(since), None, 9).total, 10);
 }
 
 #[test]
@@ -198,12 +198,12 @@ fn a_page_of_keys_ends_before_a_reply_grows_too_long() {
     for n in 0..60 {
         web.generate(KeyAlgorithm::MlDsa87, Attributes::SIGN, &format!("k{n}"));
     }
-    let first = page(&mut web, KeysWanted::All, None, 256);
+    let first = page(&mut web, KeyFilter::All, None, 256);
     assert!(first.more && first.keys.len() > 40, "{}", first.keys.len());
     let mut reply = Vec::new();
     keycore_wire::Reply::encode(&Ok(first.into()), &mut reply);
     assert!(reply.len() + keycore_wire::frame::HEADER <= keycore_wire::frame::MAX_FRAME);
-    assert_eq!(ids(&mut web, &KeysWanted::All).len(), 60);
+    assert_eq!(ids(&mut web, &KeyFilter::All).len(), 60);
 }
 
 #[test]
@@ -223,12 +223,12 @@ fn a_session_key_is_private_to_its_session_until_made_permanent() {
     }
     let mut both = [key, ephemeral_key];
     both.sort_unstable();
-    for which in [with_id(b"alias"), KeysWanted::OfSession] {
+    for which in [with_id(b"alias"), KeyFilter::OfSession] {
         assert_eq!(ids(&mut web, &which), both);
         assert!(ids(&mut other, &which).is_empty());
     }
     assert_eq!(ids(&mut web, &with_label("ends")), [ephemeral_key]);
-    assert!(ids(&mut web, &KeysWanted::All).is_empty());
+    assert!(ids(&mut web, &KeyFilter::All).is_empty());
 
     let keep = |key, label: &str| KeepKey { key, label: label.parse().unwrap() };
     create_key(&mut other, "taken");

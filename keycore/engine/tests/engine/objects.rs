@@ -2,7 +2,7 @@
 
 use keycore_wire::{
     CreateObject, DeleteObject, ListObjects, MAX_GIVEN_NAME, MAX_OBJECT, MAX_OBJECT_ATTRIBUTES,
-    ObjectAttribute, ObjectClass, ObjectContent, ObjectId, ObjectInfo, ObjectPage, ObjectsWanted,
+    ObjectAttribute, ObjectClass, ObjectContent, ObjectFilter, ObjectId, ObjectInfo, ObjectPage,
     RefusalCode, ReplaceObject, Role, UserDelete, ZeroizeKeys,
 };
 
@@ -21,12 +21,12 @@ pub(crate) fn certificate(id: &[u8], label: &str, value: &[u8]) -> CreateObject 
     }
 }
 
-fn page(client: &mut Client, which: ObjectsWanted, after: Option<ObjectId>) -> ObjectPage {
+fn page(client: &mut Client, which: ObjectFilter, after: Option<ObjectId>) -> ObjectPage {
     client.call(&ListObjects { which, after, limit: 256 }).unwrap()
 }
 
 /// Returns all matching objects of the user, fetched in pages of `limit`.
-pub(crate) fn listed(client: &mut Client, which: &ObjectsWanted, limit: u16) -> Vec<ObjectInfo> {
+pub(crate) fn listed(client: &mut Client, which: &ObjectFilter, limit: u16) -> Vec<ObjectInfo> {
     let mut found = Vec::new();
     let mut after = None;
     loop {
@@ -39,12 +39,12 @@ pub(crate) fn listed(client: &mut Client, which: &ObjectsWanted, limit: u16) -> 
     }
 }
 
-fn with_id(id: &[u8]) -> ObjectsWanted {
-    ObjectsWanted::WithId(id.to_vec().try_into().unwrap())
+fn with_id(id: &[u8]) -> ObjectFilter {
+    ObjectFilter::WithId(id.to_vec().try_into().unwrap())
 }
 
-fn with_label(label: &str) -> ObjectsWanted {
-    ObjectsWanted::WithLabel(label.to_owned().try_into().unwrap())
+fn with_label(label: &str) -> ObjectFilter {
+    ObjectFilter::WithLabel(label.to_owned().try_into().unwrap())
 }
 
 #[test]
@@ -57,12 +57,12 @@ fn objects_are_found_by_their_current_non_unique_names() {
         (0..40).map(|n| web.call(&certificate(&[n % 2], "CA", &[n; 100])).unwrap()).collect();
     created.sort_by_key(|object| object.id);
     for limit in [1, 7, 256] {
-        assert_eq!(listed(&mut remote, &ObjectsWanted::All, limit), created);
+        assert_eq!(listed(&mut remote, &ObjectFilter::All, limit), created);
         assert_eq!(listed(&mut remote, &with_label("CA"), limit), created);
         let with_id_one = created.iter().filter(|object| object.content.id.as_bytes() == [1]);
         assert!(listed(&mut remote, &with_id(&[1]), limit).iter().eq(with_id_one));
     }
-    assert_eq!(listed(&mut web, &ObjectsWanted::One(created[3].id), 9), created[3..4]);
+    assert_eq!(listed(&mut web, &ObjectFilter::One(created[3].id), 9), created[3..4]);
     assert!(listed(&mut web, &with_id(&[]), 9).is_empty());
 
     let new = certificate(b"new", "", b"renewed").content;
@@ -83,7 +83,7 @@ fn objects_are_found_by_their_current_non_unique_names() {
     web.call(&DeleteObject { object: replaced.id }).unwrap();
     assert_eq!(remote.refused(&DeleteObject { object: replaced.id }), RefusalCode::NotFound);
     assert!(listed(&mut web, &with_id(b"new"), 9).is_empty());
-    assert_eq!(page(&mut remote, ObjectsWanted::All, None).total, 39);
+    assert_eq!(page(&mut remote, ObjectFilter::All, None).total, 39);
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn object_creation_is_idempotent() {
     assert_eq!(web.call(&request).unwrap(), created);
     request.content.value = b"another".to_vec();
     assert_eq!(web.refused(&request), RefusalCode::AlreadyExists);
-    assert_eq!(listed(&mut web, &ObjectsWanted::All, 9), [created]);
+    assert_eq!(listed(&mut web, &ObjectFilter::All, 9), [created]);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn other_users_objects_are_not_found() {
     let request = certificate(b"1", "mine", b"der");
     let created = replica.client_of("web").call(&request).unwrap();
     let mut mallory = replica.client_of("mallory");
-    for which in [ObjectsWanted::All, ObjectsWanted::One(created.id), with_id(b"1")] {
+    for which in [ObjectFilter::All, ObjectFilter::One(created.id), with_id(b"1")] {
         let page = page(&mut mallory, which, None);
         assert_eq!((page.objects.len(), page.total), (0, 0));
     }
@@ -123,7 +123,7 @@ fn a_list_of_changes_continues_while_objects_change() {
     let mut web = replica.client_of("web");
     let mut created: Vec<_> =
         (0..20).map(|n| web.call(&certificate(&[n], "", b"old")).unwrap()).collect();
-    let start = page(&mut web, ObjectsWanted::All, None).revision;
+    let start = page(&mut web, ObjectFilter::All, None).revision;
     let mut change = |web: &mut Client, n: usize| {
         let content = certificate(&[0], "", b"new").content;
         let expected = created[n].version;
@@ -132,7 +132,7 @@ fn a_list_of_changes_continues_while_objects_change() {
     };
     let mut expected: Vec<_> = [9, 3, 5, 4].map(|n| change(&mut web, n)).to_vec();
     let list_changes = |web: &mut Client, since, after| {
-        let which = ObjectsWanted::ChangedSince(since);
+        let which = ObjectFilter::ChangedSince(since);
         web.call(&ListObjects { which, after, limit: 2 }).unwrap()
     };
     let mut seen = Vec::new();
@@ -168,12 +168,12 @@ fn the_longest_object_fits_and_a_page_ends_before_a_reply_grows_too_long() {
     }
     longest.content.value.push(8);
     assert_eq!(web.refused(&longest), RefusalCode::Malformed);
-    let first = page(&mut web, ObjectsWanted::All, None);
+    let first = page(&mut web, ObjectFilter::All, None);
     assert!(first.more && first.objects.len() > 5, "{}", first.objects.len());
     let mut reply = Vec::new();
     keycore_wire::Reply::encode(&Ok(first.into()), &mut reply);
     assert!(reply.len() + keycore_wire::frame::HEADER <= keycore_wire::frame::MAX_FRAME);
-    assert_eq!(listed(&mut web, &ObjectsWanted::All, 256).len(), 20);
+    assert_eq!(listed(&mut web, &ObjectFilter::All, 256).len(), 20);
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_user_who_owns_objects_cannot_be_deleted() {
     let delete = UserDelete { name: name("web") };
     assert_eq!(root.refused(&delete), RefusalCode::OwnsKeys);
     assert_eq!(root.call(&ZeroizeKeys { user: name("web") }).unwrap().keys, 0);
-    assert_eq!(page(&mut web, ObjectsWanted::All, None).total, 0);
+    assert_eq!(page(&mut web, ObjectFilter::All, None).total, 0);
     let recorded = replica.audit.map(&replica.engine, |entry| entry.detail.to_owned());
     assert!(recorded.contains(&"0 keys and 70 objects".to_owned()), "{recorded:?}");
     root.call(&delete).unwrap();

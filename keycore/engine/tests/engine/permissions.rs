@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use data_encoding::HEXLOWER;
 use keycore_wire::{
     ActivateCluster, Attribute, AttributeChange, DeleteKey, Hello, InitializeCluster, KeyId,
-    KeyPurpose, QuorumPropose, RefusalCode, Request, Role, Secret, SessionList, SessionsOf,
+    KeyPurpose, QuorumPropose, RefusalCode, Request, Role, Secret, SessionFilter, SessionList,
     SetAttribute, UserChangePassword, UserRegisterKey, encode_request, frame,
 };
 
@@ -69,7 +69,7 @@ fn requests() -> BTreeMap<String, Vec<u8>> {
     let others = requests.remove("SessionList").unwrap();
     requests.insert("SessionList, another's".to_owned(), others);
     let mut body = Vec::new();
-    encode_request(&SessionList { of: SessionsOf::Own, after: None, limit: 64 }, &mut body)
+    encode_request(&SessionList { of: SessionFilter::Own, after: None, limit: 64 }, &mut body)
         .unwrap();
     requests.insert("SessionList, own".to_owned(), body);
     let another = requests.remove("SetAttribute").unwrap();

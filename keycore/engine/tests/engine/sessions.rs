@@ -5,8 +5,8 @@ use std::time::Duration;
 use keycore_audit::Outcome;
 use keycore_wire::{
     ActivateCluster, InitializeCluster, Login, Logout, PeerLogin, Ping, Random, Refusal,
-    RefusalCode, Resume, Role, Secret, SessionEnd, SessionHandle, SessionInfo, SessionList,
-    SessionPeer, SessionToken, SessionsOf, UserChangePassword, UserDelete, UserLogout,
+    RefusalCode, Resume, Role, Secret, SessionEnd, SessionFilter, SessionHandle, SessionInfo,
+    SessionList, SessionPeer, SessionToken, UserChangePassword, UserDelete, UserLogout,
     UserSetPeerUid,
 };
 
@@ -162,12 +162,12 @@ fn long_requests_are_not_queued_before_login() {
     client.login("web", PASSWORD).unwrap();
 }
 
-fn list(client: &mut Client, of: SessionsOf) -> Result<Vec<SessionInfo>, Refusal> {
+fn list(client: &mut Client, of: SessionFilter) -> Result<Vec<SessionInfo>, Refusal> {
     client.call(&SessionList { of, after: None, limit: 64 }).map(|page| page.sessions)
 }
 
 fn own(client: &mut Client) -> SessionInfo {
-    let own = list(client, SessionsOf::Own).unwrap();
+    let own = list(client, SessionFilter::Own).unwrap();
     own.into_iter().find(|session| session.current).unwrap()
 }
 
@@ -187,7 +187,7 @@ fn a_session_is_listed_once_and_only_while_connected() {
     web.call(&Ping).unwrap();
 
     let mut root = replica.client_of("root");
-    let listed = list(&mut root, SessionsOf::User(name("web"))).unwrap();
+    let listed = list(&mut root, SessionFilter::User(name("web"))).unwrap();
     assert_eq!(listed.len(), 2);
     assert!(listed.is_sorted_by_key(|session| session.handle));
     let session = listed.iter().find(|session| session.connections == 2).unwrap();
@@ -206,7 +206,7 @@ fn a_session_is_listed_once_and_only_while_connected() {
     assert_ne!(own(&mut again).handle, session.handle);
     let handle = session.handle;
     let web_is_listed = |root: &mut Client| {
-        list(root, SessionsOf::All).unwrap().into_iter().find(|session| session.handle == handle)
+        list(root, SessionFilter::All).unwrap().into_iter().find(|session| session.handle == handle)
     };
     assert_eq!(web_is_listed(&mut root).unwrap().connections, 1);
     let Client { replica, connection, .. } = web;
@@ -222,26 +222,26 @@ fn session_lists_are_paged_and_only_admins_see_other_users() {
     let mut root = replica.client_of("root");
     let mut web = replica.client_of("web");
     let _more: Vec<_> = (0..3).map(|_| replica.client_of("web")).collect();
-    let all = list(&mut root, SessionsOf::All).unwrap();
+    let all = list(&mut root, SessionFilter::All).unwrap();
     assert_eq!(all.len(), 5);
     let mut pages = Vec::new();
     let mut after = None;
     for more in [true, true, false] {
-        let page = root.call(&SessionList { of: SessionsOf::All, after, limit: 2 }).unwrap();
+        let page = root.call(&SessionList { of: SessionFilter::All, after, limit: 2 }).unwrap();
         assert_eq!(page.more, more);
         after = page.sessions.last().map(|session| session.handle);
         pages.extend(page.sessions);
     }
     assert_eq!(pages, all.clone());
 
-    let own = list(&mut web, SessionsOf::Own).unwrap();
+    let own = list(&mut web, SessionFilter::Own).unwrap();
     assert_eq!(own.len(), 4);
     assert!(own.iter().all(|session| session.user == name("web")));
-    assert_eq!(list(&mut web, SessionsOf::User(name("web"))).unwrap().len(), 4);
-    for of in [SessionsOf::All, SessionsOf::User(name("root"))] {
+    assert_eq!(list(&mut web, SessionFilter::User(name("web"))).unwrap().len(), 4);
+    for of in [SessionFilter::All, SessionFilter::User(name("root"))] {
         assert_eq!(list(&mut web, of).unwrap_err().code, RefusalCode::PermissionDenied);
     }
-    let nobody = list(&mut root, SessionsOf::User(name("nobody"))).unwrap_err();
+    let nobody = list(&mut root, SessionFilter::User(name("nobody"))).unwrap_err();
     assert_eq!(nobody.code, RefusalCode::NotFound);
 }
 
@@ -249,7 +249,8 @@ fn session_lists_are_paged_and_only_admins_see_other_users() {
 fn ended_sessions_are_not_listed_even_if_connected() {
     let (world, replica) = World::active();
     let mut root = replica.client_of("root");
-    let web_sessions = |root: &mut Client| list(root, SessionsOf::User(name("web"))).unwrap().len();
+    let web_sessions =
+        |root: &mut Client| list(root, SessionFilter::User(name("web"))).unwrap().len();
     let mut web = replica.client_of("web");
     let other = replica.client_of("web");
     assert_eq!(web_sessions(&mut root), 2);
@@ -266,7 +267,7 @@ fn ended_sessions_are_not_listed_even_if_connected() {
     assert!(!is_session_valid(&mut web));
     drop(other);
     world.advance(13 * HOUR);
-    assert_eq!(list(&mut replica.client_of("root"), SessionsOf::All).unwrap().len(), 1);
+    assert_eq!(list(&mut replica.client_of("root"), SessionFilter::All).unwrap().len(), 1);
 }
 
 #[test]
@@ -344,7 +345,7 @@ fn the_session_limit_refuses_logins_instead_of_evicting_sessions() {
     replica.client().call(&resume(&remote_token)).unwrap();
     // A refused login does not count, nor does one whose connection is gone.
     let _third = replica.client_of("web");
-    assert_eq!(list(&mut proxy, SessionsOf::Own).unwrap().len(), 2);
+    assert_eq!(list(&mut proxy, SessionFilter::Own).unwrap().len(), 2);
 }
 
 const IDLE: Duration = Duration::from_mins(30);
@@ -367,7 +368,7 @@ fn idle_sessions_expire_and_active_ones_do_not() {
         // A ping does not count as use: it only shows that the connection is open.
         idle.call(&Ping).unwrap();
         let listed =
-            used.call(&SessionList { of: SessionsOf::Own, after: None, limit: 9 }).unwrap();
+            used.call(&SessionList { of: SessionFilter::Own, after: None, limit: 9 }).unwrap();
         let idle_count = listed.sessions.iter().filter(|session| !session.current).count();
         assert_eq!(idle_count, usize::from(replica.now().mono < Duration::from_secs(1000) + IDLE));
     }
@@ -441,7 +442,7 @@ fn logging_out_an_idle_session_also_ends_its_renewed_token() {
     assert_eq!(owner.refused(&resume(&owner_token)), RefusalCode::SessionEnded);
     // The session allows nothing but a logout, and does not count as an open one.
     assert!(!is_session_valid(&mut owner));
-    let own = SessionList { of: SessionsOf::Own, after: None, limit: 9 };
+    let own = SessionList { of: SessionFilter::Own, after: None, limit: 9 };
     assert_eq!(owner.refused(&own), RefusalCode::SessionEnded);
     let new = UserChangePassword {
         name: None,

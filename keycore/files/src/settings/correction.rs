@@ -23,26 +23,26 @@ pub fn correction(
     if let Some(advice) = pasted_character_advice(text, value.start) {
         return Some(advice);
     }
-    let written = text.get(value.clone()).filter(|written| written.len() <= MAX_VALUE_LEN)?;
+    let literal = text.get(value.clone()).filter(|literal| literal.len() <= MAX_VALUE_LEN)?;
     let expected = Expected::from_message(message)?;
-    if let Some((form, change)) = expected.alternative_form(written) {
+    if let Some((form, change)) = expected.alternative_form(literal) {
         let changed = [&text[..value.start], &form, &text[value.end..]].concat();
         match parse(&changed) {
             Err((position, reason))
                 if (value.start..value.start + form.len()).contains(&position) =>
             {
-                // An error in the value itself says what the key accepts.
+                // An error at the value itself describes what the key accepts.
                 if Expected::from_message(&reason).is_none() {
                     return Some(reason);
                 }
             }
             // `true` and `false` are not meant as text, so no quotes are suggested.
-            Ok(()) if matches!((&expected, written), (Expected::Text, "true" | "false")) => {}
-            // An error elsewhere in the file is reported the next time.
+            Ok(()) if matches!((&expected, literal), (Expected::Text, "true" | "false")) => {}
+            // An error elsewhere in the file is reported once this one is fixed.
             Ok(()) | Err(_) => return Some(format!("write it {change}: {form}")),
         }
     }
-    Some(format!("expected {}, not {written}", expected.description()))
+    Some(format!("expected {}, not {literal}", expected.description()))
 }
 
 /// The type that the deserializer expected.
@@ -52,13 +52,13 @@ enum Expected<'a> {
     Text,
     List,
     Table,
-    /// A description by the key's own type.
+    /// A description from the key's `Deserialize` implementation.
     Described(&'a str),
 }
 
 impl<'a> Expected<'a> {
     fn from_message(message: &'a str) -> Option<Self> {
-        // toml says this where an enum is expected.
+        // The `toml` crate reports this where an enum is expected.
         if message.starts_with("wanted string") {
             return Some(Self::Text);
         }
@@ -84,16 +84,16 @@ impl<'a> Expected<'a> {
     }
 
     /// Returns the form of the value that was probably intended, and a description of the change.
-    fn alternative_form(&self, written: &str) -> Option<(String, &'static str)> {
-        let quoted = |quote: char| written.strip_prefix(quote)?.strip_suffix(quote).map(str::trim);
+    fn alternative_form(&self, literal: &str) -> Option<(String, &'static str)> {
+        let quoted = |quote: char| literal.strip_prefix(quote)?.strip_suffix(quote).map(str::trim);
         let inner = quoted('"').or_else(|| quoted('\''));
-        let is_plain = inner.is_none() && !written.starts_with(['[', '{', '"', '\'']);
+        let is_plain = inner.is_none() && !literal.starts_with(['[', '{', '"', '\'']);
         match self {
             Self::Number(_) => inner.filter(|inner| inner.parse::<f64>().is_ok()),
             Self::Boolean => inner.filter(|inner| matches!(*inner, "true" | "false")),
-            Self::Text if is_plain => return Some((format!("\"{written}\""), "in quotes")),
-            Self::List if !written.starts_with('[') => {
-                return Some((format!("[{written}]"), "in brackets"));
+            Self::Text if is_plain => return Some((format!("\"{literal}\""), "in quotes")),
+            Self::List if !literal.starts_with('[') => {
+                return Some((format!("[{literal}]"), "in brackets"));
             }
             Self::Text | Self::List | Self::Table | Self::Described(_) => None,
         }
@@ -118,12 +118,12 @@ mod tests {
 
     /// Corrects `key = WRITTEN` for a program that validates the value with `validate`.
     fn corrected(
-        written: &str,
+        literal: &str,
         message: &str,
         validate: fn(&str) -> Result<(), String>,
     ) -> Option<String> {
-        let text = format!("key = {written}\nother = 1\n");
-        let value = 6..6 + written.len();
+        let text = format!("key = {literal}\nother = 1\n");
+        let value = 6..6 + literal.len();
         correction(&text, value, message, |changed| {
             let value = changed.lines().next().unwrap().strip_prefix("key = ").unwrap();
             validate(value).map_err(|reason| (6, reason))
@@ -171,14 +171,14 @@ mod tests {
 
     #[test]
     fn curly_quotes_are_reported() {
-        let corrected = |written: &str| corrected(written, "what toml says", |_| Ok(()));
-        for (written, mark) in [
+        let corrected = |literal: &str| corrected(literal, "what toml says", |_| Ok(()));
+        for (literal, mark) in [
             ("\u{201c}a\u{201d}", '\u{201c}'),
             ("[\u{201e}a\u{201c}]", '\u{201e}'),
             ("\"a\u{201d}", '\u{201d}'),
         ] {
             let advice = format!("{mark} is a typographic quotation mark: write \" in its place");
-            assert_eq!(corrected(written), Some(advice));
+            assert_eq!(corrected(literal), Some(advice));
         }
         for text in ["a", "\"\\\"\u{201c}a\u{201d}\"", "5 # \u{201c}five\u{201d}", "'it\u{2019}s'"]
         {

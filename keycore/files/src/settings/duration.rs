@@ -108,9 +108,9 @@ mod tests {
         for (millis, text) in
             [(0, "0s"), (250, "250ms"), (90_000, "90s"), (3_600_000, "1h"), (172_800_000, "2d")]
         {
-            let given = Duration::from_millis(millis);
-            assert_eq!(duration_text(given), text);
-            assert_eq!(read(text), Ok(given));
+            let parsed = Duration::from_millis(millis);
+            assert_eq!(duration_text(parsed), text);
+            assert_eq!(read(text), Ok(parsed));
         }
     }
 }

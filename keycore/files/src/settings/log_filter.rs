@@ -23,13 +23,13 @@ const LEVELS: [(&str, &str); 15] = [
 
 /// An unknown level name in a log filter.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{word:?} is not a log level: write {}", .meant.map_or_else(
+#[error("{word:?} is not a log level: write {}", .suggestion.map_or_else(
     || "off, error, warn, info, debug or trace".to_owned(),
     |level| format!("{level:?}"),
 ))]
 pub struct UnknownLogLevel {
     word: String,
-    meant: Option<&'static str>,
+    suggestion: Option<&'static str>,
 }
 
 /// Returns a filter for `tracing_subscriber`'s `EnvFilter`. Accepts the names of levels that other
@@ -46,8 +46,8 @@ pub fn log_filter(text: &str) -> Result<String, UnknownLogLevel> {
     let parts: Vec<&str> = text.split(',').map(str::trim).collect();
     let has_default_level = parts.iter().any(|part| level(part).is_some());
     let unknown = |word: &str| {
-        let meant = nearest(word, LEVELS.iter().map(|(word, _)| *word)).and_then(level);
-        UnknownLogLevel { word: word.to_owned(), meant }
+        let suggestion = nearest(word, LEVELS.iter().map(|(word, _)| *word)).and_then(level);
+        UnknownLogLevel { word: word.to_owned(), suggestion }
     };
     let mut filter = Vec::new();
     for part in parts {

@@ -10,11 +10,17 @@ const TYPOGRAPHIC: [(&str, &str); 5] = [
 ];
 
 /// Returns the ASCII original of a typographic character, such as `'` for a curly apostrophe.
-pub fn typed_as(character: char) -> Option<&'static str> {
+pub fn ascii_equivalent(character: char) -> Option<&'static str> {
     TYPOGRAPHIC
         .iter()
         .find(|(characters, _)| characters.contains(character))
         .map(|(_, ascii)| *ascii)
+}
+
+/// The former name of [`ascii_equivalent`].
+#[deprecated(note = "renamed to `ascii_equivalent`")]
+pub fn typed_as(character: char) -> Option<&'static str> {
+    ascii_equivalent(character)
 }
 
 /// Returns advice if the TOML line at offset `position` shows signs of pasting: a typographic or
@@ -32,7 +38,7 @@ pub(super) fn pasted_character_advice(text: &str, position: usize) -> Option<Str
     let mut open_quote = None;
     let mut curly_quote = None;
     while let Some(character) = characters.next() {
-        let is_quote = typed_as(character).is_some_and(|ascii| "\"'".contains(ascii));
+        let is_quote = ascii_equivalent(character).is_some_and(|ascii| "\"'".contains(ascii));
         match open_quote {
             Some('"') if character == '\\' => drop(characters.next()),
             Some(end) if character == end => (open_quote, curly_quote) = (None, None),
@@ -48,7 +54,7 @@ pub(super) fn pasted_character_advice(text: &str, position: usize) -> Option<Str
 
 fn advice(character: char) -> Option<String> {
     let code_point = u32::from(character);
-    Some(match typed_as(character) {
+    Some(match ascii_equivalent(character) {
         Some("\"" | "'") => {
             format!("{character} is a typographic quotation mark: write \" in its place")
         }

@@ -28,18 +28,18 @@ pub enum ConfigError {
         /// A one-line description of the problem.
         message: String,
     },
-    /// No shared store.
+    /// Neither `[etcd]` nor `[postgres]` is configured.
     #[error(
         "no shared store: add an [etcd] table with endpoints, or a [postgres] table with hosts"
     )]
     NoStore,
-    /// Both shared stores.
+    /// Both `[etcd]` and `[postgres]` are configured.
     #[error("a cluster has one shared store: remove the table [etcd] or [postgres]")]
     TwoStores,
-    /// A certificate for connections that have no TLS.
+    /// A client certificate is configured without a CA, so TLS is off.
     #[error("certificate and key also require ca, which is used to verify the server certificates")]
     NoCa,
-    /// A certificate without its key, or the other way round.
+    /// A certificate is configured without its key, or a key without its certificate.
     #[error("set both certificate and key, or neither")]
     HalfACertificate,
 }

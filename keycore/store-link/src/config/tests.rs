@@ -14,10 +14,10 @@ fn the_sample_shows_every_key_with_its_default() {
         .collect();
     assert_eq!(Config::parse(&every_key), Err(ConfigError::TwoStores));
     let (with_etcd, postgres) = every_key.split_at(every_key.find("\n[postgres]").unwrap());
-    let shown = Config::parse(postgres).unwrap().postgres.unwrap().account();
+    let account = Config::parse(postgres).unwrap().postgres.unwrap().account();
     let default = Config::parse("[postgres]\nhosts = ['db']").unwrap().postgres.unwrap();
-    assert_eq!((shown.database, shown.user), (default.database, default.user));
-    assert!(shown.password_file.is_some() && shown.tls.unwrap().client.is_some());
+    assert_eq!((account.database, account.user), (default.database, default.user));
+    assert!(account.password_file.is_some() && account.tls.unwrap().client.is_some());
     let mut config = Config::parse(with_etcd).unwrap();
     // The etcd endpoints have no default.
     let etcd = config.etcd.take().unwrap();
@@ -82,8 +82,8 @@ fn utf8_utf16_and_byte_order_marks_are_accepted() {
     let path = directory.path().join("link.toml");
     let text = ["cluster = 'web'\r\n", ETCD].concat();
     let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for saved in [text.clone().into(), [b"\xef\xbb\xbf", text.as_bytes()].concat(), utf16] {
-        std::fs::write(&path, saved).unwrap();
+    for encoded in [text.clone().into(), [b"\xef\xbb\xbf", text.as_bytes()].concat(), utf16] {
+        std::fs::write(&path, encoded).unwrap();
         assert_eq!(Config::load(&path).unwrap().cluster.to_string(), "web");
     }
 }

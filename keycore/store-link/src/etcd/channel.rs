@@ -44,13 +44,13 @@ const MAX_RESPONSE_SIZE: usize = 256 << 20;
 
 /// A gRPC method of etcd.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Call {
+pub(super) enum Rpc {
     Range,
     Txn,
     Status,
 }
 
-impl Call {
+impl Rpc {
     fn path(self) -> &'static str {
         match self {
             Self::Range => "etcdserverpb.KV/Range",
@@ -65,7 +65,7 @@ pub(super) struct Channel {
     targets: Vec<Arc<Target>>,
     tls: Option<Arc<Tls>>,
     timeouts: Arc<AdaptiveTimeout>,
-    /// The id of the only etcd cluster that gets calls; 0 for any.
+    /// The id of the pinned etcd cluster, or 0 if any cluster is accepted.
     cluster_id: Arc<AtomicU64>,
     open: Mutex<Option<Connection>>,
     /// The number of the next connection, which also selects its endpoint.
@@ -89,7 +89,7 @@ struct Connection {
 pub(super) enum CallError {
     /// No member gave a usable response. The request may or may not have been applied.
     Unanswered(String),
-    /// A member refused, and the others would, too.
+    /// A member returned an error that the other members would return too.
     Refused(Status),
 }
 
@@ -117,7 +117,7 @@ impl Channel {
     }
 
     /// Returns a second channel to the same etcd cluster, with its own connection.
-    pub(super) fn fork(&self) -> Self {
+    pub(super) fn with_new_connection(&self) -> Self {
         Self {
             targets: self.targets.clone(),
             tls: self.tls.clone(),
@@ -128,12 +128,16 @@ impl Channel {
         }
     }
 
-    /// The name of each endpoint, and a channel to it alone that accepts any etcd cluster.
-    pub(super) fn for_each_endpoint(&self) -> impl Iterator<Item = (String, Self)> {
+    /// Returns each endpoint's name, with a channel that uses only that endpoint and accepts any
+    /// etcd cluster.
+    pub(super) fn endpoint_channels(&self) -> impl Iterator<Item = (String, Self)> {
         self.targets.iter().map(|target| {
             let targets = vec![Arc::clone(target)];
             let cluster_id = Arc::default();
-            (target.endpoint.to_string(), Self { targets, cluster_id, ..self.fork() })
+            (
+                target.endpoint.to_string(),
+                Self { targets, cluster_id, ..self.with_new_connection() },
+            )
         })
     }
 
@@ -141,7 +145,7 @@ impl Channel {
         self.cluster_id.load(Ordering::Relaxed)
     }
 
-    /// From now on, only members of this etcd cluster are used.
+    /// Restricts the channel to members of this etcd cluster.
     pub(super) fn pin(&self, cluster_id: u64) {
         self.cluster_id.store(cluster_id, Ordering::Relaxed);
     }
@@ -166,7 +170,7 @@ impl Channel {
     /// idempotent.
     pub(super) async fn call(
         &self,
-        call: Call,
+        rpc: Rpc,
         message: &[u8],
         time_limit: Duration,
     ) -> Result<Bytes, CallError> {
@@ -174,7 +178,7 @@ impl Channel {
         let mut reasons: Vec<String> = Vec::new();
         // One attempt more than there are endpoints, because the open connection may be stale.
         for _ in 0..=self.targets.len() {
-            match self.attempt(call, &message, time_limit).await {
+            match self.attempt(rpc, &message, time_limit).await {
                 Err(CallError::Unanswered(reason)) if reasons.contains(&reason) => {}
                 Err(CallError::Unanswered(reason)) => reasons.push(reason),
                 outcome => return outcome,
@@ -185,14 +189,14 @@ impl Channel {
 
     async fn attempt(
         &self,
-        call: Call,
+        rpc: Rpc,
         message: &Bytes,
         time_limit: Duration,
     ) -> Result<Bytes, CallError> {
         let (number, sender) = self.connection().await?;
         let endpoint = &self.target(number).endpoint;
         let time_limit = self.timeouts.scale(time_limit);
-        let response = timeout(time_limit, exchange(sender, endpoint, call, message.clone())).await;
+        let response = timeout(time_limit, exchange(sender, endpoint, rpc, message.clone())).await;
         let reason = match response {
             Ok(Ok(Ok(response))) => match self.check_cluster(&response) {
                 Ok(()) => return Ok(response),
@@ -247,7 +251,8 @@ impl Channel {
     async fn connect(&self, number: usize) -> io::Result<(SendRequest<Bytes>, ConnectionTask)> {
         let Target { endpoint, resolver } = self.target(number);
         let mut addresses = resolver.addresses().await?;
-        // Each round prefers another address: the last one may have accepted and stayed silent.
+        // Each round prefers a different address, because the previous one may accept connections
+        // without responding.
         let preferred = number / self.targets.len() % addresses.len();
         addresses.rotate_left(preferred);
         let connected = async {
@@ -258,8 +263,7 @@ impl Channel {
                 let range = frame(&range.encode()).unwrap_or_default();
                 // This read can fail if the etcd role lacks permission for the key. Later responses
                 // are checked too.
-                if let Ok(response) = exchange(sender.clone(), endpoint, Call::Range, range).await?
-                {
+                if let Ok(response) = exchange(sender.clone(), endpoint, Rpc::Range, range).await? {
                     self.check_cluster(&response)?;
                 }
             }
@@ -365,10 +369,10 @@ where
 async fn exchange(
     sender: SendRequest<Bytes>,
     endpoint: &Endpoint,
-    call: Call,
+    rpc: Rpc,
     message: Bytes,
 ) -> io::Result<Result<Bytes, Status>> {
-    let uri = format!("{endpoint}/{}", call.path());
+    let uri = format!("{endpoint}/{}", rpc.path());
     let mut request = Request::new(());
     *request.method_mut() = Method::POST;
     *request.uri_mut() = Uri::try_from(uri).map_err(io::Error::other)?;
@@ -423,23 +427,23 @@ fn unframe(response: Vec<u8>) -> io::Result<Result<Bytes, Status>> {
 }
 
 fn percent_decoded(text: &[u8]) -> String {
-    let mut plain = Vec::with_capacity(text.len());
+    let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {
         let escaped = after.first_chunk::<2>().filter(|_| byte == b'%');
         let escaped = escaped.and_then(|digits| str::from_utf8(digits).ok());
         match escaped.and_then(|digits| u8::from_str_radix(digits, 16).ok()) {
             Some(byte) => {
-                plain.push(byte);
+                decoded.push(byte);
                 rest = &after[2..];
             }
             None => {
-                plain.push(byte);
+                decoded.push(byte);
                 rest = after;
             }
         }
     }
-    String::from_utf8_lossy(&plain).into_owned()
+    String::from_utf8_lossy(&decoded).into_owned()
 }
 
 #[cfg(test)]
@@ -459,8 +463,8 @@ mod tests {
     #[test]
     fn only_a_single_complete_message_is_accepted() {
         assert_eq!(unframe(frame(b"abc").unwrap().to_vec()).unwrap().unwrap(), &b"abc"[..]);
-        for junk in [&b""[..], &[0, 0, 0, 0], &[0, 0, 0, 0, 2, 1], &[1, 0, 0, 0, 0]] {
-            assert!(unframe(junk.to_vec()).is_err(), "{junk:?}");
+        for invalid in [&b""[..], &[0, 0, 0, 0], &[0, 0, 0, 0, 2, 1], &[1, 0, 0, 0, 0]] {
+            assert!(unframe(invalid.to_vec()).is_err(), "{invalid:?}");
         }
     }
 }

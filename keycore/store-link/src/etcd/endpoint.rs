@@ -66,12 +66,12 @@ mod tests {
 
     #[test]
     fn endpoints_use_etcds_url_syntax() {
-        for (text, shown) in [
+        for (text, displayed) in [
             ("https://etcd-1.example.org:2379", "https://etcd-1.example.org:2379"),
             ("http://127.0.0.1", "http://127.0.0.1:2379"),
             ("https://[2001:db8::1]:4001/", "https://[2001:db8::1]:4001"),
         ] {
-            assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<Endpoint>().unwrap().to_string(), displayed);
         }
         for text in [
             "",

@@ -1,17 +1,17 @@
 //! Decides which etcd cluster the configured endpoints belong to.
 //!
-//! A rebuilt member, or one that kept the data of its package's first start, answers as a cluster
-//! of its own. Machines that used it would lose sight of the others.
+//! A member that was rebuilt, or that kept the data directory from the distribution package's first
+//! start, forms a separate etcd cluster. Machines that used it would no longer see the others.
 
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::channel::{Call, CallError, Channel};
+use super::channel::{CallError, Channel, Rpc};
 use super::messages::{RangeRequest, RangeResponse, cluster_id};
 
-/// Once a member with the cluster's head has answered, the others get this much longer.
+/// How long to wait for the other members after one has returned the cluster's head.
 const GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// The grace period after a response without the head.
@@ -38,12 +38,12 @@ pub(super) async fn probe(
 ) -> Vec<Probe> {
     let mut tasks = JoinSet::new();
     let mut probes = Vec::new();
-    for (index, (endpoint, channel)) in channel.for_each_endpoint().enumerate() {
+    for (index, (endpoint, channel)) in channel.endpoint_channels().enumerate() {
         let result = Err(CallError::Unanswered(format!("{endpoint}: no answer")));
         probes.push(Probe { endpoint, result });
         let range = RangeRequest { first: head, ..RangeRequest::default() }.encode();
         tasks.spawn(async move {
-            let result = channel.call(Call::Range, &range, time_limit).await.and_then(|response| {
+            let result = channel.call(Rpc::Range, &range, time_limit).await.and_then(|response| {
                 let has_head = RangeResponse::decode(&response)?.value().is_some();
                 Ok(Member { cluster_id: cluster_id(&response)?, has_head })
             });
@@ -72,7 +72,7 @@ pub(super) fn choose(probes: &[Probe], pinned: u64) -> Result<u64, String> {
     match ids[..] {
         [] => Err(describe(probes)),
         _ if any_has_head && ids.contains(&pinned) => Ok(pinned),
-        // An empty etcd replaces the known one only if most endpoints lead to it.
+        // An empty etcd cluster replaces the pinned one only if most endpoints belong to it.
         [id] if any_has_head || [0, id].contains(&pinned) || 2 * members.len() > probes.len() => {
             Ok(id)
         }
@@ -80,7 +80,7 @@ pub(super) fn choose(probes: &[Probe], pinned: u64) -> Result<u64, String> {
     }
 }
 
-/// The message for endpoints that belong to different etcd clusters.
+/// Returns the error message for endpoints that belong to different etcd clusters.
 pub(super) fn mismatch(probes: &[Probe]) -> String {
     format!(
         "the endpoints are not members of one etcd cluster ({}): remove the stray one from \
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn the_cluster_with_the_records_is_chosen() {
-        // Each endpoint: its cluster id and whether it has the head; 0 for no answer.
+        // The endpoints (cluster id or 0 for no response, has head), the pinned id, the choice.
         type Case = (&'static [(u64, bool)], u64, Option<u64>);
         const CASES: &[Case] = &[
             (&[(1, false), (2, true)], 0, Some(2)),

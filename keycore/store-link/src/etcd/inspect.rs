@@ -1,6 +1,6 @@
 //! Checks whether etcd is set up for a cluster, and accepts this machine's writes.
 
-use super::channel::{Call, CallError};
+use super::channel::{CallError, Rpc};
 use super::messages::{RangeRequest, RangeResponse, Transaction, database_size};
 use super::{BULK_TIMEOUT, CALL_TIMEOUT, Etcd, identity};
 use crate::shared::{Inspect, Inspection, SharedStore, Unreachable};
@@ -14,11 +14,11 @@ impl Inspect for Etcd {
 
     async fn inspect(&self) -> Inspection {
         let mut inspection = Inspection::default();
-        self.quick.resolve_names().await;
+        self.control.resolve_names().await;
         // Each failure lengthens the timeouts.
         let mut result = self.look().await;
         for _ in 0..3 {
-            if result.is_err() && self.quick.timeouts().can_grow() {
+            if result.is_err() && self.control.timeouts().can_grow() {
                 result = self.look().await;
             }
         }
@@ -31,21 +31,21 @@ impl Inspect for Etcd {
         }
         self.inspect_endpoints(&mut inspection).await;
         inspection.problems.extend(self.check_limits().await.err().map(|error| error.to_string()));
-        inspection.problems.extend(self.try_write().await.err().map(|Unreachable(why)| why));
+        inspection.problems.extend(self.try_write().await.err().map(|Unreachable(reason)| reason));
         self.inspect_size(&mut inspection).await;
         inspection
     }
 
     async fn expiry_warnings(&self) -> Vec<String> {
-        self.quick.tls().map(crate::credentials::Tls::warnings).unwrap_or_default()
+        self.control.tls().map(crate::credentials::Tls::warnings).unwrap_or_default()
     }
 }
 
 impl Etcd {
     async fn inspect_endpoints(&self, inspection: &mut Inspection) {
-        let probes = identity::probe(&self.quick, &self.keys.head, CALL_TIMEOUT, true).await;
+        let probes = identity::probe(&self.control, &self.keys.head, CALL_TIMEOUT, true).await;
         let mut members = probes.iter().filter_map(|probe| probe.result.as_ref().ok());
-        if members.any(|member| member.cluster_id != self.quick.cluster_id()) {
+        if members.any(|member| member.cluster_id != self.control.cluster_id()) {
             inspection.problems.push(identity::mismatch(&probes));
         }
         let failures = probes.iter().filter_map(|probe| probe.result.as_ref().err());
@@ -54,7 +54,8 @@ impl Etcd {
             .extend(failures.map(|failure| format!("a member does not answer: {failure}")));
     }
 
-    /// Sends a write whose condition can't hold. etcd checks permissions and space first.
+    /// Tests write access with a transaction whose condition is always false. etcd checks
+    /// permissions and quota before the condition.
     async fn try_write(&self) -> Result<(), Unreachable> {
         let key = &self.keys.publication;
         let mut transaction = Transaction::default();
@@ -66,7 +67,7 @@ impl Etcd {
 
     async fn inspect_size(&self, inspection: &mut Inspection) {
         // With authentication, newer versions of etcd report the size to root only.
-        if let Ok(status) = self.bulk.call(Call::Status, &[], BULK_TIMEOUT).await
+        if let Ok(status) = self.bulk.call(Rpc::Status, &[], BULK_TIMEOUT).await
             && let Ok(bytes) = database_size(&status)
         {
             inspection.notes.push(format!("etcd's database has {} MiB", bytes.div_ceil(1 << 20)));
@@ -83,7 +84,7 @@ impl Etcd {
         let read = async |revision| {
             let range =
                 RangeRequest { first: &self.keys.head, revision, ..RangeRequest::default() };
-            self.bulk.call(Call::Range, &range.encode(), BULK_TIMEOUT).await
+            self.bulk.call(Rpc::Range, &range.encode(), BULK_TIMEOUT).await
         };
         let current = RangeResponse::decode(&read(0).await?)?.revision;
         Ok(current > MAX_RETAINED_REVISIONS && read(current - MAX_RETAINED_REVISIONS).await.is_ok())

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn junk_is_malformed() {
+    fn invalid_bytes_are_rejected() {
         for junk in [&[0x08][..], &[0x0a, 5, 1], &[0x0b], &[0xff; 12], &[0x19, 1]] {
             assert_eq!(read(junk, |_, _| Ok(())), Err(DecodeError), "{junk:?}");
         }

@@ -20,7 +20,7 @@ pub(super) struct CommitCache {
     fetch_lock: Mutex<()>,
 }
 
-/// A part of the chain, perhaps with gaps.
+/// The cached commits by revision. There may be gaps.
 #[derive(Default)]
 struct Entries {
     commits: BTreeMap<Revision, Rc<Commit>>,
@@ -146,7 +146,7 @@ mod tests {
         let commit_cache = CommitCache::default();
         commit_cache.insert([3, 4].map(|revision| commit(revision, 0)));
         commit_cache.invalidate_if_diverged(Some(commit(4, 0).head));
-        // An answer that is older than a commit of this machine.
+        // A poll result that is older than one of this machine's commits.
         commit_cache.invalidate_if_diverged(Some(commit(3, 0).head));
         assert_eq!(revisions(&commit_cache, 2), [3, 4]);
         commit_cache.insert([commit(5, 1)]);

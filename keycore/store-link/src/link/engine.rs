@@ -39,17 +39,18 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Engine {
     pub(super) info: EngineInfo,
     position: Cell<Option<Position>>,
-    /// The id of the cluster in its copy.
+    /// The cluster id in the engine's local copy.
     pub(super) cluster: Cell<Option<[u8; 16]>>,
-    /// The identity of the only store that may get its commits.
+    /// The identity of the store that the engine has accepted. Commits go to no other store.
     accepted: RefCell<Option<String>>,
-    /// The commits that it was sent and has not acknowledged yet.
+    /// The commits that were sent to the engine and are not acknowledged yet.
     sent: RefCell<Option<SentBatch>>,
-    /// Notified when its copy has changed.
+    /// Notified when the engine reports a new position.
     progress: Notify,
-    /// Its `Refresh` requests, each with the sequence number of the poll that answers it.
+    /// Pending `Refresh` requests, each with the sequence number of the poll that answers it.
     refreshes: RefCell<Vec<(u64, Request)>>,
-    /// The id of its current publication. The mutex keeps its publication requests in order.
+    /// The id of the engine's current publication. The mutex keeps its publication requests in
+    /// order.
     pub(super) publication: Mutex<Option<CommitId>>,
     writer: Mutex<OwnedWriteHalf>,
 }
@@ -62,7 +63,7 @@ pub(super) struct EngineInfo {
     pub(super) stale_for_secs: u32,
 }
 
-/// The content of an engine's last `Have`.
+/// The engine's replication position, from its last `Have` message.
 #[derive(Clone, Copy)]
 struct Position {
     copy: Option<Head>,
@@ -71,7 +72,7 @@ struct Position {
 
 /// A batch of commits that was sent to an engine.
 struct SentBatch {
-    /// The copy that they follow.
+    /// The revision that precedes the batch.
     after: Revision,
     first: Rc<Commit>,
     last: Revision,
@@ -91,12 +92,12 @@ impl Engine {
         Some(position.applied.min(position.copy?.revision))
     }
 
-    /// Whether it has reported its copy.
+    /// Returns whether the engine has reported its position.
     pub(super) fn has_reported(&self) -> bool {
         self.position.get().is_some()
     }
 
-    /// Whether the store with this identity may get its commits.
+    /// Returns whether the engine's commits may be sent to the store with this identity.
     pub(super) fn accepts(&self, identity: &str) -> bool {
         self.accepted.borrow().as_deref().is_none_or(|accepted| accepted == identity)
     }
@@ -226,20 +227,20 @@ impl<S: SharedStore + 'static> Link<S> {
             // The engine needs the machines and the condition to evaluate the head, so they come
             // first.
             if view.machines != machines {
-                let seen = self.machines.borrow().seen(clock::boot_millis());
-                engine.send(&FromLink::Machines(seen)).await?;
+                let statuses = self.machines.borrow().statuses(clock::boot_millis());
+                engine.send(&FromLink::Machines(statuses)).await?;
                 machines = view.machines;
             }
             if view.poll > 0 && condition.as_ref() != Some(&view.condition) {
                 engine.send(&FromLink::Condition(view.condition.clone())).await?;
                 condition = Some(view.condition.clone());
             }
-            if let Some(why) = &view.unavailable {
+            if let Some(cause) = &view.unavailable {
                 if unavailable != view.unavailable {
-                    engine.send(&why.message()).await?;
+                    engine.send(&cause.message()).await?;
                 }
                 for request in engine.take_refreshes(u64::MAX) {
-                    engine.answer(&request, Answer::Refused(why.reason())).await?;
+                    engine.answer(&request, Answer::Refused(cause.reason())).await?;
                 }
             } else if view.poll > poll
                 && engine.has_reported()
@@ -269,8 +270,8 @@ impl<S: SharedStore + 'static> Link<S> {
             (Some(copy), Some(head)) if copy < head.revision => {
                 match self.next_batch(engine, copy, head).await {
                     Ok(batch) => batch,
-                    Err(Unreachable(why)) => {
-                        tracing::debug!("the commits after {copy} were not received: {why}");
+                    Err(Unreachable(reason)) => {
+                        tracing::debug!("the commits after {copy} were not received: {reason}");
                         return Ok(false);
                     }
                 }
@@ -278,7 +279,9 @@ impl<S: SharedStore + 'static> Link<S> {
             _ => (Vec::new(), true),
         };
         let commits = commits.into_iter().map(Rc::unwrap_or_clone).collect();
-        engine.send(&FromLink::News { asked_at: view.asked_at, head: view.head, commits }).await?;
+        engine
+            .send(&FromLink::News { asked_at: view.poll_started_at, head: view.head, commits })
+            .await?;
         Ok(is_complete)
     }
 

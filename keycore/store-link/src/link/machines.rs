@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use keycore_link::{Machine, ObservedMachine};
 
 /// Maximum interval between two machine lists for the engines, in milliseconds. The lists include
-/// each machine's time of silence, which changes constantly.
+/// the time since each machine's last heartbeat, which changes constantly.
 const RESEND_INTERVAL_MS: u64 = 1000;
 
 /// Number of clock offset samples that are kept per machine.
@@ -24,7 +24,7 @@ const PRESENCE_TIMEOUT_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Machines {
-    known: BTreeMap<u16, TrackedMachine>,
+    tracked: BTreeMap<u16, TrackedMachine>,
     /// When the last poll result arrived.
     polled_at: Option<u64>,
     version: u64,
@@ -36,11 +36,12 @@ struct TrackedMachine {
     machine: Machine,
     /// When its entry last changed, by `CLOCK_BOOTTIME`.
     changed_at: u64,
-    /// Whether it was seen being written. If not, the entry may come from a snapshot of the store.
+    /// Whether this process has observed a write of the entry. If not, the entry may come from a
+    /// restored snapshot of the store.
     is_live: bool,
-    /// Samples of how far its clock is ahead of ours. Each is too low by the entry's transit time,
-    /// so the highest is the best estimate.
-    ahead: VecDeque<i64>,
+    /// Samples of how far its clock is ahead of the local one, in milliseconds. Each is too low by
+    /// the entry's transit time, so the highest is the best estimate.
+    clock_offsets: VecDeque<i64>,
 }
 
 impl Machines {
@@ -48,39 +49,45 @@ impl Machines {
     pub(super) fn update(&mut self, machines: Vec<Machine>, now: u64, wall: u64) {
         let gap = self.polled_at.map(|polled_at| now.saturating_sub(polled_at));
         self.polled_at = Some(now);
-        let mut changed = machines.len() != self.known.len();
-        let mut before = std::mem::take(&mut self.known);
+        let mut changed = machines.len() != self.tracked.len();
+        let mut before = std::mem::take(&mut self.tracked);
         for machine in machines {
-            let known = match before.remove(&machine.number) {
-                Some(known) if known.machine == machine => known,
-                Some(mut known) => {
-                    changed |= !eq_ignoring_heartbeat(&known.machine, &machine);
-                    let ahead = difference(machine.clock, wall);
+            let tracked = match before.remove(&machine.number) {
+                Some(tracked) if tracked.machine == machine => tracked,
+                Some(mut tracked) => {
+                    changed |= !eq_ignoring_heartbeat(&tracked.machine, &machine);
+                    let offset = difference(machine.clock, wall);
                     if gap.is_some_and(|gap| gap < MAX_POLL_GAP_MS) {
                         let is_delay = gap >= Some(FAST_POLL_GAP_MS)
-                            && ahead.unsigned_abs() < 2 * MAX_POLL_GAP_MS;
-                        known.ahead.truncate(MAX_SAMPLES - 1);
-                        known.ahead.push_front(match known.ahead.front() {
-                            _ if !is_delay => ahead,
+                            && offset.unsigned_abs() < 2 * MAX_POLL_GAP_MS;
+                        tracked.clock_offsets.truncate(MAX_SAMPLES - 1);
+                        tracked.clock_offsets.push_front(match tracked.clock_offsets.front() {
+                            _ if !is_delay => offset,
                             Some(&last) if last.unsigned_abs() < 2 * MAX_POLL_GAP_MS => last,
                             _ => 0,
                         });
                     }
-                    TrackedMachine { machine, changed_at: now, is_live: true, ahead: known.ahead }
+                    TrackedMachine {
+                        machine,
+                        changed_at: now,
+                        is_live: true,
+                        clock_offsets: tracked.clock_offsets,
+                    }
                 }
-                // Its clock may be behind, and `hsm --wait` treats a long silence as proof that the
-                // machine has stopped. So only observed silence counts.
+                // A new entry's timestamp is not trusted, because the machine's clock may be
+                // behind, and `hsm --wait` treats a long silence as proof that the machine has
+                // stopped. Silence is measured from the first observation instead.
                 None => {
                     changed = true;
                     TrackedMachine {
                         machine,
                         changed_at: now,
                         is_live: gap.is_some(),
-                        ahead: VecDeque::new(),
+                        clock_offsets: VecDeque::new(),
                     }
                 }
             };
-            self.known.insert(known.machine.number, known);
+            self.tracked.insert(tracked.machine.number, tracked);
         }
         if changed || now.saturating_sub(self.sent_at) >= RESEND_INTERVAL_MS {
             self.version += 1;
@@ -95,53 +102,56 @@ impl Machines {
 
     /// The machines that were recently seen writing their entries.
     pub(super) fn present(&self, now: u64) -> impl Iterator<Item = &Machine> {
-        let known = self.known.values().filter(move |known| known.is_present(now));
-        known.map(|known| &known.machine)
+        let present = self.tracked.values().filter(move |tracked| tracked.is_present(now));
+        present.map(|tracked| &tracked.machine)
     }
 
-    /// Whether every machine other than `own` is present or has left.
-    pub(super) fn are_all_present(&self, own: u16, now: u64) -> bool {
-        self.known.values().all(|known| {
-            known.machine.number == own || known.machine.has_left() || known.is_present(now)
+    /// Whether every machine other than `own_number` is present or has left.
+    pub(super) fn are_all_present(&self, own_number: u16, now: u64) -> bool {
+        self.tracked.values().all(|tracked| {
+            tracked.machine.number == own_number
+                || tracked.machine.has_left()
+                || tracked.is_present(now)
         })
     }
 
     /// Marks all machines as absent until they write their entries again, because the current
     /// entries may come from a snapshot.
     pub(super) fn reset_presence(&mut self) {
-        for known in self.known.values_mut() {
-            known.is_live = false;
-            known.ahead.clear();
+        for tracked in self.tracked.values_mut() {
+            tracked.is_live = false;
+            tracked.clock_offsets.clear();
         }
     }
 
     /// The entry of a machine.
     pub(super) fn entry(&self, number: u16) -> Option<&Machine> {
-        self.known.get(&number).map(|known| &known.machine)
+        self.tracked.get(&number).map(|tracked| &tracked.machine)
     }
 
     /// Returns the lowest unused number. 0 is never assigned: the peer uids of the first machine
     /// stay in the users' records, and would let other programs log in on a new machine.
     pub(super) fn free_number(&self) -> Option<u16> {
-        (1..=keycore_link::MAX_MACHINE).find(|number| !self.known.contains_key(number))
+        (1..=keycore_link::MAX_MACHINE).find(|number| !self.tracked.contains_key(number))
     }
 
-    /// The number of the machine with this mark.
+    /// Returns the number of the machine with this mark, the random id that it claimed the number
+    /// with.
     pub(super) fn number_of(&self, mark: keycore_link::CommitId) -> Option<u16> {
-        self.known
+        self.tracked
             .values()
-            .find(|known| known.machine.mark == mark)
-            .map(|known| known.machine.number)
+            .find(|tracked| tracked.machine.mark == mark)
+            .map(|tracked| tracked.machine.number)
     }
 
-    /// All machines, by number.
-    pub(super) fn seen(&self, now: u64) -> Vec<ObservedMachine> {
-        let seen = |known: &TrackedMachine| ObservedMachine {
-            machine: known.machine.clone(),
-            silent_millis: now.saturating_sub(known.changed_at),
-            ahead_millis: known.ahead.iter().copied().max().unwrap_or(0),
+    /// Returns the status of all machines, ordered by number.
+    pub(super) fn statuses(&self, now: u64) -> Vec<ObservedMachine> {
+        let status = |tracked: &TrackedMachine| ObservedMachine {
+            machine: tracked.machine.clone(),
+            silent_millis: now.saturating_sub(tracked.changed_at),
+            ahead_millis: tracked.clock_offsets.iter().copied().max().unwrap_or(0),
         };
-        self.known.values().map(seen).collect()
+        self.tracked.values().map(status).collect()
     }
 }
 
@@ -191,25 +201,25 @@ pub(super) mod tests {
         let mut machines = Machines::default();
         machines.update(vec![machine(1, 0, 500_000)], 0, 1_000_000);
         // It was written 500 s ago, or its clock is wrong. That can't be decided yet.
-        assert_eq!(machines.seen(0)[0].ahead_millis, 0);
+        assert_eq!(machines.statuses(0)[0].ahead_millis, 0);
         // The clock is 5 s ahead; entries are found after 20, 3 and 12 ms.
-        for (beat, late) in [(1, 20), (2, 3), (3, 12)] {
+        for (beat, delay) in [(1, 20), (2, 3), (3, 12)] {
             let now = beat * 25;
-            let entry = machine(1, beat, 1_000_000 + now + 5_000 - late);
+            let entry = machine(1, beat, 1_000_000 + now + 5_000 - delay);
             machines.update(vec![entry], now, 1_000_000 + now);
         }
-        assert_eq!(machines.seen(80)[0].ahead_millis, 4_997);
-        assert_eq!(machines.seen(80)[0].silent_millis, 5);
+        assert_eq!(machines.statuses(80)[0].ahead_millis, 4_997);
+        assert_eq!(machines.statuses(80)[0].silent_millis, 5);
         // After a gap between polls, the age of an entry is unknown.
         machines.update(vec![machine(1, 4, 1_100_000)], 10_000, 1_010_000);
-        assert_eq!(machines.seen(10_000)[0].ahead_millis, 4_997);
+        assert_eq!(machines.statuses(10_000)[0].ahead_millis, 4_997);
     }
 
     #[test]
     fn silence_does_not_depend_on_the_other_machines_clock() {
         let mut machines = Machines::default();
         machines.update(vec![machine(1, 9, 900_000)], 500_000, 1_000_000);
-        assert_eq!(machines.seen(500_010)[0].silent_millis, 10);
+        assert_eq!(machines.statuses(500_010)[0].silent_millis, 10);
     }
 
     #[test]

@@ -35,12 +35,12 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct OwnEntry {
     writer: CommitId,
-    /// The machine's number and mark.
+    /// The machine's number and mark. The mark is a random id that reveals a reassigned number.
     identity: Option<(u16, CommitId)>,
     state: State,
     /// When the last write completed. Polls that began earlier may not reflect it.
     written_at: u64,
-    /// When this process began to write the entry in the store's current history.
+    /// When this process first wrote the entry since the store was last replaced or rolled back.
     announced_at: Option<u64>,
     /// When writes began to fail, and the latest reason.
     failure: Option<(u64, String)>,
@@ -48,24 +48,24 @@ pub(super) struct OwnEntry {
 
 #[derive(Debug)]
 enum State {
-    /// This process has not written it yet.
+    /// This process has not written the entry yet.
     New,
     /// Another process wrote this entry, which was first seen at this time.
     Foreign(Box<Machine>, u64),
     /// The entry that this process wrote last.
-    Ours(Box<Machine>),
+    Owned(Box<Machine>),
     /// A clone of this machine uses the number. This lasts until the link restarts.
     Excluded(Rc<str>),
     /// The number belongs to another machine, or the store to another cluster. This may be
     /// temporary.
-    Displaced(Rc<str>),
+    Conflict(Rc<str>),
 }
 
 /// The next action on the entry.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Wait,
-    /// Write the entry, if the store still has this one.
+    /// Compare-and-swap the entry. Contains the expected current value.
     Replace(Option<Machine>),
 }
 
@@ -104,11 +104,11 @@ impl OwnEntry {
     pub(super) fn observe(
         &mut self,
         machines: &Machines,
-        asked_at: u64,
+        poll_started_at: u64,
         is_other_store: bool,
     ) -> bool {
         let is_reverted = match &self.state {
-            State::Ours(last) if asked_at > self.written_at => !machines
+            State::Owned(last) if poll_started_at > self.written_at => !machines
                 .entry(last.number)
                 .is_some_and(|stored| stored.writer == self.writer && stored.beat >= last.beat),
             _ => false,
@@ -120,7 +120,8 @@ impl OwnEntry {
         is_changed
     }
 
-    /// Whether the other machines may still report that the store is outdated.
+    /// Returns whether the link is still waiting for the other machines' entries, which may show
+    /// that the store is outdated.
     pub(super) fn is_settling(&self, machines: &Machines, now: u64) -> bool {
         let Some((number, _)) = self.identity else { return false };
         self.announced_at.is_none_or(|since| {
@@ -130,23 +131,23 @@ impl OwnEntry {
 
     /// Why the store rejects the entry, if it has done so for a while.
     pub(super) fn write_error(&self, now: u64) -> Option<String> {
-        let (since, why) = self.failure.as_ref()?;
-        (now.saturating_sub(*since) >= FAILURE_REPORT_DELAY_MS).then(|| why.clone())
+        let (since, reason) = self.failure.as_ref()?;
+        (now.saturating_sub(*since) >= FAILURE_REPORT_DELAY_MS).then(|| reason.clone())
     }
 
-    /// Clears the write failure. Called when reads fail too, which makes it redundant.
+    /// Clears the write failure. Called when the store is unreachable, which is reported instead.
     pub(super) fn clear_failure(&mut self) {
         self.failure = None;
     }
 
-    fn on_write_failed(&mut self, why: String, now: u64) {
+    fn on_write_failed(&mut self, reason: String, now: u64) {
         let reported = self.write_error(self.written_at);
         let since = self.failure.take().map_or(now, |(since, _)| since);
-        self.failure = Some((since, why));
+        self.failure = Some((since, reason));
         self.written_at = now;
-        let Some(why) = self.write_error(now) else { return };
-        if reported.as_ref() != Some(&why) {
-            tracing::error!("the shared store rejects writes: {why}");
+        let Some(reason) = self.write_error(now) else { return };
+        if reported.as_ref() != Some(&reason) {
+            tracing::error!("the shared store rejects writes: {reason}");
         }
         // Reads still work, and they are enough for signing.
         self.announced_at.get_or_insert(now);
@@ -160,31 +161,32 @@ impl OwnEntry {
         self.failure = None;
         self.announced_at.get_or_insert(now);
         self.written_at = now;
-        self.state = State::Ours(Box::new(machine));
+        self.state = State::Owned(Box::new(machine));
     }
 
     /// Returns the reason why this machine is excluded, if it is.
     pub(super) fn excluded(&self) -> Option<Rc<str>> {
         match &self.state {
-            State::Excluded(why) | State::Displaced(why) => Some(Rc::clone(why)),
+            State::Excluded(reason) | State::Conflict(reason) => Some(Rc::clone(reason)),
             _ => None,
         }
     }
 
-    /// Whether the number is this machine's own, or it has none.
+    /// Returns whether this machine is confirmed to own its number, or has no number.
     pub(super) fn owns_number(&self) -> bool {
-        self.identity.is_none() || matches!(self.state, State::Ours(_))
+        self.identity.is_none() || matches!(self.state, State::Owned(_))
     }
 
-    /// Decides the next action from the entry `stored`, read by a poll that began at `asked_at`.
-    fn step(&mut self, stored: Option<&Machine>, asked_at: u64) -> Step {
+    /// Decides the next action from the entry `stored`, read by a poll that began at
+    /// `poll_started_at`.
+    fn step(&mut self, stored: Option<&Machine>, poll_started_at: u64) -> Step {
         let Some((number, mark)) = self.identity else { return Step::Wait };
         if let State::Excluded(_) = self.state {
             return Step::Wait;
         }
-        if asked_at <= self.written_at {
+        if poll_started_at <= self.written_at {
             return match &self.state {
-                State::Ours(last) => Step::Replace(Some(Machine::clone(last))),
+                State::Owned(last) => Step::Replace(Some(Machine::clone(last))),
                 _ => Step::Wait,
             };
         }
@@ -196,7 +198,7 @@ impl OwnEntry {
         }
         let name = &stored.name;
         if stored.mark != mark {
-            self.displace(format!(
+            self.set_conflict(format!(
                 "machine number {number} belongs to another machine, {name}. If this one was \
                  forgotten, stop its engines, rename their state-dir, and join again"
             ));
@@ -205,7 +207,7 @@ impl OwnEntry {
         // The boot id can't distinguish a restart from a clone: containers share their host's.
         match &self.state {
             State::Foreign(last, since) if **last == *stored => {
-                if asked_at.saturating_sub(*since) < TAKEOVER_DELAY_MS {
+                if poll_started_at.saturating_sub(*since) < TAKEOVER_DELAY_MS {
                     Step::Wait
                 } else {
                     replace
@@ -216,22 +218,22 @@ impl OwnEntry {
                  other. Stop the copy, then restart hsm-store-link on the one that stays"
             )),
             _ => {
-                self.state = State::Foreign(Box::new(stored.clone()), asked_at);
+                self.state = State::Foreign(Box::new(stored.clone()), poll_started_at);
                 Step::Wait
             }
         }
     }
 
-    fn displace(&mut self, why: String) {
-        if self.excluded().as_deref() != Some(&why) {
-            tracing::error!("{why}");
+    fn set_conflict(&mut self, reason: String) {
+        if self.excluded().as_deref() != Some(&reason) {
+            tracing::error!("{reason}");
         }
-        self.state = State::Displaced(why.into());
+        self.state = State::Conflict(reason.into());
     }
 
-    fn exclude(&mut self, why: String) -> Step {
-        tracing::error!("{why}");
-        self.state = State::Excluded(why.into());
+    fn exclude(&mut self, reason: String) -> Step {
+        tracing::error!("{reason}");
+        self.state = State::Excluded(reason.into());
         Step::Wait
     }
 }
@@ -239,7 +241,7 @@ impl OwnEntry {
 impl<S: SharedStore + 'static> Link<S> {
     /// Sets the number and the mark of this machine; `None` if it belongs to no cluster.
     pub(super) fn set_identity(&self, identity: Option<(u16, CommitId)>) {
-        self.own.borrow_mut().set_identity(identity);
+        self.own_entry.borrow_mut().set_identity(identity);
         // From now on commits wait until the number is known to be this machine's own.
         self.view.send_if_modified(|view| self.update_condition(view));
     }
@@ -250,7 +252,7 @@ impl<S: SharedStore + 'static> Link<S> {
         loop {
             let view = views.borrow_and_update().clone();
             if view.poll > 0 {
-                self.write_entry(view.asked_at).await;
+                self.write_entry(view.poll_started_at).await;
                 // If this machine is excluded, the next poll reports it.
                 self.view.send_if_modified(|view| self.update_condition(view));
             }
@@ -261,8 +263,8 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 
     /// Writes the entry if it is due.
-    async fn write_entry(&self, asked_at: u64) {
-        let Some((number, mark)) = self.own.borrow().identity else { return };
+    async fn write_entry(&self, poll_started_at: u64) {
+        let Some((number, mark)) = self.own_entry.borrow().identity else { return };
         if !self.may_write_entry() {
             return;
         }
@@ -271,16 +273,18 @@ impl<S: SharedStore + 'static> Link<S> {
         {
             return;
         }
-        if self.own.borrow().identity != Some((number, mark)) {
+        if self.own_entry.borrow().identity != Some((number, mark)) {
             return;
         }
-        let Step::Replace(before) = self.own.borrow_mut().step(stored.as_ref(), asked_at) else {
+        let Step::Replace(before) =
+            self.own_entry.borrow_mut().step(stored.as_ref(), poll_started_at)
+        else {
             return;
         };
         let machine = self.entry(number, mark, before.as_ref());
         let now = clock::boot_millis();
-        if let Some(before) = before.as_ref().filter(|_| self.own.borrow().owns_number()) {
-            let since_write = now.saturating_sub(self.own.borrow().written_at);
+        if let Some(before) = before.as_ref().filter(|_| self.own_entry.borrow().owns_number()) {
+            let since_write = now.saturating_sub(self.own_entry.borrow().written_at);
             let is_new = machine.applied != before.applied
                 || machine.engines != before.engines
                 || machine.addresses != before.addresses;
@@ -291,7 +295,7 @@ impl<S: SharedStore + 'static> Link<S> {
         }
         let written =
             timeout(WRITE_TIMEOUT, self.store.write_machine(before.as_ref(), &machine)).await;
-        let mut own = self.own.borrow_mut();
+        let mut own = self.own_entry.borrow_mut();
         // An engine may have changed the identity meanwhile.
         if own.identity != Some((number, mark)) {
             return;
@@ -300,7 +304,7 @@ impl<S: SharedStore + 'static> Link<S> {
             Ok(Ok(true)) => own.on_written(machine, clock::boot_millis()),
             // The next poll shows the conflicting entry.
             Ok(Ok(false)) => own.written_at = clock::boot_millis(),
-            Ok(Err(Unreachable(why))) => own.on_write_failed(why, clock::boot_millis()),
+            Ok(Err(Unreachable(reason))) => own.on_write_failed(reason, clock::boot_millis()),
             Err(_) => own.on_write_failed("no answer to a write".to_owned(), clock::boot_millis()),
         }
     }
@@ -308,8 +312,8 @@ impl<S: SharedStore + 'static> Link<S> {
     /// Whether a write may be attempted. The first entry waits for an engine's report, and failed
     /// attempts are retried after a delay.
     fn may_write_entry(&self) -> bool {
-        let own = self.own.borrow();
-        let has_failed = own.failure.is_some() || matches!(own.state, State::Displaced(_));
+        let own = self.own_entry.borrow();
+        let has_failed = own.failure.is_some() || matches!(own.state, State::Conflict(_));
         if has_failed && clock::boot_millis().saturating_sub(own.written_at) < RETRY_DELAY_MS {
             return false;
         }
@@ -325,9 +329,9 @@ impl<S: SharedStore + 'static> Link<S> {
         };
         let is_own = stored.is_none_or(|stored| stored == own);
         if !is_own {
-            let mut entry = self.own.borrow_mut();
+            let mut entry = self.own_entry.borrow_mut();
             entry.written_at = clock::boot_millis();
-            entry.displace(format!(
+            entry.set_conflict(format!(
                 "{} holds a different cluster than this machine: check the cluster name and the \
                  addresses in link.toml",
                 self.info.store
@@ -345,7 +349,8 @@ impl<S: SharedStore + 'static> Link<S> {
             .collect();
         addresses.sort();
         let applied = engines.iter().filter_map(|engine| engine.applied()).min();
-        // Engines that are down may restart without contact, and then sign for that long.
+        // Keep the previous value while no engine is connected: engines may restart without
+        // reaching the store, and then sign for that long.
         let stale_for_secs = engines.iter().map(|engine| engine.info.stale_for_secs).max();
         let stale_for_secs = stale_for_secs.or(before.map(|before| before.stale_for_secs));
         Machine {
@@ -415,18 +420,18 @@ mod tests {
 
     #[test]
     fn an_older_entry_reveals_a_restored_store_and_restarts_settling() {
-        let ours = |beat| Machine { writer: CommitId([9; 16]), ..machine(5, beat, 0) };
+        let own_entry = |beat| Machine { writer: CommitId([9; 16]), ..machine(5, beat, 0) };
         let mut own = own();
         let mut machines = Machines::default();
-        own.on_written(ours(8), 100);
-        machines.update(vec![ours(8), machine(6, 1, 0)], 5_000, 0);
+        own.on_written(own_entry(8), 100);
+        machines.update(vec![own_entry(8), machine(6, 1, 0)], 5_000, 0);
         assert!(!own.observe(&machines, 5_000, false) && !own.is_settling(&machines, 5_000));
-        machines.update(vec![ours(3), machine(6, 0, 0)], 6_000, 0);
+        machines.update(vec![own_entry(3), machine(6, 0, 0)], 6_000, 0);
         assert!(own.observe(&machines, 6_000, false));
         machines.reset_presence();
-        own.on_written(ours(4), 6_010);
+        own.on_written(own_entry(4), 6_010);
         assert!(own.is_settling(&machines, 8_009) && !own.is_settling(&machines, 8_010));
-        machines.update(vec![ours(4), machine(6, 1, 0)], 6_050, 0);
+        machines.update(vec![own_entry(4), machine(6, 1, 0)], 6_050, 0);
         assert!(!own.is_settling(&machines, 6_050));
     }
 

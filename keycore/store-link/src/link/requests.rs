@@ -108,7 +108,7 @@ impl<S: SharedStore + 'static> Link<S> {
             FromEngine::Count { .. } => match self.store.count().await {
                 Ok(Some((head, records))) => Answer::Count(head, records),
                 Ok(None) => Answer::Conflict(None),
-                Err(Unreachable(why)) => Answer::Refused(why),
+                Err(Unreachable(reason)) => Answer::Refused(reason),
             },
             FromEngine::Clear { head, .. } => {
                 to_answer(retry(Instant::now() + BULK_TIMEOUT, || self.store.clear(head)).await)
@@ -128,8 +128,8 @@ impl<S: SharedStore + 'static> Link<S> {
                 || commit_blocker(view, origin).is_none()
         };
         drop(timeout_at(deadline, views.wait_for(is_decided)).await);
-        if let Some(why) = commit_blocker(&self.view.borrow(), origin) {
-            return Answer::Refused(why);
+        if let Some(reason) = commit_blocker(&self.view.borrow(), origin) {
+            return Answer::Refused(reason);
         }
         let attempt = || async {
             if engine.accepts(&self.store.identity()) {
@@ -166,7 +166,7 @@ impl<S: SharedStore + 'static> Link<S> {
                 Ok(None)
             }
             Ok(None) => Ok(Some(Answer::Refused(self.no_cluster_message()))),
-            Err(Unreachable(why)) => Ok(Some(Answer::Refused(why))),
+            Err(Unreachable(reason)) => Ok(Some(Answer::Refused(reason))),
         }
     }
 
@@ -182,11 +182,11 @@ impl<S: SharedStore + 'static> Link<S> {
             if head.is_none() {
                 return Answer::Refused(self.no_cluster_message());
             }
-            let (known, free) = {
+            let (assigned, free) = {
                 let machines = self.machines.borrow();
                 (machines.number_of(mark), machines.free_number())
             };
-            if let Some(number) = known {
+            if let Some(number) = assigned {
                 self.set_identity(Some((number, mark)));
                 return Answer::Number(number);
             }
@@ -200,7 +200,7 @@ impl<S: SharedStore + 'static> Link<S> {
             let written = timeout_at(deadline, self.store.write_machine(None, &machine)).await;
             if let Ok(Ok(true)) = written {
                 self.set_identity(Some((number, mark)));
-                self.own.borrow_mut().on_written(machine, clock::boot_millis());
+                self.own_entry.borrow_mut().on_written(machine, clock::boot_millis());
                 return Answer::Number(number);
             }
         }
@@ -253,7 +253,7 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Removes the entry of a machine that is gone.
     async fn forget(&self, machine: u16) -> Answer {
-        if self.own.borrow().identity().is_some_and(|(own, _)| own == machine) {
+        if self.own_entry.borrow().identity().is_some_and(|(own, _)| own == machine) {
             return Answer::Refused(
                 "a machine can't forget itself: use `hsm-engine store leave`".to_owned(),
             );
@@ -269,16 +269,18 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Leaves the cluster. The last machine also removes the cluster from the shared store.
     async fn leave(&self, engine: &Engine, last: bool) -> Answer {
-        let own = self.own.borrow().identity();
+        let own = self.own_entry.borrow().identity();
         if last {
             let others: Vec<_> = self
                 .machines
                 .borrow()
-                .seen(clock::boot_millis())
+                .statuses(clock::boot_millis())
                 .into_iter()
-                .filter(|seen| Some(seen.machine.number) != own.map(|(number, _)| number))
-                .filter(|seen| seen.silent_millis < ACTIVE_TIMEOUT_MS && !seen.machine.has_left())
-                .map(|seen| format!("{} ({})", seen.machine.number, seen.machine.name))
+                .filter(|status| Some(status.machine.number) != own.map(|(number, _)| number))
+                .filter(|status| {
+                    status.silent_millis < ACTIVE_TIMEOUT_MS && !status.machine.has_left()
+                })
+                .map(|status| format!("{} ({})", status.machine.number, status.machine.name))
                 .collect();
             if !others.is_empty() {
                 let others = others.join(", ");
@@ -330,7 +332,7 @@ fn to_answer(outcome: Option<WriteOutcome>) -> Answer {
     match outcome {
         Some(WriteOutcome::Made) => Answer::Done,
         Some(WriteOutcome::Conflict(head)) => Answer::Conflict(head),
-        Some(WriteOutcome::Refused(why)) => Answer::Refused(why),
+        Some(WriteOutcome::Refused(reason)) => Answer::Refused(reason),
         None => Answer::Unknown,
     }
 }
@@ -355,20 +357,20 @@ async fn retry<F: Future<Output = Result<WriteOutcome, Unreachable>>>(
     mut deadline: Instant,
     call: impl Fn() -> F,
 ) -> Option<WriteOutcome> {
-    let mut reason = None;
+    let mut last_error = None;
     loop {
         match timeout_at(deadline, call()).await {
             // An earlier attempt may have succeeded, so this is not a definite refusal.
-            Ok(Ok(WriteOutcome::Refused(why))) if reason.is_some() => {
+            Ok(Ok(WriteOutcome::Refused(reason))) if last_error.is_some() => {
                 deadline = deadline.min(Instant::now() + REQUEST_TIMEOUT);
-                reason = Some(why);
+                last_error = Some(reason);
             }
             Ok(Ok(outcome)) => return Some(outcome),
-            Ok(Err(Unreachable(why))) => reason = Some(why),
+            Ok(Err(Unreachable(reason))) => last_error = Some(reason),
             Err(_) => {}
         }
         if Instant::now() + RETRY_DELAY >= deadline {
-            let reason = reason.as_deref().unwrap_or("no answer in time");
+            let reason = last_error.as_deref().unwrap_or("no answer in time");
             tracing::warn!("the outcome of a write to the shared store is unknown: {reason}");
             return None;
         }

@@ -69,7 +69,7 @@ impl<S: SharedStore + 'static> Link<S> {
 /// Returns the sockets in a directory, keyed by replica index and inode. A restarted engine creates
 /// a socket with a new inode.
 fn sockets(directory: &Path) -> BTreeMap<(u16, u64), PathBuf> {
-    // The directory comes and goes with the engines.
+    // The directory exists only while the engines run.
     let Ok(entries) = std::fs::read_dir(directory) else { return BTreeMap::new() };
     let socket = |entry: std::fs::DirEntry| {
         let name = entry.file_name();

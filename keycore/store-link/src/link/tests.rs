@@ -139,7 +139,7 @@ fn a_silent_store_is_unreachable_after_a_second() {
         commit(&mut engine, 2).await;
         engine.send(&FromEngine::Refresh { request: 3 }).await;
         let unreachable = |message: &FromLink| match message {
-            FromLink::Unreachable(why) => Some(why.clone()),
+            FromLink::Unreachable(reason) => Some(reason.clone()),
             _ => None,
         };
         engine.wait_for(unreachable).await;
@@ -279,7 +279,7 @@ fn a_copy_that_is_too_old_gets_the_oldest_commit_and_then_all_records() {
 
 /// A copy that never ends would hold a database connection and transaction indefinitely.
 #[test]
-fn a_copy_ends_when_its_engine_is_gone() {
+fn a_full_copy_is_cancelled_when_its_engine_disconnects() {
     run_local(async {
         let memory = initialized_store();
         let record = ArchivedRecord {
@@ -374,7 +374,9 @@ fn a_clone_is_excluded_and_the_original_continues() {
         cloned.catch_up_to(first.head).await;
         // The commit waits until the ownership of the number is decided.
         commit(&mut cloned, 1).await;
-        assert!(matches!(cloned.answer(1).await, Answer::Refused(why) if why.contains("in use")));
+        assert!(
+            matches!(cloned.answer(1).await, Answer::Refused(reason) if reason.contains("in use"))
+        );
         commit(&mut cloned, 2).await;
         assert!(matches!(cloned.answer(2).await, Answer::Refused(_)));
 
@@ -476,7 +478,7 @@ fn a_publication_is_atomic() {
 }
 
 #[test]
-fn twenty_eight_machines_commit_and_know_each_other() {
+fn twenty_eight_machines_commit_and_discover_each_other() {
     run_local(async {
         let memory = initialized_store();
         let machines: Vec<_> = (0..28).map(|number| Machine::new(&memory, number)).collect();

@@ -22,7 +22,7 @@ pub(super) enum CallError {
     TimedOut(Duration),
     /// A commit whose wait for the standby was cancelled succeeds with only a warning.
     #[error("the outcome is unknown because the server sent a warning: {0}")]
-    Warned(String),
+    Warning(String),
     #[error("it is a standby, or read-only")]
     ReadOnly,
     #[error(
@@ -31,10 +31,10 @@ pub(super) enum CallError {
     )]
     WaitsForStandby,
     #[error(
-        "it is an old primary, on timeline {own}, and another server was promoted to timeline \
+        "it is an old primary, on timeline {current}, and another server was promoted to timeline \
          {newest}: stop it. If it is meant to be the primary, restart hsm-store-link"
     )]
-    OldPrimary { own: u32, newest: u32 },
+    OldPrimary { current: u32, newest: u32 },
     #[error("the cluster's tables are not in the format that this version uses")]
     UnknownValue,
 }

@@ -79,13 +79,13 @@ mod tests {
 
     #[test]
     fn a_host_is_an_address_or_a_socket() {
-        for (text, shown) in [
+        for (text, displayed) in [
             ("db-1.example.org", "db-1.example.org:5432"),
             ("[2001:db8::1]:5433", "[2001:db8::1]:5433"),
             ("/run/postgresql/", "/run/postgresql/.s.PGSQL.5432"),
             ("/run/postgresql/.s.PGSQL.5433", "/run/postgresql/.s.PGSQL.5433"),
         ] {
-            assert_eq!(text.parse::<Host>().unwrap().to_string(), shown);
+            assert_eq!(text.parse::<Host>().unwrap().to_string(), displayed);
         }
         for text in ["", "postgres://hsm:secret@db/hsm", "a,b", "::1", "run/postgresql", "/a\0"] {
             assert_eq!(text.parse::<Host>(), Err(InvalidHost), "{text}");

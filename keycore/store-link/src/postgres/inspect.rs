@@ -38,7 +38,7 @@ impl Inspect for Postgres {
             let login = &self.primary.login;
             let mut probed = Session::is_multiplexed(server, login).await;
             if let Err(CallError::TimedOut(elapsed)) = probed {
-                // Once more, with longer timeouts.
+                // Retry with longer timeouts.
                 login.timeouts.record(false, elapsed);
                 probed = Session::is_multiplexed(server, login).await;
             }

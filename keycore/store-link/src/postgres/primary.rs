@@ -22,7 +22,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 const GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// A connection pool for whichever host currently accepts writes.
-pub(super) struct Primary {
+pub(super) struct PrimaryPool {
     pub(super) hosts: Vec<Host>,
     /// One for each host; `None` for a Unix socket.
     resolvers: Vec<Option<Resolver>>,
@@ -35,7 +35,7 @@ pub(super) struct Primary {
     pub(super) system: Cell<i64>,
 }
 
-impl Primary {
+impl PrimaryPool {
     pub(super) fn new(hosts: Vec<Host>, login: Login) -> Self {
         let resolver = |host: &Host| match host {
             Host::Tcp { host, port } => Some(Resolver::new(host, *port)),
@@ -78,18 +78,17 @@ impl Primary {
     ) -> Result<T, Unreachable> {
         let session = match self.take_idle() {
             Some(session) => session,
-            None => self.find().await?,
+            None => self.connect_to_primary().await?,
         };
         self.system.set(session.timeline.map_or(0, |timeline| timeline.system));
         let outcome = work(&session).await;
-        match outcome.and_then(|answer| self.check_not_old(&session).map(|()| answer)) {
-            Ok(answer) => {
+        match outcome.and_then(|response| self.check_timeline(&session).map(|()| response)) {
+            Ok(response) => {
                 self.idle.borrow_mut().push((session, Instant::now()));
-                Ok(answer)
+                Ok(response)
             }
             Err(error) => {
-                // The idle connections lead to the same server, and each would cost another
-                // timeout.
+                // The idle connections go to the same server, and each would cost another timeout.
                 self.idle.borrow_mut().clear();
                 Err(Unreachable(format!("{}: {error}", session.host)))
             }
@@ -101,13 +100,13 @@ impl Primary {
         idle.retain(|(session, last_used)| {
             last_used.elapsed() < IDLE_TIMEOUT
                 && !session.is_closed()
-                && self.check_not_old(session).is_ok()
+                && self.check_timeline(session).is_ok()
         });
         idle.pop().map(|(session, _)| session)
     }
 
     /// Connects to all hosts concurrently, so that a dead one causes little delay.
-    async fn find(&self) -> Result<Session, Unreachable> {
+    async fn connect_to_primary(&self) -> Result<Session, Unreachable> {
         let mut attempts = JoinSet::new();
         let (servers, mut reasons) = self.servers(false).await;
         for (index, server) in servers.iter().cloned().enumerate() {
@@ -119,9 +118,9 @@ impl Primary {
             // Each attempt has its own time limit.
             let time_limit = if primaries.is_empty() { Duration::MAX } else { GRACE_PERIOD };
             let Ok(Some(joined)) = timeout(time_limit, attempts.join_next()).await else { break };
-            // A panic has been logged.
+            // The panic hook has already logged a panic.
             let Ok((index, opened)) = joined else { continue };
-            match opened.and_then(|session| self.check_not_old(&session).map(|()| session)) {
+            match opened.and_then(|session| self.check_timeline(&session).map(|()| session)) {
                 Ok(session) => {
                     self.newest.set(session.timeline.or(self.newest.get()));
                     primaries.push((index, session));
@@ -138,12 +137,12 @@ impl Primary {
     }
 
     /// Rejects a replaced primary. Without a synchronous standby, it would keep accepting writes.
-    fn check_not_old(&self, session: &Session) -> Result<(), CallError> {
+    fn check_timeline(&self, session: &Session) -> Result<(), CallError> {
         match (session.timeline, self.newest.get()) {
-            (Some(own), Some(newest))
-                if own.system == newest.system && own.number < newest.number =>
+            (Some(current), Some(newest))
+                if current.system == newest.system && current.number < newest.number =>
             {
-                Err(CallError::OldPrimary { own: own.number, newest: newest.number })
+                Err(CallError::OldPrimary { current: current.number, newest: newest.number })
             }
             _ => Ok(()),
         }

@@ -34,28 +34,28 @@ impl Changes {
         let Content::Changes(changes) = &commit.content else {
             return Self { is_erasure: true, ..Self::default() };
         };
-        let mut all = Self::default();
-        for ((kind, id), after) in last_changes(changes, commit.head.revision) {
-            match after {
-                FinalState::Written(record) => all.written.push(&record),
-                FinalState::Deleted => all.deleted.push(key(kind, id)),
+        let mut columns = Self::default();
+        for ((kind, id), state) in last_changes(changes, commit.head.revision) {
+            match state {
+                FinalState::Written(record) => columns.written.push(&record),
+                FinalState::Deleted => columns.deleted.push(key(kind, id)),
                 FinalState::Resealed(sealed) => {
-                    all.resealed_keys.push(key(kind, id));
-                    all.resealed.push(sealed);
+                    columns.resealed_keys.push(key(kind, id));
+                    columns.resealed.push(sealed);
                 }
             }
         }
-        all
+        columns
     }
 
     pub(super) fn parameters(&self) -> impl Iterator<Item = Parameter<'_>> {
-        let others: [Parameter<'_>; 4] = [
+        let leading: [Parameter<'_>; 4] = [
             (&self.is_erasure, Type::BOOL),
             (&self.deleted, Type::BYTEA_ARRAY),
             (&self.resealed_keys, Type::BYTEA_ARRAY),
             (&self.resealed, Type::BYTEA_ARRAY),
         ];
-        others.into_iter().chain(self.written.parameters())
+        leading.into_iter().chain(self.written.parameters())
     }
 }
 
@@ -77,12 +77,12 @@ impl Records {
     }
 }
 
-/// PostgreSQL has no unsigned numbers. No cluster makes 2⁶³ commits.
+/// Converts a revision to a signed `bigint`. No cluster reaches 2⁶³ commits.
 pub(super) fn bigint(revision: Revision) -> i64 {
     i64::try_from(revision.0).unwrap_or(i64::MAX)
 }
 
-/// The head in the first two columns.
+/// Decodes the head from the first two columns.
 pub(super) fn head(row: &Row) -> Result<Option<Head>, CallError> {
     let Some(number) = row.try_get(0)? else { return Ok(None) };
     Ok(Some(Head { revision: revision(number)?, id: CommitId(array(row.try_get(1)?)?) }))

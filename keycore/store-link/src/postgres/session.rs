@@ -76,9 +76,9 @@ pub(super) struct Login {
 /// A server's position in the history of failovers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Timeline {
-    /// The same for a primary and its standbys.
+    /// The system identifier, which a primary shares with its standbys.
     pub(super) system: i64,
-    /// Grows with each promotion.
+    /// The timeline id, which increases with each promotion.
     pub(super) number: u32,
 }
 
@@ -232,7 +232,7 @@ impl Session {
             timeout(time_limit, call).await.map_err(|_| CallError::TimedOut(time_limit))?;
         let warning = self.warning.borrow();
         if warning.has_changed() {
-            return Err(CallError::Warned(warning.clone()));
+            return Err(CallError::Warning(warning.clone()));
         }
         Ok(response?)
     }

@@ -81,13 +81,15 @@ pub(super) const COMMIT: &str = "
            AND EXISTS (SELECT FROM hsm_head WHERE cluster = $1 AND revision = $2 - 1 AND id = $4)
     FROM found";
 
-/// Returns a row if the machine `$2` had no entry, or `$3` already.
+/// Inserts the entry `$3` of machine `$2`. Returns a row if the machine had no entry, or already
+/// had this one.
 pub(super) const ADD_MACHINE: &str = "
     INSERT INTO hsm_machines VALUES ($1, $2, $3)
     ON CONFLICT (cluster, number) DO UPDATE SET entry = $3 WHERE hsm_machines.entry = $3
     RETURNING true";
 
-/// Returns a row if the machine `$2` had the entry `$4`, or `$3` already.
+/// Replaces the entry `$4` of machine `$2` with `$3`. Returns a row if the stored entry was either
+/// of them.
 pub(super) const REPLACE_MACHINE: &str = "
     UPDATE hsm_machines SET entry = $3 WHERE cluster = $1 AND number = $2 AND entry IN ($3, $4)
     RETURNING true";
@@ -101,7 +103,7 @@ pub(super) const BEGIN_COPY: &str = "
     BEGIN ISOLATION LEVEL REPEATABLE READ;
     SET LOCAL idle_in_transaction_session_timeout = '5min'";
 
-/// Returns no row if there is no head.
+/// Reads the commit at the head. Returns no row if there is no head.
 pub(super) const LAST_COMMIT: &str = "
     SELECT content FROM hsm_head LEFT JOIN hsm_commits USING (cluster, revision)
     WHERE cluster = $1 AND revision IS NOT NULL";
@@ -112,13 +114,14 @@ pub(super) const OPEN_RECORDS: &str = "
 
 pub(super) const NEXT_RECORDS: &str = "FETCH 1024 FROM records";
 
-/// Returns a row if there is no head, and `$2` is the publication now.
+/// Makes `$2` the current publication. Returns a row on success, which requires that there is no
+/// head.
 pub(super) const BEGIN_PUBLICATION: &str = "
     INSERT INTO hsm_head (cluster, publication) VALUES ($1, $2)
     ON CONFLICT (cluster) DO UPDATE SET publication = $2 WHERE hsm_head.revision IS NULL
     RETURNING true";
 
-/// Returns a row if `$2` is the publication, and then writes the records in `$3` to `$6`.
+/// Writes the records in `$3` to `$6` and returns a row, if `$2` is the current publication.
 pub(super) const PUBLISH: &str = "
     WITH own AS (
         SELECT cluster FROM hsm_head WHERE cluster = $1 AND publication = $2 FOR UPDATE
@@ -129,7 +132,8 @@ pub(super) const PUBLISH: &str = "
     )
     SELECT true FROM own";
 
-/// Returns a row if `$2` was the publication. `$3` to `$5`: revision, id and content of the commit.
+/// Writes the first commit and returns a row, if `$2` is the current publication. `$3` to `$5` are
+/// the commit's revision, id and content.
 pub(super) const END_PUBLICATION: &str = "
     WITH moved AS (
         UPDATE hsm_head SET revision = $3, id = $4, publication = NULL
@@ -138,7 +142,7 @@ pub(super) const END_PUBLICATION: &str = "
     )
     INSERT INTO hsm_commits SELECT cluster, $3, $4, $5 FROM moved RETURNING true";
 
-/// Returns a row if the head had the revision `$2` and id `$3`. Also deletes the machines.
+/// Deletes the head and the machines and returns a row, if the head has revision `$2` and id `$3`.
 pub(super) const REMOVE_HEAD: &str = "
     WITH removed AS (
         DELETE FROM hsm_head WHERE cluster = $1 AND revision = $2 AND id = $3 RETURNING true

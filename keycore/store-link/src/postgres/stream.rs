@@ -28,7 +28,7 @@ pub(super) struct Server {
 /// A connection that fails if the server sends too much for one request.
 pub(super) struct Stream {
     transport: Box<dyn Transport>,
-    /// Bytes that were received since the last ones were sent.
+    /// The number of bytes received since the last write.
     received: usize,
 }
 

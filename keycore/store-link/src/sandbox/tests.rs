@@ -10,49 +10,51 @@ use std::process::Command;
 
 use super::*;
 
-const ATTEMPT: &str = "HSM_STORE_LINK_SANDBOX_ATTEMPT";
-const SOCKETS: &str = "HSM_STORE_LINK_SANDBOX_SOCKETS";
-const PORTS: &str = "HSM_STORE_LINK_SANDBOX_PORTS";
+const ATTEMPT_VAR: &str = "HSM_STORE_LINK_SANDBOX_ATTEMPT";
+const SOCKETS_VAR: &str = "HSM_STORE_LINK_SANDBOX_SOCKETS";
+const PORTS_VAR: &str = "HSM_STORE_LINK_SANDBOX_PORTS";
 
 /// How an attempt ended.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
-    Succeeds,
-    Fails,
+    Succeeded,
+    Failed,
     /// Killed by SIGSYS.
-    IsKilled,
+    Killed,
 }
 
 /// An attempt. Its arguments are the engines' directory and two ports: etcd's, and another one.
 type Attempt = fn(&Path, [u16; 2]) -> io::Result<()>;
 
 const ATTEMPTS: &[(&str, Outcome, Attempt)] = &[
-    ("connect to an engine", Outcome::Succeeds, |sockets, _| {
+    ("connect to an engine", Outcome::Succeeded, |sockets, _| {
         std::fs::read_dir(sockets)?;
         UnixStream::connect(sockets.join("link-0.sock")).map(drop)
     }),
-    ("connect to etcd", Outcome::Succeeds, |_, [etcd, _]| {
+    ("connect to etcd", Outcome::Succeeded, |_, [etcd, _]| {
         TcpStream::connect(("127.0.0.1", etcd)).map(drop)
     }),
-    ("connect to another port", Outcome::Fails, |_, [_, other]| {
+    ("connect to another port", Outcome::Failed, |_, [_, other]| {
         TcpStream::connect(("127.0.0.1", other)).map(drop)
     }),
-    ("read /etc/passwd", Outcome::Fails, |_, _| std::fs::read("/etc/passwd").map(drop)),
-    ("read a sibling of an allowed but missing file", Outcome::Fails, |sockets, _| {
+    ("read /etc/passwd", Outcome::Failed, |_, _| std::fs::read("/etc/passwd").map(drop)),
+    ("read a sibling of an allowed but missing file", Outcome::Failed, |sockets, _| {
         std::fs::read(sockets.join("other")).map(drop)
     }),
-    ("write into the engines' directory", Outcome::Fails, |sockets, _| {
+    ("write into the engines' directory", Outcome::Failed, |sockets, _| {
         std::fs::write(sockets.join("link-1.sock"), "")
     }),
-    ("exec another program", Outcome::IsKilled, |_, _| Err(Command::new("/bin/true").exec())),
-    ("listen", Outcome::Fails, |_, _| TcpListener::bind("127.0.0.1:0").map(drop)),
+    ("exec another program", Outcome::Killed, |_, _| Err(Command::new("/bin/true").exec())),
+    ("listen", Outcome::Failed, |_, _| TcpListener::bind("127.0.0.1:0").map(drop)),
 ];
 
 /// Confines this process and makes the attempt named in the environment.
 #[test]
 #[ignore = "helper"]
 fn attempt() {
-    let [Ok(number), Ok(sockets), Ok(ports)] = [ATTEMPT, SOCKETS, PORTS].map(std::env::var) else {
+    let [Ok(number), Ok(sockets), Ok(ports)] =
+        [ATTEMPT_VAR, SOCKETS_VAR, PORTS_VAR].map(std::env::var)
+    else {
         panic!("another test starts this one")
     };
     let ports: Vec<u16> = ports.split(' ').map(|port| port.parse().unwrap()).collect();
@@ -77,15 +79,15 @@ fn the_sandbox_allows_only_required_operations() {
     for (number, (name, expected, _)) in ATTEMPTS.iter().enumerate() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--ignored", "--exact", "sandbox::tests::attempt", "--nocapture"])
-            .env(ATTEMPT, number.to_string())
-            .env(SOCKETS, directory.path())
-            .env(PORTS, format!("{etcd} {other}"))
+            .env(ATTEMPT_VAR, number.to_string())
+            .env(SOCKETS_VAR, directory.path())
+            .env(PORTS_VAR, format!("{etcd} {other}"))
             .output()
             .unwrap();
         let outcome = match (output.status.code(), output.status.signal()) {
-            (Some(0), _) => Outcome::Succeeds,
-            (Some(1), _) => Outcome::Fails,
-            (_, Some(libc::SIGSYS)) => Outcome::IsKilled,
+            (Some(0), _) => Outcome::Succeeded,
+            (Some(1), _) => Outcome::Failed,
+            (_, Some(libc::SIGSYS)) => Outcome::Killed,
             _ => panic!("{name}: {output:?}"),
         };
         assert_eq!(&outcome, expected, "{name}: {}", String::from_utf8_lossy(&output.stderr));

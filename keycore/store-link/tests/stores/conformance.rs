@@ -121,14 +121,14 @@ async fn one_of_two_writers_wins(a: &impl SharedStore, b: &impl SharedStore) {
         let from_b = record(number + 100, Revision(0));
         let from_a = commit_on(head, vec![put(&from_a)]);
         let from_b = commit_on(head, vec![put(&from_b)]);
-        let (won, lost) = match tokio::join!(a.commit(&from_a), b.commit(&from_b)) {
-            (Ok(WriteOutcome::Made), Ok(lost)) => (from_a, lost),
-            (Ok(lost), Ok(WriteOutcome::Made)) => (from_b, lost),
+        let (winner, loser_outcome) = match tokio::join!(a.commit(&from_a), b.commit(&from_b)) {
+            (Ok(WriteOutcome::Made), Ok(loser_outcome)) => (from_a, loser_outcome),
+            (Ok(loser_outcome), Ok(WriteOutcome::Made)) => (from_b, loser_outcome),
             neither => panic!("{neither:?}"),
         };
-        assert_eq!(lost, WriteOutcome::Conflict(Some(won.head)));
-        assert_eq!(b.look().await.unwrap().head, Some(won.head));
-        head = won.head;
+        assert_eq!(loser_outcome, WriteOutcome::Conflict(Some(winner.head)));
+        assert_eq!(b.look().await.unwrap().head, Some(winner.head));
+        head = winner.head;
     }
     assert_eq!(copy(a).await.0.len(), 50);
 }
@@ -222,11 +222,11 @@ async fn old_commits_are_dropped(store: &impl SharedStore) {
         commits.push(commit);
     }
     // Fetch until the head is reached, like a link that has missed every commit.
-    let mut kept = store.commits(first.revision, head.revision).await.unwrap();
-    while let Some(last) = kept.last().filter(|last| last.head != head) {
+    let mut retained = store.commits(first.revision, head.revision).await.unwrap();
+    while let Some(last) = retained.last().filter(|last| last.head != head) {
         let more = store.commits(last.head.revision, head.revision).await.unwrap();
         assert!(!more.is_empty());
-        kept.extend(more);
+        retained.extend(more);
     }
-    assert!(kept == commits[4..], "{} commits are kept", kept.len());
+    assert!(retained == commits[4..], "{} commits are kept", retained.len());
 }

@@ -79,7 +79,7 @@ fn an_expiring_certificate_is_reported_and_renewed_without_a_restart() {
     files.issue("link", &format!("-subj /CN=link -days 20 {LEAF}"));
     check(&table, 0, "link.pem expires within 20 days");
 
-    // etcd does not know the issuer of this one.
+    // etcd does not trust this certificate's issuer.
     files.issue("link", "-subj /CN=link -days 99");
     let machine = Machine::start(&table);
     let mut engine = machine.engine(None, None);
@@ -121,7 +121,10 @@ fn a_role_that_may_only_read_is_refused_at_once_with_the_reason() {
     {}
     engine.send(&FromEngine::Publish { request: 1, first: true, records: Vec::new() });
     let answer = engine.answer(1);
-    assert!(matches!(&answer, Answer::Refused(why) if why.contains("permission")), "{answer:?}");
+    assert!(
+        matches!(&answer, Answer::Refused(reason) if reason.contains("permission")),
+        "{answer:?}"
+    );
 }
 
 #[test]
@@ -172,7 +175,9 @@ fn an_expiring_password_is_reported_and_changed_without_a_restart() {
     while !matches!(engine.receive(), FromLink::News { .. }) {}
     server.sql("ALTER ROLE hsm PASSWORD 'second'");
     server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'hsm'");
-    while !matches!(engine.receive(), FromLink::Unreachable(why) if why.contains("password")) {}
+    while !matches!(engine.receive(), FromLink::Unreachable(reason) if reason.contains("password"))
+    {
+    }
     write_private(&new, "second");
     fs::rename(new, file).unwrap();
     while !matches!(engine.receive(), FromLink::News { .. }) {}
@@ -201,7 +206,7 @@ fn check_rejects_a_pooler_in_transaction_mode() {
         );
         fs::write(&config, text).unwrap();
         let mut command = Command::new(tool::require("pgbouncer"));
-        // It refuses to run as root.
+        // PgBouncer refuses to run as root.
         command.args(rustix::process::geteuid().is_root().then_some("--user=nobody"));
         let _pooler = Program::start(command.arg(&config).stderr(Stdio::null()));
         wait::eventually("PgBouncer listens", || std::net::TcpStream::connect(pooler).is_ok());

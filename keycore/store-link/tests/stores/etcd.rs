@@ -101,17 +101,17 @@ async fn a_lost_etcd_response_is_recovered_by_a_retry() {
     let store = Retrying(Etcd::new(&cluster, &[endpoint(relay.address)], None).unwrap());
     assert_eq!(store.look().await.unwrap().head, Some(head));
     let commit = commit_on(head, vec![put(&record(1, Revision(0)))]);
-    relay.mute(true);
+    relay.drop_responses(true);
     store.0.commit(&commit).await.unwrap_err();
     fails_with(&store, "answer within").await;
-    relay.mute(false);
+    relay.drop_responses(false);
     assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
     assert_eq!(copy(&direct).await.0.len(), 1);
     // With a second endpoint, the client fails over.
     let endpoints = [endpoint(relay.address), endpoint(members.addresses[0][0])];
     let store = Retrying(Etcd::new(&cluster, &endpoints, None).unwrap());
     assert_eq!(store.look().await.unwrap().head, Some(commit.head));
-    relay.mute(true);
+    relay.drop_responses(true);
     let next = commit_on(commit.head, vec![]);
     assert_eq!(store.commit(&next).await, Ok(WriteOutcome::Made));
     assert_eq!(store.look().await.unwrap().head, Some(next.head));
@@ -153,7 +153,7 @@ async fn an_etcd_that_answers_slowly_is_used() {
 /// A frozen member accepts connections and never answers.
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn a_member_freezes() {
+async fn a_frozen_member_causes_a_failover() {
     let members = Members::start::<3>(&FLAGS);
     let store = members.open("web");
     store.look().await.unwrap();
@@ -175,9 +175,9 @@ async fn a_member_freezes() {
 
 #[tokio::test]
 #[ignore = "needs etcd"]
-async fn the_flags_that_etcd_lacks_are_named() {
-    for (given, missing) in [(&FLAGS[..0], FLAGS.join(" ")), (&FLAGS[..1], FLAGS[1].to_owned())] {
-        let members = Members::start::<1>(given);
+async fn missing_etcd_flags_are_reported() {
+    for (flags, missing) in [(&FLAGS[..0], FLAGS.join(" ")), (&FLAGS[..1], FLAGS[1].to_owned())] {
+        let members = Members::start::<1>(flags);
         let store = members.open("web");
         store.look().await.unwrap();
         assert_eq!(store.0.check_limits().await, Err(LimitsError::TooLow(missing.clone())));

@@ -12,7 +12,7 @@ use crate::relay::Relay;
 use crate::retrying::{Retrying, fails_with};
 use crate::samples::{commit_on, copy, publish, put, record};
 
-/// The server's processes that wait for its standby.
+/// An SQL fragment that selects the server processes that are waiting for the standby.
 const WAITING: &str = "FROM pg_stat_activity WHERE usename = 'hsm' AND wait_event = 'SyncRep'";
 
 fn account() -> Account {
@@ -52,13 +52,13 @@ async fn a_lost_postgres_response_is_recovered_by_a_retry() {
     let store = open(&[relay.address.to_string()]);
     let head = publish(&store, &[]).await;
     let commit = commit_on(head, vec![put(&record(1, Revision(0)))]);
-    relay.mute(true);
+    relay.drop_responses(true);
     store.0.commit(&commit).await.unwrap_err();
     fails_with(&store, "no answer within").await;
     server.await_true("SELECT revision = 43 FROM hsm_head");
     // The hung connection holds no lock, and an unresponsive host does not hide another.
     let next = add(&open(&[relay.address.to_string(), server.socket()]), commit.head).await;
-    relay.mute(false);
+    relay.drop_responses(false);
     assert_eq!(store.commit(&commit).await, Ok(WriteOutcome::Made));
     let (records, last) = copy(&store).await;
     assert_eq!((records.len(), last), (2, Some(next)));
@@ -101,9 +101,9 @@ async fn postgres_requires_tls_a_certificate_and_a_password() {
     }
     let client = Some(ClientFiles { certificate: path("hsm.crt"), key: path("hsm.key") });
     let tls = TlsFiles { ca: path("ca.crt"), client };
-    let right = Account { password_file: Some(path("right")), tls: Some(tls.clone()), ..account() };
+    let valid = Account { password_file: Some(path("right")), tls: Some(tls.clone()), ..account() };
     // The server would let this client in without TLS.
-    let store = open_as("web", &[server.address().to_string()], right.clone());
+    let store = open_as("web", &[server.address().to_string()], valid.clone());
     fails_with(&store, "it offers no TLS").await;
 
     server.sql("ALTER ROLE hsm PASSWORD 'sesame'");
@@ -114,13 +114,13 @@ async fn postgres_requires_tls_a_certificate_and_a_password() {
     server.write("pg_hba.conf", &format!("local all postgres trust\n{rule}\n"));
     server.restart_with("ssl = on\nssl_ca_file = 'ca.crt'");
     let hosts = [server.address().to_string()];
-    let store = open_as("web", &hosts, right.clone());
+    let store = open_as("web", &hosts, valid.clone());
     let records: Vec<_> = (0..3_000).map(|number| record(number, Revision(1))).collect();
     publish(&store, &records).await;
     assert_eq!(copy(&store).await.0.len(), 3_000);
 
-    let with_tls = |tls| Account { tls, ..right.clone() };
-    let with_password = |password_file| Account { password_file, ..right.clone() };
+    let with_tls = |tls| Account { tls, ..valid.clone() };
+    let with_password = |password_file| Account { password_file, ..valid.clone() };
     for (account, reason) in [
         (with_password(Some(path("wrong"))), "password authentication failed"),
         (with_password(None), "password missing"),
@@ -131,7 +131,7 @@ async fn postgres_requires_tls_a_certificate_and_a_password() {
         fails_with(&open_as("web", &hosts, account), reason).await;
     }
     let by_name = [format!("localhost:{}", server.address().port())];
-    fails_with(&open_as("web", &by_name, right), "not valid for name").await;
+    fails_with(&open_as("web", &by_name, valid), "not valid for name").await;
 }
 
 #[tokio::test]
@@ -141,19 +141,19 @@ async fn the_old_primary_is_not_trusted_after_a_synchronous_failover() {
     let standby = primary.synchronous_standby();
     fails_with(&open(&[standby.socket()]), "it is a standby").await;
     let store = open(&[primary.socket(), standby.socket()]);
-    let cut_off = open(&[primary.socket()]);
-    let last = add(&cut_off, publish(&store, &[]).await).await;
+    let old_primary = open(&[primary.socket()]);
+    let last = add(&old_primary, publish(&store, &[]).await).await;
 
     standby.promote();
     assert_eq!(primary.sql("SELECT revision FROM hsm_head"), "43", "it still answers reads");
-    fails_with(&cut_off, "waits for a synchronous standby").await;
+    fails_with(&old_primary, "waits for a synchronous standby").await;
     assert_eq!(store.look().await.unwrap().head, Some(last.head));
     add(&store, last.head).await;
     assert_eq!(standby.sql("SELECT count(*) FROM hsm_records"), "2");
 
-    // Further tries do not use up the server's connections.
+    // Retries do not exhaust the server's connections.
     for _ in 0..10 {
-        cut_off.0.look().await.unwrap_err();
+        old_primary.0.look().await.unwrap_err();
     }
     assert_eq!(primary.sql(&format!("SELECT count(*) < 10 {WAITING}")), "t");
 }
@@ -164,18 +164,18 @@ async fn a_promoted_lagging_standby_accepts_the_lost_commits() {
     let mut primary = PostgresServer::primary();
     let mut standby = primary.standby();
     let store = open(&[primary.socket(), standby.socket()]);
-    let kept = publish(&store, &[]).await;
+    let replicated = publish(&store, &[]).await;
     standby.catch_up(&primary);
     standby.stop();
-    let first = add(&store, kept).await;
+    let first = add(&store, replicated).await;
     let second = add(&store, first.head).await;
     let before = copy(&store).await;
     primary.stop();
     standby.start();
     standby.promote();
 
-    assert_eq!(store.look().await.unwrap().head, Some(kept));
-    assert_eq!(store.commit(&second).await, Ok(WriteOutcome::Conflict(Some(kept))));
+    assert_eq!(store.look().await.unwrap().head, Some(replicated));
+    assert_eq!(store.commit(&second).await, Ok(WriteOutcome::Conflict(Some(replicated))));
     for lost in [&first, &second] {
         assert_eq!(store.commit(lost).await, Ok(WriteOutcome::Made));
     }

@@ -25,7 +25,7 @@ fn program() -> Command {
 struct Etcd {
     _program: Program,
     _directory: TempDir,
-    /// Its table in the configuration.
+    /// The `[etcd]` table for the link's configuration.
     table: String,
 }
 
@@ -58,7 +58,7 @@ impl Etcd {
 
 pub(crate) const FLAGS: [&str; 2] = ["--max-txn-ops=10000", "--max-request-bytes=8388608"];
 
-/// A machine: the program, and a directory for engines.
+/// A machine: a running link, and a directory for its engines' sockets.
 pub(crate) struct Machine {
     directory: TempDir,
     config: PathBuf,
@@ -73,9 +73,9 @@ impl Machine {
         Self { directory, config, link }
     }
 
-    /// An engine whose copy ends at `copy`.
+    /// Connects a fake engine whose local copy has the head `copy`.
     pub(crate) fn engine(&self, machine: Option<u16>, copy: Option<Head>) -> Engine {
-        // As systemd does at each start of the engines.
+        // Recreate the directory, as systemd does whenever the engines start.
         let sockets = self.directory.path().join("engines");
         let _first_start = std::fs::remove_dir_all(&sockets);
         std::fs::create_dir(&sockets).unwrap();
@@ -206,7 +206,7 @@ fn commits_reach_the_other_machine_through_etcd() {
     commits_reach(&Machine::start(&etcd.table), &Machine::start(&etcd.table));
 }
 
-/// One link passes its sandbox through the Unix socket, and the other through TCP.
+/// One sandboxed link connects through the Unix socket, and the other through TCP.
 #[test]
 #[ignore = "needs postgresql"]
 fn commits_reach_the_other_machine_through_postgres() {
@@ -251,7 +251,7 @@ fn the_program_stops_on_sigterm_and_resumes_after_a_restart() {
     machine.link = Program::start(program().args(["run", "--config"]).arg(&machine.config));
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
-    // The directory that was there at the program's start is replaced.
+    // Replace the socket directory that existed when the link started.
     drop(engine);
     let mut engine = machine.engine(None, None);
     while !matches!(engine.receive(), FromLink::News { head: None, .. }) {}
@@ -272,18 +272,18 @@ fn check_reports_configuration_and_etcd_problems() {
         output.ends_with("link.toml: ok\n") && output.contains("engines does not exist"),
         "{output}"
     );
-    let stray = Etcd::start(&FLAGS);
-    let both = format!("{}, {}", etcd.table.trim_end_matches(']'), &stray.table[20..]);
+    let unrelated = Etcd::start(&FLAGS);
+    let both = format!("{}, {}", etcd.table.trim_end_matches(']'), &unrelated.table[20..]);
     check(&both, 70, "not members of one etcd cluster");
 }
 
 #[test]
 #[ignore = "needs postgresql"]
-fn check_says_when_postgres_can_lose_commits() {
+fn check_warns_if_postgres_can_lose_commits() {
     let mut primary = PostgresServer::primary();
     check(&postgres_table(&[primary.address().to_string()]), 0, "warning: without TLS");
-    let alone = postgres_table(&[primary.socket()]);
-    check(&alone, 0, "because it has no synchronous standby");
+    let primary_only = postgres_table(&[primary.socket()]);
+    check(&primary_only, 0, "because it has no synchronous standby");
     let mut standby = primary.synchronous_standby();
     let both = postgres_table(&[standby.socket(), primary.socket()]);
     let output = check(&both, 0, "it is a standby");
@@ -297,7 +297,7 @@ fn check_says_when_postgres_can_lose_commits() {
     standby.promote();
     check(&both, 70, "stop the old primary");
     primary.stop();
-    check(&alone, 70, "no PostgreSQL primary responds");
+    check(&primary_only, 70, "no PostgreSQL primary responds");
     standby.restart_with("fsync = off");
     check(&both, 0, "because fsync is off");
 }

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 /// Forwards connections to a server until the test ends.
 pub(crate) struct Relay {
     pub(crate) address: SocketAddr,
-    is_mute: Arc<AtomicBool>,
+    is_dropping: Arc<AtomicBool>,
 }
 
 impl Relay {
@@ -23,24 +23,29 @@ impl Relay {
     pub(crate) async fn delayed(server: SocketAddr, delay: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let is_mute = Arc::new(AtomicBool::new(false));
-        let withhold = Arc::clone(&is_mute);
+        let is_dropping = Arc::new(AtomicBool::new(false));
+        let should_drop = Arc::clone(&is_dropping);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(server).await.unwrap();
-                tokio::spawn(forward(client, server, Arc::clone(&withhold), delay));
+                tokio::spawn(forward(client, server, Arc::clone(&should_drop), delay));
             }
         });
-        Self { address, is_mute }
+        Self { address, is_dropping }
     }
 
     /// From now on, requests arrive at the server, and its answers are lost.
-    pub(crate) fn mute(&self, mute: bool) {
-        self.is_mute.store(mute, Ordering::Relaxed);
+    pub(crate) fn drop_responses(&self, enabled: bool) {
+        self.is_dropping.store(enabled, Ordering::Relaxed);
     }
 }
 
-async fn forward(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>, delay: Duration) {
+async fn forward(
+    client: TcpStream,
+    server: TcpStream,
+    should_drop: Arc<AtomicBool>,
+    delay: Duration,
+) {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = server.into_split();
     let requests = async {
@@ -55,7 +60,7 @@ async fn forward(client: TcpStream, server: TcpStream, withhold: Arc<AtomicBool>
                 tokio::time::sleep(delay).await;
             }
             // The data after a lost response would be meaningless, so drop it too.
-            is_lost |= withhold.load(Ordering::Relaxed);
+            is_lost |= should_drop.load(Ordering::Relaxed);
             if !is_lost && to_client.write_all(&buffer[..length]).await.is_err() {
                 break;
             }

@@ -30,7 +30,7 @@ pub trait Approved {
 }
 
 /// Implements [`Described`] for operations whose audit record has no target or details.
-macro_rules! plain {
+macro_rules! describe_without_details {
     ($($operation:ty => $reply:ty;)*) => {
         $(impl $crate::message::description::Described for $operation {
             type Reply = $reply;
@@ -42,7 +42,7 @@ macro_rules! plain {
     };
 }
 
-pub(crate) use plain;
+pub(crate) use describe_without_details;
 
 /// The target and details of an audit record.
 #[derive(Debug)]
@@ -127,9 +127,9 @@ impl<'a> AuditDescription<'a> {
 /// The target of an operation, as far as the request identifies it.
 #[derive(Debug, Clone, Copy)]
 pub enum Target<'a> {
-    /// Nothing in particular, or the cluster.
+    /// No particular target, or the cluster as a whole.
     Nothing,
-    /// The caller.
+    /// The user who sent the request.
     Asker,
     /// A user.
     User(&'a UserName),

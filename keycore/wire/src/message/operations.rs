@@ -138,14 +138,14 @@ operations! {
     0xb2 StoreHealth           safe   -      quick read    -      -      lookup - - A C U -;
 }
 
-/// The properties of an operation that don't depend on the caller.
+/// The static properties of an operation: its row in the table of operations.
 #[derive(Debug)]
 pub struct Row {
     /// First byte of the request's body.
     pub opcode: u8,
     /// The name in logs and audit records.
     pub name: &'static str,
-    /// Whether it can be retried.
+    /// Whether the request can be retried after a lost reply.
     pub repeat: Repeat,
     /// Whether the request or its reply holds a secret.
     pub secret: bool,
@@ -153,11 +153,12 @@ pub struct Row {
     pub quick: bool,
     /// The kind of effect that it has.
     pub effect: Effect,
-    /// How its success is audited.
+    /// How a successful call is recorded in the audit log.
     pub recorded: Recorded,
-    /// The engine states in which it is answered.
+    /// The unhealthy states in which an engine still executes the operation.
     pub health: Health,
-    /// Its cases, each with a [`rule`](Action::rule).
+    /// The operation's actions: the general case and any special cases, each with a
+    /// [`rule`](Action::rule).
     pub actions: &'static [Action],
 }
 
@@ -181,7 +182,7 @@ pub enum Effect {
 pub enum Recorded {
     /// No record: the operation reveals no secret and needs no login, or it writes its own records.
     Never,
-    /// One record, which reaches the disk within about a second.
+    /// One record, written asynchronously. It reaches the disk within about a second.
     Soon,
     /// One record, synced to disk before the reply.
     Synced,
@@ -201,7 +202,7 @@ pub enum Health {
     Sealed,
     /// After a failed self-test, or while sealed.
     FailedOrSealed,
-    /// As `FailedOrSealed`, and also when the engine can no longer follow its cluster.
+    /// Like `FailedOrSealed`, and also when the engine can no longer apply its cluster's changes.
     LeftBehind,
     /// In every state, even after the cluster was destroyed.
     Destroyed,
@@ -218,7 +219,8 @@ impl Health {
         self.allows_left_behind() || matches!(self, Self::Sealed | Self::FailedOrSealed)
     }
 
-    /// Whether an engine that can no longer follow its cluster answers.
+    /// Whether the operation is allowed on an engine that can no longer apply its cluster's
+    /// changes.
     pub const fn allows_left_behind(self) -> bool {
         matches!(self, Self::LeftBehind | Self::Destroyed)
     }
@@ -234,15 +236,15 @@ impl Health {
 pub struct Rule {
     /// The class of slow work; `None` if it can run on the event loop.
     pub cost: Option<Cost>,
-    /// Unauthenticated clients: anyone who can open the socket.
+    /// Whether unauthenticated clients are allowed: anyone who can open the socket.
     pub nobody: bool,
-    /// The first admin of a cluster that has no users yet.
+    /// Whether the pre-officer is allowed: the first admin of a cluster that has no users yet.
     pub pre_officer: bool,
-    /// Admins.
+    /// Whether admins are allowed.
     pub admin: bool,
-    /// Crypto users.
+    /// Whether crypto users are allowed.
     pub crypto_user: bool,
-    /// Appliance users.
+    /// Whether appliance users are allowed.
     pub appliance_user: bool,
     /// The quorum service whose approvals are required, if the quorum of that service or key is
     /// above 1.

@@ -6,7 +6,7 @@ use crate::message::request::{Done, Operation, encode_content};
 use crate::refusal::{Refusal, RefusalCode};
 use crate::{
     AnchorPage, AuditAnchorList, BackupContent, BackupInfo, BackupPage, CertificationRequest,
-    Challenge, Ciphertext, ClusterStatus, DataKey, DigestValue, EngineTroubles, HelloReply,
+    Challenge, Ciphertext, ClusterStatus, DataKey, DigestValue, EngineProblems, HelloReply,
     KeyInfo, KeyPage, KeyShares, KeyVersions, MachineList, NamedKeyPage, NewUnseal, ObjectInfo,
     ObjectPage, Plaintext, PreparedCustodians, PublicKeyReply, QuorumRules, QuorumToken,
     QuorumTokens, RandomBytes, SelfTestReport, SessionGrant, SessionKeyList, SessionPage,
@@ -61,7 +61,7 @@ replies! {
     Done(Done);
     Hello(HelloReply);
     ClusterStatus(ClusterStatus);
-    EngineTroubles(EngineTroubles);
+    EngineTroubles(EngineProblems);
     NewUnseal(NewUnseal);
     PreparedCustodians(PreparedCustodians);
     CertificationRequest(CertificationRequest);

@@ -20,8 +20,8 @@ pub enum Repeat {
 ///
 /// An implementation defines either `ROW`, or all of `OPCODE`, `NAME` and `REPEAT`.
 pub trait Operation: Serialize {
-    /// Its row in the table of operations. The default describes a change that contains secrets,
-    /// so clients never hedge it and wipe its buffers.
+    /// The operation's static properties. The default describes a change that contains secrets, so
+    /// clients wipe its buffers and never hedge it.
     const ROW: &'static Row = &Row {
         opcode: Self::OPCODE,
         name: Self::NAME,

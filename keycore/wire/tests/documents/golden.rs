@@ -91,7 +91,7 @@ operations! {
     Hello (Hello::new("hsm 0.1.0")) => Hello (hello_reply());
     Ping (Ping) => Done (Done);
     ClusterInfo (ClusterInfo) => ClusterStatus (status(ClusterState::Active));
-    EngineHealth (EngineHealth) => EngineTroubles (EngineTroubles { troubles: vec![Refusal::new(RefusalCode::AuditUnavailable, "the disk is full")] });
+    EngineHealth (EngineHealth) => EngineTroubles (EngineProblems { troubles: vec![Refusal::new(RefusalCode::AuditUnavailable, "the disk is full")] });
     InitializeCluster (InitializeCluster) => ClusterStatus (status(ClusterState::Initialized));
     ActivateCluster (ActivateCluster { admin: "admin".parse().unwrap(), password: secret() }) => ClusterStatus (status(ClusterState::Active));
     InitializeBy (InitializeBy { method: UnsealMethod::Custodians { needed: 2, of: 3 } }) => NewUnseal (NewUnseal { status: Box::new(status(ClusterState::Initialized)), shares: vec![secret()] });
@@ -105,7 +105,7 @@ operations! {
     Login (Login { user: "web".parse().unwrap(), password: secret() }) => SessionGrant (grant());
     Resume (Resume { token: token() }) => SessionGrant (grant());
     Logout (Logout) => Done (Done);
-    SessionList (SessionList { of: SessionsOf::User("web".parse().unwrap()), after: Some(SessionHandle([0xaa; 16])), limit: 64 }) => SessionPage (SessionPage { sessions: vec![session()], more: false });
+    SessionList (SessionList { of: SessionFilter::User("web".parse().unwrap()), after: Some(SessionHandle([0xaa; 16])), limit: 64 }) => SessionPage (SessionPage { sessions: vec![session()], more: false });
     SessionEnd (SessionEnd { session: SessionHandle([0xaa; 16]) }) => Done (Done);
     EndWithConnection (EndWithConnection { process: ClientProcess([0xbb; 16]) }) => Done (Done);
     UserCreate (UserCreate { idempotency_key: IdempotencyKey([0xdd; 16]), name: "web".parse().unwrap(), role: Role::CryptoUser, password: Some(secret()), peer_uid: Some(990) }) => UserInfo (user());
@@ -123,9 +123,9 @@ operations! {
     CreateObject (CreateObject { idempotency_key: IdempotencyKey([0xdd; 16]), content: certificate() }) => ObjectInfo (object().into());
     ReplaceObject (ReplaceObject { object: ObjectId([0xac; 16]), expected: 12, content: certificate() }) => ObjectInfo (object().into());
     DeleteObject (DeleteObject { object: ObjectId([0xac; 16]) }) => Done (Done);
-    ListObjects (ListObjects { which: ObjectsWanted::WithId(given_id()), after: Some(ObjectId([0xab; 16])), limit: 10 }) => ObjectPage (ObjectPage { objects: vec![object()], more: false, revision: 14, total: 3 });
+    ListObjects (ListObjects { which: ObjectFilter::WithId(given_id()), after: Some(ObjectId([0xab; 16])), limit: 10 }) => ObjectPage (ObjectPage { objects: vec![object()], more: false, revision: 14, total: 3 });
     SetGivenNames (SetGivenNames { key: KeyId([0xaa; 16]), names: given_names() }) => Done (Done);
-    ListNamedKeys (ListNamedKeys { which: KeysWanted::ChangedSince(12), after: None, limit: 10 }) => NamedKeyPage (NamedKeyPage { keys: vec![NamedKey { info: key(), names: given_names(), spki: vec![0x30, 0x00] }], more: true, revision: 13, total: 300 });
+    ListNamedKeys (ListNamedKeys { which: KeyFilter::ChangedSince(12), after: None, limit: 10 }) => NamedKeyPage (NamedKeyPage { keys: vec![NamedKey { info: key(), names: given_names(), spki: vec![0x30, 0x00] }], more: true, revision: 13, total: 300 });
     KeepKey (KeepKey { key: KeyId([0xaa; 16]), label: "tls/www".parse().unwrap() }) => KeyInfo (key().into());
     QuorumPolicy (QuorumPolicy) => QuorumRules (quorum_rules());
     QuorumSetValue (QuorumSetValue { service: QuorumService::User, value: 2 }) => QuorumRules (quorum_rules());
@@ -480,7 +480,7 @@ fn format_samples(frames: &Frames) -> String {
 }
 
 #[test]
-fn the_document_prints_the_samples() {
+fn the_document_matches_the_samples() {
     let page = expect_test::expect_file!["../../../../docs/wire-samples.md"];
     let text = page.data();
     let introduction = text.split_inclusive('\n').take_while(|line| !line.starts_with("## "));
@@ -537,7 +537,7 @@ fn every_operation_and_every_refusal_code_is_documented() {
             Blame::Content => "content",
             Blame::Engine => "engine",
         };
-        let retry = if code.is_worth_retrying() { "yes" } else { "no" };
+        let retry = if code.is_retryable() { "yes" } else { "no" };
         let row = format!("| {} | {code:?} | {blame} | {retry} | ", code.code());
         assert!(PROTOCOL.contains(&row), "no row {row}");
     }
@@ -549,7 +549,7 @@ fn opcode_determines_whether_a_request_has_a_context() {
     for (name, bytes) in samples().iter().filter(|(name, _)| name.ends_with(" request")) {
         let request = Request::decode(body(bytes)).unwrap();
         assert_eq!(
-            AuditContext::comes_with(request.opcode()),
+            AuditContext::applies_to_opcode(request.opcode()),
             request.context().is_some(),
             "{name}"
         );

@@ -80,16 +80,16 @@ fn check_reply(opcode: u8, body: &[u8]) -> bool {
     accepted
 }
 
-/// Returns the opcode and documented body of every operation. `which` is `request` or `reply`.
-fn documented_bodies(which: &str) -> Vec<(u8, Vec<u8>)> {
+/// Returns the opcode and documented body of every operation. `kind` is `request` or `reply`.
+fn documented_bodies(kind: &str) -> Vec<(u8, Vec<u8>)> {
     let frames = documented::documented();
-    let printed = |&(opcode, name): &(u8, &str)| {
+    let documented_body = |&(opcode, name): &(u8, &str)| {
         let bytes =
-            frames.get(&format!("{name} {which}")).unwrap_or_else(|| panic!("no {name} {which}"));
+            frames.get(&format!("{name} {kind}")).unwrap_or_else(|| panic!("no {name} {kind}"));
         let (frame, _) = frame::split(bytes, frame::MAX_FRAME).unwrap().unwrap();
         (opcode, frame.body.to_vec())
     };
-    Request::TABLE.iter().map(printed).collect()
+    Request::TABLE.iter().map(documented_body).collect()
 }
 
 /// Returns the bodies of well-formed requests: one per operation, plus some that cover every field
@@ -254,7 +254,7 @@ fn mutated_requests() {
 fn random_and_mutated_frame_streams() {
     let mut random = Random(3);
     let samples = well_formed();
-    let mut seen = 0;
+    let mut complete_frames = 0;
     for n in 0..200_000 {
         let mut stream = Vec::new();
         for _ in 0..=random.below(2) {
@@ -272,10 +272,10 @@ fn random_and_mutated_frame_streams() {
         let limit = if n % 2 == 0 { frame::MAX_HELLO_FRAME } else { frame::MAX_FRAME };
         checks::frames(&stream, limit, |body| {
             check_request(body);
-            seen += 1;
+            complete_frames += 1;
         });
     }
-    assert!(seen > 50_000, "only {seen} frames were complete");
+    assert!(complete_frames > 50_000, "only {complete_frames} frames were complete");
 }
 
 #[test]
@@ -293,8 +293,8 @@ fn huge_declared_list_length_is_not_preallocated() {
     // A success whose list claims to have 2^32 - 1 entries, with the claim at each position.
     for (opcode, body) in documented_bodies("reply") {
         for offset in 1..=body.len() {
-            let claims = [&body[..offset], &[0xff, 0xff, 0xff, 0xff, 0x0f]].concat();
-            check_reply(opcode, &claims);
+            let oversized = [&body[..offset], &[0xff, 0xff, 0xff, 0xff, 0x0f]].concat();
+            check_reply(opcode, &oversized);
         }
     }
 }

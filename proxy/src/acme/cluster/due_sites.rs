@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hsm_certs::{Renewal, StoredSite};
 use keycore_client::Error;
-use keycore_wire::{ObjectInfo, ObjectsWanted};
+use keycore_wire::{ObjectFilter, ObjectInfo};
 
 use crate::config::HostPattern;
 use crate::signing::{Change, ChangeTracker, SharedObjects};
@@ -53,7 +53,7 @@ impl DueSites {
         let oldest = this_week.saturating_sub(LOOKBACK_WEEKS);
         let first = listed.map_or(oldest, |week| oldest.max(week + 1));
         for week in listed.is_none().then_some(0).into_iter().chain(first..=this_week) {
-            objects.each_page(&ObjectsWanted::WithId(Renewal::week_id(week)), &mut |page| {
+            objects.each_page(&ObjectFilter::WithId(Renewal::week_id(week)), &mut |page| {
                 *total = page.total;
                 page.objects.iter().for_each(&mut record);
             })?;

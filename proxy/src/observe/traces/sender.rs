@@ -105,7 +105,7 @@ impl Sender {
             counts: Arc::clone(counts),
             uses_configured_path: Cell::new(false),
             is_failing: Cell::new(false),
-            log_throttle: Throttle::bursts(2, Duration::from_secs(60)),
+            log_throttle: Throttle::with_burst(2, Duration::from_secs(60)),
             stopped,
         }
     }

@@ -91,7 +91,7 @@ impl Membership {
         let before = numbers(&members);
         // The nearest engines come first in the pool. Applying them last gives them precedence.
         for (from, list) in lists.iter().rev() {
-            members.learn(from, list);
+            members.update(from, list);
         }
         let machines = numbers(&members);
         if machines != before {

@@ -43,7 +43,7 @@ impl EngineKeys {
     pub fn from_settings(settings: &HsmSettings, timeout: Duration) -> Result<Self, SettingsError> {
         let identity = match settings.password_file.clone().or_else(password_credential) {
             Some(file) => Identity::from_file(settings.user.clone(), &file)?,
-            None => Identity::of_this_process(settings.user.clone()),
+            None => Identity::with_process_uid(settings.user.clone()),
         };
         let files = TlsFiles {
             ca: settings.tls_ca.clone(),
@@ -55,7 +55,7 @@ impl EngineKeys {
             Some(directory) => Location::Directory(directory.to_owned()),
             None => {
                 let engines = settings.engines.clone();
-                Location::Endpoints(files.endpoints_certified_for(name.as_ref(), engines)?)
+                Location::Endpoints(files.endpoints_with_server_name(name.as_ref(), engines)?)
             }
         };
         let mut engines = Engines::new(location, identity, timeout);

@@ -186,7 +186,7 @@ fn deadline() -> Instant {
 impl From<Error> for TicketSecretError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Refused(refusal) if !refusal.code.is_worth_retrying() => {
+            Error::Refused(refusal) if !refusal.code.is_retryable() => {
                 Self::Refused(refusal.to_string())
             }
             Error::Login(refusal) if refusal.code.blame() == Blame::Credentials => {

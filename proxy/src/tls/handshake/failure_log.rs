@@ -20,7 +20,7 @@ pub(crate) struct FailureLog {
 
 impl FailureLog {
     pub(crate) fn new() -> Self {
-        Self { throttles: Category::ALL.map(|_| Throttle::bursts(BURST, PERIOD)) }
+        Self { throttles: Category::ALL.map(|_| Throttle::with_burst(BURST, PERIOD)) }
     }
 
     /// Logs a failed handshake with `client`, which requested the name `sni`.

@@ -329,7 +329,7 @@ impl Node {
     /// Sends a request as `web`.
     pub(crate) fn call<T: Operation>(&self, request: &T) -> Result<T::Reply, Error> {
         let mut client = self.connect()?;
-        client.login(&Identity::of_this_process("web".parse().unwrap()))?;
+        client.login(&Identity::with_process_uid("web".parse().unwrap()))?;
         client.call(request)
     }
 

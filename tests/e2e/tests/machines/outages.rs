@@ -148,7 +148,7 @@ fn remote_endpoints(cluster: &Cluster) -> Vec<Endpoint> {
     let addresses = cluster.machines().iter().flat_map(Machine::addresses);
     let addresses = addresses.map(|address| address.parse().unwrap()).collect();
     let name = TLS_NAME.parse().unwrap();
-    TlsFiles { ca, certificate, key }.endpoints_certified_for(Some(&name), addresses).unwrap()
+    TlsFiles { ca, certificate, key }.endpoints_with_server_name(Some(&name), addresses).unwrap()
 }
 
 /// Causes one outage, and waits for full recovery.

@@ -296,19 +296,19 @@ impl Capability {
                 tls_scheme(mechanism, algorithm).is_some()
             }
             Self::Sign(mechanism, _) => {
-                attributes.has_any(Attributes::SIGN) && mechanism.is_of(algorithm)
+                attributes.has_any(Attributes::SIGN) && mechanism.supports_key(algorithm)
             }
             Self::Encrypt(mechanism) => {
                 attributes.has_any(Attributes::ENCRYPT)
-                    && mechanism.is_of(algorithm)
+                    && mechanism.supports_key(algorithm)
                     && (mechanism != CipherMechanism::RsaPkcs1
                         || attributes.has(Attribute::Pkcs1Decrypt))
             }
             Self::Wrap(mechanism) => {
-                attributes.has_any(Attributes::WRAP) && mechanism.is_of(algorithm)
+                attributes.has_any(Attributes::WRAP) && mechanism.supports_key(algorithm)
             }
             Self::Derive(mechanism) => {
-                attributes.has_any(Attributes::DERIVE) && mechanism.is_of(algorithm)
+                attributes.has_any(Attributes::DERIVE) && mechanism.supports_key(algorithm)
             }
             Self::Digest(_) | Self::GenerateKey | Self::GenerateKeyPair => false,
         }
@@ -397,7 +397,7 @@ mod tests {
     /// Compares mechanisms by name, ignoring hashes that come from a parameter.
     #[test]
     fn the_table_matches_the_engine_mechanisms() {
-        let signs = |mechanism: &SignMechanism| any_algorithm(|key| mechanism.is_of(key));
+        let signs = |mechanism: &SignMechanism| any_algorithm(|key| mechanism.supports_key(key));
         let engine: BTreeSet<_> =
             SignMechanism::all().filter(signs).map(|mechanism| mechanism.to_string()).collect();
         let table: BTreeSet<_> = all_capabilities()
@@ -412,14 +412,15 @@ mod tests {
             let hash = Hash::ALL.into_iter().find(|hash| name.ends_with(hash.name()));
             hash.map_or(name.clone(), |hash| name.replace(hash.name(), "HASH"))
         };
-        let encrypts = |mechanism: &CipherMechanism<'_>| any_algorithm(|key| mechanism.is_of(key));
+        let encrypts =
+            |mechanism: &CipherMechanism<'_>| any_algorithm(|key| mechanism.supports_key(key));
         let wraps = |mechanism: &WrapMechanism| {
             // PKCS#11 has no way to return the nonce that the engine generates.
-            any_algorithm(|key| mechanism.is_of(key)) && *mechanism != WrapMechanism::AesGcm
+            any_algorithm(|key| mechanism.supports_key(key)) && *mechanism != WrapMechanism::AesGcm
         };
         // The parameter of CKM_ECDH1_DERIVE selects the KDF.
         let derives = |mechanism: &DeriveMechanism<'_>| {
-            any_algorithm(|key| mechanism.is_of(key))
+            any_algorithm(|key| mechanism.supports_key(key))
                 && !matches!(mechanism, DeriveMechanism::EcdhX963 { .. })
         };
         let engine: BTreeSet<_> = CipherMechanism::all()

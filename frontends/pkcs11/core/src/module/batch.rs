@@ -60,7 +60,7 @@ impl Module {
         };
         match reply {
             Some(Ok(reply)) => Ok(reply),
-            Some(Err(ReplyError::Refused(refusal))) if !refusal.code.is_worth_retrying() => {
+            Some(Err(ReplyError::Refused(refusal))) if !refusal.code.is_retryable() => {
                 Err(Error::Refused(refusal).into())
             }
             // Retry: another engine may reply, or the login may need to be renewed.
@@ -81,7 +81,7 @@ impl Module {
         let others = batch.0.iter().map(|call| &call.request);
         let requests: Vec<_> = core::iter::once(request).chain(others).collect();
         let mut own_reply = None;
-        connection.client.call_together(&requests, deadline, |index, body| {
+        connection.client.call_batch(&requests, deadline, |index, body| {
             match index.checked_sub(1) {
                 None => own_reply = Some(body),
                 Some(index) => {

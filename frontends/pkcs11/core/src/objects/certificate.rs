@@ -21,12 +21,12 @@ impl<'a> Certificate<'a> {
         if fields.next_tag() == Some(CONTEXT_0) {
             fields.take(CONTEXT_0)?;
         }
-        let (serial, _) = fields.take_whole(INTEGER)?;
+        let (serial, _) = fields.take_with_encoding(INTEGER)?;
         let _algorithm = fields.take(SEQUENCE)?;
-        let (issuer, _) = fields.take_whole(SEQUENCE)?;
+        let (issuer, _) = fields.take_with_encoding(SEQUENCE)?;
         let _validity = fields.take(SEQUENCE)?;
-        let (subject, _) = fields.take_whole(SEQUENCE)?;
-        let (spki, _) = fields.take_whole(SEQUENCE)?;
+        let (subject, _) = fields.take_with_encoding(SEQUENCE)?;
+        let (spki, _) = fields.take_with_encoding(SEQUENCE)?;
         Ok(Self { serial, issuer, subject, spki })
     }
 }

@@ -482,7 +482,7 @@ impl CipherKey {
 }
 
 fn check_type(mechanism: CipherMechanism<'_>, key: KeyAlgorithm) -> Result<()> {
-    if mechanism.is_of(key) {
+    if mechanism.supports_key(key) {
         return Ok(());
     }
     let reason = format!("a key of type {key} does not support {mechanism}");

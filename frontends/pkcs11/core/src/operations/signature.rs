@@ -8,7 +8,7 @@ use cryptoki_sys::{
     CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_KEY_TYPE_INCONSISTENT, CKR_MECHANISM_INVALID,
     CKR_SIGNATURE_INVALID, CKR_SIGNATURE_LEN_RANGE,
 };
-use keycore_wire::der::{NotDer, ecdsa_numbers};
+use keycore_wire::der::{NotDer, ecdsa_to_fixed};
 use keycore_wire::{
     Attribute, Attributes, Hash, KeyAlgorithm, KeyId, SignData, SignMechanism, Signer, VerifyData,
 };
@@ -245,9 +245,9 @@ impl Scheme {
             }
             _ => return Err(invalid_parameter("this mechanism has no parameter")),
         }
-        if scheme.mechanism.is_of(key) {
+        if scheme.mechanism.supports_key(key) {
             Ok(scheme)
-        } else if base.is_of(key) {
+        } else if base.supports_key(key) {
             Err(invalid_parameter("RSA signs with SHA-256, SHA-384 and SHA-512"))
         } else {
             let reason = format!("a key of type {key} does not support {base}");
@@ -270,7 +270,7 @@ impl Scheme {
     /// Signs with a key that is not TLS-bound.
     fn sign(self, engine: &impl Engine, key: KeyId, data: &[u8]) -> Result<Vec<u8>> {
         if self.mechanism == SignMechanism::RsaPkcs1DigestInfo
-            && !SignMechanism::RsaPkcs1(digest_info(data)?.0).is_of(self.key)
+            && !SignMechanism::RsaPkcs1(digest_info(data)?.0).supports_key(self.key)
         {
             let reason = "RSA signs digests of SHA-256, SHA-384 and SHA-512 only";
             return Err(Fault::new(CKR_DATA_INVALID, reason));
@@ -351,7 +351,7 @@ fn truncated_len(requested_len: CK_ULONG, full_len: usize) -> Result<usize> {
 
 /// Converts an ECDSA signature from DER to r and s of `length` bytes each.
 fn der_to_fixed(der: &[u8], length: usize) -> Result<Vec<u8>> {
-    ecdsa_numbers(der, length).map_err(|NotDer| {
+    ecdsa_to_fixed(der, length).map_err(|NotDer| {
         Fault::new(CKR_DEVICE_ERROR, "the engine's signature is not a DER-encoded ECDSA signature")
     })
 }

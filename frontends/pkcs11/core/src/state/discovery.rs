@@ -5,7 +5,9 @@ use std::time::{Instant, SystemTime};
 
 use cryptoki_sys::{CKR_DEVICE_ERROR, CKR_GENERAL_ERROR};
 use keycore_client::blocking::{Engines, OpenDescriptors};
-use keycore_client::{Endpoint, EngineAddress, Members, RemoteAccess, TlsFiles, with_directories};
+use keycore_client::{
+    Endpoint, EngineAddress, Members, RemoteAccess, TlsFiles, expand_directories,
+};
 use keycore_wire::MachineList;
 
 use crate::config::Config;
@@ -35,14 +37,14 @@ impl Discovery {
         let files = config.tls_files();
         let name = config.tls_name.as_ref();
         let configured = files
-            .endpoints_certified_for(name, sources.addresses.clone())
+            .endpoints_with_server_name(name, sources.addresses.clone())
             .map_err(|error| Fault::new(CKR_GENERAL_ERROR, error.to_string()))?;
         // Local engines need no files, and a forked worker may not be allowed to read them.
         let access = files.access(name).ok().or_else(|| previous?.access.clone());
         let members = previous.map(|previous| previous.members.clone()).unwrap_or_default();
         let engines = match &access {
             Some(access) => {
-                Engines::at_distances(members.engines(&configured, access, None), descriptors)
+                Engines::with_distances(members.engines(&configured, access, None), descriptors)
             }
             None => Engines::new(configured.clone(), descriptors),
         };
@@ -62,11 +64,11 @@ impl Discovery {
     ) {
         let Some(access) = &self.access else { return };
         let previous = self.members.engines(&self.configured, access, None);
-        self.members.learn(from, list);
+        self.members.update(from, list);
         let engines = self.members.engines(&self.configured, access, None);
         // Keep the existing value if possible, because it tracks which engines have failed.
         if engines != previous {
-            self.engines = Engines::at_distances(engines, descriptors);
+            self.engines = Engines::with_distances(engines, descriptors);
         }
     }
 }
@@ -80,7 +82,7 @@ pub(crate) struct EngineSources {
 
 impl EngineSources {
     pub(crate) fn from_config(config: &Config) -> Result<Self> {
-        let addresses = with_directories(config.engines.clone()).map_err(|error| {
+        let addresses = expand_directories(config.engines.clone()).map_err(|error| {
             let advice = "start hsm-engine, or name its socket in the settings or in $HSM_ENGINES";
             Fault::new(CKR_DEVICE_ERROR, format!("{error}: {advice}"))
         })?;

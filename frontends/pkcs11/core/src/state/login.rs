@@ -222,7 +222,7 @@ impl IdentitySource {
         let identity = match self {
             Self::Ready(identity) => return Ok(identity),
             Self::Password(user, password) => Identity::with_password(user, password),
-            Self::Peer(user) => Identity::of_this_process(user),
+            Self::Peer(user) => Identity::with_process_uid(user),
             Self::File(user, path, cached) => Identity::from_inherited_file(user, &path, cached)
                 .map_err(|error| Fault::new(CKR_GENERAL_ERROR, error.to_string()))?,
         };

@@ -50,7 +50,7 @@ impl EngineSession {
     pub(crate) fn resume_as(self, identity: &Identity) {
         identity.resume(self.token);
         if self.is_own {
-            identity.began_session();
+            identity.mark_own_session();
         }
     }
 }

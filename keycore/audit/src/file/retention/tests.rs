@@ -98,8 +98,8 @@ fn only_anchored_segments_ending_at_a_checkpoint_are_pruned() {
     let mut bytes = fs::read(&before[3]).unwrap();
     bytes[HEADER_LEN as usize + 10] ^= 1;
     fs::write(&before[3], bytes).unwrap();
-    let kept = log.prune(&all, u64::MAX, anchors[2].sequence).unwrap();
-    assert_eq!(kept, None);
+    let pruned = log.prune(&all, u64::MAX, anchors[2].sequence).unwrap();
+    assert_eq!(pruned, None);
     assert_eq!(segments(dir.path()), before[2..]);
 }
 
@@ -122,7 +122,7 @@ fn a_warning_precedes_the_first_deletion() {
     let limit = size - 1;
     log.prune(&retention(limit), 0, anchors[19].sequence).unwrap().unwrap();
     assert_eq!(warning(&mut log, limit), Some(SpaceWarning::Pruning { limit }));
-    // Once the log has been well below its limit, the warning is given again.
+    // After the size has dropped well below the limit, the warning is raised again.
     assert_eq!(warning(&mut log, 2 * limit), None);
     assert_eq!(warning(&mut log, limit), Some(SpaceWarning::NearLimit { limit }));
 }

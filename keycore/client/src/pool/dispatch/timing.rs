@@ -25,18 +25,18 @@ const TICK: Duration = Duration::from_millis(1);
 
 impl Dispatch {
     /// Returns when [`Dispatch::tick`] is due.
-    pub(in crate::pool) fn armed(&self) -> Option<Instant> {
-        self.armed
+    pub(in crate::pool) fn timer_deadline(&self) -> Option<Instant> {
+        self.timer_deadline
     }
 
     /// Registers a waker that is woken when the next tick is rescheduled to an earlier time.
-    pub(in crate::pool) fn wake_when_armed(&mut self, waker: &Waker) {
+    pub(in crate::pool) fn set_timer_waker(&mut self, waker: &Waker) {
         self.ticker = Some(waker.clone());
     }
 
     pub(super) fn arm(&mut self, when: Instant) {
-        if self.armed.is_none_or(|armed| when < armed) {
-            self.armed = Some(when);
+        if self.timer_deadline.is_none_or(|deadline| when < deadline) {
+            self.timer_deadline = Some(when);
             if let Some(ticker) = self.ticker.take() {
                 ticker.wake();
             }
@@ -53,7 +53,7 @@ impl Dispatch {
         self.retry(now);
         self.suspect_silent_engines(now);
         self.hedge(now);
-        self.armed = self.next_event().map(|next| next.max(now + TICK));
+        self.timer_deadline = self.next_event().map(|next| next.max(now + TICK));
     }
 
     /// Also sends calls that are only in flight at suspected engines to a healthy one. This happens
@@ -170,7 +170,7 @@ impl Dispatch {
                 if self.may_recover() || now < since + self.options.fail_fast_after {
                     return;
                 }
-                let error = self.no_engine();
+                let error = self.no_engine_error();
                 self.fail(key, error);
             }
             self.queue.pop_front();

@@ -34,7 +34,7 @@ pub(super) enum Login {
     Idle { refresh_at: Option<Instant> },
     /// The login is scheduled for this time.
     Due(Instant),
-    /// The login is in flight. It uses a token unless there is a `permit`.
+    /// The login is in flight. With a `permit` it uses the password or uid, and otherwise a token.
     InFlight { until: Instant, permit: Option<LoginPermit> },
 }
 
@@ -46,7 +46,7 @@ impl Engine {
         now: Instant,
     ) {
         let Some(identity) = &options.identity else { return };
-        let TokenLease { serial, refresh_at } = identity.granted(grant, now.into_std());
+        let TokenLease { serial, refresh_at } = identity.on_login(grant, now.into_std());
         self.token_serial = Some(serial);
         self.logged_in_at = Some(now);
         self.login_refusal = None;
@@ -54,10 +54,10 @@ impl Engine {
         let refresh_at =
             refresh_at.map(|time| Instant::from_std(time).max(now + MIN_REFRESH_INTERVAL));
         self.login = Login::Idle { refresh_at };
-        self.become_ready(now);
+        self.mark_ready(now);
     }
 
-    pub(in crate::pool) fn login_refused(
+    pub(in crate::pool) fn on_login_refused(
         &mut self,
         options: &PoolOptions,
         refusal: Refusal,
@@ -71,10 +71,10 @@ impl Engine {
         if with_password && is_password_refusal(refusal.code) {
             let user = identity.user().map_or("", UserName::as_str);
             warn!(engine = %self.endpoint, user, %refusal, "login refused; backing off");
-            identity.password_refused(&refusal, now.into_std());
+            identity.on_password_refused(&refusal, now.into_std());
         } else if !with_password && refusal.code.blame() != Blame::Engine {
             if let Some(serial) = self.token_serial.take() {
-                identity.token_refused(serial, &refusal, now.into_std());
+                identity.on_token_refused(serial, &refusal, now.into_std());
             }
             drop(previous);
             self.log_in(identity, options, now);
@@ -89,7 +89,7 @@ impl Engine {
     }
 
     /// Handles the end of this connection's session.
-    pub(in crate::pool) fn session_ended(
+    pub(in crate::pool) fn on_session_ended(
         &mut self,
         options: &PoolOptions,
         refusal: &Refusal,
@@ -99,7 +99,7 @@ impl Engine {
         self.ready = false;
         self.ended_sessions += 1;
         if let Some(serial) = self.token_serial.take() {
-            identity.token_refused(serial, refusal, now.into_std());
+            identity.on_token_refused(serial, refusal, now.into_std());
         }
         let earliest = self.logged_in_at.map_or(now, |time| time + MIN_LOGIN_INTERVAL);
         if matches!(self.login, Login::InFlight { .. }) {
@@ -112,7 +112,7 @@ impl Engine {
 
     /// Handles an engine that refuses all work, for example because it is sealed. Only periodic
     /// logins are sent until it recovers.
-    pub(in crate::pool) fn stopped(&mut self, refusal: &Refusal, now: Instant) {
+    pub(in crate::pool) fn on_unavailable(&mut self, refusal: &Refusal, now: Instant) {
         warn!(engine = %self.endpoint, %refusal, "engine stopped");
         self.ready = false;
         self.last_error = Some(ConnectionError::Login(refusal.clone()).to_string());
@@ -161,7 +161,7 @@ impl Engine {
         match sent {
             Ok(()) => {
                 self.login = Login::InFlight { until: now + options.login_timeout, permit };
-                self.wake_writer();
+                self.wake_io_task();
             }
             Err(_) => self.close_with(ConnectionError::NoCapacity),
         }

@@ -25,13 +25,13 @@ impl Engine {
                 self.machine_poll = MachinePoll::Due(due);
                 return self.is_member().then_some(list);
             }
-            MachinePoll::Due(due) if due <= now && self.poll_machines() => self.wake_writer(),
+            MachinePoll::Due(due) if due <= now && self.poll_machines() => self.wake_io_task(),
             unchanged => self.machine_poll = unchanged,
         }
         None
     }
 
-    pub(in crate::pool) fn machine_list_received(
+    pub(in crate::pool) fn on_machine_list(
         &mut self,
         options: &PoolOptions,
         reply: Result<MachineList, ReplyError>,
@@ -43,9 +43,9 @@ impl Engine {
             Ok(list) => self.machine_poll = MachinePoll::Received(list, due),
             Err(ReplyError::Refused(refusal)) => match refusal.code {
                 RefusalCode::UnknownOperation => self.machine_poll = MachinePoll::Unsupported,
-                code if requires_login(code) => self.session_ended(options, &refusal, now),
+                code if requires_login(code) => self.on_session_ended(options, &refusal, now),
                 code if is_engine_unavailable(code) && options.identity.is_some() => {
-                    self.stopped(&refusal, now);
+                    self.on_unavailable(&refusal, now);
                 }
                 _ => {}
             },

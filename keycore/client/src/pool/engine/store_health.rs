@@ -25,14 +25,15 @@ pub(super) struct StorePoll {
 impl Engine {
     /// Returns the last status, adjusted for its age, and sends a poll if one is due.
     pub(in crate::pool) fn store_status(&mut self, now: Instant) -> Option<StoreStatus> {
-        let is_due = self.is_healthy() && self.store.due.is_some_and(|due| due <= now);
+        let is_due = self.is_healthy() && self.store_poll.due.is_some_and(|due| due <= now);
         let session = self.session.as_mut().filter(|session| is_due && session.has_capacity());
         if session.is_some_and(|session| session.internal_request(Tag::Store, &StoreHealth).is_ok())
         {
-            self.store.due = None;
-            self.wake_writer();
+            self.store_poll.due = None;
+            self.wake_io_task();
         }
-        let (mut status, received_at) = self.store.last.clone().filter(|_| self.is_member())?;
+        let (mut status, received_at) =
+            self.store_poll.last.clone().filter(|_| self.is_member())?;
         if status.problem.is_none() && !self.is_healthy() {
             return None;
         }
@@ -41,21 +42,21 @@ impl Engine {
         Some(status)
     }
 
-    pub(in crate::pool) fn store_status_received(
+    pub(in crate::pool) fn on_store_status(
         &mut self,
         options: &PoolOptions,
         reply: Result<StoreStatus, ReplyError>,
         now: Instant,
     ) {
         let is_shared = reply.as_ref().is_ok_and(|status| status.signs_for_secs.is_some());
-        self.store.due = Some(now + if is_shared { INTERVAL } else { SLOW_INTERVAL });
+        self.store_poll.due = Some(now + if is_shared { INTERVAL } else { SLOW_INTERVAL });
         match reply {
-            Ok(status) => self.store.last = Some((status, now)),
+            Ok(status) => self.store_poll.last = Some((status, now)),
             Err(ReplyError::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {
-                self.store = StorePoll::default();
+                self.store_poll = StorePoll::default();
             }
             Err(ReplyError::Refused(refusal)) if requires_login(refusal.code) => {
-                self.session_ended(options, &refusal, now);
+                self.on_session_ended(options, &refusal, now);
             }
             Err(_) => {}
         }

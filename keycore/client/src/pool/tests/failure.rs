@@ -209,9 +209,13 @@ fn an_engine_that_comes_back_is_used_within_200_ms() {
         setup.engines[0].kill();
         sleep(Duration::from_secs(15)).await;
         setup.engines[0].restart();
-        let back = Instant::now();
+        let restarted_at = Instant::now();
         wait_until("the engine is used again", || setup.usable() == 2).await;
-        assert!(back.elapsed() <= Duration::from_millis(205), "{:?}", back.elapsed());
+        assert!(
+            restarted_at.elapsed() <= Duration::from_millis(205),
+            "{:?}",
+            restarted_at.elapsed()
+        );
         assert_eq!(setup.cluster.passwords_tried.get(), 1, "the token was reused");
     });
 }

@@ -14,11 +14,11 @@ use crate::pool::dispatch::Dispatch;
 impl Setup {
     /// Sets the pool's engines, given as `(index, is_far)`.
     fn set_engines(&self, engines: &[(usize, bool)]) {
-        let placed = |&(index, is_far): &(usize, bool)| PoolEngine {
+        let to_pool_engine = |&(index, is_far): &(usize, bool)| PoolEngine {
             endpoint: self.engines[index].endpoint.clone(),
             distance: if is_far { Distance::OtherZone } else { Distance::Near },
         };
-        self.pool.set_engines(&engines.iter().map(placed).collect::<Vec<_>>());
+        self.pool.set_engines(&engines.iter().map(to_pool_engine).collect::<Vec<_>>());
     }
 
     fn signatures(&self) -> Vec<usize> {
@@ -207,9 +207,9 @@ fn two_machines(now: Instant) -> Dispatch {
     })
     .unwrap();
     for index in 0..addresses.len() {
-        dispatch.opened(index, now);
+        dispatch.on_connected(index, now);
         dispatch.session(index).unwrap().read_buffer()[..hello.len()].copy_from_slice(&hello);
-        dispatch.received(index, hello.len(), now);
+        dispatch.on_bytes_received(index, hello.len(), now);
     }
     dispatch
 }
@@ -239,14 +239,14 @@ fn machines_are_polled_every_ten_seconds_unless_unsupported() {
             Request::ListMachines(_) => Action::Refuse(RefusalCode::UnknownOperation),
             _ => Action::Reply,
         });
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut lists = Vec::new();
         wait_until("three lists", || {
             lists.extend(setup.pool.machine_lists());
             lists.len() == 3
         })
         .await;
-        assert_eq!(began.elapsed().as_secs(), 20);
+        assert_eq!(started_at.elapsed().as_secs(), 20);
         assert!(lists.iter().all(|(from, _)| *from == setup.engines[0].endpoint));
         assert_eq!(setup.engines[1].behaviour.count("ListMachines"), 1);
         assert_eq!((setup.usable(), setup.pool.counters().calls), (2, 0));

@@ -30,7 +30,8 @@ const SEALED_ERROR: &str = "this machine has to copy all records, and keeps its 
 /// The reason for a full copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The copy ends at this revision, and the store no longer has the commits that follow it.
+    /// The local copy ends at this revision, and the shared store no longer retains the commits
+    /// after it.
     CatchUp(Revision),
     /// An operator requested it with `join` or `follow`.
     Requested,
@@ -87,7 +88,7 @@ impl Copier {
             self.copy.replace(&records)?;
             if let Some(last) = last {
                 // Older records would pass authentication, but would bring deleted keys back.
-                if matches!(purpose, Purpose::CatchUp(own) if last.head.revision < own) {
+                if matches!(purpose, Purpose::CatchUp(local) if last.head.revision < local) {
                     return Err(refused("the shared store sent older records than this machine's"));
                 }
                 self.copy.end_replacement(&last)?;
@@ -100,13 +101,13 @@ impl Copier {
     fn next_page(&self, replies: &Receiver<Reply>) -> Result<Page, CopyError> {
         match replies.recv_timeout(PAGE_TIMEOUT) {
             Ok(Reply::Records { records, last }) => Ok((records, last)),
-            Ok(Reply::Answer(Answer::Refused(why))) => Err(CopyError::Refused(why)),
+            Ok(Reply::Answer(Answer::Refused(reason))) => Err(CopyError::Refused(reason)),
             _ => Err(self.unreachable_error()),
         }
     }
 
-    /// Checks the cluster's record, which comes first. Returns the key that verifies the records,
-    /// if the engine is sealed and the configured secret opens the new ones.
+    /// Checks the cluster record, which is on the first page. If the engine is sealed and the
+    /// configured secret unseals the incoming records, returns the key that verifies them.
     fn check_first_page(
         &mut self,
         (records, last): &Page,
@@ -117,9 +118,9 @@ impl Copier {
         if record.is_none() && !is_empty {
             return Err(refused(INCOMPLETE_ERROR));
         }
-        let own = self.copy.cluster_id()?;
-        let theirs = record.and_then(|record| cluster_id(&record.sealed));
-        if own.zip(theirs).is_some_and(|(own, theirs)| own != theirs) {
+        let local_id = self.copy.cluster_id()?;
+        let shared_id = record.and_then(|record| cluster_id(&record.sealed));
+        if local_id.zip(shared_id).is_some_and(|(local_id, shared_id)| local_id != shared_id) {
             return Err(refused(
                 "the shared store holds a different cluster than this machine, so nothing was \
                  copied: check link.toml",
@@ -132,7 +133,7 @@ impl Copier {
         let key = record
             .zip(secret)
             .and_then(|(record, secret)| keycore_engine::commit_key(record, &secret));
-        if key.is_none() && own.is_some() && purpose != Purpose::Requested {
+        if key.is_none() && local_id.is_some() && purpose != Purpose::Requested {
             return Err(refused(SEALED_ERROR));
         }
         Ok(key)

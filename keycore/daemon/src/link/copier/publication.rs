@@ -1,4 +1,4 @@
-//! `hsm-engine store publish`: fills the shared store with this machine's records.
+//! `hsm-engine store publish`: uploads this machine's records to the shared store.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,8 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 const INTERRUPTED_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Copier {
-    /// With `replace`, overwrites a store that is older than this machine or has diverged from it.
+    /// Uploads all records. With `replace`, overwrites a shared store that is older than the local
+    /// copy or has diverged from it.
     pub(super) fn publish(&mut self, request_id: u64, replace: bool) -> Result<String, CopyError> {
         let shared = self.shared_head()?;
         let replication = self.copy.replication_state()?;
@@ -80,26 +81,26 @@ impl Copier {
         }
     }
 
-    /// Refuses to overwrite a shared store unless this machine is the right source.
-    fn check_may_overwrite(&self, own: Head, shared: Head) -> Result<(), CopyError> {
+    /// Fails unless it is safe to overwrite the shared store with this machine's records.
+    fn check_may_overwrite(&self, local: Head, shared: Head) -> Result<(), CopyError> {
         let (sync_status, is_forged, peers) = {
             let state = self.link.state();
             (state.sync_status, state.forged, state.peers.clone())
         };
         match sync_status {
             _ if is_forged => Err(refused("this machine's own records are not authentic")),
-            // The operator has chosen this side.
+            // The operator has chosen this machine's history.
             Some(SyncStatus::Diverged | SyncStatus::Forged) => self.check_peers(false),
             Some(SyncStatus::Older | SyncStatus::Lost) => self.check_peers(true),
-            _ if own == shared && !peers.is_other_store && peers.newer.is_none() => Ok(()),
-            _ if own == shared => self.check_peers(true),
+            _ if local == shared && !peers.is_other_store && peers.newer.is_none() => Ok(()),
+            _ if local == shared => self.check_peers(true),
             _ => Err(refused(
                 "the shared store has changes that this machine lacks, so nothing was replaced",
             )),
         }
     }
 
-    /// Refuses unless all known machines use this store. With `must_be_newest`, also if one of
+    /// Fails unless all known machines use this store. With `must_be_newest`, also fails if one of
     /// them has more changes than this machine.
     fn check_peers(&self, must_be_newest: bool) -> Result<(), CopyError> {
         let peers = self.link.state().peers.clone();

@@ -116,9 +116,9 @@ impl Copier {
         };
         // The records are about to be erased, so the shared store must have them all.
         if !last && matches!(replication, ReplicationState::Shared { .. }) && !self.link.refresh() {
-            let why = self.check_no_problem().err().unwrap_or_else(|| self.unreachable_error());
+            let reason = self.check_no_problem().err().unwrap_or_else(|| self.unreachable_error());
             return Err(CopyError::Refused(format!(
-                "this machine may have records that no other has: {why}. To discard them, \
+                "this machine may have records that no other has: {reason}. To discard them, \
                  stop the engines and move state-dir away"
             )));
         }
@@ -135,8 +135,8 @@ impl Copier {
             }
             other => return Err(self.answer_error(other)),
         }
-        // Save the number first. Without it, a store with the anchors of this machine's audit logs
-        // would not open.
+        // Save the machine's number first. The store contains the anchors of this machine's audit
+        // logs, and would not open without the number.
         number::save(&self.config.state_dir, if last { machine } else { 0 })?;
         self.copy.leave(last)?;
         Membership::remove(&self.config.state_dir)?;
@@ -220,14 +220,14 @@ impl Copier {
                 shared.revision
             ));
         }
-        let own = self.copy.commits(Revision(0))?;
-        let theirs = match own.first() {
+        let local_commits = self.copy.commits(Revision(0))?;
+        let shared_heads = match local_commits.first() {
             Some(first) => {
                 self.link.history(first.base(), head.revision.min(shared.revision), UPDATE_TIMEOUT)
             }
             None => Vec::new(),
         };
-        Ok(describe_fork(&own, &theirs))
+        Ok(describe_fork(&local_commits, &shared_heads))
     }
 
     pub(super) fn check_no_problem(&self) -> Result<(), CopyError> {
@@ -259,7 +259,7 @@ impl Copier {
 
     pub(super) fn answer_error(&self, answer: Option<Answer>) -> CopyError {
         match answer {
-            Some(Answer::Refused(why)) => CopyError::Refused(why),
+            Some(Answer::Refused(reason)) => CopyError::Refused(reason),
             Some(Answer::Conflict(_)) => {
                 refused("another machine changed the shared store first: check the status")
             }
@@ -275,13 +275,13 @@ pub(super) fn random_id() -> Result<CommitId, CopyError> {
 }
 
 /// Lists the commits that only this machine has.
-fn describe_fork(own: &[Commit], theirs: &[Head]) -> String {
+fn describe_fork(local_commits: &[Commit], shared_heads: &[Head]) -> String {
     use std::fmt::Write;
 
-    let is_common = |commit: &&Commit| theirs.contains(&commit.head);
-    let common = own.iter().take_while(is_common).count();
-    let local_only = &own[common..];
-    // Without a common commit, the histories may have diverged before the oldest kept one.
+    let is_common = |commit: &&Commit| shared_heads.contains(&commit.head);
+    let common = local_commits.iter().take_while(is_common).count();
+    let local_only = &local_commits[common..];
+    // Without a common commit, the histories may have diverged before the oldest retained commit.
     let bound = if common == 0 { "At least " } else { "" };
     let mut text = format!("{bound}{} changes are only on this machine:", local_only.len());
     for commit in local_only.iter().take(MAX_LISTED_COMMITS) {

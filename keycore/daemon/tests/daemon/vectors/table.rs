@@ -12,9 +12,9 @@ pub(super) enum Verdict {
 }
 
 impl Verdict {
-    /// Passed if `condition` is true; otherwise failed, with the reason `otherwise`.
-    pub(super) fn pass_if(condition: bool, otherwise: &str) -> Self {
-        if condition { Self::Passed } else { Self::Failed(otherwise.to_owned()) }
+    /// Passed if `condition` is true; otherwise failed, with `failure_reason`.
+    pub(super) fn pass_if(condition: bool, failure_reason: &str) -> Self {
+        if condition { Self::Passed } else { Self::Failed(failure_reason.to_owned()) }
     }
 }
 
@@ -38,7 +38,9 @@ impl Table {
         row.tests += 1;
         match verdict {
             Verdict::Passed => row.passed += 1,
-            Verdict::Failed(why) => row.failed.push(format!("{algorithm} {file} {id}: {why}")),
+            Verdict::Failed(reason) => {
+                row.failed.push(format!("{algorithm} {file} {id}: {reason}"));
+            }
             Verdict::NotApplicable(reason) => *row.not_applicable.entry(reason).or_default() += 1,
         }
     }
@@ -57,7 +59,7 @@ impl fmt::Display for Table {
         let mut tests = 0;
         let mut passed = 0;
         let mut applicable = 0;
-        let mut left_out: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
+        let mut skipped_files: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
         for ((algorithm, file), row) in &self.rows {
             let skipped: usize = row.not_applicable.values().sum();
             tests += row.tests;
@@ -65,7 +67,7 @@ impl fmt::Display for Table {
             applicable += row.tests - skipped;
             match row.not_applicable.iter().next() {
                 Some((reason, _)) if skipped == row.tests && row.not_applicable.len() == 1 => {
-                    let counts = left_out.entry((algorithm, reason)).or_default();
+                    let counts = skipped_files.entry((algorithm, reason)).or_default();
                     *counts = (counts.0 + 1, counts.1 + row.tests);
                 }
                 _ => {
@@ -84,7 +86,7 @@ impl fmt::Display for Table {
                 }
             }
         }
-        for ((algorithm, reason), (files, tests)) in left_out {
+        for ((algorithm, reason), (files, tests)) in skipped_files {
             let files = if files == 1 { "1 file".to_owned() } else { format!("{files} files") };
             writeln!(f, "| {algorithm} | {files} | {tests} | 0 of 0 | {tests}: {reason} |")?;
         }

@@ -66,7 +66,7 @@ fn ecdsa(engine: &mut Engine, table: &mut Table) {
         let encoding =
             if file.ends_with("P1363") { EcdsaEncoding::Fixed } else { EcdsaEncoding::Der };
         for group in TestSet::load(name).unwrap().test_groups {
-            let offered = matches!(
+            let is_supported = matches!(
                 group.key.curve,
                 EllipticCurve::Secp256r1
                     | EllipticCurve::Secp384r1
@@ -75,7 +75,7 @@ fn ecdsa(engine: &mut Engine, table: &mut Table) {
             );
             for test in group.tests {
                 let verdict = match hash_of(group.hash) {
-                    _ if !offered => Verdict::NotApplicable(NO_CURVE),
+                    _ if !is_supported => Verdict::NotApplicable(NO_CURVE),
                     None => Verdict::NotApplicable(NO_HASH),
                     Some(_) if file.contains("Bitcoin") => {
                         Verdict::NotApplicable("Bitcoin's low s is no rule of ECDSA")

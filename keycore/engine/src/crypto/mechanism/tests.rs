@@ -11,7 +11,7 @@ use crate::crypto::material::Material;
 const PAGE: &str = include_str!("../../../../../docs/mechanisms.md");
 
 /// The assertion message for a mismatch.
-const MISMATCH: &str = "keycore_wire's is_of disagrees with the implementation";
+const MISMATCH: &str = "keycore_wire's supports_key disagrees with the implementation";
 
 fn is_supported<T>(outcome: &Result<T, Denial>) -> bool {
     !matches!(outcome, Err(denial) if denial.refusal.code == RefusalCode::MechanismNotOffered)
@@ -37,7 +37,7 @@ fn declared_mechanisms_match_the_implementation() {
             let derived = derive(&key, mechanism, 16);
             assert_eq!(
                 is_supported(&derived),
-                mechanism.is_of(algorithm),
+                mechanism.supports_key(algorithm),
                 "{MISMATCH}: {algorithm}, {mechanism}"
             );
         }
@@ -45,7 +45,7 @@ fn declared_mechanisms_match_the_implementation() {
             let wrapped = wrap(&key, mechanism, &[0; 16], || Ok([0; 12]));
             assert_eq!(
                 is_supported(&wrapped),
-                mechanism.is_of(algorithm),
+                mechanism.supports_key(algorithm),
                 "{MISMATCH}: {algorithm}, {mechanism}"
             );
         }
@@ -58,24 +58,29 @@ fn the_documentation_lists_the_supported_mechanisms() {
         "| operation | mechanism | keys | hashes |\n\
          |---|---|---|---|\n",
     );
-    table += &rows("sign, verify", SignMechanism::all(), SignMechanism::name, SignMechanism::is_of);
+    table += &rows(
+        "sign, verify",
+        SignMechanism::all(),
+        SignMechanism::name,
+        SignMechanism::supports_key,
+    );
     table += &rows(
         "encrypt, decrypt",
         CipherMechanism::all(),
         |mechanism| mechanism.to_string(),
-        CipherMechanism::is_of,
+        CipherMechanism::supports_key,
     );
     table += &rows(
         "derive",
         DeriveMechanism::all(),
         |mechanism| mechanism.to_string(),
-        DeriveMechanism::is_of,
+        DeriveMechanism::supports_key,
     );
     table += &rows(
         "wrap, unwrap",
         WrapMechanism::all(),
         |mechanism| mechanism.to_string(),
-        WrapMechanism::is_of,
+        WrapMechanism::supports_key,
     );
     let _ = writeln!(table, "| digest | | | {} |", Hash::ALL.map(Hash::name).join(", "));
     assert!(PAGE.contains(&table), "docs/mechanisms.md should have this table:\n{table}");
@@ -87,12 +92,12 @@ fn rows<T: Copy>(
     operation: &str,
     all: impl Iterator<Item = T>,
     name: impl Fn(T) -> String,
-    is_of: impl Fn(T, KeyAlgorithm) -> bool,
+    supports_key: impl Fn(T, KeyAlgorithm) -> bool,
 ) -> String {
     let mut rows: Vec<(String, Vec<&str>, Vec<&str>)> = Vec::new();
     for mechanism in all {
         let keys: Vec<_> = KeyAlgorithm::all()
-            .filter(|key| is_of(mechanism, *key))
+            .filter(|key| supports_key(mechanism, *key))
             .map(KeyAlgorithm::name)
             .collect();
         if keys.is_empty() {

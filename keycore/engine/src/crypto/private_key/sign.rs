@@ -2,7 +2,7 @@
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{RsaEncoding, RsaKeyPair};
-use keycore_wire::der::{NotDer, ecdsa_numbers};
+use keycore_wire::der::{NotDer, ecdsa_to_fixed};
 use keycore_wire::{EcdsaEncoding, Hash, SignMechanism};
 
 use super::{Pair, PrivateKey};
@@ -96,7 +96,7 @@ fn rsa(
 fn ecdsa(curve: Curve, encoding: EcdsaEncoding, der: &[u8]) -> Result<Vec<u8>, Denial> {
     match encoding {
         EcdsaEncoding::Der => Ok(der.to_vec()),
-        EcdsaEncoding::Fixed => ecdsa_numbers(der, order_len(curve))
+        EcdsaEncoding::Fixed => ecdsa_to_fixed(der, order_len(curve))
             .map_err(|NotDer| Denial::internal("aws-lc returned an invalid ECDSA signature")),
     }
 }

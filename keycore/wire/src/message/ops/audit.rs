@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
-use crate::message::description::plain;
+use crate::message::description::describe_without_details;
 
 /// Requests the cluster's audit key and the newest checkpoint of every replica's audit log.
 /// Requires a login. The reply contains no secret.
@@ -61,7 +61,7 @@ pub struct AuditAnchor {
     pub signature: Vec<u8>,
 }
 
-plain! {
+describe_without_details! {
     AuditAnchors => AuditAnchorList;
     ListAnchors => AnchorPage;
 }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
 use crate::message::description::{
-    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
 };
 use crate::message::ops::unseal::NewUnseal;
 use crate::message::ops::unseal::UnsealMethod;
@@ -85,7 +85,7 @@ pub struct BackupContent {
     pub cluster: ClusterId,
     /// The revision of the store that the backup contains.
     pub revision: u64,
-    /// When it was created.
+    /// When the backup was created.
     pub made_at: UnixMillis,
     /// The version of the engine that made it.
     pub engine: String,
@@ -130,7 +130,8 @@ pub struct BackupVerify {
 pub struct BackupRestore {
     /// The identity of one of the backup's recipients: `AGE-SECRET-KEY-1…`.
     pub identity: Secret,
-    /// Whether to only verify the whole backup, and to leave the cluster uninitialized.
+    /// Whether this is a dry run, which verifies the whole backup and leaves the cluster
+    /// uninitialized.
     pub rehearse: bool,
 }
 
@@ -167,7 +168,7 @@ pub struct BackupEndBy {
     pub method: UnsealMethod,
 }
 
-plain! {
+describe_without_details! {
     BackupList => BackupPage;
     BackupVerify => Done;
     BackupRestore => Done;

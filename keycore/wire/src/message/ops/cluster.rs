@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
-use crate::message::description::{AuditDescription, Described, plain};
+use crate::message::description::{AuditDescription, Described, describe_without_details};
 use crate::message::ops::identity::ClusterCertificateStatus;
 use crate::message::ops::unseal::UnsealStatus;
 use crate::names::{UserName, ZoneName};
@@ -58,21 +58,21 @@ pub struct ClusterStatus {
     /// The newest revision of the store that the engine has seen. Every change of users and keys
     /// increases it.
     pub revision: u64,
-    /// Users in the cluster.
+    /// The number of users in the cluster.
     pub users: u32,
-    /// Keys in the cluster.
+    /// The number of keys in the cluster.
     pub keys: u64,
     /// The self-test that failed, if one did. The engine then only answers status requests.
     pub failed_self_test: Option<String>,
     /// The backup that the cluster was restored from, if it was.
     pub restored: Option<Box<RestoredFrom>>,
-    /// State of its backups, once one was made or failed.
+    /// The backup status; `None` before the first attempt.
     pub backups: Option<Box<BackupHealth>>,
     /// How the cluster is unsealed, once it has a cluster key.
     pub unseal: Option<Box<UnsealStatus>>,
     /// The answering engine's zone, if one is configured.
     pub zone: Option<ZoneName>,
-    /// Open connections to the answering engine, including this one.
+    /// The number of connections to the answering engine, including this one.
     pub connections: u32,
     /// How many of these connections are logged in.
     pub sessions: u32,
@@ -99,7 +99,7 @@ pub struct BackupHealth {
     pub made_at: Option<UnixMillis>,
     /// The name of the last backup.
     pub name: String,
-    /// Failures since then.
+    /// The number of failed backups since the last successful one.
     pub failures: u32,
     /// The last of these failures; empty if there was none.
     pub failure: String,
@@ -111,7 +111,7 @@ pub struct EngineHealth;
 
 /// The problems that currently stop an engine from working.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineTroubles {
+pub struct EngineProblems {
     /// The refusals that requests currently get, for example because of a full disk, a failing
     /// store or audit log, a failed self-test or a sealed engine. Empty if the engine is healthy.
     pub troubles: Vec<Refusal>,
@@ -140,8 +140,8 @@ impl Described for ActivateCluster {
     }
 }
 
-plain! {
+describe_without_details! {
     ClusterInfo => ClusterStatus;
-    EngineHealth => EngineTroubles;
+    EngineHealth => EngineProblems;
     InitializeCluster => ClusterStatus;
 }

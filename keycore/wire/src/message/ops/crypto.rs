@@ -27,7 +27,7 @@ pub struct SignData<'a> {
     pub mechanism: SignMechanism,
     /// Whether `data` is the message's digest; for RSA and ECDSA.
     pub prehashed: bool,
-    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    /// The message or its digest; at most [`MAX_CRYPTO_INPUT`] bytes.
     #[serde(borrow, with = "serde_bytes")]
     pub data: &'a [u8],
 }
@@ -78,7 +78,7 @@ pub struct VerifyData<'a> {
     pub mechanism: SignMechanism,
     /// Whether `data` is the message's digest; for RSA and ECDSA.
     pub prehashed: bool,
-    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    /// The message or its digest; at most [`MAX_CRYPTO_INPUT`] bytes.
     #[serde(borrow, with = "serde_bytes")]
     pub data: &'a [u8],
     /// The signature.
@@ -98,7 +98,7 @@ impl Described for VerifyData<'_> {
     }
 }
 
-/// Encrypts data. The key needs `encrypt`.
+/// Encrypts data. The key needs the `encrypt` attribute.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Encrypt<'a> {
     /// The key. For an RSA key pair, the public key is used.
@@ -110,7 +110,7 @@ pub struct Encrypt<'a> {
     /// which is recommended. Always empty for GCM.
     #[serde(borrow, with = "serde_bytes")]
     pub iv: &'a [u8],
-    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    /// The plaintext; at most [`MAX_CRYPTO_INPUT`] bytes.
     #[serde(borrow, with = "serde_bytes")]
     pub data: &'a [u8],
 }
@@ -141,8 +141,8 @@ pub struct Ciphertext {
     pub bytes: Vec<u8>,
 }
 
-/// Decrypts data. The key needs `decrypt`. Refused with `DecryptionFailed`, whatever is wrong with
-/// the ciphertext.
+/// Decrypts data. The key needs the `decrypt` attribute. Any defect of the ciphertext is refused
+/// with the same code, `DecryptionFailed`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Decrypt<'a> {
     /// The key.
@@ -153,7 +153,7 @@ pub struct Decrypt<'a> {
     /// The initialization vector, as `Encrypt` returned it.
     #[serde(borrow, with = "serde_bytes")]
     pub iv: &'a [u8],
-    /// At most [`MAX_CRYPTO_INPUT`] bytes, plus 16 for padding or a tag.
+    /// The ciphertext; at most [`MAX_CRYPTO_INPUT`] bytes, plus 16 for padding or a tag.
     #[serde(borrow, with = "serde_bytes")]
     pub data: &'a [u8],
 }
@@ -185,7 +185,7 @@ pub struct Plaintext {
 pub struct Digest<'a> {
     /// The hash function.
     pub hash: Hash,
-    /// At most [`MAX_CRYPTO_INPUT`] bytes.
+    /// The message; at most [`MAX_CRYPTO_INPUT`] bytes.
     #[serde(borrow, with = "serde_bytes")]
     pub data: &'a [u8],
 }

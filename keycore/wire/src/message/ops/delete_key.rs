@@ -6,8 +6,8 @@ use crate::ids::KeyId;
 use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
 use crate::message::request::Done;
 
-/// Permanently deletes one of the user's keys on all replicas. Refused with `NotFound`, and with
-/// `AttributeFixed` for every version of a key that keeps its versions.
+/// Permanently deletes one of the user's keys on all replicas. Refused with `NotFound` if there is
+/// no such key, and with `AttributeFixed` for any version of a key that retains its old versions.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct DeleteKey {
     /// The key. It is named by its id, so that no other key is deleted by mistake.

@@ -12,7 +12,7 @@ use crate::message::ops::generate_key::KeyTemplate;
 /// Maximum length of a wrapped key, in bytes: the longest private key plus the wrapping overhead.
 pub const MAX_WRAPPED: usize = 12 * 1024;
 
-/// Derives a secret key from another key, which needs `derive`. The new key belongs to the caller.
+/// Derives a secret key from a key with the `derive` attribute. The new key belongs to the caller.
 /// It counts as imported, because the other party of a key agreement knows it, too.
 ///
 /// Retries, labels and attributes are handled as in `GenerateKey`.
@@ -47,7 +47,7 @@ impl Approved for DeriveKey<'_> {
     }
 }
 
-/// Wraps a key that is `extractable` under one that has `wrap`.
+/// Wraps a key with the `extractable` attribute under a key with the `wrap` attribute.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct WrapKey {
     /// The wrapping key. For an RSA key pair, the public key is used.
@@ -80,7 +80,7 @@ impl Approved for WrapKey {
 /// A key that was wrapped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrappedKey {
-    /// At most [`MAX_WRAPPED`].
+    /// The wrapped key; at most [`MAX_WRAPPED`] bytes.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
@@ -107,21 +107,21 @@ impl KeyForm {
     }
 }
 
-/// Imports a key that is wrapped under a key with `unwrap`. Refused with `DecryptionFailed`,
-/// whatever is wrong with the wrapped key.
+/// Unwraps and imports a key. The unwrapping key needs the `unwrap` attribute. Any defect of the
+/// wrapped key is refused with the same code, `DecryptionFailed`.
 ///
 /// Retries, labels and attributes are handled as in `GenerateKey`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UnwrapKey<'a> {
     /// Identifies this request, so that a retry has no second effect.
     pub idempotency_key: IdempotencyKey,
-    /// The key that it is wrapped under.
+    /// The unwrapping key.
     pub unwrapping: KeyId,
     /// The wrapping algorithm.
     pub mechanism: WrapMechanism,
     /// Type of the wrapped key.
     pub form: KeyForm,
-    /// At most [`MAX_WRAPPED`] bytes.
+    /// The wrapped key; at most [`MAX_WRAPPED`] bytes.
     #[serde(borrow, with = "serde_bytes")]
     pub wrapped: &'a [u8],
     /// The properties of the new key.

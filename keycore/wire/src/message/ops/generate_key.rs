@@ -6,7 +6,7 @@ use crate::algorithm::KeyAlgorithm;
 use crate::attribute::{Attribute, AttributeTemplate, Attributes};
 use crate::ids::{IdempotencyKey, KeyId, SpkiSha256, UserId};
 use crate::message::description::{Approved, AuditDescription, Described, TextBuilder};
-use crate::message::ops::share_key::deserialize_sharees;
+use crate::message::ops::share_key::deserialize_shared_users;
 use crate::names::{KeyLabel, UserName};
 use crate::session::UnixMillis;
 
@@ -52,7 +52,7 @@ pub struct KeyTemplate {
     /// The attributes that it applies to keys that it unwraps.
     pub unwrap_template: Option<AttributeTemplate>,
     /// Crypto users with whom it is initially shared; at most [`MAX_SHARES`](crate::MAX_SHARES).
-    #[serde(deserialize_with = "deserialize_sharees")]
+    #[serde(deserialize_with = "deserialize_shared_users")]
     pub share_with: Vec<UserName>,
 }
 
@@ -127,7 +127,7 @@ pub struct KeyInfo {
     /// The key that it replaced in a rotation.
     pub predecessor: Option<KeyId>,
     /// Set when the key was rotated. Until this time it still verifies, unwraps and decrypts. Then
-    /// it is deleted, unless the time is [`KEPT_FOR_EVER`](crate::KEPT_FOR_EVER).
+    /// it is deleted, unless the time is [`NEVER_EXPIRES`](crate::NEVER_EXPIRES).
     pub retired_until: Option<UnixMillis>,
     /// When it was created or imported.
     pub created_at: UnixMillis,

@@ -1,11 +1,13 @@
-//! Operations on keys as applications see them: with application-assigned ids and labels, and with
-//! public keys.
+//! Operations on keys with their "given names": the id and label that an application assigns, which
+//! are PKCS#11's CKA_ID and CKA_LABEL.
 
 use serde::{Deserialize, Serialize};
 
 use crate::given_name::{GivenId, GivenLabel};
 use crate::ids::KeyId;
-use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
+use crate::message::description::{
+    Approved, AuditDescription, Described, TextBuilder, describe_without_details,
+};
 use crate::message::ops::generate_key::KeyInfo;
 use crate::message::request::Done;
 use crate::names::KeyLabel;
@@ -38,9 +40,9 @@ impl Approved for SetGivenNames {
 /// The application-assigned id and label of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct GivenNames {
-    /// `None`: the 16 bytes of the key's own id.
+    /// The CKA_ID. If `None`, it defaults to the 16 bytes of the key's [`KeyId`].
     pub id: Option<GivenId>,
-    /// `None`: the key's own label.
+    /// The CKA_LABEL. If `None`, it defaults to the key's [`KeyLabel`].
     pub label: Option<GivenLabel>,
 }
 
@@ -59,12 +61,12 @@ impl core::fmt::Display for GivenNames {
 
 /// Lists the keys that the user may use, owned or shared, a page at a time.
 ///
-/// Keys are ordered by id or, with [`KeysWanted::ChangedSince`], by the revision of their last
+/// Keys are ordered by id or, with [`KeyFilter::ChangedSince`], by the revision of their last
 /// change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListNamedKeys {
     /// The filter.
-    pub which: KeysWanted,
+    pub which: KeyFilter,
     /// The last id of the previous page, or `None` for the first page.
     pub after: Option<KeyId>,
     /// Maximum number of entries to return, capped at [`MAX_PAGE`](crate::MAX_PAGE), and fewer if a
@@ -74,11 +76,11 @@ pub struct ListNamedKeys {
 
 /// A filter for [`ListNamedKeys`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeysWanted {
+pub enum KeyFilter {
     /// All keys except session keys.
     All,
-    /// Those that were created, changed, named or shared after this revision, taken from an earlier
-    /// page. To get the next page, pass the revision and the last id of the current one.
+    /// Keys that were created, changed, renamed or shared after this revision, taken from an
+    /// earlier page. To get the next page, pass the revision and the last id of the current one.
     ChangedSince(u64),
     /// The key with this id, if it exists.
     One(KeyId),
@@ -111,7 +113,7 @@ pub struct NamedKeyPage {
     /// Whether more entries follow the last one.
     pub more: bool,
     /// The list is complete up to this revision. After reading all pages of
-    /// [`All`](KeysWanted::All), a client polls with [`ChangedSince`](KeysWanted::ChangedSince) and
+    /// [`All`](KeyFilter::All), a client polls with [`ChangedSince`](KeyFilter::ChangedSince) and
     /// the first page's revision.
     pub revision: u64,
     /// Number of keys that `All` lists. If the client knows more keys after applying the changes,
@@ -141,6 +143,6 @@ impl Described for KeepKey {
     }
 }
 
-plain! {
+describe_without_details! {
     ListNamedKeys => NamedKeyPage;
 }

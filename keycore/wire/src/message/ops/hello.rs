@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
-use crate::message::description::plain;
+use crate::message::description::describe_without_details;
 use crate::message::ops::cluster::ClusterState;
 
 /// The first bytes of a hello. They let the engine recognize clients of other protocols.
@@ -60,6 +60,6 @@ pub struct Limits {
     pub max_in_flight: u16,
 }
 
-plain! {
+describe_without_details! {
     Hello<'_> => HelloReply;
 }

@@ -7,7 +7,7 @@ use serde_bytes::ByteBuf;
 
 use crate::list::at_most;
 use crate::message::description::{
-    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
 };
 use crate::message::ops::cluster::ClusterStatus;
 use crate::session::UnixMillis;
@@ -106,6 +106,6 @@ fn deserialize_chain<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<V
     Ok(chain.into_iter().map(ByteBuf::into_vec).collect())
 }
 
-plain! {
+describe_without_details! {
     ClusterCsr => CertificationRequest;
 }

@@ -39,8 +39,8 @@ impl Described for ImportKey {
 /// Unencrypted key material.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum PlainKey {
-    /// A private key: unencrypted PKCS#8 (RFC 5958) in DER, at most [`MAX_PKCS8`] bytes; it names
-    /// its algorithm.
+    /// A private key: unencrypted PKCS#8 (RFC 5958) in DER, at most [`MAX_PKCS8`] bytes. The
+    /// encoding identifies the algorithm.
     Pkcs8(Secret),
     /// An AES key of 16, 24 or 32 bytes.
     Aes(Secret),

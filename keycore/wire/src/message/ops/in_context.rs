@@ -4,7 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
 use crate::mechanism::CipherMechanism;
-use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
+use crate::message::description::{
+    Approved, AuditDescription, Described, TextBuilder, describe_without_details,
+};
 use crate::message::operations::Request;
 use crate::message::ops::crypto::{
     Ciphertext, Decrypt, Encrypt, Plaintext, SignData, VerifyData, describe_cipher,
@@ -46,8 +48,14 @@ impl AuditContext<'_> {
     }
 
     /// Whether the operation with this opcode has a context.
-    pub fn comes_with(opcode: u8) -> bool {
+    pub fn applies_to_opcode(opcode: u8) -> bool {
         (EncryptInContext::OPCODE..=RecordEvent::OPCODE).contains(&opcode)
+    }
+
+    /// The former name of [`Self::applies_to_opcode`].
+    #[deprecated(note = "renamed to `applies_to_opcode`")]
+    pub fn comes_with(opcode: u8) -> bool {
+        Self::applies_to_opcode(opcode)
     }
 }
 
@@ -251,6 +259,6 @@ pub struct RecordEvent<'a> {
     pub error: &'a str,
 }
 
-plain! {
+describe_without_details! {
     RecordEvent<'_> => Done;
 }

@@ -14,8 +14,9 @@ use crate::session::UnixMillis;
 /// because a change of state writes all versions in one commit.
 pub const MAX_KEY_VERSIONS: usize = 1000;
 
-/// The [`retired_until`](KeyInfo::retired_until) of a version that [`RotateAndKeep`] replaced.
-pub const KEPT_FOR_EVER: UnixMillis = UnixMillis(u64::MAX);
+/// The [`retired_until`](KeyInfo::retired_until) of a version that never expires, because
+/// [`RotateAndKeep`] replaced it.
+pub const NEVER_EXPIRES: UnixMillis = UnixMillis(u64::MAX);
 
 /// Whether a key, with all its versions, can be used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,9 +72,9 @@ pub struct SetKeyState {
     pub key: KeyId,
     /// The change.
     pub change: StateChange,
-    /// The [`revision`](KeyVersions::revision) that the client last read. It prevents a request
-    /// that was delayed in a frozen engine from undoing changes made after its retry at another
-    /// engine.
+    /// The expected revision: the [`revision`](KeyVersions::revision) that the client last read. It
+    /// prevents a request that was delayed in a frozen engine from undoing changes made after its
+    /// retry at another engine.
     pub seen: u64,
 }
 

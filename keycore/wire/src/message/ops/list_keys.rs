@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::KeyId;
-use crate::message::description::plain;
+use crate::message::description::describe_without_details;
 use crate::message::ops::generate_key::KeyInfo;
 
 /// Maximum number of entries in one page of a list.
@@ -27,6 +27,6 @@ pub struct KeyPage {
     pub more: bool,
 }
 
-plain! {
+describe_without_details! {
     ListKeys => KeyPage;
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::UserId;
-use crate::message::description::{AuditDescription, Described, Target, plain};
+use crate::message::description::{AuditDescription, Described, Target, describe_without_details};
 use crate::message::request::Done;
 use crate::names::UserName;
 use crate::secret::Secret;
@@ -121,7 +121,7 @@ pub struct SessionGrant {
     pub lifetime_secs: u32,
 }
 
-plain! {
+describe_without_details! {
     Resume => SessionGrant;
     SignedLogin => SessionGrant;
     Logout => Done;

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::message::description::{
-    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
 };
 use crate::message::request::Done;
 use crate::names::ZoneName;
@@ -12,8 +12,8 @@ use crate::names::ZoneName;
 pub const MAX_MACHINES: usize = 64;
 
 /// Maximum number of engines per machine. Engine `index` of a machine has the cluster-wide number
-/// `machine * ENGINES_OF_A_MACHINE + index`, which audit logs and their anchors also use.
-pub const ENGINES_OF_A_MACHINE: u16 = 64;
+/// `machine * MAX_ENGINES_PER_MACHINE + index`, which audit logs and their anchors also use.
+pub const MAX_ENGINES_PER_MACHINE: u16 = 64;
 
 /// Lists the cluster's machines, with the revision that each has applied. Requires a login. Clients
 /// use it to discover the addresses of all engines.
@@ -23,7 +23,7 @@ pub struct ListMachines;
 /// The machines of a cluster, as one engine knows them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineList {
-    /// The machine of the answering engine.
+    /// The number of the answering engine's machine.
     pub own: u16,
     /// The latest revision that the answering engine has applied.
     pub revision: u64,
@@ -33,22 +33,23 @@ pub struct MachineList {
     pub machines: Vec<MachineStatus>,
 }
 
-/// Whether an engine receives updates from other machines.
+/// An engine's replication state: whether it receives updates from other machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Contact {
-    /// There are no other machines: the store is local.
+    /// Standalone: the store is local, and there are no other machines.
     Alone,
-    /// It receives updates within 100 ms.
+    /// Connected: the engine receives updates within 100 ms.
     InTouch,
-    /// It receives no updates. It can't change anything, but keeps signing for a limited time.
+    /// Disconnected: the engine receives no updates. It is read-only, but keeps signing for a
+    /// limited time.
     CutOff {
         /// Seconds since the last update.
         since_secs: u32,
         /// Seconds until it stops signing; 0 if it has stopped.
         signs_for_secs: u32,
     },
-    /// The shared store and this machine's copy have diverged, and an operator has to choose
-    /// between them. The engine keeps signing, but can't change anything.
+    /// Diverged: the shared store and the local copy have different histories, and an operator has
+    /// to choose between them. The engine is read-only, but keeps signing.
     Parted {
         /// The reason.
         why: String,
@@ -74,7 +75,7 @@ pub struct MachineStatus {
     pub clock_ahead_millis: i64,
     /// Seconds since its last heartbeat.
     pub silent_secs: u32,
-    /// How long its engines keep signing when they are cut off, in seconds.
+    /// How long its engines keep signing without updates from the shared store, in seconds.
     pub stale_for_secs: u32,
 }
 
@@ -93,8 +94,8 @@ pub struct StoreHealth;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct StoreStatus {
-    /// Seconds until the engine stops using keys, unless it hears from the shared store. `None` if
-    /// the store is local.
+    /// Seconds until the engine stops using keys, unless it receives an update from the shared
+    /// store. `None` if the store is local.
     pub signs_for_secs: Option<u32>,
     /// Whether the engine gets updates, so that `signs_for_secs` does not run out.
     pub is_in_contact: bool,
@@ -130,7 +131,7 @@ impl Approved for ForgetMachine {
     }
 }
 
-plain! {
+describe_without_details! {
     ListMachines => MachineList;
     StoreHealth => StoreStatus;
 }

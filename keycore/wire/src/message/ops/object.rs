@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 use crate::given_name::{GivenId, GivenLabel};
 use crate::ids::{IdempotencyKey, ObjectId, UserId};
 use crate::list::at_most;
-use crate::message::description::{AuditDescription, Described, Target, TextBuilder, plain};
+use crate::message::description::{
+    AuditDescription, Described, Target, TextBuilder, describe_without_details,
+};
 use crate::message::request::Done;
 use crate::session::UnixMillis;
 
@@ -72,12 +74,12 @@ impl Described for DeleteObject {
 
 /// Lists objects of the user, a page at a time.
 ///
-/// Objects are ordered by id or, with [`ObjectsWanted::ChangedSince`], by the revision of their
+/// Objects are ordered by id or, with [`ObjectFilter::ChangedSince`], by the revision of their
 /// last change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListObjects {
     /// The filter.
-    pub which: ObjectsWanted,
+    pub which: ObjectFilter,
     /// The last id of the previous page, or `None` for the first page.
     pub after: Option<ObjectId>,
     /// Maximum number of entries to return. A page may have fewer, to fit in a reply.
@@ -86,7 +88,7 @@ pub struct ListObjects {
 
 /// A filter for [`ListObjects`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ObjectsWanted {
+pub enum ObjectFilter {
     /// All objects.
     All,
     /// Those that were created or changed after this revision, taken from an earlier page. To get
@@ -201,8 +203,8 @@ pub struct ObjectPage {
     /// Whether more entries follow the last one.
     pub more: bool,
     /// The list is complete up to this revision. After reading all pages of
-    /// [`All`](ObjectsWanted::All), a client polls with
-    /// [`ChangedSince`](ObjectsWanted::ChangedSince) and the first page's revision.
+    /// [`All`](ObjectFilter::All), a client polls with
+    /// [`ChangedSince`](ObjectFilter::ChangedSince) and the first page's revision.
     pub revision: u64,
     /// Number of objects that the user has. If the client knows more objects after applying the
     /// changes, some were deleted.
@@ -215,6 +217,6 @@ fn deserialize_attributes<'de, D: serde::Deserializer<'de>>(
     at_most::<MAX_OBJECT_ATTRIBUTES, _, _>(deserializer)
 }
 
-plain! {
+describe_without_details! {
     ListObjects => ObjectPage;
 }

@@ -1,6 +1,6 @@
 //! The `Ping` operation.
 
-use crate::message::description::plain;
+use crate::message::description::describe_without_details;
 use crate::message::request::Done;
 use serde::{Deserialize, Serialize};
 
@@ -8,6 +8,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Ping;
 
-plain! {
+describe_without_details! {
     Ping => Done;
 }

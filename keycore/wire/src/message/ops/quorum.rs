@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClusterId, QuorumTokenId, SpkiSha256};
 use crate::message::description::{
-    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
 };
 use crate::message::ops::user::UserInfo;
 use crate::message::request::Done;
@@ -40,11 +40,21 @@ pub enum QuorumService {
 impl QuorumService {
     /// The services whose quorum is set cluster-wide. A key's quorums are set when the key is
     /// created.
-    pub const OF_CLUSTER: [Self; 3] = [Self::User, Self::Cluster, Self::Quorum];
+    pub const CLUSTER_WIDE: [Self; 3] = [Self::User, Self::Cluster, Self::Quorum];
+
+    /// The former name of [`Self::CLUSTER_WIDE`].
+    #[deprecated(note = "renamed to `CLUSTER_WIDE`")]
+    pub const OF_CLUSTER: [Self; 3] = Self::CLUSTER_WIDE;
 
     /// Whether the quorum is set per key.
-    pub const fn is_of_key(self) -> bool {
+    pub const fn is_per_key(self) -> bool {
         matches!(self, Self::KeyManagement | Self::KeyUsage)
+    }
+
+    /// The former name of [`Self::is_per_key`].
+    #[deprecated(note = "renamed to `is_per_key`")]
+    pub const fn is_of_key(self) -> bool {
+        self.is_per_key()
     }
 
     /// Returns the name that the command line uses.
@@ -70,7 +80,7 @@ impl FromStr for QuorumService {
 
     /// Reads the name of a service whose threshold is set for the whole cluster.
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = Self::OF_CLUSTER.into_iter().find(|service| service.name() == text);
+        let found = Self::CLUSTER_WIDE.into_iter().find(|service| service.name() == text);
         found.ok_or_else(|| "no such service; one of user, cluster, quorum".to_owned())
     }
 }
@@ -266,17 +276,17 @@ impl Approved for QuorumSetPolicy {
 /// The current rules for approvals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QuorumRules {
-    /// Approvals that the service `user` needs.
+    /// The number of approvals that the service `user` needs.
     pub user: u8,
-    /// Approvals that the service `cluster` needs.
+    /// The number of approvals that the service `cluster` needs.
     pub cluster: u8,
-    /// Approvals that the service `quorum` needs.
+    /// The number of approvals that the service `quorum` needs.
     pub quorum: u8,
     /// How long a token lasts, in seconds.
     pub timeout_secs: u32,
     /// Whether a proposer's own approval counts.
     pub self_approval: bool,
-    /// Admins with a registered key.
+    /// The number of admins with a registered key.
     pub approvers: u32,
 }
 
@@ -316,7 +326,7 @@ pub struct QuorumTokens {
     pub tokens: Vec<QuorumToken>,
 }
 
-plain! {
+describe_without_details! {
     QuorumDelete => Done;
     QuorumList => QuorumTokens;
     QuorumListOwn => QuorumTokens;

@@ -1,6 +1,6 @@
 //! The `Random` operation.
 
-use crate::message::description::plain;
+use crate::message::description::describe_without_details;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of random bytes in one request.
@@ -21,6 +21,6 @@ pub struct RandomBytes {
     pub bytes: Vec<u8>,
 }
 
-plain! {
+describe_without_details! {
     Random => RandomBytes;
 }

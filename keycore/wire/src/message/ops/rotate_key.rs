@@ -3,7 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdempotencyKey, KeyId};
-use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
+use crate::message::description::{
+    Approved, AuditDescription, Described, TextBuilder, describe_without_details,
+};
 use crate::message::ops::generate_key::KeyInfo;
 
 /// Replaces one of the user's keys by a new one of the same type, attributes, label and shares.
@@ -54,6 +56,6 @@ pub struct SessionKeyList {
     pub keys: Vec<KeyInfo>,
 }
 
-plain! {
+describe_without_details! {
     ListSessionKeys => SessionKeyList;
 }

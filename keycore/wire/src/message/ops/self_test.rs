@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::message::description::plain;
+use crate::message::description::describe_without_details;
 use crate::session::UnixMillis;
 
 /// Runs the engine's self-tests again, and returns the results. Requires no login: an engine with a
@@ -44,6 +44,6 @@ pub struct SelfTestOutcome {
     pub passed: bool,
 }
 
-plain! {
+describe_without_details! {
     SelfTest => SelfTestReport;
 }

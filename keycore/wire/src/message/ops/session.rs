@@ -5,7 +5,7 @@ use core::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{ClientProcess, SessionHandle};
-use crate::message::description::{AuditDescription, Described, Target, plain};
+use crate::message::description::{AuditDescription, Described, Target, describe_without_details};
 use crate::message::request::Done;
 use crate::names::UserName;
 use crate::session::{Role, UnixMillis};
@@ -24,7 +24,7 @@ pub const MAX_SESSION_PEERS: usize = 16;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SessionList {
     /// The filter.
-    pub of: SessionsOf,
+    pub of: SessionFilter,
     /// The last handle of the previous page, or `None` for the first page.
     pub after: Option<SessionHandle>,
     /// Maximum number of entries to return, capped at [`MAX_SESSION_PAGE`].
@@ -35,16 +35,16 @@ impl SessionList {
     /// Whether the request covers sessions of users other than the caller, `user`.
     pub(crate) fn is_for_other_users(&self, user: Option<&UserName>) -> bool {
         match &self.of {
-            SessionsOf::Own => false,
-            SessionsOf::User(name) => Some(name) != user,
-            SessionsOf::All => true,
+            SessionFilter::Own => false,
+            SessionFilter::User(name) => Some(name) != user,
+            SessionFilter::All => true,
         }
     }
 }
 
 /// A filter for [`SessionList`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SessionsOf {
+pub enum SessionFilter {
     /// The caller's sessions.
     Own,
     /// Those of this user.
@@ -103,7 +103,7 @@ pub struct SessionInfo {
     pub last_used_at: UnixMillis,
     /// Whether it is the session that sent this request.
     pub current: bool,
-    /// Its connections to this replica.
+    /// The number of its connections to this replica.
     pub connections: u32,
     /// The peers of these connections, each once; at most [`MAX_SESSION_PEERS`].
     pub peers: Vec<SessionPeer>,
@@ -139,7 +139,7 @@ pub struct SessionPage {
     pub more: bool,
 }
 
-plain! {
+describe_without_details! {
     EndWithConnection => Done;
     SessionList => SessionPage;
 }

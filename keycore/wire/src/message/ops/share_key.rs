@@ -4,7 +4,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ids::KeyId;
 use crate::list::at_most;
-use crate::message::description::{Approved, AuditDescription, Described, TextBuilder, plain};
+use crate::message::description::{
+    Approved, AuditDescription, Described, TextBuilder, describe_without_details,
+};
 use crate::message::ops::list_keys::KeyPage;
 use crate::message::request::Done;
 use crate::names::UserName;
@@ -91,12 +93,12 @@ pub struct ListSharedKeys {
 }
 
 /// Deserializes the users that a new key is shared with, at most [`MAX_SHARES`].
-pub(crate) fn deserialize_sharees<'de, D: Deserializer<'de>>(
+pub(crate) fn deserialize_shared_users<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<UserName>, D::Error> {
     at_most::<MAX_SHARES, _, _>(deserializer)
 }
 
-plain! {
+describe_without_details! {
     ListSharedKeys => KeyPage;
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::list::at_most;
 use crate::message::description::{
-    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
 };
 use crate::message::ops::cluster::ClusterStatus;
 use crate::secret::Secret;
@@ -27,7 +27,7 @@ pub enum UnsealMethod {
     Passphrase,
     /// Custodians' shares (Shamir's scheme).
     Custodians {
-        /// The threshold: 2 to `of`.
+        /// The threshold: the number of shares needed to unseal, from 2 to the total.
         needed: u8,
         /// The total number of shares: at most 16.
         of: u8,
@@ -128,7 +128,7 @@ impl Approved for ChangeUnseal {
 /// shares of the first.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct PrepareCustodians {
-    /// The threshold: 2 to `of`.
+    /// The threshold: the number of shares needed to unseal, from 2 to the total.
     pub needed: u8,
     /// The total number of shares: at most 16.
     pub of: u8,
@@ -216,7 +216,7 @@ impl Described for UnsealCluster {
     }
 }
 
-plain! {
+describe_without_details! {
     InitializeBy => NewUnseal;
     RotateClusterKey => ClusterStatus;
 }

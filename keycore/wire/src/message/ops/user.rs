@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{IdempotencyKey, SpkiSha256, UserId};
 use crate::message::description::{
-    Approved, AuditDescription, Described, Target, TextBuilder, plain,
+    Approved, AuditDescription, Described, Target, TextBuilder, describe_without_details,
 };
 use crate::message::request::Done;
 use crate::names::UserName;
@@ -190,7 +190,7 @@ pub struct UserPage {
     pub more: bool,
 }
 
-plain! {
+describe_without_details! {
     UserList => UserPage;
 }
 

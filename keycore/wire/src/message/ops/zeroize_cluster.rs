@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::ClusterId;
-use crate::message::description::{Approved, TextBuilder, plain};
+use crate::message::description::{Approved, TextBuilder, describe_without_details};
 use crate::message::request::Done;
 
 /// Destroys the cluster: its key, all users, all keys, everything in the store. Requires the admin
@@ -25,6 +25,6 @@ impl Approved for ZeroizeCluster {
     }
 }
 
-plain! {
+describe_without_details! {
     ZeroizeCluster => Done;
 }

@@ -16,7 +16,7 @@ use hsm_e2e::{
 use keycore_client::blocking::Client;
 use keycore_wire::{
     FindKey, Hash, KeyInfo, KeySelector, ListKeys, ListObjects, ListSharedKeys, MAX_PAGE,
-    ObjectsWanted, SignData, SignMechanism,
+    ObjectFilter, SignData, SignMechanism,
 };
 use rustix::process::Signal;
 use serde_json::Value;
@@ -320,7 +320,7 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     }
     let shared = log_in(&fixture.stack, "ca").call(&ListSharedKeys { after: None, limit: 1 });
     assert_eq!(shared.unwrap().keys, []);
-    let all = ListObjects { which: ObjectsWanted::All, after: None, limit: MAX_PAGE };
+    let all = ListObjects { which: ObjectFilter::All, after: None, limit: MAX_PAGE };
     let objects = log_in(&fixture.stack, "web").call(&all).unwrap().objects;
     let mut labels: Vec<_> = objects.iter().map(|object| object.content.label.as_str()).collect();
     labels.sort_unstable();

@@ -10,8 +10,8 @@ use cryptoki_sys::{
 };
 use keycore_wire::{
     Attribute as KeyAttribute, AttributeChange, GivenNames, KeyInfo, ListObjects, ObjectAttribute,
-    ObjectClass, ObjectContent, ObjectInfo, ObjectsWanted, RefusalCode, ReplaceObject,
-    SetAttribute, SetGivenNames,
+    ObjectClass, ObjectContent, ObjectFilter, ObjectInfo, RefusalCode, ReplaceObject, SetAttribute,
+    SetGivenNames,
 };
 
 use crate::fault::{Fault, Result};
@@ -129,7 +129,7 @@ impl Module {
             let replace = ReplaceObject { object: current.id, expected: current.version, content };
             match self.call(resolved.slot, &replace) {
                 Err(fault) if fault.refusal == Some(RefusalCode::ChangedMeanwhile) => {
-                    let selector = ObjectsWanted::One(current.id);
+                    let selector = ObjectFilter::One(current.id);
                     let list = ListObjects { which: selector, after: None, limit: 1 };
                     let reloaded = self.call(resolved.slot, &list)?.objects.into_iter().next();
                     current = reloaded.ok_or_else(|| {

@@ -10,7 +10,7 @@ use cryptoki_sys::{
     CKR_ATTRIBUTE_READ_ONLY, CKR_ATTRIBUTE_VALUE_INVALID, CKR_TEMPLATE_INCONSISTENT,
 };
 use keycore_wire::{
-    CreateObject, FindKey, GivenId, IdempotencyKey, ImportKey, KeySelector, KeysWanted,
+    CreateObject, FindKey, GivenId, IdempotencyKey, ImportKey, KeyFilter, KeySelector,
     ListNamedKeys, MAX_OBJECT, ObjectAttribute, ObjectClass, ObjectContent, SpkiSha256,
 };
 
@@ -131,7 +131,7 @@ impl Module {
         let Ok(key) = self.call(slot, &FindKey { key: KeySelector::SpkiSha256(hash) }) else {
             return Ok(None);
         };
-        let list = ListNamedKeys { which: KeysWanted::One(key.id), after: None, limit: 1 };
+        let list = ListNamedKeys { which: KeyFilter::One(key.id), after: None, limit: 1 };
         let given_id = self.call(slot, &list)?.keys.into_iter().find_map(|entry| entry.names.id);
         Ok(given_id.or_else(|| key.id.0.to_vec().try_into().ok()))
     }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use cryptoki_sys::CK_SLOT_ID;
 use keycore_wire::{
-    KeyId, KeysWanted, ListNamedKeys, ListObjects, MAX_PAGE, ObjectId, ObjectInfo, ObjectsWanted,
+    KeyFilter, KeyId, ListNamedKeys, ListObjects, MAX_PAGE, ObjectFilter, ObjectId, ObjectInfo,
 };
 
 use crate::fault::Result;
@@ -46,10 +46,10 @@ impl RemoteEntry for Key {
         after: Option<KeyId>,
     ) -> Result<(QueryResult<Self>, bool)> {
         let selector = match filter {
-            Filter::All => KeysWanted::All,
-            Filter::ChangedSince(revision) => KeysWanted::ChangedSince(*revision),
-            Filter::WithId(id) => KeysWanted::WithId(id.clone()),
-            Filter::WithLabel(label) => KeysWanted::WithLabel(label.clone()),
+            Filter::All => KeyFilter::All,
+            Filter::ChangedSince(revision) => KeyFilter::ChangedSince(*revision),
+            Filter::WithId(id) => KeyFilter::WithId(id.clone()),
+            Filter::WithLabel(label) => KeyFilter::WithLabel(label.clone()),
         };
         let page = module.call(slot, &ListNamedKeys { which: selector, after, limit: MAX_PAGE })?;
         let entries = page.keys.into_iter().map(Self::from).collect();
@@ -73,10 +73,10 @@ impl RemoteEntry for ObjectInfo {
         after: Option<ObjectId>,
     ) -> Result<(QueryResult<Self>, bool)> {
         let selector = match filter {
-            Filter::All => ObjectsWanted::All,
-            Filter::ChangedSince(revision) => ObjectsWanted::ChangedSince(*revision),
-            Filter::WithId(id) => ObjectsWanted::WithId(id.clone()),
-            Filter::WithLabel(label) => ObjectsWanted::WithLabel(label.clone()),
+            Filter::All => ObjectFilter::All,
+            Filter::ChangedSince(revision) => ObjectFilter::ChangedSince(*revision),
+            Filter::WithId(id) => ObjectFilter::WithId(id.clone()),
+            Filter::WithLabel(label) => ObjectFilter::WithLabel(label.clone()),
         };
         let page = module.call(slot, &ListObjects { which: selector, after, limit: MAX_PAGE })?;
         let result =

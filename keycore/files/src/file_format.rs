@@ -1,4 +1,4 @@
-//! Recognizes common file formats that are mistaken for PEM.
+//! Detects common file formats that users supply in place of PEM.
 
 use core::fmt;
 
@@ -7,7 +7,7 @@ use memchr::memmem;
 /// The type of a file that was expected to be PEM, recognized by its first bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Foreign {
+pub enum FileFormat {
     /// An empty file.
     Empty,
     /// A certificate in DER.
@@ -42,7 +42,7 @@ pub enum Foreign {
     Gzip,
 }
 
-impl Foreign {
+impl FileFormat {
     /// Returns the type of a file with these bytes, if it can be recognized.
     pub fn of(bytes: &[u8]) -> Option<Self> {
         let text = bytes.trim_ascii_start();
@@ -109,7 +109,7 @@ impl Foreign {
     }
 }
 
-impl fmt::Display for Foreign {
+impl fmt::Display for FileFormat {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Empty => "empty",
@@ -155,23 +155,26 @@ mod tests {
     #[test]
     fn format_is_detected_from_the_first_bytes() {
         for (bytes, expected) in [
-            (&b" \r\n"[..], Some(Foreign::Empty)),
-            (b"\xfe\xed\xfe\xed\0\0\0\x02", Some(Foreign::JavaKeystore)),
-            (b"\x30\x82\x03\x01\x30\x82\x02\x01\xa0\x03\x02\x01\x02", Some(Foreign::Certificate)),
-            (b"\x30\x82\x03\x01\x30\x82\x02\x01\x02\x14\x12\x34", Some(Foreign::Certificate)),
-            (b"\x30\x81\x87\x02\x01\x00\x30\x13", Some(Foreign::PrivateKey)),
-            (b"\x30\x77\x02\x01\x01\x04\x20", Some(Foreign::PrivateKey)),
-            (b"\x30\x82\x04\xa3\x02\x01\x00\x02\x82\x01\x01", Some(Foreign::PrivateKey)),
-            (b"\x30\x82\x09\x01\x02\x01\x03\x30\x82", Some(Foreign::Pkcs12)),
-            (b"\x30\x82\x01\x02\x30\x81\xaa\x02\x01\x00\x30\x10", Some(Foreign::Request)),
-            (b"<!DOCTYPE html>", Some(Foreign::Html)),
-            (b"  tls.crt: LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCg==", Some(Foreign::EncodedPem)),
-            (b"MIIBxTCCAWugAwIB\r\nAgIUeyQP\r\n", Some(Foreign::BareBase64)),
-            (b"PK\x03\x04\x14\0\0\0\x08\0", Some(Foreign::Zip)),
-            (b"\x1f\x8b\x08\0", Some(Foreign::Gzip)),
+            (&b" \r\n"[..], Some(FileFormat::Empty)),
+            (b"\xfe\xed\xfe\xed\0\0\0\x02", Some(FileFormat::JavaKeystore)),
+            (
+                b"\x30\x82\x03\x01\x30\x82\x02\x01\xa0\x03\x02\x01\x02",
+                Some(FileFormat::Certificate),
+            ),
+            (b"\x30\x82\x03\x01\x30\x82\x02\x01\x02\x14\x12\x34", Some(FileFormat::Certificate)),
+            (b"\x30\x81\x87\x02\x01\x00\x30\x13", Some(FileFormat::PrivateKey)),
+            (b"\x30\x77\x02\x01\x01\x04\x20", Some(FileFormat::PrivateKey)),
+            (b"\x30\x82\x04\xa3\x02\x01\x00\x02\x82\x01\x01", Some(FileFormat::PrivateKey)),
+            (b"\x30\x82\x09\x01\x02\x01\x03\x30\x82", Some(FileFormat::Pkcs12)),
+            (b"\x30\x82\x01\x02\x30\x81\xaa\x02\x01\x00\x30\x10", Some(FileFormat::Request)),
+            (b"<!DOCTYPE html>", Some(FileFormat::Html)),
+            (b"  tls.crt: LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCg==", Some(FileFormat::EncodedPem)),
+            (b"MIIBxTCCAWugAwIB\r\nAgIUeyQP\r\n", Some(FileFormat::BareBase64)),
+            (b"PK\x03\x04\x14\0\0\0\x08\0", Some(FileFormat::Zip)),
+            (b"\x1f\x8b\x08\0", Some(FileFormat::Gzip)),
             (b"no PEM at all", None),
         ] {
-            assert_eq!(Foreign::of(bytes), expected, "{bytes:02x?}");
+            assert_eq!(FileFormat::of(bytes), expected, "{bytes:02x?}");
         }
     }
 }
