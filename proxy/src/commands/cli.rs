@@ -10,7 +10,7 @@ use clap::{Parser, Subcommand};
 use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
-use crate::commands::drill;
+use crate::commands::{DEFAULT_CONFIG, drill};
 use crate::config::{Config, UpstreamUrl};
 use crate::process::proxy::Proxy;
 use crate::process::reload::WatchedConfig;
@@ -66,18 +66,41 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct ConfigFile {
     /// Configuration file; see docs/configuration.md.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_CONFIG)]
     config: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 struct Check {
-    #[command(flatten)]
-    file: ConfigFile,
+    /// Configuration file [default: /etc/hsm-proxy/hsm-proxy.toml, which root checks with --as
+    /// hsm-proxy].
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Only parse and validate the configuration. Reads no certificate and opens no connection.
+    #[arg(long)]
+    syntax_only: bool,
     /// Run the checks as this user, normally the service's, because root can read files that the
     /// service cannot. Requires root.
     #[arg(long = "as", value_name = "USER")]
     user: Option<String>,
+}
+
+impl Check {
+    fn run(&self) -> ExitCode {
+        let file = self.config.as_deref().unwrap_or(Path::new(DEFAULT_CONFIG));
+        // The service logs in by its uid, so its configuration would fail the check as root.
+        let is_service =
+            self.config.is_none() && file.exists() && rustix::process::geteuid().is_root();
+        if let Some(user) = self.user.as_deref().or(is_service.then_some("hsm-proxy"))
+            && let Err(error) = crate::process::become_user(user)
+        {
+            return fail(&error, EX_USAGE);
+        }
+        if !self.syntax_only {
+            return run_check(file);
+        }
+        Config::load(file).map_or_else(|error| fail(&error, EX_USAGE), |_| ExitCode::SUCCESS)
+    }
 }
 
 #[derive(Debug, clap::Args)]
@@ -129,19 +152,12 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
         }
     };
     start_logging(match arguments.command {
-        Command::Dev(_) | Command::Drill(_) => "warn",
-        Command::Run(_) | Command::Check(_) | Command::Schema | Command::Manual(_) => "info",
+        Command::Check(_) | Command::Dev(_) | Command::Drill(_) => "warn",
+        Command::Run(_) | Command::Schema | Command::Manual(_) => "info",
     });
     match arguments.command {
         Command::Run(file) => run(&file.config),
-        Command::Check(Check { file, user }) => {
-            if let Some(user) = user
-                && let Err(error) = crate::process::become_user(&user)
-            {
-                return fail(&error, EX_USAGE);
-            }
-            run_check(&file.config)
-        }
+        Command::Check(check) => check.run(),
         Command::Drill(options) => run_drill(&options),
         Command::Manual(manual) => manual.run::<Arguments>(),
         Command::Schema => {

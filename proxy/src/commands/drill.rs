@@ -37,7 +37,7 @@ const MIN_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 #[command(group = clap::ArgGroup::new("disturbance").required(true))]
 pub(crate) struct Options {
     /// Configuration file of the running proxy.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", default_value = super::DEFAULT_CONFIG)]
     pub(crate) config: PathBuf,
     /// Kill engine N with SIGKILL. N is its zero-based index in [hsm] engines.
     #[arg(long, value_name = "N", group = "disturbance")]
