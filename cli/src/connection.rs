@@ -195,6 +195,14 @@ fn rotation_advice(old: KeyId, old_key: Option<&KeyInfo>) -> String {
     }
 }
 
+fn peer_advice(user: &UserName) -> String {
+    format!(
+        "--peer requires that {user} exists and has the peer uid of this process ({}), even for \
+         root. For the proxy's user: runuser -u hsm-proxy -- hsm --user {user} --peer COMMAND",
+        rustix::process::geteuid().as_raw()
+    )
+}
+
 fn refusal_code(error: &Error) -> Option<RefusalCode> {
     match error {
         Error::Refused(refusal) => Some(refusal.code),
@@ -327,6 +335,11 @@ impl Connection {
                 // because that is impossible once the token is deleted.
                 let _ = client.call(&Logout);
                 session.delete_if_current()?;
+            }
+            if self.peer
+                && matches!(&error, Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials)
+            {
+                return Err(CliError::Advised { error, advice: peer_advice(&user).into() });
             }
             return Err(error.into());
         }

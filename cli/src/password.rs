@@ -13,6 +13,10 @@ use keycore_wire::{MAX_PASSWORD, MAX_UNSEAL_PART, MIN_PASSWORD, Secret};
 
 use crate::error::CliError;
 use crate::file;
+use crate::output::eprint;
+
+/// How often a password may be typed before the command fails.
+pub(crate) const MAX_ATTEMPTS: u32 = 3;
 
 /// Options for a new password.
 #[derive(Debug, Args)]
@@ -39,20 +43,22 @@ impl NewPassword {
 
     /// Reads the new password, or prompts for it twice.
     pub(crate) fn read(&self, user: &str) -> Result<Secret, CliError> {
-        let password = match given(self.new_password_file.as_deref(), self.new_password_fd)? {
-            Some(password) => password,
-            None => prompt_new_password(user)?,
-        };
-        // Don't count a byte order mark or line ending that an editor has added.
-        let length = keycore_files::password(password.expose()).len();
-        if (MIN_PASSWORD..=MAX_PASSWORD).contains(&length) {
-            Ok(password)
-        } else {
-            Err(CliError::Usage(format!(
-                "a password has {MIN_PASSWORD} to {MAX_PASSWORD} bytes, not {length}"
-            )))
+        match given(self.new_password_file.as_deref(), self.new_password_fd)? {
+            Some(password) => check_length(&password).map(|()| password),
+            None => prompt_new_password(user),
         }
     }
+}
+
+fn check_length(password: &Secret) -> Result<(), CliError> {
+    // Don't count a byte order mark or line ending that an editor has added.
+    let length = keycore_files::password(password.expose()).len();
+    if (MIN_PASSWORD..=MAX_PASSWORD).contains(&length) {
+        return Ok(());
+    }
+    Err(CliError::Usage(format!(
+        "a password has {MIN_PASSWORD} to {MAX_PASSWORD} bytes, not {length}"
+    )))
 }
 
 /// Reads a new unseal secret from a file, or prompts for it twice.
@@ -77,7 +83,7 @@ pub(crate) fn new_unseal_secret(file: Option<&Path>) -> Result<Secret, CliError>
         };
         return read_unseal(path, check_private);
     }
-    prompt_twice("New unseal secret: ", "secrets").map_err(no_terminal)
+    prompt_twice("New unseal secret: ", "secrets", |_any| Ok(())).map_err(no_terminal)
 }
 
 /// Reads an unseal secret from a file or from standard input (`-`), by the same rules as the
@@ -147,17 +153,31 @@ fn prompt_new_password(user: &str) -> Result<Secret, CliError> {
         other => other,
     };
     let question = format!("New password of {user} ({MIN_PASSWORD} to {MAX_PASSWORD} bytes): ");
-    prompt_twice(&question, "passwords").map_err(no_new_password)
+    prompt_twice(&question, "passwords", check_length).map_err(no_new_password)
 }
 
-fn prompt_twice(question: &str, what: &str) -> Result<Secret, CliError> {
-    let first = prompt(question)?;
-    let second = prompt("Once more: ")?;
-    if first.expose() == second.expose() {
-        Ok(first)
-    } else {
-        Err(CliError::Usage(format!("the two {what} differ; nothing was done")))
+/// Prompts for a new secret and its repetition, and starts over after a mistake.
+fn prompt_twice(
+    question: &str,
+    what: &str,
+    check: impl Fn(&Secret) -> Result<(), CliError>,
+) -> Result<Secret, CliError> {
+    let attempt = || {
+        let first = prompt(question)?;
+        check(&first)?;
+        if first.expose() == prompt("Once more: ")?.expose() {
+            Ok(first)
+        } else {
+            Err(CliError::Usage(format!("the two {what} differ")))
+        }
+    };
+    for _ in 1..MAX_ATTEMPTS {
+        match attempt() {
+            Err(CliError::Usage(mistake)) => eprint(&format!("{mistake}\n")),
+            outcome => return outcome,
+        }
     }
+    attempt()
 }
 
 fn from_file(path: &Path) -> Result<Secret, CliError> {

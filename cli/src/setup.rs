@@ -16,6 +16,8 @@ mod account;
 mod answers;
 mod certificate;
 mod cluster;
+mod diagnostics;
+mod draft;
 mod engines;
 mod files;
 mod handshake;
@@ -28,15 +30,12 @@ mod service;
 mod trust;
 
 use account::Account;
-use answers::Answers;
+use answers::{Answers, SAVED_ANSWERS};
 use cluster::Cluster;
 use proxy::Proxy;
 use report::Report;
 use service::Service;
 use trust::Owners;
-
-/// The file in which interactive answers are saved for the next run.
-const SAVED_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
 
 const LOCK: &str = "/run/hsm-setup.lock";
 
@@ -57,13 +56,18 @@ impl Setup {
         let engine_program = program::find("hsm-engine")?;
         let proxy_program = program::find("hsm-proxy")?;
         let report = Report::default();
-        let answers = self.answers(&report)?;
+        let answers = self.answers(&proxy_program, &report)?;
         let timeout = connection.timeout();
+
+        // Find mistakes in the answers before creating anything or prompting for passwords.
+        let proxy = Proxy::plan(&proxy_program, &answers, &report)?;
+        cluster::check_admin_name(&answers, proxy.user())?;
+        certificate::check_files(&answers)?;
 
         let engine_account = Account::ensure("hsm-engine", None, &report)?;
         let proxy_account = Account::ensure("hsm-proxy", Some(&engine_account), &report)?;
         let engine_service = Service::engine(engine_program, &engine_account);
-        let proxy = Proxy::plan(Service::proxy(proxy_program, &proxy_account), &answers)?;
+        let proxy_service = Service::proxy(proxy_program, &proxy_account);
 
         let sockets = engines::ensure(&engine_service, &proxy_account, timeout, &report)?;
         let cluster = Cluster {
@@ -75,16 +79,16 @@ impl Setup {
         };
         let ca_password = cluster.ensure(&answers)?;
         certificate::ensure(&cluster, &answers, ca_password, &report)?;
-        let url = proxy.ensure(&sockets, timeout, &report)?;
+        let url = proxy.ensure(&proxy_service, &sockets, timeout, &report)?;
         Ok(report.finish(&url))
     }
 
-    fn answers(&self, report: &Report) -> Result<Answers, CliError> {
+    fn answers(&self, proxy: &Path, report: &Report) -> Result<Answers, CliError> {
         if let Some(path) = &self.answers {
             return Answers::read(path);
         }
         let path = Path::new(SAVED_ANSWERS);
-        files::ensure(path, files::PUBLIC, report, interview::run)?;
+        files::ensure(path, files::PUBLIC, report, || interview::run(proxy))?;
         Answers::read(path)
     }
 }

@@ -11,7 +11,16 @@ use toml::{Table, Value};
 use super::files;
 use crate::error::CliError;
 
+/// The file in which interactive answers are saved for the next run.
+pub(super) const SAVED_ANSWERS: &str = "/etc/hsm-proxy/setup.toml";
+
 pub(super) const DEFAULT_ADMIN: &str = "admin";
+
+/// The crypto user that owns the key of the private CA.
+pub(super) const CA_USER: &str = "ca";
+
+pub(super) const NO_WILDCARDS: &str = "wildcard certificates need DNS validation, which hsm setup \
+                                       does not configure: add that site later, as in docs/acme.md";
 
 /// The certificate of the private CA.
 pub(super) const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
@@ -28,7 +37,8 @@ pub(super) struct Answers {
     pub(super) admin: UserName,
     pub(super) admin_password_file: Option<PathBuf>,
     pub(super) listen: Option<Vec<SocketAddr>>,
-    pub(super) redirect_listen: Vec<SocketAddr>,
+    /// If `None`, setup uses port 80 where it is free.
+    pub(super) redirect_listen: Option<Vec<SocketAddr>>,
     pub(super) admin_listen: Option<SocketAddr>,
 }
 
@@ -50,9 +60,12 @@ impl Answers {
         let invalid = |problem: &str| CliError::Content {
             path: path.to_owned(),
             problem: problem.to_owned(),
-            advice: Some("docs/setup.md explains the answers".to_owned()),
+            advice: Some(advice(path)),
         };
-        let parsed: AnswersFile = files::read_toml(path)?;
+        let parsed: AnswersFile = files::read_toml(path).map_err(|error| match error {
+            CliError::Content { problem, .. } => invalid(&problem),
+            other => other,
+        })?;
         let absolute = std::path::absolute(path)
             .map_err(|source| CliError::Read { path: path.to_owned(), source })?;
         let resolve = |file: PathBuf| absolute.with_file_name(file);
@@ -75,10 +88,7 @@ impl Answers {
             SourceName::Acme => {
                 let acme = parsed.acme.unwrap_or_default();
                 if hosts.iter().any(is_wildcard) {
-                    return Err(invalid(
-                        "setup can't order wildcard certificates, which need DNS \
-                        validation: see docs/acme.md",
-                    ));
+                    return Err(invalid(NO_WILDCARDS));
                 }
                 if acme.get("terms-agreed") != Some(&Value::Boolean(true)) {
                     return Err(invalid("ACME requires terms-agreed = true in [acme]"));
@@ -110,6 +120,11 @@ impl Answers {
         })
     }
 
+    /// Returns advice on how to correct a wrong answer.
+    pub(super) fn advice(&self) -> String {
+        advice(&self.path)
+    }
+
     /// Returns the name for the site's file and key: its first host, with `_` for a wildcard.
     pub(super) fn site_name(&self) -> String {
         self.hosts[0].as_str().replace('*', "_")
@@ -121,6 +136,12 @@ impl Answers {
         // No DNS name contains `+`, so this is not the file of another site.
         if path == Path::new(CA_FILE) { path.with_file_name("ca+site.pem") } else { path }
     }
+}
+
+fn advice(path: &Path) -> String {
+    let alternative =
+        if path == Path::new(SAVED_ANSWERS) { " or remove it to be asked again" } else { "" };
+    format!("fix {} (see docs/setup.md){alternative}, and rerun hsm setup", path.display())
 }
 
 pub(super) fn is_wildcard(host: &DnsName) -> bool {
@@ -156,8 +177,7 @@ struct AnswersFile {
     certificate_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
     listen: Option<Vec<SocketAddr>>,
-    #[serde(default)]
-    redirect_listen: Vec<SocketAddr>,
+    redirect_listen: Option<Vec<SocketAddr>>,
     admin_listen: Option<SocketAddr>,
     acme: Option<Table>,
 }
@@ -216,7 +236,12 @@ mod tests {
     fn errors_name_the_problem_without_quoting_passwords() {
         for (text, expected) in [
             (String::new(), "missing field `host`"),
-            (format!("{GOOD}admin-password = 'hunter2'"), "line 4: unknown field"),
+            (format!("{GOOD}admin-password = 'hunter2'"), "line 4: unknown key"),
+            (GOOD.replace("to = ", "to =\u{a0}"), "line 2: there is a non-breaking space"),
+            (format!("\u{a0}\u{a0}{GOOD}"), "line 1: there is a non-breaking space"),
+            (format!("```toml\n{GOOD}```\n"), "line 1: ``` marks code in Markdown"),
+            (GOOD.replace("'own-ca'", "\u{201c}own-ca\u{201d}"), "typographic quotation mark"),
+            (format!("{GOOD}listen = '0.0.0.0:443'"), "['0.0.0.0:443']"),
             (format!("{GOOD}lisen = []"), "did you mean `listen`?"),
             (format!("{GOOD}listen = []"), "needs an address"),
             (format!("{GOOD}key-file = 'k'"), "`key-file` can't be combined with"),
@@ -224,7 +249,7 @@ mod tests {
             (GOOD.replace("*.", "../"), "not a valid DNS name"),
             (GOOD.replace("'*.Example.org'", "[]"), "1 to 100 names"),
             (GOOD.replace("own-ca", "files"), "needs `certificate-file`"),
-            (GOOD.replace("own-ca", "acme"), "wildcard"),
+            (GOOD.replace("own-ca", "acme"), "as in docs/acme.md"),
             (GOOD.replace("own-ca", "acme").replace("*.", ""), "terms-agreed"),
         ] {
             let message = read(&text).err().unwrap().text();

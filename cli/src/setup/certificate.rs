@@ -4,8 +4,8 @@ use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use hsm_certs::{
-    AlternativeName, CaProfile, Certificate, Days, Issuer, RemoteKey, ServerNames, ServerProfile,
-    Validity, root_ca,
+    AlternativeName, CaProfile, Certificate, Days, DnsName, Issuer, RemoteKey, ServerNames,
+    ServerProfile, Validity, root_ca,
 };
 use keycore_wire::{
     Attributes, FindKey, GenerateKey, ImportKey, KeyAlgorithm, KeyInfo, KeyLabel, KeySelector,
@@ -17,6 +17,7 @@ use time::OffsetDateTime;
 
 use super::answers::{Answers, CA_FILE, Source};
 use super::cluster::{Cluster, PasswordUser, Session};
+use super::diagnostics::CA_NAME;
 use super::report::Report;
 use super::trust::Kind;
 use super::{files, handshake};
@@ -31,6 +32,22 @@ const SITE_DAYS: u32 = 365;
 /// The maximum length of a certificate file, in bytes.
 const MAX_FILE_LEN: usize = 256 * 1024;
 
+/// Checks the certificate and key files that [`ensure`] will import.
+pub(super) fn check_files(answers: &Answers) -> Result<(), CliError> {
+    let Source::Files { certificate, key } = &answers.source else { return Ok(()) };
+    // A pipe can be read only once.
+    if files::exists(&answers.certificate_path()) || files::is_inherited(certificate) {
+        return Ok(());
+    }
+    let advice = answers.advice();
+    let chain = read_site_chain(certificate, &answers.hosts, Some(&advice))?;
+    // The key file may be missing if the engines already have the key.
+    if key.exists() && !files::is_inherited(key) {
+        read_site_key(key, &chain, certificate, Some(&advice))?;
+    }
+    Ok(())
+}
+
 /// Ensures that the site has a key and a certificate. With ACME, the proxy creates both itself.
 pub(super) fn ensure(
     cluster: &Cluster<'_>,
@@ -40,9 +57,19 @@ pub(super) fn ensure(
 ) -> Result<(), CliError> {
     let path = answers.certificate_path();
     if let Source::Files { certificate, key } = &answers.source {
-        let source = if files::exists(&path) { &path } else { certificate };
+        let has_copy = files::exists(&path);
+        let source = if has_copy { &path } else { certificate };
         let chain = import(cluster, answers, source, key)?;
         files::ensure(&path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
+        if !has_copy {
+            report.warn(format_args!(
+                "{} is a copy, which renewals of {} don't update: install the hook under \
+                 \"certbot\" in docs/tls.md, or remove the copy and rerun hsm setup each time. \
+                 certbot --standalone can't renew while the proxy listens on port 80",
+                path.display(),
+                certificate.display()
+            ));
+        }
         if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
             let given = certificate.display();
             let path = path.display();
@@ -105,7 +132,7 @@ fn issue(
 
 fn create_ca(key: &RemoteKey<'_>) -> Result<Certificate, hsm_certs::Error> {
     // A client may trust the CAs of several machines, so each needs a unique name.
-    let name = format!("hsm-proxy CA {}", key.info().id).parse()?;
+    let name = format!("{CA_NAME} {}", key.info().id).parse()?;
     root_ca(key, &CaProfile { path_length: Some(0), ..CaProfile::new(name, valid_for(CA_DAYS)?) })
 }
 
@@ -141,17 +168,8 @@ fn import(
     certificate: &Path,
     key: &Path,
 ) -> Result<Certificate, CliError> {
-    let invalid = |path: &Path, problem| CliError::Content {
-        path: path.to_owned(),
-        problem,
-        advice: Some(format!("check the names and files in {}", answers.path.display())),
-    };
-    let chain = read_chain(certificate)?;
-    if let Some(host) =
-        answers.hosts.iter().find(|host| !handshake::is_valid_for(chain.der(), host))
-    {
-        return Err(invalid(certificate, format!("its first certificate is not for {host}")));
-    }
+    let advice = answers.advice();
+    let chain = read_site_chain(certificate, &answers.hosts, Some(&advice))?;
     let spki = chain.public_key()?.spki();
     let hash = SpkiSha256(sha256(&spki));
     if let Some(existing) =
@@ -160,13 +178,7 @@ fn import(
         cluster.report.kept(format_args!("key {}", existing.label));
         return Ok(chain);
     }
-    let pkcs8 = private_key::read(files::trusted(key, Kind::File)?)?;
-    // If rustls can't parse the key, the engine reports the problem.
-    if let Ok(parsed) = any_supported_type(&PrivateKeyDer::Pkcs8(pkcs8.expose().into()))
-        && parsed.public_key().is_some_and(|public| *public != *spki)
-    {
-        return Err(invalid(key, format!("it is not the key of {}", certificate.display())));
-    }
+    let pkcs8 = read_site_key(key, &chain, certificate, Some(&advice))?;
     // A renewed certificate may have another key, which needs another label.
     let label = label(&format!("{}-{}", answers.site_name(), short_hash(&spki)));
     let request = ImportKey {
@@ -180,14 +192,61 @@ fn import(
     Ok(chain)
 }
 
+/// Reads a chain that must be valid for all `hosts`. `advice` is added to errors about its content.
+pub(super) fn read_site_chain(
+    path: &Path,
+    hosts: &[DnsName],
+    advice: Option<&str>,
+) -> Result<Certificate, CliError> {
+    let chain = read_chain(path).map_err(|error| with_advice(error, advice))?;
+    match hosts.iter().find(|host| !handshake::is_valid_for(chain.der(), host)) {
+        Some(host) => {
+            Err(invalid(path, format!("its first certificate is not for {host}"), advice))
+        }
+        None => Ok(chain),
+    }
+}
+
+/// Reads the private key of `chain`, which is from the file `certificate`. Returns it as PKCS#8.
+pub(super) fn read_site_key(
+    path: &Path,
+    chain: &Certificate,
+    certificate: &Path,
+    advice: Option<&str>,
+) -> Result<Secret, CliError> {
+    let pkcs8 = private_key::read(files::trusted(path, Kind::File)?)
+        .map_err(|error| with_advice(error, advice))?;
+    let spki = chain.public_key()?.spki();
+    // If rustls can't parse the key, the engine reports the problem.
+    if let Ok(parsed) = any_supported_type(&PrivateKeyDer::Pkcs8(pkcs8.expose().into()))
+        && parsed.public_key().is_some_and(|public| *public != *spki)
+    {
+        return Err(invalid(
+            path,
+            format!("it is not the key of {}", certificate.display()),
+            advice,
+        ));
+    }
+    Ok(pkcs8)
+}
+
+fn invalid(path: &Path, problem: String, advice: Option<&str>) -> CliError {
+    CliError::Content { path: path.to_owned(), problem, advice: advice.map(str::to_owned) }
+}
+
+/// Appends `more` to the advice of an error about a file's content.
+fn with_advice(mut error: CliError, more: Option<&str>) -> CliError {
+    if let (CliError::Content { advice, .. }, Some(more)) = (&mut error, more) {
+        let own = advice.take().map(|own| own + "; ").unwrap_or_default();
+        *advice = Some(own + more);
+    }
+    error
+}
+
 /// Reads the certificates of a file that may hold the private key, too.
 fn read_chain(path: &Path) -> Result<Certificate, CliError> {
     let content = file::read_secret(files::trusted(path, Kind::File)?, MAX_FILE_LEN)?;
-    Certificate::from_pem(&content).map_err(|error| CliError::Content {
-        path: path.to_owned(),
-        problem: error.to_string(),
-        advice: None,
-    })
+    Certificate::from_pem(&content).map_err(|error| invalid(path, error.to_string(), None))
 }
 
 fn find(session: &Session, key: KeySelector) -> Result<Option<KeyInfo>, CliError> {

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use keycore_client::blocking::Client;
@@ -13,12 +12,13 @@ use keycore_wire::{
 };
 
 use super::account::Account;
-use super::answers::{Answers, Source};
+use super::answers::{Answers, CA_USER, Source};
 use super::report::Report;
 use super::trust::Kind;
 use super::{engines, files};
 use crate::error::CliError;
 use crate::idempotency::idempotency_key;
+use crate::output::eprint;
 use crate::password::{self, NewPassword};
 use crate::query::list_users;
 
@@ -42,14 +42,6 @@ impl Cluster<'_> {
         let ca = PasswordUser::ca(answers);
         let crypto_users: Vec<_> =
             std::iter::once(self.proxy_user).chain(ca.iter().map(|ca| &ca.name)).collect();
-        if crypto_users.contains(&&admin.name) {
-            let path = answers.path.display();
-            let problem = format!(
-                "{path}: `admin` can't be {}, which is the name of a crypto user",
-                admin.name
-            );
-            return Err(CliError::Usage(problem));
-        }
         let password = if self.connect()?.hello().state != ClusterState::Active {
             self.activate(&admin)?
         } else if self.proxy_sees_users(&crypto_users)? {
@@ -76,42 +68,43 @@ impl Cluster<'_> {
         work: impl FnOnce(&Session) -> Result<T, CliError> + Send,
     ) -> Result<T, CliError> {
         let identity = Identity::of_this_process(self.proxy_user.clone());
-        self.proxy_account.impersonate(|| self.logged_in(&identity, work))
+        self.proxy_account.impersonate(|| {
+            let mut client = self.connect()?;
+            client.login(&identity)?;
+            with_session(client, work)
+        })
     }
 
+    /// Runs `work` as `user`. If a typed password is wrong, prompts for it again.
     pub(super) fn as_password_user<T>(
         &self,
         user: &PasswordUser<'_>,
-        password: Secret,
+        mut password: Secret,
         work: impl FnOnce(&Session) -> Result<T, CliError>,
     ) -> Result<T, CliError> {
-        let PasswordUser { name, setting, .. } = user;
-        match self.logged_in(&Identity::with_password(name.clone(), password), work) {
-            Err(CliError::Engine(error @ Error::Login(_))) => {
-                let advice = format!(
-                    "this step needs the password of {name} (`{setting}`); or do it by hand, as in \
-                     docs/operations.md"
-                );
-                Err(CliError::Advised { error, advice: advice.into() })
+        let PasswordUser { name, setting, file } = user;
+        let mut attempts_left = if file.is_some() { 1 } else { password::MAX_ATTEMPTS };
+        loop {
+            let mut client = self.connect()?;
+            attempts_left -= 1;
+            match client.login(&Identity::with_password(name.clone(), password)) {
+                Ok(()) => return with_session(client, work),
+                Err(Error::Login(refusal))
+                    if refusal.code == RefusalCode::BadCredentials && attempts_left > 0 =>
+                {
+                    eprint(&format!("that is not the password of {name}\n"));
+                    password = user.password()?;
+                }
+                Err(error @ Error::Login(_)) => {
+                    let advice = format!(
+                        "this step needs the password of {name} (`{setting}`); or do it by hand, \
+                         as in docs/operations.md"
+                    );
+                    return Err(CliError::Advised { error, advice: advice.into() });
+                }
+                Err(error) => return Err(error.into()),
             }
-            outcome => outcome,
         }
-    }
-
-    fn logged_in<T>(
-        &self,
-        identity: &Arc<Identity>,
-        work: impl FnOnce(&Session) -> Result<T, CliError>,
-    ) -> Result<T, CliError> {
-        let mut client = self.connect()?;
-        client.login(identity)?;
-        let session = RefCell::new(client);
-        let outcome = work(&session);
-        if !outcome.as_ref().is_err_and(CliError::is_lost_connection) {
-            // Ignore errors: the session expires anyway.
-            let _ = session.borrow_mut().call(&Logout);
-        }
-        outcome
     }
 
     fn connect(&self) -> Result<Client, CliError> {
@@ -192,7 +185,7 @@ impl<'a> PasswordUser<'a> {
     /// Returns the owner of the private CA's key, if the site uses that CA.
     pub(super) fn ca(answers: &'a Answers) -> Option<Self> {
         let Source::OwnCa { password_file } = &answers.source else { return None };
-        let name = "ca".parse().expect("a valid name");
+        let name = CA_USER.parse().expect("a valid name");
         Some(Self { name, file: password_file.as_deref(), setting: "ca-password-file" })
     }
 
@@ -223,6 +216,30 @@ impl<'a> PasswordUser<'a> {
         let CliError::NotLoggedIn { what, .. } = failure else { return failure };
         CliError::NotLoggedIn { what, advice: format!("add `{}` to the answers", self.setting) }
     }
+}
+
+/// Fails if the admin would have the name of a crypto user.
+pub(super) fn check_admin_name(answers: &Answers, proxy_user: &UserName) -> Result<(), CliError> {
+    let admin = &answers.admin;
+    if admin == proxy_user || PasswordUser::ca(answers).is_some_and(|ca| ca.name == *admin) {
+        let problem = format!("`admin` can't be {admin}, which is the name of a crypto user");
+        return Err(CliError::setup(CliError::USAGE, problem, answers.advice()));
+    }
+    Ok(())
+}
+
+/// Runs `work` with a client that has logged in, and then logs out.
+fn with_session<T>(
+    client: Client,
+    work: impl FnOnce(&Session) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let session = RefCell::new(client);
+    let outcome = work(&session);
+    if !outcome.as_ref().is_err_and(CliError::is_lost_connection) {
+        // Ignore errors: the session expires anyway.
+        let _ = session.borrow_mut().call(&Logout);
+    }
+    outcome
 }
 
 fn list(session: &Session) -> Result<Vec<UserInfo>, CliError> {

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use data_encoding::BASE64;
+use keycore_files::TomlError;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
@@ -70,7 +71,7 @@ pub(super) fn trusted(path: &Path, kind: Kind) -> Result<&Path, CliError> {
 }
 
 /// Whether the path names a descriptor that the operator's shell has opened, as `<(…)` does.
-fn is_inherited(path: &Path) -> bool {
+pub(super) fn is_inherited(path: &Path) -> bool {
     let directories = ["/dev/fd", "/proc/self/fd"].map(Path::new);
     file::is_standard_input(path)
         || path == Path::new("/dev/stdin")
@@ -94,21 +95,13 @@ pub(super) fn random_secret() -> Result<Zeroizing<String>, CliError> {
 
 /// Reads a TOML file. Errors don't quote the offending line, which could contain a password.
 pub(super) fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<T, CliError> {
-    let invalid = |problem, advice| CliError::Content { path: path.to_owned(), problem, advice };
+    let invalid = |problem| CliError::Content { path: path.to_owned(), problem, advice: None };
     let bytes = file::read(trusted(path, Kind::File)?, MAX_FILE_LEN)?;
-    let text = keycore_files::text(&bytes).map_err(|error| invalid(error.to_string(), None))?;
-    toml::from_str(&text).map_err(|error| {
-        let message = error.message();
-        let span = error.span().filter(|_| !message.starts_with("missing field"));
-        let line =
-            span.and_then(|span| text.get(..span.start)).map(|before| before.split('\n').count());
-        let location = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        let suggestion = keycore_files::unknown_key(message)
-            .and_then(|(key, known)| keycore_files::nearest(key, known));
-        invalid(
-            format!("{location}{message}"),
-            suggestion.map(|key| format!("did you mean `{key}`?")),
-        )
+    let text = keycore_files::text(&bytes).map_err(|error| invalid(error.to_string()))?;
+    toml::from_str(&text).map_err(|error| match error.message() {
+        // A missing key is not on any line.
+        message if message.starts_with("missing field") => invalid(message.to_owned()),
+        _ => invalid(TomlError::new::<T>(&text, &error).to_string()),
     })
 }
 

@@ -1,20 +1,25 @@
-//! Prompts for the setup answers on the terminal.
+//! Prompts for the setup answers on the terminal. An invalid answer is asked for again.
 
 use std::fmt::Display;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
+use std::path::{Path, PathBuf};
 
-use hsm_certs::DnsName;
+use hsm_certs::{DnsName, ServerNames};
 use keycore_wire::UserName;
 use toml::{Table, Value};
 
-use super::answers::{DEFAULT_ADMIN, is_wildcard};
+use super::answers::{CA_USER, DEFAULT_ADMIN, NO_WILDCARDS, is_wildcard};
+use super::proxy::{self, ADMIN_LISTEN, site_table};
 use super::service::PROXY_CONFIGURATION;
-use super::{files, ports};
+use super::{certificate, draft, files, ports};
 use crate::error::CliError;
-use crate::prompt::confirm;
+use crate::output::eprint;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+
+const DEFAULT_UPSTREAM: &str = "http://127.0.0.1:3000";
 
 const SOURCES: &str = "Where does the certificate come from?
   acme    Let's Encrypt or another ACME CA, with automatic renewal
@@ -22,94 +27,217 @@ const SOURCES: &str = "Where does the certificate come from?
   files   an existing certificate and key, such as nginx's
 Certificate";
 
-/// Prompts for all answers, and returns the content of an answers file.
-pub(super) fn run() -> Result<String, CliError> {
+/// Prompts for all answers, and returns the content of an answers file. The executable `proxy`
+/// validates the answers that become part of its configuration.
+pub(super) fn run(proxy: &Path) -> Result<String, CliError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Err(CliError::Usage(
             "there is no terminal to prompt on: give --answers FILE, as in docs/setup.md"
                 .to_owned(),
         ));
     }
-    let mut answers = Table::new();
-    let mut set = |key: &str, value: Value| answers.insert(key.to_owned(), value);
-    let hosts = question("Names of the site, such as www.example.org", "", |line| {
-        let names = line.split([' ', ',']).filter(|name| !name.is_empty());
-        names.map(str::parse).collect::<Result<Vec<DnsName>, _>>()
-    })?;
-    set("host", hosts.iter().map(DnsName::as_str).collect::<Vec<_>>().into());
-    set("to", question("Your web server", "http://127.0.0.1:3000", parse_upstream)?);
-    let has_configuration = files::exists(PROXY_CONFIGURATION.as_ref());
-    if !has_configuration && ports::wildcard_addresses(ports::HTTPS).iter().any(ports::is_in_use) {
-        let port = question("Port 443 is in use. Another port", "8443", str::parse::<NonZeroU16>)?;
-        set("listen", ports::to_toml(&ports::wildcard_addresses(port.get())));
+    let proxy_user = proxy::configured_user()?;
+    let mut interview = Interview { proxy, answers: Table::new() };
+    let hosts = interview.ask_site()?;
+    if !files::exists(PROXY_CONFIGURATION.as_ref()) {
+        interview.ask_ports()?;
     }
-    let source = question(SOURCES, "", |line| match line {
-        "acme" if hosts.iter().any(is_wildcard) => Err("setup can't order wildcard certificates; \
-         see docs/acme.md"),
-        "acme" | "own-ca" | "files" => Ok(line.to_owned()),
-        _ => Err("type acme, own-ca or files"),
+    let source = interview.ask_source(&hosts)?;
+    let admin = question("Name of the admin", DEFAULT_ADMIN, |line| {
+        let name: UserName = line.parse().map_err(Retry::because)?;
+        if name == proxy_user || (source == "own-ca" && name.as_str() == CA_USER) {
+            return Err(Retry::because(format!("{name} is the name of a crypto user")));
+        }
+        Ok(name)
     })?;
-    if source == "acme" {
-        set("acme", acme_settings()?.into());
-    } else if source == "files" {
-        set(
-            "certificate-file",
-            question("Certificate file (nginx's ssl_certificate)", "", existing_file)?,
-        );
-        set("key-file", question("Key file (nginx's ssl_certificate_key)", "", existing_file)?);
-    }
-    set("certificate", source.into());
-    let admin = question("Name of the admin", DEFAULT_ADMIN, str::parse::<UserName>)?;
-    set("admin", admin.as_str().into());
+    interview.set("certificate", source);
+    interview.set("admin", admin.as_str());
+    let answers = interview.answers;
     Ok(format!("# Answers to hsm setup. Remove this file to be asked again.\n{answers}"))
 }
 
-/// Prompts for the `[acme]` table.
-fn acme_settings() -> Result<Table, CliError> {
-    let directory = question("URL of the CA's ACME directory", LETS_ENCRYPT, |line| {
-        line.starts_with("https://").then(|| line.into()).ok_or("the URL must begin with https://")
-    })?;
-    let contact = question("Mail address for notices from the CA", "none", |line| match line {
-        "none" => Ok(Vec::new()),
-        _ if line.contains('@') => Ok(vec![format!("mailto:{}", line.replace("mailto:", ""))]),
-        _ => Err("expected an address such as operator@example.org"),
-    })?;
-    confirm("Do you agree to its terms of service? Type yes: ")?;
-    let keys =
-        [("directory", directory), ("contact", contact.into()), ("terms-agreed", true.into())];
-    Ok(keys.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+struct Interview<'a> {
+    proxy: &'a Path,
+    answers: Table,
 }
 
-fn parse_upstream(line: &str) -> Result<Value, &'static str> {
-    line.contains(":/").then(|| line.into()).ok_or("expected http://HOST:PORT or unix:/PATH")
-}
-
-fn existing_file(line: &str) -> io::Result<Value> {
-    let path = std::path::absolute(line)?;
-    if path.metadata()?.is_dir() {
-        return Err(io::ErrorKind::IsADirectory.into());
+impl Interview<'_> {
+    /// Prompts for the site's names and upstream, and returns the names.
+    fn ask_site(&mut self) -> Result<Vec<DnsName>, CliError> {
+        let cert = Value::from("site.pem");
+        let hosts = question("Names of the site, such as www.example.org", "", |line| {
+            let names = line.split(|c: char| c == ',' || c.is_whitespace());
+            let hosts = names.filter(|name| !name.is_empty()).map(str::parse);
+            let hosts = hosts.collect::<Result<Vec<DnsName>, _>>().map_err(Retry::because)?;
+            if !(1..=ServerNames::MAX).contains(&hosts.len()) {
+                return Err(Retry::because(format!("type 1 to {} names", ServerNames::MAX)));
+            }
+            self.validate(&site_table(&hosts, &cert, DEFAULT_UPSTREAM)).map(|()| hosts)
+        })?;
+        let to = question("Your web server", DEFAULT_UPSTREAM, |line| {
+            if !line.contains(':') {
+                return Err(Retry::because("expected http://HOST:PORT or unix:/PATH"));
+            }
+            self.validate(&site_table(&hosts, &cert, line)).map(|()| line.to_owned())
+        })?;
+        self.set("host", hosts.iter().map(DnsName::as_str).collect::<Vec<_>>());
+        self.set("to", to);
+        Ok(hosts)
     }
-    Ok(path.display().to_string().into())
+
+    /// Prompts for a replacement of each default port that is in use.
+    fn ask_ports(&mut self) -> Result<(), CliError> {
+        let is_in_use = |port| ports::wildcard_addresses(port).iter().any(ports::is_in_use);
+        let free_port = |line: &str, reserved: u16| {
+            let port = line.parse::<NonZeroU16>();
+            let port = port.map_err(|_| Retry::because("type a number from 1 to 65535"))?.get();
+            if port == reserved || is_in_use(port) {
+                return Err(Retry::because(format!("port {port} is not available either")));
+            }
+            Ok(port)
+        };
+        let mut https = ports::HTTPS;
+        if is_in_use(https) && !proxy::has_socket_unit() {
+            https = question("Port 443 is in use. Another port", "8443", |line| {
+                free_port(line, ADMIN_LISTEN.port())
+            })?;
+            self.set("listen", ports::to_toml(&ports::wildcard_addresses(https)));
+        }
+        if ports::is_in_use(&ADMIN_LISTEN) {
+            let text = "Port 9443 is in use. Another port for the status page";
+            let port = question(text, "9444", |line| free_port(line, https))?;
+            self.set("admin-listen", SocketAddr::new(ADMIN_LISTEN.ip(), port).to_string());
+        }
+        Ok(())
+    }
+
+    /// Prompts for the certificate source and its details, and returns the source's name.
+    fn ask_source(&mut self, hosts: &[DnsName]) -> Result<String, CliError> {
+        loop {
+            let source = question(SOURCES, "", |line| match line {
+                "acme" if hosts.iter().any(is_wildcard) => Err(Retry::because(NO_WILDCARDS)),
+                "acme" | "own-ca" | "files" => Ok(line.to_owned()),
+                _ => Err(Retry::because("type acme, own-ca or files")),
+            })?;
+            if source == "acme" {
+                let Some(acme) = self.ask_acme()? else { continue };
+                self.set("acme", acme);
+            } else if source == "files" {
+                self.ask_files(hosts)?;
+            }
+            return Ok(source);
+        }
+    }
+
+    /// Prompts for the `[acme]` table. Returns `None` if the operator declines the CA's terms.
+    fn ask_acme(&self) -> Result<Option<Table>, CliError> {
+        let setting = |key: &str, value: Value| {
+            self.validate(&format!("[acme]\n{key} = {value}\n")).map(|()| (key.to_owned(), value))
+        };
+        let directory = question("URL of the CA's ACME directory", LETS_ENCRYPT, |line| {
+            setting("directory", line.into())
+        })?;
+        let contact = question("Mail address for notices from the CA", "none", |line| {
+            let addresses = match line.trim_start_matches("mailto:") {
+                "none" => Vec::new(),
+                address if is_mail_address(address) => vec![format!("mailto:{address}")],
+                _ => return Err(Retry::because("type one address, such as operator@example.org")),
+            };
+            setting("contact", addresses.into())
+        })?;
+        let agrees = question("Do you agree to its terms of service (yes or no)", "", |line| {
+            match line.to_ascii_lowercase().as_str() {
+                "yes" => Ok(true),
+                "no" => Ok(false),
+                _ => Err(Retry::because("type the whole word")),
+            }
+        })?;
+        let terms = ("terms-agreed".to_owned(), true.into());
+        Ok(agrees.then(|| Table::from_iter([directory, contact, terms])))
+    }
+
+    fn ask_files(&mut self, hosts: &[DnsName]) -> Result<(), CliError> {
+        let (certificate_file, chain) =
+            question("Certificate file (nginx's ssl_certificate)", "", |line| {
+                let path = absolute(line)?;
+                let chain = certificate::read_site_chain(&path, hosts, None)?;
+                Ok((path, chain))
+            })?;
+        let key_file = question("Key file (nginx's ssl_certificate_key)", "", |line| {
+            let path = absolute(line)?;
+            certificate::read_site_key(&path, &chain, &certificate_file, None)?;
+            Ok(path)
+        })?;
+        self.set("certificate-file", certificate_file.display().to_string());
+        self.set("key-file", key_file.display().to_string());
+        Ok(())
+    }
+
+    /// Rejects an answer unless the proxy accepts `configuration`.
+    fn validate(&self, configuration: &str) -> Result<(), Retry> {
+        let configuration = format!("[hsm]\nuser = \"web\"\n{configuration}");
+        draft::rejection(self.proxy, &configuration)?.map_or(Ok(()), |why| Err(Retry::because(why)))
+    }
+
+    fn set(&mut self, key: &str, value: impl Into<Value>) {
+        self.answers.insert(key.to_owned(), value.into());
+    }
+}
+
+/// The lines that explain why a question is repeated.
+struct Retry(String);
+
+impl Retry {
+    fn because(reason: impl Display) -> Self {
+        Self(format!("{reason}\n"))
+    }
+}
+
+impl From<CliError> for Retry {
+    fn from(error: CliError) -> Self {
+        Self(error.text())
+    }
+}
+
+fn is_mail_address(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_graphic() && !"<>,;".contains(c);
+    text.split_once('@').is_some_and(|(local, domain)| {
+        !local.is_empty() && local.chars().all(is_plain) && domain.parse::<DnsName>().is_ok()
+    })
+}
+
+fn absolute(line: &str) -> Result<PathBuf, Retry> {
+    std::path::absolute(line).map_err(Retry::because)
 }
 
 /// Prompts until `parse` accepts the answer. An empty line selects `default`, if there is one.
-fn question<T, E: Display>(
+fn question<T>(
     text: &str,
     default: &str,
-    parse: impl Fn(&str) -> Result<T, E>,
+    parse: impl Fn(&str) -> Result<T, Retry>,
 ) -> Result<T, CliError> {
     let hint = if default.is_empty() { String::new() } else { format!(" [{default}]") };
-    let mut error_line = String::new();
+    let mut explanation = String::new();
     loop {
+        eprint(&format!("{explanation}{text}{hint}: "));
         let mut line = String::new();
-        let prompted = write!(io::stderr(), "{error_line}{text}{hint}: ");
-        if !matches!(prompted.and_then(|()| io::stdin().read_line(&mut line)), Ok(1..)) {
-            return Err(CliError::Declined { what: "a question was not answered", advice: None });
-        }
-        let answer = [line.trim(), default].into_iter().find(|answer| !answer.is_empty());
-        error_line = match answer.map(&parse) {
+        let outcome = match io::stdin().read_line(&mut line) {
+            Ok(1..) => {
+                [line.trim(), default].into_iter().find(|answer| !answer.is_empty()).map(&parse)
+            }
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                Some(Err(Retry::because("the answer is not UTF-8")))
+            }
+            _ => {
+                return Err(CliError::Declined {
+                    what: "a question was not answered",
+                    advice: None,
+                });
+            }
+        };
+        explanation = match outcome {
             Some(Ok(value)) => return Ok(value),
-            Some(Err(error)) => format!("{error}\n"),
+            Some(Err(Retry(lines))) => lines,
             None => String::new(),
         };
     }

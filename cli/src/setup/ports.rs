@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
+pub(super) const HTTP: u16 = 80;
 pub(super) const HTTPS: u16 = 443;
 
 /// Returns the wildcard addresses for a port: IPv4, and IPv6 if the kernel supports it.

@@ -13,45 +13,67 @@ use toml::{Table, Value};
 use super::answers::{Answers, Hosts, Source};
 use super::program::{command, has_systemd, run};
 use super::report::Report;
-use super::service::{Service, is_active};
-use super::trust::{Kind, Owners};
-use super::{files, handshake, ports};
+use super::service::{PROXY_CONFIGURATION, Service, is_active};
+use super::{diagnostics, draft, files, handshake, ports};
 use crate::error::CliError;
-use crate::file;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-const ADMIN_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 9443);
+pub(super) const ADMIN_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 9443);
 
 /// The proxy's default listen address.
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(LOOPBACK, 8443);
 
 const STATE_DIRECTORY: &str = "/var/lib/hsm-proxy";
 
-/// The temporary file in which a new configuration is checked.
-const DRAFT: &str = "/run/hsm-setup-draft.toml";
-
 /// The proxy that will serve the site.
 pub(super) struct Proxy<'a> {
-    service: Service<'a>,
     answers: &'a Answers,
     existing: Option<ExistingConfig>,
     listen: Vec<SocketAddr>,
+    /// The plain HTTP addresses of a new configuration.
+    redirect_listen: Vec<SocketAddr>,
     user: UserName,
 }
 
 impl<'a> Proxy<'a> {
-    /// Reads the configuration, or makes sure that the ports of a new one are free.
-    pub(super) fn plan(service: Service<'a>, answers: &'a Answers) -> Result<Self, CliError> {
-        let path = service.configuration;
-        let existing: Option<ExistingConfig> =
-            files::exists(path).then(|| files::read_toml(path)).transpose()?;
-        let listen = match &existing {
-            Some(existing) => existing.proxy.listen.clone(),
-            None => free_addresses(answers)?,
+    /// Reads the configuration, or checks that a new one is valid and that its ports are free.
+    pub(super) fn plan(
+        program: &Path,
+        answers: &'a Answers,
+        report: &Report,
+    ) -> Result<Self, CliError> {
+        let existing = ExistingConfig::read()?;
+        let (listen, redirect_listen) = match &existing {
+            Some(existing) => (existing.proxy.listen.clone(), Vec::new()),
+            None => {
+                let listen = free_addresses(answers)?;
+                let redirect_listen = answers.redirect_listen.clone();
+                let redirect_listen =
+                    redirect_listen.unwrap_or_else(|| default_redirect_addresses(&listen, report));
+                (listen, redirect_listen)
+            }
         };
-        let user = existing.as_ref().and_then(|existing| existing.hsm.user.clone());
-        let user = user.unwrap_or_else(|| "web".parse().expect("a valid name"));
-        Ok(Self { service, answers, existing, listen, user })
+        let user = user_of(existing.as_ref());
+        let proxy = Self { answers, existing, listen, redirect_listen, user };
+        proxy.validate(program)?;
+        Ok(proxy)
+    }
+
+    /// Has the proxy validate the settings that setup will write, or ask the operator to add.
+    fn validate(&self, program: &Path) -> Result<(), CliError> {
+        let Answers { path, hosts, to, .. } = self.answers;
+        let text = match &self.existing {
+            None => self.configuration(Path::new(SOCKET_DIRECTORY)),
+            // Without a colon, `to` names an `[[upstream]]` of the existing configuration.
+            Some(existing) if existing.site_for(&hosts[0]).is_none() && to.contains(':') => {
+                self.hsm_table() + &site_table(hosts, &"site.pem".into(), to)
+            }
+            Some(_) => return Ok(()),
+        };
+        draft::rejection(program, &text)?.map_or(Ok(()), |reason| {
+            let problem = format!("{}: {reason}", path.display());
+            Err(CliError::setup(CliError::REFUSED, problem, self.answers.advice()))
+        })
     }
 
     /// Returns the crypto user that the proxy logs in as.
@@ -63,62 +85,81 @@ impl<'a> Proxy<'a> {
     /// URL.
     pub(super) fn ensure(
         &self,
+        service: &Service<'_>,
         sockets: &Path,
         timeout: Duration,
         report: &Report,
     ) -> Result<String, CliError> {
-        let Service { account, configuration, .. } = self.service;
+        let Service { account, configuration, .. } = *service;
         account.ensure_directory(Path::new(STATE_DIRECTORY), 0o750)?;
         files::ensure(configuration, files::PUBLIC, report, || {
             let text = self.configuration(sockets);
-            let draft = Path::new(DRAFT);
-            Owners::operators().check(draft, Kind::File)?;
-            file::write(draft, text.as_bytes(), files::PUBLIC, true)?;
-            let checked = self.check(draft, &self.answers.path, report);
-            // A leftover draft is harmless, because the next run replaces it.
-            let _ = std::fs::remove_file(draft);
-            checked.map(|()| text)
+            let advice = self.answers.advice();
+            draft::with_file(&text, |draft| self.check(service, draft, advice, report))?;
+            Ok(text)
         })?;
         if let Some(existing) = &self.existing {
             self.compare(existing, report)?;
-            self.check(configuration, configuration, report)?;
+            let advice = format!("fix {PROXY_CONFIGURATION}, and run hsm setup again");
+            self.check(service, configuration, advice, report)?;
         }
         let address = self.address();
         let host = &self.answers.hosts[0];
         let is_running = ports::has_listener(account.uid, address.port());
-        self.service.ensure(is_running, timeout, report, || {
+        let outcome = service.ensure(is_running, timeout, report, || {
             // If nginx still owned the port, it would respond with the same certificate.
             if !ports::has_listener(account.uid, address.port()) && !is_active(account.name) {
                 return Err(std::io::Error::other(format!("it is not listening on {address}")));
             }
             handshake::connect(address, host, timeout)
-        })?;
+        });
+        outcome.map_err(|error| self.order_failure(service, &error).unwrap_or(error))?;
         Ok(match address.port() {
             ports::HTTPS => format!("https://{host}/"),
             port => format!("https://{host}:{port}/"),
         })
     }
 
+    /// Returns a more specific error if waiting for the site timed out because its order failed.
+    fn order_failure(&self, service: &Service<'_>, error: &CliError) -> Option<CliError> {
+        let Answers { hosts, source, .. } = self.answers;
+        if error.exit_code() != CliError::TEMPORARY || !matches!(source, Source::Acme(_)) {
+            return None;
+        }
+        let log = service.recent_log()?;
+        let reason = diagnostics::order_failure(&log, hosts)?;
+        Some(CliError::setup(
+            CliError::TEMPORARY,
+            format!("the ACME order for {} failed: {reason}", hosts[0]),
+            format!(
+                "the proxy keeps trying (log: {}). It must reach the CA, and the CA must reach it \
+                 by the site's names, normally on port 443. Settings are in \
+                 {PROXY_CONFIGURATION}; see \"Troubleshooting\" in docs/acme.md",
+                service.log_location()
+            ),
+        ))
+    }
+
     fn address(&self) -> SocketAddr {
         self.listen.first().copied().unwrap_or(DEFAULT_LISTEN)
     }
 
-    /// Runs `hsm-proxy check` on `file`. `origin` is the file that the operator should fix on
-    /// errors.
-    fn check(&self, file: &Path, origin: &Path, report: &Report) -> Result<(), CliError> {
-        let mut advice = format!("fix {}, and run hsm setup again", origin.display());
+    /// Runs `hsm-proxy check` on `file`, and reports its warnings. `advice` is added to an error.
+    fn check(
+        &self,
+        service: &Service<'_>,
+        file: &Path,
+        mut advice: String,
+        report: &Report,
+    ) -> Result<(), CliError> {
         let certificate = self.answers.certificate_path();
         if certificate.exists() {
             advice += &format!("; for another certificate, remove {}", certificate.display());
         }
-        let mut check = command(&self.service.program);
-        check.args(["check", "--as", self.service.account.name, "--config"]).arg(file);
-        // The warnings about a site are indented below its line.
-        let message = run(&mut check, &advice)?.replace("\n        warning: ", "; ");
-        let warnings = message.lines().filter_map(|line| line.strip_prefix("warning"));
-        // Either the proxy itself holds these ports, or starting it will report the conflict.
-        for warning in warnings.filter(|warning| !warning.contains("in use now")) {
-            report.warn(warning.trim_start());
+        let mut check = command(&service.program);
+        check.args(["check", "--as", service.account.name, "--config"]).arg(file);
+        for warning in diagnostics::warnings(&run(&mut check, &advice)?) {
+            report.warn(warning);
         }
         Ok(())
     }
@@ -127,8 +168,8 @@ impl<'a> Proxy<'a> {
     /// effect.
     fn compare(&self, existing: &ExistingConfig, report: &Report) -> Result<(), CliError> {
         let answers = self.answers;
-        let path = self.service.configuration;
-        let Some(site) = existing.site.iter().find(|site| site.has(&answers.hosts[0])) else {
+        let path = Path::new(PROXY_CONFIGURATION);
+        let Some(site) = existing.site_for(&answers.hosts[0]) else {
             let acme = if existing.acme.is_empty() { self.acme_table() } else { String::new() };
             let problem = format!("has no site {}", answers.hosts[0]);
             return Err(files::missing_settings(path, &problem, &(acme + &self.site_table())));
@@ -147,7 +188,11 @@ impl<'a> Proxy<'a> {
             ("listen", answers.listen.iter().flatten().all(|address| listen.contains(address))),
             (
                 "redirect-listen",
-                answers.redirect_listen.iter().all(|address| redirect_listen.contains(address)),
+                answers
+                    .redirect_listen
+                    .iter()
+                    .flatten()
+                    .all(|wanted| redirect_listen.contains(wanted)),
             ),
             (
                 "admin-listen",
@@ -168,19 +213,23 @@ impl<'a> Proxy<'a> {
         let answers = self.answers;
         let mut text = "# Every setting and its default: configuration.md\n[proxy]\n".to_owned();
         text += &format!("listen = {}\n", ports::to_toml(&self.listen));
-        if !answers.redirect_listen.is_empty() {
-            text += &format!("redirect-listen = {}\n", ports::to_toml(&answers.redirect_listen));
+        if !self.redirect_listen.is_empty() {
+            text += &format!("redirect-listen = {}\n", ports::to_toml(&self.redirect_listen));
         }
         text += &format!("admin-listen = \"{}\"\n", answers.admin_listen.unwrap_or(ADMIN_LISTEN));
         if !has_systemd() {
             // Not in /run: if this system boots with systemd later, the unit can't write there.
             text += &format!("pid-file = \"{STATE_DIRECTORY}/hsm-proxy.pid\"\n");
         }
-        text += &format!("\n[hsm]\nuser = \"{}\"\n", self.user);
+        text += &self.hsm_table();
         if sockets != Path::new(SOCKET_DIRECTORY) {
             text += &format!("engines = [{}]\n", Value::from(sockets.display().to_string()));
         }
         format!("{text}\n{}{}", self.acme_table(), self.site_table())
+    }
+
+    fn hsm_table(&self) -> String {
+        format!("\n[hsm]\nuser = \"{}\"\n", self.user)
     }
 
     fn acme_table(&self) -> String {
@@ -189,9 +238,7 @@ impl<'a> Proxy<'a> {
     }
 
     fn site_table(&self) -> String {
-        let hosts = Value::from(self.answers.hosts.iter().map(DnsName::as_str).collect::<Vec<_>>());
-        let to = Value::from(self.answers.to.as_str());
-        format!("[[site]]\nhost = {hosts}\ncert = {}\nto = {to}\n", self.cert())
+        site_table(&self.answers.hosts, &self.cert(), &self.answers.to)
     }
 
     fn cert(&self) -> Value {
@@ -202,15 +249,50 @@ impl<'a> Proxy<'a> {
     }
 }
 
+/// Formats a `[[site]]` table.
+pub(super) fn site_table(hosts: &[DnsName], cert: &Value, to: &str) -> String {
+    let hosts = Value::from(hosts.iter().map(DnsName::as_str).collect::<Vec<_>>());
+    format!("[[site]]\nhost = {hosts}\ncert = {cert}\nto = {}\n", Value::from(to))
+}
+
+/// Returns the crypto user that the proxy logs in as, or will after setup.
+pub(super) fn configured_user() -> Result<UserName, CliError> {
+    Ok(user_of(ExistingConfig::read()?.as_ref()))
+}
+
+fn user_of(existing: Option<&ExistingConfig>) -> UserName {
+    let user = existing.and_then(|existing| existing.hsm.user.clone());
+    user.unwrap_or_else(|| "web".parse().expect("a valid name"))
+}
+
+/// Returns whether systemd holds the HTTPS sockets, and passes them to the proxy.
+pub(super) fn has_socket_unit() -> bool {
+    is_active("hsm-proxy.socket")
+}
+
+/// Returns port 80 of each address that serves port 443, unless another program uses it.
+fn default_redirect_addresses(listen: &[SocketAddr], report: &Report) -> Vec<SocketAddr> {
+    let standard = listen.iter().filter(|address| address.port() == ports::HTTPS);
+    let addresses: Vec<_> =
+        standard.map(|address| SocketAddr::new(address.ip(), ports::HTTP)).collect();
+    if addresses.iter().any(|address| listen.contains(address) || ports::is_in_use(address)) {
+        report.warn(format_args!(
+            "port 80 is in use, so the proxy will not redirect HTTP to HTTPS: once it is free, set \
+             `redirect-listen` in {PROXY_CONFIGURATION}"
+        ));
+        return Vec::new();
+    }
+    addresses
+}
+
 /// Returns the TLS listen addresses, after checking that all configured addresses are free.
 fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
     let listen = answers.listen.clone().unwrap_or_else(|| ports::wildcard_addresses(ports::HTTPS));
     let admin = [answers.admin_listen.unwrap_or(ADMIN_LISTEN)];
-    // systemd passes the sockets of this unit to the proxy.
-    let to_bind: &[SocketAddr] = if is_active("hsm-proxy.socket") { &[] } else { &listen };
+    let to_bind: &[SocketAddr] = if has_socket_unit() { &[] } else { &listen };
     for (key, addresses) in [
         ("listen", to_bind),
-        ("redirect-listen", &answers.redirect_listen),
+        ("redirect-listen", answers.redirect_listen.as_deref().unwrap_or_default()),
         ("admin-listen", &admin),
     ] {
         if let Some(address) = addresses.iter().find(|address| ports::is_in_use(address)) {
@@ -232,6 +314,17 @@ struct ExistingConfig {
     hsm: Login,
     acme: Table,
     site: Vec<Site>,
+}
+
+impl ExistingConfig {
+    fn read() -> Result<Option<Self>, CliError> {
+        let path = Path::new(PROXY_CONFIGURATION);
+        files::exists(path).then(|| files::read_toml(path)).transpose()
+    }
+
+    fn site_for(&self, host: &DnsName) -> Option<&Site> {
+        self.site.iter().find(|site| site.has(host))
+    }
 }
 
 #[derive(Default, Deserialize)]

@@ -189,18 +189,23 @@ impl<'a> Service<'a> {
         Some(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    fn log_location(&self) -> String {
+    pub(super) fn log_location(&self) -> String {
         let name = self.account.name;
         if has_systemd() { format!("journalctl -u {name}") } else { format!("/var/log/{name}.log") }
     }
 
-    /// Returns an error that includes the last lines of the service's log.
-    fn failed(&self, exit: u8, problem: &str) -> CliError {
-        let log = if has_systemd() {
+    /// Returns the end of the service's log.
+    pub(super) fn recent_log(&self) -> Option<String> {
+        if has_systemd() {
             query("journalctl", &["--unit", self.account.name, "--output=cat", "--lines=1000"])
         } else {
             self.log_tail()
-        };
+        }
+    }
+
+    /// Returns an error that includes the last lines of the service's log.
+    fn failed(&self, exit: u8, problem: &str) -> CliError {
+        let log = self.recent_log();
         // Omit the failed probe handshakes, which would crowd out the cause.
         let lines = log.iter().flat_map(|log| log.lines());
         let lines: Vec<_> = lines.filter(|line| !line.contains("handshake failed")).collect();

@@ -80,6 +80,12 @@ fn assert_served(machine: &Machine, ca: &str, host_and_port: &str) {
     assert_eq!(machine.run(&get).success(), "a page\n");
 }
 
+/// Returns the target of the redirect on port 80.
+fn redirect(machine: &Machine) -> String {
+    let get = "curl -sS -o /dev/null -w '%{redirect_url}' --resolve www.example.org:80:127.0.0.1";
+    machine.run(&format!("{get} http://www.example.org/a")).success()
+}
+
 /// Makes `/etc/FILE.pem` and `/etc/FILE.key`.
 fn self_signed(machine: &Machine, file: &str, host: &str) {
     let generate = format!(
@@ -97,7 +103,14 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert_fails(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
     assert_fails(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
 
-    assert!(machine.follow(&[PAGE], BY_FILE, &[]).ends_with("a page\n"));
+    let screen = machine.follow(&[PAGE], BY_FILE, &[]);
+    assert!(screen.ends_with("a page\n") && !screen.contains("intermediate"), "{screen}");
+    assert_eq!(redirect(&machine), "https://www.example.org/a");
+    let check = machine.run("env -u RUST_LOG hsm-proxy check");
+    assert!(!check.stderr.contains("INFO"), "{check:?}");
+    assert!(check.success().contains("key proven"));
+    let as_root = machine.run("hsm --user web --peer key list");
+    assert_fails(&as_root, 77, "runuser -u hsm-proxy -- hsm --user web --peer");
     let enabled = machine.run("systemctl is-enabled hsm-engine hsm-proxy").success();
     assert_eq!(enabled, "enabled\nenabled\n");
     let secrets = machine.run("stat -c '%U %a' /etc/hsm-engine/unseal /root/*.password").success();
@@ -121,6 +134,9 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert_eq!(set_up(&machine)["made"], json!(["/etc/hsm-proxy/www.example.org.pem"]));
 
     // A second site.
+    let mistake = documented_answers().replace("www.", "shop.").replace(":3000", ":3000/app");
+    write(&machine, ANSWERS, &mistake);
+    assert_fails(&machine.run(SETUP), 1, "http://127.0.0.1:3000/app");
     write(&machine, ANSWERS, &documented_answers().replace("www.example.org", "*.example.net"));
     let lines = assert_fails(&machine.run(SETUP), 73, "has no site *.example.net");
     assert_eq!(read(&machine, PROXY), edited);
@@ -147,7 +163,8 @@ fn under_systemd_the_unseal_secret_may_be_elsewhere() {
     write(&machine, ENGINE, own);
     let lines = assert_fails(&machine.run(SETUP), 73, "left alone");
     write(&machine, ENGINE, &(lines.clone() + own));
-    set_up(&machine);
+    serve(&machine, "python3 -m http.server 80 --bind 127.0.0.1", 80);
+    assert!(set_up(&machine)["warnings"].to_string().contains("port 80 is in use"));
     assert_served(&machine, OWN_CA, "www.example.org:443");
 
     write(&machine, ENGINE, &lines);
@@ -198,6 +215,7 @@ fn without_systemd_setup_resumes_after_a_kill_at_each_step() {
 fn files_and_keys_that_others_control_are_refused() {
     let machine = machine_without_systemd();
     let answers = documented_answers().replace("/root/hsm-admin.password", "/media/admin");
+    let answers = answers + "redirect-listen = []\n";
     write(&machine, ANSWERS, &answers);
     machine.run("mkdir /etc/hsm-engine; echo kept >/etc/other").success();
     let owned_by_nobody = "install -o nobody -m 600 /etc/other";
@@ -226,6 +244,7 @@ fn files_and_keys_that_others_control_are_refused() {
     assert_eq!(read(&machine, "/etc/other"), "kept\n");
     set_up(&machine);
     assert_served(&machine, OWN_CA, "www.example.org:443");
+    assert!(!listens(&machine, 80));
     assert!(read(&machine, ENGINE).contains("audit-retention.mib = "));
     assert!(read(&machine, "/etc/logrotate.d/hsm-proxy-setup").contains("size 10M"));
 
@@ -246,24 +265,42 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
     self_signed(&machine, "site", "www.example.org");
     machine.run("cat /etc/site.key /etc/site.pem > /etc/both.pem").success();
     serve(&machine, "openssl s_server -www -accept 443 -cert /etc/both.pem", 443);
+    self_signed(&machine, "other", "other.example.org");
+    serve(&machine, "python3 -m http.server 9443 --bind 127.0.0.1", 9443);
     let password = "correct horse";
     let wrong = "nothing/of use";
     let dialogue = [
         ("Names of the site", wrong),
-        ("not a valid DNS name", "www.example.org"),
-        ("Your web server", ""),
-        ("Port 443 is in use", ""),
+        ("not a valid DNS name", ","),
+        ("type 1 to 100 names", "www.example.org\u{a0}"),
+        ("Your web server", "3000"),
+        ("expected http://", "http://127.0.0.1:3000/app"),
+        ("\"http://127.0.0.1:3000/app\" is not", ""),
+        ("Port 443 is in use", "3000"),
+        ("port 3000 is not available", ""),
+        ("Port 9443 is in use", "8443"),
+        ("port 8443 is not available", ""),
         ("Where does the certificate come from?", "files"),
         ("ssl_certificate)", wrong),
-        ("No such file", "/etc/both.pem"),
-        ("ssl_certificate_key)", "/etc/both.pem"),
-        ("Name of the admin", "alice"),
-        ("New password of alice", password),
+        ("No such file", "/etc/site.key"),
+        ("hsm: /etc/site.key: ", "/etc/other.pem"),
+        ("is not for www.example.org", "/etc/both.pem"),
+        ("ssl_certificate_key)", "/etc/site.pem"),
+        ("hsm: /etc/site.pem: ", "/etc/other.key"),
+        ("not the key of /etc/both.pem", "/etc/both.pem"),
+        ("Name of the admin", "web"),
+        ("name of a crypto user", "alice"),
+        ("New password of alice", "short"),
+        ("bytes, not 5", password),
+        ("Once more", "incorrect horse"),
+        ("passwords differ", password),
         ("Once more", password),
     ];
-    let screen = machine.converse("hsm setup", &dialogue).success();
+    let screen = machine.converse("timeout --foreground 200 hsm setup", &dialogue).success();
     println!("{screen}");
     assert!(screen.ends_with("serving https://www.example.org:8443/\n"));
+    assert!(screen.contains("renewals of /etc/both.pem don't update"));
+    assert!(screen.contains("\"certbot\" in docs/tls.md") && !listens(&machine, 80));
     assert_served(&machine, "/etc/site.pem", "www.example.org:8443");
     machine.type_line("hsm login --user alice", password).success();
     machine.run(&format!("! grep -r -e PRIVATE -e '{password}' /etc/hsm-proxy")).success();
@@ -273,28 +310,51 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
 
     // The other two certificate sources, for additional sites.
     let acme = [
+        ("Names of the site", "a.example, b.example"),
+        ("Your web server", ""),
         ("Certificate", "acme"),
+        ("directory", "localhost"),
         ("directory", "https://localhost:14000/dir"),
-        ("Mail address", "ops@example.org"),
-        ("terms of service", "yes"),
+        ("Mail address", "Ops <ops@example.org>"),
+        ("type one address", "ops@example.org"),
+        ("terms of service", "y"),
+        ("type the whole word", "yes"),
         ("Name of the admin", "alice"),
     ];
     let own_ca = [
+        ("Names of the site", "c.example"),
+        ("Your web server", ""),
+        ("Certificate", "acme"),
+        ("directory", "https://localhost:14000/dir"),
+        ("Mail address", ""),
+        ("terms of service", "no"),
         ("Certificate", "own-ca"),
-        ("Name of the admin", "alice"),
-        ("Password of alice", password),
+        ("Name of the admin", "ca"),
+        ("name of a crypto user", "alice"),
+        ("Password of alice", "incorrect horse"),
+        ("not the password of alice", password),
         ("New password of ca", "battery staple"),
         ("Once more", "battery staple"),
     ];
-    let site = [("Names of the site", "a.example, b.example"), ("Your web server", "")];
-    for (source, expected) in [
-        (acme, "contact = [\"mailto:ops@example.org\"]"),
-        (own_ca, "made    /etc/hsm-proxy/a.example.pem"),
+    let wildcard = [
+        ("Names of the site", "*.d.example"),
+        ("Your web server", ""),
+        ("Certificate", "acme"),
+        ("docs/acme.md", "own-ca"),
+        ("Name of the admin", "alice"),
+        ("Password of ca", "battery staple"),
+    ];
+    for (dialogue, expected) in [
+        (&acme[..], "contact = [\"mailto:ops@example.org\"]"),
+        (&own_ca, "made    /etc/hsm-proxy/c.example.pem"),
+        (&wildcard, "made    /etc/hsm-proxy/_.d.example.pem"),
     ] {
-        let dialogue = [&site[..], &source].concat();
-        let output = machine.converse("rm /etc/hsm-proxy/setup.toml; hsm setup", &dialogue);
+        let output = machine
+            .converse("rm /etc/hsm-proxy/setup.toml; timeout --foreground 200 hsm setup", dialogue);
         assert!(output.code == Some(73) && output.stdout.contains(expected), "{output:?}");
     }
+    write(&machine, "/etc/hsm-proxy/setup.toml", "```toml\n");
+    assert_fails(&machine.run("hsm setup"), 65, "remove it to be asked again");
 }
 
 #[test]
@@ -313,6 +373,23 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
         machine.run(SETUP)
     };
     assert_fails(&attempt(&[site, "listen = ['0.0.0.0:3000']\n", acme]), 1, "set `listen`");
+    let files = |certificate: &str, key: &str| {
+        let files = format!("certificate-file = '{certificate}'\nkey-file = '{key}'\n");
+        attempt(&[site, admin, "certificate = 'files'\n", &files])
+    };
+    for (output, code, expected) in [
+        (files("acme.pem", "acme.key"), 65, "not for www.example.org"),
+        (files("site.pem", "acme.key"), 65, "not the key of"),
+        (files("site.key", "site.pem"), 65, "/etc/site.key: "),
+        (attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "ftp://127.0.0.1:3000"),
+        (attempt(&[&site.replace("3000", "3000/app"), acme]), 1, "3000/app"),
+        (attempt(&[site, acme, "retyr = '1s'"]), 1, "retyr"),
+        (attempt(&[site, "admin = 'web'\n", acme]), 2, "name of a crypto user"),
+    ] {
+        assert_fails(&output, code, expected);
+        assert_fails(&output, code, "fix /etc/first-site.toml");
+        assert!(!output.stderr.contains("made ") && !output.stderr.contains("draft"), "{output:?}");
+    }
 
     let own = "socket-dir = '/run/own/sockets'\n";
     machine.run("mkdir /etc/hsm-engine").success();
@@ -322,12 +399,6 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     write(&machine, ENGINE, &(lines + own));
 
     assert_fails(&attempt(&[site, acme]), 77, "add `admin-password-file`");
-    let files = "certificate = 'files'\nkey-file = 'acme.key'\ncertificate-file = ";
-    assert_fails(&attempt(&[site, admin, files, "'acme.pem'"]), 65, "not for www.example.org");
-    assert_fails(&attempt(&[site, admin, files, "'site.pem'"]), 65, "not the key of");
-    assert_fails(&attempt(&[&site.replace("http:", "ftp:"), acme]), 1, "fix /etc/first-site");
-    assert_eq!(machine.read(Path::new(PROXY)), None);
-
     let authority = json!({ "pebble": {
         "listenAddress": "127.0.0.1:14000", "managementListenAddress": "127.0.0.1:15000",
         "certificate": "/etc/acme.pem", "privateKey": "/etc/acme.key", "tlsPort": 443,
@@ -335,11 +406,14 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     write(&machine, "/etc/pebble.json", &authority.to_string());
     serve(&machine, "pebble-challtestsrv -defaultIPv6 '' -dns01 127.0.0.1:8053", 8053);
     // The ACME server is not running yet.
-    write(&machine, ANSWERS, &[site, acme].concat());
+    write(&machine, ANSWERS, &[site, admin, acme].concat());
     wait::until("the reason in the proxy's log is shown", TIMEOUT, || {
         let output = machine.run(&SETUP.replace("100", "2"));
         assert_ne!(output.code, Some(0), "{output:?}");
-        (output.code == Some(75) && output.stderr.contains("no new certificate")).then_some(())
+        let (_, error) = output.stderr.split_once("hsm: the ACME order for www.example.org")?;
+        // The reason and the advice, without other lines of the log.
+        assert!(output.code == Some(75) && error.lines().count() == 2, "{output:?}");
+        error.contains("localhost").then_some(())
     });
     let pebble =
         "env PEBBLE_VA_NOSLEEP=1 pebble -config /etc/pebble.json -dnsserver 127.0.0.1:8053";
