@@ -12,9 +12,14 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
  && install -D -t /programs target/release/hsm-proxy target/release/hsm-engine target/release/hsm-store-link target/release/hsm target/release/hsm-loadtest
 
 FROM docker.io/library/debian:bookworm-slim
+# Trust anchors for ACME and https:// upstreams.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates \
+ && rm -rf /var/lib/apt/lists/*
 # Uid 990 runs the proxy, and 991 the engines.
 RUN groupadd --gid 990 hsm-proxy && useradd --uid 990 --gid 990 --no-create-home hsm-proxy \
  && groupadd --gid 991 hsm-engine && useradd --uid 991 --gid 991 --no-create-home hsm-engine
 # New volumes inherit their owner and mode from these directories.
-RUN install -d -m 0700 -o 991 -g 991 /var/lib/hsm-engine && install -d -m 0750 -o 991 -g 990 /run/hsm-engine
+RUN install -d -m 0700 -o 991 -g 991 /var/lib/hsm-engine \
+ && install -d -m 0750 -o 991 -g 990 /run/hsm-engine \
+ && install -d -m 0750 -o 990 -g 990 /var/lib/hsm-proxy
 COPY --from=build /programs/ /usr/local/bin/

@@ -20,6 +20,8 @@
 # remaining services:
 #
 #   dc up --detach
+#
+# With rootless Docker or Podman, the chown, memlock and the ports differ: see docs/deploy.md.
 services:
   engine:
     image: localhost/hsm-engine:0.2.0
@@ -52,7 +54,7 @@ services:
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    ports: ["443:8443"]
+    ports: ["443:8443", "80:8080"]
     stop_grace_period: 45s      # longer than timeouts.drain
     restart: unless-stopped
     logging: *logging
@@ -60,6 +62,7 @@ services:
     volumes:
       - ./proxy.toml:/etc/hsm/proxy.toml:ro
       - ./certs:/etc/hsm/certs:ro   # chains only: there are no key files
+      - proxy-state:/var/lib/hsm-proxy   # certificates from ACME
       - sockets:/run/hsm-engine
 
   backend:                      # replace with your web server
@@ -72,4 +75,5 @@ secrets:
 
 volumes:
   state:
+  proxy-state:
   sockets:

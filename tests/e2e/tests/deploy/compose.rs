@@ -8,6 +8,9 @@ use hsm_e2e::{tool, wait};
 
 const COMPOSE: &str = include_str!("../../../../docker/compose.yaml");
 
+const DOCKERFILE: &str = include_str!("../../../../docker/Dockerfile");
+const DIRECTORIES: &str = include_str!("../../../../docker/image/directories");
+
 const PASSWORD: &str = "correct horse battery staple";
 
 /// The commands in the comment at the beginning of the file.
@@ -31,6 +34,23 @@ fn exec(project: &Project, command: &str) {
     assert_eq!(output.code, Some(0), "{line}: {}", output.stdout);
     if let Some(file) = file {
         std::fs::write(project.root().join(file), output.stdout).unwrap();
+    }
+}
+
+#[test]
+fn the_dockerfile_has_trust_anchors_and_the_directories_of_the_other_images() {
+    let (_, runtime) = DOCKERFILE.rsplit_once("\nFROM ").unwrap();
+    assert!(
+        runtime.lines().any(|line| line.starts_with("RUN") && line.contains("ca-certificates"))
+    );
+    // Debian's image already has /tmp.
+    for line in
+        DIRECTORIES.lines().filter(|line| !line.starts_with('#') && !line.starts_with("tmp "))
+    {
+        let fields: Vec<_> = line.split_whitespace().collect();
+        let [path, mode, uid, gid] = fields[..] else { panic!("{line}") };
+        let install = format!("install -d -m {mode} -o {uid} -g {gid} /{path}");
+        assert!(runtime.contains(&install), "{install}");
     }
 }
 
@@ -81,7 +101,7 @@ fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
     std::fs::write(root.join("index.html"), "a page\n").unwrap();
     let backend = format!("setsid {} -m http.server 80 >/dev/null 2>&1 &", python.display());
     project.run(&backend).success();
-    let _proxy = project.start("proxy");
+    let proxy = project.start("proxy");
     let port = project.port("proxy");
     let get = format!(
         "{} --silent --show-error --max-time 20 --cacert ca.crt --resolve \
@@ -93,6 +113,23 @@ fn the_documented_commands_set_up_a_site_that_survives_an_engine_kill() {
         let response = project.run(&get);
         (response.stdout == "a page\n").then_some(())
     });
+
+    let plain = format!(
+        "{} -sS -o /dev/null -w '%{{redirect_url}}' -H 'Host: www.example.org' 127.0.0.1:8080/a",
+        curl.display()
+    );
+    assert_eq!(project.run(&plain).success(), "https://www.example.org/a");
+    project.run("grep '^audit-retention.mib = ' docker/engine.toml").success();
+
+    // The check warns if the proxy could not store certificates from ACME.
+    let acme = "[acme]\nterms-agreed = true\ndirectory = 'https://127.0.0.1:1/'\n\
+                [hsm]\nuser = 'web'\n\
+                [[site]]\nhost = 'shop.example.org'\ncert = 'acme'\nto = 'http://backend'\n";
+    std::fs::write(root.join("docker/certs/acme.toml"), acme).unwrap();
+    project.run("chmod 644 docker/certs/acme.toml").success();
+    let check = ["hsm-proxy", "check", "--config", "/etc/hsm/certs/acme.toml"];
+    let report = proxy.exec(&check.map(str::to_owned)).stdout;
+    assert!(report.contains("acme.directory") && !report.contains("acme.state-dir"), "{report}");
 
     // Each curl is a new client with a full handshake.
     let load = format!(
