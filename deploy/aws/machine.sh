@@ -7,7 +7,15 @@ export TMPDIR=/dev/shm
 . deploy/chart/scripts/steps.sh
 
 number=$(cat /etc/hsm-machine)
-one=$NETWORK.1.10 two=$NETWORK.2.10 three=$NETWORK.3.10 own=$NETWORK.$number.10
+# The addresses are parameters only in an existing VPC.
+if [ -n "${ADDRESS1:-}" ]; then
+    one=$ADDRESS1 two=${ADDRESS2:?} three=${ADDRESS3:?}
+    engine_clients="$one $two $three"
+else
+    one=$NETWORK.1.10 two=$NETWORK.2.10 three=$NETWORK.3.10
+    engine_clients=$NETWORK.0.0/16
+fi
+own=$(echo "$one $two $three" | cut -d' ' -f"$number")
 others=$(printf '%s\n' "$one" "$two" "$three" | grep -Fvx "$own")
 # Machine 1 keeps new certificates here until the engines have the CA's key.
 made=/root/hsm-certificates
@@ -39,7 +47,7 @@ install_units() {
 [Service]
 PrivateNetwork=no
 RestrictAddressFamilies=AF_INET AF_INET6
-IPAddressAllow=$NETWORK.0.0/16
+IPAddressAllow=$engine_clients
 END
     systemctl daemon-reload
 }

@@ -24,18 +24,25 @@ privateCa:
 
 acme:
   # An existing ReadWriteMany claim with working file locks. Without it, each new pod would order
-  # new certificates and soon hit the CA's rate limit.
+  # new certificates and soon hit the CA's rate limit. Its root must be writable by uid 990 or
+  # gid 990: on NFS, set that on the server, because most drivers don't apply fsGroup there.
   claim: ""
 
 proxy:
   replicas: 2
-  # Tables of docs/configuration.md, like {limits: {requests-per-ip: 50/s}}.
+  # Tables of docs/configuration.md, like {limits: {requests-per-ip: 50/s}}. acme.challenge
+  # defaults to http-01.
   settings:
     proxy: {workers: 2}
   # Files that the settings refer to, mounted as /etc/hsm/NAME. No secrets: this is a ConfigMap.
   files: {}
-  service: {type: LoadBalancer, annotations: {}}
+  service: {type: LoadBalancer, loadBalancerClass: "", annotations: {}}
   resources: {requests: {cpu: 250m, memory: 128Mi}}
+  # Additional volumes and their mounts, such as a Secret or static files.
+  extraVolumes: []
+  extraVolumeMounts: []
+  podAnnotations: {}
+  affinity: {}
   nodeSelector: {}
   tolerations: []
 
@@ -57,6 +64,11 @@ engine:
   # A block device or a local disk: the store does not work on NFS.
   storage: {size: 10Gi, className: ""}
   resources: {requests: {cpu: 250m, memory: 512Mi}}
+  # Mounted in the containers engine and admin, such as a volume for backups.
+  extraVolumes: []
+  extraVolumeMounts: []
+  podAnnotations: {}
+  affinity: {}
   nodeSelector: {}
   tolerations: []
 
@@ -65,6 +77,8 @@ etcd:
   image: gcr.io/etcd-development/etcd:v3.5.21
   storage: {size: 10Gi, className: ""}
   resources: {requests: {cpu: 100m, memory: 256Mi}}
+  podAnnotations: {}
+  affinity: {}
   nodeSelector: {}
   tolerations: []
 
@@ -80,8 +94,12 @@ kms:
   proxyUser: ""
   # Keys and tables of hsm-kms.sample.toml.
   settings: {}
-  service: {type: ClusterIP, annotations: {}}
+  service: {type: ClusterIP, loadBalancerClass: "", annotations: {}}
   resources: {requests: {cpu: 100m, memory: 64Mi}}
+  extraVolumes: []
+  extraVolumeMounts: []
+  podAnnotations: {}
+  affinity: {}
   nodeSelector: {}
   tolerations: []
 

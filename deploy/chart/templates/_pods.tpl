@@ -42,6 +42,9 @@ enableServiceLinks: false
 imagePullSecrets: {{ toJson (first .).Values.image.pullSecrets }}
 nodeSelector: {{ toJson (index . 2).nodeSelector }}
 tolerations: {{ toJson (index . 2).tolerations }}
+{{- with (index . 2).affinity }}
+affinity: {{ toJson . }}
+{{- end }}
 securityContext:
   runAsNonRoot: true
   runAsGroup: {{ last . }}
@@ -56,6 +59,20 @@ topologySpreadConstraints:
     labelSelector:
       matchLabels: {{- include "hsm.selector" (slice $ 0 2) | nindent 8 }}
   {{- end }}
+{{- end }}
+
+{{/* A pod's annotations, if any: its component's values, the chart's own annotations */}}
+{{- define "hsm.annotations" -}}
+{{- with merge (last .) ((first .).podAnnotations | default dict) -}}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* Continues a YAML list with the items of a value, which older releases may lack. */}}
+{{- define "hsm.items" -}}
+{{- range . }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* uid */}}

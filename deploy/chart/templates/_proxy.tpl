@@ -10,7 +10,8 @@ sites, settings, user.
 {{- $cert := printf "/secrets/%s.pem" $name }}
 {{- if $site.acme }}
 {{- $cert = "acme" }}
-{{- $acme := dict "challenge" "http-01" "state-dir" "/var/lib/hsm-proxy/acme" }}
+{{- $challenge := dig "acme" "challenge" "http-01" $config }}
+{{- $acme := dict "challenge" $challenge "state-dir" "/var/lib/hsm-proxy/acme" }}
 {{- $config = mergeOverwrite $config (dict "acme" $acme) }}
 {{- else if $site.chain }}
 {{- $cert = printf "/etc/hsm/%s.pem" $name }}
@@ -80,6 +81,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
     {{- if $acme }}
     - {name: acme, mountPath: /var/lib/hsm-proxy}
     {{- end }}
+    {{- include "hsm.items" .values.extraVolumeMounts | nindent 4 }}
 {{- end }}
 
 {{- define "hsm.proxy.volumes" -}}
@@ -88,6 +90,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 - {name: prepared, emptyDir: {medium: Memory}}
 - name: secrets
   {{- include "hsm.credentials" (list .root .user) | nindent 2 }}
+{{- include "hsm.items" .values.extraVolumes | nindent 0 }}
 {{- end }}
 
 {{- define "hsm.proxy.service" -}}
@@ -101,6 +104,9 @@ spec:
   {{- if eq .values.service.type "LoadBalancer" }}
   # Preserves client addresses, for limits and logs.
   externalTrafficPolicy: Local
+  {{- with .values.service.loadBalancerClass }}
+  loadBalancerClass: {{ quote . }}
+  {{- end }}
   {{- end }}
   selector: {{- include "hsm.selector" $it | nindent 4 }}
   ports:

@@ -75,9 +75,9 @@ spec:
   template:
     metadata:
       labels: {{- include "hsm.selector" $it | nindent 8 }}
-      annotations:
-        checksum/config: {{ sha256sum $config | quote }}
-        kubectl.kubernetes.io/default-container: admin
+      {{- $annotations := dict "checksum/config" (sha256sum $config)
+        "kubectl.kubernetes.io/default-container" "admin" }}
+      {{- include "hsm.annotations" (list $engine $annotations) | nindent 6 }}
     spec:
       {{- include "hsm.pod" (list . "engine" $engine 991) | nindent 6 }}
       # `hsm-engine store` looks for the engines' processes.
@@ -125,6 +125,7 @@ spec:
             {{- if eq $engine.unseal "secret" }}
             - {name: unseal, mountPath: /secrets, readOnly: true}
             {{- end }}
+            {{- include "hsm.items" $engine.extraVolumeMounts | nindent 12 }}
         {{- if $shared }}
         - name: link
           {{- include "hsm.container" (list . "hsm-engine" 992) | nindent 10 }}
@@ -181,6 +182,7 @@ spec:
             - {name: run, mountPath: /run/hsm-engine}
             - {name: admin-secrets, mountPath: /secrets, readOnly: true}
             - {name: admin-tmp, mountPath: /tmp}
+            {{- include "hsm.items" $engine.extraVolumeMounts | nindent 12 }}
       volumes:
         - {name: config, configMap: {name: {{ .Release.Name }}-engine}}
         - {name: scripts, configMap: {name: {{ .Release.Name }}-scripts}}
@@ -207,5 +209,6 @@ spec:
               - {key: {{ . }}, path: {{ . }}}
               {{- end }}
         {{- end }}
+        {{- include "hsm.items" $engine.extraVolumes | nindent 8 }}
 ---
 {{ include "hsm.disruptionBudget" $it }}

@@ -29,6 +29,7 @@ spec:
   template:
     metadata:
       labels: {{- include "hsm.selector" $it | nindent 8 }}
+      {{- include "hsm.annotations" (list .Values.etcd dict) | nindent 6 }}
     spec:
       {{- include "hsm.pod" (list . "etcd" .Values.etcd 994) | nindent 6 }}
       containers:

@@ -25,7 +25,8 @@ spec:
   template:
     metadata:
       labels: {{- include "hsm.selector" $it | nindent 8 }}
-      annotations: {checksum/config: {{ print $files $config | sha256sum | quote }}}
+      {{- $annotations := dict "checksum/config" (print $files $config | sha256sum) }}
+      {{- include "hsm.annotations" (list .Values.kms $annotations) | nindent 6 }}
     spec:
       {{- include "hsm.pod" (list . "kms" .Values.kms 993) | nindent 6 }}
       terminationGracePeriodSeconds: 45
@@ -53,6 +54,7 @@ spec:
           volumeMounts:
             - {name: config, mountPath: /etc/hsm, readOnly: true}
             - {name: kms-prepared, mountPath: /secrets, readOnly: true}
+            {{- include "hsm.items" .Values.kms.extraVolumeMounts | nindent 12 }}
       volumes: {{- include "hsm.proxy.volumes" $proxy | nindent 8 }}
         - {name: kms-prepared, emptyDir: {medium: Memory}}
         - name: kms-secrets

@@ -22,7 +22,8 @@ spec:
   template:
     metadata:
       labels: {{- include "hsm.selector" $it | nindent 8 }}
-      annotations: {checksum/config: {{ sha256sum $files | quote }}}
+      {{- $annotations := dict "checksum/config" (sha256sum $files) }}
+      {{- include "hsm.annotations" (list .Values.proxy $annotations) | nindent 6 }}
     spec:
       {{- include "hsm.pod" (list . "proxy" .Values.proxy 990) | nindent 6 }}
       # Longer than the preStop hook and timeouts.drain.

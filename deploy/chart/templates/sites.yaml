@@ -9,8 +9,13 @@
 {{- end -}}
 metadata:
   labels: {{- include "hsm.selector" (list . "sites") | nindent 4 }}
+  {{- include "hsm.annotations" (list .Values.engine dict) | nindent 2 }}
 spec:
-  {{- include "hsm.pod" (list . "sites" .Values.engine 991) | nindent 2 }}
+  {{- /* Anti-affinity between the engines' pods could leave no node for this one. */}}
+  {{- $placement := pick .Values.engine "nodeSelector" "tolerations" }}
+  {{- $affinity := pick (.Values.engine.affinity | default dict) "nodeAffinity" }}
+  {{- $placement = set $placement "affinity" $affinity }}
+  {{- include "hsm.pod" (list . "sites" $placement 991) | nindent 2 }}
   restartPolicy: Never
   containers:
     - name: issue

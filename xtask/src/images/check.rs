@@ -45,7 +45,7 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
     }
     let mut tests = workspace.cargo(&["test", "--workspace", "--test=deploy"]);
     tests.args(["--", "--include-ignored", "--test-threads=1", "--nocapture"]);
-    tests.args(["aws::", "chart::", "compose::"]);
+    tests.args(["aws::", "chart::", "compose::", "rendering::"]);
     tests.env("HSM_E2E_IMAGES", images).env("HSM_E2E_PACKAGES", packages);
     // Not passed as PATH, because changing that may make cargo rebuild dependencies.
     tests.env("HSM_E2E_PATH", path);

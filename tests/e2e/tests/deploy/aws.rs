@@ -43,6 +43,7 @@ fn three_machines_serve_the_site_and_the_first_can_be_replaced() {
         fs::write(operator.path(file), machines[0].run(&format!("cat {file}")).success()).unwrap();
     }
     machines.iter().for_each(await_site);
+    machines[0].run("grep -x 'mib = 8192' /etc/hsm-engine/engine.toml").success();
     let second = machines[1].address.clone();
     for port in [2223, 2379] {
         assert_ne!(operator.attempt(&format!("connects {second} {port}")).code, Some(0));

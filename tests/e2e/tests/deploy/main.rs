@@ -11,6 +11,7 @@ mod compose;
 mod json;
 mod kubernetes;
 mod operations_page;
+mod rendering;
 mod setup;
 mod sites_script;
 mod systemd;

@@ -1,7 +1,8 @@
 """A mock of AWS: evaluates three-zones.yaml, and answers the calls of its machines.
 
 Runs in the test's folder. `plan` prints what the test needs to boot the machines; `serve` answers
-the AWS CLI as far as the template's role allows.
+the AWS CLI as far as the template's role allows; `render ZONE...` prints the resources that a stack
+would have in a region with these zones.
 """
 
 import fnmatch
@@ -20,45 +21,77 @@ def long_form(loader, name, node):
     """Reads `!Sub text` as {"Fn::Sub": "text"}."""
     is_list = isinstance(node, yaml.SequenceNode)
     value = loader.construct_sequence(node, deep=True) if is_list else node.value
-    return {name if name == "Ref" else "Fn::" + name: value}
+    return {name if name in ("Ref", "Condition") else "Fn::" + name: value}
 
 
 yaml.SafeLoader.add_multi_constructor("!", long_form)
 TEMPLATE = yaml.safe_load(Path("deploy/aws/three-zones.yaml").read_text())
 RESOURCES = TEMPLATE["Resources"]
 PSEUDO = {"Region": "eu-west-1", "Partition": "aws", "AccountId": "1", "StackId": "stack"}
+PSEUDO |= {"StackName": "hsm", "NoValue": None}
+ZONES = sys.argv[2:] or ["eu-west-1a", "eu-west-1b", "eu-west-1c"]
 
 
 def reference(name):
     """A resource's id is its name here."""
     if name.startswith("AWS::"):
         return PSEUDO[name[5:]]
-    if name in RESOURCES:
-        return name
-    if "." in name:
-        return property_of(*name.split("."))
+    resource, _, attribute = name.partition(".")
+    if resource in RESOURCES:
+        assert exists(resource), f"{resource} is not created"
+        return property_of(resource, attribute) if attribute == "AvailabilityZone" else name
     given = dict(line.split("=", 1) for line in Path("parameters").read_text().splitlines())
     assert given.keys() <= TEMPLATE["Parameters"].keys(), given
     parameter = TEMPLATE["Parameters"][name]
     value = given[name] if name in given else parameter["Default"]
-    assert re.fullmatch(parameter.get("AllowedPattern", ".*"), value), name
-    return value
+    is_list = parameter["Type"] == "CommaDelimitedList"
+    values = value.split(",") if is_list else [value]
+    assert all(re.fullmatch(parameter.get("AllowedPattern", ".*"), item) for item in values), name
+    return values if is_list else value
+
+
+def exists(resource):
+    condition = RESOURCES[resource].get("Condition")
+    return condition is None or evaluate({"Condition": condition})
 
 
 def evaluate(node):
     match node:
-        case {"Ref": name}:
+        case {"Ref": name} | {"Fn::GetAtt": name}:
             return reference(name)
+        case {"Fn::Sub": [text, variables]}:
+            own = evaluate(variables)
+            return re.sub(r"\$\{(.*?)\}", lambda name: own.get(name[1]) or reference(name[1]), text)
         case {"Fn::Sub": text}:
-            return re.sub(r"\$\{(.*?)\}", lambda match: reference(match[1]), text)
+            return evaluate({"Fn::Sub": [text, {}]})
         case {"Fn::Base64": text}:
             return evaluate(text)
-        case {"Fn::Select": [index, {"Fn::GetAZs": _}]}:
-            return PSEUDO["Region"] + "abc"[index]
+        case {"Fn::GetAZs": _}:
+            return ZONES
+        case {"Fn::Select": [index, items]}:
+            return evaluate(items)[index]
+        case {"Fn::Join": [separator, items]}:
+            return separator.join(evaluate(items))
+        case {"Fn::If": [name, then, otherwise]}:
+            return evaluate(then if evaluate({"Condition": name}) else otherwise)
+        case {"Condition": name}:
+            return evaluate(TEMPLATE["Conditions"][name])
+        case {"Fn::Equals": [left, right]}:
+            return evaluate(left) == evaluate(right)
+        case {"Fn::Contains": [items, item]}:
+            return item in evaluate(items)
+        case {"Fn::EachMemberEquals": [items, item]}:
+            return set(evaluate(items)) == {item}
+        case {"Fn::Not": [operand]}:
+            return not evaluate(operand)
+        case {"Fn::And": operands}:
+            return all(evaluate(operands))
+        case {"Fn::Or": operands}:
+            return any(evaluate(operands))
         case dict():
             return {key: evaluate(value) for key, value in node.items()}
         case list():
-            return [evaluate(item) for item in node]
+            return [item for item in map(evaluate, node) if item is not None]
     return node
 
 
@@ -70,9 +103,25 @@ def of_type(kind):
     return [name for name, resource in RESOURCES.items() if resource["Type"] == kind]
 
 
-def plan():
+def render():
+    """Checks parameters, rules and references, and returns the properties of each resource."""
     for name in TEMPLATE["Parameters"]:
         reference(name)
+    for rule in evaluate(TEMPLATE["Rules"]).values():
+        for assertion in rule["Assertions"] if rule["RuleCondition"] else []:
+            if not assertion["Assert"]:
+                sys.exit(assertion["AssertDescription"])
+    evaluate(TEMPLATE["Outputs"])
+    created = {name: resource for name, resource in RESOURCES.items() if exists(name)}
+    for resource in created.values():
+        evaluate(resource.get("Metadata"))
+        needs = resource.get("DependsOn", [])
+        assert all(map(exists, needs if isinstance(needs, list) else [needs])), needs
+    return {name: evaluate(resource.get("Properties", {})) for name, resource in created.items()}
+
+
+def plan():
+    render()
     machines = [property_of(name, "PrivateIpAddress") for name in of_type("AWS::EC2::Instance")]
     members = {"MachineGroup": machines, "BalancerGroup": ["10.77.0.1"], "SshGroup": []}
     rules = property_of("MachineGroup", "SecurityGroupIngress")
@@ -162,5 +211,7 @@ class Aws(BaseHTTPRequestHandler):
 
 if sys.argv[1] == "plan":
     print(json.dumps(plan()))
+elif sys.argv[1] == "render":
+    print(json.dumps(render()))
 else:
     HTTPServer(("10.77.0.1", 4566), Aws).serve_forever()
