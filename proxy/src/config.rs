@@ -22,6 +22,7 @@ mod redirect;
 mod route;
 mod site;
 mod site_defaults;
+mod template;
 mod timeouts;
 mod tls;
 mod traces;
@@ -31,7 +32,9 @@ mod upstream;
 mod upstream_url;
 mod validate;
 mod violation;
+mod warnings;
 
+use std::borrow::Cow;
 use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
@@ -57,9 +60,13 @@ pub(crate) use proxy::ListenerKind;
 pub use proxy::{ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
 pub use redirect::Redirect;
-pub use route::{InvalidRoutePath, RoutePath, RouteSettings};
+pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch};
+pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
+pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
 pub use site_defaults::SiteDefaults;
+pub use template::Template;
+pub(crate) use template::{Part, Variable};
 pub use timeouts::Timeouts;
 pub use tls::{ClientAuth, MinTls, TicketKeySource, TlsPreset, TlsSettings};
 pub use traces::{CollectorUrl, InvalidCollectorUrl, Share, TraceSettings};
@@ -98,9 +105,13 @@ pub struct Config {
     /// The sites to serve.
     #[serde(rename = "site")]
     pub sites: Vec<SiteSettings>,
-    /// Path-based routes within sites.
-    #[serde(rename = "route")]
+    /// The routes that only send a path prefix elsewhere. [`Config::parse`] moves them here from
+    /// `route_rules`.
+    #[serde(skip)]
     pub routes: Vec<RouteSettings>,
+    /// Routes within sites.
+    #[serde(rename = "route")]
+    pub route_rules: Vec<RouteRule>,
     /// Load-balanced groups of upstream servers.
     #[serde(rename = "upstream")]
     pub upstreams: Vec<UpstreamSettings>,
@@ -131,6 +142,11 @@ impl Config {
                 config.tls.default_site.as_ref().is_some_and(|host| site.host.contains(host));
         }
         config.check().map_err(|violation| violation.into_error(text))?;
+        config.route_rules.retain(|rule| {
+            let Some(simple) = rule.to_simple() else { return true };
+            config.routes.push(simple);
+            false
+        });
         Ok(config)
     }
 
@@ -158,20 +174,17 @@ impl Config {
     /// Returns warnings about settings that are valid but probably unintended. They are printed by
     /// `check` and logged at each start and reload.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let site_warnings = |site: &SiteSettings| {
-            let responses = site.add_headers.iter().map(|field| ("add-headers", field));
-            let requests =
-                site.add_request_headers.iter().map(|field| ("add-request-headers", field));
-            let fields = responses.chain(requests);
-            fields
-                .filter_map(|(key, field)| Some(format!("{key}: {}", field.warning()?)))
-                .collect::<Vec<_>>()
-        };
-        let mut warnings: Vec<_> = self.sites.iter().flat_map(site_warnings).collect();
-        // A warning about `[site-defaults]` is repeated for every site.
-        warnings.sort_unstable();
-        warnings.dedup();
-        warnings
+        warnings::warnings(self)
+    }
+
+    /// Returns all routes of a site.
+    pub(crate) fn routes_of(
+        &self,
+        site: &SiteSettings,
+    ) -> impl Iterator<Item = Cow<'_, RouteRule>> {
+        let simple = self.routes.iter().filter(|route| site.host.contains(&route.site));
+        let rules = self.route_rules.iter().filter(|rule| rule.belongs_to(site));
+        simple.map(|route| Cow::Owned(route.clone().into())).chain(rules.map(Cow::Borrowed))
     }
 
     /// Returns the files that are watched for changes and read again on reload. May contain
@@ -207,7 +220,8 @@ impl Config {
     /// Returns the destinations of all sites and routes.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &Destination> {
         let sites = self.sites.iter().map(|site| &site.to);
-        sites.chain(self.routes.iter().map(|route| &route.to))
+        let rules = self.route_rules.iter().filter_map(|rule| rule.to.as_ref());
+        sites.chain(self.routes.iter().map(|route| &route.to)).chain(rules)
     }
 
     /// Checks constraints between keys, which serde can't express.

@@ -49,10 +49,10 @@ pub use config::{
     InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
     InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
     MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
-    ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteSettings, Share, SiteDefaults,
-    SiteSettings, TicketKeySource, Timeouts, TlsName, TlsPreset, TlsSettings, TraceSettings,
-    TsigAlgorithm, UpgradeProtocol, UpstreamAddress, UpstreamName, UpstreamScheme,
-    UpstreamSettings, UpstreamUrl,
+    ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteRule, RouteSettings, Share,
+    SiteDefaults, SiteSettings, Template, TicketKeySource, Timeouts, TlsName, TlsPreset,
+    TlsSettings, TraceSettings, TsigAlgorithm, UpgradeProtocol, UpstreamAddress, UpstreamName,
+    UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 pub use generation::StartError;
 pub use observe::traces::TracesError;
@@ -70,9 +70,10 @@ pub use signing::keys::{
     TicketSecret, TicketSecretError,
 };
 pub use signing::{CertificateKeys, ProofError, SharedObjects, Side};
+pub use sites::handler::Handler;
 pub use sites::policy::TlsPolicy;
 pub use sites::routes::{Route, Routes};
-pub use sites::{Handler, Site, Sites, Upstream};
+pub use sites::{Site, Sites, Upstream};
 pub use upstream::ServerGroup;
 
 /// The former name of [`Side`].

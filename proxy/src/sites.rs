@@ -1,29 +1,27 @@
 //! The site table, which maps host names to sites.
 
+pub(crate) mod build;
+pub(crate) mod handler;
 pub(crate) mod passthrough;
 pub(crate) mod policy;
 pub(crate) mod routes;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
-
-use bytes::Bytes;
 
 use crate::certs::selection::Certificates;
 use crate::challenges::Challenges;
-use crate::config::{Destination, HostPattern};
+use crate::config::HostPattern;
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::http::policy::HttpPolicy;
-use crate::http::respond;
 use crate::metrics::SiteRequests;
-use crate::peers::connection::ClientConnection;
+use crate::sites::handler::Handler;
 use crate::sites::passthrough::{Passthrough, Passthroughs};
 use crate::sites::policy::TlsPolicy;
 use crate::sites::routes::Routes;
 use crate::throttle::SharedBucket;
-use crate::upstream::{ServerGroup, ServerGroups};
+use crate::upstream::ServerGroup;
 
 /// The sites that this proxy serves, found by host name. They never change, and all workers share
 /// them.
@@ -63,7 +61,8 @@ pub struct Site {
     pub http: HttpPolicy,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
-    /// The maximum length of a request's body in bytes; `u64::MAX` if there is no limit.
+    /// The maximum length of a request's body in bytes, unless `http` or a route sets another;
+    /// `u64::MAX` if there is no limit.
     pub(crate) body_bytes: u64,
     /// The answers to ACME challenges, if the site's certificate comes from an ACME authority.
     pub(crate) challenges: Option<Arc<Challenges>>,
@@ -74,55 +73,8 @@ pub struct Site {
 pub enum Upstream {
     /// To HTTP servers.
     Http(Arc<ServerGroup>),
-    /// To code in this process, for redirects, the page of `hsm-proxy dev`, and tests.
+    /// To code in this process, for redirects, fixed responses, the page of `hsm-proxy dev`, and tests.
     Handler(Handler),
-}
-
-/// Answers requests inside the proxy. It is called on the worker's thread, so it must not block.
-#[derive(Clone)]
-pub struct Handler(Arc<Answer>);
-
-type Answer =
-    dyn Fn(&ClientConnection, &http::request::Parts) -> http::Response<Bytes> + Send + Sync;
-
-impl Handler {
-    /// Creates a handler that calls `answer` for each request. The request's body is discarded.
-    pub fn new(
-        answer: impl Fn(&ClientConnection, &http::request::Parts) -> http::Response<Bytes>
-        + Send
-        + Sync
-        + 'static,
-    ) -> Self {
-        Self(Arc::new(answer))
-    }
-
-    /// Returns the response to a request.
-    pub fn answer(
-        &self,
-        connection: &ClientConnection,
-        request: &http::request::Parts,
-    ) -> http::Response<Bytes> {
-        (self.0)(connection, request)
-    }
-}
-
-impl Upstream {
-    /// Returns the upstream for a destination in the configuration.
-    pub(crate) fn from_destination(to: &Destination, upstreams: &ServerGroups) -> Self {
-        match to {
-            Destination::Redirect(redirect) => {
-                let redirect = redirect.clone();
-                Self::Handler(Handler::new(move |_, request| respond::redirect(&redirect, request)))
-            }
-            Destination::Server(_) | Destination::Upstream(_) => Self::Http(upstreams.get(to)),
-        }
-    }
-}
-
-impl fmt::Debug for Handler {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Handler(…)")
-    }
 }
 
 impl Site {

@@ -3,13 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
+use http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
 use super::redirect::Redirect;
 use super::upstream_url::{InvalidUpstream, UpstreamUrl};
 
-/// The destination of requests: a single server, an `[[upstream]]`, or a redirect.
+/// The destination of requests: a single server, an `[[upstream]]`, a redirect or a fixed response.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 #[non_exhaustive]
@@ -20,6 +21,8 @@ pub enum Destination {
     Upstream(UpstreamName),
     /// A redirect, answered by the proxy itself.
     Redirect(Redirect),
+    /// A fixed response with this status, as in `respond:403`.
+    Respond(StatusCode),
 }
 
 /// The name of an `[[upstream]]`: 1 to 64 lower-case letters, digits, `-` and `_`.
@@ -63,12 +66,19 @@ impl FromStr for UpstreamName {
 impl FromStr for Destination {
     type Err = InvalidUpstream;
 
-    /// Anything that is not a redirect or a valid upstream name is parsed as a URL.
+    /// Anything that has no known prefix and is no valid upstream name is parsed as a URL.
     fn from_str(text: &str) -> Result<Self, InvalidUpstream> {
         if let Some(redirect) = Redirect::parse(text) {
             return redirect
                 .map(Self::Redirect)
                 .map_err(|reason| InvalidUpstream::new(text, reason));
+        }
+        if let Some(status) = text.strip_prefix("respond:") {
+            let reason =
+                "write a status from 200 to 599, as in respond:403, and any text in `body`";
+            let status = status.trim_start().parse::<StatusCode>().ok();
+            let status = status.filter(|status| (200..600).contains(&status.as_u16()));
+            return status.map(Self::Respond).ok_or_else(|| InvalidUpstream::new(text, reason));
         }
         match text.parse() {
             Ok(name) => Ok(Self::Upstream(name)),

@@ -7,7 +7,7 @@ const PRIVATE_KEY_HINT: &str = "private keys are in the engines, not in files he
 
 /// Directives of nginx, HAProxy, Traefik, Apache and Caddy (normalized by [`normalize`]), with the
 /// equivalent key here.
-const EQUIVALENTS: [(&[&str], &str); 26] = [
+const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["servername", "serveralias", "hosts", "domain", "domains", "names"], "host"),
     (
         &["sslcertificate", "certificate", "certfile", "crt", "tlscert", "sslcertificatefile"],
@@ -36,6 +36,10 @@ const EQUIVALENTS: [(&[&str], &str); 26] = [
     (&["keepalivetimeout", "idletimeout"], "idle"),
     (&["proxyconnecttimeout", "dialtimeout"], "upstream-connect"),
     (&["proxyreadtimeout", "responseheadertimeout"], "upstream-response"),
+    (&["regex", "regexp", "pathregexp"], "pattern"),
+    (&["limitexcept", "method"], "methods"),
+    (&["limitreq", "ratelimit"], "max-requests"),
+    (&["return", "respond", "redir", "redirect"], "to"),
     (&["accesslog", "customlog"], "access"),
 ];
 

@@ -6,6 +6,8 @@ use http::header::{HeaderName, HeaderValue};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+use super::template::Template;
+
 /// A header to add, written as `Name: value`.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
@@ -33,22 +35,66 @@ pub struct InvalidField {
 }
 
 impl AddedField {
-    /// Returns a warning if the value has non-ASCII characters, which recipients are unlikely to
-    /// decode as intended (RFC 9110, section 5.5).
-    pub(super) fn warning(&self) -> Option<String> {
-        let value = String::from_utf8_lossy(self.value.as_bytes());
-        let non_ascii = value.chars().find(|c| !c.is_ascii())?;
-        let shown = if non_ascii.is_whitespace() { ' ' } else { non_ascii };
-        let advice = keycore_files::typed_as(non_ascii).map_or_else(
-            || "browsers and servers read it as other characters".to_owned(),
-            |ascii| format!("write {ascii} in its place"),
-        );
-        Some(format!(
-            "the value of {} has the character {shown} (U+{:04X}), which is not ASCII: {advice}",
-            self.name,
-            u32::from(non_ascii)
-        ))
+    /// Returns the value as a template.
+    pub(crate) fn template(&self) -> Template {
+        Template::new(&String::from_utf8_lossy(self.value.as_bytes()))
     }
+
+    /// Returns a warning if the value was probably pasted from a web page, or from another server's
+    /// configuration.
+    pub(super) fn warning(&self) -> Option<String> {
+        let template = self.template();
+        let value = template.as_str();
+        let subject = format!("the value of {}", self.name);
+        if value.trim_end_matches(';').ends_with(" always") {
+            return Some(format!(
+                "{subject} ends with `always`, which is sent as part of it: remove it and any \
+                 quotes, since headers are added to every response"
+            ));
+        }
+        let variable = template.warning().map(|warning| format!("in {subject}, {warning}"));
+        non_ascii_warning(&subject, value).or(variable)
+    }
+}
+
+impl Hsts {
+    /// Returns the header value. White space that is not ASCII would make browsers ignore the
+    /// header, so it is replaced.
+    pub(crate) fn value(&self) -> HeaderValue {
+        let text = String::from_utf8_lossy(self.0.as_bytes()).replace(char::is_whitespace, " ");
+        HeaderValue::from_str(text.trim()).unwrap_or_else(|_| self.0.clone())
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        non_ascii_warning("the value", &String::from_utf8_lossy(self.0.as_bytes()))
+    }
+}
+
+/// Returns a warning if text for a header has non-ASCII characters, which recipients are unlikely
+/// to decode as intended (RFC 9110, section 5.5).
+pub(super) fn non_ascii_warning(subject: &str, text: &str) -> Option<String> {
+    let non_ascii = text.chars().find(|c| !c.is_ascii())?;
+    let shown = if non_ascii.is_whitespace() { ' ' } else { non_ascii };
+    let advice = keycore_files::typed_as(non_ascii).map_or_else(
+        || "browsers and servers read it as other characters".to_owned(),
+        |ascii| format!("write {ascii} in its place"),
+    );
+    Some(format!(
+        "{subject} has the character {shown} (U+{:04X}), which is not ASCII: {advice}",
+        u32::from(non_ascii)
+    ))
+}
+
+/// Merges a route's header rules into those of its site. The site no longer adds a header that the
+/// route adds or removes.
+pub(super) fn merge(
+    (site_added, site_removed): (&mut Vec<AddedField>, &mut Vec<RemovedField>),
+    (added, removed): (&[AddedField], &[RemovedField]),
+) {
+    let names = added.iter().map(|field| &field.name).chain(removed.iter().map(|field| &field.0));
+    site_added.retain(|field| !names.clone().any(|name| *name == field.name));
+    site_added.extend_from_slice(added);
+    site_removed.extend_from_slice(removed);
 }
 
 impl FromStr for AddedField {
@@ -90,14 +136,16 @@ impl FromStr for Hsts {
         const SYNTAX_HINT: &str = "write it as \"max-age=31536000; includeSubDomains\", in \
                                    seconds, optionally followed by `preload`";
         let invalid = || InvalidField { text: text.to_owned(), reason: SYNTAX_HINT };
-        let mut directives = text.split(';').map(str::trim);
-        let age = directives
-            .next()
-            .and_then(|first| first.strip_prefix("max-age="))
-            .ok_or_else(invalid)?;
+        // Directives may be empty, come in any order, and have any case.
+        let lowercase = text.to_ascii_lowercase();
+        let (ages, flags): (Vec<_>, Vec<_>) =
+            lowercase.split(';').map(str::trim).partition(|part| part.starts_with("max-age="));
+        let [age] = ages[..] else { return Err(invalid()) };
+        let age = &age["max-age=".len()..];
+        let age = age.strip_prefix('"').and_then(|age| age.strip_suffix('"')).unwrap_or(age);
         let is_age = age.bytes().all(|byte| byte.is_ascii_digit()) && age.parse::<u32>().is_ok();
         if !is_age
-            || !directives.all(|directive| matches!(directive, "includeSubDomains" | "preload"))
+            || !flags.iter().all(|flag| matches!(*flag, "" | "includesubdomains" | "preload"))
         {
             return Err(invalid());
         }
@@ -162,6 +210,8 @@ mod tests {
             "max-age=0",
             "max-age=31536000; includeSubDomains",
             "max-age=1;includeSubDomains;preload",
+            "max-age=15768000; includeSubdomains; preload;",
+            "PRELOAD ;; Max-Age=\"1\"",
         ] {
             assert!(valid.parse::<Hsts>().is_ok(), "{valid}");
         }
@@ -173,6 +223,7 @@ mod tests {
             "includeSubDomains",
             "max-age=1; includeSubdomain",
             "max-age=1,x",
+            "max-age=1; max-age=2",
         ] {
             assert!(invalid.parse::<Hsts>().is_err(), "{invalid}");
         }

@@ -2,86 +2,160 @@
 
 use std::str::FromStr;
 
-use http::HeaderValue;
-use http::uri::{PathAndQuery, Uri};
+use http::uri::Uri;
+use http::{HeaderValue, Method, StatusCode};
+
+use super::headers::non_ascii_warning;
+use super::template::{Part, Template, Variable};
 
 /// A redirect target, such as `redirect:https://www.example.org`.
 ///
 /// If the URL has no path or ends with a slash, the request's path and query are appended. Any
-/// other URL is used unchanged for all requests.
+/// other URL is used as it is written, and so are a path, a URL with variables, and the URL of a
+/// redirect with a chosen status, such as `redirect-303:`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Redirect {
-    /// The target URL, without a trailing slash if `keeps_path` is set.
-    address: Box<str>,
+    /// The target, without a trailing slash if `keeps_path` is set.
+    address: Template,
     keeps_path: bool,
-    is_permanent: bool,
+    kind: Kind,
 }
 
-const PERMANENT: &str = "redirect:";
-const TEMPORARY: &str = "redirect-temporary:";
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Permanent,
+    Temporary,
+    Status(StatusCode),
+}
+
+const SYNTAX_HINT: &str = "write it as redirect:https://www.example.org or redirect:/path";
 
 impl Redirect {
     /// Parses a redirect. Returns `None` if `text` has no redirect prefix.
     pub(super) fn parse(text: &str) -> Option<Result<Self, &'static str>> {
-        let (address, is_permanent) = match text.strip_prefix(PERMANENT) {
-            Some(address) => (address, true),
-            None => (text.strip_prefix(TEMPORARY)?, false),
+        let (kind, address) = text.strip_prefix("redirect")?.split_once(':')?;
+        let kind = match kind {
+            "" => Kind::Permanent,
+            "-temporary" => Kind::Temporary,
+            "-301" | "-302" | "-303" | "-307" | "-308" => Kind::Status(kind[1..].parse().ok()?),
+            _ if kind.starts_with('-') => {
+                return Some(Err("a redirect's status is 301, 302, 303, 307 or 308"));
+            }
+            _ => return None,
         };
-        Some(Self::new(address.trim_start(), is_permanent))
+        Some(Self::new(address.trim_start(), kind))
     }
 
-    fn new(address: &str, is_permanent: bool) -> Result<Self, &'static str> {
-        const SYNTAX_HINT: &str = "write it as redirect:https://www.example.org";
-        let uri = Uri::from_str(address).map_err(|_| SYNTAX_HINT)?;
-        if !matches!(uri.scheme_str(), Some("http" | "https"))
-            || HeaderValue::from_str(address).is_err()
-        {
+    fn new(address: &str, kind: Kind) -> Result<Self, &'static str> {
+        let template = Template::new(address);
+        let example = example(&template);
+        let uri = Uri::from_str(&example).map_err(|_| SYNTAX_HINT)?;
+        HeaderValue::from_str(address).map_err(|_| SYNTAX_HINT)?;
+        if example.starts_with('/') && !example.starts_with("//") {
+            return Ok(Self { address: template, keeps_path: false, kind });
+        }
+        if !matches!(uri.scheme_str(), Some("http" | "https")) {
             return Err(SYNTAX_HINT);
         }
         if uri.authority().is_none_or(|authority| authority.as_str().contains('@')) {
             return Err("it must have a host and no user name");
         }
-        let has_query_or_fragment = address.contains(['?', '#']);
+        let is_exact = matches!(kind, Kind::Status(_))
+            || template.has_variables()
+            || address.contains(['?', '#']);
         // `http::Uri` gives an address without a path the path "/".
-        let keeps_path = !has_query_or_fragment && uri.path().ends_with('/');
+        let keeps_path = !is_exact && uri.path().ends_with('/');
         let address = if keeps_path { address.trim_end_matches('/') } else { address };
-        Ok(Self { address: address.into(), keeps_path, is_permanent })
+        Ok(Self { address: Template::new(address), keeps_path, kind })
     }
 
-    /// Whether clients may cache the redirect.
-    pub(crate) fn is_permanent(&self) -> bool {
-        self.is_permanent
+    /// Returns the status for a request with this method.
+    pub(crate) fn status(&self, method: &Method) -> StatusCode {
+        match self.kind {
+            Kind::Permanent => Self::permanent_status(method),
+            Kind::Temporary if is_get_or_head(method) => StatusCode::FOUND,
+            Kind::Temporary => StatusCode::TEMPORARY_REDIRECT,
+            Kind::Status(status) => status,
+        }
     }
 
-    /// Returns the target's host and port if its scheme is HTTPS.
+    /// Returns the status of a permanent redirect. With 301 and 302, clients may change a POST to a
+    /// GET; with 308 and 307 they don't (RFC 9110, section 15.4).
+    pub(crate) fn permanent_status(method: &Method) -> StatusCode {
+        if is_get_or_head(method) {
+            StatusCode::MOVED_PERMANENTLY
+        } else {
+            StatusCode::PERMANENT_REDIRECT
+        }
+    }
+
+    /// The target, to which the request's path and query are appended if [`Self::keeps_path`].
+    pub(crate) fn address(&self) -> &Template {
+        &self.address
+    }
+
+    pub(crate) fn keeps_path(&self) -> bool {
+        self.keeps_path
+    }
+
+    /// Whether the target is a path of the same site.
+    pub(super) fn is_relative(&self) -> bool {
+        example(&self.address).starts_with('/')
+    }
+
+    /// Returns the target's host and port if its scheme is HTTPS and it has no variables.
     pub(super) fn https(&self) -> Option<(String, u16)> {
-        let uri = Uri::from_str(&self.address).ok()?;
+        let uri = Uri::from_str(self.address.as_str()).ok()?;
         let port = uri.port_u16().unwrap_or(443);
-        (uri.scheme_str() == Some("https")).then(|| Some((uri.host()?.to_owned(), port)))?
+        let is_https = uri.scheme_str() == Some("https") && !self.address.has_variables();
+        is_https.then(|| Some((uri.host()?.to_owned(), port)))?
     }
 
     /// Whether the redirect leaves the request's path unchanged.
     pub(super) fn keeps_whole_path(&self) -> bool {
-        self.keeps_path && Uri::from_str(&self.address).is_ok_and(|uri| uri.path() == "/")
+        self.keeps_path && Uri::from_str(self.address.as_str()).is_ok_and(|uri| uri.path() == "/")
     }
 
-    /// Returns the `Location` for a request with this target.
-    pub(crate) fn location(&self, target: &Uri) -> String {
-        let path = target.path_and_query().map_or("/", PathAndQuery::as_str);
-        match (self.keeps_path, path.starts_with('/')) {
-            (true, true) => format!("{}{path}", self.address),
-            // `OPTIONS *` has no path.
-            (true, false) => format!("{}/", self.address),
-            (false, _) => self.address.to_string(),
+    /// Returns a warning if the target was probably pasted from another server's configuration.
+    pub(super) fn warning(&self) -> Option<String> {
+        let address = self.address.as_str();
+        let is_loop = ["https://$host", "https://$http_host", "https://$server_name"]
+            .iter()
+            .any(|host| address.strip_prefix(host) == Some("$request_uri"));
+        if is_loop {
+            return Some(format!(
+                "{self} leads to the same URL again; proxy.redirect-listen redirects HTTP to HTTPS"
+            ));
         }
+        self.address.warning().or_else(|| non_ascii_warning("the redirect", address))
     }
 }
 
 impl std::fmt::Display for Redirect {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let kind = if self.is_permanent { PERMANENT } else { TEMPORARY };
-        write!(f, "{kind}{}{}", self.address, if self.keeps_path { "/" } else { "" })
+        match self.kind {
+            Kind::Permanent => f.write_str("redirect:")?,
+            Kind::Temporary => f.write_str("redirect-temporary:")?,
+            Kind::Status(status) => write!(f, "redirect-{}:", status.as_u16())?,
+        }
+        write!(f, "{}{}", self.address, if self.keeps_path { "/" } else { "" })
     }
+}
+
+fn is_get_or_head(method: &Method) -> bool {
+    method == Method::GET || method == Method::HEAD
+}
+
+/// Replaces each variable by a typical value, so that the result can be checked as a URL.
+fn example(template: &Template) -> String {
+    let parts = template.parts().iter().map(|part| match part {
+        Part::Text(text) => &**text,
+        Part::Variable(Variable::Scheme) => "https",
+        Part::Variable(Variable::RequestUri | Variable::Uri) => "/x",
+        Part::Variable(Variable::IsArgs) => "?",
+        Part::Variable(_) => "1",
+    });
+    parts.collect()
 }
 
 #[cfg(test)]
@@ -89,42 +163,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_path_is_kept_unless_the_address_has_one() {
-        for (to, request, expected) in [
-            ("redirect:https://a.example", "/x/y?z=1", "https://a.example/x/y?z=1"),
-            ("redirect:https://a.example/", "/x", "https://a.example/x"),
-            ("redirect:http://a.example:8080/new/", "/x", "http://a.example:8080/new/x"),
-            ("redirect:https://a.example/gone", "/x?y", "https://a.example/gone"),
-            ("redirect:https://a.example/?from=b", "/x", "https://a.example/?from=b"),
-            ("redirect:https://a.example/app#/login", "/x", "https://a.example/app#/login"),
-            ("redirect:https://a.example", "//evil.example/x", "https://a.example//evil.example/x"),
-            ("redirect:https://a.example", "*", "https://a.example/"),
+    fn target_must_be_an_http_url_or_a_path() {
+        assert_eq!(Redirect::parse("http://127.0.0.1:3000"), None);
+        for wrong in [
+            ":",
+            ":a.example",
+            "://a.example",
+            ":ftp://a.example",
+            ":https://",
+            ":https://u@a.example",
+            ":https://a b",
+            ":$arg_next",
+            "-304:/x",
+            "-permanent:/x",
         ] {
-            let redirect = Redirect::parse(to).unwrap().unwrap();
-            assert_eq!(redirect.location(&request.parse().unwrap()), expected, "{to}");
-            assert!(redirect.is_permanent());
+            assert!(Redirect::parse(&format!("redirect{wrong}")).unwrap().is_err(), "{wrong}");
         }
-        assert!(
-            !Redirect::parse("redirect-temporary:https://a.example")
-                .unwrap()
-                .unwrap()
-                .is_permanent()
-        );
     }
 
     #[test]
-    fn target_must_be_an_http_url() {
-        assert_eq!(Redirect::parse("http://127.0.0.1:3000"), None);
-        for wrong in [
-            "",
-            "a.example",
-            "/x",
-            "ftp://a.example",
-            "https://",
-            "https://u@a.example",
-            "https://a b",
+    fn a_redirect_is_displayed_as_it_is_parsed() {
+        for text in [
+            "redirect:https://a.example/",
+            "redirect-temporary:/x/",
+            "redirect-303:https://a.example/",
+            "redirect:$scheme://www.$host$request_uri",
         ] {
-            assert!(Redirect::parse(&format!("redirect:{wrong}")).unwrap().is_err(), "{wrong}");
+            assert_eq!(Redirect::parse(text).unwrap().unwrap().to_string(), text);
         }
     }
 }

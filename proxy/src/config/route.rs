@@ -1,17 +1,33 @@
 //! The `[[route]]` tables.
 
+mod conditions;
+mod path;
+
 use std::collections::HashSet;
-use std::str::FromStr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+pub(crate) use conditions::{HeaderCondition, MethodCondition, Pattern};
+pub(crate) use path::PathMatch;
+pub use path::{InvalidRoutePath, RoutePath};
+
 use super::Config;
+use super::coding::Coding;
 use super::destination::Destination;
+use super::headers::{self, AddedField, Hsts, RemovedField};
 use super::host::HostPattern;
+use super::rate::Rate;
+use super::site::{self, SiteSettings};
+use super::template::Template;
+use super::units;
+use super::upgrade::UpgradeProtocol;
 use super::violation::Violation;
 
-/// `[[route]]`: a separate destination for a path prefix of a site.
+/// A `[[route]]` that only sends a path prefix of a site to a separate destination. Any other route
+/// is a [`RouteRule`].
 #[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct RouteSettings {
@@ -29,86 +45,323 @@ pub struct RouteSettings {
     pub rewrite: Option<RoutePath>,
 }
 
-/// A path prefix in normalized form: no percent-encoding and no empty or dot segments.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, JsonSchema)]
-#[schemars(inline, with = "String")]
-pub struct RoutePath(pub(crate) Box<str>);
-
-/// Error parsing a [`RoutePath`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is not a route's path: {reason}")]
-pub struct InvalidRoutePath {
-    text: String,
-    reason: &'static str,
+/// `[[route]]`: the destination and settings for some requests of a site. Keys that it does not set
+/// are inherited from the site.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields)]
+pub struct RouteRule {
+    /// One of the site's hosts, as it is written there.
+    #[serde(deserialize_with = "required")]
+    #[schemars(with = "String")]
+    site: Option<HostPattern>,
+    /// The path to match. With `suffix` or `pattern` it is optional, and limits them to this
+    /// prefix.
+    path: Option<RoutePath>,
+    /// How `path` is compared.
+    #[serde(default, rename = "match")]
+    pub(crate) path_match: PathMatch,
+    /// Endings of the path, like ".php", one of which must match.
+    #[serde(default, deserialize_with = "non_empty")]
+    #[schemars(length(min = 1))]
+    suffix: Vec<String>,
+    /// A regular expression that the decoded path must match.
+    pattern: Option<Pattern>,
+    /// Whether `suffix` and `pattern` ignore case.
+    #[serde(default)]
+    ignore_case: bool,
+    /// Whether routes with `suffix` or `pattern` are skipped if this is the longest matching
+    /// prefix. By default they are skipped only where they would lift this route's restrictions.
+    pub(crate) skip_patterns: Option<bool>,
+    /// Request methods, one of which must match. GET includes HEAD.
+    #[serde(default, deserialize_with = "non_empty")]
+    #[schemars(length(min = 1))]
+    pub(crate) methods: Vec<MethodCondition>,
+    /// Request headers that must all match, as "Name: regular expression".
+    #[serde(default)]
+    pub(crate) match_headers: Vec<HeaderCondition>,
+    /// Where these requests go. Defaults to the site's `to`.
+    pub(crate) to: Option<Destination>,
+    /// The body of a `respond:` destination. It may contain variables.
+    body: Option<Template>,
+    /// Whether to remove `path` from the upstream request.
+    #[serde(default)]
+    strip_prefix: bool,
+    /// The replacement for `path` in the upstream request.
+    rewrite: Option<RoutePath>,
+    /// Maximum request rate of all clients combined, like "5/s". The site's limit also applies.
+    pub(crate) max_requests: Option<Rate>,
+    /// Maximum request body size in bytes.
+    #[serde(default, with = "units::optional_size")]
+    #[schemars(with = "Option<units::Size>")]
+    body_bytes: Option<usize>,
+    /// How long a request or response body may make no progress.
+    #[serde(default, deserialize_with = "site::timeout")]
+    #[schemars(with = "Option<units::Duration>")]
+    stall: Option<Duration>,
+    /// Time from the end of a request to the upstream's response head.
+    #[serde(default, deserialize_with = "site::timeout")]
+    #[schemars(with = "Option<units::Duration>")]
+    upstream_response: Option<Duration>,
+    /// Idle timeout of WebSockets and other upgraded connections.
+    #[serde(default, deserialize_with = "site::timeout")]
+    #[schemars(with = "Option<units::Duration>")]
+    tunnel_idle: Option<Duration>,
+    /// The value of `Strict-Transport-Security` on every response, or "off".
+    #[serde(default, deserialize_with = "hsts")]
+    #[schemars(with = "Option<String>")]
+    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
+    hsts: Option<Option<Hsts>>,
+    /// Headers added to every response, as "Name: value", besides the site's.
+    #[serde(default)]
+    add_headers: Vec<AddedField>,
+    /// Headers removed from every response, including those that the site adds.
+    #[serde(default)]
+    remove_headers: Vec<RemovedField>,
+    /// Headers added to every upstream request, as "Name: value", besides the site's.
+    #[serde(default)]
+    add_request_headers: Vec<AddedField>,
+    /// Headers removed from every upstream request, including those that the site adds.
+    #[serde(default)]
+    remove_request_headers: Vec<RemovedField>,
+    /// Whether to rewrite references to the upstream's address in response headers.
+    rewrite_location: Option<bool>,
+    /// Whether to rewrite WebDAV's `Destination` header to the upstream's scheme.
+    rewrite_destination: Option<bool>,
+    /// Directory with pages like `502.html` for errors of this proxy.
+    pub(crate) error_pages: Option<PathBuf>,
+    /// Protocols that clients may switch to besides WebSockets.
+    upgrades: Option<Vec<UpgradeProtocol>>,
+    /// Content codings for responses, in order of preference. If empty, compression is disabled.
+    compress: Option<Vec<Coding>>,
+    /// Minimum size of a response to compress, in bytes.
+    #[serde(default, with = "units::optional_size")]
+    #[schemars(with = "Option<units::Size>")]
+    compress_min_size: Option<usize>,
 }
 
-impl FromStr for RoutePath {
-    type Err = InvalidRoutePath;
+impl RouteRule {
+    /// Whether this is a route of `site`.
+    pub(crate) fn belongs_to(&self, site: &SiteSettings) -> bool {
+        self.site.as_ref().is_some_and(|host| site.host.contains(host))
+    }
 
-    fn from_str(text: &str) -> Result<Self, InvalidRoutePath> {
-        let invalid = |reason| Err(InvalidRoutePath { text: text.to_owned(), reason });
-        if !text.starts_with('/') {
-            return invalid("it must begin with a slash");
+    pub(crate) fn path(&self) -> &str {
+        self.path.as_ref().map_or("/", |path| &path.0)
+    }
+
+    /// The replacement for [`Self::path`] in the upstream request.
+    pub(crate) fn rewrite(&self) -> Option<&str> {
+        self.rewrite.as_ref().map(|path| &*path.0).or(self.strip_prefix.then_some("/"))
+    }
+
+    /// Returns `suffix` or `pattern` as a regular expression.
+    pub(crate) fn regex(&self) -> Option<String> {
+        let flags = if self.ignore_case { "(?i)" } else { "" };
+        if let Some(pattern) = &self.pattern {
+            return Some(format!("{flags}{}", pattern.as_str()));
         }
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._~!$&'()*+,=:@".contains(&byte);
-        if !text.bytes().all(plain) {
-            return invalid(
-                "only letters, digits and -._~!$&'()*+,=:@ are allowed, without percent-encoding",
-            );
+        let suffixes: Vec<_> = self.suffix.iter().map(|suffix| regex::escape(suffix)).collect();
+        (!suffixes.is_empty()).then(|| format!("{flags}(?:{})$", suffixes.join("|")))
+    }
+
+    /// Returns the settings for the requests of this route: the site's, with the route's keys in
+    /// their place.
+    pub(crate) fn apply(&self, site: &SiteSettings) -> SiteSettings {
+        let mut settings = site.clone();
+        if let Some(to) = &self.to {
+            settings.to = to.clone();
+            settings.body = None;
         }
-        let mut segments = text[1..].split('/').peekable();
-        while let Some(segment) = segments.next() {
-            let is_last = segments.peek().is_none();
-            if segment == "." || segment == ".." || (segment.is_empty() && !is_last) {
-                return invalid("it must not contain an empty, . or .. segment");
-            }
+        // For keys that are optional for a site, too.
+        macro_rules! override_optional {
+            ($($key:ident),*) => {$(
+                if self.$key.is_some() {
+                    settings.$key.clone_from(&self.$key);
+                }
+            )*};
         }
-        Ok(Self(text.into()))
+        macro_rules! override_value {
+            ($($key:ident),*) => {$(
+                if let Some(value) = &self.$key {
+                    settings.$key.clone_from(value);
+                }
+            )*};
+        }
+        override_optional!(body, body_bytes, stall, upstream_response, tunnel_idle, error_pages);
+        override_value!(hsts, rewrite_location, rewrite_destination, upgrades);
+        override_value!(compress, compress_min_size);
+        headers::merge(
+            (&mut settings.add_headers, &mut settings.remove_headers),
+            (&self.add_headers, &self.remove_headers),
+        );
+        headers::merge(
+            (&mut settings.add_request_headers, &mut settings.remove_request_headers),
+            (&self.add_request_headers, &self.remove_request_headers),
+        );
+        settings
+    }
+
+    /// Returns the same route as [`RouteSettings`], if that can express it.
+    pub(super) fn to_simple(&self) -> Option<RouteSettings> {
+        let simple = RouteSettings {
+            site: self.site.clone()?,
+            path: self.path.clone()?,
+            to: self.to.clone()?,
+            strip_prefix: self.strip_prefix,
+            rewrite: self.rewrite.clone(),
+        };
+        (Self::from(simple.clone()) == *self).then_some(simple)
+    }
+
+    /// Returns a warning if the route can't match what its author probably meant.
+    pub(super) fn warning(&self) -> Option<String> {
+        let path = self.path();
+        let advice = if let Some(prefix) = path.strip_suffix('*') {
+            let mode = if prefix.ends_with('/') { "" } else { " and match = \"prefix\"" };
+            format!("write path = \"{prefix}\"{mode}")
+        } else if path.contains('*') || path.ends_with('$') {
+            "use `suffix` or `pattern`".to_owned()
+        } else if self.suffix.iter().any(|suffix| suffix.contains('*')) {
+            "write a suffix like \".php\"".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!("{}: * and $ match only themselves; {advice}", self.name()))
+    }
+
+    /// Returns the name of the route in messages.
+    pub(crate) fn name(&self) -> String {
+        let matched = match (&self.pattern, self.suffix.first()) {
+            (Some(pattern), _) => pattern.as_str(),
+            (None, Some(suffix)) => suffix,
+            (None, None) => self.path(),
+        };
+        format!("route {matched} of {}", self.site.as_ref().map_or("", HostPattern::as_str))
+    }
+
+    /// Returns the reason why the route's keys contradict each other, if they do.
+    fn violation(&self) -> Option<&'static str> {
+        let has_pattern = self.pattern.is_some() || !self.suffix.is_empty();
+        let is_exact = self.path_match == PathMatch::Exact;
+        Some(if self.path.is_none() && !has_pattern {
+            "it needs `path`, `suffix` or `pattern`; path = \"/\" matches every request"
+        } else if self.strip_prefix && self.rewrite.is_some() {
+            "strip-prefix and rewrite are mutually exclusive; rewrite = \"/\" also strips the \
+             prefix"
+        } else if self.pattern.is_some() && !self.suffix.is_empty() {
+            "suffix and pattern are mutually exclusive"
+        } else if self.suffix.iter().any(String::is_empty) {
+            "a suffix can't be empty"
+        } else if has_pattern && is_exact {
+            "match = \"exact\" can't be combined with suffix or pattern"
+        } else if self.ignore_case && !has_pattern {
+            "ignore-case applies only to suffix and pattern"
+        } else if self.skip_patterns.is_some() && (has_pattern || is_exact) {
+            "skip-patterns applies only to a route for a prefix"
+        } else {
+            return None;
+        })
     }
 }
 
-impl<'de> Deserialize<'de> for RoutePath {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+impl From<RouteSettings> for RouteRule {
+    fn from(settings: RouteSettings) -> Self {
+        let RouteSettings { site, path, to, strip_prefix, rewrite } = settings;
+        Self {
+            site: Some(site),
+            path: Some(path),
+            to: Some(to),
+            strip_prefix,
+            rewrite,
+            ..Self::default()
+        }
     }
 }
 
 /// Checks constraints between routes and sites.
 pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     let mut seen = HashSet::new();
-    for (index, route) in config.routes.iter().enumerate() {
-        let RouteSettings { site, path, .. } = route;
-        let reason = match config.sites.iter().position(|settings| settings.host.contains(site)) {
-            None => "no [[site]] has this host",
-            Some(_) if route.strip_prefix && route.rewrite.is_some() => {
-                "strip-prefix and rewrite are mutually exclusive; rewrite = \"/\" also strips \
-                 the prefix"
+    for (index, route) in config.route_rules.iter().enumerate() {
+        let owner = config.sites.iter().position(|site| route.belongs_to(site));
+        let reason = match owner {
+            None => Some("no [[site]] has this host"),
+            Some(owner) => {
+                let is_conditional = !route.methods.is_empty() || !route.match_headers.is_empty();
+                let key = (owner, route.path(), route.path_match, route.regex());
+                let is_duplicate = !is_conditional && !seen.insert(key);
+                route
+                    .violation()
+                    .or(is_duplicate.then_some("this path of the site has a route already"))
+                    .or_else(|| route.apply(&config.sites[owner]).violation())
             }
-            Some(owner) if !seen.insert((owner, path)) => {
-                "this path of the site has a route already"
-            }
-            Some(_) => continue,
         };
-        let message = format!("route {} of {site}: {reason}", path.0);
-        return Err(Violation::at_table("route", index, message));
+        if let Some(reason) = reason {
+            return Err(Violation::at_table("route", index, format!("{}: {reason}", route.name())));
+        }
     }
     Ok(())
+}
+
+/// Deserializes a key that is an `Option` only so that [`RouteRule`] has a default.
+fn required<'de, D: Deserializer<'de>>(source: D) -> Result<Option<HostPattern>, D::Error> {
+    HostPattern::deserialize(source).map(Some)
+}
+
+/// Rejects an empty list, which looks like "none" but would match every request.
+fn non_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    source: D,
+) -> Result<Vec<T>, D::Error> {
+    let items = Vec::deserialize(source)?;
+    if items.is_empty() {
+        return Err(serde::de::Error::custom("list at least one value, or leave the key out"));
+    }
+    Ok(items)
+}
+
+#[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
+fn hsts<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Option<Hsts>>, D::Error> {
+    site::hsts(source).map(Some)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn parse(keys: &str) -> Result<Config, String> {
+        let site = "[[site]]\nhost = 'a.example'\ncert = '/c'\nto = 'http://b'";
+        Config::parse(&format!("{site}\n[[route]]\nsite = 'a.example'\n{keys}"))
+            .map_err(|error| error.to_string())
+    }
+
     #[test]
-    fn ambiguous_paths_are_rejected() {
-        for valid in ["/", "/api", "/api/", "/a/b.c/@x"] {
-            assert!(valid.parse::<RoutePath>().is_ok(), "{valid}");
-        }
-        for invalid in [
-            "", "api", "//", "/a//b", "/a/../b", "/.", "/a%20b", "/a?b", "/a;b", "/ä", "/a\\b",
-            "/a b",
+    fn simple_routes_are_listed_as_route_settings() {
+        let counts =
+            |keys| parse(keys).map(|config| (config.routes.len(), config.route_rules.len()));
+        assert_eq!(counts("path = '/a'\nto = 'http://c'\nstrip-prefix = true"), Ok((1, 0)));
+        assert_eq!(counts("path = '/a'\nto = 'http://c'\nhsts = 'off'"), Ok((0, 1)));
+    }
+
+    #[test]
+    fn contradictory_keys_are_rejected() {
+        for (keys, expected) in [
+            ("to = 'http://c'", "needs `path`"),
+            ("suffix = ['.a']\npattern = 'a'", "mutually exclusive"),
+            ("suffix = ['']", "can't be empty"),
+            ("suffix = ['.a']\nmatch = 'exact'", "can't be combined"),
+            ("path = '/a'\nignore-case = true", "only to suffix"),
+            ("pattern = 'a'\nskip-patterns = true", "only to a route for a prefix"),
+            ("pattern = '^/(?!a)'", "look-around"),
+            ("pattern = '(a{1000}){1000}'", "size limit"),
+            ("path = '/'\nmethods = []", "at least one"),
+            ("path = '/'\nmethods = ['GET|POST']", "separately"),
+            ("path = '/'\nmatch-headers = ['X-A']", "Name: regular expression"),
+            ("path = '/'\nbody = 'a'", "needs a fixed response"),
+            ("path = '/'\nto = 'respond:204'\nbody = 'a'", "can't have a body"),
+            ("path = '/'\nto = 'respond:101'", "200 to 599"),
+            ("path = '/'\nto = 'nowhere'", "no [[upstream]] named"),
         ] {
-            assert!(invalid.parse::<RoutePath>().is_err(), "{invalid}");
+            let error = parse(keys).unwrap_err();
+            assert!(error.contains(expected), "{keys}: {error}");
         }
     }
 }

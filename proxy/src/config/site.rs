@@ -14,6 +14,7 @@ use super::files;
 use super::headers::{AddedField, Hsts, RemovedField};
 use super::host::{self, HostPattern};
 use super::rate::Rate;
+use super::template::Template;
 use super::tls::{ClientAuth, MinTls};
 use super::units;
 use super::upgrade::UpgradeProtocol;
@@ -34,8 +35,10 @@ pub struct SiteSettings {
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub ocsp: Vec<PathBuf>,
-    /// Where requests go: a server, or the name of an `[[upstream]]`.
+    /// Where requests go: a server, the name of an `[[upstream]]`, a redirect, or a fixed response.
     pub to: Destination,
+    /// The body of a `respond:` destination. It may contain variables.
+    pub body: Option<Template>,
     /// The minimum TLS version. Defaults to the preset's.
     pub min_tls: Option<MinTls>,
     /// Whether clients need a certificate.
@@ -61,11 +64,21 @@ pub struct SiteSettings {
     #[serde(default, with = "units::optional_duration")]
     #[schemars(with = "Option<units::Duration>")]
     pub stall: Option<Duration>,
+    /// Time from the end of a request to the upstream's response head. Defaults to
+    /// `timeouts.upstream-response`, or to `stall` if that is longer.
+    #[serde(default, deserialize_with = "timeout")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub upstream_response: Option<Duration>,
+    /// Idle timeout of WebSockets and other upgraded connections. Defaults to `timeouts.idle`, or
+    /// to `stall` if that is longer.
+    #[serde(default, deserialize_with = "timeout")]
+    #[schemars(with = "Option<units::Duration>")]
+    pub tunnel_idle: Option<Duration>,
     /// The value of `Strict-Transport-Security` on every response, or "off".
     #[serde(default, deserialize_with = "hsts")]
     pub hsts: Option<Hsts>,
     /// Headers added to every response, as "Name: value". They replace upstream headers of the same
-    /// name.
+    /// name, except for `Set-Cookie`, `Vary` and `Link`. Values may contain variables.
     #[serde(default)]
     pub add_headers: Vec<AddedField>,
     /// Headers removed from every response.
@@ -103,6 +116,14 @@ pub struct SiteSettings {
     pub is_default: bool,
 }
 
+/// The settings that keep requests from their destination. Paths are checked more strictly if the
+/// parts of a site differ in them.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct Restrictions {
+    /// Whether every request gets a fixed error response.
+    pub(crate) refuses: bool,
+}
+
 /// A site parsed from only the required keys, so that serde fills in the defaults.
 #[expect(clippy::unwrap_used, reason = "a constant")]
 static DEFAULTS: LazyLock<SiteSettings> =
@@ -118,6 +139,28 @@ impl SiteSettings {
     pub(crate) fn name(&self) -> &str {
         self.host.first().map_or("", HostPattern::as_str)
     }
+
+    pub(crate) fn restrictions(&self) -> Restrictions {
+        let refuses = matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400);
+        Restrictions { refuses }
+    }
+
+    /// Returns the reason why keys that a route can also set contradict each other, if they do.
+    pub(super) fn violation(&self) -> Option<&'static str> {
+        match self.to {
+            _ if self.body.is_none() => None,
+            Destination::Respond(status) if matches!(status.as_u16(), 204 | 205 | 304) => {
+                Some("a response with this status can't have a body")
+            }
+            Destination::Respond(_) => None,
+            _ => Some("body needs a fixed response, like to = \"respond:200\""),
+        }
+    }
+}
+
+/// Deserializes a timeout that overrides one of `[timeouts]`.
+pub(super) fn timeout<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Duration>, D::Error> {
+    units::nonzero_duration::deserialize(source).map(Some)
 }
 
 /// Deserializes `hsts`. The value `off` lets a site override `[site-defaults]`.

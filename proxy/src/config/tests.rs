@@ -394,6 +394,9 @@ fn documented_keys() -> BTreeSet<(String, String)> {
             .unwrap();
     let mut section = String::new();
     let mut documented = BTreeSet::new();
+    let (_, overrides) = manual.split_once("A route can also override these keys").unwrap();
+    let overrides = overrides.split("\n\n").next().unwrap().split('`').skip(1).step_by(2);
+    documented.extend(overrides.map(|key| ("route".to_owned(), key.to_owned())));
     for line in manual.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
             section = heading.trim_matches(|c| "`[]".contains(c)).to_owned();
@@ -431,7 +434,7 @@ fn the_manual_lists_exactly_the_keys_that_exist() {
 
 #[test]
 fn the_examples_in_the_manual_can_be_used() {
-    for page in ["configuration.md", "from-nginx.md"] {
+    for page in ["configuration.md", "from-nginx.md", "routes.md"] {
         let path = format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"));
         let manual = std::fs::read_to_string(path).unwrap();
         let examples =

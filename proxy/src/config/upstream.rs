@@ -268,7 +268,11 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         }
     }
     let from_sites = config.sites.iter().map(|site| &site.to).enumerate();
-    let from_routes = config.routes.iter().map(|route| &route.to).enumerate();
+    let from_routes = config
+        .route_rules
+        .iter()
+        .enumerate()
+        .filter_map(|(index, rule)| Some((index, rule.to.as_ref()?)));
     let all = from_sites.map(|to| ("site", to)).chain(from_routes.map(|to| ("route", to)));
     for (table, (index, to)) in all {
         if let Destination::Upstream(name) = to

@@ -98,7 +98,10 @@ impl UpstreamUrl {
             return Err("it has no host");
         }
         if uri.path() != "/" || uri.query().is_some() {
-            return Err("it can't have a path; requests keep theirs");
+            return Err(
+                "it can't have a path; requests keep theirs, unless a [[route]] changes it with \
+                 `rewrite`",
+            );
         }
         let port = match authority.port() {
             Some(port) => port.as_u16(),
@@ -122,6 +125,9 @@ impl FromStr for UpstreamUrl {
                 scheme: UpstreamScheme::Http,
                 address: Self::unix(path).map_err(invalid)?,
             });
+        }
+        if text.contains("://unix:/") {
+            return Err(invalid("write a socket without http://, as in unix:/run/app.sock"));
         }
         let uri: Uri = text.parse().map_err(|_| invalid(SYNTAX_HINT))?;
         let (scheme, port) = match uri.scheme_str() {
@@ -189,7 +195,8 @@ mod tests {
             ("backend:3000", "write it as"),
             ("127.0.0.1", "write it as"),
             ("http://a:b@backend", "user name"),
-            ("http://backend/path", "path"),
+            ("http://backend/path", "`rewrite`"),
+            ("http://unix:/run/app.sock", "without http://"),
             ("http://backend/?q", "path"),
             ("http://backend:0", "port"),
             ("http://backend:65536", "port"),

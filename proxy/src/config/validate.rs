@@ -12,7 +12,17 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     directories(config)?;
     redirects(config)?;
     default_site(config)?;
-    client_certificates(config)
+    client_certificates(config)?;
+    requests(config)
+}
+
+fn requests(config: &Config) -> Result<(), Violation> {
+    for (index, site) in config.sites.iter().enumerate() {
+        if let Some(reason) = site.violation() {
+            return Err(Violation::at_table("site", index, reason));
+        }
+    }
+    Ok(())
 }
 
 fn client_certificates(config: &Config) -> Result<(), Violation> {
@@ -91,16 +101,16 @@ fn hosts(config: &Config) -> Result<(), Violation> {
 fn redirects(config: &Config) -> Result<(), Violation> {
     let ports: Vec<u16> = config.proxy.listen.iter().map(SocketAddr::port).collect();
     for (index, site) in config.sites.iter().enumerate() {
-        let routes: Vec<_> =
-            config.routes.iter().filter(|route| site.host.contains(&route.site)).collect();
+        let routes: Vec<_> = config.routes_of(site).collect();
         let is_this_site = |(host, port): (String, u16)| {
             site.host.iter().any(|own| own.as_str().eq_ignore_ascii_case(&host))
                 && (port == config.proxy.redirect_port || ports.contains(&port))
         };
-        let destinations = std::iter::once(&site.to).chain(routes.iter().map(|route| &route.to));
+        let destinations =
+            std::iter::once(&site.to).chain(routes.iter().filter_map(|route| route.to.as_ref()));
         for to in destinations {
             if let Destination::Redirect(redirect) = to
-                && redirect.https().is_some_and(is_this_site)
+                && (redirect.is_relative() || redirect.https().is_some_and(is_this_site))
                 && (routes.is_empty() || redirect.keeps_whole_path())
             {
                 let message = format!(

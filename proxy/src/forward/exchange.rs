@@ -24,14 +24,16 @@ use super::target::{Target, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
 use super::{Client, Forwarder, Role};
+use crate::config::Redirect;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
 use crate::http::headers::{self, Framing};
-use crate::http::policy::RequestInfo;
+use crate::http::policy::HttpPolicy;
 use crate::http::respond::{self, ForwardError};
+use crate::http::variables::RequestInfo;
 use crate::observe::upstream_record::UpstreamRecord;
 use crate::peers::connection::Protocol;
-use crate::sites::routes::Route;
+use crate::sites::routes::{PathAction, RouteEntry, Selection};
 use crate::sites::{Site, Upstream};
 use crate::throttle::SharedBucket;
 use crate::upstream::{Outgoing, ServerGroup, UpstreamResponse};
@@ -89,7 +91,7 @@ fn begin<B>(
 }
 
 /// Handles a request in this order: refuses it if it is ambiguous, finds its site, and gets the
-/// upstream's response. `stall` is set to the site's own timeout, if it has one.
+/// upstream's response. `stall` is set to the timeout of the site or route, if it has one.
 async fn forward(
     client: &Client,
     request: Request<ClientBody>,
@@ -106,15 +108,18 @@ async fn forward(
     if is_final_hop {
         return Ok(options());
     }
+    let selection = site.routes.find(&parts);
+    let route = selection.as_ref().ok().and_then(|selection| selection.entry);
+    let policy = route.and_then(|route| route.policy.as_ref()).unwrap_or(&site.http);
     if parts.headers.contains_key(UPGRADE)
         && !body.is_end_stream()
-        && listed_upgrade(site, &parts).is_none()
+        && listed_upgrade(policy, &parts).is_none()
     {
         return Err(ForwardError::BadRequest("an upgrade with a body"));
     }
-    if let Some(site_stall) = site.http.stall {
-        client.activity.extend_stall_timeout(site_stall);
-        *stall = site_stall;
+    if let Some(timeout) = policy.longest_timeout() {
+        client.activity.extend_stall_timeout(timeout);
+        *stall = policy.stall.unwrap_or(*stall);
     }
     let version = parts.version;
     let forwarded = client.forwarding.headers_for(target.authority)?;
@@ -122,29 +127,34 @@ async fn forward(
     let authority = forwarded.authority();
     // This can't fail: the value was made from a `str`.
     let authority = authority.to_str().unwrap_or_default();
+    let info = RequestInfo::new(&client.connection, authority, site.name());
+    let expanded = policy.expand(&info, &parts);
     let add_headers = |headers: &mut HeaderMap| {
         forwarded.write(headers, host_is_sent);
+        if let Some(prefix) = route.and_then(|route| route.forwarded_prefix.as_ref()) {
+            headers.insert(headers::X_FORWARDED_PREFIX, prefix.clone());
+        }
         if let Some(identity) = &client.connection.identity {
             identity.write(headers);
         }
-        let connection = &*client.connection;
-        site.http
-            .rewrite_request(headers, RequestInfo { connection, authority, site: site.name() });
+        policy.rewrite_request(headers, &expanded);
     };
     let servers = record.upstream();
-    let context = RequestContext { client, site, authority, servers: servers.as_deref() };
-    let mut response = match route_request(context, parts, body, add_headers).await {
+    let context =
+        RequestContext { client, site, route, policy, info: &info, servers: servers.as_deref() };
+    let path = selection.map(|Selection { path, .. }| path);
+    let mut response = match route_request(&context, path, parts, body, add_headers).await {
         Ok(response) => response,
         Err(failure) => {
             let failure = log_failure(client, failure);
-            site.http.failure(&failure, version).map(Source::local)
+            policy.failure(&failure, version).map(Source::local)
         }
     };
     if let Some(alt_svc) = &client.alt_svc {
         // Added before the site's header rules run, so that they can remove it.
         response.headers_mut().insert(ALT_SVC, alt_svc.clone());
     }
-    site.http.rewrite_response(response.headers_mut());
+    policy.rewrite_response(response.headers_mut(), &expanded);
     Ok(response)
 }
 
@@ -172,54 +182,73 @@ fn options() -> Response<Source> {
     response
 }
 
-/// The client, site and host of a request.
-#[derive(Clone, Copy)]
+/// The client, site and route of a request.
 struct RequestContext<'a> {
     client: &'a Client,
     site: &'a Site,
-    /// The host and port as the client wrote them.
-    authority: &'a str,
+    route: Option<&'a RouteEntry>,
+    /// The route's policy, or else the site's.
+    policy: &'a HttpPolicy,
+    info: &'a RequestInfo<'a>,
     /// Records which servers were tried, for logs and traces. `None` if neither needs it.
     servers: Option<&'a UpstreamRecord>,
 }
 
-/// Gets the response from the upstream or handler that serves the request's path.
+impl RequestContext<'_> {
+    /// The maximum length of the request's body in bytes.
+    fn body_limit(&self) -> u64 {
+        self.policy.body_bytes.unwrap_or(self.site.body_bytes)
+    }
+}
+
+/// Applies the limits, and gets the response from the request's upstream or handler. `path` is an
+/// error if no route could be selected.
 async fn route_request(
-    context: RequestContext<'_>,
+    context: &RequestContext<'_>,
+    path: Result<PathAction, ForwardError>,
     mut parts: Parts,
     body: ClientBody,
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
-    let RequestContext { client, site, .. } = context;
-    let accepted = site.http.compression.accepted(&mut parts.headers);
-    check_rate_limits(client, site)?;
+    let RequestContext { client, site, route, policy, info, .. } = *context;
+    let accepted = policy.compression.accepted(&mut parts.headers);
+    check_rate_limits(context)?;
     // If the declared length is too large, reject the body before the client sends any of it.
-    if body.size_hint().lower() > site.body_bytes {
+    if body.size_hint().lower() > context.body_limit() {
         return Err(ForwardError::BodyTooLarge);
     }
-    let (routed, path) = site.routes.find(&parts.uri)?;
-    if let Some(path) = path {
-        parts.uri = path.into();
-    }
-    let response = match routed.map_or(&site.upstream, |route| &route.upstream) {
-        Upstream::Handler(handler) => handler.answer(&client.connection, &parts).map(Source::local),
+    let rewritten = match path? {
+        PathAction::Keep => None,
+        PathAction::Rewrite(target) => Some(target),
+        PathAction::Redirect(target) => {
+            let status = Redirect::permanent_status(&parts.method);
+            return Ok(respond::redirect(status, target.as_str().as_bytes()).map(Source::local));
+        }
+    };
+    let response = match route.map_or(&site.upstream, |entry| &entry.route.upstream) {
+        Upstream::Handler(handler) => {
+            handler.respond(info, policy, &mut parts, rewritten).map(Source::local)
+        }
         Upstream::Http(upstream) => {
-            to_upstream(context, routed, upstream, parts, body, add_headers).await?
+            if let Some(target) = rewritten {
+                parts.uri = target.into();
+            }
+            to_upstream(context, upstream, parts, body, add_headers).await?
         }
     };
     Ok(match accepted {
-        Some(accepted) => compressed(client, site, &accepted, response),
+        Some(accepted) => compressed(client, policy, &accepted, response),
         None => response,
     })
 }
 
 fn compressed(
     client: &Client,
-    site: &Site,
+    policy: &HttpPolicy,
     accepted: &AcceptedCoding,
     mut response: Response<Source>,
 ) -> Response<Source> {
-    let compression = &site.http.compression;
+    let compression = &policy.compression;
     let status = response.status();
     // For HEAD, `Content-Length` is the length of the body that GET would return.
     let declared_length = response
@@ -239,15 +268,15 @@ fn compressed(
     }
 }
 
-/// Applies the rate limits of the client and of the site.
-fn check_rate_limits(client: &Client, site: &Site) -> Result<(), ForwardError> {
+/// Applies the rate limits of the client, the route and the site.
+fn check_rate_limits(context: &RequestContext<'_>) -> Result<(), ForwardError> {
+    let RequestContext { client, site, route, .. } = *context;
     let Forwarder { clients, limits, .. } = &*client.forwarder;
+    let take = |bucket: Option<&SharedBucket>| bucket.map_or(Ok(()), SharedBucket::take);
     clients
         .request(client.connection.remote.ip(), limits)
-        .map_err(ForwardError::TooManyRequests)?;
-    site.max_requests
-        .as_deref()
-        .map_or(Ok(()), SharedBucket::take)
+        .and_then(|()| take(route.and_then(|route| route.max_requests.as_deref())))
+        .and_then(|()| take(site.max_requests.as_deref()))
         .map_err(ForwardError::TooManyRequests)
 }
 
@@ -268,19 +297,21 @@ fn log_failure(client: &Client, failure: ForwardError) -> ForwardError {
 }
 
 async fn to_upstream(
-    context: RequestContext<'_>,
-    route: Option<&Route>,
+    context: &RequestContext<'_>,
     upstream: &Arc<ServerGroup>,
     mut parts: Parts,
     body: ClientBody,
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
-    let RequestContext { client, site, authority, servers } = context;
-    let rules = site.http.addresses;
-    let rewriter = UrlRewriter { site: authority, route, host_header: upstream.host() };
+    let RequestContext { client, route, policy, info, servers, .. } = *context;
+    let timeouts = &client.forwarder.timeouts;
+    let rules = policy.addresses;
+    let route = route.map(|entry| &entry.route);
+    let rewriter = UrlRewriter { site: info.authority, route, host_header: upstream.host() };
     let upgrade = parts.extensions.remove::<OnUpgrade>().and_then(|client| {
         let websocket = asks_for_websocket(&parts, &body).then_some(headers::WEBSOCKET);
-        Some(Upgrade { client, protocol: websocket.or_else(|| listed_upgrade(site, &parts))? })
+        let protocol = websocket.or_else(|| listed_upgrade(policy, &parts))?;
+        Some(Upgrade { client, protocol, idle: policy.tunnel_idle_timeout(timeouts) })
     });
     let expects_continue = !body.is_end_stream() && headers::expects_continue(&parts.headers);
     headers::prepare_request(
@@ -301,17 +332,25 @@ async fn to_upstream(
     parts.uri = origin_form(parts.uri);
     parts.version = Version::HTTP_11;
 
+    let timeout = policy.response_timeout(timeouts);
     let outgoing = if body.is_end_stream() {
         Outgoing {
             request: Request::from_parts(parts, RequestBody::empty()),
             progress: None,
             gate: None,
+            timeout,
         }
     } else {
         let gate = expects_continue.then(ContinueGate::default);
-        let stall = site.http.stall.unwrap_or(client.forwarder.timeouts.stall);
-        let (body, progress) = RequestBody::streaming(body, stall, site.body_bytes, gate.clone());
-        Outgoing { request: Request::from_parts(parts, body), progress: Some(progress), gate }
+        let stall = policy.stall.unwrap_or(timeouts.stall);
+        let (body, progress) =
+            RequestBody::streaming(body, stall, context.body_limit(), gate.clone());
+        Outgoing {
+            request: Request::from_parts(parts, body),
+            progress: Some(progress),
+            gate,
+            timeout,
+        }
     };
     let upstreams = &client.forwarder.upstreams;
     let (upstream_response, cookie) =
@@ -331,6 +370,8 @@ async fn to_upstream(
 struct Upgrade {
     client: OnUpgrade,
     protocol: HeaderValue,
+    /// The idle timeout of the tunnel.
+    idle: Duration,
 }
 
 /// Converts an upstream response into the response to the client. `upgrade` is set if the client
@@ -360,11 +401,11 @@ fn from_upstream(
         headers::detach(response.headers_mut());
     }
     *response.version_mut() = Version::HTTP_11;
-    if let Some(Upgrade { client: on_upgrade, protocol }) = upgrade {
+    if let Some(Upgrade { client: on_upgrade, protocol, idle }) = upgrade {
         response.headers_mut().insert(UPGRADE, protocol);
         let upstream = hyper::upgrade::on(&mut response);
         client.activity.mark_upgraded();
-        client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease }));
+        client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease, idle }));
         return Ok(response.map(|_| Source::local(Bytes::new())));
     }
     Ok(response.map(|incoming| Source::upstream(incoming, lease).with_length(length)))
@@ -389,13 +430,12 @@ fn asks_for_websocket(request: &Parts, body: &ClientBody) -> bool {
         && headers::wants_websocket(&request.headers)
 }
 
-/// Returns the protocol that the client wants to switch to, if the site lists it. Such requests may
+/// Returns the protocol that the client wants to switch to, if the policy lists it. Such requests may
 /// have a body, as those of `docker exec` do.
-fn listed_upgrade(site: &Site, request: &Parts) -> Option<HeaderValue> {
+fn listed_upgrade(policy: &HttpPolicy, request: &Parts) -> Option<HeaderValue> {
     let requested =
-        headers::requested_protocol(&request.headers).filter(|_| !site.http.upgrades.is_empty())?;
-    let listed = site
-        .http
+        headers::requested_protocol(&request.headers).filter(|_| !policy.upgrades.is_empty())?;
+    let listed = policy
         .upgrades
         .iter()
         .find(|listed| listed.0.as_bytes().eq_ignore_ascii_case(requested.as_bytes()));

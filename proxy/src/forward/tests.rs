@@ -14,6 +14,7 @@ mod odd_servers;
 mod pool;
 mod proxy_protocol;
 mod redirects;
+mod routes;
 mod rules;
 mod site_rules;
 mod smuggling;
@@ -44,8 +45,10 @@ use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::shutdown::{Shutdown, ShutdownHandle};
-use crate::sites::{Handler, Site, Sites, Upstream};
-use crate::upstream::{Executor, ServerGroup};
+use crate::sites::build::SiteBuilder;
+use crate::sites::handler::Handler;
+use crate::sites::{Site, Sites, Upstream};
+use crate::upstream::{Executor, ServerGroup, ServerGroups};
 
 /// The time limit for each test.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -104,6 +107,19 @@ impl Proxy {
     fn with_site(upstream: SocketAddr, change: impl FnOnce(&mut Site)) -> Self {
         let upstream = ServerGroup::to(format!("http://{upstream}").parse().unwrap()).unwrap();
         Self::build(upstream, &Timeouts::default(), &Limits::default(), change)
+    }
+
+    /// Creates a proxy from the keys of the site `example.org`, which may be followed by more
+    /// tables. Routes in them need no `site` key.
+    fn from_config(keys: &str) -> Self {
+        let keys = keys.replace("[[route]]", "[[route]]\nsite = 'example.org'");
+        let text = format!("[[site]]\nhost = 'example.org'\ncert = '/c'\n{keys}");
+        let config = Config::parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
+        let upstreams =
+            &ServerGroups::new(&config, None, None).map_err(|(_, error)| error).unwrap();
+        let builder = SiteBuilder { config: &config, upstreams, handler: None, previous: None };
+        let configure = |site: &mut Site| builder.build(site, &config.sites[0]).unwrap();
+        Self::build(ServerGroup::empty(), &config.timeouts, &config.limits, configure)
     }
 
     fn limited(upstream: SocketAddr, timeouts: &Timeouts, limits: &Limits) -> Self {

@@ -1,6 +1,7 @@
 //! Connections that have switched from HTTP to another protocol.
 
 use std::io;
+use std::time::Duration;
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -16,12 +17,15 @@ pub(super) struct Tunnel {
     pub(super) upstream: OnUpgrade,
     /// Keeps the upstream connection until the tunnel ends.
     pub(super) lease: Lease,
+    /// The idle timeout of the site or route.
+    pub(super) idle: Duration,
 }
 
 impl Tunnel {
     /// Runs until both sides have closed, one of them fails, or a time limit is reached.
     pub(super) async fn run(self, timeouts: RelayTimeouts) {
-        let Self { client, upstream, lease } = self;
+        let Self { client, upstream, lease, idle } = self;
+        let timeouts = RelayTimeouts { idle, ..timeouts };
         let joined =
             tokio::time::timeout(timeouts.idle, async { tokio::try_join!(client, upstream) }).await;
         let result = match joined {

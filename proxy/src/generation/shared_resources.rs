@@ -13,21 +13,20 @@ use crate::certs::files::LoadedCertificate;
 use crate::certs::health::{CurrentHealth, KnownKeys, LoggedProblems};
 use crate::certs::ocsp::Staple;
 use crate::challenges::Challenges;
-use crate::config::{Config, LogSettings, RouteSettings, SiteSettings};
+use crate::config::{Config, LogSettings, SiteSettings};
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
-use crate::http::policy::HttpPolicy;
 use crate::metrics::{GenerationGuard, Metrics};
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::{Exporter, Exporters};
 use crate::signing::keys::KeySource;
+use crate::sites::build::{SiteBuilder, SiteError};
+use crate::sites::handler::Handler;
 use crate::sites::passthrough::Passthroughs;
 use crate::sites::policy::TlsPolicy;
-use crate::sites::routes::{Route, Routes};
-use crate::sites::{Handler, Site, Sites, Upstream};
-use crate::throttle::SharedBucket;
+use crate::sites::{Site, Sites, Upstream};
 use crate::tls::{TicketKeys, Tls};
-use crate::upstream::ServerGroups;
+use crate::upstream::{ServerGroup, ServerGroups};
 
 /// The resources that all generations share.
 pub(crate) struct SharedResources {
@@ -186,26 +185,24 @@ impl SharedResources {
     ) -> Result<(Site, Option<Staple>), StartError> {
         let mut certificates = loader.load_site(config, settings)?;
         let staple = Staple::load(settings, &mut certificates);
-        let site =
-            Site::new(settings.host.clone(), certificates, self.upstream(settings, upstreams));
-        let http = HttpPolicy::from_settings(settings)
-            .map_err(|source| StartError::ErrorPage { site: settings.name().to_owned(), source })?;
-        let previous = loader.previous.map(|previous| &*previous.sites);
-        let site = Site {
-            policy: TlsPolicy::from_settings(&config.tls, settings).map_err(|source| {
-                StartError::ClientAuth { site: settings.name().to_owned(), source }
-            })?,
-            requests: self.metrics.requests.for_site(settings.name()),
-            routes: site_routes(settings, &config.routes, upstreams),
-            max_requests: request_limiter(settings, previous),
-            body_bytes: settings
-                .body_bytes
-                .or(config.limits.body_bytes)
-                .map_or(u64::MAX, |size| size as u64),
-            http,
-            challenges: settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges)),
-            ..site
+        let name = settings.name();
+        let mut site =
+            Site::new(settings.host.clone(), certificates, Upstream::Http(ServerGroup::empty()));
+        let previous = loader.previous.and_then(|previous| previous.sites.find(name));
+        let builder = SiteBuilder {
+            config,
+            upstreams,
+            handler: self.handler(settings),
+            previous: previous.map(|site| &**site).filter(|site| site.name() == name),
         };
+        builder.build(&mut site, settings).map_err(|error| match error {
+            SiteError::ErrorPage(source) => StartError::ErrorPage { site: name.to_owned(), source },
+            error => StartError::Site { site: name.to_owned(), source: Box::new(error) },
+        })?;
+        site.policy = TlsPolicy::from_settings(&config.tls, settings)
+            .map_err(|source| StartError::ClientAuth { site: name.to_owned(), source })?;
+        site.requests = self.metrics.requests.for_site(name);
+        site.challenges = settings.cert.may_be_ordered().then(|| Arc::clone(&self.challenges));
         Ok((site, staple))
     }
 
@@ -224,29 +221,8 @@ impl SharedResources {
         })
     }
 
-    fn upstream(&self, settings: &SiteSettings, upstreams: &ServerGroups) -> Upstream {
-        let handler = self.handlers.iter().find(|(host, _)| {
-            settings.host.iter().any(|pattern| pattern.as_str() == host.as_str())
-        });
-        match handler {
-            Some((_, handler)) => Upstream::Handler(handler.clone()),
-            None => Upstream::from_destination(&settings.to, upstreams),
-        }
+    fn handler(&self, settings: &SiteSettings) -> Option<&Handler> {
+        let serves = |host: &str| settings.host.iter().any(|pattern| pattern.as_str() == host);
+        self.handlers.iter().find(|(host, _)| serves(host)).map(|(_, handler)| handler)
     }
-}
-
-/// Returns the site's request rate limiter. It is reused if the rate is unchanged, so that a reload
-/// doesn't grant a fresh burst.
-fn request_limiter(site: &SiteSettings, old: Option<&Sites>) -> Option<Arc<SharedBucket>> {
-    let rate = site.max_requests?;
-    let known =
-        old.and_then(|old| old.find(site.name())).filter(|known| known.name() == site.name());
-    let kept =
-        known.and_then(|known| known.max_requests.as_ref()).filter(|bucket| bucket.has_rate(rate));
-    Some(kept.map_or_else(|| Arc::new(SharedBucket::new(rate)), Arc::clone))
-}
-
-fn site_routes(site: &SiteSettings, all: &[RouteSettings], upstreams: &ServerGroups) -> Routes {
-    let own = all.iter().filter(|route| site.host.contains(&route.site));
-    Routes::new(own.map(|route| Route::from_settings(route, upstreams)).collect())
 }

@@ -32,6 +32,14 @@ pub enum StartError {
         /// The cause.
         source: KeyError,
     },
+    /// A setting of a site or of one of its routes can't be used.
+    #[error("site {site}: {source}")]
+    Site {
+        /// The site's first host.
+        site: String,
+        /// The cause.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
     /// A site's client authentication settings are invalid.
     #[error("site {site}: {source}")]
     ClientAuth {
@@ -133,7 +141,8 @@ impl StartError {
     pub fn is_configuration(&self) -> bool {
         matches!(
             self,
-            Self::ErrorPage { .. }
+            Self::Site { .. }
+                | Self::ErrorPage { .. }
                 | Self::Chain { .. }
                 | Self::NoCluster { .. }
                 | Self::ClientAuth { .. }

@@ -28,6 +28,7 @@ pub(crate) use load_balancers::LoadBalancers;
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 
 const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
 pub(crate) const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
@@ -297,6 +298,22 @@ pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
     headers
         .get(EXPECT)
         .is_some_and(|expected| expected.as_bytes().eq_ignore_ascii_case(b"100-continue"))
+}
+
+/// Whether two header names are the same to CGI and similar interfaces, which treat `_` like `-`.
+pub(crate) fn is_same_name(one: &HeaderName, other: &HeaderName) -> bool {
+    let same = |(a, b): (u8, u8)| a == b || matches!((a, b), (b'-' | b'_', b'-' | b'_'));
+    one.as_str().len() == other.as_str().len()
+        && one.as_str().bytes().zip(other.as_str().bytes()).all(same)
+}
+
+/// Removes a header in [every spelling](is_same_name).
+pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
+    let spellings: Vec<HeaderName> =
+        headers.keys().filter(|other| is_same_name(other, name)).cloned().collect();
+    for other in spellings {
+        headers.remove(other);
+    }
 }
 
 fn accepts_trailers(headers: &HeaderMap) -> bool {

@@ -1,36 +1,46 @@
-//! A site's rules for rewriting requests and responses.
+//! The rules of a site or route for rewriting requests and responses.
 
-mod variables;
+mod header_rules;
 
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, STRICT_TRANSPORT_SECURITY};
+use http::header::{
+    CONTENT_TYPE, HeaderMap, HeaderValue, LINK, SET_COOKIE, STRICT_TRANSPORT_SECURITY, VARY,
+};
+use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
-use crate::config::{AddedField, RemovedField, SiteSettings, UpgradeProtocol};
+use crate::config::{SiteSettings, Timeouts, UpgradeProtocol};
 use crate::http::compression::Compression;
 use crate::http::respond::ForwardError;
+use crate::http::variables::RequestInfo;
 
-pub(crate) use variables::RequestInfo;
-use variables::Value;
+pub(crate) use header_rules::ExpandedValues;
+use header_rules::{HeaderRules, Templates};
 
 /// The largest error page in bytes. All error pages are held in memory.
 const MAX_PAGE_SIZE: usize = 256 * 1024;
 
-/// A site's rules for HTTP.
+/// The HTTP rules of a site or route.
 #[derive(Default)]
 pub struct HttpPolicy {
-    request: HeaderRules<Value>,
-    response: HeaderRules<HeaderValue>,
-    error_pages: HashMap<u16, Bytes>,
+    request: HeaderRules,
+    response: HeaderRules,
+    templates: Templates,
+    error_pages: Arc<HashMap<u16, Bytes>>,
     pub(crate) compression: Compression,
     pub(crate) addresses: AddressRules,
     /// How long a request's or response's body may make no progress; `timeouts.stall` if absent.
     pub(crate) stall: Option<Duration>,
+    upstream_response: Option<Duration>,
+    tunnel_idle: Option<Duration>,
+    /// The maximum length of a request's body in bytes; `limits.body-bytes` if absent.
+    pub(crate) body_bytes: Option<u64>,
     /// Protocols that clients may switch to, besides WebSockets.
     pub(crate) upgrades: Vec<UpgradeProtocol>,
 }
@@ -50,19 +60,6 @@ impl Default for AddressRules {
     }
 }
 
-/// Headers to remove, followed by headers to set.
-struct HeaderRules<V> {
-    removed: Vec<HeaderName>,
-    /// Each name occurs once, with all its values.
-    added: Vec<(HeaderName, Vec<V>)>,
-}
-
-impl<V> Default for HeaderRules<V> {
-    fn default() -> Self {
-        Self { removed: Vec::new(), added: Vec::new() }
-    }
-}
-
 /// An error page that can't be served.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {reason}", .path.display())]
@@ -78,18 +75,40 @@ impl HttpPolicy {
     ///
     /// If the error pages can't be read, or the directory has none.
     pub(crate) fn from_settings(site: &SiteSettings) -> Result<Self, ErrorPageError> {
-        let mut response =
-            HeaderRules::new(&site.remove_headers, &site.add_headers, HeaderValue::clone);
+        Self::with_error_pages_of(site, None)
+    }
+
+    /// Like [`Self::from_settings`], but shares the error pages of `parent` if there is one.
+    pub(crate) fn with_error_pages_of(
+        site: &SiteSettings,
+        parent: Option<&Self>,
+    ) -> Result<Self, ErrorPageError> {
+        let mut templates = Templates::default();
+        let mut response = HeaderRules::new(
+            &site.remove_headers,
+            &site.add_headers,
+            &[SET_COOKIE, VARY, LINK],
+            &mut templates,
+        );
         if let Some(hsts) = &site.hsts {
-            response.added.push((STRICT_TRANSPORT_SECURITY, vec![hsts.0.clone()]));
+            response.set(STRICT_TRANSPORT_SECURITY, hsts.value());
         }
+        let request = HeaderRules::new(
+            &site.remove_request_headers,
+            &site.add_request_headers,
+            &[],
+            &mut templates,
+        );
+        let error_pages = match (parent, &site.error_pages) {
+            (Some(parent), _) => Arc::clone(&parent.error_pages),
+            (None, Some(directory)) => Arc::new(read_pages(directory)?),
+            (None, None) => Arc::default(),
+        };
         Ok(Self {
-            request: HeaderRules::new(
-                &site.remove_request_headers,
-                &site.add_request_headers,
-                Value::parse,
-            ),
+            request,
             response,
+            templates,
+            error_pages,
             addresses: AddressRules {
                 rewrites_location: site.rewrite_location,
                 rewrites_destination: site.rewrite_destination,
@@ -99,78 +118,59 @@ impl HttpPolicy {
                 min_size: site.compress_min_size,
             },
             stall: site.stall,
+            upstream_response: site.upstream_response,
+            tunnel_idle: site.tunnel_idle,
+            body_bytes: site.body_bytes.map(|size| size as u64),
             upgrades: site.upgrades.clone(),
-            error_pages: site
-                .error_pages
-                .as_deref()
-                .map_or_else(|| Ok(HashMap::new()), read_pages)?,
         })
     }
 
+    /// Expands the variables in added headers. Call it before the request is changed.
+    #[inline]
+    pub(crate) fn expand(&self, info: &RequestInfo<'_>, request: &Parts) -> ExpandedValues {
+        self.templates.expand(info, request)
+    }
+
     /// Changes the headers of a request that is otherwise ready for the upstream.
-    pub(crate) fn rewrite_request(&self, headers: &mut HeaderMap, info: RequestInfo<'_>) {
-        self.request.apply(headers, |value| value.for_request(info));
+    pub(crate) fn rewrite_request(&self, headers: &mut HeaderMap, expanded: &ExpandedValues) {
+        self.request.apply(headers, expanded);
     }
 
     /// Changes the headers of a response that is otherwise ready for the client, whether it comes
     /// from the upstream or from this proxy.
-    pub(crate) fn rewrite_response(&self, headers: &mut HeaderMap) {
-        self.response.apply(headers, |value| Some(value.clone()));
+    pub(crate) fn rewrite_response(&self, headers: &mut HeaderMap, expanded: &ExpandedValues) {
+        self.response.apply(headers, expanded);
+    }
+
+    /// Returns the timeout for the upstream's response head, if it differs from the global one.
+    pub(crate) fn response_timeout(&self, global: &Timeouts) -> Option<Duration> {
+        self.upstream_response.or(self.stall.filter(|&stall| stall > global.upstream_response))
+    }
+
+    /// Returns the idle timeout of upgraded connections.
+    pub(crate) fn tunnel_idle_timeout(&self, global: &Timeouts) -> Duration {
+        self.tunnel_idle.unwrap_or(global.idle.max(self.stall.unwrap_or_default()))
+    }
+
+    /// Returns the longest time for which a request may make no progress, if the policy sets any.
+    pub(crate) fn longest_timeout(&self) -> Option<Duration> {
+        self.stall.max(self.upstream_response)
     }
 
     /// Returns the response for a request that the upstream did not answer.
     pub(crate) fn failure(&self, failure: &ForwardError, version: Version) -> Response<Bytes> {
         let mut response = failure.response(version);
+        self.apply_error_page(&mut response);
+        response
+    }
+
+    /// Replaces the body of the proxy's own response by the error page for its status, if any.
+    pub(crate) fn apply_error_page(&self, response: &mut Response<Bytes>) {
         if let Some(page) = self.error_pages.get(&response.status().as_u16()) {
             *response.body_mut() = page.clone();
             let html = HeaderValue::from_static("text/html; charset=utf-8");
             response.headers_mut().insert(CONTENT_TYPE, html);
         }
-        response
-    }
-}
-
-impl<V> HeaderRules<V> {
-    fn new(
-        removed: &[RemovedField],
-        added: &[AddedField],
-        convert: impl Fn(&HeaderValue) -> V,
-    ) -> Self {
-        let mut by_name: Vec<(HeaderName, Vec<V>)> = Vec::new();
-        for AddedField { name, value } in added {
-            match by_name.iter_mut().find(|(known, _)| known == name) {
-                Some((_, values)) => values.push(convert(value)),
-                None => by_name.push((name.clone(), vec![convert(value)])),
-            }
-        }
-        Self { removed: removed.iter().map(|field| field.0.clone()).collect(), added: by_name }
-    }
-
-    fn apply(&self, headers: &mut HeaderMap, value_of: impl Fn(&V) -> Option<HeaderValue>) {
-        for name in &self.removed {
-            remove(headers, name);
-        }
-        for (name, values) in &self.added {
-            remove(headers, name);
-            for value in values.iter().filter_map(&value_of) {
-                headers.append(name, value);
-            }
-        }
-    }
-}
-
-/// Removes a header in every spelling. CGI and similar interfaces treat `_` and `-` alike.
-fn remove(headers: &mut HeaderMap, name: &HeaderName) {
-    let is_same_name = |other: &HeaderName| {
-        let other = other.as_str();
-        let name = name.as_str();
-        let same = |(a, b): (u8, u8)| a == b || matches!((a, b), (b'-' | b'_', b'-' | b'_'));
-        other.len() == name.len() && other.bytes().zip(name.bytes()).all(same)
-    };
-    let spellings: Vec<HeaderName> =
-        headers.keys().filter(|other| is_same_name(other)).cloned().collect();
-    for other in spellings {
-        headers.remove(other);
     }
 }
 
@@ -244,7 +244,7 @@ mod tests {
         {
             headers.insert(name, value.parse().unwrap());
         }
-        policy.rewrite_response(&mut headers);
+        policy.rewrite_response(&mut headers, &ExpandedValues::default());
         let all: Vec<_> = headers.get_all("x-a").iter().collect();
         assert_eq!(all, ["1", "2"]);
         assert_eq!(
@@ -252,6 +252,22 @@ mod tests {
             ("3", &HeaderValue::from_static("max-age=5"))
         );
         assert!(!headers.contains_key("server"));
+    }
+
+    #[test]
+    fn a_long_stall_timeout_raises_the_other_timeouts() {
+        let global = Timeouts::default();
+        let timeouts = |settings| {
+            let policy = HttpPolicy::from_settings(&settings).unwrap();
+            (policy.response_timeout(&global), policy.tunnel_idle_timeout(&global))
+        };
+        let [second, hour] = [1, 3600].map(Duration::from_secs);
+        assert_eq!(timeouts(SiteSettings { stall: Some(second), ..site() }), (None, global.idle));
+        let patient = SiteSettings { stall: Some(hour), ..site() };
+        assert_eq!(timeouts(patient.clone()), (Some(hour), hour));
+        let explicit =
+            SiteSettings { upstream_response: Some(second), tunnel_idle: Some(second), ..patient };
+        assert_eq!(timeouts(explicit), (Some(second), second));
     }
 
     #[test]

@@ -6,29 +6,26 @@ use bytes::Bytes;
 use http::header::{
     ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER,
 };
-use http::request::Parts;
-use http::{Method, Response, StatusCode, Version};
+use http::{Response, StatusCode, Version};
 
-use crate::config::Redirect;
-
-/// Returns a redirect response.
-pub(crate) fn redirect(to: &Redirect, request: &Parts) -> Response<Bytes> {
-    let is_safe = request.method == Method::GET || request.method == Method::HEAD;
-    // With 301 and 302, clients may change a POST to a GET; with 308 and 307 they don't (RFC 9110,
-    // section 15.4).
-    let status = match (to.is_permanent(), is_safe) {
-        (true, true) => StatusCode::MOVED_PERMANENTLY,
-        (true, false) => StatusCode::PERMANENT_REDIRECT,
-        (false, true) => StatusCode::FOUND,
-        (false, false) => StatusCode::TEMPORARY_REDIRECT,
-    };
-    let location = to.location(&request.uri);
-    let mut response = Response::new(Bytes::from(format!("{status}: {location}\n")));
+/// Returns a redirect to a URL or a path.
+pub(crate) fn redirect(status: StatusCode, mut location: &[u8]) -> Response<Bytes> {
+    // A path that was built from the request must not become `//host`. Browsers skip tabs, and read
+    // a backslash as a slash.
+    let is_separator = |byte: &u8| matches!(byte, b'/' | b'\\' | b'\t');
+    let mut root = &b""[..];
+    if location.starts_with(b"/") {
+        root = b"/";
+        location = &location[location.iter().take_while(|byte| is_separator(byte)).count()..];
+    }
+    let location = [root, location].concat();
+    let text = format!("{status}: {}\n", String::from_utf8_lossy(&location));
+    let mut response = Response::new(Bytes::from(text));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    // This can't fail: neither the configured part nor the request's target contains characters
-    // that are not allowed in a header.
+    // This can't fail: neither the configured part nor the request's head contains characters that
+    // are not allowed in a header.
     if let Ok(location) = HeaderValue::try_from(location) {
         headers.insert(LOCATION, location);
     }
@@ -61,7 +58,7 @@ pub(crate) enum ForwardError {
     MethodNotAllowed,
     #[error("no site has this host name, or the site requires a separate connection")]
     Misdirected,
-    #[error("limits.requests-per-ip or the site's max-requests is reached; try again in {0:?}")]
+    #[error("limits.requests-per-ip or max-requests is reached; try again in {0:?}")]
     TooManyRequests(Duration),
     #[error("the request body is larger than body-bytes")]
     BodyTooLarge,

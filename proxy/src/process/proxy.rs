@@ -21,7 +21,7 @@ use crate::generation::{SharedResources, StartError};
 use crate::process::reload::{Parts, Reloader, WatchedConfig};
 use crate::process::upgrade::{Inherited, Predecessor};
 use crate::signing::keys::KeySource;
-use crate::sites::Handler;
+use crate::sites::handler::Handler;
 use crate::worker::{LogThrottles, Shared, WorkerCommand, WorkerSetup};
 
 use pid_file::PidFile;

@@ -1,277 +1,308 @@
-//! Selects a site's upstream by the request path.
+//! Selects the route of a request.
 //!
-//! Paths are normalized as web servers do, and sent to the upstream in that form: `/a/../b` and
-//! `/a/%2e%2e/b` become `/b`. Servers disagree about some constructs (`%2F`, backslashes, `;`
-//! parameters). If such a path could match different routes, the request is rejected, so that a
-//! client can't bypass a route.
+//! Routes match the decoded and normalized path, but the upstream gets the path as the client sent
+//! it. So a request is refused if an upstream could read its path as that of another route.
 
-mod path;
+mod entry;
+mod prefixes;
+#[cfg(test)]
+mod tests;
 
-use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use http::uri::{PathAndQuery, Uri};
+use http::Method;
+use http::header::UPGRADE;
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use regex::bytes::{RegexSet, RegexSetBuilder};
 
-use crate::config::RouteSettings;
+pub use entry::Route;
+pub(crate) use entry::RouteEntry;
+use prefixes::PrefixMap;
+
+use crate::config::{PathMatch, Restrictions};
+use crate::http::path::{self, Readings, TooManyReadings};
 use crate::http::respond::ForwardError;
 use crate::sites::Upstream;
-use crate::upstream::ServerGroups;
+use crate::throttle::SharedBucket;
 
-/// The routes of one site, the longest first.
+/// The limit for each worker's cache of pattern states, in bytes. It grows on demand.
+const MAX_PATTERN_CACHE: usize = 32 * 1024 * 1024;
+
+const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous");
+
+/// The routes of one site.
 #[derive(Default)]
-pub struct Routes(Vec<Route>);
+pub struct Routes {
+    entries: Vec<RouteEntry>,
+    paths: PrefixMap<PathRoutes>,
+    /// The regular expressions of the routes that have one, and the indexes of those routes.
+    patterns: Option<(RegexSet, Vec<usize>)>,
+    /// Like `paths`, with [folded](path::fold) keys. Present only if some requests of the site are
+    /// restricted differently from others.
+    folded_paths: Option<PrefixMap<PathRoutes>>,
+    /// The restrictions of requests that match no route.
+    site_restrictions: Restrictions,
+}
 
-/// A part of a site.
-pub struct Route {
-    /// The prefix of the route's paths. With a trailing slash, it matches only the paths below it;
-    /// otherwise also the path itself.
-    pub path: Box<str>,
-    /// Where its requests go.
-    pub upstream: Upstream,
-    /// The replacement for `path` in requests to the upstream.
-    pub rewrite: Option<Box<str>>,
+/// The indexes of the routes for one path. Conditional routes come first.
+#[derive(Default)]
+struct PathRoutes {
+    exact: Vec<usize>,
+    prefix: Vec<usize>,
+    /// The routes to an upstream whose path is this one with a trailing slash.
+    directory: Vec<usize>,
+}
+
+/// The route of a request, and what to do with its path.
+pub(crate) struct Selection<'a> {
+    pub(crate) entry: Option<&'a RouteEntry>,
+    pub(crate) path: PathAction,
+}
+
+pub(crate) enum PathAction {
+    Keep,
+    /// The upstream gets this path and query.
+    Rewrite(PathAndQuery),
+    /// The client is redirected to this path and query.
+    Redirect(PathAndQuery),
 }
 
 impl Routes {
-    /// Sorts the routes, the longest first.
-    pub fn new(mut routes: Vec<Route>) -> Self {
-        routes.sort_by_key(|route| std::cmp::Reverse(route.path.len()));
-        Self(routes)
+    /// Creates routes that match by prefix. The longest one wins.
+    pub fn new(routes: Vec<Route>) -> Self {
+        let entries: Vec<_> = routes.into_iter().map(RouteEntry::new).collect();
+        Self { paths: index_paths(&entries, <[u8]>::to_vec), entries, ..Self::default() }
     }
 
-    /// Returns the route for the request's `uri`, if there is one. Also returns the path and query
-    /// for the upstream, if they differ from the request's.
+    /// Indexes the routes of a site, given in the order of the configuration.
+    pub(super) fn from_entries(
+        entries: Vec<RouteEntry>,
+        site_restrictions: Restrictions,
+    ) -> Result<Self, regex::Error> {
+        let (indexes, regexes): (Vec<_>, Vec<_>) = entries
+            .iter()
+            .enumerate()
+            .filter_map(|(index, entry)| Some((index, entry.selector.regex.as_deref()?)))
+            .unzip();
+        let mut builder = RegexSetBuilder::new(regexes);
+        // The size of each pattern is limited when it is parsed.
+        builder.size_limit(usize::MAX).dfa_size_limit(MAX_PATTERN_CACHE);
+        builder.unicode(false).dot_matches_new_line(true);
+        let patterns = if indexes.is_empty() { None } else { Some((builder.build()?, indexes)) };
+        let is_uniform = entries.iter().all(|entry| entry.restrictions == site_restrictions);
+        Ok(Self {
+            paths: index_paths(&entries, <[u8]>::to_vec),
+            folded_paths: (!is_uniform).then(|| index_paths(&entries, path::fold)),
+            entries,
+            patterns,
+            site_restrictions,
+        })
+    }
+
+    /// Returns the route of a request.
     ///
     /// # Errors
     ///
     /// [`ForwardError::BadRequest`] if servers could read the path differently, and the readings
     /// belong to different routes.
-    pub(crate) fn find(
-        &self,
-        uri: &Uri,
-    ) -> Result<(Option<&Route>, Option<PathAndQuery>), ForwardError> {
-        let raw = uri.path();
-        if self.0.is_empty() || !raw.starts_with('/') {
-            return Ok((None, None));
+    #[inline]
+    pub(crate) fn find(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
+        if self.entries.is_empty() {
+            return Ok(Selection { entry: None, path: PathAction::Keep });
         }
-        let normalized = path::normalize(raw);
-        let route = self.route_for(&normalized);
-        let ambiguous = ForwardError::BadRequest("the path is ambiguous");
-        if path::depends_on_order(&normalized) {
-            return Err(ambiguous);
+        self.select(request)
+    }
+
+    /// Returns the rate limiter of the route that matches the same requests as `entry`.
+    pub(super) fn rate_limiter_of(&self, entry: &RouteEntry) -> Option<&Arc<SharedBucket>> {
+        let is_same = |other: &&RouteEntry| {
+            other.route.path == entry.route.path && other.selector == entry.selector
+        };
+        self.entries.iter().find(is_same)?.max_requests.as_ref()
+    }
+
+    fn select(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
+        // `OPTIONS *` has no path.
+        let raw = Some(request.uri.path()).filter(|path| path.starts_with('/'));
+        let Some(raw) = raw else { return Ok(Selection { entry: None, path: PathAction::Keep }) };
+        let readings = (!path::is_plain(raw)).then(|| Readings::normalized(raw)).transpose()?;
+        let mut readings = readings.iter().flat_map(Readings::iter);
+        let path = readings.next().unwrap_or(raw.as_bytes());
+        let mut index = self.lookup(&self.paths, path, request);
+        if readings.any(|other| self.lookup(&self.paths, other, request) != index) {
+            return Err(AMBIGUOUS);
         }
-        let decoded = path::decoded(&normalized);
-        if decoded.as_ref().is_some_and(|other| self.position(other) != self.position(&normalized))
+        if let Some(folded_paths) = &self.folded_paths
+            && !self.restrictions(index).refuses
+            && let Some(bypassed) = self.bypassed(folded_paths, index, raw, request)?
         {
-            return Err(ambiguous);
-        }
-        let rewritten =
-            route.map_or(Cow::Borrowed(&*normalized), |route| route.rewritten(&normalized));
-        if decoded.is_some() && route.is_some_and(|route| route.escapes_prefix(&rewritten)) {
-            return Err(ambiguous);
-        }
-        let changed =
-            (*rewritten != *raw).then(|| with_query(&rewritten, uri.query())).transpose()?;
-        Ok((route, changed))
-    }
-
-    fn route_for(&self, path: &str) -> Option<&Route> {
-        self.position(path).map(|index| &self.0[index])
-    }
-
-    fn position(&self, path: &str) -> Option<usize> {
-        self.0.iter().position(|route| route.matches(path))
-    }
-}
-
-impl Route {
-    /// Creates a route from its settings.
-    pub(crate) fn from_settings(settings: &RouteSettings, upstreams: &ServerGroups) -> Self {
-        let stripped = settings.strip_prefix.then_some("/");
-        let rewrite = settings.rewrite.as_ref().map(|path| &*path.0).or(stripped).map(Into::into);
-        Self {
-            path: settings.path.0.clone(),
-            upstream: Upstream::from_destination(&settings.to, upstreams),
-            rewrite,
-        }
-    }
-
-    fn matches(&self, path: &str) -> bool {
-        let rest = path.strip_prefix(&*self.path);
-        rest.is_some_and(|rest| {
-            self.path.ends_with('/') || rest.is_empty() || rest.starts_with('/')
-        })
-    }
-
-    /// Whether a server that decodes `%2F` would see a path outside of `rewrite`.
-    fn escapes_prefix(&self, rewritten: &str) -> bool {
-        let Some(prefix) = self.rewrite.as_deref().map(|rewrite| rewrite.trim_end_matches('/'))
-        else {
-            return false;
-        };
-        let Some(decoded) = path::decoded(rewritten) else { return false };
-        !decoded.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    }
-
-    fn rewritten<'a>(&self, path: &'a str) -> Cow<'a, str> {
-        let (Some(rewrite), Some(rest)) = (&self.rewrite, path.strip_prefix(&*self.path)) else {
-            return Cow::Borrowed(path);
-        };
-        let rest = rest.trim_start_matches('/');
-        let has_slash = rewrite.ends_with('/') || (rest.is_empty() && !path.ends_with('/'));
-        Cow::Owned(format!("{rewrite}{}{rest}", if has_slash { "" } else { "/" }))
-    }
-}
-
-impl Route {
-    /// Converts a path from the upstream, as in `Location`, to the site's path. A path that is not
-    /// below `rewrite`, or is already below `path`, stays as it is.
-    pub(crate) fn to_public_path<'a>(&self, path: &'a str) -> Cow<'a, str> {
-        let suffix = self
-            .rewrite
-            .as_deref()
-            .and_then(|rewrite| path.strip_prefix(rewrite.trim_end_matches('/')));
-        match suffix.filter(|rest| rest.is_empty() || rest.starts_with('/')) {
-            Some(rest) if !self.matches(path) => {
-                Cow::Owned(format!("{}{rest}", self.path.trim_end_matches('/')))
+            if !self.restrictions(bypassed).refuses {
+                return Err(AMBIGUOUS);
             }
-            _ => Cow::Borrowed(path),
+            index = bypassed;
+        }
+        let entry = index.map(|index| &self.entries[index]);
+        let action = match entry.filter(|entry| !entry.restrictions.refuses) {
+            Some(entry) => path_action(entry, raw, path, request)?,
+            None => PathAction::Keep,
+        };
+        Ok(Selection { entry, path: action })
+    }
+
+    /// Returns the index of the route for one reading of a path, in nginx's order: an exact path,
+    /// the first pattern, the longest prefix.
+    fn lookup(&self, paths: &PrefixMap<PathRoutes>, path: &[u8], request: &Parts) -> Option<usize> {
+        let accepts = |index: &usize| self.entries[*index].selector.accepts(request);
+        let mut prefixes = paths.prefixes_of(path);
+        if let Some((_, routes)) = prefixes.clone().next().filter(|(key, _)| *key == path) {
+            let exact = routes.exact.iter().copied().find(accepts);
+            let directory = routes.directory.iter().copied().find(accepts);
+            if let Some(index) = exact.or(directory.filter(|_| !routes.prefix.iter().any(accepts)))
+            {
+                return Some(index);
+            }
+        }
+        let longest = prefixes.find_map(|(key, routes)| {
+            let matches =
+                |index: &usize| self.entries[*index].selector.path_match.matches(key, path);
+            routes.prefix.iter().copied().filter(matches).find(accepts)
+        });
+        let Some((set, indexes)) = &self.patterns else { return longest };
+        let matches = set.matches(path);
+        if !matches.matched_any() {
+            return longest;
+        }
+        let applies = |index: &usize| {
+            let RouteEntry { route, selector, .. } = &self.entries[*index];
+            selector.path_match.matches(route.path.as_bytes(), path)
+                && longest.is_none_or(|prefix| self.overrides(*index, prefix))
+        };
+        matches.iter().map(|number| indexes[number]).filter(applies).find(accepts).or(longest)
+    }
+
+    /// Whether a route with a pattern takes precedence over the longest prefix route. By default,
+    /// a route for `.jpg` must not open the images below a restricted `/admin`.
+    fn overrides(&self, pattern: usize, prefix: usize) -> bool {
+        let pattern = &self.entries[pattern];
+        let prefix = &self.entries[prefix];
+        match prefix.selector.skip_patterns {
+            Some(skip_patterns) => !skip_patterns,
+            None => {
+                pattern.restrictions.refuses
+                    || pattern.route.path.starts_with(&*prefix.route.path)
+                    || [&Restrictions::default(), &self.site_restrictions, &pattern.restrictions]
+                        .contains(&&prefix.restrictions)
+            }
         }
     }
 
-    /// Converts a public path to the upstream's path. Returns `None` if the path is ambiguous.
-    pub(crate) fn to_upstream_path(&self, path: &str) -> Option<String> {
-        let normalized = path::normalize(path);
-        let is_plain = !path::depends_on_order(&normalized) && path::decoded(&normalized).is_none();
-        is_plain.then(|| self.rewritten(&normalized).into_owned())
+    /// Looks for a restricted part of the site that a request for `raw` could reach without the
+    /// restriction, on an upstream that doesn't normalize paths, or ignores case or a trailing
+    /// slash. Returns the index of its route, which is `None` for the rest of the site.
+    #[expect(clippy::option_option, reason = "a route's index is optional everywhere")]
+    fn bypassed(
+        &self,
+        folded_paths: &PrefixMap<PathRoutes>,
+        selected: Option<usize>,
+        raw: &str,
+        request: &Parts,
+    ) -> Result<Option<Option<usize>>, TooManyReadings> {
+        let is_bypassed = |other: &Option<usize>| {
+            let restrictions = self.restrictions(*other);
+            *restrictions != Restrictions::default() && restrictions != self.restrictions(selected)
+        };
+        let needs_whole_path = |index: &usize| {
+            let selector = &self.entries[*index].selector;
+            selector.path_match == PathMatch::Exact || selector.regex.is_some()
+        };
+        let readings = (!path::is_plain(raw)).then(|| Readings::unnormalized(raw)).transpose()?;
+        let plain = readings.is_none().then_some(raw.as_bytes());
+        Ok(readings.iter().flat_map(Readings::iter).chain(plain).find_map(|reading| {
+            let folded = path::fold(reading);
+            let without_slash = folded.strip_suffix(b"/").filter(|path| !path.is_empty());
+            let without_slash = without_slash
+                .and_then(|path| self.lookup(folded_paths, path, request))
+                .filter(needs_whole_path);
+            // Folding may also keep a path from matching the selected pattern. That is no bypass.
+            let folded = self.lookup(folded_paths, &folded, request).filter(|&index| {
+                let pattern =
+                    selected.filter(|&index| self.entries[index].selector.regex.is_some());
+                needs_whole_path(&index)
+                    || pattern.is_none_or(|other| !self.overrides(other, index))
+            });
+            let routes = folded.into_iter().chain(without_slash).map(Some);
+            std::iter::once(self.lookup(&self.paths, reading, request))
+                .chain(routes)
+                .find(is_bypassed)
+        }))
+    }
+
+    fn restrictions(&self, index: Option<usize>) -> &Restrictions {
+        index.map_or(&self.site_restrictions, |index| &self.entries[index].restrictions)
     }
 }
 
-fn with_query(path: &str, query: Option<&str>) -> Result<PathAndQuery, ForwardError> {
-    let target = query.map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
-    PathAndQuery::try_from(target).map_err(|_| ForwardError::BadRequest("the path is not valid"))
+impl From<TooManyReadings> for ForwardError {
+    fn from(_: TooManyReadings) -> Self {
+        AMBIGUOUS
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::upstream::ServerGroup;
+/// Indexes the routes without a pattern by the key that `key_of` makes of their paths.
+fn index_paths(entries: &[RouteEntry], key_of: fn(&[u8]) -> Vec<u8>) -> PrefixMap<PathRoutes> {
+    let mut indexes: Vec<_> =
+        (0..entries.len()).filter(|&index| entries[index].selector.regex.is_none()).collect();
+    indexes.sort_by_key(|&index| !entries[index].selector.is_conditional());
+    let mut paths = BTreeMap::<_, PathRoutes>::new();
+    for index in indexes {
+        let RouteEntry { route, selector, .. } = &entries[index];
+        let key = key_of(route.path.as_bytes());
+        if let (Some(directory), Upstream::Http(_)) = (key.strip_suffix(b"/"), &route.upstream) {
+            paths.entry(directory.to_vec()).or_default().directory.push(index);
+        }
+        let routes = paths.entry(key).or_default();
+        match selector.path_match {
+            PathMatch::Exact => routes.exact.push(index),
+            PathMatch::Segments | PathMatch::Prefix => routes.prefix.push(index),
+        }
+    }
+    PrefixMap::new(paths)
+}
 
-    fn routes() -> Routes {
-        let route = |path: &str, rewrite: Option<&str>| Route {
-            path: path.into(),
-            upstream: Upstream::Http(
-                ServerGroup::to(format!("http://u{}", path.replace('/', "-")).parse().unwrap())
-                    .unwrap(),
-            ),
-            rewrite: rewrite.map(Into::into),
+/// Decides what happens to the path of a request for `entry`. `path` is the normalized form of
+/// `raw`.
+fn path_action(
+    entry: &RouteEntry,
+    raw: &str,
+    path: &[u8],
+    request: &Parts,
+) -> Result<PathAction, ForwardError> {
+    let route = &entry.route;
+    let with_query = |path: String| {
+        let target = match request.uri.query() {
+            Some(query) => format!("{path}?{query}"),
+            None => path,
         };
-        Routes::new(vec![
-            route("/api", Some("/")),
-            route("/api/v2/", Some("/two")),
-            route("/admin", None),
-            route("/static/", None),
-        ])
+        PathAndQuery::try_from(target)
+            .map_err(|_| ForwardError::BadRequest("the path is not valid"))
+    };
+    // Without the slash, the relative links of an application's start page would leave the route.
+    let is_start_page = entry.forwarded_prefix.is_some()
+        && entry.selector.path_match == PathMatch::Segments
+        && matches!(route.upstream, Upstream::Http(_))
+        && (request.method == Method::GET || request.method == Method::HEAD)
+        && !request.headers.contains_key(UPGRADE)
+        && path == route.path.trim_end_matches('/').as_bytes();
+    if is_start_page || path.len() < route.path.len() {
+        let directory = format!("{}/", path::encode(route.path.trim_end_matches('/')));
+        return with_query(directory).map(PathAction::Redirect);
     }
-
-    /// Returns the route's path in its upstream's name, and the path that the upstream gets.
-    fn found(uri: &str) -> Result<String, ForwardError> {
-        let uri: Uri = uri.parse().unwrap();
-        let routes = routes();
-        let (route, path) = routes.find(&uri)?;
-        let upstream = match route.map(|route| &route.upstream) {
-            Some(Upstream::Http(group)) => group.name().trim_start_matches("http://").to_owned(),
-            _ => "site".to_owned(),
-        };
-        let original = uri.path_and_query().unwrap().clone();
-        Ok(format!("{upstream} {}", path.unwrap_or(original)))
-    }
-
-    #[test]
-    fn the_longest_prefix_wins_at_segment_boundaries() {
-        for (uri, expected) in [
-            ("/", "site /"),
-            ("/apix?q=/api", "site /apix?q=/api"),
-            ("/api", "u-api /"),
-            ("/api/", "u-api /"),
-            ("/api/x/y?z", "u-api /x/y?z"),
-            ("/api?z", "u-api /?z"),
-            ("/api/v2", "u-api /v2"),
-            ("/api/v2/", "u-api-v2- /two/"),
-            ("/api/v2/x%20y", "u-api-v2- /two/x%20y"),
-            ("/admin/x", "u-admin /admin/x"),
-            ("/Admin", "site /Admin"),
-            ("/static", "site /static"),
-            ("/static/a//b", "u-static- /static/a/b"),
-            ("https://example.org/api/x", "u-api /x"),
-        ] {
-            assert_eq!(found(uri).unwrap(), expected, "{uri}");
+    match &route.rewrite {
+        Some(rewrite) => {
+            with_query(entry.rewritten(rewrite, raw).ok_or(AMBIGUOUS)?).map(PathAction::Rewrite)
         }
-    }
-
-    #[test]
-    fn upstream_paths_map_back_to_public_paths() {
-        let route = |path: &str, rewrite: Option<&str>| Route {
-            path: path.into(),
-            upstream: Upstream::Http(ServerGroup::to("http://a".parse().unwrap()).unwrap()),
-            rewrite: rewrite.map(Into::into),
-        };
-        for (path, rewrite, written, expected) in [
-            ("/api", Some("/"), "/login", "/api/login"),
-            ("/api", Some("/"), "/", "/api/"),
-            ("/api", Some("/"), "/api/login", "/api/login"),
-            ("/old/", Some("/archive/"), "/archive/x", "/old/x"),
-            ("/old/", Some("/archive/"), "/archives", "/archives"),
-            ("/api", None, "/login", "/login"),
-        ] {
-            assert_eq!(
-                route(path, rewrite).to_public_path(written),
-                expected,
-                "{path} {rewrite:?} {written}"
-            );
-        }
-        assert_eq!(route("/dav", Some("/")).to_upstream_path("/dav/x/../b").unwrap(), "/b");
-        assert_eq!(route("/dav", Some("/")).to_upstream_path("/dav/..%2fb"), None);
-    }
-
-    #[test]
-    fn routes_cannot_be_bypassed() {
-        for (uri, expected) in [
-            ("/x/../admin", "u-admin /admin"),
-            ("/x/%2e%2E/admin", "u-admin /admin"),
-            ("/x/.%2e/./admin/.", "u-admin /admin/"),
-            ("//admin", "u-admin /admin"),
-            ("/%61dmin", "u-admin /admin"),
-            ("/../../admin", "u-admin /admin"),
-            ("/admin/../x", "site /x"),
-            ("/api/../../admin/y", "u-admin /admin/y"),
-            ("/x%zz/%2", "site /x%zz/%2"),
-            ("/api/group%2Fproject", "u-api /group%2Fproject"),
-            ("/a;b=c/d", "site /a;b=c/d"),
-        ] {
-            assert_eq!(found(uri).unwrap(), expected, "{uri}");
-        }
-        for uri in [
-            "/x/..%2fadmin",
-            "/x/..%5Cadmin",
-            "/x%2f..%2fadmin",
-            "/admin%2fx",
-            "/admin;x",
-            "/x/..;/admin",
-            "/x/..;a=b/admin",
-            "/admin%00",
-            "/admin%2f..%2f..%2fapi",
-            // These would bypass a route on servers that cut at `;` before decoding slashes, that
-            // decode without cutting, or that stop at a null byte.
-            "/admin;%2f..",
-            "/admin;x%2f..",
-            "/admin%2f..;%2f..%2fsecret",
-            "/admin%00%2f..",
-        ] {
-            assert!(
-                matches!(found(uri), Err(ForwardError::BadRequest(_))),
-                "{uri}: {:?}",
-                found(uri)
-            );
-        }
+        None => Ok(PathAction::Keep),
     }
 }

@@ -84,7 +84,7 @@ impl ServerGroup {
     }
 
     /// Creates a group without servers, which answers every request with 503.
-    pub(super) fn empty() -> Arc<Self> {
+    pub(crate) fn empty() -> Arc<Self> {
         Arc::new(Self::build(&UpstreamSettings::empty(), None, None))
     }
 

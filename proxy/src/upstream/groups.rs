@@ -31,7 +31,7 @@ impl ServerGroups {
         let mut groups = HashMap::new();
         let standalone = config.destinations().filter_map(|to| match to {
             Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
-            Destination::Upstream(_) | Destination::Redirect(_) => None,
+            _ => None,
         });
         for settings in config.upstreams.iter().cloned().chain(standalone) {
             let label: Box<str> = settings.label().into();
@@ -68,7 +68,7 @@ impl ServerGroups {
         let group = match destination {
             Destination::Server(url) => self.0.get(url.to_string().as_str()),
             Destination::Upstream(name) => self.0.get(name.as_str()),
-            Destination::Redirect(_) => None,
+            _ => None,
         };
         group.map_or_else(ServerGroup::empty, Arc::clone)
     }

@@ -32,6 +32,8 @@ pub(crate) struct Outgoing {
     pub(crate) progress: Option<Rc<Progress>>,
     /// Holds the body back while the client waits for `100 Continue`.
     pub(crate) gate: Option<ContinueGate>,
+    /// Overrides `timeouts.upstream-response`.
+    pub(crate) timeout: Option<Duration>,
 }
 
 /// A request that got no response.
@@ -60,7 +62,7 @@ pub(super) async fn send(
     can_fail_over: bool,
     traced: Option<&Rc<RequestTrace>>,
 ) -> Result<UpstreamResponse, SendError> {
-    let Outgoing { mut request, progress, gate } = outgoing;
+    let Outgoing { mut request, progress, gate, timeout } = outgoing;
     let mut in_flight = InFlight::begin(pool);
     let mut only_http1 = pool.wants_http1.get() || request.headers().contains_key(UPGRADE);
     let credentials = Credentials::from_headers(request.headers());
@@ -95,7 +97,7 @@ pub(super) async fn send(
                 match opened {
                     Ok(connection) => connection,
                     Err(failure) => {
-                        let retry = Some(Outgoing { request, progress, gate });
+                        let retry = Some(Outgoing { request, progress, gate, timeout });
                         return Err(SendError { failure: failed(failure), retry });
                     }
                 }
@@ -124,7 +126,8 @@ pub(super) async fn send(
             });
         }
         let sent = lease.connection().send(request);
-        let mut error = match await_response(settings.response, progress.as_deref(), sent).await {
+        let response_timeout = timeout.unwrap_or(settings.response);
+        let mut error = match await_response(response_timeout, progress.as_deref(), sent).await {
             Ok(Ok(response)) => {
                 if let Some(gate) = &gate {
                     gate.answered();
@@ -164,7 +167,7 @@ pub(super) async fn send(
             // The upstream may have closed an idle connection without any error.
             Some(unsent) if is_reused => request = unsent,
             unsent => {
-                let retry = unsent.map(|request| Outgoing { request, progress, gate });
+                let retry = unsent.map(|request| Outgoing { request, progress, gate, timeout });
                 return Err(SendError { failure, retry });
             }
         }

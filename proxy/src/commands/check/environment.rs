@@ -39,7 +39,7 @@ struct Server {
 pub(super) fn unreachable_upstreams(config: &Config) -> Vec<String> {
     let implicit = config.destinations().filter_map(|to| match to {
         Destination::Server(url) => Some(UpstreamSettings::implicit(url.clone())),
-        Destination::Upstream(_) | Destination::Redirect(_) => None,
+        _ => None,
     });
     // The map removes duplicates and gives a stable order.
     let mut servers = BTreeMap::new();

@@ -8,7 +8,7 @@ use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE}
 use http::{HeaderValue, Method, Response, StatusCode};
 
 use crate::peers::connection::ClientConnection;
-use crate::sites::Handler;
+use crate::sites::handler::Handler;
 
 /// Returns a handler that serves the page as HTML to browsers and as plain text to other clients.
 pub(super) fn handler(replicas: u16, run: PathBuf) -> Handler {

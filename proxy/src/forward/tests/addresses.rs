@@ -4,7 +4,6 @@ use super::*;
 use crate::config::Config;
 use crate::http::headers::LoadBalancers;
 use crate::http::policy::HttpPolicy;
-use crate::upstream::ServerGroups;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 
@@ -150,7 +149,6 @@ fn added_headers_expand_variables() {
 #[test]
 fn a_site_can_redirect() {
     on_worker(async {
-        let (upstream, seen) = mock_upstream(OK).await;
         for (to, method, expected) in [
             (
                 "redirect:https://www.example.org",
@@ -160,13 +158,7 @@ fn a_site_can_redirect() {
             ("redirect:https://www.example.org/new", "POST", "308 "),
             ("redirect-temporary:https://www.example.org", "GET", "302 "),
         ] {
-            let config = config("", to, "hsts = \"max-age=5\"");
-            let groups =
-                ServerGroups::new(&config, None, None).map_err(|(_, error)| error).unwrap();
-            let proxy = Proxy::with_site(upstream, |site| {
-                site.upstream = Upstream::from_destination(&config.sites[0].to, &groups);
-                site.http = HttpPolicy::from_settings(&config.sites[0]).unwrap();
-            });
+            let proxy = Proxy::from_config(&format!("to = '{to}'\nhsts = 'max-age=5'"));
             let request =
                 format!("{method} /x?y HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n");
             let answer = proxy.raw(request).await;
@@ -177,7 +169,6 @@ fn a_site_can_redirect() {
             );
             assert!(answer.contains("strict-transport-security: max-age=5\r\n"), "{answer}");
         }
-        assert_eq!(seen.count(), 0);
     });
 }
 

@@ -91,7 +91,7 @@ fn routes_select_their_upstream_and_ambiguous_paths_are_refused() {
             format!("GET {path} HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n")
         };
         for (path, sent) in
-            [("/api/x?y", "/x?y"), ("/a/%2e%2e/api", "/"), ("https://example.org/api/z", "/z")]
+            [("/api/x?y", "/x?y"), ("/a/%2e%2e/api/", "/"), ("https://example.org/api/z", "/z")]
         {
             let answer = proxy.raw(get(path)).await;
             assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");

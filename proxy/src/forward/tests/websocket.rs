@@ -146,3 +146,15 @@ fn other_protocols_are_not_offered() {
         );
     });
 }
+
+#[test]
+fn a_route_has_its_own_idle_timeout_for_tunnels() {
+    on_worker(async {
+        let (upstream, _) = echoing().await;
+        let proxy = Proxy::from_config(&format!(
+            "to = 'http://{upstream}'\n[[route]]\npath = '/chat'\ntunnel-idle = '50ms'"
+        ));
+        // The default timeout is longer than the test may take.
+        assert!(proxy.raw(UPGRADE).await.starts_with("HTTP/1.1 101 "));
+    });
+}

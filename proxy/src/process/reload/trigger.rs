@@ -203,8 +203,9 @@ fn referenced(config: &Config) -> WatchedFiles {
 
 fn paths(config: &Config) -> BTreeSet<PathBuf> {
     // Many sites may have the same directory.
-    let pages: BTreeSet<&Path> =
-        config.sites.iter().filter_map(|site| site.error_pages.as_deref()).collect();
+    let site_pages = config.sites.iter().filter_map(|site| site.error_pages.as_deref());
+    let route_pages = config.route_rules.iter().filter_map(|rule| rule.error_pages.as_deref());
+    let pages: BTreeSet<&Path> = site_pages.chain(route_pages).collect();
     let pages = pages.into_iter().flat_map(page_files);
     config.files().chain(pages).collect()
 }

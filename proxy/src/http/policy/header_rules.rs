@@ -1,0 +1,93 @@
+//! Headers that a site or route removes and adds.
+
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use http::request::Parts;
+
+use crate::config::{AddedField, RemovedField, Template};
+use crate::http::headers::remove_all_spellings;
+use crate::http::variables::RequestInfo;
+
+/// Headers to remove, followed by headers to add.
+#[derive(Default)]
+pub(super) struct HeaderRules {
+    removed: Vec<HeaderName>,
+    added: Vec<(HeaderName, Value)>,
+}
+
+enum Value {
+    Fixed(HeaderValue),
+    /// The index of a template in [`Templates`].
+    Expanded(usize),
+}
+
+/// The header values of a policy that contain variables.
+#[derive(Default)]
+pub(super) struct Templates(Vec<Template>);
+
+/// The values of [`Templates`] for one request. An empty value is `None`.
+#[derive(Default)]
+pub(crate) struct ExpandedValues(Vec<Option<HeaderValue>>);
+
+impl HeaderRules {
+    /// Creates rules in which an added header replaces any existing one, unless its name is in
+    /// `appended`.
+    pub(super) fn new(
+        removed: &[RemovedField],
+        added: &[AddedField],
+        appended: &[HeaderName],
+        templates: &mut Templates,
+    ) -> Self {
+        let mut rules = Self::default();
+        let replaced =
+            added.iter().map(|field| &field.name).filter(|name| !appended.contains(name));
+        for name in removed.iter().map(|field| &field.0).chain(replaced) {
+            if !rules.removed.contains(name) {
+                rules.removed.push(name.clone());
+            }
+        }
+        for field in added.iter().filter(|field| !field.value.is_empty()) {
+            let template = field.template();
+            let value = if template.has_variables() {
+                templates.0.push(template);
+                Value::Expanded(templates.0.len() - 1)
+            } else {
+                Value::Fixed(field.value.clone())
+            };
+            rules.added.push((field.name.clone(), value));
+        }
+        rules
+    }
+
+    /// Adds a rule that sets a header, in place of any other rule for it.
+    pub(super) fn set(&mut self, name: HeaderName, value: HeaderValue) {
+        self.added.retain(|(other, _)| *other != name);
+        self.removed.push(name.clone());
+        self.added.push((name, Value::Fixed(value)));
+    }
+
+    #[inline]
+    pub(super) fn apply(&self, headers: &mut HeaderMap, expanded: &ExpandedValues) {
+        for name in &self.removed {
+            remove_all_spellings(headers, name);
+        }
+        for (name, value) in &self.added {
+            let value = match value {
+                Value::Fixed(value) => Some(value),
+                Value::Expanded(index) => expanded.0.get(*index).and_then(Option::as_ref),
+            };
+            if let Some(value) = value {
+                headers.append(name, value.clone());
+            }
+        }
+    }
+}
+
+impl Templates {
+    #[inline]
+    pub(super) fn expand(&self, info: &RequestInfo<'_>, request: &Parts) -> ExpandedValues {
+        if self.0.is_empty() {
+            return ExpandedValues::default();
+        }
+        ExpandedValues(self.0.iter().map(|template| info.header_value(template, request)).collect())
+    }
+}

@@ -1,0 +1,193 @@
+//! Expands the variables of a [`Template`] for one request.
+
+use std::borrow::Cow;
+use std::cell::OnceCell;
+use std::hash::{BuildHasher, RandomState};
+
+use http::header::COOKIE;
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::config::{Part, Template, Variable};
+use crate::http::authority::host_and_port;
+use crate::http::path;
+use crate::peers::connection::ClientConnection;
+
+/// Everything but the unreserved characters (RFC 3986, section 2.3).
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+
+/// The properties of a request that its head does not contain.
+pub(crate) struct RequestInfo<'a> {
+    pub(crate) connection: &'a ClientConnection,
+    /// The host and port as the client wrote them.
+    pub(crate) authority: &'a str,
+    site: &'a str,
+    /// `$request_id`, generated on first use.
+    id: OnceCell<Box<str>>,
+}
+
+impl<'a> RequestInfo<'a> {
+    pub(crate) fn new(connection: &'a ClientConnection, authority: &'a str, site: &'a str) -> Self {
+        Self { connection, authority, site, id: OnceCell::new() }
+    }
+
+    /// Expands a template. `request` must be the head as the client sent it.
+    pub(crate) fn expand(&self, template: &Template, request: &Parts) -> Vec<u8> {
+        self.expand_with(template, request, |value, out| out.extend_from_slice(value))
+    }
+
+    /// Expands a template, and lets `escape` write the value of each variable.
+    pub(crate) fn expand_with(
+        &self,
+        template: &Template,
+        request: &Parts,
+        escape: impl Fn(&[u8], &mut Vec<u8>),
+    ) -> Vec<u8> {
+        let mut expanded = Vec::new();
+        for part in template.parts() {
+            match part {
+                Part::Text(text) => expanded.extend_from_slice(text.as_bytes()),
+                Part::Variable(variable) => escape(&self.value(variable, request), &mut expanded),
+            }
+        }
+        expanded
+    }
+
+    /// Expands a template to a header value. `None` if it is empty, or has characters that are not
+    /// allowed in a header.
+    pub(crate) fn header_value(&self, template: &Template, request: &Parts) -> Option<HeaderValue> {
+        let value = self.expand(template, request);
+        HeaderValue::from_bytes(value.trim_ascii()).ok().filter(|value| !value.is_empty())
+    }
+
+    fn value<'r>(&'r self, variable: &Variable, request: &'r Parts) -> Cow<'r, [u8]> {
+        let Self { connection, authority, site, .. } = *self;
+        let owned = |text: String| Cow::Owned(text.into_bytes());
+        let remote_addr = || connection.remote.ip().to_canonical().to_string();
+        let request_uri = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        let query = request.uri.query().unwrap_or_default();
+        let text = match variable {
+            Variable::RemoteAddr => return owned(remote_addr()),
+            Variable::RemotePort => return owned(connection.remote.port().to_string()),
+            Variable::Host => return owned(host_and_port(authority).0.to_ascii_lowercase()),
+            Variable::HttpHost => authority,
+            Variable::ServerAddr => return owned(connection.local.ip().to_canonical().to_string()),
+            Variable::ServerPort => host_and_port(authority).1.unwrap_or("443"),
+            Variable::ServerName => site,
+            Variable::ServerProtocol => return owned(format!("{:?}", request.version)),
+            // Sites are served over HTTPS only.
+            Variable::Scheme => "https",
+            Variable::Https => "on",
+            Variable::SslProtocol => connection.handshake.version,
+            Variable::SslCipher => connection.handshake.cipher_suite,
+            Variable::SslServerName => connection.sni.as_deref().unwrap_or_default(),
+            Variable::RequestUri => request_uri,
+            Variable::EscapedRequestUri => {
+                return owned(utf8_percent_encode(request_uri, RESERVED).to_string());
+            }
+            Variable::Uri => return owned(path::normalize(request.uri.path()).into_owned()),
+            Variable::Args => query,
+            Variable::IsArgs if query.is_empty() => "",
+            Variable::IsArgs => "?",
+            Variable::RequestMethod => request.method.as_str(),
+            Variable::RequestId => self.id.get_or_init(new_request_id),
+            Variable::ProxyAddXForwardedFor => {
+                let name = HeaderName::from_static("x-forwarded-for");
+                let mut addresses = joined(&request.headers, &name);
+                if !addresses.is_empty() {
+                    addresses.extend_from_slice(b", ");
+                }
+                addresses.extend(remote_addr().bytes());
+                return Cow::Owned(addresses);
+            }
+            Variable::Header(name) => return Cow::Owned(joined(&request.headers, name)),
+            Variable::Argument(name) => {
+                return Cow::Borrowed(find_pair(query.as_bytes().split(|&c| c == b'&'), name));
+            }
+            Variable::Cookie(name) => {
+                let headers = request.headers.get_all(COOKIE).into_iter();
+                let cookies = headers.flat_map(|value| value.as_bytes().split(|&c| c == b';'));
+                return Cow::Borrowed(find_pair(cookies, name));
+            }
+        };
+        Cow::Borrowed(text.as_bytes())
+    }
+}
+
+/// Returns 32 random hexadecimal digits. Each `RandomState` has a new key.
+fn new_request_id() -> Box<str> {
+    let hasher = RandomState::new();
+    format!("{:016x}{:016x}", hasher.hash_one(0), hasher.hash_one(1)).into()
+}
+
+/// Joins all values of a header (RFC 9110, section 5.3).
+fn joined(headers: &HeaderMap, name: &HeaderName) -> Vec<u8> {
+    let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
+    values.join(if name == COOKIE { &b"; "[..] } else { b", " })
+}
+
+/// Returns the value of the first `name=value` with this name, ignoring case as nginx does.
+fn find_pair<'a>(mut pairs: impl Iterator<Item = &'a [u8]>, name: &str) -> &'a [u8] {
+    let value = pairs.find_map(|pair| {
+        let (key, rest) = pair.trim_ascii().split_at_checked(name.len())?;
+        rest.strip_prefix(b"=").filter(|_| key.eq_ignore_ascii_case(name.as_bytes()))
+    });
+    value.unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forward::tests::connection_from;
+    use crate::peers::connection::Protocol;
+
+    #[test]
+    fn variables_are_replaced_and_other_text_stays() {
+        let connection = connection_from("[::ffff:192.0.2.7]:4711", Protocol::Http2);
+        let request = http::Request::put("/a//b/../c%0D?ab=1&B=2%20&c")
+            .header("x-forwarded-for", "198.51.100.1")
+            .header("x-list", "1")
+            .header("x-list", "2")
+            .header("cookie", "xsid=0; SID=1")
+            .header("cookie", "other=2");
+        let (request, ()) = request.body(()).unwrap().into_parts();
+        for (text, authority, expected) in [
+            ("$remote_addr:$remote_port $server_addr", "a", "192.0.2.7:4711 127.0.0.1"),
+            ("$server_port", "example.org", "443"),
+            ("$server_port", "[2001:db8::1]:8443", "8443"),
+            ("$server_port", "[2001:db8::1]", "443"),
+            ("$host|$http_host", "Example.org:8443", "example.org|Example.org:8443"),
+            ("$scheme://$host/$server_name", "a.example", "https://a.example/*.example.org"),
+            (
+                "$ssl_protocol $ssl_cipher $ssl_server_name",
+                "a",
+                "TLSv1.3 TLS13_AES_128_GCM_SHA256 example.org",
+            ),
+            ("$request_method $server_protocol $https", "a", "PUT HTTP/1.1 on"),
+            ("$request_uri", "a", "/a//b/../c%0D?ab=1&B=2%20&c"),
+            ("$uri$is_args$args", "a", "/a/c%0D?ab=1&B=2%20&c"),
+            ("$escaped_request_uri", "a", "%2Fa%2F%2Fb%2F..%2Fc%250D%3Fab%3D1%26B%3D2%2520%26c"),
+            ("$arg_b|$arg_a|$cookie_SID|$cookie_other", "a", "2%20||1|2"),
+            ("$http_x_list|$http_absent|$http_cookie", "a", "1, 2||xsid=0; SID=1; other=2"),
+            ("$proxy_add_x_forwarded_for", "a", "198.51.100.1, 192.0.2.7"),
+            ("$1 costs $hosts $", "a", "$1 costs $hosts $"),
+            ("${host}s $$host $hostX ${host", "a", "as $a aX ${host"),
+        ] {
+            let info = RequestInfo::new(&connection, authority, "*.example.org");
+            let value = info.header_value(&Template::new(text), &request).unwrap();
+            assert_eq!(value.to_str().unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn each_request_has_one_id() {
+        let connection = connection_from("192.0.2.7:4711", Protocol::Http2);
+        let (request, ()) = http::Request::new(()).into_parts();
+        let id = |info: &RequestInfo<'_>| info.expand(&Template::new("$request_id"), &request);
+        let [first, second] = [(); 2].map(|()| RequestInfo::new(&connection, "a", "a"));
+        assert_eq!((id(&first), id(&first).len()), (id(&first), 32));
+        assert_ne!(id(&first), id(&second));
+    }
+}

@@ -1,0 +1,148 @@
+//! Destinations that the proxy answers itself.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{Response, StatusCode};
+
+use crate::config::{Redirect, SiteSettings, Template};
+use crate::http::policy::HttpPolicy;
+use crate::http::respond;
+use crate::http::variables::RequestInfo;
+use crate::peers::connection::ClientConnection;
+
+/// Answers requests inside the proxy. It is called on the worker's thread, so it must not block.
+#[derive(Clone)]
+pub struct Handler(Arc<Kind>);
+
+enum Kind {
+    Function(Box<Answer>),
+    Redirect(Redirect),
+    Fixed(FixedResponse),
+}
+
+type Answer = dyn Fn(&ClientConnection, &Parts) -> Response<Bytes> + Send + Sync;
+
+/// The response of a `respond:` destination.
+struct FixedResponse {
+    status: StatusCode,
+    body: Option<Template>,
+    /// Escapes the values of variables, which the client controls, for the body's media type.
+    escape: fn(&[u8], &mut Vec<u8>),
+}
+
+impl Handler {
+    /// Creates a handler that calls `answer` for each request. The request's body is discarded.
+    pub fn new(
+        answer: impl Fn(&ClientConnection, &Parts) -> Response<Bytes> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(Kind::Function(Box::new(answer))))
+    }
+
+    pub(super) fn redirect(redirect: Redirect) -> Self {
+        Self(Arc::new(Kind::Redirect(redirect)))
+    }
+
+    /// Creates a handler that responds with `status` and the `body` of the settings.
+    pub(super) fn fixed(status: StatusCode, settings: &SiteSettings) -> Self {
+        let header = settings.add_headers.iter().find(|header| header.name == CONTENT_TYPE);
+        let media_type = header.and_then(|header| header.value.to_str().ok()).unwrap_or_default();
+        let has = |name| media_type.to_ascii_lowercase().contains(name);
+        let escape: fn(&[u8], &mut Vec<u8>) = if has("html") || has("xml") {
+            escape_markup
+        } else if has("json") || has("javascript") {
+            escape_json
+        } else {
+            |value, out| out.extend_from_slice(value)
+        };
+        Self(Arc::new(Kind::Fixed(FixedResponse { status, body: settings.body.clone(), escape })))
+    }
+
+    /// Returns the response to a request.
+    pub fn answer(&self, connection: &ClientConnection, request: &Parts) -> Response<Bytes> {
+        let info = RequestInfo::new(connection, "", "");
+        self.respond(&info, &HttpPolicy::default(), &mut request.clone(), None)
+    }
+
+    /// Returns the response to a request, whose route may have `rewritten` its target.
+    pub(crate) fn respond(
+        &self,
+        info: &RequestInfo<'_>,
+        policy: &HttpPolicy,
+        request: &mut Parts,
+        rewritten: Option<PathAndQuery>,
+    ) -> Response<Bytes> {
+        match &*self.0 {
+            Kind::Function(answer) => {
+                if let Some(target) = rewritten {
+                    request.uri = target.into();
+                }
+                answer(info.connection, request)
+            }
+            Kind::Redirect(redirect) => {
+                let mut location = info.expand(redirect.address(), request);
+                if redirect.keeps_path() {
+                    let target = rewritten.as_ref().or(request.uri.path_and_query());
+                    // `OPTIONS *` has no path.
+                    let path = target.map(PathAndQuery::as_str).filter(|path| *path != "*");
+                    location.extend_from_slice(path.unwrap_or("/").as_bytes());
+                }
+                respond::redirect(redirect.status(&request.method), &location)
+            }
+            Kind::Fixed(fixed) => fixed.respond(info, policy, request),
+        }
+    }
+}
+
+impl fmt::Debug for Handler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Handler(…)")
+    }
+}
+
+impl FixedResponse {
+    fn respond(
+        &self,
+        info: &RequestInfo<'_>,
+        policy: &HttpPolicy,
+        request: &Parts,
+    ) -> Response<Bytes> {
+        let body = match &self.body {
+            Some(body) => info.expand_with(body, request, self.escape),
+            None if self.status.as_u16() >= 400 => format!("{}\n", self.status).into_bytes(),
+            None => Vec::new(),
+        };
+        let mut response = Response::new(Bytes::from(body));
+        *response.status_mut() = self.status;
+        if !response.body().is_empty() {
+            let text = HeaderValue::from_static("text/plain; charset=utf-8");
+            response.headers_mut().insert(CONTENT_TYPE, text);
+        }
+        if self.body.is_none() {
+            policy.apply_error_page(&mut response);
+        }
+        response
+    }
+}
+
+fn escape_markup(value: &[u8], out: &mut Vec<u8>) {
+    for &byte in value {
+        match byte {
+            b'<' | b'>' | b'&' | b'"' | b'\'' => out.extend(format!("&#{byte};").bytes()),
+            _ => out.push(byte),
+        }
+    }
+}
+
+fn escape_json(value: &[u8], out: &mut Vec<u8>) {
+    for &byte in value {
+        match byte {
+            b'"' | b'\'' | b'\\' | ..b' ' => out.extend(format!("\\u{byte:04x}").bytes()),
+            _ => out.push(byte),
+        }
+    }
+}

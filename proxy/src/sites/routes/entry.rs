@@ -1,0 +1,159 @@
+//! One route: the requests that it matches, and how it rewrites their paths.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use http::HeaderValue;
+use http::request::Parts;
+
+use crate::config::{HeaderCondition, MethodCondition, PathMatch, Restrictions, RouteRule};
+use crate::http::headers::is_same_name;
+use crate::http::path::{self, Readings};
+use crate::http::policy::HttpPolicy;
+use crate::sites::Upstream;
+use crate::throttle::SharedBucket;
+
+/// A part of a site.
+pub struct Route {
+    /// The prefix of the route's paths. With a trailing slash, it matches only the paths below it;
+    /// otherwise also the path itself.
+    pub path: Box<str>,
+    /// Where its requests go.
+    pub upstream: Upstream,
+    /// The replacement for `path` in requests to the upstream.
+    pub rewrite: Option<Box<str>>,
+}
+
+/// A [`Route`] with its conditions and settings.
+pub(crate) struct RouteEntry {
+    pub(crate) route: Route,
+    pub(super) selector: Selector,
+    pub(super) restrictions: Restrictions,
+    /// Replaces the site's policy.
+    pub(crate) policy: Option<HttpPolicy>,
+    /// Applies in addition to the site's rate limit.
+    pub(crate) max_requests: Option<Arc<SharedBucket>>,
+    /// The value of `X-Forwarded-Prefix`, if the route strips its prefix.
+    pub(crate) forwarded_prefix: Option<HeaderValue>,
+}
+
+/// The conditions of a route, apart from its path.
+#[derive(Default, PartialEq)]
+pub(super) struct Selector {
+    pub(super) path_match: PathMatch,
+    pub(super) regex: Option<String>,
+    pub(super) skip_patterns: Option<bool>,
+    methods: Vec<MethodCondition>,
+    headers: Vec<HeaderCondition>,
+}
+
+impl RouteEntry {
+    /// Creates an entry that matches the segments of the route's path, with the site's settings.
+    pub(super) fn new(route: Route) -> Self {
+        Self::with_selector(route, Selector::default())
+    }
+
+    pub(crate) fn from_rule(route: Route, rule: &RouteRule, restrictions: Restrictions) -> Self {
+        let selector = Selector {
+            path_match: rule.path_match,
+            regex: rule.regex(),
+            skip_patterns: rule.skip_patterns,
+            methods: rule.methods.clone(),
+            headers: rule.match_headers.clone(),
+        };
+        Self { restrictions, ..Self::with_selector(route, selector) }
+    }
+
+    fn with_selector(route: Route, selector: Selector) -> Self {
+        let prefix = path::encode(route.path.trim_end_matches('/'));
+        let is_stripped = route.rewrite.as_deref() == Some("/")
+            && selector.path_match != PathMatch::Exact
+            && !prefix.is_empty();
+        Self {
+            forwarded_prefix: HeaderValue::from_str(&prefix).ok().filter(|_| is_stripped),
+            route,
+            selector,
+            restrictions: Restrictions::default(),
+            policy: None,
+            max_requests: None,
+        }
+    }
+
+    /// Returns the upstream's path for a request that matches this route. `None` if a server could
+    /// read it as a path outside of `rewrite`.
+    pub(super) fn rewritten(&self, rewrite: &str, requested: &str) -> Option<String> {
+        let normalized = path::normalize(requested);
+        let rest = path::strip_prefix(&normalized, &self.route.path)?;
+        let (rewritten, boundary) = match self.selector.path_match {
+            PathMatch::Segments => (join_segments(rewrite, rest, &normalized), PathMatch::Segments),
+            PathMatch::Prefix | PathMatch::Exact => {
+                (format!("{}{rest}", path::encode(rewrite)), PathMatch::Prefix)
+            }
+        };
+        let is_inside = |reading: &[u8]| boundary.matches(rewrite.as_bytes(), reading);
+        let stays_inside = path::is_plain(&rewritten)
+            || Readings::normalized(&rewritten).ok()?.iter().all(is_inside);
+        stays_inside.then_some(rewritten)
+    }
+}
+
+impl Selector {
+    /// Whether the route depends on more than the path.
+    pub(super) fn is_conditional(&self) -> bool {
+        !self.methods.is_empty() || !self.headers.is_empty()
+    }
+
+    /// Whether the request has the method and the headers that the route requires.
+    pub(super) fn accepts(&self, request: &Parts) -> bool {
+        let has_header = |condition: &HeaderCondition| {
+            let headers = request.headers.iter();
+            let mut values = headers.filter(|(name, _)| is_same_name(name, &condition.name));
+            let first = values.next().map_or(&[][..], |(_, value)| value.as_bytes());
+            condition.value.is_match(first)
+                || values.any(|(_, value)| condition.value.is_match(value.as_bytes()))
+        };
+        let has_method = |condition: &MethodCondition| condition.matches(&request.method);
+        (self.methods.is_empty() || self.methods.iter().any(has_method))
+            && self.headers.iter().all(has_header)
+    }
+}
+
+impl Route {
+    /// Converts a path from the upstream, as in `Location`, to the site's path. A path that is not
+    /// below `rewrite`, or is already below `path`, stays as it is.
+    pub(crate) fn to_public_path<'a>(&self, upstream_path: &'a str) -> Cow<'a, str> {
+        let rewrite = self.rewrite.as_deref().map(|rewrite| rewrite.trim_end_matches('/'));
+        let suffix = rewrite.and_then(|rewrite| path::strip_prefix(upstream_path, rewrite));
+        match suffix.filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+            Some(rest) if self.rest_of(upstream_path).is_none() => {
+                Cow::Owned(format!("{}{rest}", path::encode(self.path.trim_end_matches('/'))))
+            }
+            _ => Cow::Borrowed(upstream_path),
+        }
+    }
+
+    /// Converts a public path to the upstream's path. Returns `None` if the path is ambiguous.
+    pub(crate) fn to_upstream_path(&self, public_path: &str) -> Option<String> {
+        let normalized = path::normalize(public_path);
+        if Readings::normalized(&normalized).ok()?.iter().count() > 1 {
+            return None;
+        }
+        Some(match (&self.rewrite, self.rest_of(&normalized)) {
+            (Some(rewrite), Some(rest)) => join_segments(rewrite, rest, &normalized),
+            _ => normalized.into_owned(),
+        })
+    }
+
+    /// Returns the part of `encoded` that follows the segments of the route's path.
+    fn rest_of<'a>(&self, encoded: &'a str) -> Option<&'a str> {
+        let rest = path::strip_prefix(encoded, &self.path)?;
+        (self.path.ends_with('/') || rest.is_empty() || rest.starts_with('/')).then_some(rest)
+    }
+}
+
+/// Appends `rest`, the end of `requested`, to `prefix` with one slash between them.
+fn join_segments(prefix: &str, rest: &str, requested: &str) -> String {
+    let rest = rest.trim_start_matches('/');
+    let needs_slash = !prefix.ends_with('/') && (!rest.is_empty() || requested.ends_with('/'));
+    format!("{}{}{rest}", path::encode(prefix), if needs_slash { "/" } else { "" })
+}

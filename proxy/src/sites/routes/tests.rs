@@ -1,0 +1,316 @@
+//! Route selection, path rewriting, and paths that try to bypass a route.
+
+use std::sync::LazyLock;
+
+use proptest::prelude::{prop_assert, prop_assert_eq, proptest};
+use proptest::sample::select;
+
+use super::*;
+use crate::config::{Config, Destination};
+use crate::sites::handler::Handler;
+use crate::upstream::ServerGroup;
+
+fn upstream() -> Upstream {
+    Upstream::Http(ServerGroup::empty())
+}
+
+/// Builds the routes of a site with the destination `to`. Each rule is a list of keys, separated by
+/// commas.
+fn routes(to: &str, rules: &[&str]) -> Routes {
+    let mut text = format!("[[site]]\nhost = 'a.example'\ncert = '/c'\nto = '{to}'\n");
+    for rule in rules {
+        text += &format!("[[route]]\nsite = 'a.example'\n{}\n", rule.replace(", ", "\n"));
+    }
+    // `Config::parse` would change the order of the routes.
+    let config: Config = toml::from_str(&text).unwrap();
+    let entries = config.route_rules.iter().map(|rule| {
+        let settings = rule.apply(&config.sites[0]);
+        let upstream = match settings.to {
+            Destination::Server(_) => upstream(),
+            _ => Upstream::Handler(Handler::new(|_, _| unreachable!())),
+        };
+        let rewrite = rule.rewrite().map(Into::into);
+        let route = Route { path: rule.path().into(), upstream, rewrite };
+        RouteEntry::from_rule(route, rule, settings.restrictions())
+    });
+    Routes::from_entries(entries.collect(), config.sites[0].restrictions()).unwrap()
+}
+
+/// Describes the outcome of a request like `/path`, `PUT /path` or `GET /path name:value`: the
+/// index of the route or `site`, followed by a changed path.
+fn outcome(routes: &Routes, request: &str) -> String {
+    let request = if request.contains(' ') { request.to_owned() } else { format!("GET {request}") };
+    let mut words = request.split(' ');
+    let mut builder = http::Request::builder().method(words.next().unwrap());
+    builder = builder.uri(words.next().unwrap());
+    for (name, value) in words.filter_map(|header| header.split_once(':')) {
+        builder = builder.header(name, value);
+    }
+    let (parts, ()) = builder.body(()).unwrap().into_parts();
+    let Ok(Selection { entry, path }) = routes.find(&parts) else { return "400".to_owned() };
+    let is_selected = |other: &RouteEntry| entry.is_some_and(|entry| std::ptr::eq(entry, other));
+    let route = routes.entries.iter().position(is_selected);
+    let route = route.map_or_else(|| "site".to_owned(), |index| index.to_string());
+    match path {
+        PathAction::Keep => route,
+        PathAction::Rewrite(path) => format!("{route} {path}"),
+        PathAction::Redirect(path) => format!("{route} -> {path}"),
+    }
+}
+
+#[track_caller]
+fn assert_outcomes(routes: &Routes, cases: &[(&str, &str)]) {
+    for (request, expected) in cases {
+        assert_eq!(outcome(routes, request), *expected, "{request}");
+    }
+}
+
+fn prefix_routes() -> Routes {
+    let rules = [
+        "path = '/api', strip-prefix = true",
+        "path = '/api/v2/', rewrite = '/two'",
+        "path = '/admin'",
+        "path = '/static/'",
+        "path = '/img', match = 'prefix', rewrite = '/data/'",
+        "path = '/ä b', rewrite = '/ö'",
+    ];
+    routes("http://b", &rules)
+}
+
+#[test]
+fn the_longest_prefix_wins_at_segment_boundaries() {
+    let cases = [
+        ("/", "site"),
+        ("/apix?q=/api", "site"),
+        ("/api/", "0 /"),
+        ("/api/x/y?z", "0 /x/y?z"),
+        ("/api/v2/", "1 /two/"),
+        ("/api/v2/x%20y", "1 /two/x%20y"),
+        ("/admin/x", "2"),
+        ("/Admin", "site"),
+        ("/imgs/x", "4 /data/s/x"),
+        ("/%C3%a4%20b/x", "5 /%C3%B6/x"),
+        ("https://example.org/api/x", "0 /x"),
+        ("OPTIONS *", "site"),
+    ];
+    assert_outcomes(&prefix_routes(), &cases);
+}
+
+#[test]
+fn a_missing_trailing_slash_is_added_by_a_redirect() {
+    let cases = [
+        ("/static?x=1", "3 -> /static/?x=1"),
+        ("POST /api/v2", "1 -> /api/v2/"),
+        ("/api?z", "0 -> /api/?z"),
+        ("POST /api?z", "0 /?z"),
+        ("GET /api upgrade:websocket", "0 /"),
+        ("/admin", "2"),
+    ];
+    assert_outcomes(&prefix_routes(), &cases);
+    assert_eq!(outcome(&routes("http://b", &["path = '/a/'", "path = '/a'"]), "/a"), "1");
+}
+
+#[test]
+fn paths_are_changed_only_by_a_rewrite() {
+    let cases = [
+        ("/bucket/a//b", "site"),
+        ("/unsafe/300x/https://e.org/i.png", "site"),
+        ("/a%2Fb;c", "site"),
+        ("/bucket/dir%5Ca%3Bb.txt", "site"),
+        ("/x%zz/%2", "site"),
+        ("/static//a/../b%41%2F;c", "3"),
+        ("/api//a%2Fb%41", "0 /a%2Fb%41"),
+        ("/%61pi/feature%2Fx/a%3Bb", "0 /feature%2Fx/a%3Bb"),
+    ];
+    assert_outcomes(&prefix_routes(), &cases);
+}
+
+#[test]
+fn routes_cannot_be_bypassed() {
+    let routes = prefix_routes();
+    for path in [
+        "/x/../admin",
+        "/x/%2e%2E/admin",
+        "/x/.%2e/./admin/.",
+        "//admin",
+        "/%61dmin",
+        "/../../admin",
+        "/api/../../admin/y",
+    ] {
+        assert_eq!(outcome(&routes, path), "2", "{path}");
+    }
+    for path in [
+        "/x/..%2fadmin",
+        "/x/..%5Cadmin",
+        "/x%2f..%2fadmin",
+        "/admin%2fx",
+        "/admin;x",
+        "/x/..;/admin",
+        "/x/..;a=b/admin",
+        "/admin%00",
+        "/admin%2f..%2f..%2fapi",
+        // These would bypass a route on servers that cut at `;` before decoding slashes, that
+        // decode without cutting, or that stop at a null byte.
+        "/admin;%2f..",
+        "/admin;x%2f..",
+        "/admin%2f..;%2f..%2fsecret",
+        "/admin%00%2f..",
+        // These would leave the rewritten prefix.
+        "/img../secret",
+        "/api/v2/..%2f..%2fapi%2fv2%2fx",
+    ] {
+        assert_eq!(outcome(&routes, path), "400", "{path}");
+    }
+}
+
+#[test]
+fn exact_paths_come_before_patterns_and_patterns_before_prefixes() {
+    let rules = [
+        "path = '/'",
+        "path = '/a.php', match = 'exact'",
+        "path = '/up', pattern = '\\d+\\.php$'",
+        "suffix = ['.php','.c++'], ignore-case = true",
+        "path = '/lib/', skip-patterns = true",
+        "path = '/app'",
+    ];
+    let cases = [
+        ("/a.php", "1"),
+        ("/a.php/", "0"),
+        ("/b.PHP?x", "3"),
+        ("/b.%70hp", "3"),
+        ("/b.c++", "3"),
+        ("/bxphp", "0"),
+        ("/up/1.php", "2"),
+        ("/upx/1.php", "3"),
+        ("/lib/a.php", "4"),
+        ("/app/a.php", "3"),
+    ];
+    assert_outcomes(&routes("http://b", &rules), &cases);
+}
+
+#[test]
+fn a_route_whose_conditions_fail_is_skipped() {
+    let rules = [
+        "path = '/a'",
+        "path = '/a', methods = ['get','PUT']",
+        "path = '/a/b', match-headers = ['X-Agent: ^old/1\\.','X-Other: ^$']",
+    ];
+    let cases = [
+        ("/a/b", "1"),
+        ("HEAD /a", "1"),
+        ("put /a", "1"),
+        ("POST /a/b", "0"),
+        ("POST /a/b x-agent:old/1.2", "2"),
+        ("POST /a/b x-agent:new x_agent:old/1.2", "2"),
+        ("POST /a/b x-agent:old/1.2 x-other:1", "0"),
+    ];
+    assert_outcomes(&routes("http://b", &rules), &cases);
+}
+
+fn restricted_routes() -> Routes {
+    let rules = [
+        "path = '/secret', to = 'respond:403'",
+        "path = '/metrics', match = 'exact', to = 'respond:404'",
+        "suffix = ['.env'], to = 'respond:403'",
+        "suffix = ['.jpg']",
+        "path = '/secret/public', suffix = ['.css']",
+    ];
+    routes("http://b", &rules)
+}
+
+#[test]
+fn a_refusal_applies_to_every_spelling_of_its_path() {
+    let cases = [
+        ("/SECRET/x", "0"),
+        ("/%C5%BFecret", "0"),
+        ("/secret./x", "0"),
+        ("/secret/../x", "0"),
+        ("/secret//../x", "0"),
+        ("/secret/%2e%2e/../x", "0"),
+        ("//host/secret", "0"),
+        ("/secret/a.jpg", "0"),
+        ("/Secret/a.jpg", "0"),
+        ("/metrics/", "1"),
+        ("/a.ENV", "2"),
+        ("/a.env%0A", "2"),
+        ("/a.env;x", "400"),
+        ("/secrets/a//../B", "site"),
+        ("/a.jpg", "3"),
+        ("/secret/public/a.css", "4"),
+    ];
+    assert_outcomes(&restricted_routes(), &cases);
+}
+
+#[test]
+fn only_the_listed_paths_of_a_refusing_site_are_public() {
+    let rules = ["path = '/Realms/', to = 'http://b'", "pattern = '^/JS/', to = 'http://b'"];
+    let cases = [
+        ("/Realms/a//b", "0"),
+        ("/JS/a", "1"),
+        ("/admin/../Realms/a", "site"),
+        ("/Realms/../admin", "site"),
+        ("/Realms/..;/admin", "400"),
+    ];
+    assert_outcomes(&routes("respond:404", &rules), &cases);
+}
+
+#[test]
+fn upstream_paths_map_back_to_public_paths() {
+    let route = |path: &str, rewrite: Option<&str>| Route {
+        path: path.into(),
+        upstream: upstream(),
+        rewrite: rewrite.map(Into::into),
+    };
+    for (path, rewrite, written, expected) in [
+        ("/api", Some("/"), "/login", "/api/login"),
+        ("/api", Some("/"), "/", "/api/"),
+        ("/api", Some("/"), "/api/login", "/api/login"),
+        ("/old/", Some("/archive/"), "/archive/x", "/old/x"),
+        ("/old/", Some("/archive/"), "/archives", "/archives"),
+        ("/api", None, "/login", "/login"),
+    ] {
+        let public = route(path, rewrite).to_public_path(written);
+        assert_eq!(public, expected, "{path} {rewrite:?} {written}");
+    }
+    assert_eq!(route("/dav", Some("/")).to_upstream_path("/dav/x/../b").unwrap(), "/b");
+    assert_eq!(route("/dav", Some("/")).to_upstream_path("/dav/..%2fb"), None);
+}
+
+const PIECES: &[&str] =
+    &["/", "/", "/", "secret", "SECRET", "x", "..", ".", "%2e", "%2F", "%5c", ";", "%3B", "%73"];
+
+proptest! {
+    /// The oracle is a model of an upstream, with each behaviour switched on or off.
+    #[test]
+    fn no_forwarded_path_reaches_a_refused_prefix(
+        pieces in proptest::collection::vec(select(PIECES), 1..9),
+    ) {
+        static ROUTES: LazyLock<Routes> = LazyLock::new(restricted_routes);
+        let path = format!("/{}", pieces.concat());
+        let outcome = outcome(&ROUTES, &path);
+        if outcome == "0" || outcome == "400" {
+            return Ok(());
+        }
+        prop_assert_eq!(outcome, "site");
+        for behaviours in 0..32 {
+            let has = |bit: u8| behaviours >> bit & 1 == 1;
+            let mut text = path.replace("%2e", ".").replace("%73", "s").to_lowercase();
+            if has(0) {
+                text = text.replace("%2f", "/").replace("%3b", ";");
+            }
+            if has(1) {
+                text = text.replace("%5c", "/");
+            }
+            let mut segments = Vec::new();
+            for segment in text[1..].split('/') {
+                match if has(2) { segment.split(';').next().unwrap() } else { segment } {
+                    "" if has(3) => {}
+                    "." if has(4) => {}
+                    ".." if has(4) => drop(segments.pop()),
+                    segment => segments.push(segment),
+                }
+            }
+            prop_assert!(segments.first() != Some(&"secret"), "{path} {behaviours:05b}");
+        }
+    }
+}
