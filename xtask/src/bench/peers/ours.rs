@@ -40,8 +40,10 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
         log = home.join("access.log"),
     );
     text.push_str(&sites(settings, &Site::ALL));
+    // The HTTP/3 client exits without closing its connections, and a drain would wait for them.
+    text.push_str("[timeouts]\ndrain = \"1s\"\n");
     if settings.many_idle_connections {
-        text.push_str("[timeouts]\nidle = \"1h\"\n");
+        text.push_str("idle = \"1h\"\n");
         if settings.valgrind.is_some() {
             // callgrind makes the programs some fifty times slower, and other work may delay them
             // further.
