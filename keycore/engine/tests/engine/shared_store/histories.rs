@@ -119,7 +119,7 @@ impl History<'_> {
                 )
             }
         };
-        let (operation, ended) = match answer {
+        let (operation, completed_at) = match answer {
             Ok(observation) => (observation, Some(tick())),
             Err(Refusal { code, detail }) => match code {
                 RefusalCode::AlreadyExists => (Observation::Present(None), Some(tick())),
@@ -136,7 +136,7 @@ impl History<'_> {
             },
         };
         // Allow for stale reads. The last updates arrived at the start of the round.
-        let began = match operation {
+        let invoked_at = match operation {
             _ if change.is_some() => sent_at,
             _ if is_partitioned => nanos(now - STALE_FOR),
             Observation::Present(_) => nanos(now),
@@ -145,7 +145,7 @@ impl History<'_> {
         if let Observation::Created(Some(key)) | Observation::Present(Some(key)) = operation {
             *self.newest.lock().unwrap() = Some(key);
         }
-        self.events.lock().unwrap().push(Event { began, ended, operation });
+        self.events.lock().unwrap().push(Event { invoked_at, completed_at, operation });
     }
 
     fn run(&self, clients: &mut [Client], random: &mut Random) {
@@ -218,7 +218,7 @@ fn client_histories_are_linearizable() {
         for event in
             check(seed, None).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"))
         {
-            *if event.ended.is_some() { &mut answered } else { &mut unanswered } += 1;
+            *if event.completed_at.is_some() { &mut answered } else { &mut unanswered } += 1;
             deleted += u64::from(matches!(event.operation, Observation::Deleted(_)));
         }
     }
