@@ -71,7 +71,10 @@ impl AuditWriter {
         self.check_open()?;
         match self.log.try_lock() {
             Ok(mut log) => self.drain(&mut log).and_then(|()| log.append(entry)),
-            Err(TryLockError::Poisoned(log)) => log.into_inner().append(entry),
+            Err(TryLockError::Poisoned(poisoned)) => {
+                let mut log = poisoned.into_inner();
+                self.drain(&mut log).and_then(|()| log.append(entry))
+            }
             Err(TryLockError::WouldBlock) if self.enqueue(entry) => Ok(()),
             Err(TryLockError::WouldBlock) => {
                 return Err(unavailable("the disk is too slow, and too many records are queued"));
