@@ -44,11 +44,10 @@ fn sec1_keys_are_converted_to_pkcs8() {
 #[test]
 fn an_ec_file_without_its_curve_is_refused() {
     let bare = p256().to_sec1_der().unwrap();
-    let named = named_curve(&bare).unwrap();
-    if named.is_none() {
-        let error = convert(pem("EC PRIVATE KEY", &bare).as_bytes()).unwrap_err();
-        assert!(error.advice.unwrap().contains("openssl pkcs8"));
-    }
+    assert_eq!(named_curve(&bare).unwrap(), None, "the p256 crate omits the curve");
+    let error = convert(pem("EC PRIVATE KEY", &bare).as_bytes()).unwrap_err();
+    assert!(error.problem.contains("does not name its curve"));
+    assert!(error.advice.unwrap().contains("openssl pkcs8"));
     assert_eq!(named_curve(&[0x30, 0x05, 2, 1, 1, 4, 0]).unwrap(), None);
 }
 
