@@ -123,7 +123,7 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     write_json(&directory, &name, &results)
 }
 
-const HEADING: &str = "| attack | connections | frames | resident before, peak | growth \
+const HEADING: &str = "| attack | connections | sent | resident before, peak | growth \
                        | p99 baseline | p99 attacked | ratio | failed |\n\
                        |---|---|---|---|---|---|---|---|---|";
 

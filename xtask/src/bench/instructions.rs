@@ -215,21 +215,21 @@ impl Instrumented<'_> {
         }
         // callgrind appends a number to the name of each file. The file is read and removed.
         let prefix = format!("{file}.");
-        let mut dumps: Vec<PathBuf> = fs::read_dir(&self.directory)
+        let dumps: Vec<PathBuf> = fs::read_dir(&self.directory)
             .map_err(Error::file(&self.directory))?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| {
                 path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix))
             })
             .collect();
-        let Some(dump) = dumps.pop().filter(|_| dumps.is_empty()) else {
+        let [dump] = dumps.as_slice() else {
             return Err(Error::LoadReport(format!(
-                "callgrind wrote {} files {prefix}N",
-                dumps.len() + 1
+                "callgrind wrote {} files {prefix}N, expected one",
+                dumps.len()
             )));
         };
-        let text = fs::read_to_string(&dump).map_err(Error::file(&dump))?;
-        fs::remove_file(&dump).map_err(Error::file(&dump))?;
+        let text = fs::read_to_string(dump).map_err(Error::file(dump))?;
+        fs::remove_file(dump).map_err(Error::file(dump))?;
         let total = text.lines().find_map(|line| line.strip_prefix("totals:")?.trim().parse().ok());
         total.ok_or_else(|| Error::LoadReport(format!("no total in {}", dump.display())))
     }
