@@ -117,13 +117,13 @@ async fn connection(
             Ok::<_, Infallible>(response)
         }
     });
-    let served = http1::Builder::new()
+    let result = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(16 * 1024)
         .serve_connection(TokioIo::new(stream), service)
         .await;
-    if let Err(error) = served {
+    if let Err(error) = result {
         tracing::debug!(%error, "admin connection");
     }
 }
@@ -281,7 +281,7 @@ fn readiness(
         "{{\"ready\":{ready},\"draining\":{draining},\"silent-workers\":{},\"engines\":[{}],\
          \"failing-sites\":{},\
          \"stale-certificates\":{},\"problems\":[{}]}}\n",
-        engine_status.silent,
+        engine_status.unresponsive_workers,
         engines.join(","),
         health.failing,
         health.stale,

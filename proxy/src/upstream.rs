@@ -165,15 +165,15 @@ impl Upstreams {
     /// request was sent, or that the request has no body and is idempotent (RFC 9110, section
     /// 9.2.2). It is also limited by the group's `retries` and the worker's retry budget.
     ///
-    /// Also returns a `Set-Cookie` value that brings the client back to the same server, if the
-    /// group is sticky and the client does not have that cookie yet.
+    /// Also returns a `Set-Cookie` value that pins the client to the same server, if the group is
+    /// sticky and the client does not have that cookie yet.
     ///
     /// Each server that is tried is written to `record`, which also passes the request's trace on
     /// to it, if there is one.
     ///
     /// # Errors
     ///
-    /// The variants of [`ForwardError`] that blame the upstream, or the client if its body failed.
+    /// The variants of [`ForwardError`] for upstream failures, or for a failed request body.
     pub(crate) async fn send(
         &self,
         upstream: &Arc<ServerGroup>,
@@ -182,13 +182,13 @@ impl Upstreams {
         record: Option<&UpstreamRecord>,
     ) -> Result<(UpstreamResponse, Option<String>), ForwardError> {
         let group = self.group(upstream);
-        group.budget.earn();
+        group.budget.deposit();
         let path = outgoing.request.uri().path_and_query().cloned();
         let headers = outgoing.request.headers();
         let by_cookie = upstream.sticky_server(headers);
         let affinity = Affinity {
             hash: upstream.hash_of(headers, client.remote.ip()),
-            sticky_server: self.logged_in_at(&group, client).or(by_cookie),
+            sticky_server: self.authenticated_server(&group, client).or(by_cookie),
         };
         let mut tried = Vec::new();
         let mut last_error = ForwardError::NoServer;
@@ -205,10 +205,10 @@ impl Upstreams {
             let traced = record.and_then(UpstreamRecord::traced);
             match send::send(pool, &self.settings, client, outgoing, can_fail_over, traced).await {
                 Ok(mut response) => {
-                    if let Some(took) =
+                    if let Some(latency) =
                         record.and_then(|record| record.answered(response.0.status()))
                     {
-                        pool.server().times.observe(took);
+                        pool.server().response_times.observe(latency);
                     }
                     pool.server().health.succeeded();
                     response.1.path = path;
@@ -224,7 +224,7 @@ impl Upstreams {
                         path.as_ref().map_or("", PathAndQuery::path),
                     );
                     match retry {
-                        Some(retry) if can_fail_over && group.budget.spend() => outgoing = retry,
+                        Some(retry) if can_fail_over && group.budget.withdraw() => outgoing = retry,
                         _ => return Err(failure),
                     }
                     tried.push(index);
@@ -244,7 +244,7 @@ impl Upstreams {
 
     /// Returns the server to which this client has an authenticated connection. Another server
     /// would require a new login.
-    fn logged_in_at(&self, group: &Group, client: &Rc<ClientConnection>) -> Option<usize> {
+    fn authenticated_server(&self, group: &Group, client: &Rc<ClientConnection>) -> Option<usize> {
         if group.pools.len() == 1 || !self.has_bound_connections.get() {
             return None;
         }

@@ -33,7 +33,7 @@ impl<F: Future + 'static> Fiber<F> {
     ///
     /// # Errors
     ///
-    /// If the kernel has no memory for another stack, or no mapping left (`vm.max_map_count`).
+    /// If the kernel has no memory for another stack, or `vm.max_map_count` is reached.
     pub fn new(stacks: &StackPool, future: F) -> io::Result<Self> {
         let stack = stacks.take()?;
         // The closure is copied by value to the new stack and must be small. So the future is

@@ -8,8 +8,9 @@
 //! the next poll switches to the callback again. The future, its caller and the executor need no
 //! changes.
 //!
-//! A fiber costs one pooled stack ([`StackPool`]), two allocations and two stack switches (some ten
-//! nanoseconds each). A [`wait`] costs another two switches each time that its future is not ready.
+//! A fiber costs one pooled stack ([`StackPool`]), two allocations and two stack switches (about
+//! ten nanoseconds each). A [`wait`] costs another two switches each time that its future is not
+//! ready.
 //!
 //! # What code inside a fiber must not do
 //!

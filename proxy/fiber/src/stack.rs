@@ -42,7 +42,7 @@ impl StackPool {
         idle.map_or_else(|| DefaultStack::new(Self::STACK_SIZE), Ok)
     }
 
-    /// Takes back a stack that is empty.
+    /// Returns a fully unwound stack to the pool, or frees it if the pool is full.
     pub(crate) fn put(&self, stack: DefaultStack) {
         let mut idle = self.shared.idle.borrow_mut();
         if idle.len() < self.shared.max_idle {

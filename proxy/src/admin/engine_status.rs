@@ -31,7 +31,7 @@ pub(crate) struct EngineStatus {
     /// Whether every worker can get signatures for new handshakes.
     pub(crate) ready: bool,
     /// The number of workers that did not reply in time.
-    pub(crate) silent: usize,
+    pub(crate) unresponsive_workers: usize,
     /// The engines, with counters summed. An engine is up only if it is up for all workers.
     pub(crate) signers: Vec<SignerStatus>,
     /// The sums of all workers' counters.
@@ -83,9 +83,9 @@ impl StatusCollector {
                     all.add(signers);
                     all.counts += counts;
                 }
-                Ok(Err(_ended)) => {}
+                Ok(Err(_exited)) => {}
                 Err(_elapsed) => {
-                    all.silent += 1;
+                    all.unresponsive_workers += 1;
                     all.ready = false;
                 }
             }
@@ -127,17 +127,17 @@ impl EngineStatus {
     fn add(&mut self, signers: Vec<SignerStatus>) {
         self.ready &= is_ready(&signers);
         for signer in signers {
-            match self.signers.iter_mut().find(|known| known.name == signer.name) {
+            match self.signers.iter_mut().find(|existing| existing.name == signer.name) {
                 None => self.signers.push(signer),
-                Some(known) => {
-                    known.answers += signer.answers;
-                    known.losses += signer.losses;
-                    known.outages = known.outages.max(signer.outages);
-                    known.silences += signer.silences;
-                    known.timed_answers += signer.timed_answers;
-                    known.answer_time += signer.answer_time;
-                    if known.up && !signer.up {
-                        (known.up, known.state) = (false, signer.state);
+                Some(existing) => {
+                    existing.answers += signer.answers;
+                    existing.losses += signer.losses;
+                    existing.outages = existing.outages.max(signer.outages);
+                    existing.silences += signer.silences;
+                    existing.timed_answers += signer.timed_answers;
+                    existing.answer_time += signer.answer_time;
+                    if existing.up && !signer.up {
+                        (existing.up, existing.state) = (false, signer.state);
                     }
                 }
             }
@@ -196,12 +196,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_hung_worker_is_counted_and_an_exited_one_is_skipped() {
         let (engine_status, mut status_queries) = StatusCollector::new(3);
-        let mut answering = status_queries.remove(0);
-        let ended = status_queries.remove(0);
-        drop(ended);
+        let mut responsive = status_queries.remove(0);
+        let exited = status_queries.remove(0);
+        drop(exited);
         let _hanging = status_queries;
         let answer = async {
-            answering
+            responsive
                 .0
                 .recv()
                 .await
@@ -219,7 +219,7 @@ mod tests {
             status,
             EngineStatus {
                 ready: false,
-                silent: 1,
+                unresponsive_workers: 1,
                 signers: vec![engine("0", true)],
                 counts,
                 ..EngineStatus::default()

@@ -87,6 +87,6 @@ impl Status {
 }
 
 /// Unix time in milliseconds; 0 before 1970.
-fn millis(moment: OffsetDateTime) -> u64 {
-    u64::try_from(moment.unix_timestamp_nanos() / 1_000_000).unwrap_or(0)
+fn millis(time: OffsetDateTime) -> u64 {
+    u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0)
 }

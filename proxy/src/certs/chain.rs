@@ -79,7 +79,7 @@ impl Chain {
     ///
     /// # Errors
     ///
-    /// [`ChainError`], with the file.
+    /// Returns a [`ChainError`] that includes the path.
     pub fn load(path: &Path) -> Result<Self, ChainError> {
         // Zeroized on drop, in case the file contains a private key.
         let pem = keycore_files::read_secret(path, MAX_CERTIFICATE_FILE)

@@ -160,7 +160,7 @@ impl CertificateDirectory {
         }
     }
 
-    /// Its path; `None` for the cluster.
+    /// Returns the directory's path; `None` for the cluster.
     pub(crate) fn path(&self) -> Option<&Path> {
         match &self.source {
             Source::Files(path) => Some(path),
@@ -268,10 +268,10 @@ impl CertificateDirectory {
             // The last good certificate stays in use, as at a reload.
             (Err(error), Some(previous)) => {
                 if error != LookupError::Busy
-                    && let Some(held_back) = self.log_throttle.admit()
+                    && let Some(suppressed) = self.log_throttle.admit()
                 {
                     tracing::error!(
-                        site = host.as_str(), %error, held_back,
+                        site = host.as_str(), %error, held_back = suppressed,
                         "keeping the previous certificate"
                     );
                 }

@@ -28,8 +28,8 @@ pub(crate) struct LoadedCertificate {
     pub(crate) certified_key: Arc<CertifiedKey>,
     /// The validity period of the leaf certificate.
     pub(crate) validity: Validity,
-    /// Its names. Empty for a certificate from a directory, which is only used for the name that it
-    /// was looked up for.
+    /// The certificate's names. Empty for a certificate from a directory, which is only used for
+    /// the name that it was looked up for.
     pub(crate) names: Box<[Box<str>]>,
     /// The identifier of its key in the engines.
     pub(crate) key: SpkiSha256,
@@ -81,7 +81,7 @@ impl CertificateFiles {
             return Ok(Arc::clone(loaded));
         }
         // The stamp is taken before the file is read: if the file changes meanwhile, the next check
-        // sees another stamp.
+        // sees a different stamp.
         let stamp = FileStamp::of(path);
         let unchanged = previous
             .and_then(|previous| previous.by_file.get(path))
@@ -90,11 +90,11 @@ impl CertificateFiles {
             Some(loaded) => Arc::clone(loaded),
             None => Arc::new(LoadedCertificate::read(path, stamp, keys)?),
         };
-        self.keep(path, &certificate);
+        self.insert(path, &certificate);
         Ok(certificate)
     }
 
-    fn keep(&mut self, path: &Path, certificate: &Arc<LoadedCertificate>) {
+    fn insert(&mut self, path: &Path, certificate: &Arc<LoadedCertificate>) {
         self.by_file.insert(path.to_owned(), Arc::clone(certificate));
     }
 }

@@ -67,7 +67,7 @@ impl Problem {
         }
     }
 
-    /// Its name in metrics and in JSON.
+    /// Returns the label used in metrics and in JSON.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Key(_) => "no-key",

@@ -208,13 +208,13 @@ impl Staple {
 pub(crate) fn inspect(site: &SiteSettings, chain: &Chain, now: OffsetDateTime) -> Vec<String> {
     let mut problems = Vec::new();
     let mut has_valid = false;
-    let several = site.cert.files().len() > 1;
+    let has_multiple_certificates = site.cert.files().len() > 1;
     for path in &site.ocsp {
         let checked = OcspResponse::load(path)
             .and_then(|response| response.valid_until(chain.certificates(), path, now).map(drop));
         match checked {
             Ok(()) => has_valid = true,
-            Err(error) if several && error.is_for_other_certificate() => {}
+            Err(error) if has_multiple_certificates && error.is_for_other_certificate() => {}
             Err(error) => problems.push(format!("not stapled: {error}")),
         }
     }
@@ -228,7 +228,7 @@ pub(crate) fn inspect(site: &SiteSettings, chain: &Chain, now: OffsetDateTime) -
     problems
 }
 
-/// Whether the certificate demands a stapled response: the feature `status_request` of RFC 7633.
+/// Whether the certificate requires a stapled response: the feature `status_request` of RFC 7633.
 fn must_staple(chain: &Chain) -> bool {
     const TLS_FEATURE: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 0x18];
     const STATUS_REQUEST: [u8; 5] = [0x30, 3, 2, 1, 5];
@@ -260,7 +260,8 @@ impl SingleResponse {
 impl Hash {
     fn digest(self, bytes: &[u8]) -> Option<Vec<u8>> {
         let algorithm: &'static Algorithm = match self {
-            // RFC 5019 demands SHA-1 here. It only finds the certificate, so collisions do no harm.
+            // RFC 5019 requires SHA-1 here. It only identifies the certificate, so collisions do no
+            // harm.
             Self::Sha1 => &digest::SHA1_FOR_LEGACY_USE_ONLY,
             Self::Sha256 => &digest::SHA256,
             Self::Other => return None,

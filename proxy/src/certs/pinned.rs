@@ -34,23 +34,23 @@ impl PinnedCertificates {
         Self(anchors.into_iter().map(|anchor| sha256(anchor)).collect())
     }
 
-    /// Overrides webpki's `refusal` if it concerns the certificate's form or issuer, and the
+    /// Overrides webpki's `tls_error` if it concerns the certificate's form or issuer, and the
     /// certificate is pinned and valid at `now`. Names are not checked here: use [`verify_name`]
     /// for a server's certificate.
     ///
     /// # Errors
     ///
-    /// Returns `refusal`, or an error if the certificate is not valid at `now`.
+    /// Returns `tls_error`, or an error if the certificate is not valid at `now`.
     pub(crate) fn accept(
         &self,
         certificate: &CertificateDer<'_>,
         now: UnixTime,
-        refusal: Error,
+        tls_error: Error,
     ) -> Result<(), Error> {
-        if !is_overridable(&refusal) || !self.0.contains(&sha256(certificate)) {
-            return Err(refusal);
+        if !is_overridable(&tls_error) || !self.0.contains(&sha256(certificate)) {
+            return Err(tls_error);
         }
-        let Ok(parsed) = parse(certificate) else { return Err(refusal) };
+        let Ok(parsed) = parse(certificate) else { return Err(tls_error) };
         let unix = |time: i64| {
             UnixTime::since_unix_epoch(Duration::from_secs(time.try_into().unwrap_or(0)))
         };
@@ -103,7 +103,7 @@ pub(crate) fn verify_name(
     certificate: &CertificateDer<'_>,
     name: &ServerName<'_>,
 ) -> Result<(), Error> {
-    let refused = || {
+    let name_mismatch = || {
         let expected = name.to_owned();
         let presented = common_names(certificate);
         Error::from(CertificateError::NotValidForNameContext { expected, presented })
@@ -118,14 +118,14 @@ pub(crate) fn verify_name(
         |common: &String| match (common.parse::<IpAddr>(), expected.parse::<IpAddr>()) {
             (Ok(common), Ok(expected)) => common == expected,
             (Err(_), Err(_)) => {
-                let covers = common.strip_prefix("*.").zip(expected.split_once('.'));
+                let wildcard = common.strip_prefix("*.").zip(expected.split_once('.'));
                 common.eq_ignore_ascii_case(&expected)
-                    || covers
+                    || wildcard
                         .is_some_and(|(suffix, (_, parent))| suffix.eq_ignore_ascii_case(parent))
             }
             _ => false,
         };
-    if common_names(certificate).iter().any(matches_name) { Ok(()) } else { Err(refused()) }
+    if common_names(certificate).iter().any(matches_name) { Ok(()) } else { Err(name_mismatch()) }
 }
 
 /// Verifies a TLS 1.2 handshake signature. Unlike rustls, supports version 1 certificates.
@@ -136,15 +136,15 @@ pub(crate) fn verify_name(
 pub(crate) fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
-    signed: &DigitallySignedStruct,
+    dss: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let refusal = match webpki_tls12(message, certificate, signed, algorithms) {
-        Err(refusal) if is_version_1(&refusal) => refusal,
+    let tls_error = match webpki_tls12(message, certificate, dss, algorithms) {
+        Err(tls_error) if is_version_1(&tls_error) => tls_error,
         verified => return verified,
     };
-    let Some(spki) = public_key(certificate) else { return Err(refusal) };
-    verify_by_key(&spki, signed.scheme, message, signed.signature(), algorithms)
+    let Some(spki) = public_key(certificate) else { return Err(tls_error) };
+    verify_by_key(&spki, dss.scheme, message, dss.signature(), algorithms)
         .map(|()| HandshakeSignatureValid::assertion())
         .map_err(|_| CertificateError::BadSignature.into())
 }
@@ -157,21 +157,21 @@ pub(crate) fn verify_tls12_signature(
 pub(crate) fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
-    signed: &DigitallySignedStruct,
+    dss: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    match webpki_tls13(message, certificate, signed, algorithms) {
-        Err(refusal) if is_version_1(&refusal) => match public_key(certificate) {
-            Some(spki) => verify_tls13_signature_with_raw_key(message, &spki, signed, algorithms),
-            None => Err(refusal),
+    match webpki_tls13(message, certificate, dss, algorithms) {
+        Err(tls_error) if is_version_1(&tls_error) => match public_key(certificate) {
+            Some(spki) => verify_tls13_signature_with_raw_key(message, &spki, dss, algorithms),
+            None => Err(tls_error),
         },
         verified => verified,
     }
 }
 
 /// Returns advice for a certificate that was rejected for its form; `None` for other errors.
-pub(crate) fn advice(refusal: &Error) -> Option<&'static str> {
-    match webpki_reason(refusal)? {
+pub(crate) fn advice(tls_error: &Error) -> Option<&'static str> {
+    match webpki_reason(tls_error)? {
         webpki::Error::CaUsedAsEndEntity => Some(
             "the certificate is a CA certificate (basicConstraints CA:TRUE): add this exact \
              certificate to the trust anchor file, or issue one without CA:TRUE",
@@ -184,8 +184,8 @@ pub(crate) fn advice(refusal: &Error) -> Option<&'static str> {
     }
 }
 
-fn is_overridable(refusal: &Error) -> bool {
-    match refusal {
+fn is_overridable(tls_error: &Error) -> bool {
+    match tls_error {
         Error::InvalidCertificate(
             CertificateError::UnknownIssuer
             // Old certificates are signed with SHA-1. The signature of a pinned certificate is
@@ -195,16 +195,16 @@ fn is_overridable(refusal: &Error) -> bool {
             // Old certificates may have a common name only.
             | CertificateError::NotValidForNameContext { .. },
         ) => true,
-        _ => advice(refusal).is_some(),
+        _ => advice(tls_error).is_some(),
     }
 }
 
-fn is_version_1(refusal: &Error) -> bool {
-    matches!(webpki_reason(refusal), Some(webpki::Error::UnsupportedCertVersion))
+fn is_version_1(tls_error: &Error) -> bool {
+    matches!(webpki_reason(tls_error), Some(webpki::Error::UnsupportedCertVersion))
 }
 
-fn webpki_reason(refusal: &Error) -> Option<&webpki::Error> {
-    match refusal {
+fn webpki_reason(tls_error: &Error) -> Option<&webpki::Error> {
+    match tls_error {
         Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),
         _ => None,
     }

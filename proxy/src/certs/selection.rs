@@ -44,7 +44,7 @@ struct Stapled {
      type"
 )]
 pub struct NeverChosen {
-    /// Its zero-based index in the given list.
+    /// The certificate's zero-based index in the given list.
     pub at: usize,
 }
 

@@ -66,10 +66,13 @@ impl SiteCertificates {
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
         let problems_of = move |served: &ServedCertificate| {
-            let own =
+            let validity_problems =
                 served.certificate.validity.problems(&served.certificate.key_state(keys), now);
             let held_back = served.held_back.iter().map(|held_back| held_back.problem.clone());
-            own.chain(served.name_problems.iter().cloned()).chain(held_back).collect::<Vec<_>>()
+            validity_problems
+                .chain(served.name_problems.iter().cloned())
+                .chain(held_back)
+                .collect::<Vec<_>>()
         };
         self.served.iter().flat_map(problems_of).chain(self.pending.clone())
     }
@@ -143,7 +146,7 @@ impl Candidate {
         ServedCertificate { path: path.to_owned(), certificate, name_problems, held_back }
     }
 
-    /// Whether clients are no worse off with this certificate than with `current`.
+    /// Whether this certificate's [`Impact`] on clients is no worse than that of `current`.
     pub(crate) fn may_replace(
         &self,
         current: &Self,
@@ -167,8 +170,9 @@ impl Candidate {
         keys: &KnownKeys,
         now: OffsetDateTime,
     ) -> impl Iterator<Item = Problem> {
-        let own = self.certificate.validity.problems(&self.certificate.key_state(keys), now);
-        own.chain(self.name_problems.iter().cloned())
+        let validity_problems =
+            self.certificate.validity.problems(&self.certificate.key_state(keys), now);
+        validity_problems.chain(self.name_problems.iter().cloned())
     }
 }
 

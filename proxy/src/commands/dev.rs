@@ -67,7 +67,7 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
         EngineKeys::from_settings(&config.hsm, config.timeouts.sign).map_err(DevError::proxy)?;
     let mut builder = Proxy::builder(config, Arc::new(keys));
     if options.to.is_none() {
-        builder = builder.handler("localhost", page::handler(options.replicas, state.run()));
+        builder = builder.handler("localhost", page::handler(options.replicas, state.run_dir()));
     }
     let proxy = builder.bind().map_err(DevError::proxy)?;
 
@@ -80,9 +80,9 @@ pub(crate) fn run(options: &DevOptions) -> Result<(), DevError> {
         engines: &engines,
         certificate: &certificate,
     };
-    let served = proxy.run(|| banner.print()).map_err(DevError::proxy);
+    let result = proxy.run(|| banner.print()).map_err(DevError::proxy);
     engines.stop();
-    served
+    result
 }
 
 /// Checks that the address can be bound, before any engine is started or cluster created. This
@@ -117,7 +117,7 @@ fn configuration(
     Ok(Config {
         proxy: ProxySettings {
             listen: vec![options.listen],
-            pid_file: Some(state.run().join("proxy.pid")),
+            pid_file: Some(state.run_dir().join("proxy.pid")),
             admin_listen: Some(SocketAddr::from(([127, 0, 0, 1], 0))),
             ..ProxySettings::default()
         },

@@ -92,8 +92,8 @@ pub(crate) struct Options {
 /// report instead.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("there is no engine {wanted}: the configuration has {}", .known.join(", "))]
-    NoEngine { wanted: u16, known: Vec<String> },
+    #[error("there is no engine {requested}: the configuration has {}", .known.join(", "))]
+    NoEngine { requested: u16, known: Vec<String> },
     #[error("there is no engine: no socket engine-*.sock in {}", .0.display())]
     NoSockets(PathBuf),
     #[error("engine {0} is on another machine ({1}): run the drill there")]
@@ -115,10 +115,10 @@ pub(crate) enum Error {
     #[error(transparent)]
     Engine(#[from] ReplicaError),
     #[error(
-        "before the drill, {failed} of {all} handshakes failed ({reasons}); fix that first, \
+        "before the drill, {failed} of {total} handshakes failed ({reasons}); fix that first, \
          nothing was done"
     )]
-    BaselineFailed { failed: u64, all: u64, reasons: String },
+    BaselineFailed { failed: u64, total: u64, reasons: String },
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -177,10 +177,10 @@ pub(crate) fn run(options: &Options, config: &Config) -> Result<DrillReport, Err
         let before = run_load(&load).await?;
         if before.failed > 0 || before.handshakes == 0 {
             let reasons: Vec<_> = before.examples.values().cloned().collect();
-            let all = before.failed + before.handshakes;
+            let total = before.failed + before.handshakes;
             return Err(Error::BaselineFailed {
                 failed: before.failed,
-                all,
+                total,
                 reasons: reasons.join("; "),
             });
         }
@@ -255,13 +255,13 @@ fn host(site: &SiteSettings) -> Option<&str> {
         .map(HostPattern::as_str)
 }
 
-fn site<'a>(wanted: Option<&str>, sites: &'a [SiteSettings]) -> Result<&'a SiteSettings, Error> {
-    match wanted {
-        Some(wanted) => {
-            let wanted = wanted.to_ascii_lowercase();
+fn site<'a>(requested: Option<&str>, sites: &'a [SiteSettings]) -> Result<&'a SiteSettings, Error> {
+    match requested {
+        Some(requested) => {
+            let requested = requested.to_ascii_lowercase();
             let matching =
-                sites.iter().find(|site| site.host.iter().any(|host| host.as_str() == wanted));
-            matching.filter(|site| host(site).is_some()).ok_or(Error::NoSite(wanted))
+                sites.iter().find(|site| site.host.iter().any(|host| host.as_str() == requested));
+            matching.filter(|site| host(site).is_some()).ok_or(Error::NoSite(requested))
         }
         None => sites.iter().find(|site| host(site).is_some()).ok_or(Error::OnlyWildcards),
     }

@@ -62,7 +62,7 @@ mod tests {
     use crate::metrics::Page;
 
     #[test]
-    fn a_value_is_in_its_bucket_and_in_all_above() {
+    fn buckets_are_cumulative() {
         let histogram = Histogram::default();
         for microseconds in [0, 100, 101, 7_000_000] {
             histogram.observe(Duration::from_micros(microseconds));

@@ -40,9 +40,9 @@ impl HistogramSnapshot {
 
     /// Returns the `per_mille`/1000 quantile, or `None` if the histogram is empty.
     pub(crate) fn quantile(&self, per_mille: u64) -> Option<Duration> {
-        let all: u64 = self.0.iter().sum();
+        let total: u64 = self.0.iter().sum();
         // The 1-based rank of the quantile.
-        let rank = (all * per_mille).div_ceil(1000).max(1);
+        let rank = (total * per_mille).div_ceil(1000).max(1);
         let mut cumulative = 0;
         self.0
             .iter()

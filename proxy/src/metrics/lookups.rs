@@ -14,7 +14,7 @@ labels! {
         Absent = "absent",
         /// The file can't be used.
         Unusable = "unusable",
-        /// Too many lookups were in progress.
+        /// The rate limit for lookups was exceeded.
         Busy = "busy",
     }
 }

@@ -20,14 +20,14 @@ labels! {
 /// Counts of closed passthrough connections and their bytes.
 #[derive(Default)]
 pub(crate) struct Passthroughs {
-    ended: Counters<PassthroughResult, { PassthroughResult::ALL.len() }>,
+    results: Counters<PassthroughResult, { PassthroughResult::ALL.len() }>,
     from_clients: AtomicU64,
     to_clients: AtomicU64,
 }
 
 impl Passthroughs {
     pub(crate) fn count(&self, result: PassthroughResult, from_client: u64, to_client: u64) {
-        self.ended.count(result);
+        self.results.count(result);
         self.from_clients.fetch_add(from_client, Relaxed);
         self.to_clients.fetch_add(to_client, Relaxed);
     }
@@ -39,7 +39,7 @@ impl Collector for Passthroughs {
             "hsm_proxy_passthrough_connections_total",
             "Passthrough connections, by how they ended.",
         );
-        self.ended.write_series("result", family);
+        self.results.write_series("result", family);
         let mut bytes = page.counter(
             "hsm_proxy_passthrough_bytes_total",
             "Bytes transferred by closed passthrough connections.",

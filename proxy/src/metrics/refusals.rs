@@ -10,9 +10,9 @@ labels! {
     #[derive(thiserror::Error)]
     pub(crate) enum RefusedConnection {
         #[error("limits.connections-per-ip")]
-        TooMany = "connections-per-ip",
+        ConnectionLimit = "connections-per-ip",
         #[error("limits.new-connections-per-ip")]
-        TooFast = "new-connections-per-ip",
+        RateLimit = "new-connections-per-ip",
         #[error("connections closed for HTTP/2 floods")]
         Abuse = "http2-abuse",
         /// Too many connections from a load balancer are waiting for their PROXY headers. This is

@@ -14,7 +14,7 @@ const MAX_SITES: usize = 1_000;
 const NO_SITE: &str = "";
 
 /// The `site` label for the sites beyond [`MAX_SITES`].
-const OTHERS: &str = "(others)";
+const OTHER_SITES: &str = "(others)";
 
 /// Requests, by site and status.
 #[derive(Default)]
@@ -41,34 +41,37 @@ impl Requests {
     /// Returns a site's counters, which persist across reloads.
     pub(crate) fn for_site(&self, site: &str) -> Arc<SiteRequests> {
         let mut by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
-        let row =
-            if by_site.len() < MAX_SITES || by_site.contains_key(site) { site } else { OTHERS };
-        Arc::clone(by_site.entry(row.into()).or_default())
+        let label = if by_site.len() < MAX_SITES || by_site.contains_key(site) {
+            site
+        } else {
+            OTHER_SITES
+        };
+        Arc::clone(by_site.entry(label.into()).or_default())
     }
 
     /// Returns the total number of requests and of 5xx responses, including requests that match no
     /// site.
     pub(crate) fn totals(&self) -> (u64, u64) {
         let by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
-        let rows = by_site
+        let sites = by_site
             .values()
             .chain([&self.no_site])
             .map(|counts| (counts.all(), counts.in_class(5)));
-        rows.fold((0, 0), |(all, errors), (more, more_errors)| (all + more, errors + more_errors))
+        sites.fold((0, 0), |(all, errors), (more, more_errors)| (all + more, errors + more_errors))
     }
 }
 
 impl Collector for Requests {
     fn write(&self, page: &mut Page) {
         let by_site = self.by_site.lock().unwrap_or_else(PoisonError::into_inner);
-        let rows: Vec<_> = by_site
+        let sites: Vec<_> = by_site
             .iter()
             .map(|(site, counts)| (&**site, counts))
             .chain([(NO_SITE, &self.no_site)])
             .collect();
         let mut requests =
             page.counter("hsm_proxy_requests_total", "Requests by site and class of the status.");
-        for (site, counts) in &rows {
+        for (site, counts) in &sites {
             for (class, count) in CLASSES.iter().zip(&counts.by_class) {
                 let count = count.load(Relaxed);
                 if count > 0 {
@@ -78,7 +81,7 @@ impl Collector for Requests {
         }
         let mut by_site = |name, help, value: fn(&SiteRequests) -> &AtomicU64| {
             let mut family = page.counter(name, help);
-            for (site, counts) in &rows {
+            for (site, counts) in &sites {
                 let count = value(counts).load(Relaxed);
                 if count > 0 {
                     family.series(&[("site", site)], count);
@@ -99,7 +102,7 @@ impl Collector for Requests {
             "hsm_proxy_request_seconds",
             "Time from a request's head to the last byte of its response.",
         );
-        for (site, counts) in rows.iter().filter(|(_, counts)| !counts.times.is_empty()) {
+        for (site, counts) in sites.iter().filter(|(_, counts)| !counts.times.is_empty()) {
             counts.times.write(&[("site", site)], &mut times);
         }
     }

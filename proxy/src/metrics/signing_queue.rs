@@ -7,8 +7,8 @@ use super::{Collector, Page};
 /// Counts of handshakes queued by `limits.signatures`.
 #[derive(Default)]
 pub(crate) struct SigningQueue {
-    begun: AtomicU64,
-    ended: AtomicU64,
+    enqueued: AtomicU64,
+    dequeued: AtomicU64,
 }
 
 /// Counts a handshake as queued until dropped.
@@ -17,8 +17,8 @@ pub(crate) struct QueuedHandshake<'a>(&'a SigningQueue);
 impl SigningQueue {
     /// Returns the current queue length.
     pub(crate) fn waiting(&self) -> u64 {
-        let ended = self.ended.load(Relaxed);
-        self.begun.load(Relaxed).saturating_sub(ended)
+        let dequeued = self.dequeued.load(Relaxed);
+        self.enqueued.load(Relaxed).saturating_sub(dequeued)
     }
 }
 
@@ -33,19 +33,19 @@ impl Collector for SigningQueue {
             "hsm_proxy_signing_queue_waits_total",
             "Full handshakes that had to wait for limits.signatures.",
         )
-        .value(self.begun.load(Relaxed));
+        .value(self.enqueued.load(Relaxed));
     }
 }
 
 impl<'a> QueuedHandshake<'a> {
     pub(crate) fn begin(queue: &'a SigningQueue) -> Self {
-        queue.begun.fetch_add(1, Relaxed);
+        queue.enqueued.fetch_add(1, Relaxed);
         Self(queue)
     }
 }
 
 impl Drop for QueuedHandshake<'_> {
     fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Relaxed);
+        self.0.dequeued.fetch_add(1, Relaxed);
     }
 }

@@ -33,11 +33,11 @@ pub(crate) struct Timings {
 impl Timings {
     /// Records the latency of a signing request, successful or not. `engine` is the part reported
     /// by the engine.
-    pub(crate) fn answered(&self, took: Duration, engine: Option<EngineTime>) {
-        self.signature.observe(took);
+    pub(crate) fn record_signature(&self, latency: Duration, engine: Option<EngineTime>) {
+        self.signature.observe(latency);
         if let Some(EngineTime { queued, computing }) = engine {
             // Saturate, because a remote engine's clock may run slightly faster.
-            self.socket.observe(took.saturating_sub(queued + computing));
+            self.socket.observe(latency.saturating_sub(queued + computing));
             self.engine_queue.observe(queued);
             self.engine.observe(computing);
         }
@@ -77,13 +77,16 @@ mod tests {
     fn signature_latency_is_split_into_stages_if_the_engine_reports_timing() {
         let timings = Timings::default();
         let micros = Duration::from_micros;
-        timings.answered(
+        timings.record_signature(
             micros(900),
             Some(EngineTime { queued: micros(150), computing: micros(250) }),
         );
-        timings.answered(micros(100), None);
+        timings.record_signature(micros(100), None);
         // The engine's clock runs faster than this machine's.
-        timings.answered(micros(10), Some(EngineTime { queued: micros(5), computing: micros(6) }));
+        timings.record_signature(
+            micros(10),
+            Some(EngineTime { queued: micros(5), computing: micros(6) }),
+        );
         let mut page = Page::default();
         timings.write(&mut page);
         let text = page.into_text();

@@ -41,12 +41,12 @@ impl RefusedRequests {
     /// Counts and logs a rejected request. `reason` must not contain client-supplied text.
     pub(crate) fn refused(&self, client: IpAddr, refused: RefusedRequest, reason: &dyn Display) {
         self.metrics.refusals.requests.count(refused);
-        if let Some(held_back) = self.throttles[refused as usize].admit() {
+        if let Some(suppressed) = self.throttles[refused as usize].admit() {
             tracing::info!(
                 %client,
                 status = refused.label(),
                 %reason,
-                held_back,
+                held_back = suppressed,
                 "request refused"
             );
         }

@@ -173,7 +173,7 @@ impl Tracer {
             attributes.number("hsm_proxy.engine.computing_us", computing.as_micros());
         }
         let start = began.wall_at(signature.requested_at);
-        let end = began.wall_at(signature.requested_at + signature.took);
+        let end = began.wall_at(signature.requested_at + signature.latency);
         let SpanRef { trace, span } = parent_span;
         let id = self.ids.span();
         let parent = Some(span);

@@ -22,7 +22,7 @@ pub(crate) struct UpstreamRecord {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct UpstreamAttempt {
     pub(crate) url: UpstreamUrl,
-    since: Instant,
+    started_at: Instant,
     /// The response status, or `None` if there was no response.
     pub(crate) status: Option<u16>,
     /// The time until the head of its response.
@@ -52,9 +52,14 @@ impl UpstreamRecord {
     pub(crate) fn begin(&self, url: &UpstreamUrl) {
         if self.is_recording {
             let url = url.clone();
-            let since = Instant::now();
-            let attempt =
-                UpstreamAttempt { url, since, status: None, head: None, total: Duration::ZERO };
+            let started_at = Instant::now();
+            let attempt = UpstreamAttempt {
+                url,
+                started_at,
+                status: None,
+                head: None,
+                total: Duration::ZERO,
+            };
             self.server.replace(Some(attempt));
         }
     }
@@ -63,15 +68,16 @@ impl UpstreamRecord {
     pub(crate) fn answered(&self, status: StatusCode) -> Option<Duration> {
         let mut server = self.server.borrow_mut();
         let server = server.as_mut()?;
-        let took = server.since.elapsed();
-        (server.status, server.head, server.total) = (Some(status.as_u16()), Some(took), took);
-        Some(took)
+        let latency = server.started_at.elapsed();
+        (server.status, server.head, server.total) =
+            (Some(status.as_u16()), Some(latency), latency);
+        Some(latency)
     }
 
     /// Updates the total time, after a body chunk or a failure.
     pub(crate) fn progressed(&self) {
         if let Some(server) = &mut *self.server.borrow_mut() {
-            server.total = server.since.elapsed();
+            server.total = server.started_at.elapsed();
         }
     }
 

@@ -35,7 +35,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 ///
 /// # Errors
 ///
-/// If there are none.
+/// Fails if there are no trust anchors.
 pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
     let mut config = ServerVerifier::trusting(ca)?.client_config(None)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -48,7 +48,7 @@ pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustErro
 ///
 /// # Errors
 ///
-/// Those of the connection, of TLS and of HTTP.
+/// Returns connection, TLS and HTTP errors.
 pub(crate) async fn exchange(
     tls: Option<&Arc<ClientConfig>>,
     host: &str,
@@ -83,7 +83,7 @@ async fn send(
         };
         Ok(Response::from_parts(parts, body))
     };
-    // The connection lives as long as this future does: nothing is left behind when it is dropped.
+    // The connection is polled here instead of being spawned, so dropping this future closes it.
     let mut connection = std::pin::pin!(connection);
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {

@@ -77,7 +77,7 @@ impl ServerVerifier {
     ///
     /// # Errors
     ///
-    /// [`TrustError`] if there are none.
+    /// Returns a [`TrustError`] if there are no trust anchors.
     pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<Self>, TrustError> {
         Self::new(&anchors(ca)?)?.ok_or_else(|| no_anchors_error(ca))
     }
@@ -134,8 +134,8 @@ impl ServerCertVerifier for ServerVerifier {
             ocsp_response,
             now,
         );
-        verified.or_else(|refusal| {
-            self.pinned.accept(end_entity, now, refusal)?;
+        verified.or_else(|tls_error| {
+            self.pinned.accept(end_entity, now, tls_error)?;
             pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ServerAuth)?;
             pinned::verify_name(end_entity, server_name)?;
             Ok(ServerCertVerified::assertion())
@@ -201,8 +201,8 @@ pub(crate) fn no_anchors_error(ca: Option<&Path>) -> TrustError {
 /// Replaces a handshake error with advice if the server's certificate was rejected because of its
 /// format.
 pub(crate) fn with_advice(error: io::Error) -> io::Error {
-    let refusal = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
-    match refusal.and_then(pinned::advice) {
+    let tls_error = error.get_ref().and_then(|error| error.downcast_ref::<Error>());
+    match tls_error.and_then(pinned::advice) {
         Some(advice) => io::Error::new(error.kind(), advice),
         None => error,
     }

@@ -1,4 +1,4 @@
-//! Floods for which a client's connection was closed.
+//! Classification and penalties of the HTTP floods that close a client's connection.
 
 use std::fmt;
 use std::time::Duration;

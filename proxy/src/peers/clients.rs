@@ -99,11 +99,11 @@ impl Clients {
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);
         let now = self.start.elapsed();
-        if max > 0 && state.connections + state.pool.connections_elsewhere(now) >= max {
-            return Err(RefusedConnection::TooMany);
+        if max > 0 && state.connections + state.pool.remote_connections(now) >= max {
+            return Err(RefusedConnection::ConnectionLimit);
         }
         if let Some(rate) = rate {
-            state.new_connections.take(rate, now).map_err(|_| RefusedConnection::TooFast)?;
+            state.new_connections.take(rate, now).map_err(|_| RefusedConnection::RateLimit)?;
             state.pool.new_connections = state.pool.new_connections.saturating_add(1);
         }
         state.connections += 1;
@@ -205,7 +205,7 @@ mod tests {
         };
         let connect = |address: &str| clients.connect(ip(address), &limits);
         let mut held = vec![connect("192.0.2.1").unwrap(), connect("::ffff:192.0.2.1").unwrap()];
-        assert_eq!(connect("192.0.2.1").err(), Some(RefusedConnection::TooMany));
+        assert_eq!(connect("192.0.2.1").err(), Some(RefusedConnection::ConnectionLimit));
         assert!(connect("192.0.2.2").is_ok(), "another address has its own limit");
         held.pop();
         held.push(connect("192.0.2.1").unwrap());
@@ -243,7 +243,7 @@ mod tests {
         assert!((2..=3 + start.elapsed().as_millis() / 500).contains(&admitted), "{admitted}");
         assert_eq!(connect("192.0.2.1"), Some(RefusedConnection::Abuse));
         let client = Client::from_ip(ip("192.0.2.1"));
-        clients.shard(client).peek_mut(&client).unwrap().abuser_connections.paid -=
+        clients.shard(client).peek_mut(&client).unwrap().abuser_connections.arrival_time -=
             Duration::from_millis(500);
         assert_eq!(connect("192.0.2.1"), None, "half a second later");
         assert_eq!((connect("192.0.2.2"), connect("198.51.100.7")), (None, None));

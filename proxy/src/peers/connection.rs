@@ -67,7 +67,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Its name in ALPN.
+    /// Returns the ALPN protocol ID.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Http1 => "http/1.1",

@@ -34,7 +34,7 @@ impl Endpoints {
 pub(crate) enum HeaderError {
     /// The connection ended or failed.
     #[error(transparent)]
-    Gone(#[from] io::Error),
+    Disconnected(#[from] io::Error),
     /// The connection begins with something else.
     #[error("the connection does not begin with a PROXY header: does the load balancer send one?")]
     Missing,
@@ -43,8 +43,8 @@ pub(crate) enum HeaderError {
     TooLong(usize),
     /// The header violates version 1 of the protocol.
     #[error("bad PROXY header: {0}")]
-    BadText(#[from] ppp::v1::BinaryParseError),
+    InvalidV1(#[from] ppp::v1::BinaryParseError),
     /// The header violates version 2 of the protocol.
     #[error("bad PROXY header: {0}")]
-    BadBinary(#[from] ppp::v2::ParseError),
+    InvalidV2(#[from] ppp::v2::ParseError),
 }

@@ -41,8 +41,9 @@ const END: u8 = b'E';
 const CERTIFICATES: u8 = b'C';
 
 /// If this variable holds the parent's PID, the certificates are followed by the HTTP/3 sockets and
-/// another [`END`]. The byte sent with each socket is the old process's bank. The PID is needed
-/// because an older version, running between two newer ones, passes the variable on unchanged.
+/// another [`END`]. The byte sent with each socket is the old process's bank (see [`Port`]). The
+/// PID is needed because an older version, running between two newer ones, passes the variable on
+/// unchanged.
 const UPGRADE_UDP_VAR: &str = "HSM_PROXY_UPGRADE_UDP";
 
 /// Sent by the new process once it accepts connections.

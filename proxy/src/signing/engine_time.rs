@@ -17,7 +17,7 @@ impl EngineTime {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SignatureTime {
     pub(crate) requested_at: Instant,
-    pub(crate) took: Duration,
+    pub(crate) latency: Duration,
     /// The part of that time that the engine took, if the engine reports it.
     pub(crate) engine: Option<EngineTime>,
 }

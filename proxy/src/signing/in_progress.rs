@@ -107,9 +107,9 @@ impl InProgress {
         }
     }
 
-    /// Runs `part` with this handshake as the [`current`] one.
-    pub(crate) fn scope<F: Future>(self: &Rc<Self>, part: F) -> TaskLocalFuture<Rc<Self>, F> {
-        CURRENT.scope(Rc::clone(self), part)
+    /// Runs `future` with this handshake as the [`current`] one.
+    pub(crate) fn scope<F: Future>(self: &Rc<Self>, future: F) -> TaskLocalFuture<Rc<Self>, F> {
+        CURRENT.scope(Rc::clone(self), future)
     }
 
     /// Waits for a slot in the signing budget, if the handshake still needs one. If the site's
@@ -156,10 +156,10 @@ impl InProgress {
 
     /// Records the duration of a signature request, whether or not it succeeded.
     pub(super) fn record_signature_time(&self, requested_at: Instant) {
-        let took = requested_at.elapsed();
+        let latency = requested_at.elapsed();
         let engine = self.engine_time.take();
-        self.metrics.timings.answered(took, engine);
-        self.signature.set(Some(SignatureTime { requested_at, took, engine }));
+        self.metrics.timings.record_signature(latency, engine);
+        self.signature.set(Some(SignatureTime { requested_at, latency, engine }));
     }
 
     /// Records that signing failed. No further handshake messages may reach the client.

@@ -75,7 +75,7 @@ pub trait KeySource: Send + Sync {
     ///
     /// # Errors
     ///
-    /// [`ProofError`]: the key does not sign, or no engine could be asked.
+    /// [`ProofError`]: the key can't sign, or no engine was reachable.
     fn prove(
         &self,
         _side: Side,
@@ -87,7 +87,7 @@ pub trait KeySource: Send + Sync {
 
     /// Returns whether keys that have signed still exist, in the order of `keys`. Blocks like
     /// [`KeySource::prove`]. Returns nothing if keys never change, which is the default, or if no
-    /// engine could be asked.
+    /// engine was reachable.
     fn fates(&self, _keys: &[SpkiSha256]) -> Vec<KeyFate> {
         Vec::new()
     }
@@ -137,9 +137,9 @@ pub struct SigningCounts {
     /// Requests retried on another engine, because the first one disconnected, was unresponsive, or
     /// failed for a reason specific to it.
     pub failovers: u64,
-    /// Requests sent to a second engine because the answer was late.
+    /// Requests sent to a second engine because the response was late.
     pub hedges: u64,
-    /// Hedges whose answer came first.
+    /// Hedged requests whose response arrived first.
     pub hedge_wins: u64,
 }
 
@@ -202,21 +202,21 @@ pub enum TicketSecretError {
 pub struct SignerStatus {
     /// The engine's name: its socket.
     pub name: String,
-    /// Whether the proxy asks it for signatures.
+    /// Whether the proxy sends it signing requests.
     pub up: bool,
     /// Its state in one line, with the reason if it gets no requests.
     pub state: String,
-    /// Requests that it has answered.
+    /// The number of responses.
     pub answers: u64,
-    /// Connections to it that were lost.
+    /// The number of lost connections.
     pub losses: u64,
     /// The highest `losses` of any worker. When an engine exits, each worker loses one connection.
     pub outages: u64,
-    /// How often it seemed frozen, so that other engines were asked instead.
+    /// How often the engine was considered unresponsive, so that requests went to other engines.
     pub silences: u64,
-    /// Answers whose time was measured.
+    /// The number of responses whose latency was measured.
     pub timed_answers: u64,
-    /// The total latency of those answers.
+    /// The total latency of those responses.
     pub answer_time: Duration,
 }
 

@@ -30,7 +30,7 @@ pub(crate) struct ChangeTracker {
     objects: Arc<dyn SharedObjects>,
     /// The last revision that the engine reported, and the revision up to which changes were
     /// listed.
-    seen: Option<(u64, u64)>,
+    revisions: Option<(u64, u64)>,
 }
 
 /// A change that may invalidate cached objects.
@@ -43,17 +43,17 @@ pub(crate) enum Change {
 
 impl ChangeTracker {
     pub(crate) fn new(objects: Arc<dyn SharedObjects>) -> Self {
-        Self { objects, seen: None }
+        Self { objects, revisions: None }
     }
 
     /// Reports what has changed since the last call that succeeded. Blocks.
     pub(crate) fn poll(&mut self, mut report: impl FnMut(Change)) -> Result<(), Error> {
         let revision = self.objects.revision()?;
-        let mut since = match self.seen {
+        let mut since = match self.revisions {
             Some((reported, _)) if reported == revision => return Ok(()),
             Some((reported, listed)) if reported < revision => listed,
             _ => {
-                self.seen = Some((revision, revision));
+                self.revisions = Some((revision, revision));
                 report(Change::Reset(revision));
                 return Ok(());
             }
@@ -65,7 +65,7 @@ impl ChangeTracker {
             (since, after) = (page.revision, page.objects.last().map(|last| last.id));
             page.objects.into_iter().map(Change::Object).for_each(&mut report);
             if !page.more {
-                self.seen = Some((revision, since));
+                self.revisions = Some((revision, since));
                 return Ok(());
             }
         }

@@ -10,7 +10,7 @@ use webpki::RawPublicKeyEntity;
 
 use crate::signing::engine_keys::SOCKET_ACCESS_HINT;
 
-/// The side of a connection for whose handshakes a key signs.
+/// The TLS role in which a key signs handshakes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// A site of the proxy.
@@ -82,8 +82,14 @@ impl ProofError {
 
     /// Whether the key itself is the problem, so that retrying won't help until an operator acts.
     /// Otherwise no engine was reachable.
-    pub fn is_about_the_key(&self) -> bool {
+    pub fn is_key_error(&self) -> bool {
         !matches!(self, Self::NobodyAsked(_))
+    }
+
+    /// The former name of [`Self::is_key_error`].
+    #[deprecated(note = "renamed to `is_key_error`")]
+    pub fn is_about_the_key(&self) -> bool {
+        self.is_key_error()
     }
 }
 

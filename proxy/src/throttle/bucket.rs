@@ -11,8 +11,8 @@ const MAX_DEBT: u32 = 64;
 /// The state of the generic cell rate algorithm (GCRA).
 #[derive(Debug, Default)]
 pub(crate) struct Bucket {
-    /// The theoretical arrival time: when the events so far will have been paid off at the rate.
-    pub(crate) paid: Duration,
+    /// The theoretical arrival time: when the bucket will have drained at the configured rate.
+    pub(crate) arrival_time: Duration,
 }
 
 /// A rate limiter shared by all clients and workers.
@@ -26,11 +26,11 @@ impl Bucket {
     /// Counts one event at `now`, measured from any fixed epoch. If the rate is exceeded, returns
     /// the time until the next event is allowed.
     pub(crate) fn take(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
-        let paid = self.paid.max(now) + rate.period();
-        match paid.checked_sub(now + rate.burst()) {
+        let arrival_time = self.arrival_time.max(now) + rate.period();
+        match arrival_time.checked_sub(now + rate.burst()) {
             Some(wait) if !wait.is_zero() => Err(wait),
             _ => {
-                self.paid = paid;
+                self.arrival_time = arrival_time;
                 Ok(())
             }
         }
@@ -38,8 +38,9 @@ impl Bucket {
 
     /// Counts events that other proxies allowed. Any excess over the rate delays later events.
     pub(crate) fn charge(&mut self, rate: Rate, now: Duration, events: u32) {
-        let paid = self.paid.max(now).saturating_add(rate.period().saturating_mul(events));
-        self.paid = paid.min(now + rate.burst() * MAX_DEBT);
+        let arrival_time =
+            self.arrival_time.max(now).saturating_add(rate.period().saturating_mul(events));
+        self.arrival_time = arrival_time.min(now + rate.burst() * MAX_DEBT);
     }
 }
 

@@ -91,7 +91,7 @@ impl TicketKeys {
         source: impl Fn() -> TicketKeySource,
         keys: Arc<dyn KeySource>,
     ) {
-        let mut cleaned = 0;
+        let mut last_cleanup = 0;
         let mut login = keys.login_state();
         loop {
             let now = period_now();
@@ -105,17 +105,17 @@ impl TicketKeys {
                     true
                 }
             };
-            if complete && source == TicketKeySource::Engines && cleaned < now {
-                let first = if cleaned == 0 {
+            if complete && source == TicketKeySource::Engines && last_cleanup < now {
+                let first = if last_cleanup == 0 {
                     now.saturating_sub(CLEANUP_PERIODS)
                 } else {
-                    cleaned.saturating_sub(2)
+                    last_cleanup.saturating_sub(2)
                 };
                 for period in first..now.saturating_sub(1) {
                     // A failure is ignored: another proxy deletes the key, or has done so.
                     let _ = keys.forget_ticket_secret(period).await;
                 }
-                cleaned = now;
+                last_cleanup = now;
             }
             let delay = if complete { MAX_SLEEP.min(until_next_period()) } else { RETRY_INTERVAL };
             login = self.watch_login(&*keys, login, delay).await;
@@ -199,11 +199,11 @@ impl TicketKeys {
     }
 
     fn warn_of_missing_key(&self, period: u64, reason: &str) {
-        if let Some(held_back) = self.log_throttle.admit() {
+        if let Some(suppressed) = self.log_throttle.admit() {
             tracing::warn!(
                 reason,
                 period,
-                held_back,
+                held_back = suppressed,
                 "no ticket keys from the engines: sessions resume on this process only, and not \
                  after a restart"
             );

@@ -70,7 +70,7 @@ impl Balancer {
                 .filter(|(_, member)| member.server.health.is_up() == is_up)
                 .map(|(index, member)| Candidate {
                     index,
-                    weight: f64::from(member.weight) * member.server.health.share(),
+                    weight: f64::from(member.weight) * member.server.health.weight_factor(),
                     hash: member.hash,
                     in_flight: in_flight(index),
                 })
@@ -113,13 +113,13 @@ impl Balancer {
     }
 
     fn power_of_two(&self, mut candidates: Vec<Candidate>) -> Option<usize> {
-        let first = candidates.swap_remove(self.draw(&candidates)?);
-        let second = self.draw(&candidates).map(|index| candidates[index]);
+        let first = candidates.swap_remove(self.random_index(&candidates)?);
+        let second = self.random_index(&candidates).map(|index| candidates[index]);
         Some(second.filter(|second| second.load() < first.load()).unwrap_or(first).index)
     }
 
     /// Returns a random index of `candidates`. Higher weights are more likely.
-    fn draw(&self, candidates: &[Candidate]) -> Option<usize> {
+    fn random_index(&self, candidates: &[Candidate]) -> Option<usize> {
         let total: f64 = candidates.iter().map(|candidate| candidate.weight).sum();
         let mut rest = self.random.fraction() * total;
         for (position, candidate) in candidates.iter().enumerate() {

@@ -17,12 +17,12 @@ impl RetryBudget {
         Self(Cell::new(MAX_BALANCE))
     }
 
-    pub(super) fn earn(&self) {
+    pub(super) fn deposit(&self) {
         self.0.set((self.0.get() + RETRY_RATIO).min(MAX_BALANCE));
     }
 
     /// Whether another retry is allowed. If so, it is subtracted from the budget.
-    pub(super) fn spend(&self) -> bool {
+    pub(super) fn withdraw(&self) -> bool {
         let balance = self.0.get() - 1.0;
         if balance >= 0.0 {
             self.0.set(balance);
@@ -40,8 +40,8 @@ mod tests {
         let budget = RetryBudget::new();
         let mut retries = 0;
         for _ in 0..1000 {
-            budget.earn();
-            retries += u32::from(budget.spend());
+            budget.deposit();
+            retries += u32::from(budget.withdraw());
         }
         assert!((200..=211).contains(&retries), "{retries}");
     }

@@ -23,7 +23,7 @@ use crate::http::respond::ForwardError;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Check {
     pub(super) kind: HealthCheck,
-    /// The expected status of an HTTP check. If absent, any 2xx or 3xx is good.
+    /// The expected status of an HTTP check. If absent, any 2xx or 3xx passes.
     pub(super) status: Option<StatusCode>,
     pub(super) interval: Duration,
     /// The time limit for a check, from connecting to the head of the response.
@@ -43,7 +43,7 @@ enum CheckError {
     #[error(transparent)]
     ForwardError(#[from] ForwardError),
     #[error("its connection failed: {0}")]
-    Lost(hyper::Error),
+    ConnectionFailed(hyper::Error),
 }
 
 /// Runs health checks until the returned set is dropped. Only one worker may call this.
@@ -119,14 +119,16 @@ async fn probe(
     headers.insert(USER_AGENT, HeaderValue::from_static("hsm-proxy health check"));
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
     adapt_request(&mut request, &connection, server.url.scheme(), None)?;
-    let response =
-        connection.send(request).await.map_err(|error| CheckError::Lost(error.into_error()))?;
+    let response = connection
+        .send(request)
+        .await
+        .map_err(|error| CheckError::ConnectionFailed(error.into_error()))?;
     let status = response.status();
-    let is_good = match check.status {
+    let is_healthy = match check.status {
         Some(expected) => status == expected,
         None => status.is_success() || status.is_redirection(),
     };
-    if is_good { Ok(()) } else { Err(CheckError::Status(status)) }
+    if is_healthy { Ok(()) } else { Err(CheckError::Status(status)) }
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use super::Settings;
 use super::group::Server;
 use super::login::Login;
 use super::resolve::AddressCache;
-use super::send::Sent;
+use super::send::SendResult;
 use super::stream::{ExchangeTracker, Resettable, Stream};
 use crate::config::{UpstreamAddress, UpstreamScheme};
 use crate::http::body::RequestBody;
@@ -38,7 +38,7 @@ const MAX_STREAMS: u32 = 100;
 /// bytes.
 pub(super) struct Connection {
     sender: Sender,
-    open: Rc<Inner>,
+    inner: Rc<Inner>,
 }
 
 /// hyper's handle for sending requests.
@@ -54,7 +54,7 @@ struct Inner {
     address: Option<SocketAddr>,
     task: AbortHandle,
     /// When the last request on this connection ended.
-    used: Cell<Instant>,
+    last_used: Cell<Instant>,
     /// The client that the connection is bound to, if it started with a PROXY header.
     client: Option<Weak<ClientConnection>>,
     /// The connection-based authentication that binds it to a client, if any.
@@ -91,9 +91,9 @@ impl Connection {
             timeout(settings.connect, connect(server, addresses, &header, only_http1)).await;
         let (stream, address) =
             connected.map_err(|_| ForwardError::ConnectTimeout(settings.connect))??;
-        let is_http2 = server.url.scheme() == UpstreamScheme::H2c || stream.has_chosen_http2();
+        let is_http2 = server.url.scheme() == UpstreamScheme::H2c || stream.negotiated_http2();
         if is_http2 {
-            stream.keep_alive();
+            stream.enable_keepalive();
         }
         let tracker = ExchangeTracker::default();
         let io = TokioIo::new(Resettable::new(stream, tracker.clone()));
@@ -125,19 +125,19 @@ impl Connection {
             });
             (Sender::Http1(sender, tracker), task)
         };
-        let used = Cell::new(Instant::now());
+        let last_used = Cell::new(Instant::now());
         let client = client.filter(|_| server.options.sends_proxy_header).map(Rc::downgrade);
-        let open = Inner {
+        let inner = Inner {
             address,
             task: task.abort_handle(),
-            used,
+            last_used,
             client,
             login: RefCell::default(),
             idle_limit: Cell::new(None),
             is_retired: Cell::new(false),
             _permit: permit,
         };
-        Ok(Self { sender, open: Rc::new(open) })
+        Ok(Self { sender, inner: Rc::new(inner) })
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -154,48 +154,48 @@ impl Connection {
             Sender::Http2(sender) => {
                 sender.is_ready()
                     && self.streams() < MAX_STREAMS as usize
-                    && !self.open.is_retired.get()
+                    && !self.inner.is_retired.get()
             }
         }
     }
 
     /// Whether the connection may carry this client's requests.
     pub(super) fn serves(&self, client: &Rc<ClientConnection>) -> bool {
-        self.open.client.as_ref().is_none_or(|bound| bound.as_ptr() == Rc::as_ptr(client))
-            && self.open.login.borrow().as_ref().is_none_or(|login| login.belongs_to(client))
+        self.inner.client.as_ref().is_none_or(|bound| bound.as_ptr() == Rc::as_ptr(client))
+            && self.inner.login.borrow().as_ref().is_none_or(|login| login.belongs_to(client))
     }
 
     /// Whether the connection is bound to a client that has disconnected.
     pub(super) fn is_orphaned(&self) -> bool {
-        self.open.client.as_ref().is_some_and(|bound| bound.strong_count() == 0)
-            || self.open.login.borrow().as_ref().is_some_and(|login| login.is_orphaned())
+        self.inner.client.as_ref().is_some_and(|bound| bound.strong_count() == 0)
+            || self.inner.login.borrow().as_ref().is_some_and(|login| login.is_orphaned())
     }
 
     /// The login that the connection is bound to, if any.
     pub(super) fn login(&self) -> &RefCell<Option<Rc<Login>>> {
-        &self.open.login
+        &self.inner.login
     }
 
     /// Whether the connection is bound to a login for which `predicate` returns true.
     pub(super) fn has_login(&self, predicate: impl Fn(&Login) -> bool) -> bool {
-        self.open.login.borrow().as_ref().is_some_and(|login| predicate(login))
+        self.inner.login.borrow().as_ref().is_some_and(|login| predicate(login))
     }
 
     /// Sets how long the server keeps the connection open without a request.
     pub(super) fn set_idle_limit(&self, time: Duration) {
-        self.open.idle_limit.set(Some(time));
+        self.inner.idle_limit.set(Some(time));
     }
 
     /// Whether the server may already be closing the connection, given that it has been idle
     /// `since`.
     pub(super) fn is_closing(&self, since: Instant) -> bool {
-        self.open.idle_limit.get().is_some_and(|idle_limit| since.elapsed() >= idle_limit)
+        self.inner.idle_limit.get().is_some_and(|idle_limit| since.elapsed() >= idle_limit)
     }
 
     /// Stops sending further requests over an HTTP/2 connection. Requests that wait for a response
     /// continue.
     pub(super) fn retire(&self) {
-        self.open.is_retired.set(true);
+        self.inner.is_retired.set(true);
     }
 
     /// Returns the beginning of the last response after the connection was closed. Empty for
@@ -217,7 +217,7 @@ impl Connection {
         match &self.sender {
             Sender::Http1(..) => None,
             Sender::Http2(sender) => {
-                Some(Self { sender: Sender::Http2(sender.clone()), open: Rc::clone(&self.open) })
+                Some(Self { sender: Sender::Http2(sender.clone()), inner: Rc::clone(&self.inner) })
             }
         }
     }
@@ -225,21 +225,21 @@ impl Connection {
     /// The number of requests on a [shared](Self::share) connection.
     pub(super) fn streams(&self) -> usize {
         // The pool has one of the handles.
-        Rc::strong_count(&self.open) - 1
+        Rc::strong_count(&self.inner) - 1
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.open.address
+        self.inner.address
     }
 
-    pub(super) fn used(&self) -> Instant {
-        self.open.used.get()
+    pub(super) fn last_used(&self) -> Instant {
+        self.inner.last_used.get()
     }
 
     /// Sends a request, which must be [framed](super::framing) for the connection's version of
     /// HTTP. An HTTP/1 connection is reset if it is dropped before
     /// [`Self::request_done`] was called.
-    pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Sent {
+    pub(super) async fn send(&mut self, request: Request<RequestBody>) -> SendResult {
         match &mut self.sender {
             Sender::Http1(sender, tracker) => {
                 tracker.begin();
@@ -266,7 +266,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.open.used.set(Instant::now());
+        self.inner.last_used.set(Instant::now());
     }
 }
 
@@ -315,7 +315,7 @@ pub(crate) async fn connect_to(
             let resolved = addresses.find(authority, *port).await?;
             let (stream, address) =
                 eyeballs::connect(&resolved).await.map_err(ForwardError::Unreachable)?;
-            addresses.answered(&resolved, address);
+            addresses.record_winner(&resolved, address);
             // Otherwise Nagle's algorithm delays a small request until the previous one is
             // acknowledged.
             let _ = stream.set_nodelay(true);

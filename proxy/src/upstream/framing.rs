@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_goes_to_http2_and_back() {
+    fn a_request_round_trips_through_http2() {
         let mut request = Request::post("/a?b").body(RequestBody::empty()).unwrap();
         for (name, value) in
             [("host", "example.org"), ("te", "trailers"), ("connection", "te"), ("x", "y")]

@@ -51,7 +51,7 @@ pub(super) struct Server {
     /// Counts incomplete responses. Survives a reload as long as the URL stays the same.
     pub(super) aborted: Arc<AbortedResponses>,
     /// The server's response times. Survives reloads like `aborted`.
-    pub(super) times: Arc<RequestTimes>,
+    pub(super) response_times: Arc<RequestTimes>,
     /// Only for `https://`.
     pub(super) tls: Option<Arc<ClientTls>>,
     policy: HealthPolicy,
@@ -173,7 +173,9 @@ impl ServerGroup {
                 Some(server) => Arc::clone(server),
                 None => Arc::new(Server {
                     aborted: existing.map(|server| Arc::clone(&server.aborted)).unwrap_or_default(),
-                    times: existing.map(|server| Arc::clone(&server.times)).unwrap_or_default(),
+                    response_times: existing
+                        .map(|server| Arc::clone(&server.response_times))
+                        .unwrap_or_default(),
                     ..Server::new(url.clone(), policy.clone(), options.clone(), tls.cloned())
                 }),
             };
@@ -226,7 +228,7 @@ impl ServerGroup {
         self.members.iter().position(|member| member.cookie().as_bytes() == value)
     }
 
-    /// Returns the `Set-Cookie` value that brings the client back to this server.
+    /// Returns the `Set-Cookie` value that pins the client to this server.
     pub(super) fn set_cookie(&self, index: usize) -> Option<String> {
         let name = self.sticky_cookie.as_ref()?.as_str();
         let value = self.members.get(index)?.cookie();
@@ -257,7 +259,7 @@ impl Server {
             health,
             options,
             aborted: Arc::default(),
-            times: Arc::default(),
+            response_times: Arc::default(),
             tls,
             policy,
         }

@@ -94,7 +94,7 @@ mod tests {
         };
         while server("b.example").health.failed().is_none() {}
         server("c.example").health.mark_down();
-        server("c.example").times.observe(Duration::from_millis(1_200));
+        server("c.example").response_times.observe(Duration::from_millis(1_200));
         let mut page = Page::default();
         groups.write(&mut page);
         let page = page.into_text();

@@ -133,7 +133,7 @@ impl Health {
             ServerState::Down
         } else if !self.is_up() {
             ServerState::Ejected
-        } else if self.share() < 1.0 {
+        } else if self.weight_factor() < 1.0 {
             ServerState::SlowStart
         } else {
             ServerState::Up
@@ -141,7 +141,7 @@ impl Health {
     }
 
     /// The current fraction of the server's weight, in (0, 1]. It is below 1 during slow start.
-    pub(super) fn share(&self) -> f64 {
+    pub(super) fn weight_factor(&self) -> f64 {
         let until = self.ejected_until.load(Relaxed);
         if until == 0 || self.policy.slow_start.is_zero() {
             return 1.0;
@@ -208,7 +208,7 @@ mod tests {
         assert_eq!(health.state(), ServerState::Down);
         health.mark_up();
         assert!(!health.is_down() && health.is_up());
-        assert!((health.share() - 0.1).abs() < 1e-9, "slow start begins");
+        assert!((health.weight_factor() - 0.1).abs() < 1e-9, "slow start begins");
         assert_eq!(health.state(), ServerState::SlowStart);
         health.failed();
         assert!(health.is_up(), "failures from before don't count");
@@ -217,15 +217,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_recovered_server_uses_slow_start() {
         let health = health();
-        assert_eq!(health.share().to_bits(), 1f64.to_bits());
+        assert_eq!(health.weight_factor().to_bits(), 1f64.to_bits());
         for _ in 0..3 {
             health.failed();
         }
         assert_eq!(health.state(), ServerState::Ejected);
         advance(Duration::from_secs(10)).await;
-        for (seconds, share) in [(0, 0.1), (5, 0.25), (5, 0.5), (10, 1.0), (100, 1.0)] {
+        for (seconds, weight_factor) in [(0, 0.1), (5, 0.25), (5, 0.5), (10, 1.0), (100, 1.0)] {
             advance(Duration::from_secs(seconds)).await;
-            assert!((health.share() - share).abs() < 1e-9, "{}", health.share());
+            assert!(
+                (health.weight_factor() - weight_factor).abs() < 1e-9,
+                "{}",
+                health.weight_factor()
+            );
         }
     }
 }

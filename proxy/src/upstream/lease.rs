@@ -69,7 +69,7 @@ impl Lease {
             gate.finished();
         }
         self.connection.request_done();
-        self.in_flight.pool().keep(self.connection);
+        self.in_flight.pool().put(self.connection);
     }
 
     /// Logs what is wrong with the response.

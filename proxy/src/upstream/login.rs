@@ -26,9 +26,9 @@ const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Credentials {
     /// The first of several steps, as in NTLM.
-    First,
-    /// The answer to a challenge. The server accepts it only on the same connection.
-    Answer,
+    Initial,
+    /// The response to a challenge. The server accepts it only on the same connection.
+    ChallengeResponse,
     /// Complete credentials: a Kerberos ticket.
     Complete,
 }
@@ -43,25 +43,25 @@ impl Credentials {
         // The Base64 prefixes of an NTLM challenge response, and of every SPNEGO token after the
         // first (RFC 4178, section 4.2).
         if token.starts_with(b"TlRMTVNTUAAD") || token.starts_with(b"o") {
-            return Some(Self::Answer);
+            return Some(Self::ChallengeResponse);
         }
         // NTLM tokens are short, so the first 512 characters are enough.
         let text = BASE64.decode(token.get(..token.len().min(512) / 4 * 4).unwrap_or_default());
         let is_ntlm = text.is_ok_and(|bytes| memmem::find(&bytes, b"NTLMSSP\0").is_some());
-        Some(if is_ntlm { Self::First } else { Self::Complete })
+        Some(if is_ntlm { Self::Initial } else { Self::Complete })
     }
 }
 
-/// The kind of authentication that a 401 response demands.
+/// The kind of authentication that a 401 response requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Demand {
+enum RequiredAuth {
     /// The client should log in.
     Login,
     /// The client must answer a challenge.
-    Answer,
+    ChallengeResponse,
 }
 
-impl Demand {
+impl RequiredAuth {
     fn from_response<B>(response: &Response<B>) -> Option<Self> {
         if response.status() != StatusCode::UNAUTHORIZED {
             return None;
@@ -71,7 +71,7 @@ impl Demand {
             fields.flat_map(|field| field.split(|&byte| byte == b',')).filter_map(token);
         let first = tokens.next()?;
         let is_challenge = !first.is_empty() || tokens.any(|token| !token.is_empty());
-        Some(if is_challenge { Self::Answer } else { Self::Login })
+        Some(if is_challenge { Self::ChallengeResponse } else { Self::Login })
     }
 }
 
@@ -97,7 +97,7 @@ pub(super) struct Login {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     /// The server has asked for a login.
-    Asked,
+    Requested,
     /// The login began at this time, and is not complete.
     Started(Instant),
     Done,
@@ -160,7 +160,7 @@ impl Logins {
             && match credentials {
                 // If two logins ran at once, their answers could not be matched to their
                 // challenges. And an answer must use the connection of its challenge.
-                Some(Credentials::First | Credentials::Answer) => {
+                Some(Credentials::Initial | Credentials::ChallengeResponse) => {
                     self.any(client, Login::is_in_progress)
                 }
                 Some(Credentials::Complete) => false,
@@ -186,7 +186,7 @@ impl Logins {
 
     /// Creates a login for a connection that has none yet.
     fn begin(&self, client: &Rc<ClientConnection>) -> Rc<Login> {
-        let state = Cell::new(State::Asked);
+        let state = Cell::new(State::Requested);
         let changed = Rc::clone(&self.changed);
         let login = Rc::new(Login { client: Rc::downgrade(client), state, changed });
         let mut by_client = self.by_client.borrow_mut();
@@ -217,17 +217,17 @@ impl Logins {
 
     /// Records the server's response to a request with these credentials. Returns whether it
     /// concerns a login.
-    pub(super) fn answered<B>(
+    pub(super) fn record_response<B>(
         &self,
         login: &RefCell<Option<Rc<Login>>>,
         client: &Rc<ClientConnection>,
         credentials: Option<Credentials>,
         response: &Response<B>,
     ) -> bool {
-        let state = match (Demand::from_response(response), credentials) {
-            (Some(Demand::Answer), _) => State::Started(Instant::now()),
-            (Some(Demand::Login), _) => State::Asked,
-            (None, Some(_)) if response.status() == StatusCode::UNAUTHORIZED => State::Asked,
+        let state = match (RequiredAuth::from_response(response), credentials) {
+            (Some(RequiredAuth::ChallengeResponse), _) => State::Started(Instant::now()),
+            (Some(RequiredAuth::Login), _) => State::Requested,
+            (None, Some(_)) if response.status() == StatusCode::UNAUTHORIZED => State::Requested,
             (None, Some(_)) => State::Done,
             (None, None) => return false,
         };
@@ -251,12 +251,12 @@ mod tests {
         let kerberos = BASE64
             .encode(&[&b"\x60\x82\x07\x29\x06\x06+\x06\x01\x05\x05\x02"[..], &[7; 3000]].concat());
         for (value, credentials) in [
-            ("NTLM TlRMTVNTUAABAAAAB4IIogAAAAA=", Some(Credentials::First)),
-            ("ntlm TlRMTVNTUAADAAAAGAAYAEAAAAA=", Some(Credentials::Answer)),
-            ("Negotiate TlRMTVNTUAABAAAAB4IIogAAAAA=", Some(Credentials::First)),
-            (&format!("Negotiate {in_spnego}"), Some(Credentials::First)),
+            ("NTLM TlRMTVNTUAABAAAAB4IIogAAAAA=", Some(Credentials::Initial)),
+            ("ntlm TlRMTVNTUAADAAAAGAAYAEAAAAA=", Some(Credentials::ChallengeResponse)),
+            ("Negotiate TlRMTVNTUAABAAAAB4IIogAAAAA=", Some(Credentials::Initial)),
+            (&format!("Negotiate {in_spnego}"), Some(Credentials::Initial)),
             (&format!("Negotiate {kerberos}"), Some(Credentials::Complete)),
-            ("Negotiate oYIBHTCCARmgAwoBAaE=", Some(Credentials::Answer)),
+            ("Negotiate oYIBHTCCARmgAwoBAaE=", Some(Credentials::ChallengeResponse)),
             ("Nego2 x", Some(Credentials::Complete)),
             ("Basic TlRMTVNTUAAB", None),
             ("Bearer nego", None),
@@ -269,15 +269,15 @@ mod tests {
         for value in two {
             headers.append(AUTHORIZATION, value);
         }
-        assert_eq!(Credentials::from_headers(&headers), Some(Credentials::First));
+        assert_eq!(Credentials::from_headers(&headers), Some(Credentials::Initial));
     }
 
     #[test]
     fn challenges_are_recognized_in_any_list_form() {
         for (status, fields, expected) in [
-            (401, &["Negotiate", "NTLM"][..], Some(Demand::Login)),
-            (401, &["Basic realm=\"a, b\", ntlm"], Some(Demand::Login)),
-            (401, &["NTLM TlRMTVNTUAACAAAA"], Some(Demand::Answer)),
+            (401, &["Negotiate", "NTLM"][..], Some(RequiredAuth::Login)),
+            (401, &["Basic realm=\"a, b\", ntlm"], Some(RequiredAuth::Login)),
+            (401, &["NTLM TlRMTVNTUAACAAAA"], Some(RequiredAuth::ChallengeResponse)),
             (401, &["Basic realm=\"a\""], None),
             (200, &["Negotiate oYG2"], None),
         ] {
@@ -286,7 +286,7 @@ mod tests {
                 response = response.header(WWW_AUTHENTICATE, *field);
             }
             assert_eq!(
-                Demand::from_response(&response.body(()).unwrap()),
+                RequiredAuth::from_response(&response.body(()).unwrap()),
                 expected,
                 "{status} {fields:?}"
             );

@@ -44,13 +44,15 @@ impl Collector for ServerGroups {
                 aborted.series(&labels, server.aborted.get(abort_reason));
             }
         }
-        let mut times = page.histogram(
+        let mut response_times = page.histogram(
             "hsm_proxy_upstream_seconds",
             "Time from sending a request to a server to receiving the head of its response.",
         );
         for (upstream, url, server) in &servers {
-            if !server.times.is_empty() {
-                server.times.write(&[("upstream", upstream), ("server", url)], &mut times);
+            if !server.response_times.is_empty() {
+                server
+                    .response_times
+                    .write(&[("upstream", upstream), ("server", url)], &mut response_times);
             }
         }
     }

@@ -165,15 +165,15 @@ impl Pool {
             login.belongs_to(client)
                 && match credentials {
                     _ if is_http1_client => true,
-                    Some(Credentials::Answer) => login.is_in_progress(),
-                    Some(Credentials::First | Credentials::Complete) => !login.is_in_progress(),
+                    Some(Credentials::ChallengeResponse) => login.is_in_progress(),
+                    Some(Credentials::Initial | Credentials::Complete) => !login.is_in_progress(),
                     None => login.is_done(),
                 }
         };
         loop {
             let changed = self.logins.changed.notified();
             let should_wait = self.logins.should_wait(client, credentials);
-            if credentials != Some(Credentials::First) || !should_wait {
+            if credentials != Some(Credentials::Initial) || !should_wait {
                 let is_bound = |connection: &Connection| connection.has_login(is_suitable);
                 let bound = if only_http1 { None } else { self.take_shared(is_bound) };
                 if let Some(bound) = bound.or_else(|| self.take_idle(is_bound)) {
@@ -225,7 +225,7 @@ impl Pool {
         let _guard = match connect_lock.try_lock() {
             Ok(connect_lock) => connect_lock,
             Err(_) => {
-                let _waiting = self.wait()?;
+                let _waiting = self.register_waiter()?;
                 let connect_lock = timeout(settings.connect, connect_lock.lock()).await;
                 connect_lock.map_err(|_| ForwardError::ConnectTimeout(settings.connect))?
             }
@@ -257,7 +257,7 @@ impl Pool {
     /// # Errors
     ///
     /// [`ForwardError::QueueFull`] if `max-pending` requests are already waiting.
-    fn wait(&self) -> Result<Waiting<'_>, ForwardError> {
+    fn register_waiter(&self) -> Result<Waiting<'_>, ForwardError> {
         if self.waiting.get() >= self.server.options.max_pending {
             return Err(ForwardError::QueueFull);
         }
@@ -275,7 +275,7 @@ impl Pool {
         let permits = match self.try_acquire_permit() {
             Some(permits) => permits,
             None => {
-                let _waiting = self.wait()?;
+                let _waiting = self.register_waiter()?;
                 timeout(settings.connect, Arc::clone(&self.permits).acquire_owned())
                     .await
                     .map_err(|_| limit_reached())?
@@ -329,7 +329,7 @@ impl Pool {
     fn evict_shared(&self) -> bool {
         let mut shared = self.shared.borrow_mut();
         let unused = shared.iter().enumerate().filter(|(_, connection)| connection.streams() == 0);
-        let Some((oldest, _)) = unused.min_by_key(|(_, connection)| connection.used()) else {
+        let Some((oldest, _)) = unused.min_by_key(|(_, connection)| connection.last_used()) else {
             return false;
         };
         shared.swap_remove(oldest);
@@ -339,8 +339,8 @@ impl Pool {
     /// Closes an idle HTTP/2 connection if another request is waiting for a permit and connections
     /// are bound to clients.
     fn request_ended(&self) {
-        let is_waited_for = self.waiting.get() > 0 && self.permits.available_permits() == 0;
-        if is_waited_for && self.has_bound() {
+        let has_waiters = self.waiting.get() > 0 && self.permits.available_permits() == 0;
+        if has_waiters && self.has_bound() {
             self.evict_shared();
         }
     }
@@ -359,13 +359,14 @@ impl Pool {
         self.logins.forget(client);
     }
 
-    pub(super) fn keep(self: &Rc<Self>, connection: Connection) {
+    /// Returns a connection to the pool, or closes it if it should not be reused.
+    pub(super) fn put(self: &Rc<Self>, connection: Connection) {
         // If no permits are left, close the connection, because requests may be waiting for its
         // permit. That would end a login, so close an authenticated connection only if a request is
         // really waiting, and never during a login.
-        let is_awaited = !connection.has_login(|_| true)
+        let may_close = !connection.has_login(|_| true)
             || (self.waiting.get() > 0 && !connection.has_login(Login::is_in_progress));
-        let is_full = is_awaited && self.permits.available_permits() == 0;
+        let is_full = may_close && self.permits.available_permits() == 0;
         let is_address_stale =
             connection.address().is_some_and(|address| !self.addresses.contains(&address));
         if connection.is_http2() {
@@ -445,7 +446,7 @@ impl Pool {
     /// Records the response to a request of `client` with these credentials. If the server demands
     /// connection-based authentication, the connection is bound to this client, unless it is shared
     /// with others.
-    pub(super) fn answered<B>(
+    pub(super) fn record_response<B>(
         &self,
         connection: &Connection,
         client: &Rc<ClientConnection>,
@@ -455,7 +456,7 @@ impl Pool {
         if connection.is_http2() && !connection.has_login(|_| true) {
             return;
         }
-        if self.logins.answered(connection.login(), client, credentials, response) {
+        if self.logins.record_response(connection.login(), client, credentials, response) {
             self.has_bound_connections.set(true);
         }
     }
@@ -519,7 +520,7 @@ async fn sweep(pool: Weak<Pool>, max_age: Duration) {
         let mut shared = pool.shared.borrow_mut();
         let is_alive = |connection: &Connection| {
             connection.streams() > 0
-                || (now < connection.used() + max_age && !connection.is_orphaned())
+                || (now < connection.last_used() + max_age && !connection.is_orphaned())
         };
         shared.retain(|connection| !connection.is_closed() && is_alive(connection));
         if idle.is_empty() && shared.is_empty() {

@@ -60,8 +60,8 @@ impl AddressCache {
         Ok(ordered)
     }
 
-    /// Records that `first` responded first, among addresses that were tried in this order.
-    pub(super) fn answered(&self, tried: &[SocketAddr], first: SocketAddr) {
+    /// Records that `first` won the connection race. `tried` is in the order of the attempts.
+    pub(super) fn record_winner(&self, tried: &[SocketAddr], first: SocketAddr) {
         let before = tried.iter().take_while(|&&address| address != first);
         let mut slow = self.slow.borrow_mut();
         for address in before {
@@ -134,7 +134,7 @@ mod tests {
             "a failed lookup returns stale addresses"
         );
         assert!(cached.fresh().is_some(), "the lookup is not retried immediately");
-        cached.answered(&first, first[1]);
+        cached.record_winner(&first, first[1]);
         for _ in 0..2 {
             let resolved = cached.find(&name, 80).await.unwrap();
             assert_eq!(resolved, [first[1], first[0]], "the slow address comes last");

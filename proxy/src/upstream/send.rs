@@ -46,7 +46,7 @@ pub(super) struct SendError {
 
 /// The result of sending a request over a connection. An error contains the request if nothing of
 /// it was sent.
-pub(super) type Sent = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
+pub(super) type SendResult = Result<Response<Incoming>, TrySendError<Request<RequestBody>>>;
 
 /// Sends a request to one server, on the most recently used idle connection or on a new one.
 ///
@@ -73,7 +73,7 @@ pub(super) async fn send(
         pool.take(client, only_http1)
     };
     let _reservation =
-        (credentials == Some(Credentials::First)).then(|| pool.logins.reserve(client));
+        (credentials == Some(Credentials::Initial)).then(|| pool.logins.reserve(client));
     if !pool.server().options.keeps_header_case {
         request.extensions_mut().clear();
     }
@@ -136,7 +136,7 @@ pub(super) async fn send(
                     attempt.answered(response.status().as_u16());
                 }
                 if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
-                    pool.answered(lease.connection(), client, credentials, &response);
+                    pool.record_response(lease.connection(), client, credentials, &response);
                 }
                 apply_head(&response, &mut lease, is_reused);
                 return Ok((response, lease));

@@ -27,12 +27,12 @@ pub(crate) enum Stream {
 
 impl Stream {
     /// Whether the server has chosen HTTP/2 in the handshake (ALPN, RFC 7301).
-    pub(super) fn has_chosen_http2(&self) -> bool {
+    pub(super) fn negotiated_http2(&self) -> bool {
         matches!(self, Self::Tls(tls) if tls.get_ref().1.alpn_protocol() == Some(b"h2"))
     }
 
     /// Enables TCP keepalive.
-    pub(super) fn keep_alive(&self) {
+    pub(super) fn enable_keepalive(&self) {
         let tcp = match self {
             Self::Tcp(tcp) => tcp,
             Self::Tls(tls) => tls.get_ref().0,
@@ -58,7 +58,7 @@ impl Stream {
     }
 }
 
-macro_rules! on_each {
+macro_rules! dispatch {
     ($stream:expr, $io:ident => $call:expr) => {
         match $stream {
             Stream::Tcp($io) => $call,
@@ -74,7 +74,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        on_each!(self.get_mut(), io => Pin::new(io).poll_read(cx, buffer))
+        dispatch!(self.get_mut(), io => Pin::new(io).poll_read(cx, buffer))
     }
 }
 
@@ -84,7 +84,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        on_each!(self.get_mut(), io => Pin::new(io).poll_write(cx, bytes))
+        dispatch!(self.get_mut(), io => Pin::new(io).poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -92,19 +92,19 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        on_each!(self.get_mut(), io => poll_write_slices(Pin::new(io), cx, slices))
+        dispatch!(self.get_mut(), io => poll_write_slices(Pin::new(io), cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
-        on_each!(self, io => io.is_write_vectored())
+        dispatch!(self, io => io.is_write_vectored())
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        on_each!(self.get_mut(), io => Pin::new(io).poll_flush(cx))
+        dispatch!(self.get_mut(), io => Pin::new(io).poll_flush(cx))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        on_each!(self.get_mut(), io => Pin::new(io).poll_shutdown(cx))
+        dispatch!(self.get_mut(), io => Pin::new(io).poll_shutdown(cx))
     }
 }
 
@@ -191,7 +191,7 @@ impl Resettable {
         }
     }
 
-    fn keep_head(&mut self, read: &[u8]) {
+    fn capture_head(&mut self, read: &[u8]) {
         let exchange = self.tracker.0.exchange.load(Relaxed);
         if self.exchange != exchange {
             self.exchange = exchange;
@@ -225,7 +225,7 @@ impl AsyncRead for Resettable {
         let this = self.get_mut();
         let before = buffer.filled().len();
         ready!(Pin::new(&mut this.stream).poll_read(cx, buffer))?;
-        this.keep_head(&buffer.filled()[before..]);
+        this.capture_head(&buffer.filled()[before..]);
         Poll::Ready(Ok(()))
     }
 }
@@ -264,7 +264,7 @@ impl AsyncWrite for Resettable {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The connection is closed properly, so no exchange is cut off.
+        // This is a graceful shutdown, so the connection must not be reset on drop.
         self.tracker.end();
         Pin::new(&mut self.get_mut().stream).poll_shutdown(cx)
     }

@@ -1,4 +1,4 @@
-//! A complete rustls handshake whose signature takes some time: the purpose of the fiber.
+//! Tests of complete rustls handshakes that wait for a slow signer inside a fiber.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! The fiber's contract: it waits, wakes, ends, panics and is dropped like any other future.
+//! The fiber's contract: it suspends, wakes, completes, panics and is dropped like any other
+//! future.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -29,9 +30,9 @@ fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
 
 /// Counts how often it is woken.
 #[derive(Default)]
-struct Count(AtomicUsize);
+struct WakeCounter(AtomicUsize);
 
-impl Wake for Count {
+impl Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -142,12 +143,12 @@ fn destructors_run_on_the_stack_of_the_fiber() {
     let stacks = StackPool::new(1);
     let inside = Rc::new(Cell::new(0));
     let at_drop = Rc::new(Cell::new(0));
-    let inside_too = Rc::clone(&inside);
-    let at_drop_too = Rc::clone(&at_drop);
+    let inside_clone = Rc::clone(&inside);
+    let at_drop_clone = Rc::clone(&at_drop);
     let mut fiber = Fiber::new(&stacks, async move {
-        let _probe = StackProbe(at_drop_too);
+        let _probe = StackProbe(at_drop_clone);
         let local = 0u8;
-        inside_too.set((&raw const local).addr());
+        inside_clone.set((&raw const local).addr());
         let _ = wait(std::future::pending::<()>());
     })
     .unwrap();
@@ -159,14 +160,14 @@ fn destructors_run_on_the_stack_of_the_fiber() {
 #[test]
 fn a_fiber_that_never_ran_releases_its_stack_and_future() {
     let stacks = StackPool::new(1);
-    let kept = Rc::new(());
-    let inside = Rc::clone(&kept);
+    let tracked = Rc::new(());
+    let inside = Rc::clone(&tracked);
     drop(Fiber::new(&stacks, async move { drop(inside) }).unwrap());
-    assert_eq!((Rc::strong_count(&kept), stacks.idle()), (1, 1));
+    assert_eq!((Rc::strong_count(&tracked), stacks.idle()), (1, 1));
 }
 
 #[test]
-fn a_panic_reaches_the_poller_and_the_stack_comes_back() {
+fn a_panic_propagates_to_the_poller_and_releases_the_stack() {
     let stacks = StackPool::new(1);
     let mut fiber = Fiber::new(&stacks, async {
         let mut polls = 0;
@@ -189,8 +190,8 @@ fn a_panic_reaches_the_poller_and_the_stack_comes_back() {
 #[test]
 fn a_fiber_is_dropped_while_its_thread_panics() {
     let stacks = StackPool::new(1);
-    let kept = Rc::new(());
-    let inside = Rc::clone(&kept);
+    let tracked = Rc::new(());
+    let inside = Rc::clone(&tracked);
     let mut fiber = Fiber::new(&stacks, async move {
         let _inside = inside;
         let _ = wait(std::future::pending::<()>());
@@ -202,7 +203,7 @@ fn a_fiber_is_dropped_while_its_thread_panics() {
         std::panic::panic_any("elsewhere");
     }));
     assert_eq!(outcome.unwrap_err().downcast_ref::<&str>(), Some(&"elsewhere"));
-    assert_eq!((Rc::strong_count(&kept), stacks.idle()), (1, 1));
+    assert_eq!((Rc::strong_count(&tracked), stacks.idle()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -246,8 +247,8 @@ fn the_latest_task_is_woken_even_if_it_changed_in_the_middle_of_a_poll() {
         }),
     );
     let mut fiber = pin!(fiber.unwrap());
-    let old = Arc::new(Count::default());
-    let new = Arc::new(Count::default());
+    let old = Arc::new(WakeCounter::default());
+    let new = Arc::new(WakeCounter::default());
     let old_waker = Waker::from(Arc::clone(&old));
     let new_waker = Waker::from(Arc::clone(&new));
 
@@ -293,14 +294,14 @@ fn a_nested_fiber_suspends_only_itself() {
 fn a_suspended_fiber_is_dropped_by_another_one() {
     let stacks = StackPool::new(2);
     let mut victim = Fiber::new(&stacks, async {
-        struct Waits;
-        impl Drop for Waits {
+        struct WaitOnDrop;
+        impl Drop for WaitOnDrop {
             fn drop(&mut self) {
                 // If this were allowed, it would suspend the wrong fiber.
                 assert!(wait(std::future::pending::<()>()).is_err());
             }
         }
-        let _waits = Waits;
+        let _guard = WaitOnDrop;
         let _ = wait(std::future::pending::<()>());
     })
     .unwrap();
@@ -316,13 +317,13 @@ fn a_suspended_fiber_is_dropped_by_another_one() {
 #[test]
 fn a_destructor_cannot_wait_during_a_panic() {
     let mut fiber = Fiber::new(&StackPool::new(1), async {
-        struct Waits;
-        impl Drop for Waits {
+        struct WaitOnDrop;
+        impl Drop for WaitOnDrop {
             fn drop(&mut self) {
                 let _ = wait(std::future::pending::<()>());
             }
         }
-        let _waits = Waits;
+        let _guard = WaitOnDrop;
         panic!("on purpose");
     })
     .unwrap();

@@ -19,9 +19,9 @@ pub(super) struct History {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Sample {
     /// End of the interval, as Unix time in milliseconds.
-    pub(super) at: u64,
+    pub(super) timestamp: u64,
     /// Duration of the interval.
-    pub(super) span: Duration,
+    pub(super) duration: Duration,
     /// The number of client connections at the end of the sample.
     pub(super) connections: u64,
     /// Full handshakes, which need a signature.
@@ -29,8 +29,8 @@ pub(super) struct Sample {
     pub(super) resumed: u64,
     /// Handshakes that failed.
     pub(super) failed: u64,
-    /// Failed handshakes for which no engine made a signature.
-    pub(super) unsigned: u64,
+    /// Handshakes that failed because no engine signed them.
+    pub(super) no_signature: u64,
     pub(super) requests: u64,
     /// Requests answered with 5xx.
     pub(super) errors: u64,
@@ -47,7 +47,8 @@ pub(super) struct Sample {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Event {
     /// The time of the sample that contains the event.
-    pub(super) at: u64,
+    #[serde(rename = "at")]
+    pub(super) timestamp: u64,
     pub(super) kind: EventKind,
     /// The name of the engine or server that the event is about. Empty if there is none.
     pub(super) subject: String,
@@ -96,13 +97,13 @@ impl Sample {
     pub(super) fn row(&self) -> [Option<u64>; Self::FIELDS.len()] {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         [
-            Some(self.at),
-            Some(micros(self.span) / 1000),
+            Some(self.timestamp),
+            Some(micros(self.duration) / 1000),
             Some(self.connections),
             Some(self.full),
             Some(self.resumed),
             Some(self.failed),
-            Some(self.unsigned),
+            Some(self.no_signature),
             Some(self.requests),
             Some(self.errors),
             self.signature_p50.map(micros),
@@ -125,8 +126,8 @@ impl History {
             self.samples.pop_front();
         }
         self.samples.push_back(sample);
-        if let Some(oldest) = self.samples.front().map(|sample| sample.at) {
-            self.events.retain(|event| event.at >= oldest);
+        if let Some(oldest) = self.samples.front().map(|sample| sample.timestamp) {
+            self.events.retain(|event| event.timestamp >= oldest);
         }
     }
 
@@ -139,12 +140,12 @@ impl History {
 
     /// Returns the samples after `since`, oldest first.
     pub(super) fn samples(&self, since: u64) -> impl Iterator<Item = &Sample> {
-        self.samples.iter().filter(move |sample| sample.at > since)
+        self.samples.iter().filter(move |sample| sample.timestamp > since)
     }
 
     /// Returns the events after `since`, oldest first.
     pub(super) fn events(&self, since: u64) -> impl Iterator<Item = &Event> {
-        self.events.iter().filter(move |event| event.at > since)
+        self.events.iter().filter(move |event| event.timestamp > since)
     }
 }
 
@@ -156,22 +157,25 @@ mod tests {
     fn history_is_bounded_and_events_expire_with_their_samples() {
         let mut history = History::new(3);
         let kind = EventKind::Reload;
-        for at in 1..=5 {
+        for timestamp in 1..=5 {
             history.add_event(Event {
-                at,
+                timestamp,
                 kind,
                 subject: String::new(),
                 text: String::new(),
                 count: 1,
             });
-            history.add(Sample { at, ..Sample::default() });
+            history.add(Sample { timestamp, ..Sample::default() });
         }
-        assert_eq!(history.samples(0).map(|sample| sample.at).collect::<Vec<_>>(), [3, 4, 5]);
-        assert_eq!(history.events(0).map(|event| event.at).collect::<Vec<_>>(), [3, 4, 5]);
+        assert_eq!(
+            history.samples(0).map(|sample| sample.timestamp).collect::<Vec<_>>(),
+            [3, 4, 5]
+        );
+        assert_eq!(history.events(0).map(|event| event.timestamp).collect::<Vec<_>>(), [3, 4, 5]);
         assert_eq!(history.samples(4).count(), 1);
         for _ in 0..2 * MAX_EVENTS {
             history.add_event(Event {
-                at: 6,
+                timestamp: 6,
                 kind,
                 subject: String::new(),
                 text: String::new(),

@@ -54,8 +54,10 @@ pub(super) struct Report<'a> {
     ready: bool,
     draining: bool,
     workers: usize,
+    /// Workers that did not reply to the status query in time.
     silent_workers: usize,
     generation: u64,
+    /// Whether the last reload failed, so that an older configuration is still running.
     config_behind: bool,
     stale_certificates: usize,
     /// Sites that clients can't use because of their certificates.
@@ -96,10 +98,13 @@ struct Engine<'a> {
     name: &'a str,
     up: bool,
     state: &'a str,
+    /// Number of responses.
     answers: u64,
+    /// Number of lost connections.
     losses: u64,
     /// Number of outages, as the maximum over all workers.
     outages: u64,
+    /// How often the engine was considered unresponsive.
     silences: u64,
     /// The number of timed responses. Together with `answer_us`, their total latency, it gives the
     /// mean latency between two reports.
@@ -114,6 +119,7 @@ struct SiteRow<'a> {
     name: &'a str,
     hosts: Vec<&'a str>,
     host_count: usize,
+    /// The destination of the site's requests.
     to: &'a str,
     requests: u64,
     server_errors: u64,
@@ -148,7 +154,7 @@ impl<'a> Report<'a> {
             ready: engine_status.ready && generation.has_working_site() && !draining,
             draining,
             workers,
-            silent_workers: engine_status.silent,
+            silent_workers: engine_status.unresponsive_workers,
             generation: generation.number,
             config_behind: metrics.reloads.is_behind(),
             stale_certificates: health.stale,

@@ -24,7 +24,7 @@ pub(super) struct Sampler {
 }
 
 struct Snapshot {
-    moment: OffsetDateTime,
+    time: OffsetDateTime,
     handshakes: [u64; HandshakeResult::ALL.len()],
     requests: (u64, u64),
     signatures: HistogramSnapshot,
@@ -41,14 +41,14 @@ impl Sampler {
     /// the counters.
     pub(super) fn sample(
         &mut self,
-        moment: OffsetDateTime,
+        time: OffsetDateTime,
         metrics: &Metrics,
         engine_status: &EngineStatus,
         generation: &Generation,
         history: &mut History,
     ) {
         let now = Snapshot {
-            moment,
+            time,
             handshakes: metrics.handshakes.all(),
             requests: metrics.requests.totals(),
             signatures: metrics.timings.signature.snapshot(),
@@ -65,10 +65,10 @@ impl Sampler {
         let reloads = |get: fn(&Snapshot) -> u64| get(&now).saturating_sub(get(last));
         let succeeded = reloads(|snapshot| snapshot.reloads.0);
         let failed = reloads(|snapshot| snapshot.reloads.1);
-        let mut events = Events { at: sample.at, history };
+        let mut events = Events { timestamp: sample.timestamp, history };
         self.engines(engine_status, &mut events);
         events.add_counted(EventKind::Failover, sample.failovers);
-        events.add_counted(EventKind::NoSignature, sample.unsigned);
+        events.add_counted(EventKind::NoSignature, sample.no_signature);
         events.add_counted(EventKind::Reload, succeeded);
         events.add_counted(EventKind::ReloadFailed, failed);
         self.upstreams(&generation.upstreams, &mut events);
@@ -114,14 +114,14 @@ impl Sampler {
 
 /// Adds the events of one sample to the history.
 struct Events<'a> {
-    at: u64,
+    timestamp: u64,
     history: &'a mut History,
 }
 
 impl Events<'_> {
     fn add_event(&mut self, kind: EventKind, subject: &str, text: String) {
         self.history.add_event(Event {
-            at: self.at,
+            timestamp: self.timestamp,
             kind,
             subject: subject.to_owned(),
             text,
@@ -133,7 +133,7 @@ impl Events<'_> {
         if count > 0 {
             let subject = String::new();
             let text = String::new();
-            self.history.add_event(Event { at: self.at, kind, subject, text, count });
+            self.history.add_event(Event { timestamp: self.timestamp, kind, subject, text, count });
         }
     }
 }
@@ -157,13 +157,13 @@ fn difference(
     let resumed = count_of(HandshakeResult::Resumed);
     let signatures = now.signatures.since(&last.signatures);
     Sample {
-        at: millis(now.moment),
-        span: (now.moment - last.moment).try_into().unwrap_or_default(),
+        timestamp: millis(now.time),
+        duration: (now.time - last.time).try_into().unwrap_or_default(),
         connections,
         full,
         resumed,
         failed: handshakes.iter().sum::<u64>() - full - resumed,
-        unsigned: count_of(HandshakeResult::NoSignature),
+        no_signature: count_of(HandshakeResult::NoSignature),
         requests: now.requests.0.saturating_sub(last.requests.0),
         errors: now.requests.1.saturating_sub(last.requests.1),
         signature_p50: signatures.quantile(500),
@@ -205,16 +205,21 @@ mod tests {
         let mut sampler = Sampler::new();
         let mut history = History::new(10);
         sampler.signers = engine_status(&[("0", true, 0), ("1", true, 0)]).signers;
-        for (at, engines) in [
+        for (timestamp, engines) in [
             (1, [("0", true, 0), ("1", true, 0)]),
             (2, [("0", false, 1), ("1", true, 1)]),
             (3, [("0", false, 1), ("1", true, 1)]),
             (4, [("0", true, 1), ("1", true, 1)]),
         ] {
-            sampler.engines(&engine_status(&engines), &mut Events { at, history: &mut history });
+            sampler.engines(
+                &engine_status(&engines),
+                &mut Events { timestamp, history: &mut history },
+            );
         }
-        let seen: Vec<_> =
-            history.events(0).map(|event| (event.at, event.kind, event.subject.as_str())).collect();
+        let seen: Vec<_> = history
+            .events(0)
+            .map(|event| (event.timestamp, event.kind, event.subject.as_str()))
+            .collect();
         assert_eq!(
             seen,
             [
@@ -230,7 +235,7 @@ mod tests {
     fn a_sample_is_the_saturating_difference_of_two_snapshots() {
         let metrics = Metrics::default();
         let snapshot = |seconds, failovers| Snapshot {
-            moment: OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds),
+            time: OffsetDateTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds),
             handshakes: metrics.handshakes.all(),
             requests: metrics.requests.totals(),
             signatures: metrics.timings.signature.snapshot(),
@@ -251,8 +256,8 @@ mod tests {
             4,
             &engine_status(&[("0", true, 0), ("1", false, 0)]),
         );
-        assert_eq!((sample.at, sample.span.as_secs()), (7_000, 2));
-        assert_eq!((sample.full, sample.resumed, sample.failed, sample.unsigned), (1, 0, 2, 1));
+        assert_eq!((sample.timestamp, sample.duration.as_secs()), (7_000, 2));
+        assert_eq!((sample.full, sample.resumed, sample.failed, sample.no_signature), (1, 0, 2, 1));
         assert_eq!((sample.requests, sample.errors), (1, 1));
         assert_eq!((sample.connections, sample.engines_up, sample.failovers), (4, 1, 0));
         let p50 = sample.signature_p50.unwrap().as_micros();

@@ -80,8 +80,8 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Err(refusal) = self.webpki.verify_client_cert(end_entity, intermediates, now) {
-            self.pinned.accept(end_entity, now, refusal)?;
+        if let Err(tls_error) = self.webpki.verify_client_cert(end_entity, intermediates, now) {
+            self.pinned.accept(end_entity, now, tls_error)?;
             pinned::verify_purpose(end_entity, ExtendedKeyPurpose::ClientAuth)?;
         }
         self.verify_name(end_entity)?;

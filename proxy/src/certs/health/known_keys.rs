@@ -22,12 +22,12 @@ pub(crate) struct KnownKeys {
 /// Whether a key signs handshakes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) enum KeyState {
-    /// No engine could be asked yet.
+    /// No engine has been reachable yet.
     #[default]
     Unknown,
-    /// It has signed. If it was rotated, `until` is when it will be deleted.
+    /// A test signature succeeded. If the key was rotated, `until` is when it will be deleted.
     Signs { until: Option<OffsetDateTime> },
-    /// It can't sign, for this reason.
+    /// The key can't sign, for this reason.
     Unusable(Arc<str>),
 }
 
@@ -60,7 +60,7 @@ impl KnownKeys {
         }
         let state = match keys.prove(side, spki, site) {
             Ok(()) => KeyState::Signs { until: None },
-            Err(error) if error.is_about_the_key() => KeyState::Unusable(error.to_string().into()),
+            Err(error) if error.is_key_error() => KeyState::Unusable(error.to_string().into()),
             Err(error) => return Err(error),
         };
         self.lock().insert(key, state.clone());

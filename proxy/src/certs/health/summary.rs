@@ -20,7 +20,7 @@ const MAX_LOG_LINES: usize = 100;
 pub(crate) struct Health {
     /// Errors and warnings, worst first; at most [`MAX_LISTED`].
     pub(crate) problems: Vec<SiteProblem>,
-    /// How many sites refuse clients, or have a certificate that clients refuse.
+    /// The number of sites whose handshakes fail, or whose certificate clients reject.
     pub(crate) failing: usize,
     /// The number of certificates that are served instead of a replacement in their file.
     pub(crate) stale: usize,
@@ -39,7 +39,7 @@ pub(crate) struct SiteProblem {
     pub(crate) expires_at: Option<OffsetDateTime>,
 }
 
-/// When clients begin to refuse the certificate of a site.
+/// When a site's certificate becomes unusable.
 #[derive(Debug, Clone)]
 pub(crate) struct Expiry {
     /// The site's name.

@@ -65,7 +65,7 @@ impl<'a> Reader<'a> {
         Ok(Self(content))
     }
 
-    /// Returns the content of the next element, if that has this tag.
+    /// Returns the content of the next element, if its tag matches.
     pub(super) fn take_if(&mut self, tag: u8) -> Result<Option<Self>, Malformed> {
         if self.0.first() == Some(&tag) { self.take(tag).map(Some) } else { Ok(None) }
     }

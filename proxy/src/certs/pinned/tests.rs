@@ -36,7 +36,7 @@ pub(crate) fn version_1(key: &KeyPair, common_name: &str) -> CertificateDer<'sta
     element(0x30, &[&content, &algorithm, &[3, 2, 0, 0]]).into()
 }
 
-fn refusal() -> Error {
+fn unknown_issuer() -> Error {
     CertificateError::UnknownIssuer.into()
 }
 
@@ -47,18 +47,18 @@ fn only_the_exact_certificate_is_accepted_while_valid() {
     let pinned = PinnedCertificates::new([&one]);
     let in_year =
         |year: u64| UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
-    pinned.accept(&one, in_year(2030), refusal()).unwrap();
+    pinned.accept(&one, in_year(2030), unknown_issuer()).unwrap();
     assert_eq!(
-        pinned.accept(&other, in_year(2030), refusal()),
-        Err(refusal()),
+        pinned.accept(&other, in_year(2030), unknown_issuer()),
+        Err(unknown_issuer()),
         "the same key and name are not enough"
     );
-    let expired = pinned.accept(&one, in_year(2051), refusal());
+    let expired = pinned.accept(&one, in_year(2051), unknown_issuer());
     assert!(matches!(
         expired,
         Err(Error::InvalidCertificate(CertificateError::ExpiredContext { .. }))
     ));
-    let early = pinned.accept(&one, in_year(2019), refusal());
+    let early = pinned.accept(&one, in_year(2019), unknown_issuer());
     assert!(matches!(
         early,
         Err(Error::InvalidCertificate(CertificateError::NotValidYetContext { .. }))

@@ -96,7 +96,7 @@ impl Banner<'_> {
         )?;
         writeln!(text, "  passwords   {}", display(&self.state.root().join("secrets")))?;
         writeln!(text, "  engine log  {}", display(&self.state.root().join("engine.log")))?;
-        writeln!(text, "  audit logs  {}", display(&self.state.engine().join("audit")))?;
+        writeln!(text, "  audit logs  {}", display(&self.state.engine_dir().join("audit")))?;
         writeln!(
             text,
             "\nBrowsers don't know this CA and will warn; nothing was added to the system's trust \

@@ -51,7 +51,8 @@ impl Engines {
             .spawn()
             .map_err(|source| DevError::io(&program, source))?;
         let stdin = supervisor.stdin.take();
-        let sockets = (0..replicas).map(|n| state.run().join(format!("engine-{n}.sock"))).collect();
+        let sockets =
+            (0..replicas).map(|n| state.run_dir().join(format!("engine-{n}.sock"))).collect();
         let mut engines = Self { supervisor, stdin, sockets };
         engines.wait_until_up(&log)?;
         Ok(engines)
@@ -135,8 +136,8 @@ fn configuration(state: &StateDir, replicas: u16) -> String {
          \n\
          [audit-retention]\n\
          mib = 256\n",
-        quote(state.engine()),
-        quote(state.run()),
+        quote(state.engine_dir()),
+        quote(state.run_dir()),
         quote(state.unseal_file()),
     )
 }

@@ -11,7 +11,7 @@ use crate::peers::connection::ClientConnection;
 use crate::sites::handler::Handler;
 
 /// Returns a handler that serves the page as HTML to browsers and as plain text to other clients.
-pub(super) fn handler(replicas: u16, run: PathBuf) -> Handler {
+pub(super) fn handler(replicas: u16, run_dir: PathBuf) -> Handler {
     Handler::new(move |connection, request| {
         if request.method != Method::GET && request.method != Method::HEAD {
             let mut response = Response::new(Bytes::from_static(b"GET or HEAD, please\n"));
@@ -23,7 +23,7 @@ pub(super) fn handler(replicas: u16, run: PathBuf) -> Handler {
             .get(ACCEPT)
             .and_then(|accept| accept.to_str().ok())
             .is_some_and(|accept| accept.contains("text/html"));
-        let rows = rows(connection, replicas, &run);
+        let rows = rows(connection, replicas, &run_dir);
         let (content_type, body) = if wants_html {
             ("text/html; charset=utf-8", html(&rows))
         } else {
@@ -46,7 +46,7 @@ struct Row {
     value: String,
 }
 
-fn rows(connection: &ClientConnection, replicas: u16, run: &std::path::Path) -> Vec<Row> {
+fn rows(connection: &ClientConnection, replicas: u16, run_dir: &std::path::Path) -> Vec<Row> {
     let handshake = &connection.handshake;
     let signed_by = match &handshake.signed_by {
         Some(engine) => engine_name(engine),
@@ -63,7 +63,7 @@ fn rows(connection: &ClientConnection, replicas: u16, run: &std::path::Path) -> 
         Row { name: "proxy", value: format!("pid {}, no private key", std::process::id()) },
     ];
     rows.extend((0..replicas).map(|number| {
-        let path = run.join(format!("engine-{number}.pid"));
+        let path = run_dir.join(format!("engine-{number}.pid"));
         let pid =
             keycore_files::read_to_string(path, keycore_files::MAX_STATE_FILE).unwrap_or_default();
         let value = match pid.trim() {

@@ -28,25 +28,25 @@ impl StateDir {
         let root = path
             .canonicalize()
             .map_err(|source| DevError::StateDir { path: path.to_owned(), source })?;
-        let run = root.join("run");
-        for directory in [&run, &root.join("secrets"), &root.join("engine")] {
+        let run_dir = root.join("run");
+        for directory in [&run_dir, &root.join("secrets"), &root.join("engine")] {
             create_private_dir(directory)?;
         }
-        let socket = run.join("engine-10.sock");
+        let socket = run_dir.join("engine-10.sock");
         if socket.as_os_str().as_bytes().len() > MAX_SOCKET_PATH {
             return Err(DevError::PathTooLong { path: socket, limit: MAX_SOCKET_PATH });
         }
-        let lock = lock(&run.join("dev.lock"))?;
+        let lock = lock(&run_dir.join("dev.lock"))?;
         Ok(Self { root, _lock: lock })
     }
 
     /// The directory of sockets and PID files.
-    pub(super) fn run(&self) -> PathBuf {
+    pub(super) fn run_dir(&self) -> PathBuf {
         self.root.join("run")
     }
 
     /// The directory of the engines' store and audit logs.
-    pub(super) fn engine(&self) -> PathBuf {
+    pub(super) fn engine_dir(&self) -> PathBuf {
         self.root.join("engine")
     }
 
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_made_once_and_private() {
+    fn secrets_are_generated_once_and_private() {
         let directory = tempfile::tempdir().unwrap();
         let state = StateDir::open(&directory.path().join("state")).unwrap();
         let path = state.password_file("web");
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_too_long_for_a_socket_is_named() {
+    fn a_path_too_long_for_a_socket_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let deep = directory.path().join("d".repeat(120));
         assert!(matches!(StateDir::open(&deep), Err(DevError::PathTooLong { .. })));

@@ -11,9 +11,9 @@ use crate::signing::engine_keys::engine_addresses;
 
 /// The engine that is killed or frozen.
 pub(super) struct ChosenEngine {
-    /// Its index in the configuration.
+    /// The engine's index in the configuration.
     pub(super) number: u16,
-    /// Its socket.
+    /// The path of the engine's socket.
     pub(super) name: String,
     /// How many engines there are.
     pub(super) total: usize,
@@ -24,24 +24,24 @@ impl ChosenEngine {
     /// Finds the engine with this index in `hsm.engines` or, if that is empty, among the sockets in
     /// the default directory.
     pub(super) fn find(number: u16, settings: &HsmSettings) -> Result<Self, Error> {
-        let all = engine_addresses(settings);
-        if all.is_empty() {
+        let addresses = engine_addresses(settings);
+        if addresses.is_empty() {
             return Err(Error::NoSockets(
                 Path::new(crate::signing::engine_keys::DEFAULT_ENGINES).to_owned(),
             ));
         }
         let describe = |(index, address): (usize, &EngineAddress)| format!("{index}: {address}");
-        match all.get(usize::from(number)) {
+        match addresses.get(usize::from(number)) {
             Some(EngineAddress::Unix(socket)) => Ok(Self {
                 number,
                 name: socket.display().to_string(),
-                total: all.len(),
+                total: addresses.len(),
                 replica: Replica::listening_at(socket, number),
             }),
             Some(remote) => Err(Error::RemoteEngine(number, remote.to_string())),
             None => Err(Error::NoEngine {
-                wanted: number,
-                known: all.iter().enumerate().map(describe).collect(),
+                requested: number,
+                known: addresses.iter().enumerate().map(describe).collect(),
             }),
         }
     }

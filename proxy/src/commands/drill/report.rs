@@ -25,7 +25,7 @@ pub(crate) struct DrillReport {
     pub(super) problems: Vec<String>,
 }
 
-/// The engine, and what was done to it.
+/// The engine and the injected fault.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) struct EngineReport {
@@ -35,9 +35,12 @@ pub(super) struct EngineReport {
     action: &'static str,
     pid: i32,
     frozen_ms: Option<f64>,
-    /// The process that replaced it, and how long that took.
-    back_pid: Option<i32>,
-    back_after_ms: Option<f64>,
+    /// The PID of the restarted engine.
+    #[serde(rename = "back-pid")]
+    restarted_pid: Option<i32>,
+    /// How long the restart took.
+    #[serde(rename = "back-after-ms")]
+    restart_ms: Option<f64>,
 }
 
 /// Handshake statistics for one phase of the drill. Latencies are in milliseconds, measured from
@@ -64,8 +67,8 @@ impl EngineReport {
             action: if killed { "kill" } else { "freeze" },
             pid: round.pid.unwrap_or(pid),
             frozen_ms: round.frozen_ms,
-            back_pid: round.back_pid,
-            back_after_ms: round.back_after_ms,
+            restarted_pid: round.back_pid,
+            restart_ms: round.back_after_ms,
         }
     }
 }
@@ -86,7 +89,13 @@ impl Phase {
     fn write(&self, name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { handshakes, failed, p50_ms, p99_ms, worst_ms, .. } = self;
         write!(f, "{name:<8}{handshakes:>11}{failed:>8}")?;
-        write!(f, "{:>10}{:>10}{:>10}", show(*p50_ms), show(*p99_ms), show(*worst_ms))?;
+        write!(
+            f,
+            "{:>10}{:>10}{:>10}",
+            format_millis(*p50_ms),
+            format_millis(*p99_ms),
+            format_millis(*worst_ms)
+        )?;
         let signed = self.signed_by.as_ref().map(|engines| {
             let name = |name: &str| {
                 name.rsplit('/').next().unwrap_or(name).trim_end_matches(".sock").to_owned()
@@ -101,7 +110,7 @@ impl Phase {
 
 impl fmt::Display for DrillReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let EngineReport { number, name, action, pid, frozen_ms, back_pid, back_after_ms } =
+        let EngineReport { number, name, action, pid, frozen_ms, restarted_pid, restart_ms } =
             &self.engine;
         write!(
             f,
@@ -109,10 +118,10 @@ impl fmt::Display for DrillReport {
             if *action == "kill" { "killed" } else { "frozen" }
         )?;
         if let Some(frozen) = frozen_ms {
-            write!(f, " for {}", show(*frozen))?;
+            write!(f, " for {}", format_millis(*frozen))?;
         }
-        if let (Some(pid), Some(after)) = (back_pid, back_after_ms) {
-            write!(f, ", and back after {} as process {pid}", show(*after))?;
+        if let (Some(pid), Some(after)) = (restarted_pid, restart_ms) {
+            write!(f, ", and back after {} as process {pid}", format_millis(*after))?;
         }
         writeln!(f, "\nfull handshakes with {} at {}:\n", self.site, self.address)?;
         writeln!(f, "         handshakes  failed       p50       p99     worst  signed by")?;
@@ -133,6 +142,6 @@ impl fmt::Display for DrillReport {
     }
 }
 
-fn show(ms: f64) -> String {
+fn format_millis(ms: f64) -> String {
     format_duration(Duration::from_secs_f64(ms / 1e3))
 }

@@ -377,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_written_as_they_display_themselves() {
+    fn addresses_are_formatted_like_std() {
         for text in ["0.0.0.0", "9.10.99.100", "255.255.255.255", "127.0.0.1", "::1", "2001:db8::7"]
         {
             let address: IpAddr = text.parse().unwrap();

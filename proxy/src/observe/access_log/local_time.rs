@@ -23,12 +23,12 @@ impl LocalTime {
         Ok(Self(zone))
     }
 
-    /// Converts to local time, using the offset in effect at `moment` (it varies with daylight
+    /// Converts to local time, using the offset in effect at `time` (it varies with daylight
     /// saving time).
-    pub(super) fn convert(&self, moment: OffsetDateTime) -> OffsetDateTime {
-        let seconds = Timestamp::from_second(moment.unix_timestamp())
+    pub(super) fn convert(&self, time: OffsetDateTime) -> OffsetDateTime {
+        let seconds = Timestamp::from_second(time.unix_timestamp())
             .map_or(0, |timestamp| self.0.to_offset(timestamp).seconds());
-        moment.to_offset(UtcOffset::from_whole_seconds(seconds).unwrap_or(UtcOffset::UTC))
+        time.to_offset(UtcOffset::from_whole_seconds(seconds).unwrap_or(UtcOffset::UTC))
     }
 }
 
@@ -41,11 +41,11 @@ mod tests {
     #[test]
     fn the_offset_follows_daylight_saving_time() {
         let berlin = LocalTime(TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
-        for (moment, expected) in [
+        for (time, expected) in [
             (datetime!(2026-01-10 12:00 UTC), datetime!(2026-01-10 13:00 +1)),
             (datetime!(2026-07-10 23:30 UTC), datetime!(2026-07-11 01:30 +2)),
         ] {
-            let local = berlin.convert(moment);
+            let local = berlin.convert(time);
             assert_eq!((local, local.offset()), (expected, expected.offset()));
         }
     }

@@ -98,8 +98,8 @@ impl Writer {
         match self.destination.write(batch.text.as_bytes()) {
             Ok(()) => self.counts.add(LogLine::Written, batch.lines),
             Err(error) => {
-                if let Some(held_back) = self.log_throttle.admit() {
-                    tracing::error!(%error, held_back, "can't write the access log");
+                if let Some(suppressed) = self.log_throttle.admit() {
+                    tracing::error!(%error, held_back = suppressed, "can't write the access log");
                 }
                 self.counts.add(LogLine::Dropped, batch.lines);
             }
@@ -108,10 +108,10 @@ impl Writer {
 
     fn reopen(&mut self) {
         if let Err(error) = self.destination.reopen()
-            && let Some(held_back) = self.log_throttle.admit()
+            && let Some(suppressed) = self.log_throttle.admit()
         {
             tracing::error!(
-                %error, held_back,
+                %error, held_back = suppressed,
                 "can't reopen the access log: still writing to the old file"
             );
         }

@@ -27,8 +27,8 @@ pub(super) fn request(service: &str, spans: &[Span]) -> Vec<u8> {
                 scope.bytes(1, b"hsm-proxy");
                 scope.bytes(2, env!("CARGO_PKG_VERSION").as_bytes());
             });
-            for one in spans {
-                scope_spans.message(2, |message| span(message, one));
+            for item in spans {
+                scope_spans.message(2, |message| span(message, item));
             }
         });
     });
@@ -63,9 +63,9 @@ fn attributes(message: &mut Message, field: u32, attributes: &Attributes) {
             pair.bytes(1, name.as_bytes());
             // Write default values too: in a `oneof`, the field number determines the type.
             pair.message(2, |any| match value {
-                Value::Text(text) => any.always_bytes(1, text.as_bytes()),
-                Value::Flag(flag) => any.always_number(2, u64::from(*flag)),
-                Value::Number(number) => any.always_number(3, number.cast_unsigned()),
+                Value::Text(text) => any.encode_bytes(1, text.as_bytes()),
+                Value::Flag(flag) => any.encode_number(2, u64::from(*flag)),
+                Value::Number(number) => any.encode_number(3, number.cast_unsigned()),
             });
         });
     }
@@ -88,14 +88,15 @@ impl Message {
         self.varint(u64::from(field << 3 | wire_type));
     }
 
-    fn always_number(&mut self, field: u32, value: u64) {
+    /// Writes a varint field, even if it is zero.
+    fn encode_number(&mut self, field: u32, value: u64) {
         self.key(field, 0);
         self.varint(value);
     }
 
     fn number(&mut self, field: u32, value: u64) {
         if value != 0 {
-            self.always_number(field, value);
+            self.encode_number(field, value);
         }
     }
 
@@ -109,7 +110,8 @@ impl Message {
         self.0.extend_from_slice(&value.to_le_bytes());
     }
 
-    fn always_bytes(&mut self, field: u32, value: &[u8]) {
+    /// Writes a length-delimited field, even if it is empty.
+    fn encode_bytes(&mut self, field: u32, value: &[u8]) {
         self.key(field, 2);
         self.varint(value.len() as u64);
         self.0.extend_from_slice(value);
@@ -117,14 +119,14 @@ impl Message {
 
     fn bytes(&mut self, field: u32, value: &[u8]) {
         if !value.is_empty() {
-            self.always_bytes(field, value);
+            self.encode_bytes(field, value);
         }
     }
 
     fn message(&mut self, field: u32, write: impl FnOnce(&mut Self)) {
         let mut inner = Self::default();
         write(&mut inner);
-        self.always_bytes(field, &inner.0);
+        self.encode_bytes(field, &inner.0);
     }
 }
 
@@ -141,8 +143,8 @@ enum Field<'a> {
     Bytes(&'a [u8]),
 }
 
-/// Returns the first field of this number.
-fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
+/// Returns the first field with this field number.
+fn field(mut message: &[u8], field_number: u64) -> Option<Field<'_>> {
     loop {
         let key = number(&mut message)?;
         let value = match key & 7 {
@@ -155,7 +157,7 @@ fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
             }
             _ => return None,
         };
-        if key >> 3 == wanted {
+        if key >> 3 == field_number {
             return Some(value);
         }
     }

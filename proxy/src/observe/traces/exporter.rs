@@ -33,7 +33,7 @@ pub(crate) struct Exporter {
     settings: TraceSettings,
     /// Extra request headers. If their file changes, a reload creates a new exporter.
     headers: HeaderMap,
-    to_sender: mpsc::Sender<Vec<Span>>,
+    queue: mpsc::Sender<Vec<Span>>,
     counts: Arc<Spans>,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Exporters {
 struct SenderThread {
     stop: watch::Sender<bool>,
     /// Disconnected when the thread has exited.
-    ended: std::sync::mpsc::Receiver<Infallible>,
+    exited: std::sync::mpsc::Receiver<Infallible>,
 }
 
 impl Exporters {
@@ -68,13 +68,13 @@ impl Exporters {
         }
         for thread in &threads {
             // On timeout the remaining spans are lost, since the process is exiting.
-            let _ = thread.ended.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+            let _ = thread.exited.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
     }
 
-    fn started(&self, thread: SenderThread) {
+    fn register(&self, thread: SenderThread) {
         let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
-        threads.retain(|thread| thread.ended.try_recv() != Err(TryRecvError::Disconnected));
+        threads.retain(|thread| thread.exited.try_recv() != Err(TryRecvError::Disconnected));
         threads.push(thread);
     }
 }
@@ -123,24 +123,24 @@ impl Exporter {
         let headers = load_headers(settings)?;
         // As for upstreams, every reload rereads the trust anchors.
         let reads_anchors = endpoint.is_secure() && settings.ca.is_some();
-        let same = previous.filter(|previous| !reads_anchors && previous.settings == *settings);
-        if let Some(same) = same.filter(|previous| previous.headers == headers) {
-            return Ok(Some(Arc::clone(same)));
+        let reusable = previous.filter(|previous| !reads_anchors && previous.settings == *settings);
+        if let Some(reusable) = reusable.filter(|previous| previous.headers == headers) {
+            return Ok(Some(Arc::clone(reusable)));
         }
         let tls = tls_config(settings, endpoint)?;
-        let (to_sender, spans) = mpsc::channel(QUEUE_CAPACITY);
+        let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
         let (stop, stopped) = watch::channel(false);
         let counts = &exporters.counts;
         let sender = Sender::new(settings, &headers, tls, counts, stopped);
         if let Some(warning) = Self::warning(settings) {
             tracing::warn!("{warning}");
         }
-        let ended = sender.start(spans).map_err(TracesError::Thread)?;
-        exporters.started(SenderThread { stop, ended });
+        let exited = sender.start(spans).map_err(TracesError::Thread)?;
+        exporters.register(SenderThread { stop, exited });
         Ok(Some(Arc::new(Self {
             settings: settings.clone(),
             headers,
-            to_sender,
+            queue,
             counts: Arc::clone(counts),
         })))
     }
@@ -178,7 +178,7 @@ impl Exporter {
     /// Queues spans for export, or drops them if the queue is full.
     pub(super) fn enqueue(&self, spans: Vec<Span>) {
         let count = spans.len() as u64;
-        if self.to_sender.try_send(spans).is_err() {
+        if self.queue.try_send(spans).is_err() {
             self.counts.add(SpanResult::Dropped, count);
         }
     }
@@ -243,17 +243,18 @@ mod tests {
         // The kernel accepts connections, but nothing responds.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (exporter, exporters) = exporter_to(&listener);
-        let began = Instant::now();
+        let started_at = Instant::now();
         for _ in 0..10 * QUEUE_CAPACITY {
             exporter.enqueue(vec![span(), span()]);
         }
-        assert!(began.elapsed() < REQUEST_TIMEOUT, "enqueueing does not block");
+        assert!(started_at.elapsed() < REQUEST_TIMEOUT, "enqueueing does not block");
         let dropped = exporters.counts.get(SpanResult::Dropped);
         // The thread has dequeued at most one request's worth of spans.
-        let kept = (QUEUE_CAPACITY + MAX_REQUEST_SPANS / 2 + 1) as u64;
+        let max_buffered = (QUEUE_CAPACITY + MAX_REQUEST_SPANS / 2 + 1) as u64;
         let enqueued = 10 * QUEUE_CAPACITY as u64;
         assert!(
-            dropped >= 2 * (enqueued - kept) && dropped <= 2 * (enqueued - QUEUE_CAPACITY as u64),
+            dropped >= 2 * (enqueued - max_buffered)
+                && dropped <= 2 * (enqueued - QUEUE_CAPACITY as u64),
             "{dropped}"
         );
     }
@@ -263,7 +264,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (exporter, exporters) = exporter_to(&listener);
         exporter.enqueue(vec![span(), span(), span()]);
-        let serving = thread::spawn(move || {
+        let collector = thread::spawn(move || {
             use std::io::{Read, Write};
             let (mut stream, _) = listener.accept().unwrap();
             let _part = stream.read(&mut [0; 65536]).unwrap();
@@ -273,7 +274,7 @@ mod tests {
         drop(exporter);
         exporters.finish();
         assert_eq!(exporters.counts.get(SpanResult::Exported), 3);
-        serving.join().unwrap();
+        collector.join().unwrap();
     }
 
     #[test]
@@ -284,7 +285,7 @@ mod tests {
         let settings = TraceSettings { endpoint, ..TraceSettings::default() };
         let exporters = Exporters::default();
         let exporter = Exporter::open(&settings, &exporters, None).unwrap().unwrap();
-        let serving = thread::spawn(move || {
+        let collector = thread::spawn(move || {
             let mut request_lines = Vec::new();
             for _ in 0..3 {
                 let (mut stream, _) = listener.accept().unwrap();
@@ -304,7 +305,7 @@ mod tests {
         }
         exporter.enqueue(vec![span()]);
         let [first, fallback] = ["POST /all/spans/v1/traces HTTP/1.1", "POST /all/spans HTTP/1.1"];
-        assert_eq!(serving.join().unwrap(), [first, fallback, fallback]);
+        assert_eq!(collector.join().unwrap(), [first, fallback, fallback]);
     }
 
     #[test]
@@ -313,9 +314,9 @@ mod tests {
         let (exporter, exporters) = exporter_to(&listener);
         drop(listener);
         (0..2 * QUEUE_CAPACITY).for_each(|_| exporter.enqueue(vec![span()]));
-        let began = Instant::now();
+        let started_at = Instant::now();
         exporters.finish();
-        assert!(began.elapsed() < FLUSH_TIMEOUT, "a refused connection is not retried");
+        assert!(started_at.elapsed() < FLUSH_TIMEOUT, "a refused connection is not retried");
         let [exported, dropped, failed] = exporters.counts.all();
         assert_eq!((exported, dropped + failed), (0, 2 * QUEUE_CAPACITY as u64));
     }

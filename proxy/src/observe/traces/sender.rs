@@ -116,12 +116,12 @@ impl Sender {
         spans: mpsc::Receiver<Vec<Span>>,
     ) -> io::Result<std::sync::mpsc::Receiver<Infallible>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (alive, ended) = std::sync::mpsc::channel();
+        let (alive, exited) = std::sync::mpsc::channel();
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             let _alive = alive;
             runtime.block_on(self.run(spans));
         })?;
-        Ok(ended)
+        Ok(exited)
     }
 
     /// Sends spans until the queue is closed and empty.
@@ -129,7 +129,7 @@ impl Sender {
         loop {
             let next = tokio::select! {
                 biased;
-                () = self.is_stopped(), if !queue.is_closed() => {
+                () = self.wait_for_shutdown(), if !queue.is_closed() => {
                     queue.close();
                     continue;
                 }
@@ -145,7 +145,7 @@ impl Sender {
         }
     }
 
-    async fn is_stopped(&self) {
+    async fn wait_for_shutdown(&self) {
         // An error means that the channel was closed, which also signals shutdown.
         let _ = self.stopped.clone().wait_for(|stopped| *stopped).await;
     }
@@ -154,7 +154,7 @@ impl Sender {
     async fn deliver(&self, spans: &[Span], queue: &mpsc::Receiver<Vec<Span>>) {
         let body = Bytes::from(encode::request(&self.settings.service_name, spans));
         let count = spans.len() as u64;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut backoff = INITIAL_BACKOFF;
         let collector = self.settings.endpoint.as_ref().map_or("", CollectorUrl::authority);
         loop {
@@ -172,18 +172,18 @@ impl Sender {
             };
             // Log only once per outage.
             if !self.is_failing.get()
-                && let Some(held_back) = self.log_throttle.admit()
+                && let Some(suppressed) = self.log_throttle.admit()
             {
                 self.is_failing.set(true);
                 tracing::warn!(
-                    collector, reason = %failure, held_back,
+                    collector, reason = %failure, held_back = suppressed,
                     "the trace collector is not accepting spans"
                 );
             }
             // Don't retry if the exporter was replaced or the process is shutting down.
             let is_stopping = queue.is_closed() || *self.stopped.borrow();
             let delay = failure.delay(backoff).filter(|_| !is_stopping);
-            let gives_up = delay.is_none_or(|delay| began.elapsed() + delay > RETRY_TIMEOUT);
+            let gives_up = delay.is_none_or(|delay| started_at.elapsed() + delay > RETRY_TIMEOUT);
             if gives_up {
                 self.counts.add(SpanResult::Failed, count);
             }
@@ -201,7 +201,7 @@ impl Sender {
     async fn sleep(&self, delay: Duration) {
         tokio::select! {
             () = sleep(delay) => {}
-            () = self.is_stopped() => {}
+            () = self.wait_for_shutdown() => {}
         }
     }
 

@@ -35,12 +35,12 @@ pub(super) struct PoolState {
     reported_connections: u32,
     /// Per remote process: its id, its connection count for this client, and when that count
     /// expires.
-    elsewhere: Vec<(u64, u32, Duration)>,
+    remote_counts: Vec<(u64, u32, Duration)>,
 }
 
 impl PoolState {
-    pub(super) fn connections_elsewhere(&self, now: Duration) -> usize {
-        let current = self.elsewhere.iter().filter(|(.., until)| now < *until);
+    pub(super) fn remote_connections(&self, now: Duration) -> usize {
+        let current = self.remote_counts.iter().filter(|(.., until)| now < *until);
         current.map(|(_, count, _)| *count as usize).sum()
     }
 }
@@ -82,10 +82,10 @@ impl Clients {
             if let Some(rate) = limits.new_connections_per_ip {
                 state.new_connections.charge(rate, now, report.new_connections);
             }
-            let elsewhere = &mut state.pool.elsewhere;
-            elsewhere.retain(|(id, _, until)| *id != proxy && now < *until);
-            if report.connections > 0 && elsewhere.len() < MAX_PROXIES {
-                elsewhere.push((proxy, report.connections, now + COUNT_TTL));
+            let remote_counts = &mut state.pool.remote_counts;
+            remote_counts.retain(|(id, _, until)| *id != proxy && now < *until);
+            if report.connections > 0 && remote_counts.len() < MAX_PROXIES {
+                remote_counts.push((proxy, report.connections, now + COUNT_TTL));
             }
         }
     }
@@ -142,11 +142,14 @@ mod tests {
             send_reports();
             assert_eq!((0..9).filter(|_| other.request(address, &limits).is_ok()).count(), 4);
             let _third = other.connect(address, &limits).unwrap();
-            assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::TooMany));
+            assert_eq!(
+                other.connect(address, &limits).err(),
+                Some(RefusedConnection::ConnectionLimit)
+            );
             drop(held);
             send_reports();
             (0..2).for_each(|_| drop(other.connect(address, &limits).unwrap()));
-            assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::TooFast));
+            assert_eq!(other.connect(address, &limits).err(), Some(RefusedConnection::RateLimit));
             assert!((0..SHARDS).all(|round| one.reports(round).is_empty()));
         }
     }
@@ -164,7 +167,7 @@ mod tests {
         let client = Client::from_ip(address);
         let now = other.start.elapsed();
         let shard = other.shard(client);
-        let counted = |time| shard.peek(&client).unwrap().pool.connections_elsewhere(time);
+        let counted = |time| shard.peek(&client).unwrap().pool.remote_connections(time);
         assert_eq!((counted(now), counted(now + COUNT_TTL)), (1, 0));
     }
 }

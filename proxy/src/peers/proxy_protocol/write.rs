@@ -7,7 +7,7 @@ use ppp::v2::{Addresses, Builder, Command, Protocol, Type, Version};
 
 use super::Endpoints;
 
-/// Returns the header, of version 2, of a connection that is passed on for a client. If known, it
+/// Encodes the version 2 header for a connection that is relayed for a client. If known, it
 /// includes the name that the client sent in SNI, and its protocol (ALPN).
 ///
 /// # Errors
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_those_of_the_specification() {
+    fn headers_match_the_specification() {
         const PREFIX: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
         let header =
             encode_header(endpoints("192.0.2.1:4660", "198.51.100.2:443"), None, None).unwrap();

@@ -17,7 +17,7 @@ pub(super) struct Running {
     /// Listeners not yet passed to the workers, with their worker indexes.
     pub(super) listeners: Vec<(usize, TcpListener, ListenerKind)>,
     /// Receives a message whenever a worker exits.
-    pub(super) ended: mpsc::UnboundedReceiver<()>,
+    pub(super) exited: mpsc::UnboundedReceiver<()>,
 }
 
 pub(super) struct Workers {
@@ -57,17 +57,17 @@ impl Drop for ExitGuard {
 }
 
 /// Waits until all workers have exited, and so dropped their senders.
-pub(super) async fn drained(ended: &mut mpsc::UnboundedReceiver<()>) {
-    while ended.recv().await.is_some() {}
+pub(super) async fn drained(exited: &mut mpsc::UnboundedReceiver<()>) {
+    while exited.recv().await.is_some() {}
 }
 
 /// Waits for a worker to exit unexpectedly, then drains the others so that the service manager can
 /// restart the proxy.
 pub(super) async fn drain_on_worker_exit(
-    ended: &mut mpsc::UnboundedReceiver<()>,
+    exited: &mut mpsc::UnboundedReceiver<()>,
     handle: &ShutdownHandle,
 ) {
-    let _ = ended.recv().await;
+    let _ = exited.recv().await;
     handle.request();
-    drained(ended).await;
+    drained(exited).await;
 }

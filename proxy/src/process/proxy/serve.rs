@@ -44,13 +44,13 @@ impl Proxy {
     ///
     /// On SIGUSR1, it reopens the access log.
     ///
-    /// Raises the process's open file limit, and calls `serving` once the workers are running and
-    /// the signal handlers are installed.
+    /// Raises the process's open file limit, and calls `on_serving` once the workers are running
+    /// and the signal handlers are installed.
     ///
     /// # Errors
     ///
     /// Returns a [`RunError`] if a worker can't start or fails.
-    pub fn run(mut self, serving: impl FnOnce()) -> Result<(), RunError> {
+    pub fn run(mut self, on_serving: impl FnOnce()) -> Result<(), RunError> {
         process::raise_file_limit(self.shared.generation.borrow().limits.connections);
         let (handle, shutdown) = Shutdown::new();
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -69,7 +69,7 @@ impl Proxy {
         let admin = self.admin;
         let main = MainThread { signals, handle, shared, reloader, admin };
         let running = self.start(&shutdown, predecessor.is_none())?;
-        serving();
+        on_serving();
         // A separate task keeps feeding the watchdog until the drain is complete.
         runtime.spawn(feed_watchdog(Arc::clone(&main.shared)));
         runtime.block_on(main.run(running, predecessor, background))
@@ -85,7 +85,7 @@ impl Proxy {
     }
 
     fn start(self, shutdown: &Shutdown, listen: bool) -> Result<Running, RunError> {
-        let (alive, ended) = mpsc::unbounded_channel();
+        let (exit_sender, exited) = mpsc::unbounded_channel();
         let mut listeners = self.listeners;
         if listen {
             self.reloader.listen(std::mem::take(&mut listeners));
@@ -95,11 +95,11 @@ impl Proxy {
         for setup in self.workers {
             let shared = Arc::clone(&self.shared);
             let shutdown = shutdown.clone();
-            let alive = alive.clone();
+            let exit_sender = exit_sender.clone();
             let thread =
                 thread::Builder::new().name(format!("worker-{}", setup.number)).spawn(move || {
                     // The guard is dropped even if the thread panics.
-                    let _exit_guard = ExitGuard(alive);
+                    let _exit_guard = ExitGuard(exit_sender);
                     worker::run(shared, setup, shutdown)
                 });
             workers.threads.push(thread.map_err(RunError::Start)?);
@@ -110,7 +110,7 @@ impl Proxy {
         for address in &self.addresses {
             tracing::info!(%address, workers = workers.threads.len(), "serving");
         }
-        Ok(Running { workers, listeners, ended })
+        Ok(Running { workers, listeners, exited })
     }
 }
 
@@ -174,18 +174,18 @@ impl MainThread {
         predecessor: Option<Predecessor>,
         background: Background,
     ) -> Result<(), RunError> {
-        let Running { workers, listeners, mut ended } = running;
+        let Running { workers, listeners, mut exited } = running;
         if let Some(predecessor) = predecessor {
             let listen = || self.reloader.listen(listeners);
-            let taken = tokio::select! {
-                taken = take_over(predecessor, &self.shared, &workers, listen) => taken,
+            let result = tokio::select! {
+                result = take_over(predecessor, &self.shared, &workers, listen) => result,
                 () = self.signals.next() => {
                     Err(RunError::TakeOver("received a termination signal".to_owned()))
                 }
             };
-            if let Err(error) = taken {
+            if let Err(error) = result {
                 self.handle.request();
-                drained(&mut ended).await;
+                drained(&mut exited).await;
                 return workers.join().and(Err(error));
             }
         }
@@ -197,12 +197,12 @@ impl MainThread {
                 tracing::info!("draining");
                 notify("STOPPING=1");
                 attempt.cancel();
-                self.drain(&mut ended, &workers).await;
+                self.drain(&mut exited, &workers).await;
             }
             successor = successor => {
-                successors = self.drain_after_upgrade(successor, &mut ended, &workers).await;
+                successors = self.drain_after_upgrade(successor, &mut exited, &workers).await;
             }
-            () = drain_on_worker_exit(&mut ended, &self.handle) => {}
+            () = drain_on_worker_exit(&mut exited, &self.handle) => {}
         }
         let outcome = workers.join();
         let access_log = self.shared.generation.borrow().access_log.clone();
@@ -223,7 +223,7 @@ impl MainThread {
     async fn drain_after_upgrade(
         &mut self,
         successor: u32,
-        ended: &mut mpsc::UnboundedReceiver<()>,
+        exited: &mut mpsc::UnboundedReceiver<()>,
         workers: &Workers,
     ) -> Option<JoinHandle<io::Result<i32>>> {
         tracing::info!(successor, "draining: another process has taken over");
@@ -233,20 +233,20 @@ impl MainThread {
             self.reloader.close(admin);
         }
         if !pid1::is_pid1() {
-            self.drain(ended, workers).await;
+            self.drain(exited, workers).await;
             return None;
         }
         let successors = tokio::spawn(pid1::supervise_successors());
         self.handle.request();
-        drained(ended).await;
+        drained(exited).await;
         Some(successors)
     }
 
     /// Drains and waits for the workers. A second signal exits immediately.
-    async fn drain(&mut self, ended: &mut mpsc::UnboundedReceiver<()>, workers: &Workers) {
+    async fn drain(&mut self, exited: &mut mpsc::UnboundedReceiver<()>, workers: &Workers) {
         self.handle.request();
         tokio::select! {
-            () = drained(ended) => {}
+            () = drained(exited) => {}
             () = self.signals.next() => {
                 tracing::warn!("received a second signal: closing all connections");
                 if let Some(file) = &workers.pid_file {
@@ -262,7 +262,7 @@ impl MainThread {
 async fn feed_watchdog(shared: Arc<Shared>) {
     let Some(interval) = watchdog_interval() else { return };
     loop {
-        let all_responded = shared.engine_status.all().await.silent == 0;
+        let all_responded = shared.engine_status.all().await.unresponsive_workers == 0;
         if all_responded {
             notify("WATCHDOG=1");
         }
@@ -329,16 +329,17 @@ async fn hand_over(
             tracing::error!("upgrade failed: a worker is not responding");
             continue;
         };
-        let starting = program.clone();
+        let program = program.clone();
         let attempt = Arc::clone(&attempt);
-        let kept = reloader.generation().kept_certificates();
+        let retained_certificates = reloader.generation().kept_certificates();
         let proxy = reloader.clone();
-        let take_over = move || {
-            let taken = starting.take_over(&sockets, &proxy.ports(), &kept, &attempt);
+        let upgrade = move || {
+            let result =
+                program.spawn_successor(&sockets, &proxy.ports(), &retained_certificates, &attempt);
             // The new process may have steered HTTP/3 clients to itself before it failed.
-            taken.inspect_err(|_| proxy.steer())
+            result.inspect_err(|_| proxy.steer())
         };
-        match spawn_blocking(take_over).await {
+        match spawn_blocking(upgrade).await {
             Ok(Ok(successor)) => return successor,
             Ok(Err(error)) => {
                 tracing::error!(%error, "upgrade failed: this process keeps serving");

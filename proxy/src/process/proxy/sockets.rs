@@ -29,8 +29,8 @@ impl Sockets {
     ) -> Result<Self, StartError> {
         let mut open = |address: SocketAddr, count: usize| {
             let opened = match inherited.take(address, count) {
-                Ok(taken) if taken.is_empty() => listener::bind(address, count),
-                taken => taken,
+                Ok(sockets) if sockets.is_empty() => listener::bind(address, count),
+                result => result,
             };
             opened.map_err(|source| StartError::Listen { address, source })
         };

@@ -28,7 +28,7 @@ pub(crate) fn is_pid1() -> bool {
 ///
 /// Fails if the SIGCHLD handler can't be installed.
 pub(crate) async fn supervise_successors() -> io::Result<i32> {
-    let mut ended = signal(SignalKind::child())?;
+    let mut sigchld = signal(SignalKind::child())?;
     // Dropping the set aborts its tasks.
     let mut forwarders = JoinSet::new();
     for (kind, sent) in FORWARDED_SIGNALS {
@@ -49,7 +49,7 @@ pub(crate) async fn supervise_successors() -> io::Result<i32> {
                 Err(_) => return Ok(code),
             }
         }
-        ended.recv().await;
+        sigchld.recv().await;
     }
 }
 

@@ -61,7 +61,7 @@ impl Program {
     /// # Errors
     ///
     /// Returns an [`UpgradeError`], after killing and reaping the new process.
-    pub(crate) fn take_over(
+    pub(crate) fn spawn_successor(
         &self,
         listeners: &[TcpListener],
         ports: &[Arc<Port>],

@@ -46,7 +46,7 @@ pub(super) struct Engines {
     timeout: Duration,
     /// The client for blocking callers, connected on first use.
     blocking: Mutex<Option<Client>>,
-    failures: Throttle,
+    log_throttle: Throttle,
     refusals: AtomicU64,
     /// Each engine's last report on its store.
     stores: Mutex<Vec<(String, StoreStatus)>>,
@@ -81,7 +81,7 @@ impl Engines {
             identity,
             timeout,
             blocking: Mutex::new(None),
-            failures: Throttle::new(),
+            log_throttle: Throttle::new(),
             refusals: AtomicU64::new(0),
             stores: Mutex::default(),
             store_watcher: tokio::sync::Mutex::default(),
@@ -96,14 +96,14 @@ impl Engines {
     /// Connects the calling worker. If the set of engines can change, starts a task that tracks it.
     pub(super) fn start_worker(self: &Arc<Self>) {
         let configured = self.location.endpoints();
-        let used = self.with_members(&configured);
-        self.use_engines(&used);
+        let active = self.with_members(&configured);
+        self.use_engines(&active);
         spawn_local(Arc::clone(self).watch_stores());
         if let Some(membership) = &self.membership {
-            spawn_local(Arc::clone(membership).follow(|| Self::pool().ok()));
+            spawn_local(Arc::clone(membership).run_discovery(|| Self::pool().ok()));
         }
         if self.membership.is_some() || matches!(self.location, Location::Directory(_)) {
-            spawn_local(Arc::clone(self).watch_endpoints(configured, used));
+            spawn_local(Arc::clone(self).watch_endpoints(configured, active));
         }
     }
 
@@ -238,8 +238,11 @@ impl Engines {
                 worker.refused.update(|count| count + 1);
             }
         }
-        if let Some(held_back) = self.failures.admit() {
-            tracing::warn!(site, %key, %error, held_back, "no signature for a handshake");
+        if let Some(suppressed) = self.log_throttle.admit() {
+            tracing::warn!(
+                site, %key, %error, held_back = suppressed,
+                "no signature for a handshake"
+            );
         }
     }
 
@@ -278,7 +281,7 @@ impl Engines {
     async fn watch_endpoints(
         self: Arc<Self>,
         mut configured: Vec<Endpoint>,
-        mut used: Vec<PoolEngine>,
+        mut active: Vec<PoolEngine>,
     ) {
         loop {
             sleep(POLL_INTERVAL).await;
@@ -287,10 +290,10 @@ impl Engines {
                     configured.push(endpoint);
                 }
             }
-            let wanted = self.with_members(&configured);
-            if wanted != used {
-                self.use_engines(&wanted);
-                used = wanted;
+            let desired = self.with_members(&configured);
+            if desired != active {
+                self.use_engines(&desired);
+                active = desired;
             }
         }
     }

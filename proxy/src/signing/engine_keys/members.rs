@@ -49,13 +49,13 @@ impl Membership {
 
     /// Runs discovery and keeps the file up to date. Never returns. It uses the calling worker's
     /// `pool`, because a separate connection would add a login to the audit log.
-    pub(super) async fn follow(self: Arc<Self>, pool: impl Fn() -> Option<Pool>) {
+    pub(super) async fn run_discovery(self: Arc<Self>, pool: impl Fn() -> Option<Pool>) {
         let _guard = self.discovery_lock.lock().await;
         let mut saved = self.known().clone();
         let mut failed_at: Option<Instant> = None;
         loop {
             sleep(POLL_INTERVAL).await;
-            let Some(members) = pool().and_then(|pool| self.learn(&pool)) else { continue };
+            let Some(members) = pool().and_then(|pool| self.poll_members(&pool)) else { continue };
             let Some(file) = self.file.as_ref().filter(|_| members != saved) else { continue };
             if failed_at.is_some_and(|time| time.elapsed() < Members::INTERVAL) {
                 continue;
@@ -79,7 +79,7 @@ impl Membership {
     }
 
     /// Returns the machines if an engine has reported them since the last call.
-    fn learn(&self, pool: &Pool) -> Option<Members> {
+    fn poll_members(&self, pool: &Pool) -> Option<Members> {
         let lists = pool.machine_lists();
         if lists.is_empty() {
             return None;

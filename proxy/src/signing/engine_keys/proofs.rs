@@ -21,7 +21,8 @@ use crate::signing::{ProofError, Side};
 /// adds an audit record.
 const LOOKUPS_PER_PAGE: usize = 8;
 
-/// Has an engine sign a message like that of a TLS 1.3 handshake, and verifies the signature.
+/// Requests a signature over a message like that of a TLS 1.3 handshake, and verifies the
+/// signature.
 pub(super) fn prove(
     engines: &Engines,
     side: Side,
@@ -41,7 +42,7 @@ pub(super) fn prove(
     verify(spki, scheme, &message, &signature.bytes)
 }
 
-/// Returns whether each of these keys still exists. Empty if no engine could be asked.
+/// Returns whether each of these keys still exists. Empty if no engine was reachable.
 pub(super) fn fates(engines: &Engines, keys: &[SpkiSha256]) -> Vec<KeyFate> {
     let fates = || -> Result<Vec<KeyFate>, Error> {
         let listed = list(engines, keys.len().div_ceil(LOOKUPS_PER_PAGE) - 1)?;

@@ -32,9 +32,9 @@ pub enum SettingsError {
 }
 
 impl EngineKeys {
-    /// Returns the keys of the user that `[hsm]` names; a signature may take `timeout`. Reads the
-    /// password's file, and connects to nothing yet. Without a password, the kernel tells the
-    /// engine the uid of this process, which must be the user's peer uid.
+    /// Creates the key source for the user in `[hsm]`. `timeout` limits each signature. Reads the
+    /// password file, but does not connect yet. Without a password, the kernel tells the engine the
+    /// uid of this process, which must be the user's peer uid.
     ///
     /// # Errors
     ///
@@ -61,7 +61,7 @@ impl EngineKeys {
         let mut engines = Engines::new(location, identity, timeout);
         match files.access(name.as_ref()) {
             Ok(access) => {
-                let file = MembersFile::of(settings);
+                let file = MembersFile::from_settings(settings);
                 engines.set_membership(Membership::new(access, settings.zone.clone(), file));
             }
             Err(TlsError::Incomplete { .. })

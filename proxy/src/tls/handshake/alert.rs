@@ -35,6 +35,6 @@ pub(super) async fn refuse<IO: AsyncWrite + Unpin>(
     };
     match sent.await {
         Ok(()) => error,
-        Err(write_error) => HandshakeError::Gone(write_error),
+        Err(write_error) => HandshakeError::Disconnected(write_error),
     }
 }

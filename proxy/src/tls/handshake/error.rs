@@ -17,7 +17,7 @@ pub(crate) enum HandshakeError {
     TimedOut,
     /// The client disconnected, or the network failed.
     #[error("the client disconnected: {0}")]
-    Gone(io::Error),
+    Disconnected(io::Error),
     /// The PROXY protocol header is missing or invalid.
     #[error("{0}")]
     ProxyHeader(HeaderError),
@@ -69,7 +69,7 @@ fn signer_error(error: &io::Error) -> String {
 impl From<HeaderError> for HandshakeError {
     fn from(error: HeaderError) -> Self {
         match error {
-            HeaderError::Gone(error) => Self::Gone(error),
+            HeaderError::Disconnected(error) => Self::Disconnected(error),
             error => Self::ProxyHeader(error),
         }
     }
@@ -80,7 +80,7 @@ impl HandshakeError {
     pub(super) fn from_io(error: io::Error) -> Self {
         match error.downcast::<rustls::Error>() {
             Ok(tls) => Self::Tls(tls),
-            Err(error) => Self::Gone(error),
+            Err(error) => Self::Disconnected(error),
         }
     }
 
@@ -88,7 +88,7 @@ impl HandshakeError {
     pub(crate) fn category(&self) -> Category {
         match self {
             Self::TimedOut => Category::TimedOut,
-            Self::Gone(_) => Category::ClientGone,
+            Self::Disconnected(_) => Category::ClientGone,
             Self::ProxyHeader(_) => Category::ProxyHeader,
             Self::NoName => Category::NoSni,
             Self::UnknownName => Category::UnknownSite,
@@ -109,7 +109,7 @@ impl From<&HandshakeError> for HandshakeResult {
     fn from(error: &HandshakeError) -> Self {
         match error {
             HandshakeError::TimedOut => Self::TimedOut,
-            HandshakeError::Gone(_) => Self::ClientGone,
+            HandshakeError::Disconnected(_) => Self::ClientGone,
             HandshakeError::ProxyHeader(_) => Self::ProxyHeader,
             HandshakeError::NoName | HandshakeError::UnknownName => Self::UnknownSite,
             HandshakeError::NoCertificate | HandshakeError::Lookup(_) => Self::NoCertificate,

@@ -26,16 +26,22 @@ impl FailureLog {
     /// Logs a failed handshake with `client`, which requested the name `sni`.
     pub(crate) fn failed(&self, client: SocketAddr, sni: Option<&str>, error: &HandshakeError) {
         let category = error.category();
-        let Some(held_back) = self.throttles[category as usize].admit() else { return };
+        let Some(suppressed) = self.throttles[category as usize].admit() else { return };
         let client = SocketAddr::new(client.ip().to_canonical(), client.port());
         let name = category.label();
         // The name is the only text in this line that a client chooses, and rustls accepts only DNS
         // names.
         let sni = sni.unwrap_or("-");
         if category.is_server_fault() {
-            tracing::warn!(category = name, %client, sni, %error, held_back, "handshake failed");
+            tracing::warn!(
+                category = name, %client, sni, %error, held_back = suppressed,
+                "handshake failed"
+            );
         } else {
-            tracing::info!(category = name, %client, sni, %error, held_back, "handshake failed");
+            tracing::info!(
+                category = name, %client, sni, %error, held_back = suppressed,
+                "handshake failed"
+            );
         }
     }
 }

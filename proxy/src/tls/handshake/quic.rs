@@ -101,7 +101,7 @@ impl Handshaker {
                     done = &mut fiber => step_result = Some(done),
                     Ok(request) = &mut request => {
                         match self.configure(request, tls, limits, info).await {
-                            Ok(answered) => admitted = Some(answered),
+                            Ok(configured) => admitted = Some(configured),
                             Err(error) => {
                                 // Finishing the step sends the alert to the client.
                                 drop(fiber.await);
@@ -209,6 +209,6 @@ fn handshake_error(
         }
         (None, _, ConnectionError::TransportError(error)) => HandshakeError::Quic(error.code),
         // The reason may contain text from the client, which is kept out of the log.
-        (None, ..) => HandshakeError::Gone(io::ErrorKind::ConnectionAborted.into()),
+        (None, ..) => HandshakeError::Disconnected(io::ErrorKind::ConnectionAborted.into()),
     }
 }

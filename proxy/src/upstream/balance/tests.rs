@@ -1,4 +1,4 @@
-//! How each kind of balance distributes requests.
+//! Tests of the load balancing algorithms.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ fn eject(group: &ServerGroup, index: usize) {
 }
 
 #[tokio::test]
-async fn round_robin_keeps_the_weights_and_spreads_them() {
+async fn round_robin_respects_weights_and_interleaves_servers() {
     let group = group("balance = \"round-robin\"\nweights = [2, 1, 1]", 3);
     assert_eq!(counts(&group, 400, any, &[0; 3]), [200, 100, 100]);
     let balancer = Balancer::new(&group);
@@ -65,7 +65,7 @@ async fn least_connections_uses_the_weighted_load() {
 }
 
 #[tokio::test]
-async fn power_of_two_avoids_the_busiest_and_keeps_the_weights() {
+async fn power_of_two_avoids_the_busiest_and_respects_weights() {
     let group = group("weights = [1, 1, 8]", 3);
     let spread = counts(&group, 10_000, any, &[0, 0, 7]);
     assert!(spread[0] > 800 && spread[1] > 800 && spread[2] > 5000, "{spread:?}");
@@ -101,7 +101,7 @@ async fn hashing_skips_an_overloaded_server() {
 }
 
 #[tokio::test]
-async fn an_ejected_server_gets_nothing_unless_all_are() {
+async fn an_ejected_server_is_skipped_unless_all_are_ejected() {
     for balance in ["round-robin", "least-connections", "power-of-two", "hash"] {
         let group = group(&format!("balance = \"{balance}\""), 3);
         eject(&group, 0);
@@ -128,7 +128,7 @@ async fn an_ejected_server_gets_nothing_unless_all_are() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_down_gets_nothing_even_if_all_are() {
+async fn a_down_server_is_skipped_even_if_all_are_down() {
     for servers in 1..=3 {
         let group = group("", servers);
         let balancer = Balancer::new(&group);

@@ -1,4 +1,4 @@
-//! Health checks of servers that fail and come back.
+//! Tests of health checks with servers that fail and recover.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use crate::upstream::ServerGroup;
 /// The time limit for each test.
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The status with which a test's server responds. With 0, it accepts no connections.
+/// The status with which a test's server responds.
 type Status = Rc<Cell<u16>>;
 
 fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
@@ -26,7 +26,7 @@ fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
     ServerGroup::from_settings(&Config::parse(&text).unwrap().upstreams.remove(0), None).unwrap()
 }
 
-async fn answering(status: Status, seen: Rc<Cell<u32>>) -> String {
+async fn spawn_server(status: Status, requests: Rc<Cell<u32>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let host = url.trim_start_matches("http://").to_owned();
@@ -40,7 +40,7 @@ async fn answering(status: Status, seen: Rc<Cell<u32>>) -> String {
             let head = String::from_utf8(head).unwrap();
             assert!(head.is_empty() || head.starts_with("GET /health?deep HTTP/1.1\r\n"), "{head}");
             assert!(head.is_empty() || head.contains(&format!("host: {host}\r\n")), "{head}");
-            seen.set(seen.get() + 1);
+            requests.set(requests.get() + 1);
             let answer = format!("HTTP/1.1 {} Text\r\nContent-Length: 0\r\n\r\n", status.get());
             let _ = stream.write_all(answer.as_bytes()).await;
         }
@@ -48,7 +48,7 @@ async fn answering(status: Status, seen: Rc<Cell<u32>>) -> String {
     url
 }
 
-async fn until(condition: impl Fn() -> bool) {
+async fn wait_until(condition: impl Fn() -> bool) {
     while !condition() {
         sleep(Duration::from_millis(1)).await;
     }
@@ -76,23 +76,23 @@ fn start(group: &ServerGroup) -> Arc<Server> {
 fn http_checks_honour_rise_and_fall() {
     on_worker(async {
         let status = Status::new(Cell::new(200));
-        let seen = Rc::new(Cell::new(0));
-        let url = answering(Rc::clone(&status), Rc::clone(&seen)).await;
+        let requests = Rc::new(Cell::new(0));
+        let url = spawn_server(Rc::clone(&status), Rc::clone(&requests)).await;
         let server = start(&group(
             &url,
             "health-check = \"http:/health?deep\"\nhealth-fall = 3\nhealth-rise = 2",
         ));
-        until(|| seen.get() >= 3).await;
+        wait_until(|| requests.get() >= 3).await;
         assert!(server.health.is_up());
         for _ in 0..2 {
             status.set(503);
-            let before = seen.get();
-            until(|| !server.health.is_up()).await;
-            assert!((3..=4).contains(&(seen.get() - before)), "{}", seen.get() - before);
+            let before = requests.get();
+            wait_until(|| !server.health.is_up()).await;
+            assert!((3..=4).contains(&(requests.get() - before)), "{}", requests.get() - before);
             status.set(301);
-            let before = seen.get();
-            until(|| server.health.is_up()).await;
-            assert!((2..=3).contains(&(seen.get() - before)), "{}", seen.get() - before);
+            let before = requests.get();
+            wait_until(|| server.health.is_up()).await;
+            assert!((2..=3).contains(&(requests.get() - before)), "{}", requests.get() - before);
         }
     });
 }
@@ -101,13 +101,13 @@ fn http_checks_honour_rise_and_fall() {
 fn the_expected_status_is_configurable() {
     on_worker(async {
         let status = Status::new(Cell::new(200));
-        let seen = Rc::new(Cell::new(0));
-        let url = answering(Rc::clone(&status), Rc::clone(&seen)).await;
+        let requests = Rc::new(Cell::new(0));
+        let url = spawn_server(Rc::clone(&status), Rc::clone(&requests)).await;
         let server =
             start(&group(&url, "health-check = \"http:/health?deep\"\nhealth-status = 204"));
-        until(|| !server.health.is_up()).await;
+        wait_until(|| !server.health.is_up()).await;
         status.set(204);
-        until(|| server.health.is_up()).await;
+        wait_until(|| server.health.is_up()).await;
     });
 }
 
@@ -117,8 +117,8 @@ fn tcp_checks_only_connect_and_detect_a_late_server() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("app.sock");
         let server = start(&group(&format!("unix:{}", path.display()), "health-check = \"tcp\""));
-        until(|| !server.health.is_up()).await;
+        wait_until(|| !server.health.is_up()).await;
         let _listener = tokio::net::UnixListener::bind(&path).unwrap();
-        until(|| server.health.is_up()).await;
+        wait_until(|| server.health.is_up()).await;
     });
 }

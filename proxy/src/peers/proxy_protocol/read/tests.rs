@@ -1,4 +1,4 @@
-//! Valid and invalid PROXY headers, in any pieces.
+//! Tests of valid and invalid PROXY headers, split across reads.
 
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::{collection, strategy::Strategy};
@@ -93,7 +93,7 @@ async fn exactly_the_header_is_consumed_across_any_split() {
         }
         for end in 0..header.len() {
             let (read, _) = outcome(&[&header[..end]]).await;
-            assert!(matches!(read, Err(HeaderError::Gone(_))), "{name:?} cut at {end}");
+            assert!(matches!(read, Err(HeaderError::Disconnected(_))), "{name:?} cut at {end}");
         }
     }
 }
@@ -126,7 +126,8 @@ async fn invalid_headers_are_refused() {
         &binary(0x21, 0x41, &[0; 12]),
     ] {
         let (read, _) = outcome(&[bad]).await;
-        let refused = matches!(read, Err(ref error) if !matches!(error, HeaderError::Gone(_)));
+        let refused =
+            matches!(read, Err(ref error) if !matches!(error, HeaderError::Disconnected(_)));
         assert!(refused, "{:?}: {read:?}", String::from_utf8_lossy(bad));
     }
 }

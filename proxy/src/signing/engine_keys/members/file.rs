@@ -22,7 +22,7 @@ pub(in crate::signing::engine_keys) struct MembersFile {
 
 impl MembersFile {
     /// Returns the file configured in `[hsm]`, or else one in systemd's state directory.
-    pub(in crate::signing::engine_keys) fn of(settings: &HsmSettings) -> Option<Self> {
+    pub(in crate::signing::engine_keys) fn from_settings(settings: &HsmSettings) -> Option<Self> {
         let path = settings.members_file.clone().or_else(|| {
             let directories = std::env::var_os("STATE_DIRECTORY")?;
             let first = std::env::split_paths(&directories).find(|path| path.is_absolute())?;
@@ -67,13 +67,14 @@ impl MembersFile {
             machines: members.machines().iter().map(machine).collect(),
         })?;
         // During an upgrade two processes write it.
-        let new = self.path.with_added_extension(format!("{}.new", std::process::id()));
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o644).open(&new)?;
+        let temp_path = self.path.with_added_extension(format!("{}.new", std::process::id()));
+        let _ = fs::remove_file(&temp_path);
+        let mut file =
+            OpenOptions::new().write(true).create_new(true).mode(0o644).open(&temp_path)?;
         writeln!(file, "{text}")
             .and_then(|()| file.sync_all())
-            .and_then(|()| fs::rename(&new, &self.path))
-            .inspect_err(|_| drop(fs::remove_file(&new)))
+            .and_then(|()| fs::rename(&temp_path, &self.path))
+            .inspect_err(|_| drop(fs::remove_file(&temp_path)))
     }
 
     /// Parses the file. Returns `None` if it is missing or empty.
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn another_file_is_neither_used_nor_replaced() {
+    fn an_unrelated_file_is_neither_used_nor_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let file = file(directory.path(), "/e");
         fs::write(&file.path, "a password").unwrap();
