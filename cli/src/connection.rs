@@ -337,7 +337,8 @@ impl Connection {
                 session.delete_if_current()?;
             }
             if self.peer
-                && matches!(&error, Error::Login(refusal) if refusal.code == RefusalCode::BadCredentials)
+                && matches!(&error, Error::Login(refusal)
+                    if refusal.code == RefusalCode::BadCredentials)
             {
                 return Err(CliError::Advised { error, advice: peer_advice(&user).into() });
             }
