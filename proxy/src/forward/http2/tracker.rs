@@ -33,8 +33,10 @@ pub(super) struct ConnectionState {
     pub(super) table: Table,
     /// The beginning of a header block that continues in another frame.
     block: Option<Vec<u8>>,
-    /// The number of unacknowledged `SETTINGS` frames, in both directions.
-    unacknowledged: i64,
+    /// The number of `SETTINGS` frames that the proxy has yet to acknowledge.
+    acks_to_send: i64,
+    /// The number of `SETTINGS` frames that the client has yet to acknowledge.
+    acks_to_receive: i64,
     /// Whether the client has set the size of the proxy's HPACK table, which the next response must
     /// confirm (RFC 7541, section 4.2).
     table_size_update_pending: bool,
@@ -51,7 +53,8 @@ impl FrameTracker {
             last_stream: 0,
             table: Table::default(),
             block: None,
-            unacknowledged: 0,
+            acks_to_send: 0,
+            acks_to_receive: 0,
             table_size_update_pending: false,
             is_unresumable: false,
         };
@@ -80,7 +83,8 @@ impl FrameTracker {
         let is_resumable = self.reads.frames.is_at_boundary()
             && self.writes.frames.is_at_boundary()
             && state.block.is_none()
-            && state.unacknowledged == 0
+            && state.acks_to_send == 0
+            && state.acks_to_receive == 0
             && !state.table_size_update_pending
             && !state.is_unresumable
             && state.last_stream % 2 == 1
@@ -104,8 +108,9 @@ impl ConnectionState {
                 self.is_unresumable =
                     self.is_unresumable || self.header_fragment(head, payload).is_none();
             }
+            frames::SETTINGS if head.is_acknowledgement() => self.acks_to_receive -= 1,
             frames::SETTINGS => {
-                self.count_settings(head);
+                self.acks_to_send += 1;
                 for &[high, low, ref value @ ..] in payload.as_chunks::<6>().0 {
                     let number = u16::from_be_bytes([high, low]);
                     self.table_size_update_pending |= number == HEADER_TABLE_SIZE;
@@ -123,16 +128,14 @@ impl ConnectionState {
     fn sent(&mut self, head: FrameHeader, payload: &[u8]) {
         match head.kind {
             frames::DATA => self.send_window -= i64::from(head.length),
-            frames::HEADERS => self.table_size_update_pending &= self.unacknowledged != 0,
-            frames::SETTINGS => self.count_settings(head),
+            // h2 applies the client's settings when it acknowledges them.
+            frames::HEADERS => self.table_size_update_pending &= self.acks_to_send != 0,
+            frames::SETTINGS if head.is_acknowledgement() => self.acks_to_send -= 1,
+            frames::SETTINGS => self.acks_to_receive += 1,
             frames::WINDOW_UPDATE if head.stream == 0 => self.receive_window += increment(payload),
             frames::GOAWAY => self.is_unresumable = true,
             _ => {}
         }
-    }
-
-    fn count_settings(&mut self, head: FrameHeader) {
-        self.unacknowledged += if head.is_acknowledgement() { -1 } else { 1 };
     }
 
     /// Tracks a header block fragment. Returns `None` if the block is malformed or too long.
