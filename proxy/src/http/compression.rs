@@ -151,6 +151,11 @@ impl Compression {
 fn is_compressible(content_type: &HeaderValue) -> bool {
     let Ok(text) = content_type.to_str() else { return false };
     let kind = text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    // gRPC, gRPC-Web and Connect streams are binary frames whatever their suffix says, and
+    // compress each message themselves.
+    if kind.starts_with("application/grpc") || kind.starts_with("application/connect+") {
+        return false;
+    }
     kind.starts_with("text/")
         || kind.ends_with("+json")
         || kind.ends_with("+xml")
@@ -295,6 +300,11 @@ mod tests {
             ("short", 200, &[html][..], Some(99)),
             ("an image", 200, &[("content-type", "image/png")], None),
             ("gRPC", 200, &[("content-type", "application/grpc+proto")], None),
+            ("gRPC with JSON", 200, &[("content-type", "application/grpc+json")], None),
+            ("gRPC with XML", 200, &[("content-type", "Application/GRPC+xml; a=b")], None),
+            ("gRPC-Web", 200, &[("content-type", "application/grpc-web+json")], None),
+            ("gRPC-Web as text", 200, &[("content-type", "application/grpc-web-text+json")], None),
+            ("a Connect stream", 200, &[("content-type", "application/connect+json")], None),
             ("no type", 200, &[], None),
             ("partial content", 206, &[html, ("content-range", "bytes 0-499/500")], Some(500)),
             ("no content", 204, &[html], None),
