@@ -83,7 +83,11 @@ impl Sampler {
             let lost = before.is_some_and(|before| signer.losses > before.losses);
             match (was_up, signer.up) {
                 (true, false) => {
-                    events.add_event(EventKind::EngineDown, &signer.name, signer.state.clone());
+                    events.add_event(
+                        EventKind::EngineDown,
+                        &signer.name,
+                        outage_reason(&signer.state),
+                    );
                 }
                 (false, true) => events.add_event(EventKind::EngineUp, &signer.name, String::new()),
                 (true, true) if lost => {
@@ -135,6 +139,18 @@ impl Events<'_> {
             let text = String::new();
             self.history.add_event(Event { at: self.at, kind, subject, text, count });
         }
+    }
+}
+
+/// Reduces an engine's state to the cause of its outage: `down for 0 s: can't connect: Connection
+/// refused (os error 111)` becomes `connection refused`.
+fn outage_reason(state: &str) -> String {
+    let since_down = state.strip_prefix("down for ").and_then(|rest| rest.split_once(": "));
+    let reason = since_down.map_or(state, |(_, reason)| reason);
+    let reason = reason.strip_prefix("connecting: ").unwrap_or(reason);
+    match reason.split_once(" (os error ") {
+        Some((error, _)) => error.strip_prefix("can't connect: ").unwrap_or(error).to_lowercase(),
+        None => reason.to_owned(),
     }
 }
 
@@ -193,7 +209,7 @@ mod tests {
         let signer = |&(name, up, losses): &(&str, bool, u64)| SignerStatus {
             name: name.to_owned(),
             up,
-            state: if up { "connected" } else { "down for 0 s" }.to_owned(),
+            state: if up { "connected" } else { "down for 0 s: no connection yet" }.to_owned(),
             losses,
             ..SignerStatus::default()
         };
@@ -223,7 +239,26 @@ mod tests {
                 (4, EventKind::EngineUp, "0"),
             ]
         );
-        assert_eq!(history.events(0).next().unwrap().text, "down for 0 s");
+        assert_eq!(history.events(0).next().unwrap().text, "no connection yet");
+    }
+
+    #[test]
+    fn an_outage_is_described_by_its_cause() {
+        for (state, reason) in [
+            (
+                "down for 0 s: can't connect: Connection refused (os error 111)",
+                "connection refused",
+            ),
+            ("connecting: can't connect: Connection refused (os error 111)", "connection refused"),
+            (
+                "down for 1 s: the connection broke: Broken pipe (os error 32)",
+                "the connection broke: broken pipe",
+            ),
+            ("down for 12 s: login refused: wrong password", "login refused: wrong password"),
+            ("silent: requests are unanswered", "silent: requests are unanswered"),
+        ] {
+            assert_eq!(outage_reason(state), reason);
+        }
     }
 
     #[test]
