@@ -15,10 +15,12 @@ mod http1;
 mod http2;
 mod http3;
 mod metered;
+mod no_content;
 mod raw_target;
 pub(crate) mod recorder;
 mod redirect;
 pub(crate) mod relay;
+pub(crate) mod reload;
 mod response_body;
 mod stream;
 mod target;
@@ -30,7 +32,7 @@ mod url_rewrite;
 use std::cell::RefCell;
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,11 +46,12 @@ use crate::config::{Limits, Timeouts};
 use crate::http::body::ClientBody;
 use crate::http::compression::CompressorSlots;
 use crate::http::headers::Forwarding;
+use crate::http::respond::ForwardError;
 use crate::metrics::RefusedRequest;
 use crate::peers::clients::Clients;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::shutdown::Shutdown;
-use crate::sites::Sites;
+use crate::sites::Site;
 use crate::upstream::Upstreams;
 
 use activity::Activity;
@@ -62,6 +65,7 @@ use http2::flood::FloodGuard;
 use http2::inspect::Http2Inspector;
 use metered::{Inspection, Metered, RefusalReporter};
 use recorder::Recorder;
+use reload::{Follower, Settings, SettingsSource, Standing};
 use tunnel::Tunnel;
 
 /// Maximum size of the HTTP/1 read and write buffers. Together with the header size limit, it
@@ -82,11 +86,16 @@ pub(crate) struct Forwarder {
     limits: Limits,
 }
 
-/// One client's connection, shared by all its requests.
+/// One client's connection with the settings of one configuration. A connection keeps the instance
+/// that it began with, and each request gets its own from [`Client::for_request`].
 struct Client {
     forwarder: Rc<Forwarder>,
     connection: Rc<ClientConnection>,
-    sites: Arc<Sites>,
+    /// Weak, so that open connections and slow requests don't keep replaced sites in memory.
+    settings: Weak<Settings>,
+    standing: Standing,
+    /// Set only in the instance that the connection began with.
+    follower: Option<Follower>,
     recorder: Rc<Recorder>,
     activity: Arc<Activity>,
     role: Role,
@@ -101,35 +110,90 @@ struct Client {
 }
 
 impl Client {
-    /// Returns the client that sent a request: the one named by a trusted load balancer, if any,
-    /// and otherwise the connection's peer.
+    fn new(
+        settings: &Rc<Settings>,
+        role: Role,
+        connection: Rc<ClientConnection>,
+        activity: Arc<Activity>,
+        tunnel: Rc<RefCell<Option<Tunnel>>>,
+    ) -> Self {
+        let sites = &settings.sites;
+        Self {
+            forwarder: Rc::clone(&settings.forwarder),
+            forwarding: Forwarding::new(&connection),
+            alt_svc: sites.alt_svc.value(connection.local.port()),
+            forwarded_client: sites
+                .load_balancers
+                .contains(connection.remote.ip())
+                .then(RefCell::default),
+            connection,
+            settings: Rc::downgrade(settings),
+            standing: Standing::Current,
+            follower: None,
+            recorder: Rc::clone(&settings.recorder),
+            activity,
+            role,
+            tunnel,
+        }
+    }
+
+    /// Returns the client that sent a request, with the current settings: the one named by a
+    /// trusted load balancer, if any, and otherwise the connection's peer.
     fn for_request(self: Rc<Self>, headers: &HeaderMap) -> Rc<Self> {
-        let Some(forwarded_client) = &self.forwarded_client else { return self };
-        let Some(address) = self.sites.load_balancers.client(headers) else { return self };
+        let peer = self.current();
+        let Some(forwarded_client) = &peer.forwarded_client else { return peer };
+        let named = |settings: Rc<Settings>| settings.sites.load_balancers.client(headers);
+        let Some(address) = peer.settings.upgrade().and_then(named) else { return peer };
         let mut last = forwarded_client.borrow_mut();
         if let Some(last) = last.as_ref().filter(|last| last.connection.remote.ip() == address) {
             return Rc::clone(last);
         }
         // Load balancers don't report the client's port.
         let remote = SocketAddr::new(address, 0);
-        let connection =
-            Rc::new(ClientConnection { remote, ..ClientConnection::clone(&self.connection) });
-        let client = Rc::new(Self {
+        let connection = ClientConnection { remote, ..ClientConnection::clone(&peer.connection) };
+        let client = peer.forwarded(Rc::new(connection));
+        if let Some(previous) = last.replace(Rc::clone(&client)) {
+            previous.close_upstream_connections();
+        }
+        client
+    }
+
+    /// Returns a client on whose behalf this load balancer sends requests.
+    fn forwarded(&self, connection: Rc<ClientConnection>) -> Rc<Self> {
+        Rc::new(Self {
             forwarder: Rc::clone(&self.forwarder),
             forwarding: Forwarding::new(&connection),
             connection,
-            sites: Arc::clone(&self.sites),
+            settings: Weak::clone(&self.settings),
+            standing: self.standing,
+            follower: None,
             recorder: Rc::clone(&self.recorder),
             activity: Arc::clone(&self.activity),
             role: self.role,
             alt_svc: self.alt_svc.clone(),
             tunnel: Rc::clone(&self.tunnel),
             forwarded_client: None,
-        });
-        if let Some(previous) = last.replace(Rc::clone(&client)) {
-            self.forwarder.upstreams.forget(&previous.connection);
+        })
+    }
+
+    /// Returns the site that answers a request for `host`. Call this before the request first
+    /// waits, because a reload may then free the sites.
+    fn site_for(&self, host: &str) -> Result<Arc<Site>, ForwardError> {
+        let settings = self.settings.upgrade().filter(|_| self.standing != Standing::Revoked);
+        let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
+        let site = match self.role {
+            Role::Forward => sites.for_request(self.connection.sni.as_deref(), host),
+            Role::Redirect { .. } => sites.find(host),
+        };
+        site.cloned().ok_or(ForwardError::Misdirected)
+    }
+
+    /// Closes the upstream connections that are bound to this client.
+    fn close_upstream_connections(&self) {
+        self.forwarder.upstreams.forget(&self.connection);
+        if let Some(last) = self.forwarded_client.as_ref().and_then(RefCell::take) {
+            last.close_upstream_connections();
         }
-        client
     }
 }
 
@@ -137,8 +201,9 @@ impl Client {
 pub(crate) struct NewConnection {
     pub(crate) role: Role,
     pub(crate) connection: Rc<ClientConnection>,
-    pub(crate) sites: Arc<Sites>,
-    pub(crate) recorder: Rc<Recorder>,
+    /// The settings that the handshake was made with. A reload may have replaced them since.
+    pub(crate) settings: Rc<Settings>,
+    pub(crate) source: Rc<dyn SettingsSource>,
     /// Starts a graceful shutdown: in-flight requests finish, and no new ones are accepted. This
     /// takes at most `timeouts.drain`, or until the caller drops the future.
     pub(crate) shutdown: Shutdown,
@@ -186,20 +251,20 @@ impl Forwarder {
         self.http1.preserve_header_case(preserve);
         self
     }
+}
 
-    /// Serves a connection until it ends, with the negotiated version of HTTP. Must be called
+impl NewConnection {
+    /// Serves the connection until it ends, with the negotiated version of HTTP. Must be called
     /// inside a `LocalSet`.
-    pub(crate) async fn serve<IO>(self: &Rc<Self>, io: IO, new: NewConnection)
+    pub(crate) async fn serve<IO>(self, io: IO)
     where
         IO: ClientStream + Send + 'static,
     {
-        let protocol = new.connection.protocol;
-        let shutdown = new.shutdown.clone();
-        let retired = shutdown.clone();
-        let client = self.client(new);
+        let protocol = self.connection.protocol;
+        let shutdown = self.shutdown.clone();
+        let client = self.into_client();
         let io = client.metered(io);
-        let activity = &client.activity;
-        let limits = ConnectionTimeouts::new(&self.timeouts, protocol);
+        let limits = ConnectionTimeouts::new(&client.forwarder.timeouts, protocol);
         let result = if protocol == Protocol::Http1 {
             let service = service_fn({
                 let client = Rc::clone(&client);
@@ -207,65 +272,57 @@ impl Forwarder {
                     exchange::exchange(Rc::clone(&client), request.map(ClientBody::from_http1))
                 }
             });
-            let refused = |refusal: &Refusal| client.refused(refusal);
-            let http =
-                Box::pin(Http1::new(&self.http1, io, service, activity).on_refusal(&refused));
+            let refused = |refusal: &Refusal| client.latest().refused(refusal);
+            let http = Box::pin(
+                Http1::new(&client.forwarder.http1, io, service, &client.activity)
+                    .on_refusal(&refused),
+            );
             let controls = Controls { close: Http1::close, hibernate: Http1::hibernate };
-            drive(http, controls, activity, &limits, shutdown).await
+            drive(http, controls, &client, &limits, &shutdown).await
         } else {
             let http = Box::pin(Http2::new(Rc::clone(&client), io));
             let controls = Controls { close: Http2::close, hibernate: Http2::hibernate };
-            drive(http, controls, activity, &limits, shutdown).await
+            drive(http, controls, &client, &limits, &shutdown).await
         };
-        self.finish(&client, result);
+        client.latest().finish(result);
         let tunnel = client.tunnel.take();
         if let Some(tunnel) = tunnel {
-            let Timeouts { idle, drain, .. } = self.timeouts;
+            let Timeouts { idle, drain, .. } = client.latest().forwarder.timeouts;
+            // A tunnel may outlive many configurations, and needs none of them.
+            drop(client);
             // The future is boxed because few connections need it.
-            Box::pin(tunnel.run(relay::RelayTimeouts { idle, drain, retired })).await;
+            Box::pin(tunnel.run(relay::RelayTimeouts { idle, drain, shutdown })).await;
         }
     }
 
-    fn client(self: &Rc<Self>, new: NewConnection) -> Rc<Client> {
-        let NewConnection { role, connection, sites, recorder, .. } = new;
+    fn into_client(self) -> Rc<Client> {
+        let Self { role, connection, settings, source, .. } = self;
+        let follower = Follower::new(source, &settings.sites, connection.sni.as_deref());
+        let activity = Arc::new(Activity::new());
         Rc::new(Client {
-            forwarder: Rc::clone(self),
-            forwarding: Forwarding::new(&connection),
-            alt_svc: sites.alt_svc.value(connection.local.port()),
-            activity: Arc::new(Activity::new()),
-            role,
-            forwarded_client: sites
-                .load_balancers
-                .contains(connection.remote.ip())
-                .then(RefCell::default),
-            connection,
-            sites,
-            recorder,
-            tunnel: Rc::default(),
+            follower: Some(follower),
+            ..Client::new(&settings, role, connection, activity, Rc::default())
         })
-    }
-
-    /// Records how a connection ended, and closes the upstream connections that were bound to it.
-    fn finish(&self, client: &Client, result: Result<(), ServeError>) {
-        let activity = &client.activity;
-        if let Some(abuse) = activity.abuse() {
-            client.recorder.abused(&client.connection, abuse);
-            self.clients.abused(client.connection.remote.ip(), abuse, &self.limits);
-        }
-        if let (Err(ServeError::HeadTimeout), true) = (&result, activity.has_partial_head()) {
-            client.refused(&Refusal::timeout());
-        }
-        if let Err(reason) = result {
-            debug!(client = %client.connection.remote, %reason, "connection ended early");
-        }
-        self.upstreams.forget(&client.connection);
-        if let Some(last) = client.forwarded_client.as_ref().and_then(RefCell::take) {
-            self.upstreams.forget(&last.connection);
-        }
     }
 }
 
 impl Client {
+    /// Records how a connection ended, and closes the upstream connections that were bound to it.
+    fn finish(&self, result: Result<(), ServeError>) {
+        if let Some(abuse) = self.activity.abuse() {
+            let Forwarder { clients, limits, .. } = &*self.forwarder;
+            self.recorder.abused(&self.connection, abuse);
+            clients.abused(self.connection.remote.ip(), abuse, limits);
+        }
+        if let (Err(ServeError::HeadTimeout), true) = (&result, self.activity.has_partial_head()) {
+            self.refused(&Refusal::timeout());
+        }
+        if let Err(reason) = result {
+            debug!(client = %self.connection.remote, %reason, "connection ended early");
+        }
+        self.close_upstream_connections();
+    }
+
     /// Wraps `io` in the layer that meters and inspects its bytes.
     fn metered<IO>(&self, io: IO) -> Metered<IO> {
         let inspection = if self.connection.protocol == Protocol::Http1 {

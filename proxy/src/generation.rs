@@ -21,7 +21,6 @@ use crate::certs::kept::KeptChain;
 use crate::certs::ocsp::Staple;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
-use crate::metrics::GenerationGuard;
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
@@ -29,8 +28,8 @@ use crate::sites::Sites;
 use crate::tls::Tls;
 use crate::upstream::ServerGroups;
 
-/// One loaded configuration. Each connection uses the generation that was current when it was
-/// accepted.
+/// One loaded configuration. Each handshake and each request uses the generation that was current
+/// when it began.
 pub(crate) struct Generation {
     /// Sequence number, starting at 1.
     pub(crate) number: u64,
@@ -64,7 +63,6 @@ pub(crate) struct Generation {
     health: CurrentHealth,
     /// The stapled OCSP responses.
     pub(crate) staples: Vec<Staple>,
-    _guard: GenerationGuard,
 }
 
 impl Generation {

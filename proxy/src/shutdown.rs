@@ -1,6 +1,11 @@
 //! The graceful shutdown signal.
 
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
 use tokio::sync::watch;
+use tokio::task::coop::unconstrained;
 
 /// A signal for all threads to drain: to stop accepting new work and finish what is in progress.
 ///
@@ -33,6 +38,24 @@ impl Shutdown {
             // The handle was dropped, so shutdown can no longer be requested.
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Like [`Self::requested`], for a task that is polled often, such as a connection's. The waker
+    /// is registered only once and later polls cost one atomic load, so the future must always be
+    /// polled with the same waker.
+    pub(crate) async fn requested_in_task(&self) {
+        let mut waiter = self.clone();
+        // With an exhausted task budget, the first poll would not register the waker.
+        let mut requested = pin!(unconstrained(waiter.requested()));
+        let mut is_registered = false;
+        poll_fn(|cx| {
+            if is_registered && matches!(self.requested.has_changed(), Ok(false)) {
+                return Poll::Pending;
+            }
+            is_registered = true;
+            requested.as_mut().poll(cx)
+        })
+        .await;
     }
 }
 

@@ -15,7 +15,7 @@ use crate::config::HostPattern;
 use crate::http::alt_svc::AltSvc;
 use crate::http::headers::LoadBalancers;
 use crate::http::policy::HttpPolicy;
-use crate::metrics::SiteRequests;
+use crate::metrics::{GenerationGuard, SiteRequests};
 use crate::sites::handler::Handler;
 use crate::sites::passthrough::{Passthrough, Passthroughs};
 use crate::sites::policy::TlsPolicy;
@@ -41,6 +41,8 @@ pub struct Sites {
     pub(crate) load_balancers: LoadBalancers,
     /// The HTTP/3 advertisement of all sites.
     pub(crate) alt_svc: AltSvc,
+    /// Counts the configuration in the metrics for as long as its sites are in memory.
+    pub(crate) generation_guard: Option<GenerationGuard>,
 }
 
 /// A site: its host names, its certificates, and where its requests go.
@@ -193,9 +195,12 @@ impl Sites {
         let named = sni.and_then(|name| self.find(name));
         match (self.find(host), named.or(self.default.as_ref())) {
             (Some(site), Some(connected)) => {
-                let shared = if site.certificates.lookup().is_some() {
-                    // Each name has its own certificate.
-                    Arc::ptr_eq(site, connected) && sni.is_some_and(|sni| is_same_name(sni, host))
+                let shared = if let Some(lookup) = site.certificates.lookup() {
+                    // Each name may have its own certificate.
+                    Arc::ptr_eq(site, connected)
+                        && sni.is_some_and(|sni| {
+                            is_same_name(sni, host) || lookup.have_same_certificate(sni, host)
+                        })
                 } else {
                     Arc::ptr_eq(site, connected) || connected.shares_connections_with(site)
                 };

@@ -7,19 +7,19 @@ pub(crate) mod listener;
 mod passthrough;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::pin::pin;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use handshake_fiber::StackPool;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
@@ -29,6 +29,7 @@ use crate::capacity::Capacity;
 use crate::challenges::Challenges;
 use crate::config::ListenerKind;
 use crate::forward::recorder::Recorder;
+use crate::forward::reload::{Settings, SettingsSource};
 use crate::forward::{Forwarder, NewConnection, Role};
 use crate::generation::Generation;
 use crate::metrics::Metrics;
@@ -55,16 +56,12 @@ const MAX_IDLE_STACKS: usize = 256;
 /// How long a worker stops accepting connections when there are no file descriptors left.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// How many replaced generations may keep their connections indefinitely. Beyond that, the
-/// connections of the oldest are closed gracefully, so that reloads can't exhaust the memory.
-const MAX_OLD_GENERATIONS: usize = 8;
-
 /// How long engines may take to connect and log in before a missing engine is logged.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State shared by all workers.
 pub(crate) struct Shared {
-    /// The generation that serves new connections.
+    /// The generation that serves new connections and requests.
     pub(crate) generation: watch::Receiver<Arc<Generation>>,
     pub(crate) keys: Arc<dyn KeySource>,
     pub(crate) tickets: Arc<TicketKeys>,
@@ -205,19 +202,26 @@ struct Worker {
 struct Current {
     generations: watch::Receiver<Arc<Generation>>,
     serving: Rc<WorkerGeneration>,
-    /// Replaced generations that still have connections, the oldest first.
-    earlier: VecDeque<Weak<WorkerGeneration>>,
 }
 
-/// A generation with one worker's resources for it.
+impl Current {
+    /// Switches to the latest generation.
+    #[cold]
+    fn reload(&mut self, metrics: &Arc<Metrics>) {
+        let generation = Arc::clone(&self.generations.borrow_and_update());
+        let next = Rc::new(WorkerGeneration::new(generation, metrics, Some(&self.serving)));
+        std::mem::replace(&mut self.serving, next).replace.request();
+    }
+}
+
+/// A generation with one worker's resources for it. Connections hold it only during their
+/// handshakes.
 struct WorkerGeneration {
     generation: Arc<Generation>,
-    forwarder: Rc<Forwarder>,
-    recorder: Rc<Recorder>,
+    settings: Rc<Settings>,
     quic: Arc<quinn_proto::TransportConfig>,
-    /// Starts a graceful shutdown of this generation's connections.
-    retire: ShutdownHandle,
-    retired: Shutdown,
+    /// Tells open connections that a reload has replaced this generation.
+    replace: ShutdownHandle,
     /// The cached addresses of passthrough targets.
     addresses: RefCell<HashMap<*const Passthrough, Rc<AddressCache>>>,
 }
@@ -232,7 +236,7 @@ impl WorkerGeneration {
                 && previous.upstreams.keep_header_case() == generation.upstreams.keep_header_case()
         });
         let forwarder = match same {
-            Some(previous) => Rc::clone(&previous.forwarder),
+            Some(previous) => Rc::clone(&previous.settings.forwarder),
             None => {
                 let forwarder =
                     Forwarder::new(&generation.limits, &generation.timeouts, &generation.clients);
@@ -242,28 +246,23 @@ impl WorkerGeneration {
         let lines = generation.access_log.as_ref().map(|log| WorkerLog::new(Arc::clone(log)));
         let tracer = generation.traces.as_ref().map(|traces| Tracer::new(Arc::clone(traces)));
         let recorder = Rc::new(Recorder::new(Arc::clone(metrics), lines, tracer));
-        let (retire, retired) = Shutdown::new();
-        let quic = quic::transport_settings(&generation.limits, &generation.timeouts);
-        Self {
-            generation,
+        let (replace, replaced) = Shutdown::new();
+        let settings = Rc::new(Settings {
             forwarder,
+            sites: Arc::clone(&generation.sites),
             recorder,
-            quic,
-            retire,
-            retired,
-            addresses: RefCell::default(),
-        }
+            redirect_port: generation.redirect_port,
+            replaced,
+            reverification: Mutex::default(),
+        });
+        let quic = quic::transport_settings(&generation.limits, &generation.timeouts);
+        Self { generation, settings, quic, replace, addresses: RefCell::default() }
     }
+}
 
-    /// Returns the context for serving a new connection with this generation's settings.
-    fn connection(&self, role: Role, connection: Rc<ClientConnection>) -> NewConnection {
-        NewConnection {
-            role,
-            connection,
-            sites: Arc::clone(&self.generation.sites),
-            recorder: Rc::clone(&self.recorder),
-            shutdown: self.retired.clone(),
-        }
+impl SettingsSource for Worker {
+    fn current(&self) -> Rc<Settings> {
+        Rc::clone(&self.serving().settings)
     }
 }
 
@@ -277,43 +276,37 @@ impl Worker {
         let mut generations = shared.generation.clone();
         let generation = Arc::clone(&generations.borrow_and_update());
         let serving = Rc::new(WorkerGeneration::new(generation, &shared.metrics, None));
-        let current = RefCell::new(Current { generations, serving, earlier: VecDeque::new() });
+        let current = RefCell::new(Current { generations, serving });
         Rc::new(Self { shared, handshaker, current, quic: QuicLoad::default(), shutdown })
     }
 
-    /// Returns the generation that serves a new connection.
+    /// Returns the generation that serves a new connection or request.
     fn serving(&self) -> Rc<WorkerGeneration> {
         let mut current = self.current.borrow_mut();
-        let Current { generations, serving, earlier } = &mut *current;
         // An error means that there will be no further reload.
-        if generations.has_changed().unwrap_or(false) {
-            let generation = Arc::clone(&generations.borrow_and_update());
-            let next =
-                Rc::new(WorkerGeneration::new(generation, &self.shared.metrics, Some(serving)));
-            if self.shutdown.is_requested() {
-                next.retire.request();
-            }
-            let replaced = std::mem::replace(serving, next);
-            earlier.push_back(Rc::downgrade(&replaced));
-            drop(replaced);
-            earlier.retain(|serving| serving.strong_count() > 0);
-            for oldest in earlier.iter().rev().skip(MAX_OLD_GENERATIONS).filter_map(Weak::upgrade) {
-                oldest.retire.request();
-            }
+        if current.generations.has_changed().unwrap_or(false) {
+            current.reload(&self.shared.metrics);
         }
-        Rc::clone(serving)
+        Rc::clone(&current.serving)
     }
 
-    /// Starts a graceful shutdown of the connections of all generations.
-    fn retire_all(&self) {
-        let current = self.current.borrow();
-        current.serving.retire.request();
-        for serving in current.earlier.iter().filter_map(Weak::upgrade) {
-            serving.retire.request();
+    /// Returns the context for serving a connection that `serving` has accepted.
+    fn new_connection(
+        self: &Rc<Self>,
+        serving: &WorkerGeneration,
+        role: Role,
+        connection: Rc<ClientConnection>,
+    ) -> NewConnection {
+        NewConnection {
+            role,
+            connection,
+            settings: Rc::clone(&serving.settings),
+            source: Rc::<Self>::clone(self),
+            shutdown: self.shutdown.clone(),
         }
     }
 
-    /// Releases replaced generations even if no client connects.
+    /// Applies reloads even if no client connects or sends a request.
     async fn follow_reloads(self: Rc<Self>) {
         let mut generations = self.shared.generation.clone();
         while generations.changed().await.is_ok() {
@@ -395,7 +388,6 @@ impl Worker {
             }
         }
         drop(alive);
-        self.retire_all();
         udp_listeners.iter().for_each(|(_, handle)| handle.request());
         listening.into_values().flatten().for_each(ListenerHandle::stop);
         while let Some(result) = accepting.join_next().await {

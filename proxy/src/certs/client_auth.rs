@@ -11,7 +11,7 @@ use ::aws_lc_rs::digest::{Context, SHA256};
 use keycore_files::{Kind, pem_of_kind};
 use rustls::RootCertStore;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 use webpki::BorrowedCertRevocationList;
@@ -117,6 +117,17 @@ impl ClientCertificates {
 
     pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
         Arc::clone(&self.verifier)
+    }
+
+    /// Whether a handshake with this chain, leaf first, would be accepted now. The chain is empty
+    /// for a client without a certificate.
+    pub(crate) fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
+        match chain {
+            [] => !self.verifier.client_auth_mandatory(),
+            [leaf, intermediates @ ..] => {
+                self.verifier.verify_client_cert(leaf, intermediates, UnixTime::now()).is_ok()
+            }
+        }
     }
 
     pub(crate) fn digest(&self) -> [u8; 32] {

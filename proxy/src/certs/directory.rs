@@ -33,6 +33,10 @@ pub(crate) trait CertificateLookup: Send + Sync + fmt::Debug {
         &'a self,
         name: &'a str,
     ) -> Pin<Box<dyn Future<Output = LookupResult<Arc<CertifiedKey>>> + 'a>>;
+
+    /// Whether two names are known to have the same certificate, for example a wildcard. This uses
+    /// only cached results, so that requests can't cause lookups.
+    fn have_same_certificate(&self, one: &str, other: &str) -> bool;
 }
 
 /// The result of a lookup; `Ok(None)` if the name has no certificate.
@@ -204,19 +208,24 @@ impl CertificateDirectory {
 
     async fn find(&self, name: &str) -> LookupResult<Arc<LoadedCertificate>> {
         // Only valid host names reach the file system: no separator, no `..`, no empty label.
-        let Ok(host) = name.parse::<HostPattern>() else { return Ok(None) };
-        if host.is_any() || host.wildcard_suffix().is_some() {
-            return Ok(None);
-        }
+        let Some(host) = exact_name(name) else { return Ok(None) };
         if let Some(certificate) = self.find_exact(&host).await? {
             return Ok(Some(certificate));
         }
-        let wildcard =
-            name.split_once('.').and_then(|(_, parent)| format!("*.{parent}").parse().ok());
-        match wildcard {
+        match wildcard_for(&host) {
             Some(wildcard) => self.find_exact(&wildcard).await,
             None => Ok(None),
         }
+    }
+
+    /// Returns the cached certificate of a name or of its wildcard, even if it is due for a
+    /// recheck.
+    fn find_cached(&self, name: &str) -> Option<Arc<LoadedCertificate>> {
+        let cached = |host: &HostPattern| {
+            self.shard(host).cached.get(host).map(|cached| Arc::clone(&cached.certificate))
+        };
+        let host = exact_name(name)?;
+        cached(&host).or_else(|| cached(&wildcard_for(&host)?))
     }
 
     /// Returns the certificate stored under exactly this name or wildcard.
@@ -340,6 +349,12 @@ impl CertificateLookup for CertificateDirectory {
             Ok(outcome.map(|loaded| Arc::clone(&loaded.certified_key)))
         })
     }
+
+    fn have_same_certificate(&self, one: &str, other: &str) -> bool {
+        self.find_cached(one).zip(self.find_cached(other)).is_some_and(|(one, other)| {
+            one.certified_key.cert.first() == other.certified_key.cert.first()
+        })
+    }
 }
 
 impl fmt::Debug for CertificateDirectory {
@@ -378,6 +393,18 @@ impl Drop for PendingGuard<'_> {
             shard.pending.remove(self.host);
         }
     }
+}
+
+/// Parses a host name that is not a wildcard.
+fn exact_name(name: &str) -> Option<HostPattern> {
+    let host = name.parse::<HostPattern>().ok()?;
+    (!host.is_any() && host.wildcard_suffix().is_none()).then_some(host)
+}
+
+/// Returns the wildcard that matches a host name.
+fn wildcard_for(host: &HostPattern) -> Option<HostPattern> {
+    let (_, parent) = host.as_str().split_once('.')?;
+    format!("*.{parent}").parse().ok()
 }
 
 /// Returns the name of the file for this name or wildcard.

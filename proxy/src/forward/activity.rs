@@ -112,7 +112,7 @@ impl Activity {
         }
     }
 
-    /// Completes when the first request has arrived. Only one task may wait for it.
+    /// Completes when the first request has arrived.
     pub(super) async fn first_request(&self) {
         if !self.served.load(Relaxed) {
             self.first.notified().await;
@@ -269,7 +269,7 @@ pub(crate) struct InFlight(Arc<Activity>);
 impl InFlight {
     pub(super) fn begin(activity: &Arc<Activity>, has_body: bool) -> Self {
         if !activity.served.swap(true, Relaxed) {
-            activity.first.notify_one();
+            activity.first.notify_waiters();
         }
         activity.last_has_body.store(has_body, Relaxed);
         activity.requests.fetch_add(1, Relaxed);

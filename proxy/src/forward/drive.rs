@@ -1,13 +1,16 @@
-//! Drives a client connection, and closes it on timeout or when the proxy drains.
+//! Drives a client connection, and closes it on timeout, when a reload retires it, or when the
+//! proxy drains.
 
 use std::future::Future;
 use std::io;
 use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::activity::{Activity, Waiting};
+use super::Client;
+use super::activity::Waiting;
 use crate::config::Timeouts;
 use crate::peers::connection::Protocol;
 use crate::shutdown::Shutdown;
@@ -117,31 +120,37 @@ impl ConnectionTimeouts {
     }
 }
 
-/// Drives a connection to completion. Closes it gracefully if it is idle for too long or the proxy
-/// drains, and aborts it if the client stalls. One timer serves the whole connection, and is reset
-/// only when it fires.
+/// Drives a connection to completion. Closes it gracefully if it is idle for too long, a reload
+/// retires it or the proxy drains, and aborts it if the client stalls. One timer serves the whole
+/// connection, and is reset only when it fires.
 ///
 /// The connection is boxed. If it were passed by value, every future on the call path would reserve
 /// space for it while the client is connected.
 pub(super) async fn drive<C, E>(
     mut connection: Pin<Box<C>>,
     controls: Controls<impl Fn(Pin<&mut C>), impl Fn(Pin<&mut C>)>,
-    activity: &Activity,
+    client: &Rc<Client>,
     limits: &ConnectionTimeouts,
-    mut shutdown: Shutdown,
+    shutdown: &Shutdown,
 ) -> Result<(), ServeError>
 where
     C: Future<Output = Result<(), E>>,
     ServeError: From<E>,
 {
     let Controls { close, hibernate } = controls;
+    let activity = &client.activity;
     let mut timer =
         pin!(sleep_until(Instant::now() + limits.check_interval().min(HIBERNATE_AFTER)));
+    // Without this wait, a client that has just connected would find the connection closed instead
+    // of getting a response. The future is boxed because few connections need it.
+    let first_request = || Box::pin(timeout(FIRST_REQUEST_TIMEOUT, activity.first_request()));
     let mut draining = pin!(async {
-        shutdown.requested().await;
-        // Without this wait, a client that has just connected would find the connection closed
-        // instead of getting a response.
-        let _ = timeout(FIRST_REQUEST_TIMEOUT, activity.first_request()).await;
+        shutdown.requested_in_task().await;
+        let _ = first_request().await;
+    });
+    let mut retired = pin!(async {
+        client.retired().await;
+        let _ = first_request().await;
     });
     let mut closing = false;
     let mut drained = false;
@@ -184,6 +193,11 @@ where
                     Action::Close => return Err(ServeError::CloseTimeout),
                     Action::Abort(reason) => return Err(reason),
                 }
+            }
+            // Unlike a drain, this sets no deadline for the requests in flight.
+            () = retired.as_mut(), if !closing => {
+                closing = true;
+                close(connection.as_mut());
             }
             () = draining.as_mut(), if !drained => {
                 drained = true;

@@ -20,10 +20,10 @@ use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect::redirect;
 use super::response_body::{ResponseBody, Source};
-use super::target::{Target, origin_form};
+use super::target::{Target, add_missing_host, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
-use super::{Client, Forwarder, Role};
+use super::{Client, Forwarder, Role, no_content};
 use crate::config::Redirect;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
@@ -51,10 +51,12 @@ pub(super) async fn exchange(
         Role::Forward => forward(&client, request, &mut record, &mut stall).await,
         Role::Redirect { port } => redirect(&client, port, request, &mut record),
     };
-    let response = result.unwrap_or_else(|failure| {
+    let mut response = result.unwrap_or_else(|failure| {
         let failure = log_failure(&client, failure);
         failure.response(version).map(Source::local)
     });
+    no_content::enforce(&mut response);
+    client.announce_close(&mut response);
     if is_hyper_error_status(response.status()) && response.body().is_end() {
         client.activity.mark_ambiguous_response();
     }
@@ -86,6 +88,9 @@ fn begin<B>(
     if let Some(uri) = client.activity.original_uri(request.uri()) {
         *request.uri_mut() = uri;
     }
+    if request.version() == Version::HTTP_10 {
+        add_missing_host(&client, request);
+    }
     let record = client.recorder.begin(&client.connection, request);
     (client, in_flight, record)
 }
@@ -102,8 +107,7 @@ async fn forward(
     headers::check_framing(&parts.headers)?;
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::from_request(&parts)?;
-    let sni = client.connection.sni.as_deref();
-    let site = client.sites.for_request(sni, target.host).ok_or(ForwardError::Misdirected)?;
+    let site = &client.site_for(target.host)?;
     record.set_site(site);
     if is_final_hop {
         return Ok(options());
@@ -387,6 +391,7 @@ fn from_upstream(
         .as_ref()
         .is_some_and(|upgrade| headers::has_switched_to(response.headers(), &upgrade.protocol));
     let length = response.body().size_hint().exact();
+    let has_stray_body = no_content::has_stray_body(&response);
     let prepared = if switched && !is_requested {
         Err(ForwardError::UpstreamProtocol("it switched to a protocol that was not requested"))
     } else if switched && client.activity.is_within_request() {
@@ -406,6 +411,10 @@ fn from_upstream(
         let upstream = hyper::upgrade::on(&mut response);
         client.activity.mark_upgraded();
         client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease, idle }));
+        return Ok(response.map(|_| Source::local(Bytes::new())));
+    }
+    if has_stray_body {
+        // Dropping the lease closes the upstream connection.
         return Ok(response.map(|_| Source::local(Bytes::new())));
     }
     Ok(response.map(|incoming| Source::upstream(incoming, lease).with_length(length)))

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::drive::{ConnectionTimeouts, Controls, drive};
-use super::{Client, Forwarder, NewConnection};
+use super::{Client, NewConnection};
 use crate::peers::abuse::Abuse;
 use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
@@ -52,14 +52,15 @@ struct Shared {
     failure: OnceCell<Error>,
 }
 
-impl Forwarder {
-    /// Serves a connection until it ends. Must be called inside a `LocalSet`.
-    pub(crate) async fn serve_http3(self: &Rc<Self>, quic: quic::Connection, new: NewConnection) {
-        let shutdown = new.shutdown.clone();
+impl NewConnection {
+    /// Serves the connection until it ends. Must be called inside a `LocalSet`.
+    pub(crate) async fn serve_http3(self, quic: quic::Connection) {
+        let shutdown = self.shutdown.clone();
+        let resets = self.settings.forwarder.limits.http2_resets;
         let shared = Rc::new(Shared {
-            client: self.client(new),
+            client: self.into_client(),
             quic,
-            guard: RefCell::new(StreamGuard::new(self.limits.http2_resets)),
+            guard: RefCell::new(StreamGuard::new(resets)),
             streams: Cell::new(0),
             failure: OnceCell::new(),
         });
@@ -73,11 +74,11 @@ impl Forwarder {
             requests.as_mut().poll(cx)
         }));
         let controls = Controls::close_only(|| closing.notify_one());
-        let limits = ConnectionTimeouts::new(&self.timeouts, Protocol::Http3);
-        let result = drive(http, controls, activity, &limits, shutdown).await;
+        let limits = ConnectionTimeouts::new(&shared.client.forwarder.timeouts, Protocol::Http3);
+        let result = drive(http, controls, &shared.client, &limits, &shutdown).await;
         shared.quic.close(Code::NoError as u32, "");
         drop(requests);
-        self.finish(&shared.client, result);
+        shared.client.latest().finish(result);
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) fn redirect(
     let (parts, body) = request.into_parts();
     headers::check_framing(&parts.headers)?;
     let target = Target::from_request(&parts)?;
-    let site = client.sites.find(target.host).ok_or(ForwardError::Misdirected)?;
+    let site = &client.site_for(target.host)?;
     record.set_site(site);
     let Forwarder { clients, limits, .. } = &*client.forwarder;
     clients

@@ -24,10 +24,10 @@ pub(crate) struct Transferred {
 pub(crate) struct RelayTimeouts {
     /// How long both sides may be idle.
     pub(crate) idle: Duration,
-    /// How long the connection continues after `retired` is requested. Its protocol is unknown, so
+    /// How long the connection continues after `shutdown` is requested. Its protocol is unknown, so
     /// the two sides can't be asked to finish.
     pub(crate) drain: Duration,
-    pub(crate) retired: Shutdown,
+    pub(crate) shutdown: Shutdown,
 }
 
 /// Copies bytes in both directions until both sides have closed. If one side only finishes sending,
@@ -42,7 +42,7 @@ pub(crate) async fn relay(
     timeouts: RelayTimeouts,
     transferred: &Transferred,
 ) -> io::Result<()> {
-    let RelayTimeouts { idle, drain, mut retired } = timeouts;
+    let RelayTimeouts { idle, drain, mut shutdown } = timeouts;
     let (from_client, to_client) = tokio::io::split(client);
     let (from_server, to_server) = tokio::io::split(server);
     let last_transfer = Cell::new(Instant::now());
@@ -54,7 +54,7 @@ pub(crate) async fn relay(
     });
     let mut timer = pin!(sleep_until(last_transfer.get() + idle));
     let mut drain_deadline = pin!(async {
-        retired.requested().await;
+        shutdown.requested().await;
         sleep(drain).await;
     });
     loop {

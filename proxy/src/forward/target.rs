@@ -1,10 +1,13 @@
 //! Determines which host a request is for.
 
+use std::net::IpAddr;
+
 use http::header::HOST;
 use http::request::Parts;
 use http::uri::{PathAndQuery, Uri};
-use http::{Method, Version};
+use http::{HeaderValue, Method, Request, Version};
 
+use super::Client;
 use crate::http::respond::ForwardError;
 
 /// The host that a request is for.
@@ -59,6 +62,30 @@ impl<'a> Target<'a> {
         let host = host_of(authority)
             .ok_or(ForwardError::BadRequest("the Host header is not a host name"))?;
         Ok(Self { authority, host, host_is_sent: field == Some(authority) })
+    }
+}
+
+/// Adds `Host` to an HTTP/1.0 request that names no host, as health checks often do. The value is
+/// the SNI name, or else a name of the default site. Without either, the request is left unchanged.
+#[cold]
+pub(super) fn add_missing_host<B>(client: &Client, request: &mut Request<B>) {
+    if request.headers().contains_key(HOST) || request.uri().authority().is_some() {
+        return;
+    }
+    let Some(settings) = client.settings.upgrade() else { return };
+    let sni = client.connection.sni.as_deref().filter(|name| settings.sites.find(name).is_some());
+    let host = sni.map(str::to_owned).or_else(|| {
+        let hosts = &settings.sites.for_sni(None)?.hosts;
+        let exact = hosts.iter().find(|host| !host.is_any() && host.wildcard_suffix().is_none());
+        // A default site with only wildcards also answers for the proxy's address.
+        Some(match (exact, client.connection.local.ip().to_canonical()) {
+            (Some(name), _) => name.as_str().to_owned(),
+            (None, IpAddr::V4(address)) => address.to_string(),
+            (None, IpAddr::V6(address)) => format!("[{address}]"),
+        })
+    });
+    if let Some(host) = host.and_then(|host| HeaderValue::try_from(host).ok()) {
+        request.headers_mut().insert(HOST, host);
     }
 }
 
@@ -127,8 +154,6 @@ fn host_of(authority: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use http::Request;
-
     use super::*;
 
     fn parts(version: Version, method: &str, uri: &str, hosts: &[&str]) -> Parts {

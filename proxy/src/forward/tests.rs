@@ -40,6 +40,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::recorder::Recorder;
+use super::reload::{Settings, SettingsSource};
 use super::{ClientStream, Forwarder, NewConnection, Role};
 use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};
@@ -167,11 +168,19 @@ impl Proxy {
     }
 
     pub(super) fn new_connection(&self, protocol: Protocol) -> NewConnection {
+        let settings = Rc::new(Settings {
+            forwarder: Rc::clone(&self.forwarder),
+            sites: Arc::clone(&self.sites),
+            recorder: Rc::clone(&self.recorder),
+            redirect_port: 443,
+            replaced: Shutdown::new().1,
+            reverification: tokio::sync::Mutex::default(),
+        });
         NewConnection {
             role: Role::Forward,
             connection: Rc::new(connection_from("192.0.2.7:4711", protocol)),
-            sites: Arc::clone(&self.sites),
-            recorder: Rc::clone(&self.recorder),
+            source: Rc::new(NoReloads(Rc::clone(&settings))),
+            settings,
             shutdown: self.shutdown.clone(),
         }
     }
@@ -183,10 +192,9 @@ impl Proxy {
         role: Role,
         connection: ClientConnection,
     ) -> JoinHandle<()> {
-        let forwarder = Rc::clone(&self.forwarder);
         let connection = Rc::new(connection);
         let new = NewConnection { role, connection, ..self.new_connection(Protocol::Http1) };
-        spawn_local(async move { forwarder.serve(server, new).await })
+        spawn_local(new.serve(server))
     }
 
     /// Sends bytes over HTTP/1.1, and returns everything that arrives until the proxy closes.
@@ -216,6 +224,14 @@ impl Proxy {
             http2::Builder::new(Executor).handshake(TokioIo::new(client)).await.unwrap();
         spawn_local(connection);
         sender
+    }
+}
+
+struct NoReloads(Rc<Settings>);
+
+impl SettingsSource for NoReloads {
+    fn current(&self) -> Rc<Settings> {
+        Rc::clone(&self.0)
     }
 }
 

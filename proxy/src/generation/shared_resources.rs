@@ -122,7 +122,6 @@ impl SharedResources {
             directories,
             health: CurrentHealth::default(),
             staples,
-            _guard: GenerationGuard::new(&self.metrics),
         };
         generation.update_health(&self.known_keys, OffsetDateTime::now_utc());
         Ok(generation)
@@ -151,6 +150,7 @@ impl SharedResources {
         sites.set_passthroughs(Passthroughs::new(&config.passthroughs));
         sites.load_balancers = LoadBalancers::from_settings(&config.proxy);
         sites.alt_svc = AltSvc::from_settings(&config.proxy);
+        sites.generation_guard = Some(GenerationGuard::new(&self.metrics));
         Ok((Arc::new(sites), staples))
     }
 

@@ -16,7 +16,7 @@ labels! {
         ClientGone = "client-gone",
         /// A load balancer sent no valid PROXY header.
         ProxyHeader = "proxy-header",
-        /// The server name (SNI) is missing or unknown.
+        /// The server name (SNI) is missing, invalid or unknown.
         UnknownSite = "unknown-site",
         /// Negotiation failed, or the client does not speak TLS.
         NotTls = "tls-error",

@@ -73,7 +73,7 @@ impl Collector for Reloads {
         .value(self.is_behind.load(Relaxed));
         page.gauge(
             "hsm_proxy_generations",
-            "Configurations in service: the current one, and those of older connections.",
+            "Configurations in memory: the current one, and those of unfinished handshakes.",
         )
         .value(self.generations.load(Relaxed));
     }

@@ -29,14 +29,21 @@ const IDENTITY_PREFIXES: [&[u8]; 5] =
 
 /// The headers that describe a client's certificate; made once for each connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientIdentity(Arc<[(HeaderName, HeaderValue)]>);
+pub struct ClientIdentity {
+    headers: Arc<[(HeaderName, HeaderValue)]>,
+    /// Kept so that it can be verified again after a reload.
+    chain: Arc<[CertificateDer<'static>]>,
+}
 
 impl ClientIdentity {
     /// Describes a client's verified certificate chain, leaf first. `certificates` is `None` if the
     /// client sent none.
     pub(crate) fn from_chain(certificates: Option<&[CertificateDer<'_>]>) -> Self {
-        let Some(leaf) = certificates.and_then(<[_]>::first) else {
-            return Self(Arc::new([(VERIFIED, HeaderValue::from_static("NONE"))]));
+        let certificates = certificates.unwrap_or_default();
+        let chain = certificates.iter().map(|der| der.clone().into_owned()).collect();
+        let Some(leaf) = certificates.first() else {
+            let headers = Arc::new([(VERIFIED, HeaderValue::from_static("NONE"))]);
+            return Self { headers, chain };
         };
         let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, leaf);
         let mut fields = vec![
@@ -55,23 +62,27 @@ impl ClientIdentity {
             }
         }
         // This can't fail: all values are printable ASCII.
-        Self(
-            fields
-                .into_iter()
-                .filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?)))
-                .collect(),
-        )
+        let headers = fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, HeaderValue::try_from(value).ok()?)))
+            .collect();
+        Self { headers, chain }
+    }
+
+    /// The client's certificates, leaf first. Empty if the client sent none.
+    pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.chain
     }
 
     /// The headers' names and values.
     pub fn fields(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
+        self.headers.iter().filter_map(|(name, value)| Some((name.as_str(), value.to_str().ok()?)))
     }
 
     /// Adds the headers to a request. The client's own headers with these names must be removed
     /// before.
     pub(crate) fn write(&self, headers: &mut HeaderMap) {
-        for (name, value) in &*self.0 {
+        for (name, value) in &*self.headers {
             headers.insert(name.clone(), value.clone());
         }
     }

@@ -1,4 +1,4 @@
-//! Configuration reloads. New connections use the new configuration, and open ones keep theirs.
+//! Configuration reloads. The next handshake or request uses the new configuration.
 
 mod files;
 mod trigger;
@@ -76,9 +76,9 @@ impl Reloader {
         }
     }
 
-    /// Applies `config` to new connections: its sites, certificates, timeouts, limits and
-    /// addresses. Open connections keep their configuration, and connecting clients are not
-    /// dropped.
+    /// Applies `config` to all further handshakes and requests, also on open connections: its
+    /// sites, certificates, timeouts, limits and addresses. Requests in flight and tunnels are not
+    /// affected, and connecting clients are not dropped.
     ///
     /// Blocks while loading certificates. Returns the changed configuration keys that take effect
     /// only after a restart.
@@ -110,7 +110,7 @@ impl Reloader {
         self.inner.state().current.clone()
     }
 
-    /// Returns the generation that serves new connections.
+    /// Returns the generation that serves new connections and requests.
     pub(crate) fn generation(&self) -> Arc<Generation> {
         Arc::clone(&self.inner.generation.borrow())
     }

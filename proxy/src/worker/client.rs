@@ -97,7 +97,7 @@ impl Worker {
         let alive = alive.clone();
         let kind = listener_info.kind;
         tokio::task::spawn_local(async move {
-            worker.client(stream, endpoints, admission, kind, &serving, permit).await;
+            worker.client(stream, endpoints, admission, kind, serving, permit).await;
             drop(alive);
         });
     }
@@ -126,12 +126,12 @@ impl Worker {
 
     /// Serves one client from the first byte to the last.
     async fn client(
-        &self,
+        self: &Rc<Self>,
         mut stream: TcpStream,
         mut endpoints: Endpoints,
         admission: Admission,
         kind: ListenerKind,
-        serving: &WorkerGeneration,
+        serving: Rc<WorkerGeneration>,
         permit: OwnedSemaphorePermit,
     ) {
         let _open = OpenConnection::new(&self.shared.metrics, permit);
@@ -146,7 +146,7 @@ impl Worker {
                     Ok(original) => endpoints = original.unwrap_or(endpoints),
                     Err(error) => return self.handshake_failed(endpoints.client, None, &error),
                 }
-                let Ok(guard) = self.admit(serving, endpoints.client) else { return };
+                let Ok(guard) = self.admit(&serving, endpoints.client) else { return };
                 guard
             }
         };
@@ -157,16 +157,16 @@ impl Worker {
     }
 
     async fn tls_client(
-        &self,
+        self: &Rc<Self>,
         stream: TcpStream,
         endpoints: Endpoints,
         accepted: Instant,
-        serving: &WorkerGeneration,
+        serving: Rc<WorkerGeneration>,
     ) {
         // The future is boxed, and dropped before requests are served. A handshake's state is
         // large, and there are many idle connections.
         let Some(established) =
-            Box::pin(self.establish(stream, endpoints, accepted, serving)).await
+            Box::pin(self.establish(stream, endpoints, accepted, &serving)).await
         else {
             return;
         };
@@ -176,7 +176,9 @@ impl Worker {
                 return Box::pin(self.pass_through(*connection, endpoints, serving)).await;
             }
         };
-        serving.forwarder.serve(stream, serving.connection(Role::Forward, connection)).await;
+        let new = self.new_connection(&serving, Role::Forward, connection);
+        drop(serving);
+        new.serve(stream).await;
     }
 
     /// Performs the handshake, and records it in metrics, logs and traces. Returns `None` if the
@@ -226,8 +228,10 @@ impl Worker {
     ) -> Rc<ClientConnection> {
         let endpoints = Endpoints { client: connection.remote, server: connection.local };
         let outcome = Ok((&connection.handshake, connection.protocol));
-        let traced =
-            serving.recorder.handshake(&handshake_record(info, accepted, endpoints, outcome));
+        let traced = serving
+            .settings
+            .recorder
+            .handshake(&handshake_record(info, accepted, endpoints, outcome));
         let metrics = &self.shared.metrics;
         let (result, timing) = if connection.handshake.resumed {
             (HandshakeResult::Resumed, &metrics.timings.resumed)
@@ -248,7 +252,12 @@ impl Worker {
         endpoints: Endpoints,
         error: &HandshakeError,
     ) {
-        serving.recorder.handshake(&handshake_record(info, accepted, endpoints, Err(error)));
+        serving.settings.recorder.handshake(&handshake_record(
+            info,
+            accepted,
+            endpoints,
+            Err(error),
+        ));
         self.handshake_failed(endpoints.client, info.sni.as_deref(), error);
     }
 
@@ -286,14 +295,16 @@ impl Worker {
 
     /// Serves a client without TLS, which is redirected to HTTPS.
     async fn plain_client(
-        &self,
+        self: &Rc<Self>,
         stream: TcpStream,
         endpoints: Endpoints,
-        serving: &WorkerGeneration,
+        serving: Rc<WorkerGeneration>,
     ) {
         let role = Role::Redirect { port: serving.generation.redirect_port };
         let connection = Rc::new(ClientConnection::plain(endpoints.client, endpoints.server));
-        serving.forwarder.serve(stream, serving.connection(role, connection)).await;
+        let new = self.new_connection(&serving, role, connection);
+        drop(serving);
+        new.serve(stream).await;
     }
 }
 

@@ -169,8 +169,8 @@ impl Worker {
     }
 
     /// Serves one QUIC client from its first packet to its last. `stop` signals that its socket is
-    /// closing.
-    async fn quic_client(&self, admitted: Admitted, mut stop: Shutdown) {
+    /// closing, which it also does when the proxy drains.
+    async fn quic_client(self: &Rc<Self>, admitted: Admitted, stop: Shutdown) {
         let Admitted { attempt, tls, serving, permit, guard } = admitted;
         let handshaking = Handshaking(&self.quic);
         let _open = OpenConnection::new(&self.shared.metrics, permit);
@@ -185,21 +185,12 @@ impl Worker {
         let Ok(guard) = guard.map_or_else(|| self.admit(&serving, connection.remote), Ok) else {
             return self.quic.force_retry();
         };
-        let (finish, shutdown) = Shutdown::new();
-        let new = NewConnection { shutdown, ..serving.connection(Role::Forward, connection) };
-        let mut retired = serving.retired.clone();
-        let retire = async {
-            tokio::select! {
-                () = retired.requested() => finish.request(),
-                () = stop.requested() => finish.request(),
-            }
-            std::future::pending::<()>().await;
+        let new = NewConnection {
+            shutdown: stop,
+            ..self.new_connection(&serving, Role::Forward, connection)
         };
-        tokio::select! {
-            biased;
-            () = serving.forwarder.serve_http3(quic.clone(), new) => {}
-            () = retire => {}
-        }
+        drop(serving);
+        new.serve_http3(quic.clone()).await;
         // The client controls QUIC's closing period and could make it unbounded.
         let _ = timeout(CLOSE_TIMEOUT, poll_fn(|cx| quic.poll_packets(cx))).await;
         drop(guard);

@@ -1,5 +1,6 @@
 //! Relays a connection to another server without TLS termination.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +32,6 @@ pub(super) struct PassthroughConnection {
 
 /// Counts and logs a connection when it has ended, for whatever reason.
 struct Record<'a> {
-    serving: &'a WorkerGeneration,
     worker: &'a Worker,
     to: &'a Passthrough,
     client: Endpoints,
@@ -47,12 +47,11 @@ impl Worker {
         &self,
         connection: PassthroughConnection,
         endpoints: Endpoints,
-        serving: &WorkerGeneration,
+        serving: Rc<WorkerGeneration>,
     ) {
         let PassthroughConnection { client, first_bytes, sni, to } = connection;
         let sni = sni.as_deref().unwrap_or_default();
         let mut record = Record {
-            serving,
             worker: self,
             to: &to,
             client: endpoints,
@@ -63,9 +62,11 @@ impl Worker {
             passed: PassthroughResult::Unreachable,
         };
         let timeouts = &serving.generation.timeouts;
-        let connected =
-            timeout(timeouts.upstream_connect, connect(&to, endpoints, sni, &first_bytes, serving))
-                .await;
+        let connected = timeout(
+            timeouts.upstream_connect,
+            connect(&to, endpoints, sni, &first_bytes, &serving),
+        )
+        .await;
         let server = match connected
             .unwrap_or(Err(ForwardError::ConnectTimeout(timeouts.upstream_connect)))
         {
@@ -85,8 +86,10 @@ impl Worker {
         let relay_timeouts = RelayTimeouts {
             idle: timeouts.idle,
             drain: timeouts.drain,
-            retired: serving.retired.clone(),
+            shutdown: self.shutdown.clone(),
         };
+        // The connection may outlive many configurations, and needs none of them.
+        drop(serving);
         match relay(client, server, relay_timeouts, &record.transferred).await {
             Ok(()) => record.passed = PassthroughResult::Ok,
             Err(error) => {
@@ -117,11 +120,11 @@ async fn connect(
 
 impl WorkerGeneration {
     /// Returns this worker's address cache for a passthrough target.
-    fn addresses_of(&self, to: &Arc<Passthrough>) -> std::rc::Rc<AddressCache> {
+    fn addresses_of(&self, to: &Arc<Passthrough>) -> Rc<AddressCache> {
         let mut caches = self.addresses.borrow_mut();
-        let new = || std::rc::Rc::new(AddressCache::new(RESOLVE_INTERVAL));
+        let new = || Rc::new(AddressCache::new(RESOLVE_INTERVAL));
         // The generation keeps all passthroughs, so their addresses in memory are unique.
-        std::rc::Rc::clone(caches.entry(Arc::as_ptr(to)).or_insert_with(new))
+        Rc::clone(caches.entry(Arc::as_ptr(to)).or_insert_with(new))
     }
 }
 
@@ -130,7 +133,9 @@ impl Drop for Record<'_> {
         let from_client = self.transferred.from_client.get();
         let to_client = self.transferred.to_client.get();
         self.worker.shared.metrics.passthroughs.count(self.passed, from_client, to_client);
-        self.serving.recorder.passed(&PassthroughEntry {
+        // `Worker::serving` may spawn tasks, which is impossible while the worker exits.
+        let settings = Rc::clone(&self.worker.current.borrow().serving.settings);
+        settings.recorder.passed(&PassthroughEntry {
             received: self.received,
             took: self.start.elapsed(),
             client: self.client.client.ip(),

@@ -55,18 +55,28 @@ fn each_name_has_the_certificate_of_its_file() {
 }
 
 #[test]
-fn connection_serves_only_its_sni_name_and_resumes() {
+fn connection_serves_the_names_with_its_certificate_and_resumes() {
     let directory = tempfile::tempdir().unwrap();
     let proxy =
         TestProxy::start(with_directory(&["*.example.net"], directory.path()), Signing::Immediate);
     let certificate = proxy.other_certificate("a.example", "*.example.net");
     std::fs::write(directory.path().join("_.example.net.pem"), certificate.pem()).unwrap();
+    let own = proxy.other_certificate("a.example", "own.example.net");
+    std::fs::write(directory.path().join("own.example.net.pem"), own.pem()).unwrap();
+    for (sni, host, status) in [
+        ("x.example.net", "y.example.net", 200),
+        ("x.example.net", "Y.example.net.", 200),
+        ("x.example.net", "y.x.example.net", 421),
+        ("x.example.net", "example.net", 421),
+        ("x.example.net", "a.example", 421),
+        ("own.example.net", "y.example.net", 421),
+        ("x.example.net", "own.example.net", 421),
+    ] {
+        let response = get(&mut Client::new(&proxy).connect(sni).unwrap(), host);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{sni} {host}: {response}");
+    }
     let client = Client::new(&proxy);
-    let mut connection = client.connect("x.example.net").unwrap();
-    let response = get(&mut connection, "y.example.net");
-    assert!(response.starts_with("HTTP/1.1 421"), "{response}");
     for kind in ["full", "resumed"] {
-        let client = &client;
         let mut connection = client.connect("z.example.net").unwrap();
         let response = get(&mut connection, "Z.example.net.");
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");

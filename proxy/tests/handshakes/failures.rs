@@ -95,3 +95,21 @@ fn signing_failure_is_a_warning_and_a_silent_client_times_out() {
     let silent = TcpStream::connect(proxy.address()).unwrap();
     assert!(line_about(silent.local_addr().unwrap()).contains("category=\"timed-out\""));
 }
+
+#[test]
+fn a_port_in_the_server_name_is_reported_as_invalid_sni() {
+    capture_log();
+    let proxy = TestProxy::start(config(&[&["a.example"]]), Signing::Immediate);
+    // rustls refuses to send such a name.
+    let mut hello = Client::new(&proxy).hello_bytes("a.example-8443");
+    let at = memchr::memmem::find(&hello, b"example-8443").unwrap();
+    hello[at + "example".len()] = b':';
+    let mut stream = TcpStream::connect(proxy.address()).unwrap();
+    stream.write_all(&hello).unwrap();
+    let mut alert = [0; 7];
+    stream.read_exact(&mut alert).unwrap();
+    assert_eq!(alert[6], 47, "illegal_parameter");
+    let line = line_about(stream.local_addr().unwrap());
+    assert!(line.contains("category=\"invalid-sni\"") && line.contains("without a port"), "{line}");
+    proxy.wait_for_metric("hsm_proxy_handshakes_total{result=\"unknown-site\"} 1\n");
+}

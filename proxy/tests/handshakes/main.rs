@@ -15,6 +15,7 @@ mod http2;
 mod http2_attacks;
 mod http3;
 mod metrics;
+mod no_content;
 mod odd_clients;
 mod otlp;
 mod passthrough;

@@ -7,7 +7,10 @@ use std::sync::mpsc;
 use hsm_proxy::LogSettings;
 
 use super::access_log::lines;
-use super::support::{Client, Signing, TEST_TIMEOUT, TestProxy, config, get, request};
+use super::support::http::block_on;
+use super::support::{
+    Client, ScriptedUpstream, Signing, TEST_TIMEOUT, TestProxy, config, get, request,
+};
 
 const A: &str = "a.example";
 
@@ -86,6 +89,52 @@ fn http_1_0_can_be_negotiated_by_alpn() {
         Some(&b"h2"[..]),
         "the best common protocol is chosen"
     );
+}
+
+/// HAProxy's default health check.
+#[test]
+fn http_1_0_without_host_goes_to_the_site_of_the_sni_name_or_the_default_site() {
+    const CHECK: &str = "OPTIONS / HTTP/1.0\r\n\r\n";
+    block_on(async {
+        let mut upstream = ScriptedUpstream::start().await;
+        let mut config = config(&[&[A], &["*.b.example", "b.example"], &["*.c.example"]]);
+        config.sites.iter_mut().for_each(|site| site.to = upstream.to.clone());
+        config.proxy.redirect_listen = vec![SocketAddr::from(([127, 0, 0, 1], 0))];
+        let proxy = TestProxy::start(config, Signing::Immediate);
+        // A client sends no SNI for an IP address.
+        for (default, sni, host) in [
+            (None, A, A),
+            (None, "x.b.example", "x.b.example"),
+            (Some("b.example"), A, A),
+            (Some("b.example"), "127.0.0.1", "b.example"),
+            (Some("b.example"), "unknown.example", "b.example"),
+            (Some("*.c.example"), "127.0.0.1", "127.0.0.1"),
+        ] {
+            let mut config = proxy.config();
+            config.tls.default_site = default.map(|host| host.parse().unwrap());
+            proxy.reload(&config).unwrap();
+            let mut connection = Client::new(&proxy).without_verification().connect(sni).unwrap();
+            let response = tokio::task::spawn_blocking(move || request(&mut connection, CHECK));
+            let head = upstream.answer("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+            assert!(head.contains(&format!("\r\nhost: {host}\r\n")), "{sni}: {head}");
+            assert!(response.await.unwrap().starts_with("HTTP/1.0 200 "));
+        }
+        let mut connection = Client::new(&proxy).connect(A).unwrap();
+        let response = request(&mut connection, "OPTIONS / HTTP/1.1\r\n\r\n");
+        assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
+
+        for (default, expected) in [(Some(A), "location: https://a.example/\r\n"), (None, " 400 ")]
+        {
+            let mut config = proxy.config();
+            config.tls.default_site = default.map(|host| host.parse().unwrap());
+            proxy.reload(&config).unwrap();
+            let mut plain = TcpStream::connect(proxy.plain.unwrap()).unwrap();
+            plain.write_all(CHECK.as_bytes()).unwrap();
+            let mut response = String::new();
+            plain.read_to_string(&mut response).unwrap();
+            assert!(response.contains(expected), "{response}");
+        }
+    });
 }
 
 #[test]

@@ -154,7 +154,7 @@ fn requests_for_a_passthrough_name_get_421() {
 }
 
 #[test]
-fn passthrough_connection_is_closed_with_its_generation() {
+fn passthrough_connection_is_closed_after_the_drain() {
     let (listener, address) = listening();
     let mut config = passing_to(address, None);
     config.timeouts.drain = Duration::from_millis(100);
@@ -162,16 +162,6 @@ fn passthrough_connection_is_closed_with_its_generation() {
     let mut client = Client::new(&proxy).hello(LEGACY);
     let (mut server, _) = listener.accept().unwrap();
     assert_ne!(server.read(&mut [0; 4096]).unwrap(), 0);
-    let mut others = Vec::new();
-    for idle in 0..9 {
-        server.write_all(b"x").unwrap();
-        client.read_exact(&mut [0]).unwrap();
-        let mut changed = proxy.config();
-        changed.timeouts.idle = Duration::from_secs(100 + idle);
-        proxy.reload(&changed).unwrap();
-        // Each generation has a connection, so that none of them is released.
-        others.push(Client::new(&proxy).connect("a.example").unwrap());
-    }
+    proxy.request_stop();
     assert_eq!(client.read(&mut [0]).unwrap_or(0), 0, "the connection is closed");
-    proxy.wait_for_metric("hsm_proxy_passthrough_connections_total{result=\"broken\"} 1\n");
 }

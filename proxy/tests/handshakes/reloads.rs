@@ -1,5 +1,7 @@
 //! Reloads while clients are connected, and while they connect.
 
+mod open_connections;
+
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -7,7 +9,7 @@ use std::time::Duration;
 
 use hsm_proxy::StartError;
 
-use super::support::{Client, Connection, Signing, TestProxy, config, get};
+use super::support::{Client, Signing, TestProxy, config, get};
 
 const A: &str = "a.example";
 const B: &str = "b.example";
@@ -111,37 +113,6 @@ fn listen_addresses_can_be_added_and_removed() {
     assert!(get(&mut open, A).contains("200 OK"), "its connection keeps working");
     proxy.reload(&more).unwrap();
     Client::new(&proxy).at(second).connect(A).unwrap();
-}
-
-#[test]
-fn old_generations_live_with_their_connections_up_to_a_limit() {
-    let mut settings = config(&[&[A]]);
-    settings.proxy.workers = 1;
-    let mut proxy = TestProxy::start(settings, Signing::Immediate);
-    let client = Client::new(&proxy);
-    let is_served = |connection: &mut Connection| connection.probe().is_ok();
-    let mut connections = Vec::new();
-    for idle in 0..12 {
-        let mut connection = client.connect(A).unwrap();
-        assert!(is_served(&mut connection));
-        connections.push(connection);
-        let mut changed = proxy.config();
-        changed.timeouts.idle = Duration::from_secs(100 + idle);
-        proxy.reload(&changed).unwrap();
-    }
-    // The current generation, and eight earlier ones with a connection each. Four others had to
-    // finish.
-    proxy.wait_for_metric("hsm_proxy_generations 9\n");
-    proxy.wait_for_metric("hsm_proxy_connections 8\n");
-    connections.drain(..4);
-    for connection in &mut connections {
-        assert!(get(connection, A).contains("HTTP/1.1 200"), "newer connections keep working");
-    }
-    proxy.wait_for_metric("hsm_proxy_generations 1\n");
-    let _open = client.connect(A).unwrap();
-    proxy.reload(&proxy.config()).unwrap();
-    proxy.wait_for_metric("hsm_proxy_generations 2\n");
-    proxy.stop();
 }
 
 #[test]

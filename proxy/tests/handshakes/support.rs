@@ -2,7 +2,9 @@
 
 mod client;
 mod client_authority;
+pub(crate) mod http;
 mod keys;
+mod scripted;
 
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
@@ -23,6 +25,7 @@ pub(crate) use self::client::{Client, Connection, get, request};
 pub(crate) use self::client_authority::{ClientCa, ClientCertificate};
 pub(crate) use self::keys::{PublicKey, Signing};
 use self::keys::{TestKeys, key_pair};
+pub(crate) use self::scripted::ScriptedUpstream;
 
 /// The time limit for everything that a test waits for.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -107,7 +110,10 @@ impl TestProxy {
                     connection.identity.iter().flat_map(hsm_proxy::ClientIdentity::fields);
                 let identity: String =
                     identity.map(|(name, value)| format!("{name}: {value}\n")).collect();
-                http::Response::new(Bytes::from(format!("{identity}{kind} {}", handshake.version)))
+                ::http::Response::new(Bytes::from(format!(
+                    "{identity}{kind} {}",
+                    handshake.version
+                )))
             });
             builder = builder.handler(site.host[0].as_str(), handler);
         }

@@ -30,7 +30,7 @@ impl Served {
         .await;
         let proxy = Proxy::to(upstream);
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
-        let client = proxy.forwarder.client(proxy.new_connection(Protocol::Http2));
+        let client = proxy.new_connection(Protocol::Http2).into_client();
         let io = client.metered(server_io);
         let served = Self(Rc::new(RefCell::new(Http2::new(client, io))), Rc::default());
         let connection = Rc::clone(&served.0);
@@ -207,6 +207,31 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
         io.write_all(&frame(frames::HEADERS, WHOLE, 3, GET)).await.unwrap();
         let (_, goaway) = until(&mut io, |kind, _| kind == frames::GOAWAY).await;
         assert_eq!(goaway[..8], [0, 0, 0, 5, 0, 0, 0, 1]);
+    });
+}
+
+/// Browsers set the table size, and on a real network a quick response overtakes their
+/// acknowledgement of the proxy's settings.
+#[test]
+fn a_response_before_the_settings_acknowledgement_confirms_the_table_size() {
+    const WHOLE: u8 = END_HEADERS | END_STREAM;
+    let get = |stream| frame(frames::HEADERS, WHOLE, stream, b"\x82\x87\x84\x01\x0bexample.org");
+    let table_size =
+        |size: u32| frame(frames::SETTINGS, 0, 0, &[&[0, 1][..], &size.to_be_bytes()].concat());
+    let ends = |kind, flags| kind == frames::DATA && flags & END_STREAM != 0;
+    on_worker(async {
+        let (served, mut io) = Served::new().await;
+        io.write_all(&[frames::PREFACE, &table_size(65_536), &get(1)].concat()).await.unwrap();
+        until(&mut io, ends).await;
+        io.write_all(&frame(frames::SETTINGS, ACK, 0, &[])).await.unwrap();
+        assert!(served.hibernate().await);
+
+        io.write_all(&table_size(100)).await.unwrap();
+        until(&mut io, |kind, flags| kind == frames::SETTINGS && flags == ACK).await;
+        assert!(!served.hibernate().await, "no response has confirmed the new size");
+        io.write_all(&get(3)).await.unwrap();
+        until(&mut io, ends).await;
+        assert!(served.hibernate().await);
     });
 }
 

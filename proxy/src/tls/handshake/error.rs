@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rustls::{AlertDescription, InvalidMessage, PeerIncompatible};
+use rustls::{AlertDescription, InvalidMessage, PeerIncompatible, PeerMisbehaved};
 
 use crate::certs::directory::LookupError;
 use crate::labels::labels;
@@ -42,7 +42,7 @@ pub(crate) enum HandshakeError {
     #[error("{}", signer_error(.0))]
     NoSignature(io::Error),
     /// Client and proxy have no version or cipher suite in common, or the client speaks no TLS.
-    #[error("{0}")]
+    #[error("{}", tls_error(.0))]
     Tls(rustls::Error),
     /// The client violated the QUIC protocol.
     #[error("QUIC: {0}")]
@@ -56,6 +56,23 @@ pub(crate) enum HandshakeError {
     /// No memory for a stack.
     #[error("can't allocate a stack for the handshake: {0}")]
     NoStack(io::Error),
+}
+
+/// Returns rustls's message, or a clearer one.
+fn tls_error(error: &rustls::Error) -> String {
+    if is_invalid_sni(error) {
+        return "invalid SNI: the client must send one host name, without a port".to_owned();
+    }
+    error.to_string()
+}
+
+/// Whether rustls rejected the server name. It does so before a site can be selected.
+fn is_invalid_sni(error: &rustls::Error) -> bool {
+    matches!(
+        error,
+        rustls::Error::PeerMisbehaved(PeerMisbehaved::ServerNameMustContainOneHostName)
+            | rustls::Error::InvalidMessage(InvalidMessage::InvalidServerName)
+    )
 }
 
 /// Returns the signer's message without the text that rustls puts around it.
@@ -115,6 +132,7 @@ impl From<&HandshakeError> for HandshakeResult {
             HandshakeError::NoCertificate | HandshakeError::Lookup(_) => Self::NoCertificate,
             HandshakeError::SigningBudget => Self::SigningBudget,
             HandshakeError::NoSignature(_) => Self::NoSignature,
+            HandshakeError::Tls(error) if is_invalid_sni(error) => Self::UnknownSite,
             HandshakeError::Tls(_)
             | HandshakeError::Quic(_)
             | HandshakeError::PlainHttp
@@ -131,6 +149,7 @@ labels! {
         ClientGone = "client-gone",
         ProxyHeader = "proxy-header",
         NoSni = "no-sni",
+        InvalidSni = "invalid-sni",
         UnknownSite = "unknown-site",
         NotTls = "not-tls",
         Version = "version",
@@ -164,6 +183,7 @@ impl Category {
     fn from_rustls(error: &rustls::Error) -> Self {
         use rustls::Error;
         match error {
+            error if is_invalid_sni(error) => Self::InvalidSni,
             // Not a TLS record: HTTP sent to the wrong port, or a port scanner.
             Error::InvalidMessage(
                 InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,

@@ -14,6 +14,8 @@ use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, NamedGroup, RootCertStore,
     SignatureScheme, StreamOwned, SupportedCipherSuite, SupportedProtocolVersion,
 };
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use super::{ClientCertificate, TEST_TIMEOUT, TestProxy};
 
@@ -191,6 +193,21 @@ impl Client {
     /// Connects, and completes the handshake.
     pub(crate) fn connect(&self, name: &str) -> io::Result<Connection> {
         self.connect_over(TcpStream::connect(self.address)?, name)
+    }
+
+    /// Like [`Self::connect`], for use inside a runtime.
+    pub(crate) async fn connect_async(&self, name: &str) -> TlsStream<tokio::net::TcpStream> {
+        let stream = tokio::net::TcpStream::connect(self.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let name = ServerName::try_from(name.to_owned()).unwrap();
+        TlsConnector::from(Arc::clone(self.config())).connect(name, stream).await.unwrap()
+    }
+
+    /// Returns the first message for `name`.
+    pub(crate) fn hello_bytes(&self, name: &str) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.tls(name).write_tls(&mut bytes).unwrap();
+        bytes
     }
 
     /// Makes the handshake over an existing connection.
