@@ -199,7 +199,7 @@ fn create_ca(
 }
 
 fn load_key<'a>(engine: &'a UserClient, key: &KeyArgument) -> Result<RemoteKey<'a>, CliError> {
-    let reply = engine.call(&PublicKey { key: key.0.clone() })?;
+    let reply = engine.select(key, |key| PublicKey { key })?;
     Ok(RemoteKey::new(reply, &engine.client)?)
 }
 

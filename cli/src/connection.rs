@@ -120,10 +120,25 @@ impl UserClient {
         self.client.borrow().endpoint().clone()
     }
 
+    /// Sends the request that `request` builds for a key. If no key has the id or hash, repeats it
+    /// with the same text as a label.
+    pub(crate) fn select<T: Operation>(
+        &self,
+        key: &KeyArgument,
+        request: impl Fn(KeySelector) -> T,
+    ) -> Result<T::Reply, CliError> {
+        match (self.call(&request(key.selector.clone())), &key.fallback) {
+            (Err(failure), Some(label)) if failure.is_refusal(RefusalCode::NotFound) => {
+                self.call(&request(KeySelector::Label(label.clone()))).map_err(|_| failure)
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
     /// Looks up a key. Other users' keys can only be selected by id: admins can't search for them,
     /// and labels are only unique per owner.
     pub(crate) fn find(&self, key: &KeyArgument) -> Result<KeyInfo, CliError> {
-        self.call(&FindKey { key: key.0.clone() }).map_err(|failure| match (failure, &key.0) {
+        self.select(key, |key| FindKey { key }).map_err(|failure| match (failure, &key.selector) {
             (failure, KeySelector::Id(_)) => failure,
             (CliError::Engine(error), _) => match refusal_code(&error) {
                 Some(RefusalCode::PermissionDenied) => CliError::Advised {

@@ -68,7 +68,8 @@ pub(crate) fn open(path: &Path) -> Result<File, CliError> {
     opened.map_err(|source| CliError::Read { path: path.to_owned(), source })
 }
 
-fn too_long(path: &Path, limit: usize) -> CliError {
+/// Returns the error for a file of more than `limit` bytes.
+pub(crate) fn too_long(path: &Path, limit: usize) -> CliError {
     CliError::Content {
         path: path.to_owned(),
         problem: format!("longer than {limit} bytes"),

@@ -30,7 +30,7 @@ use manage::{Change, GracePeriod, rotate, set_attribute, share, shares, unshare,
 use names::{Names, add_to, describe, set_names};
 pub(crate) use names::{fetch_names, parse_given_id, parse_given_label};
 pub(crate) use new::NewKey;
-use new::{Form, Pair, SecretKey};
+use new::{Form, KeyFile, Pair, SecretKey};
 use versions::{OlderVersions, States, VersionsCommand, rotate_and_keep, with_state};
 pub(crate) use view::{details, view};
 use view::{details_with_state, listing, view_with_state};
@@ -49,7 +49,7 @@ pub(crate) enum KeyCommand {
         #[command(flatten)]
         new: NewKey,
         /// Content of the file: a private key in PEM (PKCS#8, or the older RSA and EC forms), or
-        /// the bytes of a secret key
+        /// the bytes of a secret key; generic-secret also reads the TSIG key files of BIND and Knot
         #[arg(long, default_value = "pem", value_enum)]
         form: Form,
         /// File with the key; it is not changed
@@ -186,7 +186,7 @@ impl KeyCommand {
             Self::Public { key, out } => {
                 out.check()?;
                 connection.as_user(|engine| {
-                    let reply = engine.call(&PublicKey { key: key.0.clone() })?;
+                    let reply = engine.select(key, |key| PublicKey { key })?;
                     let pem = to_pem("PUBLIC KEY", &reply.spki);
                     let mut data = view(&reply.info);
                     data["public_key"] = pem.clone().into();
@@ -248,8 +248,10 @@ fn generate(
 /// Describes a new key, with a hint if its label is ambiguous on the command line.
 pub(crate) fn describe_new_key(key: &KeyInfo) -> Output {
     let output = Output::new(details(key), view(key));
+    let has_fallback =
+        key.label.as_str().parse().is_ok_and(|key: KeyArgument| key.fallback.is_some());
     match KeyArgument::for_label(&key.label) {
-        plain if plain == key.label.as_str() => output,
+        plain if has_fallback || plain == key.label.as_str() => output,
         prefixed => output.note(format!(
             "Use {} for this key in commands: its label alone would be read as something else.",
             shell_quote(prefixed)
@@ -264,14 +266,20 @@ fn import(
     file: &Path,
 ) -> Result<Output, CliError> {
     // Read the file before logging in, because a wrong file is the more common mistake.
-    let (plain, warning) = form.read(file)?;
+    let KeyFile { key: plain, note, is_tsig } = form.read(file, &new.label)?;
     let key = connection.as_user(|engine| {
         let idempotency_key = idempotency_key()?;
         engine.call(&ImportKey { idempotency_key, template: new.template(), key: plain })
     })?;
     let mut output = describe_new_key(&key);
-    if let Some(warning) = warning {
-        output = output.note(warning);
+    if let Some(note) = note {
+        output = output.note(note);
+    }
+    if is_tsig {
+        return Ok(output.note(
+            "Anyone who can read the file can use the key. Keep it on the name server, and destroy \
+             all other copies.",
+        ));
     }
     if matches!(form, Form::Pem) && !key.attributes.has_any(Attributes::TLS_BOUND) {
         output = output.note(

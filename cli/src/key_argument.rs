@@ -2,15 +2,25 @@
 
 use core::str::FromStr;
 
-use keycore_wire::{KeyLabel, KeySelector, SignatureScheme};
+use keycore_wire::{KeyId, KeyLabel, KeySelector, SignatureScheme};
 
 /// A key on the command line: by its label, its id, or the hash of its public key.
 ///
-/// 32 hexadecimal digits are an id and 64 a hash, as `hsm key list` shows them. The prefixes
-/// `label:`, `id:` and `spki:` make it unambiguous. Text after `id:` that can't be an id is part of
-/// a label.
+/// 32 hexadecimal digits are an id and 64 a hash, as `hsm key list` shows them, or a label if no key
+/// has that id or hash. The prefixes `label:`, `id:` and `spki:` make it unambiguous. Text after
+/// `id:` that can't be an id is part of a label.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KeyArgument(pub(crate) KeySelector);
+pub(crate) struct KeyArgument {
+    pub(crate) selector: KeySelector,
+    /// The label to try if `selector` finds no key.
+    pub(crate) fallback: Option<KeyLabel>,
+}
+
+impl From<KeyId> for KeyArgument {
+    fn from(id: KeyId) -> Self {
+        Self { selector: KeySelector::Id(id), fallback: None }
+    }
+}
 
 impl FromStr for KeyArgument {
     type Err = String;
@@ -23,13 +33,14 @@ impl FromStr for KeyArgument {
             text.parse().map(KeySelector::SpkiSha256).map_err(|error| format!("{error}"))
         };
         let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match text.split_once(':') {
+        let selector = match text.split_once(':') {
             Some(("label", text)) => label(text),
             Some(("id", number)) if is_number(number) => id(number),
             Some(("spki", number)) if is_number(number) => spki(number),
             _ => id(text).or_else(|_| spki(text)).or_else(|_| label(text)),
-        }
-        .map(Self)
+        }?;
+        let is_ambiguous = is_number(text) && !matches!(selector, KeySelector::Label(_));
+        Ok(Self { selector, fallback: text.parse().ok().filter(|_| is_ambiguous) })
     }
 }
 
@@ -37,7 +48,7 @@ impl KeyArgument {
     /// Returns an unambiguous argument for the key with this label.
     pub(crate) fn for_label(wanted: &KeyLabel) -> String {
         match wanted.as_str().parse() {
-            Ok(Self(KeySelector::Label(label)))
+            Ok(Self { selector: KeySelector::Label(label), .. })
                 if label == *wanted && !label.as_str().starts_with('-') =>
             {
                 wanted.to_string()
@@ -90,7 +101,7 @@ mod tests {
     #[test]
     fn ids_are_distinguished_from_labels() {
         let id = "00112233445566778899aabbccddeeff";
-        let parse = |text: &str| text.parse::<KeyArgument>().map(|KeyArgument(selector)| selector);
+        let parse = |text: &str| text.parse::<KeyArgument>().map(|key| key.selector);
         assert_eq!(parse(id), Ok(KeySelector::Id(id.parse().unwrap())));
         assert_eq!(parse(&format!("id:{id}")), parse(id));
         assert_eq!(parse(&format!("label:{id}")), Ok(KeySelector::Label(id.parse().unwrap())));
@@ -115,7 +126,7 @@ mod tests {
         ] {
             let label: KeyLabel = label.parse().unwrap();
             assert_eq!(KeyArgument::for_label(&label), name);
-            assert_eq!(name.parse(), Ok(KeyArgument(KeySelector::Label(label))));
+            assert_eq!(name.parse::<KeyArgument>().unwrap().selector, KeySelector::Label(label));
         }
     }
 

@@ -31,6 +31,7 @@ mod shell;
 mod signer;
 mod site;
 mod split;
+mod tsig_file;
 mod user;
 mod user_key;
 mod wait;

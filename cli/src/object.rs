@@ -70,21 +70,18 @@ enum Class {
     Data,
 }
 
-/// An object on the command line, by id or by label.
+/// An object on the command line: an id, or a label if no object has that id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ObjectArgument {
-    Id(ObjectId),
-    Label(GivenLabel),
+pub(crate) struct ObjectArgument {
+    id: Option<ObjectId>,
+    label: GivenLabel,
 }
 
 impl FromStr for ObjectArgument {
     type Err = GivenNameTooLong;
 
     fn from_str(text: &str) -> Result<Self, GivenNameTooLong> {
-        match text.parse() {
-            Ok(id) => Ok(Self::Id(id)),
-            Err(_) => parse_given_label(text).map(Self::Label),
-        }
+        Ok(Self { id: text.parse().ok(), label: parse_given_label(text)? })
     }
 }
 
@@ -191,11 +188,13 @@ fn id_of_key(engine: &UserClient, spki: &[u8]) -> Result<GivenId, CliError> {
 }
 
 fn find(engine: &UserClient, object: &ObjectArgument) -> Result<ObjectInfo, CliError> {
-    let which = match object {
-        ObjectArgument::Id(id) => ObjectsWanted::One(*id),
-        ObjectArgument::Label(label) => ObjectsWanted::WithLabel(label.clone()),
-    };
-    let mut matches = engine.call(&ListObjects { which, after: None, limit: 2 })?.objects;
+    let search = |which| engine.call(&ListObjects { which, after: None, limit: 2 });
+    if let Some(id) = object.id
+        && let Some(found) = search(ObjectsWanted::One(id))?.objects.pop()
+    {
+        return Ok(found);
+    }
+    let mut matches = search(ObjectsWanted::WithLabel(object.label.clone()))?.objects;
     match (matches.pop(), matches.is_empty()) {
         (Some(object), true) => Ok(object),
         (Some(_), false) => Err(CliError::Declined {

@@ -5,13 +5,13 @@ use std::path::Path;
 use keycore_files::{Foreign, Kind, PemError, pem_blocks, pem_of_kind, shell_path};
 use keycore_wire::{MAX_PKCS8, Secret};
 use p256::pkcs8::der::asn1::{AnyRef, ContextSpecific, OctetStringRef};
-use p256::pkcs8::der::{Reader, SliceReader, Tag, TagNumber};
+use p256::pkcs8::der::{Reader, SliceReader, Tag, TagNumber, Tagged};
 use p256::pkcs8::spki::AlgorithmIdentifierRef;
 use p256::pkcs8::{ObjectIdentifier, PrivateKeyInfo, SecretDocument, der};
 use zeroize::Zeroizing;
 
 use crate::error::CliError;
-use crate::file;
+use crate::{file, tsig_file};
 
 mod openssh;
 
@@ -77,6 +77,10 @@ fn convert(content: &[u8]) -> Result<Secret, KeyFileError> {
     let Some(key) = keys.next() else {
         return match pem_of_kind(content, Kind::PrivateKey) {
             Err(PemError::Foreign { found: Foreign::PrivateKey, .. }) => from_der(content),
+            Err(_) if !tsig_file::parse(content).is_empty() => Err(KeyFileError::new(
+                "no private key, but a TSIG key",
+                "import it with hsm key import --form generic-secret",
+            )),
             Err(error) => Err(error.into()),
             Ok(_) => Err(KeyFileError::damaged()),
         };
@@ -106,6 +110,12 @@ fn from_der(der: &[u8]) -> Result<Secret, KeyFileError> {
             problem: format!("the private key has {} bytes, more than {MAX_PKCS8}", der.len()),
             advice: None,
         });
+    }
+    if has_explicit_curve(der) {
+        return Err(KeyFileError::new(
+            "the EC key has explicit curve parameters instead of the curve's name",
+            "convert it: openssl ec -param_enc named_curve -in FILE -out key.pem",
+        ));
     }
     let damaged = |_| KeyFileError::damaged();
     let pkcs8 = match second_field(der).map_err(damaged)? {
@@ -155,12 +165,26 @@ fn wrap(
     Ok(Zeroizing::new(document.as_bytes().to_vec()))
 }
 
-/// Returns the named curve of an ECPrivateKey (RFC 5915, section 3).
+/// Whether a key in PKCS#8 or SEC 1 has a `specifiedCurve`, which RFC 5480, section 2.1.1, forbids.
+fn has_explicit_curve(der: &[u8]) -> bool {
+    let parameters = match PrivateKeyInfo::try_from(der) {
+        Ok(key) => key.algorithm.parameters.filter(|_| key.algorithm.oid == EC),
+        Err(_) => curve_parameters(der).ok().flatten(),
+    };
+    parameters.is_some_and(|parameters| parameters.tag() == Tag::Sequence)
+}
+
+/// Returns the named curve of an ECPrivateKey.
 fn named_curve(sec1: &[u8]) -> der::Result<Option<ObjectIdentifier>> {
+    curve_parameters(sec1)?.map(AnyRef::decode_as).transpose()
+}
+
+/// Returns the parameters of an ECPrivateKey (RFC 5915, section 3).
+fn curve_parameters(sec1: &[u8]) -> der::Result<Option<AnyRef<'_>>> {
     SliceReader::new(sec1)?.sequence(|reader| {
         let _version: u8 = reader.decode()?;
         let _scalar: OctetStringRef<'_> = reader.decode()?;
-        let curve = ContextSpecific::<ObjectIdentifier>::decode_explicit(reader, TagNumber::N0)?;
+        let curve = ContextSpecific::<AnyRef<'_>>::decode_explicit(reader, TagNumber::N0)?;
         // The public key may follow; the engine checks it.
         let rest = reader.remaining_len();
         reader.read_slice(rest)?;

@@ -3,7 +3,7 @@
 
 use clap::{Args, ValueEnum};
 use hsm_certs::{CaProfile, Days, SubjectText, root_ca};
-use keycore_wire::{Attributes, GenerateKey, KeyAlgorithm, KeyLabel, KeySelector, KeyTemplate};
+use keycore_wire::{Attributes, GenerateKey, KeyAlgorithm, KeyLabel, KeyTemplate};
 
 use super::{load_key, valid_for, write_certificate};
 use crate::connection::Connection;
@@ -62,7 +62,7 @@ impl TrustAnchor {
                 algorithm,
                 template,
             })?;
-            let key = load_key(engine, &KeyArgument(KeySelector::Id(generated.id)))?;
+            let key = load_key(engine, &KeyArgument::from(generated.id))?;
             write_certificate(&self.out, &root_ca(&key, &profile)?)
         })
     }

@@ -48,9 +48,13 @@ pub(super) fn set_attribute(
     key: &KeyArgument,
     change: &Change,
 ) -> Result<Output, CliError> {
-    let key = resolve_id(engine, key)?;
     let Some(change) = change.change() else {
         return Err(CliError::Declined { what: "no change was specified", advice: None });
+    };
+    let key = match (&change, &key.selector) {
+        // Admins set this attribute, and their lookup would be audited as a denied request.
+        (AttributeChange::Set(Attribute::Trusted, _), KeySelector::Id(id)) => *id,
+        _ => resolve_id(engine, key)?,
     };
     let advice = match change {
         AttributeChange::Label(_) => "They keep the old label, and commands find them by id.",
@@ -162,11 +166,12 @@ pub(super) fn zeroize(engine: &UserClient, user: &UserName) -> Result<Output, Cl
     Ok(Output::new(format!("deleted {keys} keys of {user}"), json!({ "user": user, "keys": keys })))
 }
 
-/// Returns the id of a key. If the argument is an id, this makes no request, because admins may not
-/// look up keys.
+/// Returns the id of a key. An id that can't be looked up is returned as it is, because some
+/// operations apply to keys that the user can't see.
 pub(super) fn resolve_id(engine: &UserClient, key: &KeyArgument) -> Result<KeyId, CliError> {
-    match &key.0 {
-        KeySelector::Id(id) => Ok(*id),
+    match (&key.selector, &key.fallback) {
+        (KeySelector::Id(id), None) => Ok(*id),
+        (KeySelector::Id(id), Some(_)) => Ok(engine.find(key).map_or(*id, |found| found.id)),
         _ => Ok(engine.find(key)?.id),
     }
 }

@@ -5,12 +5,16 @@ use std::path::Path;
 use clap::{Args, Subcommand, ValueEnum};
 use keycore_files::shell_path;
 use keycore_wire::{
-    Attribute, AttributeTemplate, Attributes, KeyAlgorithm, KeyLabel, KeyTemplate,
+    Attribute, AttributeTemplate, Attributes, Hash, KeyAlgorithm, KeyLabel, KeyTemplate,
     MAX_GENERIC_SECRET, PlainKey, UserName,
 };
 
 use crate::error::CliError;
+use crate::tsig_file::{self, TsigKey};
 use crate::{file, private_key};
+
+/// The maximum length of a file with TSIG keys, which may be a name server's whole configuration.
+const MAX_TSIG_FILE_LEN: usize = 256 * 1024;
 
 #[derive(Subcommand)]
 pub(crate) enum Pair {
@@ -146,7 +150,7 @@ pub(crate) enum Usage {
 pub(crate) struct NewKey {
     /// Unique among your keys: 1 to 64 printable ASCII characters without spaces
     #[arg(long)]
-    label: KeyLabel,
+    pub(super) label: KeyLabel,
     /// Purpose of the key
     #[arg(long, default_value = "sign", value_enum)]
     usage: Usage,
@@ -232,13 +236,70 @@ impl SecretKey {
     }
 }
 
-impl Form {
-    /// Reads the key in a file. Also returns a warning if the file may have another format.
-    pub(crate) fn read(self, path: &Path) -> Result<(PlainKey, Option<String>), CliError> {
-        if matches!(self, Self::Pem) {
-            return Ok((PlainKey::Pkcs8(private_key::read(path)?), None));
+/// A key that was read from a file.
+pub(crate) struct KeyFile {
+    pub(crate) key: PlainKey,
+    /// How to use the key, or a warning that the file may have another format.
+    pub(crate) note: Option<String>,
+    /// Whether the file has the format of a name server, which may still need it.
+    pub(crate) is_tsig: bool,
+}
+
+impl KeyFile {
+    /// Selects the only key of a file, or else the one that is named `label`.
+    fn from_tsig(mut keys: Vec<TsigKey>, path: &Path, label: &KeyLabel) -> Result<Self, CliError> {
+        let error = |problem, advice: &str| CliError::Content {
+            path: path.to_owned(),
+            problem,
+            advice: Some(advice.to_owned()),
+        };
+        let names = keys.iter().map(|key| &*key.name).collect::<Vec<_>>().join(", ");
+        if keys.len() > 1 {
+            keys.retain(|key| key.name.eq_ignore_ascii_case(label.as_str().trim_end_matches('.')));
         }
-        let bytes = file::read_secret(path, usize::from(MAX_GENERIC_SECRET))?;
+        let Ok([TsigKey { name, algorithm, secret }]) = <[_; 1]>::try_from(keys) else {
+            let problem = format!("it holds several TSIG keys: {names}");
+            return Err(error(problem, "use the name of one as --label, or copy it to a new file"));
+        };
+        let Some(secret) = secret.filter(|secret| secret.len() <= MAX_GENERIC_SECRET.into()) else {
+            let problem = format!(
+                "the secret of the TSIG key {name} is not Base64 of 1 to {MAX_GENERIC_SECRET} bytes"
+            );
+            return Err(error(problem, "copy the file from the name server again"));
+        };
+        let hash = algorithm.strip_prefix("hmac-").and_then(|hash| hash.parse::<Hash>().ok());
+        let note = if hash.is_some() {
+            format!(
+                "Imported the secret of the TSIG key {name}. For hsm-proxy, set in [acme]:\n  \
+                 dns-tsig-key = {:?}\n  dns-tsig-name = {name:?}\n  \
+                 dns-tsig-algorithm = {algorithm:?}",
+                label.as_str()
+            )
+        } else {
+            format!(
+                "Imported the secret of the TSIG key {name}, but hsm-proxy does not support \
+                 {algorithm}. Change the key's algorithm\non the name server to hmac-sha256."
+            )
+        };
+        Ok(Self { key: PlainKey::GenericSecret(secret.into()), note: Some(note), is_tsig: true })
+    }
+}
+
+impl Form {
+    /// Reads the key in a file. `label` selects one of several TSIG keys.
+    pub(crate) fn read(self, path: &Path, label: &KeyLabel) -> Result<KeyFile, CliError> {
+        if matches!(self, Self::Pem) {
+            let key = PlainKey::Pkcs8(private_key::read(path)?);
+            return Ok(KeyFile { key, note: None, is_tsig: false });
+        }
+        let bytes = file::read_secret(path, MAX_TSIG_FILE_LEN)?;
+        let tsig_keys = tsig_file::parse(&bytes);
+        if matches!(self, Self::GenericSecret) && !tsig_keys.is_empty() {
+            return KeyFile::from_tsig(tsig_keys, path, label);
+        }
+        if bytes.len() > MAX_GENERIC_SECRET.into() {
+            return Err(file::too_long(path, MAX_GENERIC_SECRET.into()));
+        }
         let decode_command =
             text_decoding_command(&bytes).map(|command| command.replace("FILE", &shell_path(path)));
         match self {
@@ -259,9 +320,20 @@ impl Form {
                         bytes.len()
                     )
                 });
+                let note = warning.or_else(|| {
+                    is_document(&bytes).then(|| {
+                        format!(
+                            "{} holds text in an unknown format, and all {} bytes were imported \
+                             as the key. If the secret is only\na part of the text, delete this \
+                             key and import the decoded secret alone.",
+                            path.display(),
+                            bytes.len()
+                        )
+                    })
+                });
                 let plain =
                     if matches!(self, Self::Aes) { PlainKey::Aes } else { PlainKey::GenericSecret };
-                Ok((plain(bytes.into()), warning))
+                Ok(KeyFile { key: plain(bytes.into()), note, is_tsig: false })
             }
         }
     }
@@ -284,6 +356,14 @@ fn text_decoding_command(bytes: &[u8]) -> Option<&'static str> {
     } else {
         None
     }
+}
+
+/// Whether a key looks like text with a structure, such as PEM, JSON or a configuration file.
+fn is_document(bytes: &[u8]) -> bool {
+    let text = keycore_files::line(bytes);
+    let is_text = text.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+    let has_structure = text.contains(&b'\n') || text.contains(&b'{') && text.contains(&b'"');
+    text.len() >= 14 && is_text && has_structure
 }
 
 impl Usage {
@@ -331,13 +411,15 @@ mod tests {
         let path = directory.path().join("secret");
         let read = |form: Form, content: &[u8]| {
             std::fs::write(&path, content).unwrap();
-            form.read(&path)
+            form.read(&path, &"a".parse().unwrap()).map(|file| (file.key, file.note))
         };
         for (content, command) in [
             (&b"00112233445566778899aabbccddeeff\n"[..], Some("xxd -r -p")),
             (b"ABEiM0RVZneImaq7zN3u/w==\n", Some("base64 -d")),
             (b"a secret of words\r\n", Some("tr -d")),
             (b"a secret of words", None),
+            (b"Algorithm: 163 (HMAC_SHA256)\nKey: AAAA\n", Some("unknown format")),
+            (br#"{"kty":"oct","k":"AAAA"}"#, Some("unknown format")),
             (b"\x00\x11\x22\x33\x44\x55\x66\x77\x88\x99\xaa\xbb\xcc\xdd\xee\xff", None),
         ] {
             let (key, warning) = read(Form::GenericSecret, content).unwrap();
@@ -350,5 +432,34 @@ mod tests {
         assert!(failure.text().contains("xxd -r -p"), "{}", failure.text());
         let (_, warning) = read(Form::Aes, b"00112233445566778899aabbccddeeff").unwrap();
         assert!(warning.unwrap().contains("all 32 characters"));
+        let failure = read(Form::GenericSecret, &[0xff; 513]).err().unwrap();
+        assert!(failure.text().contains("longer than 512 bytes"), "{}", failure.text());
+    }
+
+    #[test]
+    fn a_tsig_key_is_selected_by_the_label_and_decoded() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let key = |name: &str, hash: &str, secret: &str| {
+            format!("key \"{name}\" {{ algorithm hmac-{hash}; secret \"{secret}\"; }};\n")
+        };
+        let keys = [key("a", "sha1", "AQID"), key("b", "md5", "BAUG"), key("c", "sha1", "!")];
+        std::fs::write(&file, "# comment\n".repeat(100) + &keys.concat()).unwrap();
+        let read = |form: Form, label: &str| form.read(file.path(), &label.parse().unwrap());
+        for (label, expected, note) in [
+            ("a", [1, 2, 3], "dns-tsig-algorithm = \"hmac-sha1\""),
+            ("B.", [4, 5, 6], "does not support hmac-md5"),
+        ] {
+            let read = read(Form::GenericSecret, label).unwrap();
+            assert!(matches!(read.key, PlainKey::GenericSecret(key) if key.expose() == expected));
+            assert!(read.note.unwrap().contains(note));
+        }
+        for (form, label, expected) in [
+            (Form::GenericSecret, "c", "is not Base64"),
+            (Form::GenericSecret, "d", "several TSIG keys: a, b, c"),
+            (Form::Pem, "a", "--form generic-secret"),
+        ] {
+            let error = read(form, label).err().unwrap().text();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 }

@@ -131,7 +131,7 @@ impl OlderVersions {
             let ids = history.versions.iter().map(|version| version.id);
             return Self(ids.take_while(|id| *id != key.id).collect());
         }
-        match engine.find(&KeyArgument(KeySelector::Id(predecessor))) {
+        match engine.find(&KeyArgument::from(predecessor)) {
             Err(failure) if failure.is_refusal(RefusalCode::NotFound) => Self(Vec::new()),
             _ => Self(vec![predecessor]),
         }

@@ -53,6 +53,25 @@ fn an_ec_file_without_its_curve_is_refused() {
 }
 
 #[test]
+fn explicit_curve_parameters_are_named_and_the_advice_works() {
+    let directory = tempfile::tempdir().unwrap();
+    let shell = |command: &str| {
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.args(["-c", command]).current_dir(&directory).output().unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
+    };
+    shell("openssl ecparam -name prime256v1 -genkey -param_enc explicit -out sec1");
+    shell("openssl pkey -in sec1 -out pkcs8");
+    for name in ["sec1", "pkcs8"] {
+        let error = convert(&std::fs::read(directory.path().join(name)).unwrap()).unwrap_err();
+        assert!(error.problem.contains("explicit curve parameters"), "{name}: {error:?}");
+        shell(&error.advice.unwrap().strip_prefix("convert it: ").unwrap().replace("FILE", name));
+        let converted = read(&directory.path().join("key.pem")).unwrap();
+        SecretKey::<NistP256>::from_pkcs8_der(converted.expose()).unwrap();
+    }
+}
+
+#[test]
 fn older_rsa_files_become_pkcs8_of_the_same_key() {
     // A small key is quick to generate. The engine would refuse it.
     let key = RsaPrivateKey::new(&mut OsRng, 1024).unwrap();

@@ -7,6 +7,7 @@ mod command_line;
 mod command_line_files;
 mod earlier_release;
 mod input_files;
+mod key_arguments;
 mod key_states;
 mod key_versions;
 mod kill;
