@@ -28,16 +28,18 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
+pub(crate) use dns::dns_warnings;
 pub(crate) use site::AcmeSite;
 pub(crate) use warnings::{config_warnings, key_warnings};
 
+use cluster::ClusterHost;
 use directory::DirectoryCache;
 use error::AcmeError;
 use https::HttpsClient;
 use site::AcmeClient;
 
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, Config, HostPattern};
+use crate::config::{AcmeSettings, Config};
 use crate::metrics::AcmeMetrics;
 use crate::signing::keys::KeySource;
 
@@ -55,9 +57,11 @@ const STARTUP_JITTER_PER_SITE: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct AcmePlan {
     settings: AcmeSettings,
+    /// A digest of the file `acme.ca`, so that a reload notices new trust anchors.
+    ca_digest: Option<String>,
     sites: Vec<AcmeSite>,
     /// The hosts of the sites with `cert = "cluster"`.
-    cluster_hosts: Vec<HostPattern>,
+    cluster_hosts: Vec<ClusterHost>,
 }
 
 impl AcmePlan {
@@ -67,13 +71,20 @@ impl AcmePlan {
             .sites
             .iter()
             .filter(|site| site.cert.is_acme())
-            .filter_map(|site| AcmeSite::new(&site.host, &config.acme.certificate_file(site)))
+            .filter_map(|site| {
+                AcmeSite::new(&site.host, &site.acme, &config.acme.certificate_file(site))
+            })
             .collect();
         let looked_up = config.sites.iter().filter(|site| site.cert.is_looked_up());
         let orderable = looked_up.filter(|site| config.may_order(site));
-        let cluster_hosts: Vec<_> = orderable.flat_map(|site| site.host.clone()).collect();
+        let cluster_hosts: Vec<_> = orderable.flat_map(ClusterHost::from_site).collect();
         let is_needed = !sites.is_empty() || !cluster_hosts.is_empty();
-        is_needed.then(|| Self { settings: config.acme.clone(), sites, cluster_hosts })
+        is_needed.then(|| {
+            // The HTTPS client reports a file that can't be read.
+            let read = |path| keycore_files::read(path, keycore_files::MAX_CERTIFICATE_FILE).ok();
+            let ca_digest = config.acme.ca.as_ref().and_then(read).map(|pem| fingerprint(&pem));
+            Self { settings: config.acme.clone(), ca_digest, sites, cluster_hosts }
+        })
     }
 }
 
@@ -90,14 +101,14 @@ pub(crate) async fn run<T>(
     let mut account_task = JoinSet::new();
     let mut running = HashMap::<Box<str>, (AcmeSite, AbortHandle)>::new();
     let mut client: Option<Arc<AcmeClient>> = None;
-    let mut cluster_task: Option<(Vec<HostPattern>, AbortHandle)> = None;
+    let mut cluster_task: Option<(Vec<ClusterHost>, AbortHandle)> = None;
     loop {
         let plan = plan_of(&configurations.borrow_and_update());
-        let settings = plan.as_ref().map(|plan| &plan.settings);
-        if client.as_ref().map(|client| &client.settings) != settings {
+        let settings = plan.as_ref().map(|plan| (&plan.settings, &plan.ca_digest));
+        if client.as_ref().map(|client| (&client.settings, &client.ca_digest)) != settings {
             running.drain().for_each(|(_, (_, task))| task.abort());
             cluster_task.take().inspect(|(_, task)| task.abort());
-            client = settings.and_then(|settings| start(settings, &*keys, &challenges, &metrics));
+            client = plan.as_ref().and_then(|plan| start(plan, &*keys, &challenges, &metrics));
             account_task.abort_all();
             if let Some(client) = &client {
                 account_task.spawn(Arc::clone(client).load_account_key());
@@ -153,7 +164,7 @@ pub(crate) async fn run<T>(
 }
 
 fn start(
-    settings: &AcmeSettings,
+    AcmePlan { settings, ca_digest, .. }: &AcmePlan,
     keys: &dyn KeySource,
     challenges: &Arc<Challenges>,
     metrics: &Arc<AcmeMetrics>,
@@ -169,9 +180,9 @@ fn start(
             return None;
         }
     };
-    let dns_timeout = settings.can_update_dns().then_some(settings.dns_timeout);
     Some(Arc::new(AcmeClient {
         settings: settings.clone(),
+        ca_digest: ca_digest.clone(),
         https,
         directory: DirectoryCache::default(),
         keys,
@@ -180,7 +191,9 @@ fn start(
         order_permits: Semaphore::new(MAX_CONCURRENT_ORDERS),
         ari_permits: Semaphore::new(MAX_CONCURRENT_ARI_REQUESTS),
         registration_lock: Mutex::new(()),
-        attempt_timeout: site::ATTEMPT_TIMEOUT + dns_timeout.unwrap_or_default(),
+        sequential_lock: Mutex::new(()),
+        key_warnings: Mutex::default(),
+        attempt_timeout: site::ATTEMPT_TIMEOUT,
     }))
 }
 
@@ -189,6 +202,12 @@ async fn on_blocking_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AcmeError> + Send + 'static,
 ) -> Result<T, AcmeError> {
     spawn_blocking(work).await.unwrap_or(Err(AcmeError::Interrupted))
+}
+
+/// Returns 128 bits of the SHA-256 of `data`, in hexadecimal.
+fn fingerprint(data: &[u8]) -> String {
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, data);
+    data_encoding::HEXLOWER.encode(&hash.as_ref()[..16])
 }
 
 /// Returns a random number in `[0, 1)`, for jitter.

@@ -42,7 +42,7 @@ use serde::Deserialize;
 
 pub use acme::{
     AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl, InvalidNameServer,
-    NameServer, TsigAlgorithm,
+    NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
 };
 pub use certificate::CertificateSource;
 pub use coding::Coding;
@@ -136,6 +136,7 @@ impl Config {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut config: Self =
             toml::from_str(text).map_err(|error| ConfigError::syntax(text, &error))?;
+        config.acme.normalize();
         config.site_defaults.apply(&mut config.sites, text);
         for site in &mut config.sites {
             site.is_default =

@@ -50,9 +50,9 @@ pub use config::{
     InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
     MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
     ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteRule, RouteSettings, Share,
-    SiteDefaults, SiteSettings, Template, TicketKeySource, Timeouts, TlsName, TlsPreset,
-    TlsSettings, TraceSettings, TsigAlgorithm, UpgradeProtocol, UpstreamAddress, UpstreamName,
-    UpstreamScheme, UpstreamSettings, UpstreamUrl,
+    SiteAcmeSettings, SiteDefaults, SiteSettings, Template, TicketKeySource, Timeouts, TlsName,
+    TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash, UpgradeProtocol,
+    UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
 pub use generation::StartError;
 pub use observe::traces::TracesError;

@@ -38,6 +38,8 @@ pub(super) struct AccountKey {
     jwk: Jwk,
     /// The thumbprint that key authorizations contain.
     pub(super) thumbprint: Arc<str>,
+    /// Whether no copy of the key can exist outside the engines.
+    pub(super) is_confined: bool,
 }
 
 impl AccountKey {
@@ -48,7 +50,7 @@ impl AccountKey {
     ) -> Result<Self, AcmeError> {
         let keys = Arc::clone(keys);
         let label = settings.account_key.clone();
-        let (key, is_confined) = on_blocking_thread(move || {
+        on_blocking_thread(move || {
             let key = match keys.find(&label)? {
                 Some(key) => key,
                 None => {
@@ -56,16 +58,9 @@ impl AccountKey {
                     keys.make(KeyAlgorithm::P256, KeyTemplate::new(label.clone(), usage))?
                 }
             };
-            let account = Self::from_public_key(&key)
-                .ok_or_else(|| AcmeError::WrongKey(label.to_string()))?;
-            Ok((account, key.info.is_confined()))
+            Self::from_public_key(&key).ok_or_else(|| AcmeError::WrongKey(label.to_string()))
         })
-        .await?;
-        // Not an error: importing its key is how an existing account is migrated.
-        if !is_confined {
-            tracing::warn!("{}", Self::unconfined_warning(&settings.account_key));
-        }
-        Ok(key)
+        .await
     }
 
     /// Returns the warning about an account key that may exist outside the engines.
@@ -81,7 +76,12 @@ impl AccountKey {
         let jwk = Jwk::from_spki(&key.spki)?;
         let can_sign = key.info.attributes.has(Attribute::Sign);
         let thumbprint = jwk.thumbprint().into();
-        can_sign.then_some(Self { id: key.info.id, jwk, thumbprint })
+        can_sign.then_some(Self {
+            id: key.info.id,
+            jwk,
+            thumbprint,
+            is_confined: key.info.is_confined(),
+        })
     }
 }
 

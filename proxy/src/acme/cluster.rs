@@ -3,6 +3,7 @@
 
 mod claim;
 mod due_sites;
+mod host;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,11 +12,12 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 pub(super) use claim::Claim;
+pub(super) use host::ClusterHost;
 
 use super::error::AcmeError;
 use super::site::{AcmeClient, AcmeSite, Schedule};
 use super::{MAX_CONCURRENT_ORDERS, on_blocking_thread};
-use crate::config::HostPattern;
+use crate::config::SiteAcmeSettings;
 use crate::signing::SharedObjects;
 use crate::unix_time;
 use due_sites::DueSites;
@@ -42,9 +44,9 @@ const MAX_ERROR_LEN: usize = 500;
 pub(super) async fn run(
     client: Arc<AcmeClient>,
     objects: Arc<dyn SharedObjects>,
-    hosts: Vec<HostPattern>,
+    hosts: Vec<ClusterHost>,
 ) {
-    let mut due_sites = DueSites::new(Arc::clone(&objects), hosts);
+    let mut due_sites = DueSites::new(Arc::clone(&objects), hosts.clone());
     let mut orders = JoinSet::new();
     loop {
         let updated = spawn_blocking(move || {
@@ -58,13 +60,15 @@ pub(super) async fn run(
         while orders.len() < MAX_CONCURRENT_ORDERS
             && let Some(name) = due_sites.take_due(unix_time::now())
         {
+            let Some(host) = ClusterHost::find(&hosts, &name) else { continue };
+            let overrides = Arc::clone(&host.overrides);
             let client = Arc::clone(&client);
             let objects = Arc::clone(&objects);
             let max_wait =
                 MIN_ARI_INTERVAL.max(ARI_REQUEST_SPACING.saturating_mul(due_sites.object_count()));
-            orders.spawn(
-                async move { (process_site(&client, objects, &name, max_wait).await, name) },
-            );
+            orders.spawn(async move {
+                (process_site(&client, objects, &name, &overrides, max_wait).await, name)
+            });
         }
         tokio::select! {
             Some(joined) = orders.join_next() => if let Ok((Err(error), name)) = joined {
@@ -82,13 +86,14 @@ async fn process_site(
     client: &AcmeClient,
     objects: Arc<dyn SharedObjects>,
     name: &str,
+    overrides: &SiteAcmeSettings,
     max_wait: Duration,
 ) -> Result<(), AcmeError> {
     let _permit = client.order_permits.acquire().await;
     let owned_name = name.to_owned();
     let take = move || Claim::take(objects, &owned_name, unix_time::now(), LEASE_DURATION);
     let Some((claim, is_forced)) = on_blocking_thread(take).await? else { return Ok(()) };
-    let site = AcmeSite::from_claim(name, Arc::clone(&claim));
+    let site = AcmeSite::from_claim(name, overrides, Arc::clone(&claim));
     let site = site.ok_or_else(|| AcmeError::NotOrdered(name.to_owned()))?;
     let postpone = |wait: Duration, failure: Option<String>| {
         let claim = Arc::clone(&claim);

@@ -32,11 +32,25 @@ pub(super) struct Directory {
 pub(super) struct Meta {
     /// Whether new accounts require an external account binding.
     pub(super) external_account_required: bool,
+    /// An object with the certificate profiles by name (draft-ietf-acme-profiles). Untyped, so that
+    /// a malformed one affects only the sites that set a profile.
+    profiles: serde_json::Value,
 }
 
 impl Directory {
     pub(super) async fn fetch(https: &HttpsClient, url: &AcmeUrl) -> Result<Self, AcmeError> {
         https.request(Method::GET, url, None).await?.success()?.json()
+    }
+
+    /// Fails if the CA does not offer `profile`. A CA without profiles would ignore the request.
+    pub(super) fn check_profile(&self, profile: &str) -> Result<(), AcmeError> {
+        let profiles = self.meta.profiles.as_object().into_iter().flatten();
+        let names: Vec<_> = profiles.map(|(name, _)| name.as_str()).collect();
+        if names.contains(&profile) {
+            return Ok(());
+        }
+        let offered = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        Err(AcmeError::NoSuchProfile { profile: profile.to_owned(), offered })
     }
 }
 

@@ -1,6 +1,9 @@
 //! DNS-01 challenges (RFC 8555, section 8.4): creates the TXT record, waits for it to propagate,
 //! and removes it.
 
+mod diagnosis;
+#[cfg(test)]
+pub(super) mod mock;
 mod program;
 mod query;
 mod update;
@@ -16,10 +19,19 @@ use super::error::AcmeError;
 use super::on_blocking_thread;
 use crate::config::AcmeSettings;
 use crate::signing::CertificateKeys;
-use query::{Resolvers, Server};
+pub(crate) use diagnosis::dns_warnings;
+use query::{Canonical, Resolvers, Server, Zone};
 
 /// The interval between queries to a name server that lacks the record.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Advice for name servers that don't respond.
+const FIREWALL_ADVICE: &str =
+    "if a firewall blocks them, set acme.dns-check = false and acme.dns-delay";
+
+/// Advice for a resolver in `dns-name-servers`, to follow its name.
+const RESOLVER_ADVICE: &str = "is a resolver, which may cache the record's absence: set \
+                               acme.dns-delay and acme.dns-follow-cname = false";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
@@ -54,32 +66,34 @@ impl Published {
             let reason = "set acme.dns-tsig-key or acme.dns-program, or no record can be created";
             return Err(AcmeError::Dns(reason.to_owned()));
         }
-        let resolvers = Resolvers::new(&settings.dns_resolvers).await?;
-        let name = format!("_acme-challenge.{name}").parse().map_err(hsm_certs::Error::from)?;
-        let record = Record {
-            settings: Arc::new(settings.clone()),
-            keys: Arc::clone(keys),
-            name: resolvers.canonical(name).await?,
-            resolvers,
-            value: BASE64URL_NOPAD.encode(&digest),
-        };
+        let value = BASE64URL_NOPAD.encode(&digest);
+        let (record, wildcard_target) = Record::locate(settings, keys, name, value).await?;
+        match (Self::create(&record).await, wildcard_target) {
+            // The name may have a CNAME record of its own after all, which excludes a TXT record.
+            (Err(failure), Some(target)) => {
+                let moved = async { Self::create(&record.moved_to(target).await?).await };
+                moved.await.map_err(|_| failure)
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
+    async fn create(record: &Record) -> Result<Self, AcmeError> {
         // Create the guard first: a change that fails or is cancelled may still have been applied.
         let published = Self(Some(record.clone()));
-        record.change(Action::Add).await?;
+        if let Err(failure) = record.change(Action::Add).await {
+            // Not in the background, where it could remove the next value of a single-value record.
+            published.remove().await;
+            return Err(failure);
+        }
         Ok(published)
     }
 
     /// Waits until every name server of the zone has the record. The CA may query any of them, and
     /// does not retry.
     pub(super) async fn wait_for_propagation(&self, deadline: Instant) -> Result<(), AcmeError> {
-        let Some(Record { settings, resolvers, name, value, .. }) = &self.0 else { return Ok(()) };
-        let mut servers = Vec::new();
-        for server_name in &settings.dns_name_servers {
-            servers.push(Server::resolve(server_name).await?);
-        }
-        if servers.is_empty() {
-            servers = resolvers.name_servers(&resolvers.zone(name).await?.name).await?;
-        }
+        let Some(record @ Record { resolvers, name, value, .. }) = &self.0 else { return Ok(()) };
+        let mut servers = record.name_servers().await?;
         let total = servers.len();
         loop {
             let mut pending = Vec::new();
@@ -102,10 +116,15 @@ impl Published {
                         );
                         return Ok(());
                     }
-                    Some(error) => format!("{server} does not answer ({error})"),
-                    None => format!("{server} lacks the record"),
+                    Some(error) => {
+                        format!("{server} does not answer ({error}) for {name}; {FIREWALL_ADVICE}")
+                    }
+                    None if resolvers.contains(server) => {
+                        format!("{server} lacks the record for {name}; it {RESOLVER_ADVICE}")
+                    }
+                    None => format!("{server} lacks the record for {name}"),
                 };
-                return Err(AcmeError::Dns(format!("after acme.dns-timeout, {reason} for {name}")));
+                return Err(AcmeError::Dns(format!("after acme.dns-timeout, {reason}")));
             }
             servers = pending.into_iter().map(|(server, _)| server).collect();
             sleep(POLL_INTERVAL).await;
@@ -129,6 +148,49 @@ impl Drop for Published {
 }
 
 impl Record {
+    /// Returns the record that validates `name`. If the record's name seems to match a wildcard
+    /// CNAME record, also returns the target of that.
+    async fn locate(
+        settings: &AcmeSettings,
+        keys: &Arc<dyn CertificateKeys>,
+        name: &str,
+        value: String,
+    ) -> Result<(Self, Option<DnsName>), AcmeError> {
+        let resolvers = Resolvers::new(&settings.dns_resolvers).await?;
+        let name = format!("_acme-challenge.{name}").parse().map_err(hsm_certs::Error::from)?;
+        let Canonical { name, wildcard_target } = if settings.dns_follow_cname {
+            resolvers.canonical(name).await?
+        } else {
+            Canonical { name, wildcard_target: None }
+        };
+        let settings = Arc::new(settings.clone());
+        Ok((Self { settings, keys: Arc::clone(keys), resolvers, name, value }, wildcard_target))
+    }
+
+    /// Returns this record at the end of the CNAME chain from `target`.
+    async fn moved_to(&self, target: DnsName) -> Result<Self, AcmeError> {
+        let name = self.resolvers.canonical(target).await?.name;
+        Ok(Self { name, ..self.clone() })
+    }
+
+    async fn zone(&self) -> Result<Zone, AcmeError> {
+        // Without `dns-follow-cname`, resolvers must not see the name before the record exists.
+        let parent = query::parent(&self.name).filter(|_| !self.settings.dns_follow_cname);
+        self.resolvers.zone(parent.as_ref().unwrap_or(&self.name)).await
+    }
+
+    /// Returns the servers that must have the record.
+    async fn name_servers(&self) -> Result<Vec<Server>, AcmeError> {
+        if self.settings.dns_name_servers.is_empty() {
+            return self.resolvers.name_servers(&self.zone().await?.name).await;
+        }
+        let mut servers = Vec::new();
+        for server_name in &self.settings.dns_name_servers {
+            servers.push(Server::resolve(server_name).await?);
+        }
+        Ok(servers)
+    }
+
     async fn change(&self, action: Action) -> Result<(), AcmeError> {
         match self.settings.dns_program.clone() {
             Some(path) => {

@@ -86,6 +86,8 @@ pub(super) enum AcmeError {
         other_challenge(*.other), name = sanitize(name)
     )]
     NoSuchChallenge { name: String, kind: &'static str, other: Option<&'static str> },
+    #[error("acme.profile: the CA has no profile {profile:?}; it offers {}", sanitize(offered))]
+    NoSuchProfile { profile: String, offered: String },
     #[error("invalid response from the CA: {0}")]
     Malformed(&'static str),
     #[error("the issued certificate: {0}")]

@@ -116,6 +116,10 @@ impl OrderFlow<'_> {
         let identifiers: Vec<Value> =
             names.map(|name| json!({ "type": "dns", "value": name.to_string() })).collect();
         let mut payload = json!({ "identifiers": identifiers });
+        if let Some(profile) = &self.settings.profile {
+            self.account.directory.check_profile(profile)?;
+            payload["profile"] = profile.as_str().into();
+        }
         let url = &self.account.directory.new_order;
         if let Some(replaces) = replaces {
             payload["replaces"] = replaces.into();
@@ -239,8 +243,8 @@ impl OrderFlow<'_> {
         }
     }
 
-    /// Completes all authorizations. All DNS records are created first, so that they propagate
-    /// concurrently.
+    /// Completes all authorizations. Unless `dns-sequential` is set, all DNS records are created
+    /// first, so that they propagate concurrently.
     async fn authorize_all(
         &self,
         authorizations: &[AcmeUrl],
@@ -264,15 +268,33 @@ impl OrderFlow<'_> {
                     records
                         .push(dns::Published::add(self.settings, self.keys, name, digest).await?);
                     by_dns.push(pending);
+                    if self.settings.dns_sequential {
+                        self.validate_records(&std::mem::take(&mut by_dns), records).await?;
+                    }
                 }
             }
         }
-        let deadline = Instant::now() + self.settings.dns_timeout;
-        for record in &*records {
-            record.wait_for_propagation(deadline).await?;
+        if by_dns.is_empty() { Ok(()) } else { self.validate_records(&by_dns, records).await }
+    }
+
+    /// Waits for the records to propagate, has their challenges validated, and removes them.
+    async fn validate_records(
+        &self,
+        challenges: &[PendingChallenge<'_>],
+        records: &mut Vec<dns::Published>,
+    ) -> Result<(), AcmeError> {
+        sleep(self.settings.dns_delay).await;
+        if self.settings.dns_check {
+            let deadline = Instant::now() + self.settings.dns_timeout;
+            for record in &*records {
+                record.wait_for_propagation(deadline).await?;
+            }
         }
-        for pending in &by_dns {
+        for pending in challenges {
             self.validate(pending).await?;
+        }
+        for record in std::mem::take(records) {
+            record.remove().await;
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! The renewal loop of one site: when to order, with which key, and how to handle failures.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,12 +20,13 @@ use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::order::OrderFlow;
 use super::renewal::{self, Advice, Window};
+use super::site_key::{self, SiteKey};
 use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
-use super::{on_blocking_thread, random_fraction, site_key};
+use super::{fingerprint, on_blocking_thread, random_fraction};
 use crate::certs::chain::Chain;
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, HostPattern};
+use crate::config::{AcmeSettings, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::CertificateKeys;
 
@@ -58,36 +60,65 @@ pub(crate) struct AcmeSite {
     pub(super) name: Box<str>,
     hosts: Vec<HostPattern>,
     names: ServerNames,
+    overrides: SiteAcmeSettings,
     storage: Storage,
 }
 
 impl AcmeSite {
     /// Returns `None` if the hosts are not valid certificate names. Configuration validation
     /// prevents that.
-    pub(crate) fn new(hosts: &[HostPattern], certificate: &Path) -> Option<Self> {
-        Self::with_storage(hosts, Storage::Files(SiteFiles { certificate: certificate.to_owned() }))
+    pub(crate) fn new(
+        hosts: &[HostPattern],
+        overrides: &SiteAcmeSettings,
+        certificate: &Path,
+    ) -> Option<Self> {
+        let files = SiteFiles { certificate: certificate.to_owned() };
+        Self::with_storage(hosts, overrides, Storage::Files(files))
     }
 
     /// A site of the cluster that this proxy has claimed.
-    pub(super) fn from_claim(name: &str, claim: Arc<Claim>) -> Option<Self> {
-        Self::with_storage(&[name.parse().ok()?], Storage::Cluster(claim))
+    pub(super) fn from_claim(
+        name: &str,
+        overrides: &SiteAcmeSettings,
+        claim: Arc<Claim>,
+    ) -> Option<Self> {
+        Self::with_storage(&[name.parse().ok()?], overrides, Storage::Cluster(claim))
     }
 
-    fn with_storage(hosts: &[HostPattern], storage: Storage) -> Option<Self> {
+    fn with_storage(
+        hosts: &[HostPattern],
+        overrides: &SiteAcmeSettings,
+        storage: Storage,
+    ) -> Option<Self> {
         let names =
             hosts.iter().map(|host| host.as_str().parse()).collect::<Result<Vec<_>, _>>().ok()?;
         Some(Self {
             name: hosts.first()?.as_str().into(),
             hosts: hosts.to_vec(),
             names: ServerNames::new(names).ok()?,
+            overrides: overrides.clone(),
             storage,
         })
     }
 
-    /// Identifies the CA, challenge type and names. [`Progress`] with another purpose is ignored.
+    /// Identifies the CA, challenge type, names and profile. [`Progress`] with another purpose is
+    /// ignored.
     fn purpose(&self, settings: &AcmeSettings) -> String {
         let names: Vec<_> = self.hosts.iter().map(HostPattern::as_str).collect();
-        format!("{} {} {}", settings.directory, settings.challenge.name(), names.join(" "))
+        let profile = settings.profile.as_ref().map(|profile| format!(" profile={profile}"));
+        let challenge = settings.challenge.name();
+        let profile = profile.unwrap_or_default();
+        format!("{} {challenge} {}{profile}", settings.directory, names.join(" "))
+    }
+
+    /// Returns how long an attempt may wait for DNS records to propagate.
+    fn propagation_time(&self, settings: &AcmeSettings) -> Duration {
+        let rounds = match (settings.can_update_dns(), settings.dns_sequential) {
+            (false, _) => 0,
+            (true, false) => 1,
+            (true, true) => u32::try_from(self.hosts.len()).unwrap_or(u32::MAX),
+        };
+        settings.dns_delay.saturating_add(settings.dns_timeout).saturating_mul(rounds)
     }
 
     /// Returns the label of the site's newest key.
@@ -97,8 +128,7 @@ impl AcmeSite {
         if let Ok(label) = label.parse() {
             return Ok(label);
         }
-        let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, self.name.as_bytes());
-        let short = data_encoding::HEXLOWER.encode(&hash.as_ref()[..16]);
+        let short = fingerprint(self.name.as_bytes());
         format!("hsm-proxy-acme-{short}-{kind}").parse().map_err(|_| AcmeError::WrongKey(label))
     }
 
@@ -117,6 +147,8 @@ impl AcmeSite {
 /// The ACME client state that all sites' tasks share.
 pub(super) struct AcmeClient {
     pub(super) settings: AcmeSettings,
+    /// A digest of the file `acme.ca`, as `https` uses it.
+    pub(super) ca_digest: Option<String>,
     pub(super) https: Arc<HttpsClient>,
     pub(super) directory: DirectoryCache,
     pub(super) keys: Arc<dyn CertificateKeys>,
@@ -129,7 +161,11 @@ pub(super) struct AcmeClient {
     /// Held while an account is looked up or registered, since an external account binding may be
     /// valid only once.
     pub(super) registration_lock: Mutex<()>,
-    /// Timeout for one attempt.
+    /// Held during an order with `dns-sequential`, since sites may share the one TXT value.
+    pub(super) sequential_lock: Mutex<()>,
+    /// The warnings about keys that have been logged.
+    pub(super) key_warnings: Mutex<HashSet<String>>,
+    /// Timeout for one attempt, not counting DNS propagation.
     pub(super) attempt_timeout: Duration,
 }
 
@@ -167,12 +203,23 @@ impl AcmeClient {
     /// HTTP-01 challenges, including those for other proxies' orders.
     pub(super) async fn load_account_key(self: Arc<Self>) {
         loop {
-            match AccountKey::open(&self.settings, &self.keys).await {
-                Ok(key) => return self.challenges.set_account(&key.thumbprint),
+            match self.account_key().await {
+                Ok(_) => return,
                 Err(error) => tracing::debug!(%error, "no account key yet"),
             }
             sleep(RECHECK_INTERVAL).await;
         }
+    }
+
+    /// Finds or generates the account key, and passes its thumbprint to the workers.
+    async fn account_key(&self) -> Result<AccountKey, AcmeError> {
+        let key = AccountKey::open(&self.settings, &self.keys).await?;
+        self.challenges.set_account(&key.thumbprint);
+        // Not an error: importing its key is how an existing account is migrated.
+        if !key.is_confined {
+            self.warn_once(AccountKey::unconfined_warning(&self.settings.account_key)).await;
+        }
+        Ok(key)
     }
 
     /// How long until the certificate is to be renewed; `None` if there is no certificate, or
@@ -206,9 +253,36 @@ impl AcmeClient {
 
     pub(super) async fn progress(&self, site: &AcmeSite) -> Progress {
         let storage = site.storage.clone();
-        let purpose = site.purpose(&self.settings);
+        let purpose = site.purpose(&self.settings_of(site));
         let fresh = Progress { purpose: purpose.clone(), ..Progress::default() };
-        on_blocking_thread(move || Ok(storage.read(&purpose))).await.unwrap_or(fresh)
+        let stored = on_blocking_thread(move || Ok(storage.read(&purpose)));
+        let mut progress = stored.await.unwrap_or(fresh);
+        // The new settings may fix the failure, so they are tried at once.
+        if !progress.failed_with.is_empty() && progress.failed_with != self.settings_digest(site) {
+            progress.not_before = 0;
+            // Proxies with different settings take turns at a site of the cluster, and must still
+            // back off.
+            if matches!(site.storage, Storage::Files(_)) {
+                progress.failures = 0;
+            }
+        }
+        progress
+    }
+
+    fn settings_of(&self, site: &AcmeSite) -> AcmeSettings {
+        site.overrides.apply(&self.settings)
+    }
+
+    /// Returns a digest of everything that is configured for the site's orders.
+    fn settings_digest(&self, site: &AcmeSite) -> String {
+        fingerprint(format!("{:?} {:?}", self.settings_of(site), self.ca_digest).as_bytes())
+    }
+
+    /// Logs a warning about a key, unless it has been logged before.
+    async fn warn_once(&self, warning: String) {
+        if self.key_warnings.lock().await.insert(warning.clone()) {
+            tracing::warn!("{warning}");
+        }
     }
 
     /// Orders a certificate, unless another proxy is doing so or just did.
@@ -247,9 +321,13 @@ impl AcmeClient {
         site: &AcmeSite,
         progress: &mut Progress,
     ) -> Result<(), AcmeError> {
+        let settings = self.settings_of(site);
+        let _turn =
+            if settings.dns_sequential { Some(self.sequential_lock.lock().await) } else { None };
         let started = SystemTime::now();
-        let ordered = timeout(self.attempt_timeout, self.order(site, progress)).await;
-        let outcome = ordered.unwrap_or(Err(AcmeError::AttemptTimeout(self.attempt_timeout)));
+        let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
+        let ordered = timeout(limit, self.order(site, &settings, progress)).await;
+        let outcome = ordered.unwrap_or(Err(AcmeError::AttemptTimeout(limit)));
         self.finish_attempt(site, progress, started, outcome).await
     }
 
@@ -300,6 +378,7 @@ impl AcmeClient {
             }
             Err(failure) => {
                 progress.failures = progress.failures.saturating_add(1);
+                progress.failed_with = self.settings_digest(site);
                 let pause =
                     renewal::backoff(progress.failures, self.settings.retry, failure.retry_after());
                 progress.set_pause(SystemTime::now(), pause);
@@ -320,12 +399,16 @@ impl AcmeClient {
     }
 
     /// Orders a certificate, and returns it when it is stored.
-    async fn order(&self, site: &AcmeSite, progress: &mut Progress) -> Result<Chain, AcmeError> {
+    async fn order(
+        &self,
+        site: &AcmeSite,
+        settings: &AcmeSettings,
+        progress: &mut Progress,
+    ) -> Result<Chain, AcmeError> {
         // Check first that progress can be stored. Otherwise an order or a key would be created and
         // then forgotten.
         self.write(site, progress).await?;
-        let key = AccountKey::open(&self.settings, &self.keys).await?;
-        self.challenges.set_account(&key.thumbprint);
+        let key = self.account_key().await?;
         let account = {
             let _guard = self.registration_lock.lock().await;
             let directory = self.directory.get(&self.https, &self.settings.directory).await?;
@@ -337,7 +420,7 @@ impl AcmeClient {
             account: &account,
             keys: &self.keys,
             challenges: &self.challenges,
-            settings: &self.settings,
+            settings,
             names: &site.names,
         };
         if let Some(order_url) = progress.order() {
@@ -411,8 +494,13 @@ impl AcmeClient {
         let algorithm = self.settings.key_type.algorithm();
         let certified = current.map(|chain| (chain.spki().clone(), renewal::lifetime(chain)));
         let renew = self.settings.renew_key;
+        let found = on_blocking_thread(move || site_key::find(&*keys, label, algorithm, renew));
+        let SiteKey { label, existing, warnings } = found.await?;
+        for warning in warnings {
+            self.warn_once(warning).await;
+        }
+        let keys = Arc::clone(&self.keys);
         on_blocking_thread(move || {
-            let (label, existing) = site_key::find(&*keys, label, algorithm, renew)?;
             let key = match existing {
                 Some(key) => key,
                 None => {

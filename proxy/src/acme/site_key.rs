@@ -5,7 +5,16 @@ use keycore_wire::{Attribute, KeyAlgorithm, KeyInfo, KeyLabel, PublicKeyReply};
 use super::error::AcmeError;
 use crate::signing::CertificateKeys;
 
-/// Returns the label of a site's key, and the key if it exists. Blocks.
+/// The result of a search for a site's key.
+pub(super) struct SiteKey {
+    pub(super) label: KeyLabel,
+    /// The key with that label, if it exists.
+    pub(super) existing: Option<PublicKeyReply>,
+    /// A warning about each key that was skipped.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Searches for a site's key. Blocks.
 ///
 /// An intruder can occupy the usual `label` with a key that can be neither renamed nor deleted. If
 /// such a key is unusable, the search continues with a label that is derived from its id, so all
@@ -15,7 +24,8 @@ pub(super) fn find(
     mut label: KeyLabel,
     algorithm: KeyAlgorithm,
     needs_rotation: bool,
-) -> Result<(KeyLabel, Option<PublicKeyReply>), AcmeError> {
+) -> Result<SiteKey, AcmeError> {
+    let mut warnings = Vec::new();
     let must_skip = |key: &KeyInfo| {
         !key.attributes.has(Attribute::Modifiable)
             && !key.attributes.has(Attribute::Destroyable)
@@ -25,11 +35,13 @@ pub(super) fn find(
     loop {
         match keys.find(&label)? {
             Some(key) if must_skip(&key.info) => {
-                tracing::warn!(%label, "skipping an unusable key that can't be renamed or deleted");
+                warnings.push(format!(
+                    "skipping the unusable key {label}, which can't be renamed or deleted"
+                ));
                 let next = format!("hsm-proxy-acme-after-{}", key.info.id);
                 label = next.parse().map_err(|_| AcmeError::WrongKey(next))?;
             }
-            key => return Ok((label, key)),
+            existing => return Ok(SiteKey { label, existing, warnings }),
         }
     }
 }

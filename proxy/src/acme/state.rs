@@ -28,6 +28,9 @@ pub(super) struct Progress {
     pub(super) order: Option<String>,
     /// The number of consecutive failures.
     pub(super) failures: u32,
+    /// A digest of the settings with which the last attempt failed; empty if unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(super) failed_with: String,
     /// The earliest time of the next attempt, in Unix time.
     pub(super) not_before: u64,
     /// When the last certificate was issued, in Unix time.
@@ -206,6 +209,7 @@ mod tests {
             purpose: "a".to_owned(),
             order,
             failures: 3,
+            failed_with: String::new(),
             not_before: 100,
             issued: 50,
             early: 1,

@@ -1,12 +1,14 @@
 //! Tests against an in-process CA, for what Debian's pebble lacks: renewal information (ARI), and
 //! errors with `Retry-After`.
 
+mod dns;
 mod fixture;
 mod hostile;
 mod key_origin;
 mod keys;
 mod mock_ca;
 mod quirks;
+mod settings;
 mod warnings;
 
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! The warnings of `hsm-proxy check` about ACME.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -45,27 +46,33 @@ pub(crate) fn config_warnings(config: &Config) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if let Some(path) = &settings.dns_program
-        && let Err(error) = access(path, Access::EXEC_OK)
-    {
-        warnings.push(format!("acme.dns-program: {} can't be run: {error}", path.display()));
-    }
     if config.sites.iter().any(|site| site.cert.is_acme())
         && let Some(reason) = unwritable(&settings.state_dir)
     {
         warnings.push(format!("acme.state-dir: certificates can't be stored: {reason}"));
     }
     match probe(settings) {
-        Ok(directory) if directory.meta.external_account_required && settings.eab_kid.is_none() => {
-            let host = settings.directory.host();
-            warnings.push(format!(
-                "acme.eab-kid is missing: {host} requires external account binding; get an \
-                 eab-kid and a key from the CA"
-            ));
-        }
-        Ok(_) => {}
+        Ok(directory) => warnings.extend(unmet_requirements(config, &directory)),
         Err(reason) => warnings.push(format!("acme.directory: {reason}")),
     }
+    warnings
+}
+
+/// Returns a warning for each setting that conflicts with the CA's directory.
+fn unmet_requirements(config: &Config, directory: &Directory) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if directory.meta.external_account_required && config.acme.eab_kid.is_none() {
+        let host = config.acme.directory.host();
+        warnings.push(format!(
+            "acme.eab-kid is missing: {host} requires external account binding; get an eab-kid \
+             and a key from the CA"
+        ));
+    }
+    let sites = config.sites.iter().filter(|site| config.may_order(site));
+    let profiles: BTreeSet<_> =
+        sites.filter_map(|site| site.acme.apply(&config.acme).profile).collect();
+    let errors = profiles.iter().filter_map(|profile| directory.check_profile(profile).err());
+    warnings.extend(errors.map(|error| error.to_string()));
     warnings
 }
 
@@ -91,10 +98,12 @@ fn check_keys(
     }
     for site in config.sites.iter().filter(|site| site.cert.is_acme()) {
         let file = settings.certificate_file(site);
-        let Some(site) = AcmeSite::new(&site.host, &file) else { continue };
+        let Some(site) = AcmeSite::new(&site.host, &site.acme, &file) else { continue };
         let label = site.key_label(settings)?;
         let algorithm = settings.key_type.algorithm();
-        if let (_, Some(key)) = site_key::find(keys, label, algorithm, settings.renew_key)?
+        let found = site_key::find(keys, label, algorithm, settings.renew_key)?;
+        warnings.extend(found.warnings.iter().map(|text| format!("acme: {}: {text}", site.name)));
+        if let Some(key) = found.existing
             && !key.info.is_confined()
         {
             let failure = AcmeError::UnconfinedKey { label: key.info.label, id: key.info.id };

@@ -56,7 +56,7 @@ pub struct SiteReport {
 ///
 /// For every site certificate and upstream client certificate, this checks the chain, names and
 /// expiry, and verifies a test signature made by an engine. It also connects to each upstream and
-/// to the ACME CA, and checks file permissions.
+/// to the ACME CA, tests the DNS-01 settings, and checks file permissions.
 pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTime) -> Report {
     let certificates = config.sites.iter().flat_map(|site| {
         let files = config.certificate_files(site).into_iter();
@@ -101,6 +101,7 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(Exporter::warning(&config.traces))
         .chain(acme::config_warnings(config))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))
+        .chain(keys.certificate_keys().iter().flat_map(|keys| acme::dns_warnings(config, keys)))
         .chain(config.warnings())
         .collect();
     Report { sites, warnings }

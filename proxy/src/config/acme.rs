@@ -1,6 +1,7 @@
 //! The `[acme]` table.
 
 mod dns;
+mod site;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::site::SiteSettings;
 use super::violation::Violation;
 use super::{Config, units};
-pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm};
+pub use dns::{InvalidNameServer, NameServer, TsigAlgorithm, TsigHash};
+pub use site::SiteAcmeSettings;
 
 /// `[acme]`: ACME (RFC 8555) settings for sites with `cert = "acme"`.
 #[cfg_attr(doc, doc = "\nGains fields over time: construct it with `..Default::default()`.")]
@@ -35,6 +37,8 @@ pub struct AcmeSettings {
     pub ca: Option<PathBuf>,
     /// The challenge type. Wildcards always use "dns-01".
     pub challenge: ChallengeKind,
+    /// The CA's certificate profile, like "shortlived". By default, the CA chooses.
+    pub profile: Option<String>,
     /// The type of sites' keys.
     pub key_type: AcmeKeyType,
     /// Whether each renewal generates a new key.
@@ -55,8 +59,13 @@ pub struct AcmeSettings {
     pub dns_tsig_key: Option<KeyLabel>,
     /// The TSIG key's name on the name server. Defaults to the label.
     pub dns_tsig_name: Option<String>,
-    /// The TSIG key's algorithm on the name server.
+    /// The TSIG key's algorithm, unless `dns_tsig_hash` is set.
+    #[serde(skip)]
     pub dns_tsig_algorithm: TsigAlgorithm,
+    /// The TSIG key's algorithm on the name server. Defaults to "hmac-sha256".
+    // A second field, because `TsigAlgorithm` is released as an exhaustive enum.
+    #[serde(rename = "dns-tsig-algorithm")]
+    pub dns_tsig_hash: Option<TsigHash>,
     /// The server that receives DNS updates. Defaults to the primary in the zone's SOA record.
     pub dns_server: Option<NameServer>,
     /// For "dns-01" through a provider's API: a program called with "present" or "cleanup", the
@@ -71,6 +80,16 @@ pub struct AcmeSettings {
     #[serde(with = "units::duration")]
     #[schemars(with = "units::Duration")]
     pub dns_timeout: Duration,
+    /// How long to wait after creating a record, before checking it.
+    #[serde(with = "units::duration")]
+    #[schemars(with = "units::Duration")]
+    pub dns_delay: Duration,
+    /// Whether to check that the name servers have the record before validation is requested.
+    pub dns_check: bool,
+    /// Whether to look up the record's name first, to follow a delegation by a CNAME or NS record.
+    pub dns_follow_cname: bool,
+    /// Whether to validate one name at a time, for providers that store only one TXT value.
+    pub dns_sequential: bool,
 }
 
 /// The challenge with which the CA validates control of a name.
@@ -237,6 +256,7 @@ impl Default for AcmeSettings {
             state_dir: PathBuf::from("/var/lib/hsm-proxy/acme"),
             ca: None,
             challenge: ChallengeKind::default(),
+            profile: None,
             key_type: AcmeKeyType::default(),
             renew_key: true,
             account_key: "hsm-proxy-acme-account".parse().unwrap(),
@@ -246,11 +266,16 @@ impl Default for AcmeSettings {
             dns_tsig_key: None,
             dns_tsig_name: None,
             dns_tsig_algorithm: TsigAlgorithm::default(),
+            dns_tsig_hash: None,
             dns_server: None,
             dns_program: None,
             dns_resolvers: Vec::new(),
             dns_name_servers: Vec::new(),
             dns_timeout: Duration::from_secs(300),
+            dns_delay: Duration::ZERO,
+            dns_check: true,
+            dns_follow_cname: true,
+            dns_sequential: false,
         }
     }
 }
@@ -272,6 +297,19 @@ impl AcmeSettings {
         let label = self.dns_tsig_key.as_ref()?;
         let name = self.dns_tsig_name.clone().unwrap_or_else(|| label.to_string());
         Some((label, name.strip_suffix('.').unwrap_or(&name).parse().ok()?))
+    }
+
+    /// Returns the TSIG key's algorithm.
+    pub(crate) fn tsig_hash(&self) -> TsigHash {
+        self.dns_tsig_hash.unwrap_or(self.dns_tsig_algorithm.into())
+    }
+
+    /// Moves a parsed algorithm to `dns_tsig_algorithm` if it fits, where users of this crate
+    /// expect it.
+    pub(super) fn normalize(&mut self) {
+        if let Some(algorithm) = self.dns_tsig_hash.and_then(TsigHash::algorithm) {
+            (self.dns_tsig_algorithm, self.dns_tsig_hash) = (algorithm, None);
+        }
     }
 
     /// Returns the first invalid DNS-01 key and the error message.
@@ -321,12 +359,24 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
     if settings.retry < Duration::from_secs(1) {
         return acme_error("retry", "acme.retry is less than a second: CAs rate-limit failures");
     }
-    if let Some((key, message)) = settings.dns_violation() {
+    // `[acme]` may be incomplete if every site that uses it adds keys.
+    let users = || config.sites.iter().filter(|site| config.may_order(site));
+    let is_used_alone = users().next().is_none() || users().any(|site| site.acme.is_empty());
+    if let Some((key, message)) = settings.dns_violation().filter(|_| is_used_alone) {
         return acme_error(key, message);
+    }
+    let is_misplaced = |site: &SiteSettings| !site.acme.is_empty() && !site.cert.may_be_ordered();
+    if let Some(index) = config.sites.iter().position(is_misplaced) {
+        let message = "a site's acme keys need cert = \"acme\" or \"cluster\"";
+        return Err(Violation::at_table("site", index, message));
     }
     for (index, site) in config.sites.iter().enumerate().filter(|(_, site)| config.may_order(site))
     {
         let site_error = |reason: String| Err(Violation::at_table("site", index, reason));
+        let settings = site.acme.apply(settings);
+        if let Some((_, message)) = settings.dns_violation() {
+            return site_error(message.to_owned());
+        }
         if !settings.terms_agreed {
             return site_error(format!(
                 "cert = \"acme\" needs `terms-agreed = true` in [acme]: read the terms of service \

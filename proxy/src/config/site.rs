@@ -7,6 +7,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+use super::acme::SiteAcmeSettings;
 use super::certificate::CertificateSource;
 use super::coding::Coding;
 use super::destination::Destination;
@@ -31,6 +32,9 @@ pub struct SiteSettings {
     /// PEM file of the certificate chain, leaf first; an array of files for several key types; or
     /// "acme".
     pub cert: CertificateSource,
+    /// Overrides of the challenge type, profile and DNS settings of `[acme]`.
+    #[serde(default)]
+    pub acme: SiteAcmeSettings,
     /// DER files of OCSP responses for these certificates, to be stapled.
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]

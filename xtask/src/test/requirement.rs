@@ -84,7 +84,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs(
         "knot",
         &["knot", "knot-dnsutils", "knot-dnssecutils"],
-        &["knotd", "kdig", "kzonecheck"],
+        &["knotd", "kdig", "keymgr", "knsupdate", "kzonecheck"],
     ),
     programs("nftables", &["nftables"], &["nft"]),
     programs("nginx", &["nginx"], &["nginx"]),

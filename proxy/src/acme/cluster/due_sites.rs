@@ -8,7 +8,7 @@ use hsm_certs::{Renewal, StoredSite};
 use keycore_client::Error;
 use keycore_wire::{ObjectInfo, ObjectsWanted};
 
-use crate::config::HostPattern;
+use super::host::ClusterHost;
 use crate::signing::{Change, ChangeTracker, SharedObjects};
 
 /// How many past weeks are searched at the start, for sites that fell due while no proxy ran.
@@ -17,7 +17,7 @@ const LOOKBACK_WEEKS: u64 = 60;
 pub(super) struct DueSites {
     objects: Arc<dyn SharedObjects>,
     changes: ChangeTracker,
-    hosts: Vec<HostPattern>,
+    hosts: Vec<ClusterHost>,
     /// The last week whose sites were listed.
     listed: Option<u64>,
     /// How many objects the user had at the last listing.
@@ -27,7 +27,7 @@ pub(super) struct DueSites {
 }
 
 impl DueSites {
-    pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Vec<HostPattern>) -> Self {
+    pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Vec<ClusterHost>) -> Self {
         let changes = ChangeTracker::new(Arc::clone(&objects));
         Self { objects, changes, hosts, listed: None, total: 0, due: BTreeSet::new() }
     }
@@ -40,7 +40,7 @@ impl DueSites {
             if let Some(StoredSite { name, renewal: Some(renewal), .. }) =
                 StoredSite::from_content(&object.content)
                 && renewal.due / Renewal::WEEK <= this_week
-                && hosts.iter().any(|host| includes(host, name.as_str()))
+                && ClusterHost::find(hosts, name.as_str()).is_some()
             {
                 due.insert((renewal.due, name.as_str().into()));
             }
@@ -75,37 +75,5 @@ impl DueSites {
     pub(super) fn take_due(&mut self, now: u64) -> Option<Box<str>> {
         self.due.first().filter(|(due_at, _)| *due_at <= now)?;
         self.due.pop_first().map(|(_, name)| name)
-    }
-}
-
-/// Whether a `[[site]]` with this host can serve the certificate for `name`.
-fn includes(host: &HostPattern, name: &str) -> bool {
-    fn parent(name: &str) -> Option<&str> {
-        name.split_once('.').map(|(_, parent)| parent)
-    }
-    let is_any_wildcard = host.wildcard_suffix().is_some() || name.starts_with("*.");
-    host.is_any()
-        || host.as_str() == name
-        || is_any_wildcard && parent(name) == parent(host.as_str())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_proxy_orders_only_what_it_may_serve() {
-        for (host, name, expected) in [
-            ("*", "a.example", true),
-            ("a.example", "a.example", true),
-            ("a.example", "b.example", false),
-            ("*.a.example", "x.a.example", true),
-            ("*.a.example", "*.a.example", true),
-            ("x.a.example", "*.a.example", true),
-            ("*.a.example", "a.example", false),
-            ("*.a.example", "y.x.a.example", false),
-        ] {
-            assert_eq!(includes(&host.parse().unwrap(), name), expected, "{host} {name}");
-        }
     }
 }

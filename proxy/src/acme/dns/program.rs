@@ -38,15 +38,19 @@ pub(super) fn run(
     value: &str,
     is_active: impl Fn() -> bool,
 ) -> Result<(), AcmeError> {
-    let started = Instant::now();
     let verb = if action == Action::Add { "present" } else { "cleanup" };
     let mut command = Command::new(path);
     command.args([verb, &format!("{name}."), value]).env_remove("NOTIFY_SOCKET");
-    run_to_completion(command, || is_active() && started.elapsed() < TIMEOUT)
+    run_to_completion(command, TIMEOUT, is_active)
         .map_err(|error| AcmeError::Dns(format!("dns-program {verb}: {error}")))
 }
 
-fn run_to_completion(mut command: Command, may_run: impl Fn() -> bool) -> io::Result<()> {
+fn run_to_completion(
+    mut command: Command,
+    timeout: Duration,
+    is_active: impl Fn() -> bool,
+) -> io::Result<()> {
+    let started = Instant::now();
     // Not a pipe, because a background process that the program starts would keep it open.
     let stderr_file = File::from(memfd_create("dns-program", MemfdFlags::CLOEXEC)?);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr_file.try_clone()?);
@@ -55,12 +59,15 @@ fn run_to_completion(mut command: Command, may_run: impl Fn() -> bool) -> io::Re
         if let Some(status) = child.try_wait()? {
             break status;
         }
-        if !may_run() {
+        let is_cancelled = !is_active();
+        if is_cancelled || started.elapsed() >= timeout {
             kill_process_group(Pid::from_child(&child), Signal::KILL)?;
             child.wait()?;
-            return Err(io::Error::other(format!(
-                "it was killed after the timeout of {TIMEOUT:?}"
-            )));
+            return Err(io::Error::other(if is_cancelled {
+                "it was killed because the order was cancelled".to_owned()
+            } else {
+                format!("it was killed after the timeout of {timeout:?}")
+            }));
         }
         std::thread::sleep(POLL_INTERVAL);
     };
@@ -80,18 +87,22 @@ mod tests {
 
     #[test]
     fn a_program_that_fails_is_quoted_and_one_that_hangs_is_killed() {
-        let outcome = |script: &str, may_run: bool| {
+        let outcome = |script: &str, timeout: Duration, is_active: bool| {
             let mut command = Command::new("sh");
             command.args(["-c", script]);
-            run_to_completion(command, || may_run).map_err(|error| error.to_string())
+            run_to_completion(command, timeout, || is_active).map_err(|error| error.to_string())
         };
-        assert_eq!(outcome("seq 100000; seq 100000 >&2", true), Ok(()));
-        let error = outcome("seq 1000 >&2; echo no token >&2; exit 3", true).unwrap_err();
+        assert_eq!(outcome("seq 100000; seq 100000 >&2", TIMEOUT, true), Ok(()));
+        let error = outcome("seq 1000 >&2; echo no token >&2; exit 3", TIMEOUT, true).unwrap_err();
         assert!(error.starts_with("exit status: 3") && error.ends_with("no token"), "{error}");
         assert!(error.len() < 250, "{error}");
         assert_eq!(
-            outcome("sleep 1000", false).unwrap_err(),
-            "it was killed after the timeout of 120s"
+            outcome("sleep 1000", Duration::from_millis(50), true).unwrap_err(),
+            "it was killed after the timeout of 50ms"
+        );
+        assert_eq!(
+            outcome("sleep 1000", TIMEOUT, false).unwrap_err(),
+            "it was killed because the order was cancelled"
         );
     }
 }

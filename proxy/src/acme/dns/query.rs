@@ -47,6 +47,14 @@ pub(super) struct Zone {
     pub(super) primary: Option<DnsName>,
 }
 
+/// The end of a CNAME chain.
+#[derive(Debug)]
+pub(super) struct Canonical {
+    pub(super) name: DnsName,
+    /// The target of a CNAME record that was not followed, because it seems to be a wildcard's.
+    pub(super) wildcard_target: Option<DnsName>,
+}
+
 impl Resolvers {
     /// Uses the configured resolvers, or the system's if there are none.
     pub(super) async fn new(configured: &[NameServer]) -> Result<Self, AcmeError> {
@@ -62,22 +70,40 @@ impl Resolvers {
         Ok(Self(addresses))
     }
 
-    /// Follows the CNAME chain from `name`, and returns its final name.
-    pub(super) async fn canonical(&self, mut name: DnsName) -> Result<DnsName, AcmeError> {
+    /// Whether `server` is one of the resolvers.
+    pub(super) fn contains(&self, server: &Server) -> bool {
+        server.addresses.iter().any(|address| self.0.contains(address))
+    }
+
+    /// Follows the CNAME chain from `name`. A wildcard's CNAME record is not followed: it stops
+    /// applying once the name has a record of its own.
+    pub(super) async fn canonical(&self, mut name: DnsName) -> Result<Canonical, AcmeError> {
         for _ in 0..=MAX_ALIASES {
-            let Some(alias) = self.alias(&name).await? else { return Ok(name) };
-            // Ignore a CNAME from a wildcard: it stops applying once the name has its own record.
-            let wildcard = parent(&name).and_then(|parent| format!("*.{parent}").parse().ok());
-            if let Some(wildcard) = wildcard
-                && self.alias(&wildcard).await.ok().flatten().as_ref() == Some(&alias)
-            {
-                return Ok(name);
-            }
+            let Some(alias) = self.alias(&name).await? else {
+                return Ok(Canonical { name, wildcard_target: None });
+            };
             let target = alias.parse().ok().filter(|_| !alias.starts_with('*'));
+            if self.is_from_wildcard(&name, &alias).await {
+                return Ok(Canonical { name, wildcard_target: target });
+            }
             let invalid = || format!("{name} has the invalid CNAME target {alias:?}");
             name = target.ok_or_else(|| AcmeError::Dns(invalid()))?;
         }
         Err(AcmeError::Dns(format!("more than {MAX_ALIASES} CNAME records lead to {name}")))
+    }
+
+    /// Whether the CNAME record from `name` to `alias` was synthesized from a wildcard.
+    async fn is_from_wildcard(&self, name: &DnsName, alias: &str) -> bool {
+        let Some(parent) = parent(name) else { return false };
+        // A wildcard matches below `name` only if `name` does not exist (RFC 4592, section 2.2.1).
+        self.is_wildcard_alias(&parent, alias).await == Some(true)
+            && self.is_wildcard_alias(name, alias).await != Some(false)
+    }
+
+    /// Whether `*.name` is an alias of `target`; `None` if the lookup fails.
+    async fn is_wildcard_alias(&self, name: &DnsName, target: &str) -> Option<bool> {
+        let alias = self.alias(&format!("*.{name}").parse().ok()?).await.ok()?;
+        Some(alias.is_some_and(|alias| alias.eq_ignore_ascii_case(target)))
     }
 
     async fn alias(&self, name: &DnsName) -> Result<Option<String>, AcmeError> {
@@ -89,7 +115,7 @@ impl Resolvers {
     }
 
     /// Finds the zone that contains `name`. Most resolvers include the zone's SOA record in a
-    /// negative response; with the others, the parent names are queried in turn.
+    /// negative response; with the others, and for aliases, the parent names are queried in turn.
     pub(super) async fn zone(&self, name: &DnsName) -> Result<Zone, AcmeError> {
         let zone = |owner: &Name<'_>, data: &RData<'_>| {
             let RData::SOA(soa) = data else { return None };
@@ -99,7 +125,14 @@ impl Resolvers {
         };
         let mut next = Some(name.clone());
         while let Some(candidate) = next {
-            if let Some(zone) = self.query(&candidate, TYPE::SOA, zone).await?.pop() {
+            // The SOA record that follows a CNAME record is that of the target's zone.
+            let records = self.query(&candidate, TYPE::SOA, |owner, data| {
+                Some((matches!(data, RData::CNAME(_)), zone(owner, data)))
+            });
+            let records = records.await?;
+            if !records.iter().any(|(is_alias, _)| *is_alias)
+                && let Some(zone) = records.into_iter().find_map(|(_, zone)| zone)
+            {
                 return Ok(zone);
             }
             next = parent(&candidate);
@@ -205,7 +238,7 @@ impl fmt::Display for Server {
     }
 }
 
-fn parent(name: &DnsName) -> Option<DnsName> {
+pub(super) fn parent(name: &DnsName) -> Option<DnsName> {
     name.as_str().split_once('.')?.1.parse().ok()
 }
 
@@ -295,6 +328,7 @@ mod tests {
     use simple_dns::rdata::CNAME;
     use tokio::net::TcpListener;
 
+    use super::super::mock::{self, MockRecord};
     use super::*;
 
     /// Starts a TCP-only resolver that answers every name with a CNAME to `alias`, and every
@@ -338,9 +372,36 @@ mod tests {
     async fn cname_from_a_wildcard_is_not_followed() {
         let name: DnsName = "_acme-challenge.a.example".parse().unwrap();
         assert_eq!(
-            resolver_with_alias("wildcard.example").await.canonical(name.clone()).await.unwrap(),
+            resolver_with_alias("wildcard.example")
+                .await
+                .canonical(name.clone())
+                .await
+                .unwrap()
+                .name,
             name
         );
+    }
+
+    #[tokio::test]
+    async fn cname_with_the_same_target_as_the_wildcard_is_followed() {
+        let server = mock::start(|name, _| match name {
+            "_acme-challenge.a.example" | "*.a.example" => vec![MockRecord::Alias("b.example")],
+            _ => Vec::new(),
+        });
+        let resolvers = Resolvers::new(&[server.await]).await.unwrap();
+        let canonical = resolvers.canonical("_acme-challenge.a.example".parse().unwrap()).await;
+        assert_eq!(canonical.unwrap().name.as_str(), "b.example");
+    }
+
+    #[tokio::test]
+    async fn the_zone_of_a_cname_target_is_not_taken_for_the_zone_of_the_name() {
+        let server = mock::start(|name, _| match name {
+            "sub.ex.test" => vec![MockRecord::Zone("sub.ex.test")],
+            _ => vec![MockRecord::Alias("lb.ex.test"), MockRecord::Zone("ex.test")],
+        });
+        let resolvers = Resolvers::new(&[server.await]).await.unwrap();
+        let name = "_acme-challenge.app.sub.ex.test".parse().unwrap();
+        assert_eq!(resolvers.zone(&name).await.unwrap().name.as_str(), "sub.ex.test");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use hsm_certs::DnsName;
+use keycore_wire::KeyLabel;
 use simple_dns::rdata::{RData, TXT};
 use simple_dns::{CLASS, Name, OPCODE, ResourceRecord, TYPE};
 
@@ -26,7 +27,7 @@ const CLASS_ANY_AND_NO_TTL: [u8; 6] = [0, 255, 0, 0, 0, 0];
 const NO_ERROR_AND_NO_OTHER_DATA: [u8; 4] = [0; 4];
 
 pub(super) async fn send(record: &Record, action: Action) -> Result<(), AcmeError> {
-    let zone = record.resolvers.zone(&record.name).await?;
+    let zone = record.zone().await?;
     let server = match (&record.settings.dns_server, &zone.primary) {
         (Some(server_name), _) => Server::resolve(server_name).await?,
         (None, Some(primary)) => record.resolvers.server(primary).await,
@@ -58,12 +59,12 @@ fn build_update(zone: &DnsName, record: &Record, action: Action) -> simple_dns::
 
 /// Appends the TSIG record (RFC 8945, sections 4.2 and 4.3).
 async fn append_tsig(mut message: Vec<u8>, record: &Record) -> Result<Vec<u8>, AcmeError> {
-    let missing =
-        || AcmeError::Dns("acme.dns-tsig-key names no key of the proxy's user".to_owned());
-    let (label, name) = record.settings.tsig().ok_or_else(missing)?;
-    let algorithm = record.settings.dns_tsig_algorithm;
+    let unset = || AcmeError::Dns("acme.dns-tsig-key is not set".to_owned());
+    let (label, name) = record.settings.tsig().ok_or_else(unset)?;
+    let missing = || AcmeError::Dns(missing_key(label));
+    let algorithm = record.settings.tsig_hash();
     let name = encode_name(name.as_str());
-    let algorithm_name = encode_name(algorithm.name());
+    let algorithm_name = encode_name(&algorithm.to_string());
     let now = unix_time::now();
     let algorithm_and_time =
         [&algorithm_name[..], &now.to_be_bytes()[2..], &FUDGE.to_be_bytes()].concat();
@@ -85,6 +86,14 @@ async fn append_tsig(mut message: Vec<u8>, record: &Record) -> Result<Vec<u8>, A
     // The number of additional records.
     message[HEADER_LEN - 1] = 1;
     Ok([&message[..], &name, &TYPE_TSIG, &CLASS_ANY_AND_NO_TTL, &with_length(&data)].concat())
+}
+
+/// Returns the message for a TSIG key that is not in the engines.
+pub(super) fn missing_key(label: &KeyLabel) -> String {
+    format!(
+        "acme.dns-tsig-key names no key: the proxy's user has no key labelled {label}; import it \
+         with hsm key import --form generic-secret"
+    )
 }
 
 fn encode_name(name: &str) -> Vec<u8> {

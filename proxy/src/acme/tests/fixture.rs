@@ -16,7 +16,7 @@ use crate::acme::directory::DirectoryCache;
 use crate::acme::site::{ATTEMPT_TIMEOUT, AcmeClient, AcmeSite, Schedule};
 use crate::acme::state::Progress;
 use crate::challenges::Challenges;
-use crate::config::{AcmeSettings, HostPattern};
+use crate::config::{AcmeSettings, HostPattern, SiteAcmeSettings};
 use crate::metrics::AcmeMetrics;
 use crate::signing::CertificateKeys;
 
@@ -72,7 +72,12 @@ impl Fixture {
             ..AcmeSettings::default()
         };
         let hosts = GoodCa::NAMES.map(|name| name.parse::<HostPattern>().unwrap());
-        let site = AcmeSite::new(&hosts, &files.path().join("a.example.pem")).unwrap();
+        let site = AcmeSite::new(
+            &hosts,
+            &SiteAcmeSettings::default(),
+            &files.path().join("a.example.pem"),
+        )
+        .unwrap();
         let keys = Arc::new(MemoryKeys::default());
         let template = KeyTemplate::new(site.key_label(&settings).unwrap(), Attributes::TLS_SERVER);
         let key = keys.make(KeyAlgorithm::P256, template).unwrap();
@@ -91,6 +96,9 @@ impl Fixture {
             order_permits: Semaphore::new(1),
             ari_permits: Semaphore::new(1),
             registration_lock: tokio::sync::Mutex::new(()),
+            sequential_lock: tokio::sync::Mutex::new(()),
+            key_warnings: tokio::sync::Mutex::default(),
+            ca_digest: None,
             attempt_timeout: ATTEMPT_TIMEOUT,
             settings,
         };

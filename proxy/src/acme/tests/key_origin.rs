@@ -30,8 +30,13 @@ async fn a_planted_key_that_cannot_be_removed_is_skipped() {
         fixture.keys.remove_attribute(&label, attribute);
     }
     let planted = fixture.keys.find(&label).unwrap().unwrap().info.id;
-    fixture.attempt().await;
-    assert_ne!(fixture.certificate(), fixture.before);
+    for expected in [1, 0] {
+        fixture.make_due();
+        let lines = fixture.attempt().await;
+        let warnings = lines.iter().filter(|line| line.contains("skipping the unusable key"));
+        assert_eq!(warnings.count(), expected, "{lines:#?}");
+        assert_ne!(fixture.certificate(), fixture.before);
+    }
     assert!(fixture.keys.labels().contains(&format!("hsm-proxy-acme-after-{planted}")));
 }
 
@@ -74,5 +79,8 @@ async fn an_imported_account_key_is_used_with_a_warning() {
         let warns = lines.iter().any(|line| line.contains("acme.account-key: the key"));
         assert_eq!(warns, is_imported, "{lines:#?}");
         assert_ne!(fixture.certificate(), fixture.before);
+        fixture.make_due();
+        let lines = fixture.attempt().await;
+        assert!(!lines.iter().any(|line| line.contains("acme.account-key")), "{lines:#?}");
     }
 }

@@ -121,6 +121,7 @@ fn probe(server: &Server) -> Result<(), String> {
 fn input_files(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
     let sites = config.sites.iter().flat_map(|site| {
         let named = site.client_ca.iter().chain(&site.client_crl).chain(&site.error_pages);
+        let named = named.chain(&site.acme.dns_program);
         let directory = site.cert.directory().map(Path::to_owned);
         config.certificate_files(site).into_iter().chain(directory).chain(named.cloned())
     });

@@ -37,21 +37,55 @@ pub enum TsigAlgorithm {
     HmacSha512,
 }
 
-impl TsigAlgorithm {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::HmacSha256 => "hmac-sha256",
-            Self::HmacSha384 => "hmac-sha384",
-            Self::HmacSha512 => "hmac-sha512",
-        }
-    }
+/// A TSIG algorithm by its name, like "hmac-sha256". SHA-1 and all SHA-2 hashes are supported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema)]
+#[schemars(inline, with = "String")]
+pub struct TsigHash(Hash);
+
+impl TsigHash {
+    /// The hashes of RFC 8945, section 6, except MD5, which it forbids.
+    const HASHES: [Hash; 5] = [Hash::Sha1, Hash::Sha224, Hash::Sha256, Hash::Sha384, Hash::Sha512];
 
     pub(crate) fn hash(self) -> Hash {
-        match self {
-            Self::HmacSha256 => Hash::Sha256,
-            Self::HmacSha384 => Hash::Sha384,
-            Self::HmacSha512 => Hash::Sha512,
-        }
+        self.0
+    }
+
+    /// Returns the equivalent [`TsigAlgorithm`], if there is one.
+    pub(super) fn algorithm(self) -> Option<TsigAlgorithm> {
+        [TsigAlgorithm::HmacSha256, TsigAlgorithm::HmacSha384, TsigAlgorithm::HmacSha512]
+            .into_iter()
+            .find(|algorithm| Self::from(*algorithm) == self)
+    }
+}
+
+impl From<TsigAlgorithm> for TsigHash {
+    fn from(algorithm: TsigAlgorithm) -> Self {
+        Self(match algorithm {
+            TsigAlgorithm::HmacSha256 => Hash::Sha256,
+            TsigAlgorithm::HmacSha384 => Hash::Sha384,
+            TsigAlgorithm::HmacSha512 => Hash::Sha512,
+        })
+    }
+}
+
+impl fmt::Display for TsigHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "hmac-{}", self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for TsigHash {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        // The algorithm is a DNS name, so its case and a final dot don't matter.
+        let name = text.strip_suffix('.').unwrap_or(&text);
+        let mut all = Self::HASHES.into_iter().map(Self);
+        all.find(|hash| hash.to_string().eq_ignore_ascii_case(name)).ok_or_else(|| {
+            serde::de::Error::custom(format_args!(
+                "{text:?} is not a supported TSIG algorithm: use a key with \"hmac-sha256\", \
+                 \"hmac-sha384\", \"hmac-sha512\", \"hmac-sha224\" or \"hmac-sha1\""
+            ))
+        })
     }
 }
 

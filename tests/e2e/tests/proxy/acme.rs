@@ -2,6 +2,7 @@
 //! refuses some valid nonces on purpose.
 
 mod dns;
+mod sites;
 
 use std::fs::File;
 use std::net::SocketAddr;

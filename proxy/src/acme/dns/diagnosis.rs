@@ -1,0 +1,130 @@
+//! Tests the DNS-01 settings for `hsm-proxy check`, without changing a record.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hsm_certs::DnsName;
+use rustix::fs::{Access, access};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::{Action, FIREWALL_ADVICE, RESOLVER_ADVICE, Record, update};
+use crate::acme::error::AcmeError;
+use crate::config::{AcmeSettings, ChallengeKind, Config, HostPattern};
+use crate::signing::CertificateKeys;
+
+/// Maximum number of names whose zones are tested.
+const MAX_TESTED_NAMES: usize = 32;
+
+/// Timeout for testing one name. All names are tested concurrently.
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The TXT value that the test update deletes. No challenge has it, so the zone does not change.
+const UNUSED_VALUE: &str = "hsm-proxy-check";
+
+/// Returns one line for each problem that would make a DNS-01 challenge fail. Blocks.
+pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> Vec<String> {
+    let mut warnings = BTreeSet::new();
+    let mut names = Vec::new();
+    for site in config.sites.iter().filter(|site| config.may_order(site)) {
+        let settings = site.acme.apply(&config.acme);
+        if let Some(warning) = unusable_method(&settings, &**keys) {
+            warnings.insert(warning);
+        } else if settings.can_update_dns() {
+            let is_dns_01 = settings.challenge == ChallengeKind::Dns01;
+            let hosts = site.host.iter().filter(|host| !host.is_any()).map(HostPattern::as_str);
+            let own: BTreeSet<_> = hosts
+                .filter_map(|host| host.strip_prefix("*.").or(is_dns_01.then_some(host)))
+                .collect();
+            names.extend(own.into_iter().map(|name| (name.to_owned(), settings.clone())));
+        }
+    }
+    if names.len() > MAX_TESTED_NAMES {
+        let more = names.len() - MAX_TESTED_NAMES;
+        warnings.insert(format!("acme: the DNS settings of {more} more names were not checked"));
+        names.truncate(MAX_TESTED_NAMES);
+    }
+    if !names.is_empty() {
+        match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                warnings.extend(runtime.block_on(test_all(names, keys)));
+                // Name resolution may still block a thread.
+                runtime.shutdown_background();
+            }
+            Err(error) => {
+                warnings.insert(format!("acme: the DNS settings were not checked: {error}"));
+            }
+        }
+    }
+    warnings.into_iter().collect()
+}
+
+/// Returns a warning if the program can't be run, or the TSIG key can't sign.
+fn unusable_method(settings: &AcmeSettings, keys: &dyn CertificateKeys) -> Option<String> {
+    if let Some(path) = &settings.dns_program {
+        let error = access(path, Access::EXEC_OK).err()?;
+        return Some(format!("acme.dns-program: {} can't be run: {error}", path.display()));
+    }
+    let label = settings.dns_tsig_key.as_ref()?;
+    match keys.authenticate(label, settings.tsig_hash().hash(), UNUSED_VALUE.as_bytes()) {
+        Ok(Some(_)) => None,
+        Ok(None) => Some(update::missing_key(label)),
+        Err(error) => Some(format!("acme.dns-tsig-key: {label} can't sign updates: {error}")),
+    }
+}
+
+async fn test_all(
+    names: Vec<(String, AcmeSettings)>,
+    keys: &Arc<dyn CertificateKeys>,
+) -> Vec<String> {
+    let mut tests = JoinSet::new();
+    for (name, settings) in names {
+        let keys = Arc::clone(keys);
+        tests.spawn(async move {
+            let outcome = timeout(TEST_TIMEOUT, test(&settings, &keys, &name)).await;
+            let outcome = outcome.unwrap_or_else(|_| {
+                let reason = format!("the name servers did not answer within {TEST_TIMEOUT:?}");
+                Err(AcmeError::Dns(format!("{reason}; {FIREWALL_ADVICE}")))
+            });
+            outcome.err().map(|error| format!("acme: {name}: {error}"))
+        });
+    }
+    tests.join_all().await.into_iter().flatten().collect()
+}
+
+async fn test(
+    settings: &AcmeSettings,
+    keys: &Arc<dyn CertificateKeys>,
+    name: &str,
+) -> Result<(), AcmeError> {
+    let (record, wildcard_target) =
+        Record::locate(settings, keys, name, UNUSED_VALUE.to_owned()).await?;
+    // Unlike an empty update, a deletion also tests that the key may change this name.
+    if settings.dns_tsig_key.is_some()
+        && let Err(failure) = update::send(&record, Action::Remove).await
+    {
+        let Some(target) = wildcard_target else { return Err(failure) };
+        update::send(&record.moved_to(target).await?, Action::Remove).await.map_err(|_| failure)?;
+    }
+    if !settings.dns_check {
+        return Ok(());
+    }
+    // Not the record's name: a resolver would cache that it does not exist.
+    let name: DnsName = name.parse().map_err(hsm_certs::Error::from)?;
+    let mut outcome = Ok(());
+    for server in record.name_servers().await? {
+        let is_queried_early = settings.dns_follow_cname || settings.dns_delay.is_zero();
+        match server.has_txt(&name, UNUSED_VALUE).await {
+            Ok(_) if is_queried_early && record.resolvers.contains(&server) => {
+                return Err(AcmeError::Dns(format!("{server} {RESOLVER_ADVICE}")));
+            }
+            Ok(_) => return Ok(()),
+            Err(error) => {
+                let reason = format!("{server} does not answer ({error}); {FIREWALL_ADVICE}");
+                outcome = Err(AcmeError::Dns(reason));
+            }
+        }
+    }
+    outcome
+}
