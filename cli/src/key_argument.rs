@@ -6,9 +6,9 @@ use keycore_wire::{KeyId, KeyLabel, KeySelector, SignatureScheme};
 
 /// A key on the command line: by its label, its id, or the hash of its public key.
 ///
-/// 32 hexadecimal digits are an id and 64 a hash, as `hsm key list` shows them, or a label if no key
-/// has that id or hash. The prefixes `label:`, `id:` and `spki:` make it unambiguous. Text after
-/// `id:` that can't be an id is part of a label.
+/// 32 hexadecimal digits are an id and 64 a hash, as `hsm key list` shows them, or a label if no
+/// key has that id or hash. The prefixes `label:`, `id:` and `spki:` make it unambiguous. Text
+/// after `id:` that can't be an id is part of a label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct KeyArgument {
     pub(crate) selector: KeySelector,
