@@ -22,6 +22,7 @@ mod redirect;
 mod route;
 mod site;
 mod site_defaults;
+mod static_files;
 mod template;
 mod timeouts;
 mod tls;
@@ -65,6 +66,7 @@ pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
 pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
 pub use site_defaults::SiteDefaults;
+pub use static_files::Fallback;
 pub use template::Template;
 pub(crate) use template::{Part, Variable};
 pub use timeouts::Timeouts;
@@ -222,7 +224,19 @@ impl Config {
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &Destination> {
         let sites = self.sites.iter().map(|site| &site.to);
         let rules = self.route_rules.iter().filter_map(|rule| rule.to.as_ref());
-        sites.chain(self.routes.iter().map(|route| &route.to)).chain(rules)
+        let fallbacks = self.sites.iter().map(|site| &site.fallback);
+        let fallbacks = fallbacks.chain(self.route_rules.iter().map(|rule| &rule.fallback));
+        let fallbacks = fallbacks.flatten().filter_map(Fallback::upstream);
+        sites.chain(self.routes.iter().map(|route| &route.to)).chain(rules).chain(fallbacks)
+    }
+
+    /// Whether any site or route buffers requests or responses.
+    pub(crate) fn has_buffering(&self) -> bool {
+        let routes = self.route_rules.iter();
+        self.sites.iter().any(|site| site.buffer_requests || site.buffer_responses)
+            || routes
+                .flat_map(|rule| [rule.buffer_requests, rule.buffer_responses])
+                .any(|is_on| is_on == Some(true))
     }
 
     /// Checks constraints between keys, which serde can't express.

@@ -2,12 +2,13 @@
 //! site's upstream.
 //!
 //! Each worker thread has its own [`Forwarder`], which uses `Rc` and `spawn_local` and takes no
-//! locks. Bodies are streamed in both directions and never buffered in full.
+//! locks. Bodies are streamed in both directions unless a site asks for [`buffering`].
 //!
 //! Code that is specific to one protocol version is in [`http1`], [`http2`] and [`http3`].
 
 mod activity;
 mod budget;
+mod buffering;
 mod client_stream;
 mod drive;
 mod exchange;
@@ -43,6 +44,7 @@ use hyper::service::service_fn;
 use tracing::debug;
 
 use crate::config::{Limits, Timeouts};
+use crate::files::FileCache;
 use crate::http::body::ClientBody;
 use crate::http::compression::CompressorSlots;
 use crate::http::headers::Forwarding;
@@ -52,6 +54,7 @@ use crate::peers::clients::Clients;
 use crate::peers::connection::{ClientConnection, Protocol};
 use crate::shutdown::Shutdown;
 use crate::sites::Site;
+use crate::spool::{SpoolStorage, SpoolUsage};
 use crate::upstream::Upstreams;
 
 use activity::Activity;
@@ -80,6 +83,8 @@ pub(crate) struct Forwarder {
     stream_stall: Duration,
     upstreams: Upstreams,
     compressors: CompressorSlots,
+    files: FileCache,
+    spools: Rc<SpoolStorage>,
     timeouts: Timeouts,
     max_line_len: usize,
     clients: Arc<Clients>,
@@ -238,11 +243,19 @@ impl Forwarder {
             stream_stall: timeouts.stall.max(timeouts.upstream_response) + drive::GRACE_PERIOD,
             upstreams,
             compressors: CompressorSlots::default(),
+            files: FileCache::default(),
+            spools: Rc::new(SpoolStorage::new(limits, &SpoolUsage::default())),
             timeouts: timeouts.clone(),
             max_line_len,
             clients: Arc::clone(clients),
             limits: limits.clone(),
         }
+    }
+
+    /// Makes buffered bodies share their limits with the other forwarders that use `usage`.
+    pub(crate) fn with_spool_usage(mut self, usage: &SpoolUsage) -> Self {
+        self.spools = Rc::new(SpoolStorage::new(&self.limits, usage));
+        self
     }
 
     /// Sets whether to preserve the case of HTTP/1 clients' header names, for upstreams that need

@@ -25,6 +25,7 @@ use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
 use crate::sites::Sites;
+use crate::spool::SpoolUsage;
 use crate::tls::Tls;
 use crate::upstream::ServerGroups;
 
@@ -41,6 +42,8 @@ pub(crate) struct Generation {
     pub(crate) limits: Limits,
     /// Per-client usage, shared by all generations.
     pub(crate) clients: Arc<Clients>,
+    /// The space that buffered bodies use, shared by all generations.
+    pub(crate) spool_usage: SpoolUsage,
     /// The HTTPS port to which clients of plain HTTP are redirected.
     pub(crate) redirect_port: u16,
     /// The networks whose connections begin with a PROXY header.

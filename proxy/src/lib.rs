@@ -12,6 +12,8 @@ mod certs;
 mod challenges;
 mod commands;
 mod config;
+mod disk;
+mod files;
 mod forward;
 mod generation;
 mod http;
@@ -27,6 +29,7 @@ mod shutdown;
 mod signing;
 mod sites;
 mod slices;
+mod spool;
 mod throttle;
 mod tls;
 mod trace_ids;
@@ -44,9 +47,9 @@ pub use commands::cli;
 pub use config::{
     AcmeKeyType, AcmeSettings, AcmeUrl, AddedField, Balance, CertificateSource, ChallengeKind,
     ClientAuth, Coding, CollectorUrl, Config, ConfigError, Contact, CookieName, Destination,
-    ForwardedHeader, HashBy, HealthCheck, HealthStatus, HostHeader, HostPattern, HsmSettings, Hsts,
-    InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost, InvalidNameServer,
-    InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
+    Fallback, ForwardedHeader, HashBy, HealthCheck, HealthStatus, HostHeader, HostPattern,
+    HsmSettings, Hsts, InvalidAcmeUrl, InvalidCollectorUrl, InvalidField, InvalidHost,
+    InvalidNameServer, InvalidNetwork, InvalidPassthroughTarget, InvalidRate, InvalidRoutePath,
     InvalidUpgradeProtocol, InvalidUpstream, InvalidUpstreamName, Limits, LogFormat, LogSettings,
     MinTls, NameServer, Network, PassthroughSettings, PassthroughTarget, ProxyProtocol,
     ProxySettings, Rate, Redirect, RemovedField, RoutePath, RouteRule, RouteSettings, Share,

@@ -239,7 +239,8 @@ impl WorkerGeneration {
             Some(previous) => Rc::clone(&previous.settings.forwarder),
             None => {
                 let forwarder =
-                    Forwarder::new(&generation.limits, &generation.timeouts, &generation.clients);
+                    Forwarder::new(&generation.limits, &generation.timeouts, &generation.clients)
+                        .with_spool_usage(&generation.spool_usage);
                 Rc::new(forwarder.with_header_case(generation.upstreams.keep_header_case()))
             }
         };

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use time::OffsetDateTime;
 
-use crate::acme;
 use crate::certs::chain::Chain;
 use crate::certs::health::{KeyState, uncovered_site_hosts};
 use crate::certs::ocsp;
@@ -21,6 +20,7 @@ use crate::signing::Side;
 use crate::signing::engine_keys::EngineKeys;
 use crate::signing::keys::{KeyFate, KeySource};
 use crate::sites::policy::TlsPolicy;
+use crate::{acme, files, spool};
 
 /// The results for all sites, in the configuration's order.
 #[derive(Debug, Clone)]
@@ -98,6 +98,8 @@ pub fn check(config: &Config, file: &Path, keys: &EngineKeys, now: OffsetDateTim
         .chain(start_warnings)
         .chain(environment::loose_permissions(config, file))
         .chain(environment::unreachable_upstreams(config))
+        .chain(files::root_warnings(config))
+        .chain(spool::directory_warning(config))
         .chain(Exporter::warning(&config.traces))
         .chain(acme::config_warnings(config))
         .chain(keys.certificate_keys().iter().flat_map(|keys| acme::key_warnings(config, &**keys)))

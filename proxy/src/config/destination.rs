@@ -1,6 +1,7 @@
 //! The `to` key of sites and routes.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use http::StatusCode;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use super::redirect::Redirect;
 use super::upstream_url::{InvalidUpstream, UpstreamUrl};
 
-/// The destination of requests: a single server, an `[[upstream]]`, a redirect or a fixed response.
+/// The destination of requests: a server, an `[[upstream]]`, a redirect, a fixed response or files.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(inline, with = "String")]
 #[non_exhaustive]
@@ -23,6 +24,8 @@ pub enum Destination {
     Redirect(Redirect),
     /// A fixed response with this status, as in `respond:403`.
     Respond(StatusCode),
+    /// The files below this directory, as in `files:/srv/www`.
+    Files(PathBuf),
 }
 
 /// The name of an `[[upstream]]`: 1 to 64 lower-case letters, digits, `-` and `_`.
@@ -79,6 +82,12 @@ impl FromStr for Destination {
             let status = status.trim_start().parse::<StatusCode>().ok();
             let status = status.filter(|status| (200..600).contains(&status.as_u16()));
             return status.map(Self::Respond).ok_or_else(|| InvalidUpstream::new(text, reason));
+        }
+        if let Some(root) = text.strip_prefix("files:").map(str::trim_start) {
+            if root.is_empty() || root.contains('\0') {
+                return Err(InvalidUpstream::new(text, "write a directory, as in files:/srv/www"));
+            }
+            return Ok(Self::Files(root.into()));
         }
         match text.parse() {
             Ok(name) => Ok(Self::Upstream(name)),

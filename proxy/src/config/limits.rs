@@ -1,6 +1,7 @@
 //! The `[limits]` table.
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use keycore_files::whole_number;
 use schemars::JsonSchema;
@@ -82,6 +83,22 @@ pub struct Limits {
     /// Maximum connections per worker to each upstream, idle or active.
     #[serde(deserialize_with = "whole_number::<1, 10_000_000, _, _>")]
     pub upstream_connections: usize,
+    /// Maximum memory for buffered bodies per process. Beyond it, they go to disk.
+    #[serde(with = "units::size")]
+    #[schemars(with = "units::Size")]
+    pub buffer_memory: usize,
+    /// Maximum disk space for buffered bodies per process. Beyond it, requests get 503 and
+    /// responses are streamed.
+    #[serde(with = "units::size")]
+    #[schemars(with = "units::Size")]
+    pub buffer_disk: usize,
+    /// Maximum disk space for one buffered response, and the maximum size of a buffered request if
+    /// no `body-bytes` applies.
+    #[serde(with = "units::size")]
+    #[schemars(with = "units::Size")]
+    pub buffer_body_bytes: usize,
+    /// Directory for the temporary files of buffered bodies. Defaults to `/var/tmp`.
+    pub buffer_dir: Option<PathBuf>,
 }
 
 impl Limits {
@@ -138,6 +155,10 @@ impl Default for Limits {
             http2_resets: 100,
             upstream_idle_connections: 512,
             upstream_connections: 10_000,
+            buffer_memory: 64 << 20,
+            buffer_disk: 2 << 30,
+            buffer_body_bytes: 1 << 30,
+            buffer_dir: None,
         }
     }
 }

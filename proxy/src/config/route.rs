@@ -21,6 +21,7 @@ use super::headers::{self, AddedField, Hsts, RemovedField};
 use super::host::HostPattern;
 use super::rate::Rate;
 use super::site::{self, SiteSettings};
+use super::static_files::{self, Fallback};
 use super::template::Template;
 use super::units;
 use super::upgrade::UpgradeProtocol;
@@ -83,6 +84,20 @@ pub struct RouteRule {
     pub(crate) to: Option<Destination>,
     /// The body of a `respond:` destination. It may contain variables.
     body: Option<Template>,
+    /// The files that a `files:` destination serves for a directory, in order of preference.
+    #[serde(default, deserialize_with = "static_files::optional_index")]
+    index: Option<Vec<String>>,
+    /// The answer if a file does not exist: a page below the root, like "/index.html", a server, or
+    /// the name of an `[[upstream]]`.
+    pub(super) fallback: Option<Fallback>,
+    /// Whether to serve `FILE.br`, `FILE.zst` or `FILE.gz` to clients that accept them.
+    precompressed: Option<bool>,
+    /// Whether to serve names that start with a dot. `.well-known` is always served.
+    dotfiles: Option<bool>,
+    /// Whether to receive a request's whole body before the upstream is contacted.
+    pub(super) buffer_requests: Option<bool>,
+    /// Whether to read responses ahead of slow clients, to free the upstream.
+    pub(super) buffer_responses: Option<bool>,
     /// Whether to remove `path` from the upstream request.
     #[serde(default)]
     strip_prefix: bool,
@@ -171,6 +186,7 @@ impl RouteRule {
         if let Some(to) = &self.to {
             settings.to = to.clone();
             settings.body = None;
+            settings.fallback = None;
         }
         // For keys that are optional for a site, too.
         macro_rules! override_optional {
@@ -190,6 +206,8 @@ impl RouteRule {
         override_optional!(body, body_bytes, stall, upstream_response, tunnel_idle, error_pages);
         override_value!(hsts, rewrite_location, rewrite_destination, upgrades);
         override_value!(compress, compress_min_size);
+        override_optional!(fallback);
+        override_value!(index, precompressed, dotfiles, buffer_requests, buffer_responses);
         headers::merge(
             (&mut settings.add_headers, &mut settings.remove_headers),
             (&self.add_headers, &self.remove_headers),

@@ -15,6 +15,7 @@ use super::files;
 use super::headers::{AddedField, Hsts, RemovedField};
 use super::host::{self, HostPattern};
 use super::rate::Rate;
+use super::static_files::{self, Fallback};
 use super::template::Template;
 use super::tls::{ClientAuth, MinTls};
 use super::units;
@@ -39,10 +40,29 @@ pub struct SiteSettings {
     #[serde(default, deserialize_with = "files::one_or_more")]
     #[schemars(with = "host::OneOrMore")]
     pub ocsp: Vec<PathBuf>,
-    /// Where requests go: a server, the name of an `[[upstream]]`, a redirect, or a fixed response.
+    /// Where requests go: a server, the name of an `[[upstream]]`, a redirect, a fixed response, or
+    /// a directory of files.
     pub to: Destination,
     /// The body of a `respond:` destination. It may contain variables.
     pub body: Option<Template>,
+    /// The files that a `files:` destination serves for a directory, in order of preference.
+    #[serde(default = "static_files::default_index", deserialize_with = "static_files::index")]
+    pub index: Vec<String>,
+    /// The answer if a file does not exist: a page below the root, like "/index.html", a server, or
+    /// the name of an `[[upstream]]`.
+    pub fallback: Option<Fallback>,
+    /// Whether to serve `FILE.br`, `FILE.zst` or `FILE.gz` to clients that accept them.
+    #[serde(default = "default_true")]
+    pub precompressed: bool,
+    /// Whether to serve names that start with a dot. `.well-known` is always served.
+    #[serde(default)]
+    pub dotfiles: bool,
+    /// Whether to receive a request's whole body before the upstream is contacted.
+    #[serde(default)]
+    pub buffer_requests: bool,
+    /// Whether to read responses ahead of slow clients, to free the upstream.
+    #[serde(default)]
+    pub buffer_responses: bool,
     /// The minimum TLS version. Defaults to the preset's.
     pub min_tls: Option<MinTls>,
     /// Whether clients need a certificate.
@@ -151,6 +171,9 @@ impl SiteSettings {
 
     /// Returns the reason why keys that a route can also set contradict each other, if they do.
     pub(super) fn violation(&self) -> Option<&'static str> {
+        if self.fallback.is_some() && !matches!(self.to, Destination::Files(_)) {
+            return Some("fallback needs a directory of files, like to = \"files:/srv/www\"");
+        }
         match self.to {
             _ if self.body.is_none() => None,
             Destination::Respond(status) if matches!(status.as_u16(), 204 | 205 | 304) => {

@@ -267,19 +267,20 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
             return Err(Violation::at_table("upstream", index, message));
         }
     }
-    let from_sites = config.sites.iter().map(|site| &site.to).enumerate();
-    let from_routes = config
-        .route_rules
-        .iter()
-        .enumerate()
-        .filter_map(|(index, rule)| Some((index, rule.to.as_ref()?)));
-    let all = from_sites.map(|to| ("site", to)).chain(from_routes.map(|to| ("route", to)));
-    for (table, (index, to)) in all {
+    let sites = config.sites.iter().map(|site| ("site", Some(&site.to), &site.fallback));
+    let routes = config.route_rules.iter().map(|rule| ("route", rule.to.as_ref(), &rule.fallback));
+    let tables = sites.enumerate().chain(routes.enumerate());
+    let all = tables.flat_map(|(index, (table, to, fallback))| {
+        let fallback = fallback.as_ref().and_then(super::Fallback::upstream);
+        let keys = [("to", to), ("fallback", fallback)].into_iter();
+        keys.filter_map(move |(key, to)| Some((table, index, key, to?)))
+    });
+    for (table, index, key, to) in all {
         if let Destination::Upstream(name) = to
             && !names.contains(name)
         {
             let message = format!(
-                "there is no [[upstream]] named {name}; `to` is such a name, or a server like \
+                "there is no [[upstream]] named {name}; `{key}` is such a name, or a server like \
                  http://127.0.0.1:3000"
             );
             return Err(Violation::at_table(table, index, message));

@@ -23,8 +23,9 @@ use super::response_body::{ResponseBody, Source};
 use super::target::{Target, add_missing_host, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
-use super::{Client, Forwarder, Role, no_content};
+use super::{Client, Forwarder, Role, buffering, no_content};
 use crate::config::Redirect;
+use crate::files::Outcome;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
 use crate::http::headers::{self, Framing};
@@ -229,16 +230,25 @@ async fn route_request(
             return Ok(respond::redirect(status, target.as_str().as_bytes()).map(Source::local));
         }
     };
-    let response = match route.map_or(&site.upstream, |entry| &entry.route.upstream) {
-        Upstream::Handler(handler) => {
-            handler.respond(info, policy, &mut parts, rewritten).map(Source::local)
-        }
-        Upstream::Http(upstream) => {
-            if let Some(target) = rewritten {
-                parts.uri = target.into();
+    let response = 'response: {
+        let upstream = match route.map_or(&site.upstream, |entry| &entry.route.upstream) {
+            Upstream::Http(upstream) => upstream,
+            Upstream::Handler(handler) => {
+                let Some(files) = handler.file_server() else {
+                    let response = handler.respond(info, policy, &mut parts, rewritten);
+                    break 'response response.map(Source::local);
+                };
+                let cache = &client.forwarder.files;
+                match Box::pin(files.respond(cache, policy, &parts, rewritten.as_ref())).await {
+                    Outcome::Response(response) => break 'response response.map(Source::file),
+                    Outcome::Forward(upstream) => upstream,
+                }
             }
-            to_upstream(context, upstream, parts, body, add_headers).await?
+        };
+        if let Some(target) = rewritten {
+            parts.uri = target.into();
         }
+        to_upstream(context, upstream, parts, body, add_headers).await?
     };
     Ok(match accepted {
         Some(accepted) => compressed(client, policy, &accepted, response),
@@ -304,7 +314,7 @@ async fn to_upstream(
     context: &RequestContext<'_>,
     upstream: &Arc<ServerGroup>,
     mut parts: Parts,
-    body: ClientBody,
+    mut body: ClientBody,
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, route, policy, info, servers, .. } = *context;
@@ -317,6 +327,16 @@ async fn to_upstream(
         let protocol = websocket.or_else(|| listed_upgrade(policy, &parts))?;
         Some(Upgrade { client, protocol, idle: policy.tunnel_idle_timeout(timeouts) })
     });
+    let stall = policy.stall.unwrap_or(timeouts.stall);
+    if policy.buffers_requests
+        && !body.is_end_stream()
+        && upgrade.is_none()
+        && buffering::request::is_allowed(&parts.headers, upstream)
+    {
+        let limit = context.body_limit();
+        body = Box::pin(buffering::request::buffer(client, &mut parts.headers, body, stall, limit))
+            .await?;
+    }
     let expects_continue = !body.is_end_stream() && headers::expects_continue(&parts.headers);
     headers::prepare_request(
         &mut parts.headers,
@@ -346,7 +366,6 @@ async fn to_upstream(
         }
     } else {
         let gate = expects_continue.then(ContinueGate::default);
-        let stall = policy.stall.unwrap_or(timeouts.stall);
         let (body, progress) =
             RequestBody::streaming(body, stall, context.body_limit(), gate.clone());
         Outgoing {
@@ -366,6 +385,9 @@ async fn to_upstream(
     let mut response = from_upstream(client, (head, lease), upgrade)?;
     if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
         response.headers_mut().append(SET_COOKIE, cookie);
+    }
+    if policy.buffers_responses && buffering::response::is_allowed(response.headers()) {
+        return Ok(response.map(|source| source.buffered(&client.forwarder, stall)));
     }
     Ok(response)
 }

@@ -12,8 +12,11 @@ use http::header::{HeaderMap, HeaderName, HeaderValue};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::timeout;
 
+use super::Forwarder;
 use super::activity::InFlight;
+use super::buffering::response::BufferedResponse;
 use super::recorder::RequestRecord;
+use crate::files::{FileBody, FileStream};
 use crate::http::body::{AbortReason, BodyError, StallTimer};
 use crate::http::compression::{CompressorSlot, Encoder};
 use crate::upstream::{Interruption, Lease};
@@ -48,12 +51,23 @@ pub(crate) enum Source {
     },
     /// Another source that is compressed.
     Compressed(Box<Compressed>),
+    /// An upstream's body that is read ahead of the client.
+    Buffered(Box<BufferedResponse>),
+    /// A static file.
+    File(Box<FileStream>),
 }
 
 impl Source {
     /// A complete body.
     pub(crate) fn local(bytes: Bytes) -> Self {
         Self::Local(Some(bytes).filter(|bytes| !bytes.is_empty()))
+    }
+
+    pub(super) fn file(body: FileBody) -> Self {
+        match body {
+            FileBody::Complete(bytes) => Self::local(bytes),
+            FileBody::Stream(stream) => Self::File(stream),
+        }
     }
 
     /// Whether the body is empty or has been sent.
@@ -90,6 +104,18 @@ impl Source {
         }
     }
 
+    /// Reads the body ahead of the client, unless it is complete already.
+    pub(super) fn buffered(mut self, forwarder: &Forwarder, stall: Duration) -> Self {
+        if matches!(self, Self::Local(_)) {
+            return self;
+        }
+        let length = self.length();
+        let buffered = BufferedResponse::new(forwarder, length, stall, move |cx, stall| {
+            if self.is_end_stream() { Poll::Ready(None) } else { self.poll(cx, stall) }
+        });
+        Self::Buffered(Box::new(buffered))
+    }
+
     /// The length of the body, if it is known.
     pub(crate) fn length(&self) -> Option<u64> {
         self.size_hint().exact()
@@ -105,6 +131,8 @@ impl Source {
                 return Poll::Ready(bytes.take().map(|bytes| Ok(Frame::data(bytes))));
             }
             Self::Compressed(compressed) => return compressed.poll(cx, stall),
+            Self::Buffered(buffered) => return buffered.poll(cx),
+            Self::File(file) => return file.poll(cx),
             Self::Upstream { incoming, lease, remaining } => (incoming, lease, remaining),
         };
         match Pin::new(&mut *incoming).poll_frame(cx) {
@@ -168,6 +196,8 @@ impl Source {
             Self::Local(bytes) => bytes.is_none(),
             Self::Upstream { incoming, .. } => incoming.is_end_stream(),
             Self::Compressed(compressed) => compressed.is_end(),
+            Self::Buffered(buffered) => buffered.is_end(),
+            Self::File(file) => file.remaining() == 0,
         }
     }
 
@@ -179,6 +209,8 @@ impl Source {
             Self::Upstream { remaining: Some(remaining), .. } => SizeHint::with_exact(*remaining),
             Self::Upstream { incoming, .. } => incoming.size_hint(),
             Self::Compressed(_) => SizeHint::default(),
+            Self::Buffered(buffered) => buffered.size_hint(),
+            Self::File(file) => SizeHint::with_exact(file.remaining()),
         }
     }
 }

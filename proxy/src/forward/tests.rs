@@ -3,8 +3,10 @@
 
 mod addresses;
 mod bodies;
+mod buffering;
 mod client_certificates;
 mod compression;
+mod files;
 mod groups;
 mod http2_upstreams;
 mod lifetime;

@@ -27,6 +27,7 @@ use crate::sites::policy::TlsPolicy;
 use crate::sites::{Site, Sites, Upstream};
 use crate::tls::{TicketKeys, Tls};
 use crate::upstream::{ServerGroup, ServerGroups};
+use crate::{files, spool};
 
 /// The resources that all generations share.
 pub(crate) struct SharedResources {
@@ -96,7 +97,9 @@ impl SharedResources {
             directories,
             ..
         } = loader;
-        for warning in config.warnings() {
+        let storage =
+            files::root_warnings(config).into_iter().chain(spool::directory_warning(config));
+        for warning in config.warnings().into_iter().chain(storage) {
             tracing::warn!("{warning}");
         }
         let tls = Tls::new(&sites, &self.tickets).map_err(StartError::Tls)?;
@@ -110,6 +113,7 @@ impl SharedResources {
             timeouts: config.timeouts.clone(),
             limits: config.limits_for_clients(),
             clients: previous.map_or_else(Arc::default, |previous| Arc::clone(&previous.clients)),
+            spool_usage: previous.map(|previous| previous.spool_usage.clone()).unwrap_or_default(),
             redirect_port: config.proxy.redirect_port,
             load_balancers: config.proxy.accept_proxy_protocol_from.clone(),
             admin_hosts: config.proxy.admin_hosts.clone(),

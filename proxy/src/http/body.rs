@@ -1,5 +1,5 @@
-//! Bodies of requests and responses. They are streamed frame by frame, never collected, and fail if
-//! they make no progress for too long.
+//! Bodies of requests and responses. They are streamed frame by frame, and fail if they make no
+//! progress for too long.
 
 mod client;
 mod gate;
@@ -27,6 +27,8 @@ pub(crate) enum BodyError {
     Broken { abort_reason: AbortReason, is_grpc: bool, source: Option<hyper::Error> },
     #[error("the response can't be compressed: {0}")]
     Compression(std::io::Error),
+    #[error("the body's file can't be read: {0}")]
+    File(std::io::Error),
     #[error("the client's stream failed: {0}")]
     Stream(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]

@@ -14,6 +14,7 @@ use http::header::{
 use http::{HeaderMap, StatusCode};
 
 pub(crate) use encoder::Encoder;
+pub(crate) use negotiation::rank;
 
 use crate::config::Coding;
 

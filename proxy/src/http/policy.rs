@@ -41,6 +41,8 @@ pub struct HttpPolicy {
     tunnel_idle: Option<Duration>,
     /// The maximum length of a request's body in bytes; `limits.body-bytes` if absent.
     pub(crate) body_bytes: Option<u64>,
+    pub(crate) buffers_requests: bool,
+    pub(crate) buffers_responses: bool,
     /// Protocols that clients may switch to, besides WebSockets.
     pub(crate) upgrades: Vec<UpgradeProtocol>,
 }
@@ -121,6 +123,8 @@ impl HttpPolicy {
             upstream_response: site.upstream_response,
             tunnel_idle: site.tunnel_idle,
             body_bytes: site.body_bytes.map(|size| size as u64),
+            buffers_requests: site.buffer_requests,
+            buffers_responses: site.buffer_responses,
             upgrades: site.upgrades.clone(),
         })
     }

@@ -62,6 +62,10 @@ pub(crate) enum ForwardError {
     TooManyRequests(Duration),
     #[error("the request body is larger than body-bytes")]
     BodyTooLarge,
+    #[error("the request body is larger than limits.buffer-body-bytes or limits.buffer-disk")]
+    TooLargeToBuffer,
+    #[error("limits.buffer-disk is reached, or limits.buffer-dir can't be written")]
+    BufferFull,
     #[error("timed out reading the request body")]
     BodyTimeout,
     #[error("the client aborted its request")]
@@ -99,7 +103,8 @@ impl ForwardError {
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
             Self::TooManyRequests(_) => StatusCode::TOO_MANY_REQUESTS,
-            Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::BufferFull => StatusCode::SERVICE_UNAVAILABLE,
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Unreachable(_)
             | Self::NoAddress(_)
@@ -142,7 +147,8 @@ impl ForwardError {
             Self::MethodNotAllowed => "this method is not forwarded",
             Self::Misdirected => "no site has this host name here",
             Self::TooManyRequests(_) => "too many requests: try again later",
-            Self::BodyTooLarge => "the request body is too large",
+            Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",
+            Self::BufferFull => "there is no space to buffer the request body",
             Self::BodyTimeout => "timed out reading the request body",
             Self::Unreachable(_) | Self::NoAddress(_) | Self::UpstreamTls(_) => {
                 "the upstream is unreachable"
@@ -164,6 +170,8 @@ impl ForwardError {
             self,
             Self::BadRequest(_)
                 | Self::BodyTooLarge
+                | Self::TooLargeToBuffer
+                | Self::BufferFull
                 | Self::BodyTimeout
                 | Self::ClientGone
                 | Self::MethodNotAllowed

@@ -6,6 +6,7 @@ use super::handler::Handler;
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
 use crate::config::{Config, Destination, Rate, SiteSettings};
+use crate::files::FileServer;
 use crate::http::policy::{ErrorPageError, HttpPolicy};
 use crate::throttle::SharedBucket;
 use crate::upstream::ServerGroups;
@@ -74,6 +75,9 @@ impl SiteBuilder<'_> {
                 Upstream::Handler(Handler::redirect(redirect.clone()))
             }
             Destination::Respond(status) => Upstream::Handler(Handler::fixed(*status, settings)),
+            Destination::Files(root) => {
+                Upstream::Handler(Handler::files(FileServer::new(root, settings, self.upstreams)))
+            }
             Destination::Server(_) | Destination::Upstream(_) => {
                 Upstream::Http(self.upstreams.get(&settings.to))
             }

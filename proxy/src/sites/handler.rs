@@ -10,6 +10,7 @@ use http::uri::PathAndQuery;
 use http::{Response, StatusCode};
 
 use crate::config::{Redirect, SiteSettings, Template};
+use crate::files::FileServer;
 use crate::http::policy::HttpPolicy;
 use crate::http::respond;
 use crate::http::variables::RequestInfo;
@@ -23,6 +24,7 @@ enum Kind {
     Function(Box<Answer>),
     Redirect(Redirect),
     Fixed(FixedResponse),
+    Files(FileServer),
 }
 
 type Answer = dyn Fn(&ClientConnection, &Parts) -> Response<Bytes> + Send + Sync;
@@ -62,6 +64,18 @@ impl Handler {
         Self(Arc::new(Kind::Fixed(FixedResponse { status, body: settings.body.clone(), escape })))
     }
 
+    pub(super) fn files(server: FileServer) -> Self {
+        Self(Arc::new(Kind::Files(server)))
+    }
+
+    /// Returns the file server, which must answer in place of [`Self::respond`].
+    pub(crate) fn file_server(&self) -> Option<&FileServer> {
+        match &*self.0 {
+            Kind::Files(server) => Some(server),
+            _ => None,
+        }
+    }
+
     /// Returns the response to a request.
     pub fn answer(&self, connection: &ClientConnection, request: &Parts) -> Response<Bytes> {
         let info = RequestInfo::new(connection, "", "");
@@ -94,6 +108,12 @@ impl Handler {
                 respond::redirect(redirect.status(&request.method), &location)
             }
             Kind::Fixed(fixed) => fixed.respond(info, policy, request),
+            // Files need a worker. No public function returns such a handler.
+            Kind::Files(_) => {
+                let mut response = Response::default();
+                *response.status_mut() = StatusCode::NOT_IMPLEMENTED;
+                response
+            }
         }
     }
 }

@@ -203,6 +203,11 @@ impl ServerGroup {
         self.members.iter().any(|member| member.server.url.scheme() == UpstreamScheme::Https)
     }
 
+    /// Whether any server may speak HTTP/2.
+    pub(crate) fn may_use_http2(&self) -> bool {
+        self.members.iter().any(|member| member.server.url.scheme() != UpstreamScheme::Http)
+    }
+
     /// Returns the hash of a request, if the group balances by hash.
     pub(super) fn hash_of(&self, headers: &HeaderMap, client: IpAddr) -> Option<u64> {
         if self.balance != Balance::Hash {

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use keycore_client::eyeballs::connect_blocking;
 
 use crate::config::{Config, Destination, UpstreamAddress, UpstreamScheme, UpstreamSettings};
+use crate::files;
 use crate::http::authority::without_brackets;
 use crate::observe::access_log::is_stream;
 use crate::upstream::UpstreamProbe;
@@ -143,8 +144,9 @@ fn input_files(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
 /// When run as root, the other checks can't detect that the proxy lacks access.
 pub(super) fn root_only_files(config: &Config, file: &Path) -> Option<String> {
     const MAX_LISTED: usize = 3;
-    let all: Vec<_> =
-        input_files(config, file).into_iter().filter(|path| is_root_only(path)).collect();
+    let roots = files::roots(config).into_iter().map(Path::to_owned);
+    let paths = input_files(config, file).into_iter().chain(roots);
+    let all: Vec<_> = paths.filter(|path| is_root_only(path)).collect();
     let shown: Vec<_> =
         all.iter().take(MAX_LISTED).map(|path| path.display().to_string()).collect();
     let more = match all.len().saturating_sub(MAX_LISTED) {

@@ -31,6 +31,7 @@ enum Source {
     #[default]
     Empty,
     Http1(Incoming),
+    Buffered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>),
     Stream {
         body: Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>,
         on_first_poll: Option<oneshot::Sender<()>>,
@@ -41,6 +42,11 @@ impl ClientBody {
     /// The body of an HTTP/1 request. hyper sends `100 Continue` when it is first read.
     pub(crate) fn from_http1(incoming: Incoming) -> Self {
         Self(Source::Http1(incoming))
+    }
+
+    /// A body that the proxy has already received in full.
+    pub(crate) fn from_buffer(body: impl Body<Data = Bytes, Error = BodyError> + 'static) -> Self {
+        Self(Source::Buffered(Box::pin(body)))
     }
 
     /// The body of an HTTP/2 or HTTP/3 stream. `on_first_poll` is notified when it is first polled.
@@ -64,6 +70,7 @@ impl Body for ClientBody {
         match &mut self.0 {
             Source::Empty => Poll::Ready(None),
             Source::Http1(incoming) => Pin::new(incoming).poll_frame(cx).map_err(BodyError::from),
+            Source::Buffered(body) => body.as_mut().poll_frame(cx),
             Source::Stream { body, on_first_poll } => {
                 if let Some(on_first_poll) = on_first_poll.take() {
                     // The response may have begun meanwhile.
@@ -78,7 +85,7 @@ impl Body for ClientBody {
         match &self.0 {
             Source::Empty => true,
             Source::Http1(incoming) => incoming.is_end_stream(),
-            Source::Stream { body, .. } => body.is_end_stream(),
+            Source::Buffered(body) | Source::Stream { body, .. } => body.is_end_stream(),
         }
     }
 
@@ -86,7 +93,7 @@ impl Body for ClientBody {
         match &self.0 {
             Source::Empty => SizeHint::with_exact(0),
             Source::Http1(incoming) => incoming.size_hint(),
-            Source::Stream { body, .. } => body.size_hint(),
+            Source::Buffered(body) | Source::Stream { body, .. } => body.size_hint(),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Chooses a compression by the client's `Accept-Encoding`.
 
+use std::cmp::Reverse;
+
 use http::HeaderMap;
 use http::header::ACCEPT_ENCODING;
 
@@ -8,6 +10,14 @@ use crate::config::Coding;
 /// Returns the coding of `offered` that the client prefers; among equals, the first. `None` if the
 /// client prefers an uncompressed response, or accepts no coding.
 pub(super) fn choose(offered: &[Coding], request: &HeaderMap) -> Option<Coding> {
+    rank(offered, request).first().copied()
+}
+
+/// Returns the codings of `offered` that the client accepts, from best to worst.
+pub(crate) fn rank(offered: &[Coding], request: &HeaderMap) -> Vec<Coding> {
+    if offered.is_empty() || !request.contains_key(ACCEPT_ENCODING) {
+        return Vec::new();
+    }
     let values = request.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let accepted: Vec<(&str, u16)> =
         values.flat_map(|value| value.split(',')).filter_map(weighted).collect();
@@ -21,17 +31,11 @@ pub(super) fn choose(offered: &[Coding], request: &HeaderMap) -> Option<Coding> 
     let wildcard = weight_of("*");
     // If `identity` isn't named, every offered coding that the client accepts is preferred to it.
     let identity = weight_of("identity").unwrap_or(0);
-    let mut best = None;
-    for &coding in offered {
-        let weight = weight_of(coding.name()).or(wildcard).unwrap_or(0);
-        if weight > 0
-            && weight >= identity
-            && best.is_none_or(|(_, best_weight)| weight > best_weight)
-        {
-            best = Some((coding, weight));
-        }
-    }
-    best.map(|(coding, _)| coding)
+    let weight = |coding: &Coding| weight_of(coding.name()).or(wildcard).unwrap_or(0);
+    let mut ranked = offered.to_vec();
+    ranked.retain(|coding| weight(coding) >= identity.max(1));
+    ranked.sort_by_key(|coding| Reverse(weight(coding)));
+    ranked
 }
 
 /// Returns a coding and its weight in thousandths (RFC 9110, section 12.4.2). `None` if the element

@@ -1,0 +1,270 @@
+//! Serves static files.
+//!
+//! A request's path is checked in [`relative_path`], and opened by [`root`], which keeps links from
+//! leaving the root. Each lookup is first tried with the kernel's caches alone, and repeated on the
+//! blocking pool if it needs the disk.
+
+mod body;
+mod cache;
+mod lookup;
+mod media_type;
+mod response;
+mod root;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http::header::{ALLOW, HeaderValue};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{Method, Response, StatusCode};
+use percent_encoding::percent_decode_str;
+use tokio::task::spawn_blocking;
+use tracing::warn;
+
+pub(crate) use body::{FileBody, FileStream};
+pub(crate) use cache::FileCache;
+use lookup::{Directory, LookupError, Representation};
+use root::IoMode;
+
+use crate::config::{Coding, Config, Destination, Fallback, SiteSettings};
+use crate::http::policy::HttpPolicy;
+use crate::http::{compression, headers, path, respond};
+use crate::throttle::Throttle;
+use crate::upstream::{ServerGroup, ServerGroups};
+
+/// The codings of precompressed files, in order of preference.
+const CODINGS: [Coding; 3] = [Coding::Brotli, Coding::Zstd, Coding::Gzip];
+
+/// A `files:` destination.
+pub(crate) struct FileServer {
+    directory: Arc<Directory>,
+    precompressed: bool,
+    dotfiles: bool,
+    /// Relative to the root.
+    fallback_page: Option<Box<str>>,
+    fallback_upstream: Option<Arc<ServerGroup>>,
+    error_log: Throttle,
+}
+
+/// The result of a request for a file.
+pub(crate) enum Outcome<'a> {
+    Response(Response<FileBody>),
+    /// The request must be forwarded to this upstream.
+    Forward(&'a Arc<ServerGroup>),
+}
+
+impl FileServer {
+    pub(crate) fn new(root: &Path, settings: &SiteSettings, upstreams: &ServerGroups) -> Self {
+        let fallback = settings.fallback.as_ref();
+        Self {
+            directory: Arc::new(Directory { root: root.into(), index: settings.index.clone() }),
+            precompressed: settings.precompressed,
+            dotfiles: settings.dotfiles,
+            fallback_page: match fallback {
+                Some(Fallback::Page(page)) => Some(page.0.trim_start_matches('/').into()),
+                _ => None,
+            },
+            fallback_upstream: fallback.and_then(Fallback::upstream).map(|to| upstreams.get(to)),
+            error_log: Throttle::bursts(5, Duration::from_secs(10)),
+        }
+    }
+
+    /// Answers a request, whose route may have `rewritten` its target.
+    pub(crate) async fn respond(
+        &self,
+        cache: &FileCache,
+        policy: &HttpPolicy,
+        request: &Parts,
+        rewritten: Option<&PathAndQuery>,
+    ) -> Outcome<'_> {
+        let is_read = request.method == Method::GET || request.method == Method::HEAD;
+        if let Some(upstream) = &self.fallback_upstream
+            && (!is_read || headers::wants_websocket(&request.headers))
+        {
+            return Outcome::Forward(upstream);
+        }
+        if !is_read {
+            let mut response = response::error(StatusCode::METHOD_NOT_ALLOWED, policy);
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+            return Outcome::Response(response);
+        }
+        let codings =
+            compression::rank(if self.precompressed { &CODINGS } else { &[] }, &request.headers);
+        let target = rewritten.map_or(request.uri.path(), PathAndQuery::path);
+        let mut found = match relative_path(target, self.dotfiles) {
+            Some(path) => self.find(cache, &path, &codings).await,
+            None => Err(LookupError::NotFound),
+        };
+        match (&found, &self.fallback_upstream, &self.fallback_page) {
+            (Ok(file), ..) if file.is_index => {
+                if let Some(redirect) = directory_redirect(request) {
+                    return Outcome::Response(redirect.map(FileBody::Complete));
+                }
+            }
+            (Err(LookupError::NotFound | LookupError::NoRoot(_)), Some(upstream), _) => {
+                return Outcome::Forward(upstream);
+            }
+            (Err(LookupError::NotFound), _, Some(page)) => {
+                found = self.find(cache, page.as_bytes(), &codings).await;
+            }
+            _ => {}
+        }
+        Outcome::Response(match found {
+            Ok(file) => response::for_file(&file, request, policy, self.precompressed),
+            Err(error) => response::error(error.status(), policy),
+        })
+    }
+
+    /// Returns the file for a path below the root, in the first of `codings` that exists.
+    async fn find(
+        &self,
+        cache: &FileCache,
+        path: &[u8],
+        codings: &[Coding],
+    ) -> Result<Rc<Representation>, LookupError> {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let key = cache::Key::new(&self.directory, path, codings);
+        if let Some(file) = cache.get(&key, now) {
+            return Ok(file);
+        }
+        let found = match self.directory.find(path, codings, IoMode::Cached, now) {
+            Err(LookupError::WouldBlock) => {
+                let directory = Arc::clone(&self.directory);
+                let (path, codings) = (path.to_vec(), codings.to_vec());
+                spawn_blocking(move || directory.find(&path, &codings, IoMode::Blocking, now))
+                    .await
+                    .unwrap_or_else(|error| Err(LookupError::Io(error.into())))
+            }
+            found => found,
+        };
+        let file = Rc::new(found.inspect_err(|error| self.log_error(path, error))?);
+        cache.insert(key, &file, now);
+        Ok(file)
+    }
+
+    fn log_error(&self, path: &[u8], error: &LookupError) {
+        let (LookupError::NoRoot(cause) | LookupError::Io(cause)) = error else { return };
+        let Some(suppressed) = self.error_log.admit() else { return };
+        let root = &self.directory.root;
+        if matches!(error, LookupError::NoRoot(_)) {
+            warn!(suppressed, "{}", root_warning(root, cause));
+        } else {
+            let path = String::from_utf8_lossy(path);
+            warn!(?root, ?path, %cause, suppressed, "can't read a static file");
+        }
+    }
+}
+
+/// Returns the roots of all `files:` destinations.
+pub(crate) fn roots(config: &Config) -> BTreeSet<&Path> {
+    let roots = config.destinations().filter_map(|to| match to {
+        Destination::Files(root) => Some(root.as_path()),
+        _ => None,
+    });
+    roots.collect()
+}
+
+/// Returns a warning for each root that this process can't read. That is no error, because a
+/// deployment may create the root later.
+pub(crate) fn root_warnings(config: &Config) -> Vec<String> {
+    // Resolving `.` needs the permission to search the directory.
+    let check = |root: &Path| Some(root_warning(root, &root.join(".").metadata().err()?));
+    roots(config).into_iter().filter_map(check).collect()
+}
+
+fn root_warning(root: &Path, error: &io::Error) -> String {
+    let is_hidden = ["/home", "/root", "/tmp", "/var/tmp"].iter().any(|top| root.starts_with(top));
+    let advice = if root.as_os_str().as_encoded_bytes().contains(&b'$') {
+        "variables are not expanded in a root"
+    } else if is_hidden {
+        "the systemd unit hides home and temporary directories, so prefer one below /srv"
+    } else {
+        "it must be a directory that the proxy's user may enter"
+    };
+    format!("can't serve files from {}: {error}; {advice}", root.display())
+}
+
+/// Returns the decoded path of a request relative to the root, or `None` if it can't name a file.
+fn relative_path(target: &str, dotfiles: bool) -> Option<Vec<u8>> {
+    let normalized = path::normalize(target);
+    let mut relative = Vec::with_capacity(normalized.len());
+    for segment in normalized.strip_prefix('/')?.split('/') {
+        let start = relative.len();
+        relative.extend(percent_decode_str(segment));
+        let name = &relative[start..];
+        // The route was selected with these characters as part of a name, not as separators.
+        let has_separator = name.iter().any(|byte| matches!(byte, b'/' | b'\\' | 0));
+        let is_hidden = !dotfiles && name.starts_with(b".") && name != b".well-known";
+        if has_separator || is_hidden || name == b".." {
+            return None;
+        }
+        relative.push(b'/');
+    }
+    relative.pop();
+    Some(relative)
+}
+
+/// Redirects a request for a directory if its path lacks the final slash, which the relative links
+/// of the index page need.
+fn directory_redirect(request: &Parts) -> Option<Response<Bytes>> {
+    let path = path::normalize(request.uri.path());
+    if path.ends_with('/') {
+        return None;
+    }
+    let location = match request.uri.query() {
+        Some(query) => format!("{path}/?{query}"),
+        None => format!("{path}/"),
+    };
+    Some(respond::redirect(StatusCode::PERMANENT_REDIRECT, location.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn paths_are_decoded_once_and_never_gain_a_separator() {
+        for (target, expected) in [
+            ("/", Some("")),
+            ("/a%20b//c/", Some("a b/c/")),
+            ("/../a/%2e%2E/.%2e/b", Some("b")),
+            ("/%252e%252e/a%252Fb", Some("%2e%2e/a%2Fb")),
+            ("/.well-known/a", Some(".well-known/a")),
+            ("/.well-known/.a", None),
+            ("/a/%2Egit/config", None),
+            ("/a%2fb", None),
+            ("/a\\b", None),
+            ("/a%5Cb", None),
+            ("/a%00", None),
+            ("*", None),
+        ] {
+            assert_eq!(relative_path(target, false), expected.map(Vec::from), "{target}");
+        }
+        assert_eq!(relative_path("/.env", true), Some(b".env".to_vec()));
+        assert_eq!(relative_path("/..%2fa", true), None);
+    }
+
+    #[test]
+    fn roots_that_are_not_directories_are_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("file"), "").unwrap();
+        for (name, expected) in
+            [("", None), ("missing", Some("No such file")), ("file", Some("Not a directory"))]
+        {
+            let root = directory.path().join(name);
+            let text =
+                format!("[[site]]\nhost = 'a'\ncert = '/c'\nto = 'files:{}'", root.display());
+            let warnings = root_warnings(&Config::parse(&text).unwrap());
+            assert_eq!(warnings.len(), usize::from(expected.is_some()), "{warnings:?}");
+            assert!(expected.is_none_or(|cause| warnings[0].contains(cause)), "{warnings:?}");
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Finds the file for a path: the file itself, a directory's index, or a precompressed copy.
+
+use std::ffi::OsStr;
+use std::fs::{File, Metadata};
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use rustix::io::Errno;
+
+use super::media_type;
+use super::root::{IoMode, Root};
+use crate::config::Coding;
+use crate::disk;
+
+/// Files up to this size are read during the lookup.
+const MAX_SMALL_FILE: u64 = 32 * 1024;
+
+/// The settings that determine which file a path leads to.
+pub(super) struct Directory {
+    pub(super) root: PathBuf,
+    pub(super) index: Vec<String>,
+}
+
+/// A file that was selected for a request, with the values of its headers.
+pub(super) struct Representation {
+    pub(super) path: PathBuf,
+    pub(super) version: Version,
+    pub(super) content: Content,
+    /// Whether the request named the file's directory.
+    pub(super) is_index: bool,
+    pub(super) coding: Option<Coding>,
+    /// The time of `last_modified`.
+    pub(super) modified: SystemTime,
+    pub(super) last_modified: HeaderValue,
+    pub(super) etag: HeaderValue,
+    pub(super) content_type: HeaderValue,
+    pub(super) content_length: HeaderValue,
+}
+
+pub(super) enum Content {
+    Small(Bytes),
+    Large(Arc<File>),
+}
+
+/// Identifies a file and its state. Any change of its content or permissions changes this.
+#[derive(PartialEq, Eq)]
+pub(super) struct Version {
+    device: u64,
+    inode: u64,
+    pub(super) length: u64,
+    /// The inode's change time in seconds and nanoseconds. Unlike the modification time, programs
+    /// can't set it.
+    pub(super) changed: (i64, i64),
+}
+
+pub(super) enum LookupError {
+    /// There is no regular file below the root.
+    NotFound,
+    /// The lookup must be repeated with [`IoMode::Blocking`].
+    WouldBlock,
+    /// The root does not exist.
+    NoRoot(io::Error),
+    Io(io::Error),
+}
+
+impl Directory {
+    /// Finds the file for a path relative to the root, in the first of `codings` that exists. `now`
+    /// is the Unix time.
+    pub(super) fn find(
+        &self,
+        path: &[u8],
+        codings: &[Coding],
+        mode: IoMode,
+        now: u64,
+    ) -> Result<Representation, LookupError> {
+        let root = Root::open(&self.root, mode).map_err(|error| {
+            if is_missing(&error) { LookupError::NoRoot(error) } else { error.into() }
+        })?;
+        let mut path = path.to_vec();
+        let named = match path.last() {
+            None | Some(b'/') => None,
+            Some(_) => Some(open(&root, &path)?).filter(|(_, metadata)| !metadata.is_dir()),
+        };
+        let is_index = named.is_none();
+        let mut opened = match named {
+            Some(opened) => regular(opened)?,
+            None => self.open_index(&root, &mut path)?,
+        };
+        let content_type = media_type::for_path(&path);
+        let mut coding = None;
+        for &candidate in codings {
+            let compressed = [&path[..], extension(candidate).as_bytes()].concat();
+            match open(&root, &compressed).and_then(regular) {
+                Ok(found) => {
+                    (opened, path, coding) = (found, compressed, Some(candidate));
+                    break;
+                }
+                Err(LookupError::WouldBlock) => return Err(LookupError::WouldBlock),
+                // The uncompressed file is as good.
+                Err(_) => {}
+            }
+        }
+        let (file, metadata) = opened;
+        // `Last-Modified` must not be in the future (RFC 9110, section 8.8.2.1).
+        let seconds = u64::try_from(metadata.mtime()).unwrap_or(0).min(now);
+        let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        Ok(Representation {
+            path: self.root.join(OsStr::from_bytes(&path)),
+            version: Version::new(&metadata),
+            content: Content::new(file, metadata.len(), mode)?,
+            is_index,
+            coding,
+            modified,
+            last_modified: header_value(httpdate::fmt_http_date(modified))?,
+            etag: header_value(entity_tag(&metadata, coding))?,
+            content_type,
+            content_length: metadata.len().into(),
+        })
+    }
+
+    /// Opens the first index file of the directory at `path`, and appends its name to `path`.
+    fn open_index(&self, root: &Root<'_>, path: &mut Vec<u8>) -> Result<Opened, LookupError> {
+        if path.last().is_some_and(|&last| last != b'/') {
+            path.push(b'/');
+        }
+        let directory_len = path.len();
+        for name in &self.index {
+            path.truncate(directory_len);
+            path.extend_from_slice(name.as_bytes());
+            match open(root, path).and_then(regular) {
+                Err(LookupError::NotFound) => {}
+                result => return result,
+            }
+        }
+        Err(LookupError::NotFound)
+    }
+}
+
+impl Content {
+    fn new(file: File, length: u64, mode: IoMode) -> Result<Self, LookupError> {
+        if length > MAX_SMALL_FILE {
+            return Ok(Self::Large(Arc::new(file)));
+        }
+        let mut bytes = vec![0; length as usize];
+        if mode == IoMode::Blocking {
+            file.read_exact_at(&mut bytes, 0).map_err(LookupError::Io)?;
+        } else if length > 0 && disk::read_cached(&file, &mut bytes, 0) != Some(bytes.len()) {
+            return Err(LookupError::WouldBlock);
+        }
+        Ok(Self::Small(bytes.into()))
+    }
+}
+
+impl Version {
+    pub(super) fn new(metadata: &Metadata) -> Self {
+        Self {
+            device: metadata.dev(),
+            inode: metadata.ino(),
+            length: metadata.len(),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        }
+    }
+}
+
+impl LookupError {
+    pub(super) fn status(&self) -> StatusCode {
+        match self {
+            Self::NotFound | Self::NoRoot(_) => StatusCode::NOT_FOUND,
+            Self::Io(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                StatusCode::FORBIDDEN
+            }
+            // A blocking lookup would block only if another process has a lease on the file.
+            Self::WouldBlock => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Io(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+}
+
+impl From<io::Error> for LookupError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::WouldBlock => Self::WouldBlock,
+            _ if is_missing(&error) => Self::NotFound,
+            _ => Self::Io(error),
+        }
+    }
+}
+
+type Opened = (File, Metadata);
+
+fn open(root: &Root<'_>, path: &[u8]) -> Result<Opened, LookupError> {
+    let file = root.open_file(path)?;
+    let metadata = file.metadata()?;
+    Ok((file, metadata))
+}
+
+fn regular(opened: Opened) -> Result<Opened, LookupError> {
+    if opened.1.is_file() { Ok(opened) } else { Err(LookupError::NotFound) }
+}
+
+/// Whether the error means that there is no such file. Sockets and devices without a driver count
+/// as missing, and so do names that the file system can't store.
+fn is_missing(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(
+            Errno::NOENT
+                | Errno::NOTDIR
+                | Errno::LOOP
+                | Errno::NAMETOOLONG
+                | Errno::ILSEQ
+                | Errno::NXIO
+                | Errno::NODEV
+        )
+    )
+}
+
+fn extension(coding: Coding) -> &'static str {
+    match coding {
+        Coding::Brotli => ".br",
+        Coding::Gzip => ".gz",
+        Coding::Zstd => ".zst",
+    }
+}
+
+/// Returns a tag of the file's time and size. It omits the inode, so that copies on several
+/// machines have the same tag.
+fn entity_tag(metadata: &Metadata, coding: Option<Coding>) -> String {
+    let (seconds, nanoseconds) = (metadata.mtime(), metadata.mtime_nsec());
+    format!("\"{seconds:x}.{nanoseconds:x}-{:x}{}\"", metadata.len(), coding.map_or("", extension))
+}
+
+fn header_value(text: String) -> io::Result<HeaderValue> {
+    HeaderValue::try_from(text).map_err(io::Error::other)
+}
