@@ -78,6 +78,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
   volumeMounts:
     - {name: config, mountPath: /etc/hsm, readOnly: true}
     - {name: prepared, mountPath: /secrets, readOnly: true}
+    - {name: buffers, mountPath: /var/tmp}
     {{- if $acme }}
     - {name: acme, mountPath: /var/lib/hsm-proxy}
     {{- end }}
@@ -88,6 +89,7 @@ proxy.toml: | {{- include "hsm.toml" $config | trim | nindent 2 }}
 - {name: config, configMap: {name: {{ .root.Release.Name }}-{{ .component }}}}
 - {name: scripts, configMap: {name: {{ .root.Release.Name }}-scripts}}
 - {name: prepared, emptyDir: {medium: Memory}}
+- {name: buffers, emptyDir: {}}
 - name: secrets
   {{- include "hsm.credentials" (list .root .user) | nindent 2 }}
 {{- include "hsm.items" .values.extraVolumes | nindent 0 }}
