@@ -99,25 +99,15 @@ impl TestProxy {
             }
         }
         let keys = Arc::new(keys);
-        let source: Arc<dyn KeySource> = Arc::clone(&keys) as Arc<dyn KeySource>;
-        let mut builder = Proxy::builder(config.clone(), source);
-        for site in config.sites.iter().filter(|site| site.to == HANDLER_UPSTREAM.parse().unwrap())
-        {
-            let handler = Handler::new(|connection, _request| {
-                let handshake = &connection.handshake;
-                let kind = if handshake.resumed { "resumed" } else { "full" };
-                let identity =
-                    connection.identity.iter().flat_map(hsm_proxy::ClientIdentity::fields);
-                let identity: String =
-                    identity.map(|(name, value)| format!("{name}: {value}\n")).collect();
-                ::http::Response::new(Bytes::from(format!(
-                    "{identity}{kind} {}",
-                    handshake.version
-                )))
-            });
-            builder = builder.handler(site.host[0].as_str(), handler);
-        }
-        let proxy = builder.bind()?;
+        let proxy = loop {
+            match Self::bind(&config, &keys) {
+                // The kernel chose a free TCP port, but a UDP socket has the same number.
+                Err(StartError::ListenUdp { source, .. })
+                    if source.kind() == io::ErrorKind::AddrInUse
+                        && config.proxy.listen.iter().all(|address| address.port() == 0) => {}
+                bound => break bound?,
+            }
+        };
         let reloader = proxy.reloader();
         let address = proxy.local_addresses()[0];
         let admin = proxy.admin_address().unwrap();
@@ -137,6 +127,28 @@ impl TestProxy {
             thread,
             _directory: directory,
         })
+    }
+
+    fn bind(config: &Config, keys: &Arc<TestKeys>) -> Result<Proxy, StartError> {
+        let source: Arc<dyn KeySource> = Arc::clone(keys) as Arc<dyn KeySource>;
+        let mut builder = Proxy::builder(config.clone(), source);
+        for site in config.sites.iter().filter(|site| site.to == HANDLER_UPSTREAM.parse().unwrap())
+        {
+            let handler = Handler::new(|connection, _request| {
+                let handshake = &connection.handshake;
+                let kind = if handshake.resumed { "resumed" } else { "full" };
+                let identity =
+                    connection.identity.iter().flat_map(hsm_proxy::ClientIdentity::fields);
+                let identity: String =
+                    identity.map(|(name, value)| format!("{name}: {value}\n")).collect();
+                ::http::Response::new(Bytes::from(format!(
+                    "{identity}{kind} {}",
+                    handshake.version
+                )))
+            });
+            builder = builder.handler(site.host[0].as_str(), handler);
+        }
+        builder.bind()
     }
 
     pub(crate) fn bind_only(config: Config) -> Result<(), StartError> {
