@@ -61,7 +61,7 @@ pub(crate) use proxy::ListenerKind;
 pub use proxy::{ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
 pub use redirect::Redirect;
-pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch};
+pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch, Pattern};
 pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
 pub(crate) use site::Restrictions;
 pub use site::SiteSettings;

@@ -10,6 +10,7 @@ use clap::{Parser, Subcommand};
 use time::OffsetDateTime;
 
 use crate::commands::dev::{self, DevOptions};
+use crate::commands::import::{self, ImportError};
 use crate::commands::{DEFAULT_CONFIG, drill};
 use crate::config::{Config, UpstreamUrl};
 use crate::process::proxy::Proxy;
@@ -45,6 +46,9 @@ enum Command {
     Check(Check),
     /// Print the JSON Schema of the configuration, for editors.
     Schema,
+    /// Translate the configuration of another server.
+    #[command(subcommand)]
+    Import(import::Source),
     /// Kill or freeze an engine of a running proxy, and measure full handshakes before, during and
     /// after the failure.
     ///
@@ -153,13 +157,16 @@ pub fn main_with_version(version: &'static str) -> ExitCode {
     };
     start_logging(match arguments.command {
         Command::Check(_) | Command::Dev(_) | Command::Drill(_) => "warn",
-        Command::Run(_) | Command::Schema | Command::Manual(_) => "info",
+        Command::Run(_) | Command::Schema | Command::Import(_) | Command::Manual(_) => "info",
     });
     match arguments.command {
         Command::Run(file) => run(&file.config),
         Command::Check(check) => check.run(),
         Command::Drill(options) => run_drill(&options),
         Command::Manual(manual) => manual.run::<Arguments>(),
+        Command::Import(source) => import::run(&source).unwrap_or_else(|error| {
+            fail(&error, if matches!(error, ImportError::Input(_)) { EX_USAGE } else { 1 })
+        }),
         Command::Schema => {
             // There is nowhere to report a failed write.
             let _ = write!(std::io::stdout(), "{}", Config::json_schema());

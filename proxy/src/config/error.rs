@@ -72,6 +72,11 @@ impl ConfigError {
         Self { file: Some(path.to_owned()), ..self }
     }
 
+    /// Returns the message without its position.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
     /// Returns the 1-based line number, if known.
     pub fn line(&self) -> Option<usize> {
         self.position.map(|(line, _)| line)

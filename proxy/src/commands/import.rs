@@ -1,0 +1,118 @@
+//! `hsm-proxy import nginx`: translates an nginx configuration. See `docs/from-nginx.md`.
+//!
+//! The translation fails closed. Whatever may restrict requests and has no exact equivalent yields
+//! a [`Note`](notes::Note) as an error, which becomes a route that refuses those requests.
+
+mod access;
+mod action;
+mod condition;
+mod content;
+mod directives;
+mod document;
+mod globals;
+mod headers;
+mod include;
+mod internal_redirects;
+mod listen;
+mod location;
+mod notes;
+mod pcre;
+mod route_table;
+mod routes;
+mod scope;
+mod script;
+mod server;
+mod settings;
+mod site;
+mod syntax;
+mod translate;
+mod units;
+mod upstream;
+mod variables;
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use notes::Severity;
+use syntax::InputError;
+
+use crate::config::{Config, ConfigError};
+
+/// Exit code if the configuration was printed, but behaves differently from nginx's.
+const EXIT_DIFFERENT: u8 = 2;
+
+/// Exit code if the configuration was printed, but refuses requests that nginx may serve.
+const EXIT_REFUSED: u8 = 3;
+
+/// The server whose configuration is imported.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Source {
+    /// Print the equivalent of an nginx configuration; see docs/from-nginx.md.
+    ///
+    /// Reports each directive that it can't translate, with file and line. A location whose
+    /// restrictions can't be translated is refused. Exits with 0 if everything was translated, with
+    /// 2 if directives were ignored or changed, with 3 if a location or server is refused, and with
+    /// 64, printing no configuration, if the input is unreadable or invalid.
+    Nginx(Options),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// nginx.conf, or a file with `server` blocks.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Import the servers that listen on this address, like 127.0.0.1:8443 [default: the public
+    /// address with the most servers, preferably on port 443]
+    #[arg(long, value_name = "ADDRESS")]
+    address: Option<SocketAddr>,
+    /// Directory of nginx.conf, where relative paths start [default: FILE's directory, or its
+    /// parent if only that has an nginx.conf]
+    #[arg(long, value_name = "DIRECTORY")]
+    conf_dir: Option<PathBuf>,
+    /// Print the configuration, the notes and the key files as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// A failure that leaves no configuration to print.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImportError {
+    #[error(transparent)]
+    Input(#[from] InputError),
+    #[error("the translated configuration is invalid: {0}")]
+    Invalid(#[from] ConfigError),
+    #[error("can't write the configuration: {0}")]
+    Write(#[from] io::Error),
+}
+
+/// Prints the translation and its notes, and returns the exit code.
+pub(crate) fn run(Source::Nginx(options): &Source) -> Result<ExitCode, ImportError> {
+    let document = import(options)?;
+    let text =
+        if options.json { format!("{:#}\n", document.to_json()) } else { document.to_toml() };
+    let mut stdout = io::stdout();
+    stdout.write_all(text.as_bytes())?;
+    stdout.flush()?;
+    for note in document.notes.iter().filter(|note| note.severity != Severity::Unneeded) {
+        // The notes are in the output too.
+        let _ = writeln!(io::stderr(), "{note}");
+    }
+    Ok(ExitCode::from(exit_code(&document)))
+}
+
+fn import(options: &Options) -> Result<document::Document, ImportError> {
+    let input = include::load(&options.file, options.conf_dir.as_deref())?;
+    let document = translate::translate(&input, options.address)?;
+    Config::parse(&document.to_toml())?;
+    Ok(document)
+}
+
+fn exit_code(document: &document::Document) -> u8 {
+    match document.notes.iter().map(|note| note.severity).max() {
+        None | Some(Severity::Unneeded) => 0,
+        Some(Severity::Ignored | Severity::Changed) => EXIT_DIFFERENT,
+        Some(Severity::Refused) => EXIT_REFUSED,
+    }
+}

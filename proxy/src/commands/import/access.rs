@@ -1,0 +1,182 @@
+//! `allow`, `deny`, `auth_basic` and `satisfy`, and the headers for `auth_request`.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
+
+use super::action::Keys;
+use super::headers;
+use super::notes::Note;
+use super::scope::Scope;
+use super::variables::Variables;
+
+/// The headers that the proxy sends to an authentication service, with their values in nginx.
+const AUTH_HEADERS: &[(&str, &[&str])] = &[
+    ("x-forwarded-for", &["$remote_addr", "$proxy_add_x_forwarded_for"]),
+    ("x-forwarded-host", &["$host", "$http_host"]),
+    ("x-forwarded-method", &["$request_method"]),
+    ("x-forwarded-proto", &["https"]),
+    ("x-forwarded-uri", &["$request_uri"]),
+    ("x-original-method", &["$request_method"]),
+    ("x-original-uri", &["$request_uri"]),
+    ("x-original-url", &["https://$host$request_uri", "https://$http_host$request_uri"]),
+    ("x-real-ip", &["$remote_addr"]),
+];
+
+/// The meaning of a block's `allow` and `deny` directives.
+pub(super) enum Addresses {
+    All,
+    None,
+    /// The keys `allow` and `deny`.
+    Some(Keys),
+}
+
+/// An IP network without host bits.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Network {
+    address: IpAddr,
+    length: u32,
+}
+
+/// Fails if passing one of several checks is enough.
+pub(super) fn check_satisfy(scope: &Scope<'_>) -> Result<(), Note> {
+    let has_addresses = scope.innermost(&["allow", "deny"]).is_some();
+    let checks = [has_addresses, scope.is_on("auth_basic"), scope.is_on("auth_request")];
+    match scope.with_value("satisfy", "any") {
+        Some(satisfy) if checks.iter().filter(|&&is_on| is_on).count() > 1 => {
+            Err(Note::refused(satisfy, "the proxy requires all access checks to pass"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Translates `allow` and `deny`. nginx applies the first match, and the proxy the most specific
+/// one. They agree once the networks within an earlier one are dropped.
+pub(super) fn addresses(scope: &Scope<'_>) -> Result<Addresses, Note> {
+    let block = scope.innermost(&["allow", "deny"]).map_or(&[][..], Scope::block);
+    let mut rules: Vec<(Network, bool)> = Vec::new();
+    let mut add = |network: Network, is_allowed| {
+        if !rules.iter().any(|(earlier, _)| earlier.contains(network)) {
+            rules.push((network, is_allowed));
+        }
+    };
+    for directive in block.iter().filter(|rule| matches!(&*rule.name, "allow" | "deny")) {
+        let networks = match directive.arguments()[..] {
+            ["all"] => Network::ALL.to_vec(),
+            ["unix:"] => Vec::new(),
+            [text] => vec![Network::parse(text).ok_or_else(|| Note::invalid(directive))?],
+            _ => return Err(Note::invalid(directive)),
+        };
+        for network in networks {
+            add(network, directive.name == "allow");
+        }
+    }
+    for network in Network::ALL {
+        add(network, true);
+    }
+    let (allowed, denied): (Vec<_>, Vec<_>) = rules.iter().partition(|(_, is_allowed)| *is_allowed);
+    if denied.is_empty() {
+        return Ok(Addresses::All);
+    }
+    if allowed.is_empty() {
+        return Ok(Addresses::None);
+    }
+    let texts = |rules: &[(Network, bool)]| -> Vec<String> {
+        rules.iter().map(|(network, _)| network.to_string()).collect()
+    };
+    let mut keys = Keys::default();
+    // Without `allow`, the proxy admits all other clients. With it, it denies them.
+    if allowed.iter().map(|(network, _)| *network).ne(Network::ALL) {
+        keys.set("allow", texts(&allowed));
+    }
+    let denied: Vec<_> = denied.into_iter().filter(|(network, _)| network.length > 0).collect();
+    keys.set_list("deny", texts(&denied));
+    Ok(Addresses::Some(keys))
+}
+
+/// Translates `auth_basic`. A relative file name starts at `directory`.
+pub(super) fn basic_auth(
+    scope: &Scope<'_>,
+    variables: &Variables,
+    directory: &Path,
+) -> Result<Keys, Note> {
+    let mut keys = Keys::default();
+    // Unlike a flag, the realm is case-sensitive.
+    let Some(realm) = scope.get("auth_basic").filter(|realm| realm.value() != "off") else {
+        return Ok(keys);
+    };
+    let file = scope.get("auth_basic_user_file");
+    let file = file.ok_or_else(|| Note::refused(realm, "auth_basic_user_file is missing"))?;
+    let path = directory.join(variables.constant(file, file.value())?);
+    keys.set("basic-auth", path.display().to_string());
+    keys.set("basic-auth-realm", variables.constant(realm, realm.value())?);
+    Ok(keys)
+}
+
+/// Fails if the location of an `auth_request` sets a header that the proxy does not send. The
+/// service would get the client's header of that name instead, and trust it.
+pub(super) fn check_auth_headers(scope: &Scope<'_>, variables: &Variables) -> Result<(), Note> {
+    for directive in scope.all("proxy_set_header") {
+        let [name, value] = directive.arguments()[..] else { return Err(Note::invalid(directive)) };
+        if headers::is_automatic(name) || name.eq_ignore_ascii_case("host") {
+            continue;
+        }
+        let value = variables.template(directive, value)?;
+        let is_sent = |(header, values): &(&str, &[&str])| {
+            name.eq_ignore_ascii_case(header) && values.contains(&&*value)
+        };
+        let is_unchanged =
+            value == format!("$http_{}", name.to_ascii_lowercase().replace('-', "_"));
+        if !is_unchanged && !AUTH_HEADERS.iter().any(is_sent) {
+            let reason =
+                format!("`forward-auth` can't set {name}; remove it if the service allows");
+            return Err(Note::refused(directive, reason));
+        }
+    }
+    Ok(())
+}
+
+impl Network {
+    const ALL: [Self; 2] = [
+        Self { address: IpAddr::V4(Ipv4Addr::UNSPECIFIED), length: 0 },
+        Self { address: IpAddr::V6(Ipv6Addr::UNSPECIFIED), length: 0 },
+    ];
+
+    /// Parses an address or a network. Like nginx, it clears the host bits.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (address, length) = text.split_once('/').map_or((text, None), |(a, l)| (a, Some(l)));
+        let address: IpAddr = address.parse().ok()?;
+        let bits = address_bits(address);
+        let length = length.map_or(Some(bits), |length| length.parse().ok())?;
+        (length <= bits).then(|| Self { address: truncate(address, length), length })
+    }
+
+    fn contains(self, other: Self) -> bool {
+        self.length <= other.length && truncate(other.address, self.length) == self.address
+    }
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.length == address_bits(self.address) {
+            true => write!(f, "{}", self.address),
+            false => write!(f, "{}/{}", self.address, self.length),
+        }
+    }
+}
+
+fn address_bits(address: IpAddr) -> u32 {
+    if address.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS }
+}
+
+/// Clears all but the first `length` bits.
+fn truncate(address: IpAddr, length: u32) -> IpAddr {
+    match address {
+        IpAddr::V4(address) => {
+            Ipv4Addr::from_bits(address.to_bits() & !u32::MAX.unbounded_shr(length)).into()
+        }
+        IpAddr::V6(address) => {
+            Ipv6Addr::from_bits(address.to_bits() & !u128::MAX.unbounded_shr(length)).into()
+        }
+    }
+}

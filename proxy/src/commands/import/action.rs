@@ -1,0 +1,159 @@
+//! What happens to a request, expressed in the keys of a route.
+
+use toml::Value;
+
+use super::notes::{Note, Notes};
+use super::syntax::Directive;
+use crate::config::UpstreamName;
+
+/// The keys of a table, in the order in which they are printed.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Keys(Vec<(&'static str, Value)>);
+
+/// The destination and settings of some requests.
+#[derive(Clone)]
+pub(super) struct Action<'a> {
+    /// The block or directive that it translates.
+    pub(super) source: &'a Directive,
+    pub(super) keys: Keys,
+    pub(super) rewrite: Option<Rewrite>,
+    /// The path to which `try_files` redirects internally if a file is missing.
+    pub(super) fallback: Option<(&'a Directive, String)>,
+    /// The reason why the requests are refused, although nginx may serve them.
+    pub(super) refusal: Option<Note>,
+}
+
+/// Replaces a prefix of the path.
+#[derive(Clone, PartialEq)]
+pub(super) struct Rewrite {
+    pub(super) from: String,
+    pub(super) to: String,
+}
+
+/// An action for the requests that have one of the methods and all of the headers. In a list of
+/// cases, the first match applies, and the last case matches all requests.
+#[derive(Clone)]
+pub(super) struct Case<'a> {
+    /// Empty for any method. GET does not include HEAD.
+    pub(super) methods: Vec<String>,
+    /// Values of `match-headers`.
+    pub(super) headers: Vec<String>,
+    pub(super) action: Action<'a>,
+}
+
+impl Keys {
+    pub(super) fn set(&mut self, key: &'static str, value: impl Into<Value>) {
+        match self.0.iter_mut().find(|(name, _)| *name == key) {
+            Some((_, old)) => *old = value.into(),
+            None => self.0.push((key, value.into())),
+        }
+    }
+
+    /// Sets a key unless `values` is empty.
+    pub(super) fn set_list(&mut self, key: &'static str, values: Vec<impl Into<Value>>) {
+        if !values.is_empty() {
+            self.set(key, values);
+        }
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Value> {
+        self.0.iter().find(|(name, _)| *name == key).map(|(_, value)| value)
+    }
+
+    /// Returns the strings of an array.
+    pub(super) fn list(&self, key: &str) -> Vec<String> {
+        let values = self.get(key).and_then(Value::as_array).into_iter().flatten();
+        values.filter_map(Value::as_str).map(str::to_owned).collect()
+    }
+
+    /// Returns a copy of these keys.
+    pub(super) fn select(&self, keys: &[&str]) -> Self {
+        Self(self.0.iter().filter(|(name, _)| keys.contains(name)).cloned().collect())
+    }
+
+    /// Returns the names of the `[[upstream]]` tables that these keys refer to.
+    pub(super) fn upstream_names(&self) -> impl Iterator<Item = &str> {
+        let values = ["to", "fallback", "forward-auth"].map(|key| self.get(key)?.as_str());
+        let names = values.into_iter().flatten().filter_map(|value| value.split('/').next());
+        names.filter(|name| name.parse::<UpstreamName>().is_ok())
+    }
+
+    pub(super) fn remove(&mut self, keys: &[&str]) {
+        self.0.retain(|(name, _)| !keys.contains(name));
+    }
+
+    pub(super) fn extend(&mut self, other: Self) {
+        for (key, value) in other.0 {
+            self.set(key, value);
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(&'static str, Value)> {
+        self.0.iter()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl<'a> Action<'a> {
+    pub(super) fn new(source: &'a Directive, to: impl Into<String>) -> Self {
+        let keys = Keys(vec![("to", Value::String(to.into()))]);
+        Self { source, keys, rewrite: None, fallback: None, refusal: None }
+    }
+
+    /// Creates the action for requests that can't be translated, and reports the reason.
+    pub(super) fn refusal(source: &'a Directive, reason: Note, notes: &Notes) -> Self {
+        notes.add(reason.clone());
+        Self { refusal: Some(reason), ..Self::new(source, "respond:403") }
+    }
+
+    pub(super) fn to(&self) -> &str {
+        self.keys.get("to").and_then(Value::as_str).unwrap_or_default()
+    }
+
+    pub(super) fn serves_files(&self) -> bool {
+        self.to().starts_with("files:")
+    }
+
+    /// Whether the proxy answers with a fixed response or a redirect.
+    pub(super) fn is_fixed(&self) -> bool {
+        let kind = self.to().split_once(':').map_or("", |(kind, _)| kind);
+        kind == "respond" || kind.starts_with("redirect")
+    }
+
+    /// Whether a request that passes the access control of `other` also passes this action's.
+    pub(super) fn admits_clients_of(&self, other: &Self) -> bool {
+        let checks = ["allow", "deny", "basic-auth", "forward-auth"];
+        let own = self.keys.select(&checks);
+        own.is_empty() || own == other.keys.select(&checks)
+    }
+}
+
+impl Rewrite {
+    pub(super) fn new(from: impl Into<String>, to: impl Into<String>) -> Self {
+        Self { from: from.into(), to: to.into() }
+    }
+
+    /// Returns the rewritten path, or `None` if `path` does not have the prefix.
+    pub(super) fn apply(&self, path: &str) -> Option<String> {
+        path.strip_prefix(&self.from).map(|rest| format!("{}{rest}", self.to))
+    }
+}
+
+impl<'a> Case<'a> {
+    /// Creates a case that matches all requests.
+    pub(super) fn new(action: Action<'a>) -> Self {
+        Self { methods: Vec::new(), headers: Vec::new(), action }
+    }
+
+    /// Limits the case to these methods. Returns `None` if no request matches then.
+    pub(super) fn with_methods(mut self, methods: &[String]) -> Option<Self> {
+        if self.methods.is_empty() {
+            self.methods = methods.to_vec();
+        }
+        self.methods.retain(|method| methods.contains(method));
+        (!self.methods.is_empty()).then_some(self)
+    }
+}

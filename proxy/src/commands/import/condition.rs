@@ -1,0 +1,165 @@
+//! The conditions of `if`.
+
+use super::action::{Action, Case};
+use super::pcre::Regex;
+use super::syntax::Directive;
+use super::variables::Variables;
+
+/// A condition that routes can express.
+#[derive(Clone)]
+pub(super) enum Condition {
+    Constant(bool),
+    Request(RequestTest),
+    Path(PathTest),
+}
+
+/// A test of a request's method or of a header.
+#[derive(Clone)]
+pub(super) struct RequestTest {
+    subject: Subject,
+    is_negated: bool,
+}
+
+#[derive(Clone)]
+enum Subject {
+    Methods(Vec<String>),
+    /// A value of `match-headers`.
+    Header(String),
+}
+
+/// A test of the normalized path.
+#[derive(Clone)]
+pub(super) enum PathTest {
+    Prefix(String),
+    Regex(Regex),
+}
+
+enum Comparison {
+    /// The value is neither empty nor "0".
+    IsSet,
+    Equals(String),
+    Matches(Regex),
+}
+
+impl Condition {
+    /// Translates the condition of an `if`. Returns `None` if routes can't express it exactly.
+    pub(super) fn parse(directive: &Directive, variables: &Variables) -> Option<Self> {
+        let mut words = directive.arguments();
+        *words.first_mut()? = words.first()?.strip_prefix('(')?;
+        if words[0].is_empty() {
+            words.remove(0);
+        }
+        match words.pop()?.strip_suffix(')')? {
+            "" => {}
+            last => words.push(last),
+        }
+        let (variable, comparison, is_negated) = match words[..] {
+            [variable] => (variable, Comparison::IsSet, false),
+            [variable, operator @ ("=" | "!="), value] => {
+                let value = variables.constant(directive, value).ok()?;
+                (variable, Comparison::Equals(value), operator == "!=")
+            }
+            [variable, operator @ ("~" | "~*" | "!~" | "!~*"), pattern] => {
+                let regex = Some(Regex::new(pattern, operator.ends_with('*')));
+                let regex = regex.filter(|regex| regex.is_exact)?;
+                (variable, Comparison::Matches(regex), operator.starts_with('!'))
+            }
+            _ => return None,
+        };
+        let value = variables.expand(variable).ok().filter(|_| variable.starts_with('$'))?;
+        if !value.contains('$') {
+            return Some(Self::Constant(comparison.holds_for(&value) != is_negated));
+        }
+        let subject = match value.strip_prefix('$')? {
+            "request_method" => Subject::Methods(comparison.methods(is_negated)?),
+            "uri" if !is_negated => return Some(Self::Path(PathTest::Regex(comparison.regex()))),
+            // HTTP/2 and HTTP/3 requests have no Host header.
+            "http_host" => return None,
+            name => {
+                let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
+                let name = name.strip_prefix("http_").filter(is_name)?.replace('_', "-");
+                Subject::Header(format!("{name}: {}", comparison.regex().for_header()))
+            }
+        };
+        Some(Self::Request(RequestTest { subject, is_negated }))
+    }
+}
+
+impl RequestTest {
+    /// Creates a test for any method but these.
+    pub(super) fn other_methods(methods: Vec<String>) -> Self {
+        Self { subject: Subject::Methods(methods), is_negated: true }
+    }
+
+    /// Returns the cases that apply `action` if the test succeeds, and `otherwise` if it fails.
+    pub(super) fn branch<'a>(&self, action: Action<'a>, otherwise: Vec<Case<'a>>) -> Vec<Case<'a>> {
+        let limit = |mut case: Case<'a>| match &self.subject {
+            Subject::Methods(methods) => case.with_methods(methods),
+            Subject::Header(header) => {
+                case.headers.push(header.clone());
+                Some(case)
+            }
+        };
+        // Routes have no negation, so a negated test swaps the branches.
+        let (matching, other) = match self.is_negated {
+            true => (otherwise, vec![Case::new(action)]),
+            false => (vec![Case::new(action)], otherwise),
+        };
+        matching.into_iter().filter_map(limit).chain(other).collect()
+    }
+}
+
+impl PathTest {
+    pub(super) fn matches(&self, path: &str) -> bool {
+        match self {
+            Self::Prefix(prefix) => path.starts_with(prefix),
+            Self::Regex(regex) => regex.is_match(path),
+        }
+    }
+}
+
+impl Comparison {
+    fn holds_for(&self, value: &str) -> bool {
+        match self {
+            Self::IsSet => !matches!(value, "" | "0"),
+            Self::Equals(expected) => value == expected,
+            Self::Matches(regex) => regex.is_match(value),
+        }
+    }
+
+    fn regex(self) -> Regex {
+        match self {
+            Self::IsSet => Regex::new("^(?:[^0]|0.)", false),
+            Self::Equals(value) => Regex::equal_to(&value),
+            Self::Matches(regex) => regex,
+        }
+    }
+
+    /// Returns the methods in a comparison like `~ ^(GET|POST)$`.
+    fn methods(self, is_negated: bool) -> Option<Vec<String>> {
+        let list = match self {
+            Self::IsSet => return None,
+            Self::Equals(method) => Some(method).filter(|method| !method.contains('|'))?,
+            Self::Matches(regex) => {
+                let pattern = regex.for_header();
+                let pattern = match pattern.strip_prefix("(?i)") {
+                    Some(pattern) => pattern.to_ascii_uppercase(),
+                    None => pattern,
+                };
+                let anchored = pattern.strip_prefix('^').and_then(|rest| rest.strip_suffix('$'));
+                // Without anchors, `XGET` matches too. Only a negated test may treat it as another
+                // method, because the action of the `if` then applies to it.
+                let list = anchored.or(is_negated.then_some(&pattern))?;
+                let group = list.strip_prefix("(?:").or_else(|| list.strip_prefix('('));
+                match group.and_then(|group| group.strip_suffix(')')) {
+                    Some(group) => group.to_owned(),
+                    None if list.contains('|') && !is_negated => return None,
+                    None => list.to_owned(),
+                }
+            }
+        };
+        let is_method =
+            |name: &&str| !name.is_empty() && name.chars().all(|c| c.is_ascii_uppercase());
+        list.split('|').map(|name| Some(name).filter(is_method).map(str::to_owned)).collect()
+    }
+}

@@ -1,0 +1,94 @@
+//! `listen` directives, and the choice of the addresses that the proxy serves.
+//!
+//! The proxy serves every site on all of its addresses. So it gets only addresses on which nginx
+//! serves all imported servers, and no server becomes reachable where it was not.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::scope::Scope;
+use super::syntax::Directive;
+
+const HTTP_PORT: u16 = 80;
+pub(super) const HTTPS_PORT: u16 = 443;
+
+/// One address of a server.
+#[derive(Clone, Copy)]
+pub(super) struct Listen<'a> {
+    pub(super) directive: &'a Directive,
+    /// `None` for a Unix socket or a host name.
+    pub(super) address: Option<SocketAddr>,
+}
+
+impl<'a> Listen<'a> {
+    /// Returns the addresses of a server. Without `listen`, that is port 80.
+    pub(super) fn all(server: &'a Directive, scope: &Scope<'a>) -> Vec<Self> {
+        let mut all = Vec::new();
+        for &directive in scope.own("listen") {
+            let listen = Self { directive, address: address(directive.value()) };
+            all.push(listen);
+            let wildcard = listen.address.filter(|address| address.ip().is_unspecified());
+            if let Some(address) = wildcard.filter(|_| listen.has("ipv6only=off")) {
+                let address = Some((Ipv4Addr::UNSPECIFIED, address.port()).into());
+                all.push(Self { directive, address });
+            }
+        }
+        if all.is_empty() {
+            let address = Some((Ipv4Addr::UNSPECIFIED, HTTP_PORT).into());
+            all.push(Self { directive: server, address });
+        }
+        all
+    }
+
+    pub(super) fn has(&self, parameter: &str) -> bool {
+        self.directive.arguments().iter().skip(1).any(|own| *own == parameter)
+    }
+
+    /// Returns the address unless it is one for QUIC.
+    pub(super) fn tcp_address(&self) -> Option<SocketAddr> {
+        self.address.filter(|_| !self.has("quic"))
+    }
+}
+
+/// Chooses the address whose servers are imported, given the number of servers on each.
+pub(super) fn primary_address(servers: &BTreeMap<SocketAddr, usize>) -> Option<SocketAddr> {
+    let rank = |(address, count): &(&SocketAddr, &usize)| {
+        let ip = address.ip();
+        (
+            !ip.is_loopback(),
+            address.port() == HTTPS_PORT,
+            **count,
+            ip.is_unspecified(),
+            ip.is_ipv4(),
+        )
+    };
+    servers.iter().rev().max_by_key(rank).map(|(address, _)| *address)
+}
+
+/// Formats addresses, without those that a wildcard address includes. Both can't be bound.
+pub(super) fn to_strings(addresses: &[SocketAddr]) -> Vec<String> {
+    let is_included = |address: &SocketAddr| {
+        addresses.iter().any(|other| {
+            other != address
+                && other.ip().is_unspecified()
+                && (other.port(), other.is_ipv4()) == (address.port(), address.is_ipv4())
+        })
+    };
+    addresses.iter().filter(|address| !is_included(address)).map(ToString::to_string).collect()
+}
+
+fn address(text: &str) -> Option<SocketAddr> {
+    if let Ok(port) = text.parse::<u16>() {
+        return Some((Ipv4Addr::UNSPECIFIED, port).into());
+    }
+    let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
+        Some((host, port)) => (host, port.parse().ok()?),
+        None => (text, HTTP_PORT),
+    };
+    let ip: IpAddr = match host {
+        "*" => Ipv4Addr::UNSPECIFIED.into(),
+        "localhost" => Ipv4Addr::LOCALHOST.into(),
+        _ => host.trim_matches(['[', ']']).parse().ok()?,
+    };
+    Some((ip, port).into())
+}

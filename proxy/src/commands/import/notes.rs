@@ -1,0 +1,99 @@
+//! Reports about directives that have no exact equivalent.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt;
+
+use super::syntax::{Directive, Position};
+
+/// A report about one directive. It omits the arguments, which may be secret.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Note {
+    pub(super) position: Position,
+    pub(super) severity: Severity,
+    pub(super) directive: String,
+    pub(super) reason: String,
+}
+
+/// What happened to a directive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Severity {
+    /// It only tunes nginx, or the proxy does the same without being asked.
+    Unneeded,
+    /// It is left out, which grants no access.
+    Ignored,
+    /// It is translated to something similar.
+    Changed,
+    /// The requests that it affects are refused.
+    Refused,
+}
+
+/// The notes of a translation. An inherited directive is reported only once.
+#[derive(Default)]
+pub(super) struct Notes(RefCell<BTreeSet<Note>>);
+
+impl Note {
+    pub(super) fn new(
+        severity: Severity,
+        directive: &Directive,
+        reason: impl Into<String>,
+    ) -> Self {
+        Self {
+            position: directive.position.clone(),
+            severity,
+            directive: directive.name.clone(),
+            reason: reason.into(),
+        }
+    }
+
+    pub(super) fn refused(directive: &Directive, reason: impl Into<String>) -> Self {
+        Self::new(Severity::Refused, directive, reason)
+    }
+
+    /// Creates a refusal for a directive with unexpected arguments.
+    pub(super) fn invalid(directive: &Directive) -> Self {
+        Self::refused(directive, "these arguments are not supported")
+    }
+}
+
+impl fmt::Display for Note {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { position, severity, directive, reason } = self;
+        f.write_str(&printable(&format!("{position}: {}: {directive}: {reason}", severity.name())))
+    }
+}
+
+impl Severity {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Unneeded => "unneeded",
+            Self::Ignored => "ignored",
+            Self::Changed => "changed",
+            Self::Refused => "refused",
+        }
+    }
+}
+
+impl Notes {
+    pub(super) fn add(&self, note: Note) {
+        self.0.borrow_mut().insert(note);
+    }
+
+    pub(super) fn ignored(&self, directive: &Directive, reason: impl Into<String>) {
+        self.add(Note::new(Severity::Ignored, directive, reason));
+    }
+
+    pub(super) fn changed(&self, directive: &Directive, reason: impl Into<String>) {
+        self.add(Note::new(Severity::Changed, directive, reason));
+    }
+
+    /// Returns the notes, sorted by file and line.
+    pub(super) fn take(&self) -> Vec<Note> {
+        self.0.take().into_iter().collect()
+    }
+}
+
+/// Replaces the characters that could end a comment or control a terminal.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(keycore_files::is_unprintable, "?")
+}

@@ -1,0 +1,453 @@
+//! Translates PCRE patterns to the syntax of the regex crate.
+//!
+//! Where there is no equivalent, the result matches more than the original, never less. It can then
+//! still select the requests to refuse.
+
+use std::collections::BTreeSet;
+
+use crate::config::Pattern;
+
+/// The longest look-ahead that is expanded, in tokens. The regex crate limits nesting.
+const MAX_LOOK_AHEAD: usize = 128;
+
+/// A translated pattern.
+#[derive(Clone)]
+pub(super) struct Regex {
+    tokens: Vec<Token>,
+    compiled: Pattern,
+    /// Whether it matches only what the original matches.
+    pub(super) is_exact: bool,
+}
+
+#[derive(Clone, PartialEq)]
+enum Token {
+    Literal(u8),
+    /// A set of bytes, like `.`, `\d` or `[a-z]`.
+    Class(String),
+    /// PCRE's `$`, which also matches before a final line break.
+    End,
+    /// Anything that consumes no byte itself: groups, quantifiers and other assertions.
+    Syntax(String),
+}
+
+/// A pattern, split after the literal text at its start.
+pub(super) struct Split {
+    pub(super) is_anchored: bool,
+    pub(super) literal: String,
+    pub(super) rest: String,
+}
+
+impl Regex {
+    pub(super) fn new(pcre: &str, ignore_case: bool) -> Self {
+        let mut lexer = Lexer { rest: pcre.as_bytes(), tokens: Vec::new(), is_exact: true };
+        if ignore_case {
+            lexer.syntax("(?i)");
+        }
+        let translated = lexer.run().and_then(|()| Self::compile(lexer.tokens, lexer.is_exact));
+        translated.unwrap_or_else(|| Self { is_exact: false, ..Self::starting_with("/") })
+    }
+
+    /// Creates a pattern for the texts that start with `prefix`.
+    pub(super) fn starting_with(prefix: &str) -> Self {
+        Self::literal(prefix, None)
+    }
+
+    /// Creates a pattern that matches only `text`.
+    pub(super) fn equal_to(text: &str) -> Self {
+        Self::literal(text, Some(Token::Syntax("$".to_owned())))
+    }
+
+    fn literal(text: &str, end: Option<Token>) -> Self {
+        let start = std::iter::once(Token::Syntax("^".to_owned()));
+        let tokens = start.chain(text.bytes().map(Token::Literal)).chain(end).collect();
+        Self::compile(tokens, true)
+            .unwrap_or_else(|| Self { is_exact: false, ..Self::starting_with("") })
+    }
+
+    fn compile(tokens: Vec<Token>, is_exact: bool) -> Option<Self> {
+        // In the proxy's patterns, a dot matches a line break unless this flag is cleared.
+        let has_dot = tokens.contains(&Token::Class(".".to_owned()));
+        let flags = if has_dot { "(?-s)" } else { "" };
+        let compiled = format!("{flags}{}", render(&tokens, r"\n?$")).parse().ok()?;
+        Some(Self { tokens, compiled, is_exact })
+    }
+
+    /// Returns the pattern for paths, which may contain line breaks.
+    pub(super) fn as_str(&self) -> &str {
+        self.compiled.as_str()
+    }
+
+    /// Returns the pattern for header values, which contain no line breaks.
+    pub(super) fn for_header(&self) -> String {
+        render(&self.tokens, "$")
+    }
+
+    pub(super) fn is_match(&self, text: &str) -> bool {
+        self.compiled.is_match(text.as_bytes())
+    }
+
+    pub(super) fn split(&self) -> Split {
+        let is_anchored = self.tokens.first() == Some(&Token::Syntax("^".to_owned()));
+        let tokens = &self.tokens[usize::from(is_anchored)..];
+        let literal: String = tokens
+            .iter()
+            .map_while(|token| match token {
+                Token::Literal(byte) if byte.is_ascii() => Some(char::from(*byte)),
+                _ => None,
+            })
+            .collect();
+        Split { is_anchored, rest: render(&tokens[literal.len()..], "$"), literal }
+    }
+
+    /// Returns the prefix of the paths that match, if the pattern tests nothing else.
+    pub(super) fn as_prefix(&self) -> Option<String> {
+        let Split { is_anchored, literal, rest } = self.split();
+        let is_prefix = self.is_exact && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
+        is_prefix.then_some(literal)
+    }
+
+    /// Whether a path that matches can stop matching when text is appended.
+    pub(super) fn depends_on_end(&self) -> bool {
+        self.tokens.iter().any(|token| match token {
+            Token::Syntax(syntax) => matches!(&**syntax, "$" | r"\b" | r"\B"),
+            other => *other == Token::End,
+        })
+    }
+
+    /// Whether a match in some path that ends with `tail` may end after the first `skip` bytes of
+    /// that tail. If this returns `false`, none does.
+    pub(super) fn may_end_in(&self, tail: &str, skip: usize) -> bool {
+        let any = [Token::Class(".".to_owned()), Token::Syntax("*".to_owned())];
+        // A final `.*` extends a match, but never causes one.
+        let tokens = self.tokens.strip_suffix(&any).unwrap_or(&self.tokens);
+        // The part of a match that precedes the tail is replaced by empty matches at its start.
+        let relaxed = tokens.iter().map(|token| match token {
+            Token::Literal(_) | Token::Class(_) => {
+                format!("(?:{}|^)", render(std::slice::from_ref(token), ""))
+            }
+            Token::Syntax(syntax) if matches!(&**syntax, r"\b" | r"\B") => "(?:)".to_owned(),
+            _ => render(std::slice::from_ref(token), "$"),
+        });
+        let max_rest = tail.len().saturating_sub(skip + 1);
+        let pattern = format!("(?:{}).{{0,{max_rest}}}$", relaxed.collect::<String>());
+        !self.is_exact && self.as_str() == "^/"
+            || pattern
+                .parse::<Pattern>()
+                .ok()
+                .is_none_or(|pattern| pattern.is_match(tail.as_bytes()))
+    }
+}
+
+struct Lexer<'a> {
+    rest: &'a [u8],
+    tokens: Vec<Token>,
+    is_exact: bool,
+}
+
+impl Lexer<'_> {
+    /// Translates the whole pattern. Returns `None` at syntax whose meaning is unknown.
+    fn run(&mut self) -> Option<()> {
+        // The first token of each open group, and the kind of look-around if it is one.
+        let mut groups = Vec::new();
+        while let Some(byte) = self.take() {
+            match byte {
+                b'\\' => self.escape()?,
+                b'[' => self.class()?,
+                b'(' => groups.push((self.tokens.len(), self.open_group()?)),
+                b')' => match groups.pop()? {
+                    (_, None) => self.syntax(")"),
+                    (start, Some(kind)) => {
+                        self.look_around(start, kind == "?!" && groups.is_empty());
+                    }
+                },
+                b'.' => self.tokens.push(Token::Class(".".to_owned())),
+                b'$' => self.tokens.push(Token::End),
+                b'^' | b'|' => self.syntax(char::from(byte)),
+                b'*' | b'+' | b'?' => self.quantifier(char::from(byte)),
+                b'{' => self.brace()?,
+                _ => self.tokens.push(Token::Literal(byte)),
+            }
+        }
+        groups.is_empty().then_some(())
+    }
+
+    fn escape(&mut self) -> Option<()> {
+        let token = match self.take()? {
+            b'A' => Token::Syntax("^".to_owned()),
+            b'z' => Token::Syntax("$".to_owned()),
+            b'Z' => Token::End,
+            byte @ (b'b' | b'B') if !self.rest.starts_with(b"{") => {
+                Token::Syntax(format!("\\{}", char::from(byte)))
+            }
+            b'Q' => {
+                while !self.rest.is_empty() && !self.skip("\\E") {
+                    let byte = self.take()?;
+                    self.tokens.push(Token::Literal(byte));
+                }
+                return Some(());
+            }
+            b'1'..=b'9' if !self.rest.first().is_some_and(u8::is_ascii_digit) => {
+                // A backreference matches some text.
+                self.is_exact = false;
+                self.syntax("(?:");
+                self.tokens.push(Token::Class("(?s:.)".to_owned()));
+                Token::Syntax("*)".to_owned())
+            }
+            byte => self.escaped_set(byte)?,
+        };
+        self.tokens.push(token);
+        Some(())
+    }
+
+    /// Translates an escape that has the same meaning inside and outside of a class.
+    fn escaped_set(&mut self, byte: u8) -> Option<Token> {
+        Some(match byte {
+            b'd' | b'D' | b's' | b'S' | b'w' | b'W' => {
+                Token::Class(format!("\\{}", char::from(byte)))
+            }
+            b'n' => Token::Literal(b'\n'),
+            b'r' => Token::Literal(b'\r'),
+            b't' => Token::Literal(b'\t'),
+            b'x' => {
+                let mut digit = || char::from(self.take()?).to_digit(16);
+                Token::Literal(u8::try_from(digit()? * 16 + digit()?).ok()?)
+            }
+            _ if byte.is_ascii_alphanumeric() => return None,
+            _ => Token::Literal(byte),
+        })
+    }
+
+    fn class(&mut self) -> Option<()> {
+        let mut class = if self.skip("^") { "[^" } else { "[" }.to_owned();
+        let start = class.len();
+        loop {
+            let item = match self.take()? {
+                b']' if class.len() > start => break,
+                b'[' if self.rest.starts_with(b":") => {
+                    let len = self.rest.iter().position(|&byte| byte == b']')? + 1;
+                    let (name, rest) = self.rest.split_at(len);
+                    self.rest = rest;
+                    let name = str::from_utf8(name).ok().filter(|name| name.ends_with(":]"))?;
+                    class.extend(["[", name]);
+                    continue;
+                }
+                b'\\' => self.take().and_then(|byte| self.escaped_set(byte))?,
+                byte => Token::Literal(byte),
+            };
+            class += &class_item(&item);
+            if matches!(item, Token::Literal(_)) && !self.rest.starts_with(b"-]") && self.skip("-")
+            {
+                let last = match self.take()? {
+                    b'\\' => self.take().and_then(|byte| self.escaped_set(byte))?,
+                    byte => Token::Literal(byte),
+                };
+                class.extend(["-", &class_item(&last)]);
+            }
+        }
+        self.tokens.push(Token::Class(class + "]"));
+        Some(())
+    }
+
+    /// Translates the start of a group. Returns the kind of look-around if it is one.
+    #[expect(clippy::option_option, reason = "the outer `None` is the failure of all methods")]
+    fn open_group(&mut self) -> Option<Option<&'static str>> {
+        if let Some(kind) = ["?=", "?!", "?<=", "?<!"].into_iter().find(|kind| self.skip(kind)) {
+            return Some(Some(kind));
+        }
+        if self.skip("?>") {
+            self.is_exact = false;
+            self.syntax("(?:");
+        } else if self.skip("?<") || self.skip("?P<") || self.skip("?'") {
+            while !matches!(self.take()?, b'>' | b'\'') {}
+            self.syntax("(");
+        } else if self.rest.starts_with(b"?") || self.rest.starts_with(b"*") {
+            let flags = ["?:", "?i:", "?-i:"].into_iter().find(|flags| self.skip(flags));
+            // The parenthesis that closes `(?i)` is translated like any other.
+            let flags = flags.or_else(|| {
+                let flags =
+                    ["?i)", "?-i)"].into_iter().find(|f| self.rest.starts_with(f.as_bytes()));
+                flags.map(|flags| flags.trim_end_matches(')')).filter(|flags| self.skip(flags))
+            })?;
+            self.syntax(format!("({flags}"));
+        } else {
+            self.syntax("(");
+        }
+        Some(None)
+    }
+
+    /// Replaces the look-around whose content begins at the token `start`. A negative look-ahead
+    /// for literal texts at the end of a pattern, as in `/\.(?!well-known)`, has an equivalent.
+    fn look_around(&mut self, start: usize, is_outer_negative: bool) {
+        let content = self.tokens.split_off(start);
+        let literal = |tokens: &[Token]| {
+            let bytes = tokens.iter().map(|token| match token {
+                Token::Literal(byte) => Some(*byte),
+                _ => None,
+            });
+            bytes.collect::<Option<Vec<_>>>().filter(|bytes| !bytes.is_empty())
+        };
+        let alternatives = content.split(|token| *token == Token::Syntax("|".to_owned()));
+        let texts: Option<Vec<_>> = alternatives.map(literal).collect();
+        let is_last = matches!(self.rest, b"" | b".*" | b".*$");
+        // With mixed case, `(?i)` would make different branches of the expansion overlap.
+        let is_ambiguous = |texts: &[Vec<u8>]| {
+            texts.len() > 1 && texts.iter().flatten().any(u8::is_ascii_uppercase)
+        };
+        match texts.filter(|texts| !is_ambiguous(texts) && content.len() <= MAX_LOOK_AHEAD) {
+            Some(texts) if is_outer_negative && is_last => {
+                self.is_exact &= self.rest != b".*$";
+                self.rest = b"";
+                self.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>());
+            }
+            _ => {
+                self.is_exact = false;
+                self.syntax("(?:)");
+            }
+        }
+    }
+
+    /// Adds a group that matches where none of `texts` follows.
+    fn none_of(&mut self, texts: &[&[u8]]) {
+        let first: BTreeSet<u8> = texts.iter().filter_map(|text| text.first().copied()).collect();
+        let excluded: String =
+            first.iter().map(|&byte| class_item(&Token::Literal(byte))).collect();
+        for syntax in ["(?:", "$", "|"] {
+            self.syntax(syntax);
+        }
+        self.tokens.push(Token::Class(format!("[^{excluded}]")));
+        for byte in first {
+            let rests: Vec<_> =
+                texts.iter().filter_map(|text| text.strip_prefix(&[byte])).collect();
+            if rests.iter().all(|rest| !rest.is_empty()) {
+                self.syntax("|");
+                self.tokens.push(Token::Literal(byte));
+                self.none_of(&rests);
+            }
+        }
+        self.syntax(")");
+    }
+
+    /// Translates a counted repetition. Any other brace is literal.
+    fn brace(&mut self) -> Option<()> {
+        let len = self.rest.iter().take_while(|byte| b"0123456789, ".contains(byte)).count();
+        if len == 0 || self.rest.get(len) != Some(&b'}') {
+            self.tokens.push(Token::Literal(b'{'));
+            return Some(());
+        }
+        // Versions of PCRE disagree about `{,3}` and spaces.
+        let counts = str::from_utf8(&self.rest[..len]).ok();
+        let counts = counts.filter(|counts| !counts.starts_with(',') && !counts.contains(' '))?;
+        self.rest = &self.rest[len + 1..];
+        self.quantifier(format!("{{{counts}}}"));
+        Some(())
+    }
+
+    fn quantifier(&mut self, quantifier: impl Into<String>) {
+        self.syntax(quantifier);
+        if self.skip("?") {
+            self.syntax("?");
+        } else if self.skip("+") {
+            // A possessive quantifier matches a subset of what a greedy one does.
+            self.is_exact = false;
+        }
+    }
+
+    fn syntax(&mut self, text: impl Into<String>) {
+        self.tokens.push(Token::Syntax(text.into()));
+    }
+
+    fn take(&mut self) -> Option<u8> {
+        self.rest.split_off_first().copied()
+    }
+
+    fn skip(&mut self, text: &str) -> bool {
+        self.rest.strip_prefix(text.as_bytes()).map(|rest| self.rest = rest).is_some()
+    }
+}
+
+/// Returns the text of `tokens`, with `end` for [`Token::End`].
+fn render(tokens: &[Token], end: &str) -> String {
+    let text = |token: &Token| match token {
+        Token::Literal(byte) => escape(*byte, br"\.+*?()|[]{}^$"),
+        Token::Class(text) | Token::Syntax(text) => text.clone(),
+        Token::End => end.to_owned(),
+    };
+    tokens.iter().map(text).collect()
+}
+
+fn class_item(token: &Token) -> String {
+    match token {
+        Token::Literal(byte) => escape(*byte, br"\[]^-&~"),
+        other => render(std::slice::from_ref(other), ""),
+    }
+}
+
+fn escape(byte: u8, special: &[u8]) -> String {
+    match byte {
+        _ if special.contains(&byte) => format!("\\{}", char::from(byte)),
+        _ if byte.is_ascii_graphic() => char::from(byte).to_string(),
+        _ => format!("\\x{byte:02x}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exact_translations_match_what_pcre_matches() {
+        for (pcre, matching, other) in [
+            (r"\.php$", &["/a.php", "/a.php\n"][..], &["/a.phps", "/aphp"][..]),
+            (r"^/a.b", &["/a-b"], &["/a\nb"]),
+            (r"/\.(?!well-known).*", &["/.git", "/.", "/.well"], &["/.well-known/a", "/a"]),
+            (r"^/(?!api|app/)", &["/", "/ap", "/app"], &["/api", "/apis", "/app/x"]),
+            (r"^/[\w-.[&&]+\<{a}$", &["/a-[&.<{a}"], &["/,<{a}"]),
+            (r"^/[]a-c-e]{2}[[:digit:]]", &["/]-1", "/be2"], &["/dd1"]),
+            (r"^/(?<name>é)(?i)b\Q.*\E", &["/éB.*"], &["/éBx"]),
+        ] {
+            let regex = Regex::new(pcre, false);
+            assert!(regex.is_exact, "{pcre}");
+            assert!(matching.iter().all(|path| regex.is_match(path)), "{}", regex.as_str());
+            assert!(!other.iter().any(|path| regex.is_match(path)), "{}", regex.as_str());
+        }
+    }
+
+    #[test]
+    fn other_translations_match_more() {
+        for (pcre, matching) in [
+            (r"^/a(?=b)bc", "/abc"),
+            (r"(?<!x)\.js$", "/a.js"),
+            (r"^/(a+)-\1$", "/aa-aa"),
+            (r"^/a*+b", "/aab"),
+            (r"^/(?>a|ab)c", "/ac"),
+            (r"(?x) ^/a \h", "/a "),
+            (r"^/(?!a).*\.css", "/b.css"),
+        ] {
+            let regex = Regex::new(pcre, false);
+            assert!(!regex.is_exact && regex.is_match(matching), "{pcre}");
+        }
+    }
+
+    #[test]
+    fn matches_that_depend_on_an_index_file_are_found() {
+        for (pcre, expected) in [
+            (r"\.html$", true),
+            (r"^/private/.+", true),
+            (r"^/a/in", true),
+            (r"(?x)unknown", true),
+            (r"\.php$", false),
+            (r"/\.(?!well-known).*", false),
+            (r"^/(build|tests)($|/)", false),
+            (r"^/private/.*", false),
+        ] {
+            assert_eq!(Regex::new(pcre, false).may_end_in("/index.html", 1), expected, "{pcre}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn arbitrary_patterns_do_not_panic(pcre in r"[a1é(){}\[\]?!<=*+|^$.:,\\xQ-]{0,16}") {
+            Regex::new(&pcre, true).may_end_in("/a", 1);
+        }
+    }
+}

@@ -1,0 +1,371 @@
+//! Flattens a server's tree of locations to routes that select the same location for every path.
+//!
+//! nginx decides by the longest prefix which patterns it tries, whereas the proxy has one list of
+//! patterns, each limited to a prefix. So the list has a group of patterns for each prefix, the
+//! longest prefix first. Where the groups of shorter prefixes must not apply, the prefix skips all
+//! patterns, or its group ends with a pattern that matches everything.
+
+use std::collections::{BTreeSet, HashSet};
+
+use super::action::{Action, Case, Rewrite};
+use super::condition::{PathTest, RequestTest};
+use super::content::Handlers;
+use super::directives::Context;
+use super::location::{Kind, Location};
+use super::notes::Note;
+use super::pcre::Regex;
+use super::route_table::{Entry, Matcher, intersect};
+use super::script::{Effect, INEXACT_PATTERN, Rule, Script};
+use super::syntax::Directive;
+use crate::config::RoutePath;
+use crate::http::path;
+
+/// Returns the routes of a server. There is always one for the prefix `/`.
+pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> Vec<Entry<'a>> {
+    let mut flattener = Flattener { handlers, tests: Vec::new(), guards: Vec::new() };
+    for rule in &script.rules {
+        match rule {
+            Rule::Request(test, action) => flattener.tests.push((test.clone(), action.clone())),
+            Rule::Path(test, _, Effect::Answer(action)) => {
+                let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
+                flattener.guards.extend(pattern_entry("/", test, cases));
+            }
+            // Only locations have this effect.
+            Rule::Path(_, _, Effect::Rewrite(_)) => {}
+        }
+    }
+    let mut entries = match &script.last {
+        Some(Effect::Answer(action)) => {
+            let cases = flattener.after_server_tests(vec![Case::new(action.clone())]);
+            let skips_patterns = (!flattener.guards.is_empty()).then_some(false);
+            let root =
+                Entry { path: "/".into(), matcher: Matcher::Prefix { skips_patterns }, cases };
+            std::iter::once(root).chain(flattener.guards).collect()
+        }
+        _ => flattener.locations(),
+    };
+    let mut seen = HashSet::new();
+    entries.retain(|entry| seen.insert(entry.key()));
+    entries
+}
+
+struct Flattener<'a, 'b> {
+    handlers: &'b Handlers<'a, 'b>,
+    /// The server's `if` blocks that test a method or a header.
+    tests: Vec<(RequestTest, Action<'a>)>,
+    /// Patterns that take precedence over all locations.
+    guards: Vec<Entry<'a>>,
+}
+
+/// The patterns that are limited to one prefix, each with the location that it comes from.
+struct Group<'a> {
+    path: &'a str,
+    /// `None` marks a pattern that longer prefixes never share.
+    patterns: Vec<(Option<&'a Directive>, Vec<Entry<'a>>)>,
+}
+
+impl<'a> Flattener<'a, '_> {
+    fn locations(mut self) -> Vec<Entry<'a>> {
+        let root = self.handlers.root;
+        let locations = root.descendants();
+        let mut entries = Vec::new();
+        for &location in &locations {
+            if let Kind::Exact(path) = location.kind
+                && std::ptr::eq(root.find(path), location)
+                && !self.guards.iter().any(|guard| guard.matches(path))
+            {
+                let (_, cases) = self.translate(location, path, &Matcher::Exact);
+                if is_route_path(path) {
+                    entries.push(Entry { path: path.to_owned(), matcher: Matcher::Exact, cases });
+                } else {
+                    self.guards.push(self.unsupported_path(location, Regex::equal_to(path)));
+                }
+            }
+        }
+        entries.extend(locations.iter().filter_map(|location| self.slash_redirect(location)));
+
+        let prefixes = locations.iter().filter_map(|location| match location.kind {
+            Kind::Prefix { path, .. } => Some(path).filter(|path| path.starts_with('/')),
+            _ => None,
+        });
+        // A prefix sorts before the longer ones that start with it.
+        let paths: BTreeSet<_> = prefixes.chain(["/"]).collect();
+        let unsupported: Vec<_> = paths.iter().filter(|path| !is_route_path(path)).collect();
+        let mut groups = Vec::new();
+        for &path in &paths {
+            let may_skip = !unsupported.iter().any(|other| other.starts_with(path))
+                && !self.guards.iter().any(|guard| intersect(&guard.path, path).is_some());
+            let (entry, group) = self.prefix(path, &groups, may_skip);
+            entries.extend(entry);
+            groups.extend(group);
+        }
+        entries.append(&mut self.guards);
+        let patterns = groups.into_iter().rev().flat_map(|group| group.patterns);
+        entries.extend(patterns.flat_map(|(_, entries)| entries));
+        remove_automatic_redirects(&mut entries);
+        entries
+    }
+
+    /// Returns the route and the patterns for the requests whose longest prefix is `path`.
+    fn prefix(
+        &self,
+        path: &'a str,
+        groups: &[Group<'a>],
+        may_skip: bool,
+    ) -> (Option<Entry<'a>>, Option<Group<'a>>) {
+        let root = self.handlers.root;
+        let chain = root.prefix_chain(path);
+        let location = chain.last().copied().unwrap_or(root);
+        if location.kind.path().unwrap_or("/") != path {
+            // It is nested, and a longer prefix of an outer level hides it.
+            return (None, None);
+        }
+        if !is_route_path(path) {
+            let refusal = self.unsupported_path(location, Regex::starting_with(path));
+            return (None, Some(Group { path, patterns: vec![(None, vec![refusal])] }));
+        }
+        let (own_guards, cases) =
+            self.translate(location, path, &Matcher::Prefix { skips_patterns: None });
+        let mut wanted = Location::patterns(&chain);
+        let outer = groups.iter().rev().filter(|group| path.starts_with(group.path));
+        let outer: Vec<_> =
+            outer.flat_map(|group| &group.patterns).map(|(from, _)| *from).collect();
+        let shared = wanted.len().checked_sub(outer.len()).filter(|&own| {
+            let is_same = |(wanted, outer): (&&Location<'a>, &Option<&Directive>)| {
+                outer.is_some_and(|outer| std::ptr::eq(outer, wanted.directive))
+            };
+            (own_guards.is_empty() || outer.is_empty())
+                && wanted[own..].iter().zip(&outer).all(is_same)
+        });
+        let skips = shared.is_none() && wanted.is_empty() && own_guards.is_empty() && may_skip;
+        wanted.truncate(shared.unwrap_or(wanted.len()));
+        let patterns =
+            wanted.iter().map(|pattern| (Some(pattern.directive), self.pattern(pattern, path)));
+        let mut patterns: Vec<_> = patterns.collect();
+        if !own_guards.is_empty() {
+            patterns.push((None, own_guards));
+        }
+        if shared.is_none() && !skips {
+            let rest = pattern_entry(path, &PathTest::Prefix(path.to_owned()), cases.clone());
+            patterns.push((None, rest.into_iter().collect()));
+        }
+        let has_patterns = !(outer.is_empty() && patterns.is_empty() && self.guards.is_empty());
+        let matcher = Matcher::Prefix { skips_patterns: has_patterns.then_some(skips) };
+        (Some(Entry { path: path.to_owned(), matcher, cases }), Some(Group { path, patterns }))
+    }
+
+    /// Returns the routes of a regex location, for the paths with this prefix.
+    fn pattern(&self, location: &Location<'a>, path: &str) -> Vec<Entry<'a>> {
+        let Kind::Regex(regex) = &location.kind else { return Vec::new() };
+        let matcher = Matcher::Pattern(regex.clone());
+        let refuse = |reason| {
+            let cases = self.refusal(location.directive, Note::refused(location.directive, reason));
+            vec![Entry { path: path.to_owned(), matcher: matcher.clone(), cases }]
+        };
+        if !regex.is_exact {
+            return refuse(INEXACT_PATTERN);
+        }
+        // A pattern like `^/api/` becomes the route's path, which can be rewritten or combined with
+        // the patterns of nested locations.
+        let prefix = regex.as_prefix().filter(|prefix| is_route_path(prefix));
+        let Some(path) = intersect(path, prefix.as_deref().unwrap_or(path)) else {
+            return Vec::new();
+        };
+        if prefix.is_none() && !location.children.is_empty() {
+            return refuse("locations can be nested only in a pattern like ^/prefix");
+        }
+        let mut entries: Vec<_> =
+            location.nested_patterns().flat_map(|nested| self.pattern(nested, path)).collect();
+        let (guards, cases) = self.translate(location, path, &matcher);
+        entries.extend(guards);
+        entries.push(Entry { path: path.to_owned(), matcher, cases });
+        entries
+    }
+
+    /// Translates a location for the requests that `path` and `matcher` select. Returns the
+    /// patterns for the paths that its script treats specially, and the cases for the rest.
+    fn translate(
+        &self,
+        location: &Location<'a>,
+        path: &str,
+        matcher: &Matcher,
+    ) -> (Vec<Entry<'a>>, Vec<Case<'a>>) {
+        let handlers = self.handlers;
+        let Location { directive, scope, .. } = location;
+        if let Err(reason) = scope.check() {
+            return (Vec::new(), self.refusal(directive, reason));
+        }
+        if scope.get("internal").is_some() {
+            let not_found = vec![Case::new(handlers.internal(location))];
+            return (Vec::new(), self.after_server_tests(not_found));
+        }
+        let other_methods = match self.limit_except(location) {
+            Ok(other_methods) => other_methods,
+            Err(reason) => return (Vec::new(), self.refusal(directive, reason)),
+        };
+        let script = handlers.script(location);
+        let cases = |tests: &[(RequestTest, Action<'a>)], effect: Option<&Effect<'a>>| {
+            let content = |rewrite: Option<&Rewrite>| {
+                handlers.content(location, scope, &script.variables, rewrite)
+            };
+            let action = match effect {
+                Some(Effect::Answer(action)) => action.clone(),
+                Some(Effect::Rewrite(rewrite)) => content(Some(rewrite)),
+                None => content(None),
+            };
+            let tests = other_methods.iter().chain(tests);
+            let mut cases = after_tests(tests, vec![Case::new(action)]);
+            for case in &mut cases {
+                handlers.limit_body(&mut case.action, scope);
+            }
+            self.after_server_tests(cases)
+        };
+        let mut tests = Vec::new();
+        let mut guards = Vec::new();
+        for rule in &script.rules {
+            match rule {
+                Rule::Request(test, action) => tests.push((test.clone(), action.clone())),
+                Rule::Path(test, source, effect) => match overlap(test, path, matcher) {
+                    Overlap::None => {}
+                    Overlap::All => return (guards, cases(&tests, Some(effect))),
+                    Overlap::Some => {
+                        guards.extend(pattern_entry(path, test, cases(&tests, Some(effect))));
+                    }
+                    Overlap::Unknown => {
+                        let reason = "its pattern can't be combined with the location's";
+                        return (guards, self.refusal(directive, Note::refused(source, reason)));
+                    }
+                },
+            }
+        }
+        (guards, cases(&tests, script.last.as_ref()))
+    }
+
+    /// Translates `limit_except`. For the other methods, nginx runs neither the location's script
+    /// nor its `try_files`.
+    fn limit_except(
+        &self,
+        location: &Location<'a>,
+    ) -> Result<Option<(RequestTest, Action<'a>)>, Note> {
+        let Some(&directive) = location.scope.own("limit_except").first() else { return Ok(None) };
+        let scope = location.scope.enter(directive, Context::LimitExcept);
+        scope.check()?;
+        let mut methods: Vec<_> =
+            directive.arguments().into_iter().map(str::to_ascii_uppercase).collect();
+        let has = |name: &str| methods.iter().any(|method| method == name);
+        if has("GET") && !has("HEAD") {
+            methods.push("HEAD".to_owned());
+        }
+        let action = self.handlers.content(location, &scope, self.handlers.variables, None);
+        Ok(Some((RequestTest::other_methods(methods), action)))
+    }
+
+    /// Returns the redirect from `/app` to the location `/app/`, if that has an upstream.
+    fn slash_redirect(&self, location: &Location<'a>) -> Option<Entry<'a>> {
+        let root = self.handlers.root;
+        let directory = location.kind.path()?;
+        let path = directory.strip_suffix('/').filter(|path| is_route_path(path))?;
+        let has_upstream = ["proxy_pass", "grpc_pass", "fastcgi_pass", "scgi_pass", "uwsgi_pass"]
+            .iter()
+            .any(|name| !location.scope.own(name).is_empty());
+        if !has_upstream || self.guards.iter().any(|guard| guard.matches(path)) {
+            return None;
+        }
+        let is_parent = |level: &&Location<'a>| {
+            level.children.iter().any(|child| std::ptr::eq(child, location))
+        };
+        let parent = root.prefix_chain(path).into_iter().find(is_parent)?;
+        if parent.children.iter().any(|sibling| sibling.kind.path() == Some(path)) {
+            return None;
+        }
+        let target = format!("redirect-301:{}$is_args$args", path::encode(directory));
+        let cases =
+            self.after_server_tests(vec![Case::new(Action::new(location.directive, target))]);
+        Some(Entry { path: path.to_owned(), matcher: Matcher::Exact, cases })
+    }
+
+    fn unsupported_path(&self, location: &Location<'a>, regex: Regex) -> Entry<'a> {
+        let reason = Note::refused(location.directive, "a route can't have this path");
+        let cases = self.refusal(location.directive, reason);
+        Entry { path: "/".to_owned(), matcher: Matcher::Pattern(regex), cases }
+    }
+
+    fn refusal(&self, source: &'a Directive, reason: Note) -> Vec<Case<'a>> {
+        vec![Case::new(Action::refusal(source, reason, self.handlers.notes))]
+    }
+
+    fn after_server_tests(&self, cases: Vec<Case<'a>>) -> Vec<Case<'a>> {
+        after_tests(self.tests.iter(), cases)
+    }
+}
+
+/// How many of the paths of a route pass a test.
+enum Overlap {
+    None,
+    All,
+    /// Those that a pattern with the route's prefix can select.
+    Some,
+    Unknown,
+}
+
+fn overlap(test: &PathTest, path: &str, matcher: &Matcher) -> Overlap {
+    match (test, matcher) {
+        (_, Matcher::Exact) if test.matches(path) => Overlap::All,
+        (_, Matcher::Exact) => Overlap::None,
+        (PathTest::Prefix(prefix), _) if path.starts_with(prefix) => Overlap::All,
+        (PathTest::Prefix(prefix), _) if !prefix.starts_with(path) => Overlap::None,
+        (PathTest::Regex(test), Matcher::Pattern(own)) if test.as_str() == own.as_str() => {
+            Overlap::All
+        }
+        (_, Matcher::Pattern(own)) if own.as_prefix().is_none_or(|own| !path.starts_with(&own)) => {
+            Overlap::Unknown
+        }
+        _ => Overlap::Some,
+    }
+}
+
+/// Returns a pattern for the paths that have the prefix `path` and pass `test`.
+fn pattern_entry<'a>(path: &str, test: &PathTest, cases: Vec<Case<'a>>) -> Option<Entry<'a>> {
+    let (path, regex) = match test {
+        PathTest::Prefix(prefix) if is_route_path(prefix) => {
+            (intersect(path, prefix)?, Regex::starting_with("/"))
+        }
+        PathTest::Prefix(prefix) => (path, Regex::starting_with(prefix)),
+        PathTest::Regex(regex) => (path, regex.clone()),
+    };
+    Some(Entry { path: path.to_owned(), matcher: Matcher::Pattern(regex), cases })
+}
+
+/// Returns the cases for requests that reach `cases` only if none of the tests succeeds.
+fn after_tests<'a: 'b, 'b>(
+    tests: impl DoubleEndedIterator<Item = &'b (RequestTest, Action<'a>)>,
+    cases: Vec<Case<'a>>,
+) -> Vec<Case<'a>> {
+    tests.rev().fold(cases, |otherwise, (test, action)| test.branch(action.clone(), otherwise))
+}
+
+/// Removes the redirects from `/app` to `/app/` that the proxy sends without a route.
+fn remove_automatic_redirects(entries: &mut Vec<Entry<'_>>) {
+    let paths = entries.iter().filter(|entry| matches!(entry.matcher, Matcher::Prefix { .. }));
+    let prefixes: HashSet<_> = paths.clone().map(|entry| entry.path.clone()).collect();
+    let automatic: HashSet<_> = paths
+        .filter_map(|entry| match &entry.cases[..] {
+            [Case { action, .. }] if !action.is_fixed() && !action.serves_files() => {
+                Some((entry.path.strip_suffix('/')?.to_owned(), action.source.position.clone()))
+            }
+            _ => None,
+        })
+        .filter(|(path, _)| !prefixes.contains(path))
+        .collect();
+    entries.retain(|entry| match (&entry.matcher, &entry.cases[..]) {
+        (Matcher::Exact, [Case { action, .. }]) if action.source.name == "location" => {
+            let key = (entry.path.clone(), action.source.position.clone());
+            !(action.to().starts_with("redirect") && automatic.contains(&key))
+        }
+        _ => true,
+    });
+}
+
+fn is_route_path(path: &str) -> bool {
+    path.parse::<RoutePath>().is_ok()
+}

@@ -1,0 +1,85 @@
+//! Body limits, timeouts, buffering and compression.
+
+use std::time::Duration;
+
+use super::action::Keys;
+use super::notes::{Note, Notes};
+use super::scope::Scope;
+use super::units;
+
+/// The default of nginx's timeouts, and of the proxy's that correspond to them.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the value of `body-bytes`, or `None` if bodies are unlimited.
+pub(super) fn body_limit(scope: &Scope<'_>) -> Result<Option<String>, Note> {
+    let Some(directive) = scope.get("client_max_body_size") else { return Ok(Some("1MiB".into())) };
+    let size = units::size(directive.value()).ok_or_else(|| Note::invalid(directive))?;
+    Ok(Some(size).filter(|size| !size.starts_with('0')))
+}
+
+pub(super) fn compression(scope: &Scope<'_>) -> Keys {
+    let codings = [("brotli", "br"), ("gzip", "gzip")].into_iter();
+    let codings = codings.filter(|(name, _)| scope.is_on(name)).map(|(_, coding)| coding);
+    let mut keys = Keys::default();
+    keys.set_list("compress", codings.collect());
+    let min_size = scope.get("gzip_min_length").and_then(|length| units::size(length.value()));
+    if let Some(size) = min_size.filter(|_| !keys.is_empty()) {
+        keys.set("compress-min-size", size);
+    }
+    keys
+}
+
+/// Returns the settings for requests to an upstream. `module` is `proxy` or `grpc`.
+pub(super) fn forwarding(scope: &Scope<'_>, module: &str, notes: &Notes) -> Result<Keys, Note> {
+    let mut keys = timeouts(scope, module)?;
+    if module != "proxy" {
+        return Ok(keys);
+    }
+    let replaced = scope.get("proxy_method").or_else(|| scope.get("proxy_set_body"));
+    let dropped = ["proxy_pass_request_body", "proxy_pass_request_headers"].into_iter();
+    if let Some(directive) =
+        dropped.filter_map(|name| scope.with_value(name, "off")).chain(replaced).next()
+    {
+        return Err(Note::refused(directive, "the upstream would get the client's whole request"));
+    }
+    for (name, key) in
+        [("proxy_request_buffering", "buffer-requests"), ("proxy_buffering", "buffer-responses")]
+    {
+        if scope.with_value(name, "off").is_none() {
+            keys.set(key, true);
+        }
+    }
+    for directive in scope.all("proxy_redirect") {
+        match directive.arguments()[..] {
+            ["off"] => keys.set("rewrite-location", false),
+            ["default"] | ["http://", "https://" | "$scheme://"] => {}
+            _ => {
+                notes
+                    .changed(directive, "only the upstream's and the site's address are rewritten");
+            }
+        }
+    }
+    Ok(keys)
+}
+
+fn timeouts(scope: &Scope<'_>, module: &str) -> Result<Keys, Note> {
+    let time = |name: &str| match scope.get(name) {
+        Some(directive) => units::time(directive.value()).ok_or_else(|| Note::invalid(directive)),
+        None => Ok(DEFAULT_TIMEOUT),
+    };
+    let read = time(&format!("{module}_read_timeout"))?;
+    let mut stall = read.max(DEFAULT_TIMEOUT);
+    for name in [&format!("{module}_send_timeout"), "client_body_timeout", "send_timeout"] {
+        stall = stall.max(time(name)?);
+    }
+    let mut keys = Keys::default();
+    if stall != DEFAULT_TIMEOUT {
+        keys.set("stall", units::timeout(stall));
+    }
+    // Both default to `stall`.
+    if read != stall {
+        keys.set("upstream-response", units::timeout(read));
+        keys.set("tunnel-idle", units::timeout(read));
+    }
+    Ok(keys)
+}

@@ -1,0 +1,304 @@
+//! The addresses in `proxy_pass` and `grpc_pass`, and `upstream` blocks.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::path::Path;
+
+use super::action::Keys;
+use super::document::Table;
+use super::notes::{Note, Notes, Severity};
+use super::scope::Scope;
+use super::syntax::Directive;
+use super::units;
+use super::variables::Variables;
+use crate::config::{Config, UpstreamUrl};
+
+/// The argument of `proxy_pass` or `grpc_pass`.
+pub(super) struct Target<'a> {
+    pub(super) directive: &'a Directive,
+    /// The prefix of the related directives: `proxy` or `grpc`.
+    pub(super) module: &'static str,
+    scheme: &'static str,
+    /// A host with an optional port, the name of an `upstream`, or `unix:` and a path.
+    authority: String,
+    pub(super) path: Option<String>,
+    /// Whether the argument has variables. Its path then replaces the request's whole target.
+    pub(super) has_variables: bool,
+}
+
+/// nginx's `upstream` blocks, and the `[[upstream]]` tables that routes use.
+pub(super) struct Upstreams<'a> {
+    blocks: HashMap<String, &'a Directive>,
+    directory: &'a Path,
+    /// The tables without their names, by name.
+    tables: RefCell<Vec<(String, Table)>>,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn parse(directive: &'a Directive, variables: &Variables) -> Result<Self, Note> {
+        let [argument] = directive.arguments()[..] else { return Err(Note::invalid(directive)) };
+        // Without a path, the upstream gets the request's target anyway.
+        let without_target = argument.strip_suffix("$request_uri");
+        let url = variables.constant(directive, without_target.unwrap_or(argument))?;
+        let module = if directive.name == "grpc_pass" { "grpc" } else { "proxy" };
+        let (scheme, rest) = url.split_once("://").unwrap_or(("grpc", &url));
+        let scheme = match (module, &*scheme.to_ascii_lowercase()) {
+            ("proxy", "http") => "http",
+            ("proxy", "https") | ("grpc", "grpcs") => "https",
+            ("grpc", "grpc") => "h2c",
+            _ => return Err(Note::invalid(directive)),
+        };
+        let (authority, path) = match rest.strip_prefix("unix:") {
+            Some(socket) => match socket.split_once(':') {
+                Some((socket, path)) => (&rest[.."unix:".len() + socket.len()], path),
+                None => (rest, ""),
+            },
+            None => rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len())),
+        };
+        if without_target.is_some() && !path.is_empty() {
+            return Err(Note::invalid(directive));
+        }
+        Ok(Self {
+            directive,
+            module,
+            scheme,
+            authority: authority.to_owned(),
+            path: Some(path.to_owned()).filter(|path| !path.is_empty()),
+            has_variables: argument.contains('$'),
+        })
+    }
+
+    /// Returns nginx's `$proxy_host`, which is the default `Host` header.
+    pub(super) fn proxy_host(&self) -> &str {
+        let default_port = if self.scheme == "https" { ":443" } else { ":80" };
+        match self.authority.starts_with("unix:") {
+            true => "localhost",
+            false => self.authority.strip_suffix(default_port).unwrap_or(&self.authority),
+        }
+    }
+
+    /// Returns the URL of a server of this target.
+    fn url(&self, address: &str) -> Result<String, Note> {
+        let url = match (self.scheme, address.starts_with("unix:")) {
+            (scheme, false) => format!("{scheme}://{address}"),
+            ("http", true) => address.to_owned(),
+            _ => return Err(Note::refused(self.directive, "a Unix socket supports only HTTP/1.1")),
+        };
+        match url.parse::<UpstreamUrl>() {
+            Ok(_) => Ok(url),
+            Err(_) => Err(Note::refused(self.directive, "the upstream's address is not valid")),
+        }
+    }
+}
+
+impl<'a> Upstreams<'a> {
+    pub(super) fn new(http: &Scope<'a>, directory: &'a Path) -> Self {
+        let blocks = http.own("upstream").iter();
+        let blocks = blocks.map(|&block| (block.value().to_ascii_lowercase(), block)).collect();
+        Self { blocks, directory, tables: RefCell::default() }
+    }
+
+    /// Returns the value of `to` for a target: a URL, or the name of a table.
+    pub(super) fn destination(
+        &self,
+        target: &Target<'a>,
+        scope: &Scope<'a>,
+        variables: &Variables,
+        notes: &Notes,
+    ) -> Result<String, Note> {
+        let block = self.block(target);
+        let mut keys = self.servers(target, notes)?;
+        if let Some(host) = host_header(target, scope, variables)? {
+            keys.set("host-header", host);
+        }
+        if target.scheme == "https" {
+            keys.extend(self.tls(target, scope, variables, notes)?);
+        }
+        if block.is_none() && keys.iter().count() == 1 {
+            return target.url(&target.authority);
+        }
+        let source = block.unwrap_or(target.directive);
+        self.add(&target.authority, Table::new("[[upstream]]", source, keys), source)
+    }
+
+    /// Returns the tables for which `is_used` returns `true`.
+    pub(super) fn tables(&self, is_used: impl Fn(&str) -> bool) -> Vec<Table> {
+        let tables = self.tables.borrow();
+        let used = tables.iter().filter(|(name, _)| is_used(name));
+        used.map(|(name, table)| with_name(name, table)).collect()
+    }
+
+    fn block(&self, target: &Target<'_>) -> Option<&'a Directive> {
+        self.blocks.get(&target.authority.to_ascii_lowercase()).copied()
+    }
+
+    /// Adds a table unless an equal one exists, and returns its name.
+    fn add(&self, authority: &str, table: Table, source: &Directive) -> Result<String, Note> {
+        let mut tables = self.tables.borrow_mut();
+        if let Some((name, _)) = tables.iter().find(|(_, other)| other.keys == table.keys) {
+            return Ok(name.clone());
+        }
+        let base = authority.to_ascii_lowercase();
+        let base = base.replace(|c: char| !c.is_ascii_alphanumeric() && c != '_', "-");
+        let mut name = format!("{base:.56}");
+        for number in 2.. {
+            if tables.iter().all(|(other, _)| *other != name) {
+                break;
+            }
+            name = format!("{base:.56}-{number}");
+        }
+        Config::parse(&with_name(&name, &table).to_string())
+            .map_err(|error| Note::refused(source, error.message()))?;
+        tables.push((name.clone(), table));
+        Ok(name)
+    }
+
+    /// Returns the keys for a target's servers and their balancing.
+    fn servers(&self, target: &Target<'a>, notes: &Notes) -> Result<Keys, Note> {
+        let mut keys = Keys::default();
+        let Some(block) = self.block(target) else {
+            keys.set("servers", vec![target.url(&target.authority)?]);
+            return Ok(keys);
+        };
+        let mut servers: Vec<(String, u32)> = Vec::new();
+        let mut settings = Keys::default();
+        settings.set("balance", "round-robin");
+        for directive in block.children() {
+            match (&*directive.name, &directive.arguments()[..]) {
+                ("server", [address, parameters @ ..]) => {
+                    let Some(weight) = server(directive, parameters, &mut settings, notes) else {
+                        continue;
+                    };
+                    // In an `upstream` block, the default port is 80 for every scheme.
+                    let has_port = address.rsplit(']').next().is_some_and(|end| end.contains(':'));
+                    let url =
+                        target.url(&format!("{address}{}", if has_port { "" } else { ":80" }))?;
+                    match servers.iter_mut().find(|(other, _)| *other == url) {
+                        Some((_, total)) => *total = total.saturating_add(weight),
+                        None => servers.push((url, weight)),
+                    }
+                }
+                ("least_conn", _) => settings.set("balance", "least-connections"),
+                ("random", _) => settings.set("balance", "power-of-two"),
+                ("ip_hash", _) => settings.set("balance", "hash"),
+                ("hash", [key, ..]) => {
+                    settings.set("balance", "hash");
+                    match hash_key(key) {
+                        Some(key) => settings.set("hash-by", key),
+                        None => notes.changed(directive, "the client's address is hashed instead"),
+                    }
+                }
+                (name, _) if name.starts_with("keepalive") || name == "zone" => {
+                    notes.add(Note::new(Severity::Unneeded, directive, ""));
+                }
+                _ => notes.ignored(directive, "see [[upstream]] in docs/configuration.md"),
+            }
+        }
+        let (urls, weights): (Vec<_>, Vec<_>) = servers.into_iter().unzip();
+        if urls.len() == 1 {
+            settings.remove(&["balance", "hash-by"]);
+        }
+        keys.set("servers", urls);
+        if weights.iter().any(|weight| *weight != weights[0]) {
+            keys.set("weights", weights);
+        }
+        keys.extend(settings);
+        Ok(keys)
+    }
+
+    fn tls(
+        &self,
+        target: &Target<'a>,
+        scope: &Scope<'a>,
+        variables: &Variables,
+        notes: &Notes,
+    ) -> Result<Keys, Note> {
+        let name = |suffix| format!("{}_ssl_{suffix}", target.module);
+        let file = |directive: &Directive| {
+            let file = variables.constant(directive, directive.value())?;
+            Ok::<_, Note>(self.directory.join(file).display().to_string())
+        };
+        let mut keys = Keys::default();
+        if !scope.is_on(&name("verify")) {
+            let reason =
+                "the upstream's certificate is always verified; see `tls-ca` and `tls-name`";
+            notes.changed(target.directive, reason);
+        }
+        if let Some(directive) = scope.get(&name("trusted_certificate")) {
+            keys.set("tls-ca", file(directive)?);
+        }
+        if let Some(directive) = scope.get(&name("name")) {
+            let host = variables.constant(directive, directive.value())?;
+            keys.set("tls-name", host.split(':').next().unwrap_or_default());
+        } else if self.block(target).is_some() && scope.is_on(&name("verify")) {
+            keys.set("tls-name", &*target.authority);
+        }
+        if let Some(directive) = scope.get(&name("certificate")) {
+            notes.changed(directive, "import its key with `hsm key import --usage tls-client`");
+            keys.set("client-cert", file(directive)?);
+        }
+        Ok(keys)
+    }
+}
+
+/// Returns the `Host` header for the upstream, or `None` for the client's.
+fn host_header(
+    target: &Target<'_>,
+    scope: &Scope<'_>,
+    variables: &Variables,
+) -> Result<Option<String>, Note> {
+    let headers = scope.all(&format!("{}_set_header", target.module));
+    let Some(directive) = headers.iter().find(|header| header.value().eq_ignore_ascii_case("host"))
+    else {
+        return Ok(Some(target.proxy_host().to_owned()));
+    };
+    match directive.arguments()[..] {
+        [_, "$host" | "$http_host" | "$host:$server_port"] => Ok(None),
+        [_, value] => variables.constant(directive, value).map(Some),
+        _ => Err(Note::invalid(directive)),
+    }
+}
+
+/// Translates the parameters of a `server`. Returns its weight, or `None` if it gets no requests.
+fn server(
+    directive: &Directive,
+    parameters: &[&str],
+    settings: &mut Keys,
+    notes: &Notes,
+) -> Option<u32> {
+    let mut weight = 1;
+    for parameter in parameters {
+        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        match (name, value.parse::<u32>(), units::time(value)) {
+            ("down", ..) => return None,
+            ("backup", ..) => {
+                notes.ignored(directive, "backup servers are not supported");
+                return None;
+            }
+            ("weight", Ok(number), _) => weight = number,
+            ("max_fails", Ok(number), _) => settings.set("max-failures", number),
+            ("fail_timeout", _, Some(time)) if time.is_zero() => settings.set("max-failures", 0),
+            ("fail_timeout", _, Some(time)) => settings.set("eject", units::timeout(time)),
+            ("resolve", ..) => {}
+            _ => notes.changed(directive, format!("its parameter {name} is left out")),
+        }
+    }
+    Some(weight)
+}
+
+fn hash_key(variable: &str) -> Option<String> {
+    let name = variable.strip_prefix('$')?;
+    match name.split_once('_').filter(|(_, rest)| !rest.contains(['$', ':']))? {
+        ("http", header) => Some(format!("header:{}", header.replace('_', "-"))),
+        ("cookie", cookie) => Some(format!("cookie:{cookie}")),
+        ("remote", "addr") | ("binary", "remote_addr") => Some("client-address".to_owned()),
+        _ => None,
+    }
+}
+
+fn with_name(name: &str, table: &Table) -> Table {
+    let mut keys = Keys::default();
+    keys.set("name", name);
+    keys.extend(table.keys.clone());
+    Table { keys, ..table.clone() }
+}
