@@ -4,6 +4,7 @@ pub(crate) mod check;
 pub mod cli;
 pub(crate) mod dev;
 pub(crate) mod drill;
+pub(crate) mod import;
 
 /// The configuration file of the systemd unit, which `hsm setup` writes.
 const DEFAULT_CONFIG: &str = "/etc/hsm-proxy/hsm-proxy.toml";
