@@ -22,6 +22,7 @@ mod redirect;
 mod route;
 mod site;
 mod site_defaults;
+mod static_files;
 mod template;
 mod timeouts;
 mod tls;
@@ -42,7 +43,7 @@ use serde::Deserialize;
 
 pub use acme::{
     AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl, InvalidNameServer,
-    NameServer, TsigAlgorithm,
+    NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
 };
 pub use certificate::CertificateSource;
 pub use coding::Coding;
@@ -60,11 +61,12 @@ pub(crate) use proxy::ListenerKind;
 pub use proxy::{ForwardedHeader, ProxySettings};
 pub use rate::{InvalidRate, Rate};
 pub use redirect::Redirect;
-pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch};
+pub(crate) use route::{HeaderCondition, MethodCondition, PathMatch, Pattern};
 pub use route::{InvalidRoutePath, RoutePath, RouteRule, RouteSettings};
 pub(crate) use site::Restrictions;
 pub use site::SiteSettings;
 pub use site_defaults::SiteDefaults;
+pub use static_files::Fallback;
 pub use template::Template;
 pub(crate) use template::{Part, Variable};
 pub use timeouts::Timeouts;
@@ -136,6 +138,7 @@ impl Config {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut config: Self =
             toml::from_str(text).map_err(|error| ConfigError::syntax(text, &error))?;
+        config.acme.normalize();
         config.site_defaults.apply(&mut config.sites, text);
         for site in &mut config.sites {
             site.is_default =
@@ -221,7 +224,19 @@ impl Config {
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &Destination> {
         let sites = self.sites.iter().map(|site| &site.to);
         let rules = self.route_rules.iter().filter_map(|rule| rule.to.as_ref());
-        sites.chain(self.routes.iter().map(|route| &route.to)).chain(rules)
+        let fallbacks = self.sites.iter().map(|site| &site.fallback);
+        let fallbacks = fallbacks.chain(self.route_rules.iter().map(|rule| &rule.fallback));
+        let fallbacks = fallbacks.flatten().filter_map(Fallback::upstream);
+        sites.chain(self.routes.iter().map(|route| &route.to)).chain(rules).chain(fallbacks)
+    }
+
+    /// Whether any site or route buffers requests or responses.
+    pub(crate) fn has_buffering(&self) -> bool {
+        let routes = self.route_rules.iter();
+        self.sites.iter().any(|site| site.buffer_requests || site.buffer_responses)
+            || routes
+                .flat_map(|rule| [rule.buffer_requests, rule.buffer_responses])
+                .any(|is_on| is_on == Some(true))
     }
 
     /// Checks constraints between keys, which serde can't express.

@@ -21,16 +21,16 @@ use crate::certs::kept::KeptChain;
 use crate::certs::ocsp::Staple;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
-use crate::metrics::GenerationGuard;
 use crate::observe::access_log::AccessLog;
 use crate::observe::traces::Exporter;
 use crate::peers::clients::Clients;
 use crate::sites::Sites;
+use crate::spool::SpoolUsage;
 use crate::tls::Tls;
 use crate::upstream::ServerGroups;
 
-/// One loaded configuration. Each connection uses the generation that was current when it was
-/// accepted.
+/// One loaded configuration. Each handshake and each request uses the generation that was current
+/// when it began.
 pub(crate) struct Generation {
     /// Sequence number, starting at 1.
     pub(crate) number: u64,
@@ -42,6 +42,8 @@ pub(crate) struct Generation {
     pub(crate) limits: Limits,
     /// Per-client usage, shared by all generations.
     pub(crate) clients: Arc<Clients>,
+    /// The space that buffered bodies use, shared by all generations.
+    pub(crate) spool_usage: SpoolUsage,
     /// The HTTPS port to which clients of plain HTTP are redirected.
     pub(crate) redirect_port: u16,
     /// The networks whose connections begin with a PROXY header.
@@ -64,7 +66,6 @@ pub(crate) struct Generation {
     health: CurrentHealth,
     /// The stapled OCSP responses.
     pub(crate) staples: Vec<Staple>,
-    _guard: GenerationGuard,
 }
 
 impl Generation {
