@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use http::header::STRICT_TRANSPORT_SECURITY;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
@@ -164,6 +165,10 @@ impl RouteRule {
         self.path.as_ref().map_or("/", |path| &path.0)
     }
 
+    pub(crate) fn has_path(&self) -> bool {
+        self.path.is_some()
+    }
+
     /// The replacement for [`Self::path`] in the upstream request.
     pub(crate) fn rewrite(&self) -> Option<&str> {
         self.rewrite.as_ref().map(|path| &*path.0).or(self.strip_prefix.then_some("/"))
@@ -204,6 +209,11 @@ impl RouteRule {
             )*};
         }
         override_optional!(body, body_bytes, stall, upstream_response, tunnel_idle, error_pages);
+        let added = self.add_headers.iter().map(|header| &header.name);
+        let mut changed = added.chain(self.remove_headers.iter().map(|header| &header.0));
+        if changed.any(|name| name == STRICT_TRANSPORT_SECURITY) {
+            settings.hsts = None;
+        }
         override_value!(hsts, rewrite_location, rewrite_destination, upgrades);
         override_value!(compress, compress_min_size);
         override_optional!(fallback);

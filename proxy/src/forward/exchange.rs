@@ -159,7 +159,7 @@ async fn forward(
         // Added before the site's header rules run, so that they can remove it.
         response.headers_mut().insert(ALT_SVC, alt_svc.clone());
     }
-    policy.rewrite_response(response.headers_mut(), &expanded);
+    policy.rewrite_response(&mut response, &expanded);
     Ok(response)
 }
 

@@ -46,6 +46,9 @@ impl Readings {
     /// Returns the readings of servers that normalize a path partly, or not at all.
     pub(crate) fn unnormalized(path: &str) -> Result<Self, TooManyReadings> {
         let mut readings = Self(vec![path.into()]);
+        if is_plain(path) {
+            return Ok(readings);
+        }
         readings.branch(remove_dots)?;
         readings.map(|path| decode(path, |byte| !is_special(byte)));
         readings.branch(remove_dots)?;
@@ -58,6 +61,11 @@ impl Readings {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(Vec::as_slice)
+    }
+
+    /// Adds readings that were derived elsewhere.
+    pub(crate) fn extend(&mut self, readings: impl Iterator<Item = Vec<u8>>) {
+        readings.for_each(|reading| self.insert(reading));
     }
 
     /// Adds the readings that differ in which characters end a segment, and completes the decoding.
@@ -127,7 +135,12 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
 
 /// Returns a reading as a server sees it that ignores case, and the dots and white space at the end
 /// of a segment, as Windows does.
-pub(crate) fn fold(path: &[u8]) -> Vec<u8> {
+pub(crate) fn fold(path: &[u8]) -> Cow<'_, [u8]> {
+    let is_folded = path.iter().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
+        && !path.split(|&byte| byte == b'/').any(|segment| segment.ends_with(b"."));
+    if is_folded {
+        return Cow::Borrowed(path);
+    }
     // The detour over upper case maps characters such as U+017F to ASCII letters.
     let text = String::from_utf8_lossy(path).to_uppercase().to_lowercase();
     let is_ignored = |c: char| c == '.' || c.is_whitespace() || c.is_control();
@@ -138,7 +151,7 @@ pub(crate) fn fold(path: &[u8]) -> Vec<u8> {
             trimmed => trimmed,
         })
         .collect();
-    segments.join("/").into_bytes()
+    Cow::Owned(segments.join("/").into_bytes())
 }
 
 /// Percent-encodes a configured path.
@@ -288,9 +301,9 @@ mod tests {
         }
 
         #[test]
-        fn a_plain_path_has_one_reading(path in "/[ab./%;\\\\]{0,6}") {
+        fn a_plain_path_is_its_only_normalized_reading(path in "/[ab./%;\\\\]{0,6}") {
             if is_plain(&path) {
-                prop_assert_eq!(texts(&Readings::unnormalized(&path).unwrap()), [path]);
+                prop_assert_eq!(texts(&Readings::normalized(&path).unwrap()), [path]);
             }
         }
     }

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{
-    CONTENT_TYPE, HeaderMap, HeaderValue, LINK, SET_COOKIE, STRICT_TRANSPORT_SECURITY, VARY,
+    CACHE_CONTROL, CONTENT_TYPE, EXPIRES, HeaderMap, HeaderValue, LINK, SET_COOKIE,
+    STRICT_TRANSPORT_SECURITY, VARY,
 };
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 
-use crate::config::{SiteSettings, Timeouts, UpgradeProtocol};
+use crate::config::{AddedField, SiteSettings, Timeouts, UpgradeProtocol};
 use crate::http::compression::Compression;
 use crate::http::respond::ForwardError;
 use crate::http::variables::RequestInfo;
@@ -31,6 +32,8 @@ const MAX_PAGE_SIZE: usize = 256 * 1024;
 pub struct HttpPolicy {
     request: HeaderRules,
     response: HeaderRules,
+    /// The added headers that let caches store a response. They don't apply to errors.
+    caching: HeaderRules,
     templates: Templates,
     error_pages: Arc<HashMap<u16, Bytes>>,
     pub(crate) compression: Compression,
@@ -86,9 +89,12 @@ impl HttpPolicy {
         parent: Option<&Self>,
     ) -> Result<Self, ErrorPageError> {
         let mut templates = Templates::default();
+        let (caching, added): (Vec<_>, Vec<_>) =
+            site.add_headers.iter().cloned().partition(|header| allows_caching(header, site));
+        let caching = HeaderRules::new(&[], &caching, &[], &mut templates);
         let mut response = HeaderRules::new(
             &site.remove_headers,
-            &site.add_headers,
+            &added,
             &[SET_COOKIE, VARY, LINK],
             &mut templates,
         );
@@ -109,6 +115,7 @@ impl HttpPolicy {
         Ok(Self {
             request,
             response,
+            caching,
             templates,
             error_pages,
             addresses: AddressRules {
@@ -142,8 +149,15 @@ impl HttpPolicy {
 
     /// Changes the headers of a response that is otherwise ready for the client, whether it comes
     /// from the upstream or from this proxy.
-    pub(crate) fn rewrite_response(&self, headers: &mut HeaderMap, expanded: &ExpandedValues) {
-        self.response.apply(headers, expanded);
+    pub(crate) fn rewrite_response<B>(
+        &self,
+        response: &mut Response<B>,
+        expanded: &ExpandedValues,
+    ) {
+        self.response.apply(response.headers_mut(), expanded);
+        if response.status().as_u16() < 400 {
+            self.caching.apply(response.headers_mut(), expanded);
+        }
     }
 
     /// Returns the timeout for the upstream's response head, if it differs from the global one.
@@ -176,6 +190,18 @@ impl HttpPolicy {
             response.headers_mut().insert(CONTENT_TYPE, html);
         }
     }
+}
+
+/// Whether an added header lets caches store responses, and no other one forbids it.
+fn allows_caching(header: &AddedField, site: &SiteSettings) -> bool {
+    let forbids = |other: &AddedField| {
+        let value = String::from_utf8_lossy(other.value.as_bytes()).to_ascii_lowercase();
+        other.name == CACHE_CONTROL
+            && ["no-store", "no-cache", "max-age=0"]
+                .iter()
+                .any(|directive| value.contains(directive))
+    };
+    [CACHE_CONTROL, EXPIRES].contains(&header.name) && !site.add_headers.iter().any(forbids)
 }
 
 /// Returns the error pages of a directory, and the directory itself, which changes when a page is
@@ -248,7 +274,10 @@ mod tests {
         {
             headers.insert(name, value.parse().unwrap());
         }
-        policy.rewrite_response(&mut headers, &ExpandedValues::default());
+        let mut response = Response::new(());
+        *response.headers_mut() = headers;
+        policy.rewrite_response(&mut response, &ExpandedValues::default());
+        let headers = response.headers();
         let all: Vec<_> = headers.get_all("x-a").iter().collect();
         assert_eq!(all, ["1", "2"]);
         assert_eq!(

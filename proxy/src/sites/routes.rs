@@ -4,10 +4,13 @@
 //! it. So a request is refused if an upstream could read its path as that of another route.
 
 mod entry;
+mod patterns;
 mod prefixes;
+mod restricted;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,20 +18,18 @@ use http::Method;
 use http::header::UPGRADE;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use regex::bytes::{RegexSet, RegexSetBuilder};
 
 pub use entry::Route;
 pub(crate) use entry::RouteEntry;
+use patterns::Patterns;
 use prefixes::PrefixMap;
+use restricted::RestrictedRoutes;
 
 use crate::config::{PathMatch, Restrictions};
 use crate::http::path::{self, Readings, TooManyReadings};
 use crate::http::respond::ForwardError;
 use crate::sites::Upstream;
 use crate::throttle::SharedBucket;
-
-/// The limit for each worker's cache of pattern states, in bytes. It grows on demand.
-const MAX_PATTERN_CACHE: usize = 32 * 1024 * 1024;
 
 const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous");
 
@@ -37,11 +38,9 @@ const AMBIGUOUS: ForwardError = ForwardError::BadRequest("the path is ambiguous"
 pub struct Routes {
     entries: Vec<RouteEntry>,
     paths: PrefixMap<PathRoutes>,
-    /// The regular expressions of the routes that have one, and the indexes of those routes.
-    patterns: Option<(RegexSet, Vec<usize>)>,
-    /// Like `paths`, with [folded](path::fold) keys. Present only if some requests of the site are
-    /// restricted differently from others.
-    folded_paths: Option<PrefixMap<PathRoutes>>,
+    patterns: Patterns,
+    /// Present only if some requests of the site are restricted differently from others.
+    restricted: Option<RestrictedRoutes>,
     /// The restrictions of requests that match no route.
     site_restrictions: Restrictions,
 }
@@ -69,11 +68,20 @@ pub(crate) enum PathAction {
     Redirect(PathAndQuery),
 }
 
+/// The search for the route of one request. A route is identified by its index, and the rest of the
+/// site by `None`.
+struct Lookup<'a, 'r> {
+    routes: &'a Routes,
+    request: &'r Parts,
+    /// Whether the request meets the conditions of a route. Each reading of the path needs this.
+    accepted: RefCell<BTreeMap<usize, bool>>,
+}
+
 impl Routes {
     /// Creates routes that match by prefix. The longest one wins.
     pub fn new(routes: Vec<Route>) -> Self {
         let entries: Vec<_> = routes.into_iter().map(RouteEntry::new).collect();
-        Self { paths: index_paths(&entries, <[u8]>::to_vec), entries, ..Self::default() }
+        Self { paths: index_paths(&entries), entries, ..Self::default() }
     }
 
     /// Indexes the routes of a site, given in the order of the configuration.
@@ -81,22 +89,16 @@ impl Routes {
         entries: Vec<RouteEntry>,
         site_restrictions: Restrictions,
     ) -> Result<Self, regex::Error> {
-        let (indexes, regexes): (Vec<_>, Vec<_>) = entries
+        let regexes = entries
             .iter()
             .enumerate()
-            .filter_map(|(index, entry)| Some((index, entry.selector.regex.as_deref()?)))
-            .unzip();
-        let mut builder = RegexSetBuilder::new(regexes);
-        // The size of each pattern is limited when it is parsed.
-        builder.size_limit(usize::MAX).dfa_size_limit(MAX_PATTERN_CACHE);
-        builder.unicode(false).dot_matches_new_line(true);
-        let patterns = if indexes.is_empty() { None } else { Some((builder.build()?, indexes)) };
+            .filter_map(|(index, entry)| Some((index, entry.selector.regex.clone()?)));
         let is_uniform = entries.iter().all(|entry| entry.restrictions == site_restrictions);
         Ok(Self {
-            paths: index_paths(&entries, <[u8]>::to_vec),
-            folded_paths: (!is_uniform).then(|| index_paths(&entries, path::fold)),
+            paths: index_paths(&entries),
+            patterns: Patterns::new(regexes.collect())?,
+            restricted: (!is_uniform).then(|| RestrictedRoutes::new(&entries)).transpose()?,
             entries,
-            patterns,
             site_restrictions,
         })
     }
@@ -112,7 +114,7 @@ impl Routes {
         if self.entries.is_empty() {
             return Ok(Selection { entry: None, path: PathAction::Keep });
         }
-        self.select(request)
+        Lookup { routes: self, request, accepted: RefCell::default() }.select()
     }
 
     /// Returns the rate limiter of the route that matches the same requests as `entry`.
@@ -123,38 +125,80 @@ impl Routes {
         self.entries.iter().find(is_same)?.max_requests.as_ref()
     }
 
-    fn select(&self, request: &Parts) -> Result<Selection<'_>, ForwardError> {
+    /// Whether a route with a pattern takes precedence over the longest prefix route. By default,
+    /// a route for `.jpg` must not open the images below a restricted `/admin`.
+    fn overrides(&self, pattern: usize, prefix: usize) -> bool {
+        let pattern = &self.entries[pattern];
+        let prefix = &self.entries[prefix];
+        if let Some(skip_patterns) = prefix.selector.skip_patterns {
+            return !skip_patterns;
+        }
+        let is_nested =
+            pattern.selector.has_path && prefix.matches_path(pattern.route.path.as_bytes());
+        let has_own_restrictions = prefix.restrictions.refuses
+            || ![&Restrictions::default(), &self.site_restrictions, &pattern.restrictions]
+                .contains(&&prefix.restrictions);
+        pattern.restrictions.refuses || is_nested || !has_own_restrictions
+    }
+
+    /// Whether a path matches the path and the pattern of a route, whichever route wins.
+    fn matches(&self, index: usize, path: &[u8]) -> bool {
+        let entry = &self.entries[index];
+        entry.matches_path(path)
+            && (entry.selector.regex.is_none() || self.patterns.matching(path).contains(&index))
+    }
+
+    fn restrictions(&self, index: Option<usize>) -> &Restrictions {
+        index.map_or(&self.site_restrictions, |index| &self.entries[index].restrictions)
+    }
+}
+
+impl<'a> Lookup<'a, '_> {
+    fn select(&self) -> Result<Selection<'a>, ForwardError> {
+        let Self { routes, request, .. } = *self;
         // `OPTIONS *` has no path.
         let raw = Some(request.uri.path()).filter(|path| path.starts_with('/'));
         let Some(raw) = raw else { return Ok(Selection { entry: None, path: PathAction::Keep }) };
         let readings = (!path::is_plain(raw)).then(|| Readings::normalized(raw)).transpose()?;
         let mut readings = readings.iter().flat_map(Readings::iter);
         let path = readings.next().unwrap_or(raw.as_bytes());
-        let mut index = self.lookup(&self.paths, path, request);
-        if readings.any(|other| self.lookup(&self.paths, other, request) != index) {
+        let index = self.route_of(path);
+        if readings.any(|other| self.route_of(other) != index) {
             return Err(AMBIGUOUS);
         }
-        if let Some(folded_paths) = &self.folded_paths
-            && !self.restrictions(index).refuses
-            && let Some(bypassed) = self.bypassed(folded_paths, index, raw, request)?
-        {
-            if !self.restrictions(bypassed).refuses {
-                return Err(AMBIGUOUS);
-            }
-            index = bypassed;
-        }
-        let entry = index.map(|index| &self.entries[index]);
-        let action = match entry.filter(|entry| !entry.restrictions.refuses) {
-            Some(entry) => path_action(entry, raw, path, request)?,
-            None => PathAction::Keep,
+        let selection = |index: Option<usize>, path| Selection {
+            entry: index.map(|index| &routes.entries[index]),
+            path,
         };
-        Ok(Selection { entry, path: action })
+        if routes.restrictions(index).refuses {
+            return Ok(selection(index, PathAction::Keep));
+        }
+        let entry = index.map(|index| &routes.entries[index]);
+        let action = entry.map(|entry| path_action(entry, raw, path, request)).transpose()?;
+        let action = action.unwrap_or(PathAction::Keep);
+        let Some(restricted) = &routes.restricted else { return Ok(selection(index, action)) };
+
+        let mut readings = Readings::unnormalized(raw)?;
+        if let (Some(entry), PathAction::Rewrite(target)) = (entry, &action) {
+            // The upstream reads the rewritten path, which may be ambiguous in new ways.
+            let rewritten = Readings::unnormalized(target.path())?;
+            readings.extend(rewritten.iter().filter_map(|reading| entry.unrewritten(reading)));
+        }
+        for reading in readings.iter() {
+            if let Some(bypassed) = self.bypassed(restricted, index, path, reading).next() {
+                let is_refusal = routes.restrictions(bypassed).refuses;
+                return is_refusal.then(|| selection(bypassed, PathAction::Keep)).ok_or(AMBIGUOUS);
+            }
+        }
+        Ok(selection(index, action))
     }
 
-    /// Returns the index of the route for one reading of a path, in nginx's order: an exact path,
-    /// the first pattern, the longest prefix.
-    fn lookup(&self, paths: &PrefixMap<PathRoutes>, path: &[u8], request: &Parts) -> Option<usize> {
-        let accepts = |index: &usize| self.entries[*index].selector.accepts(request);
+    /// Returns the route for one reading of a path, in nginx's order: an exact path, the first
+    /// pattern, the longest prefix.
+    fn route_of(&self, path: &[u8]) -> Option<usize> {
+        let Routes { entries, paths, patterns, .. } = self.routes;
+        let accepts = |index: &usize| self.accepts(*index);
+        let matches = |index: &usize| entries[*index].matches_path(path) && accepts(index);
         let mut prefixes = paths.prefixes_of(path);
         if let Some((_, routes)) = prefixes.clone().next().filter(|(key, _)| *key == path) {
             let exact = routes.exact.iter().copied().find(accepts);
@@ -164,83 +208,41 @@ impl Routes {
                 return Some(index);
             }
         }
-        let longest = prefixes.find_map(|(key, routes)| {
-            let matches =
-                |index: &usize| self.entries[*index].selector.path_match.matches(key, path);
-            routes.prefix.iter().copied().filter(matches).find(accepts)
-        });
-        let Some((set, indexes)) = &self.patterns else { return longest };
-        let matches = set.matches(path);
-        if !matches.matched_any() {
-            return longest;
-        }
-        let applies = |index: &usize| {
-            let RouteEntry { route, selector, .. } = &self.entries[*index];
-            selector.path_match.matches(route.path.as_bytes(), path)
-                && longest.is_none_or(|prefix| self.overrides(*index, prefix))
-        };
-        matches.iter().map(|number| indexes[number]).filter(applies).find(accepts).or(longest)
+        let longest = prefixes.find_map(|(_, routes)| routes.prefix.iter().copied().find(matches));
+        let wins = |index: &usize| longest.is_none_or(|other| self.routes.overrides(*index, other));
+        patterns.matching(path).into_iter().filter(wins).find(matches).or(longest)
     }
 
-    /// Whether a route with a pattern takes precedence over the longest prefix route. By default,
-    /// a route for `.jpg` must not open the images below a restricted `/admin`.
-    fn overrides(&self, pattern: usize, prefix: usize) -> bool {
-        let pattern = &self.entries[pattern];
-        let prefix = &self.entries[prefix];
-        match prefix.selector.skip_patterns {
-            Some(skip_patterns) => !skip_patterns,
-            None => {
-                pattern.restrictions.refuses
-                    || pattern.route.path.starts_with(&*prefix.route.path)
-                    || [&Restrictions::default(), &self.site_restrictions, &pattern.restrictions]
-                        .contains(&&prefix.restrictions)
-            }
-        }
-    }
-
-    /// Looks for a restricted part of the site that a request for `raw` could reach without the
-    /// restriction, on an upstream that doesn't normalize paths, or ignores case or a trailing
-    /// slash. Returns the index of its route, which is `None` for the rest of the site.
-    #[expect(clippy::option_option, reason = "a route's index is optional everywhere")]
+    /// Returns the routes whose restrictions the request would bypass on an upstream that reads its
+    /// path as `reading`. The request has the normalized `path`, and the route `selected`.
     fn bypassed(
         &self,
-        folded_paths: &PrefixMap<PathRoutes>,
+        restricted: &RestrictedRoutes,
         selected: Option<usize>,
-        raw: &str,
-        request: &Parts,
-    ) -> Result<Option<Option<usize>>, TooManyReadings> {
-        let is_bypassed = |other: &Option<usize>| {
-            let restrictions = self.restrictions(*other);
-            *restrictions != Restrictions::default() && restrictions != self.restrictions(selected)
-        };
-        let needs_whole_path = |index: &usize| {
-            let selector = &self.entries[*index].selector;
-            selector.path_match == PathMatch::Exact || selector.regex.is_some()
-        };
-        let readings = (!path::is_plain(raw)).then(|| Readings::unnormalized(raw)).transpose()?;
-        let plain = readings.is_none().then_some(raw.as_bytes());
-        Ok(readings.iter().flat_map(Readings::iter).chain(plain).find_map(|reading| {
-            let folded = path::fold(reading);
-            let without_slash = folded.strip_suffix(b"/").filter(|path| !path.is_empty());
-            let without_slash = without_slash
-                .and_then(|path| self.lookup(folded_paths, path, request))
-                .filter(needs_whole_path);
-            // Folding may also keep a path from matching the selected pattern. That is no bypass.
-            let folded = self.lookup(folded_paths, &folded, request).filter(|&index| {
-                let pattern =
-                    selected.filter(|&index| self.entries[index].selector.regex.is_some());
-                needs_whole_path(&index)
-                    || pattern.is_none_or(|other| !self.overrides(other, index))
-            });
-            let routes = folded.into_iter().chain(without_slash).map(Some);
-            std::iter::once(self.lookup(&self.paths, reading, request))
-                .chain(routes)
-                .find(is_bypassed)
-        }))
+        path: &[u8],
+        reading: &[u8],
+    ) -> impl Iterator<Item = Option<usize>> {
+        let routes = self.routes;
+        let is_selected_exactly = reading == path
+            && selected.is_some_and(|index| routes.entries[index].route.path.as_bytes() == path);
+        let mut loose_matches = restricted.matching(&routes.entries, reading);
+        loose_matches.retain(|&index| {
+            // Where a route matches as it is written, the order of the routes has decided.
+            let has_lost = routes.matches(index, path) && routes.matches(index, reading);
+            !is_selected_exactly && !has_lost && self.accepts(index)
+        });
+        let winner = (reading != path).then(|| self.route_of(reading));
+        winner.into_iter().chain(loose_matches.into_iter().map(Some)).filter(move |&other| {
+            let restrictions = routes.restrictions(other);
+            ![&Restrictions::default(), routes.restrictions(selected)].contains(&restrictions)
+        })
     }
 
-    fn restrictions(&self, index: Option<usize>) -> &Restrictions {
-        index.map_or(&self.site_restrictions, |index| &self.entries[index].restrictions)
+    fn accepts(&self, index: usize) -> bool {
+        let selector = &self.routes.entries[index].selector;
+        let evaluate = || selector.accepts(self.request);
+        !selector.is_conditional()
+            || *self.accepted.borrow_mut().entry(index).or_insert_with(evaluate)
     }
 }
 
@@ -250,15 +252,15 @@ impl From<TooManyReadings> for ForwardError {
     }
 }
 
-/// Indexes the routes without a pattern by the key that `key_of` makes of their paths.
-fn index_paths(entries: &[RouteEntry], key_of: fn(&[u8]) -> Vec<u8>) -> PrefixMap<PathRoutes> {
+/// Indexes the routes without a pattern by their paths.
+fn index_paths(entries: &[RouteEntry]) -> PrefixMap<PathRoutes> {
     let mut indexes: Vec<_> =
         (0..entries.len()).filter(|&index| entries[index].selector.regex.is_none()).collect();
     indexes.sort_by_key(|&index| !entries[index].selector.is_conditional());
     let mut paths = BTreeMap::<_, PathRoutes>::new();
     for index in indexes {
         let RouteEntry { route, selector, .. } = &entries[index];
-        let key = key_of(route.path.as_bytes());
+        let key = route.path.as_bytes().to_vec();
         if let (Some(directory), Upstream::Http(_)) = (key.strip_suffix(b"/"), &route.upstream) {
             paths.entry(directory.to_vec()).or_default().directory.push(index);
         }

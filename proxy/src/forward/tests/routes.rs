@@ -192,3 +192,29 @@ fn redirects_keep_the_path_unless_the_target_is_exact() {
         }
     });
 }
+
+#[test]
+fn errors_are_not_made_cacheable() {
+    on_worker(async {
+        let proxy = Proxy::from_config(
+            "to = 'respond:200'
+            hsts = 'max-age=5'
+            add-headers = ['Cache-Control: max-age=60']
+            [[route]]
+            path = '/missing'
+            to = 'respond:404'
+            remove-headers = ['Strict-Transport-Security']
+            [[route]]
+            path = '/private'
+            to = 'respond:404'
+            add-headers = ['Cache-Control: no-store']",
+        );
+        for (path, expected) in
+            [("/", &["max-age=60"][..]), ("/missing", &[]), ("/private", &["no-store"])]
+        {
+            let response = send(&proxy, &format!("GET {path}")).await;
+            assert_eq!(values(&response, "cache-control"), expected, "{path}");
+            assert_eq!(response.contains("strict-transport-security"), path != "/missing");
+        }
+    });
+}

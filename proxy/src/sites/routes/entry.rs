@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderValue;
+use http::header::HOST;
 use http::request::Parts;
 
 use crate::config::{HeaderCondition, MethodCondition, PathMatch, Restrictions, RouteRule};
@@ -41,6 +42,8 @@ pub(crate) struct RouteEntry {
 #[derive(Default, PartialEq)]
 pub(super) struct Selector {
     pub(super) path_match: PathMatch,
+    /// Whether `path` was written, which is optional with a pattern.
+    pub(super) has_path: bool,
     pub(super) regex: Option<String>,
     pub(super) skip_patterns: Option<bool>,
     methods: Vec<MethodCondition>,
@@ -56,6 +59,7 @@ impl RouteEntry {
     pub(crate) fn from_rule(route: Route, rule: &RouteRule, restrictions: Restrictions) -> Self {
         let selector = Selector {
             path_match: rule.path_match,
+            has_path: rule.has_path(),
             regex: rule.regex(),
             skip_patterns: rule.skip_patterns,
             methods: rule.methods.clone(),
@@ -77,6 +81,19 @@ impl RouteEntry {
             policy: None,
             max_requests: None,
         }
+    }
+
+    /// Whether a reading of a request's path matches the route's path.
+    pub(super) fn matches_path(&self, reading: &[u8]) -> bool {
+        self.selector.path_match.matches(self.route.path.as_bytes(), reading)
+    }
+
+    /// Converts a reading of a rewritten path back to the site's path.
+    pub(super) fn unrewritten(&self, reading: &[u8]) -> Option<Vec<u8>> {
+        let rewrite = self.route.rewrite.as_deref()?.trim_end_matches('/');
+        let rest = reading.strip_prefix(rewrite.as_bytes())?;
+        let is_below = self.selector.path_match != PathMatch::Exact && rest.len() > 1;
+        is_below.then(|| [self.route.path.trim_end_matches('/').as_bytes(), rest].concat())
     }
 
     /// Returns the upstream's path for a request that matches this route. `None` if a server could
@@ -106,6 +123,10 @@ impl Selector {
     /// Whether the request has the method and the headers that the route requires.
     pub(super) fn accepts(&self, request: &Parts) -> bool {
         let has_header = |condition: &HeaderCondition| {
+            // HTTP/2 and HTTP/3 have the host in the request's target.
+            if let Some(authority) = request.uri.authority().filter(|_| condition.name == HOST) {
+                return condition.value.is_match(authority.as_str().as_bytes());
+            }
             let headers = request.headers.iter();
             let mut values = headers.filter(|(name, _)| is_same_name(name, &condition.name));
             let first = values.next().map_or(&[][..], |(_, value)| value.as_bytes());

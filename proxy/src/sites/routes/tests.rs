@@ -242,6 +242,44 @@ fn a_refusal_applies_to_every_spelling_of_its_path() {
 }
 
 #[test]
+fn patterns_and_exceptions_do_not_lift_a_refusal() {
+    let rules = [
+        "path = '/', methods = ['DELETE'], to = 'respond:403'",
+        "path = '/admin/', to = 'respond:403'",
+        "path = '/admin/pub'",
+        "pattern = '^/Api/index\\.php$'",
+        "path = '/Uploads', suffix = ['.sh'], to = 'respond:403'",
+        "suffix = ['.php'], to = 'respond:403'",
+        "pattern = '^/X[A-Z]', to = 'respond:403'",
+        "suffix = ['.js']",
+        "path = '/app', match = 'prefix', strip-prefix = true",
+        "path = '/app/admin', to = 'respond:403'",
+        "path = '/host', match-headers = ['Host: ^public'], to = 'respond:403'",
+    ];
+    let cases = [
+        ("DELETE /a.js", "0"),
+        ("/a.js", "7"),
+        ("/admin", "1"),
+        ("/admins", "site"),
+        ("/admin/pub/x", "2"),
+        ("/ADMIN/pub/x", "1"),
+        ("/admin/pub/../../x", "1"),
+        ("/ADMIN/x/../../admin/pub", "1"),
+        ("/Api/index.php", "3"),
+        ("/uploads/a.sh", "4"),
+        ("/other/a.sh", "site"),
+        ("/xy", "site"),
+        ("/appadmin", "9"),
+        ("/apps/admin", "8 /s/admin"),
+        ("https://public.example/host", "10"),
+        ("GET /host host:public.example", "10"),
+    ];
+    assert_outcomes(&routes("http://b", &rules), &cases);
+    let rules = ["path = '/admin', to = 'respond:403'", "suffix = ['.jpg'], to = 'http://b'"];
+    assert_outcomes(&routes("respond:404", &rules), &[("/admin/a.jpg", "0"), ("/a.jpg", "1")]);
+}
+
+#[test]
 fn only_the_listed_paths_of_a_refusing_site_are_public() {
     let rules = ["path = '/Realms/', to = 'http://b'", "pattern = '^/JS/', to = 'http://b'"];
     let cases = [
