@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use http::header::STRICT_TRANSPORT_SECURITY;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
@@ -21,6 +22,7 @@ use super::headers::{self, AddedField, Hsts, RemovedField};
 use super::host::HostPattern;
 use super::rate::Rate;
 use super::site::{self, SiteSettings};
+use super::static_files::{self, Fallback};
 use super::template::Template;
 use super::units;
 use super::upgrade::UpgradeProtocol;
@@ -83,6 +85,20 @@ pub struct RouteRule {
     pub(crate) to: Option<Destination>,
     /// The body of a `respond:` destination. It may contain variables.
     body: Option<Template>,
+    /// The files that a `files:` destination serves for a directory, in order of preference.
+    #[serde(default, deserialize_with = "static_files::optional_index")]
+    index: Option<Vec<String>>,
+    /// The answer if a file does not exist: a page below the root, like "/index.html", a server, or
+    /// the name of an `[[upstream]]`.
+    pub(super) fallback: Option<Fallback>,
+    /// Whether to serve `FILE.br`, `FILE.zst` or `FILE.gz` to clients that accept them.
+    precompressed: Option<bool>,
+    /// Whether to serve names that start with a dot. `.well-known` is always served.
+    dotfiles: Option<bool>,
+    /// Whether to receive a request's whole body before the upstream is contacted.
+    pub(super) buffer_requests: Option<bool>,
+    /// Whether to read responses ahead of slow clients, to free the upstream.
+    pub(super) buffer_responses: Option<bool>,
     /// Whether to remove `path` from the upstream request.
     #[serde(default)]
     strip_prefix: bool,
@@ -149,6 +165,10 @@ impl RouteRule {
         self.path.as_ref().map_or("/", |path| &path.0)
     }
 
+    pub(crate) fn has_path(&self) -> bool {
+        self.path.is_some()
+    }
+
     /// The replacement for [`Self::path`] in the upstream request.
     pub(crate) fn rewrite(&self) -> Option<&str> {
         self.rewrite.as_ref().map(|path| &*path.0).or(self.strip_prefix.then_some("/"))
@@ -171,6 +191,7 @@ impl RouteRule {
         if let Some(to) = &self.to {
             settings.to = to.clone();
             settings.body = None;
+            settings.fallback = None;
         }
         // For keys that are optional for a site, too.
         macro_rules! override_optional {
@@ -188,8 +209,15 @@ impl RouteRule {
             )*};
         }
         override_optional!(body, body_bytes, stall, upstream_response, tunnel_idle, error_pages);
+        let added = self.add_headers.iter().map(|header| &header.name);
+        let mut changed = added.chain(self.remove_headers.iter().map(|header| &header.0));
+        if changed.any(|name| name == STRICT_TRANSPORT_SECURITY) {
+            settings.hsts = None;
+        }
         override_value!(hsts, rewrite_location, rewrite_destination, upgrades);
         override_value!(compress, compress_min_size);
+        override_optional!(fallback);
+        override_value!(index, precompressed, dotfiles, buffer_requests, buffer_responses);
         headers::merge(
             (&mut settings.add_headers, &mut settings.remove_headers),
             (&self.add_headers, &self.remove_headers),

@@ -20,11 +20,12 @@ use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
 use super::redirect::redirect;
 use super::response_body::{ResponseBody, Source};
-use super::target::{Target, origin_form};
+use super::target::{Target, add_missing_host, origin_form};
 use super::tunnel::Tunnel;
 use super::url_rewrite::UrlRewriter;
-use super::{Client, Forwarder, Role};
+use super::{Client, Forwarder, Role, buffering, no_content};
 use crate::config::Redirect;
+use crate::files::Outcome;
 use crate::http::body::{ClientBody, ContinueGate, RequestBody};
 use crate::http::compression::AcceptedCoding;
 use crate::http::headers::{self, Framing};
@@ -51,10 +52,12 @@ pub(super) async fn exchange(
         Role::Forward => forward(&client, request, &mut record, &mut stall).await,
         Role::Redirect { port } => redirect(&client, port, request, &mut record),
     };
-    let response = result.unwrap_or_else(|failure| {
+    let mut response = result.unwrap_or_else(|failure| {
         let failure = log_failure(&client, failure);
         failure.response(version).map(Source::local)
     });
+    no_content::enforce(&mut response);
+    client.announce_close(&mut response);
     if is_hyper_error_status(response.status()) && response.body().is_end() {
         client.activity.mark_ambiguous_response();
     }
@@ -86,6 +89,9 @@ fn begin<B>(
     if let Some(uri) = client.activity.original_uri(request.uri()) {
         *request.uri_mut() = uri;
     }
+    if request.version() == Version::HTTP_10 {
+        add_missing_host(&client, request);
+    }
     let record = client.recorder.begin(&client.connection, request);
     (client, in_flight, record)
 }
@@ -102,8 +108,7 @@ async fn forward(
     headers::check_framing(&parts.headers)?;
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::from_request(&parts)?;
-    let sni = client.connection.sni.as_deref();
-    let site = client.sites.for_request(sni, target.host).ok_or(ForwardError::Misdirected)?;
+    let site = &client.site_for(target.host)?;
     record.set_site(site);
     if is_final_hop {
         return Ok(options());
@@ -154,7 +159,7 @@ async fn forward(
         // Added before the site's header rules run, so that they can remove it.
         response.headers_mut().insert(ALT_SVC, alt_svc.clone());
     }
-    policy.rewrite_response(response.headers_mut(), &expanded);
+    policy.rewrite_response(&mut response, &expanded);
     Ok(response)
 }
 
@@ -225,16 +230,25 @@ async fn route_request(
             return Ok(respond::redirect(status, target.as_str().as_bytes()).map(Source::local));
         }
     };
-    let response = match route.map_or(&site.upstream, |entry| &entry.route.upstream) {
-        Upstream::Handler(handler) => {
-            handler.respond(info, policy, &mut parts, rewritten).map(Source::local)
-        }
-        Upstream::Http(upstream) => {
-            if let Some(target) = rewritten {
-                parts.uri = target.into();
+    let response = 'response: {
+        let upstream = match route.map_or(&site.upstream, |entry| &entry.route.upstream) {
+            Upstream::Http(upstream) => upstream,
+            Upstream::Handler(handler) => {
+                let Some(files) = handler.file_server() else {
+                    let response = handler.respond(info, policy, &mut parts, rewritten);
+                    break 'response response.map(Source::local);
+                };
+                let cache = &client.forwarder.files;
+                match Box::pin(files.respond(cache, policy, &parts, rewritten.as_ref())).await {
+                    Outcome::Response(response) => break 'response response.map(Source::file),
+                    Outcome::Forward(upstream) => upstream,
+                }
             }
-            to_upstream(context, upstream, parts, body, add_headers).await?
+        };
+        if let Some(target) = rewritten {
+            parts.uri = target.into();
         }
+        to_upstream(context, upstream, parts, body, add_headers).await?
     };
     Ok(match accepted {
         Some(accepted) => compressed(client, policy, &accepted, response),
@@ -300,7 +314,7 @@ async fn to_upstream(
     context: &RequestContext<'_>,
     upstream: &Arc<ServerGroup>,
     mut parts: Parts,
-    body: ClientBody,
+    mut body: ClientBody,
     add_headers: impl FnOnce(&mut HeaderMap),
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, route, policy, info, servers, .. } = *context;
@@ -313,6 +327,16 @@ async fn to_upstream(
         let protocol = websocket.or_else(|| listed_upgrade(policy, &parts))?;
         Some(Upgrade { client, protocol, idle: policy.tunnel_idle_timeout(timeouts) })
     });
+    let stall = policy.stall.unwrap_or(timeouts.stall);
+    if policy.buffers_requests
+        && !body.is_end_stream()
+        && upgrade.is_none()
+        && buffering::request::is_allowed(&parts.headers, upstream)
+    {
+        let limit = context.body_limit();
+        body = Box::pin(buffering::request::buffer(client, &mut parts.headers, body, stall, limit))
+            .await?;
+    }
     let expects_continue = !body.is_end_stream() && headers::expects_continue(&parts.headers);
     headers::prepare_request(
         &mut parts.headers,
@@ -342,7 +366,6 @@ async fn to_upstream(
         }
     } else {
         let gate = expects_continue.then(ContinueGate::default);
-        let stall = policy.stall.unwrap_or(timeouts.stall);
         let (body, progress) =
             RequestBody::streaming(body, stall, context.body_limit(), gate.clone());
         Outgoing {
@@ -362,6 +385,9 @@ async fn to_upstream(
     let mut response = from_upstream(client, (head, lease), upgrade)?;
     if let Some(cookie) = cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
         response.headers_mut().append(SET_COOKIE, cookie);
+    }
+    if policy.buffers_responses && buffering::response::is_allowed(response.headers()) {
+        return Ok(response.map(|source| source.buffered(&client.forwarder, stall)));
     }
     Ok(response)
 }
@@ -387,6 +413,7 @@ fn from_upstream(
         .as_ref()
         .is_some_and(|upgrade| headers::has_switched_to(response.headers(), &upgrade.protocol));
     let length = response.body().size_hint().exact();
+    let has_stray_body = no_content::has_stray_body(&response);
     let prepared = if switched && !is_requested {
         Err(ForwardError::UpstreamProtocol("it switched to a protocol that was not requested"))
     } else if switched && client.activity.is_within_request() {
@@ -406,6 +433,10 @@ fn from_upstream(
         let upstream = hyper::upgrade::on(&mut response);
         client.activity.mark_upgraded();
         client.tunnel.replace(Some(Tunnel { client: on_upgrade, upstream, lease, idle }));
+        return Ok(response.map(|_| Source::local(Bytes::new())));
+    }
+    if has_stray_body {
+        // Dropping the lease closes the upstream connection.
         return Ok(response.map(|_| Source::local(Bytes::new())));
     }
     Ok(response.map(|incoming| Source::upstream(incoming, lease).with_length(length)))
