@@ -324,8 +324,8 @@ impl Client {
     fn finish(&self, result: Result<(), ServeError>) {
         if let Some(abuse) = self.activity.abuse() {
             let Forwarder { clients, limits, .. } = &*self.forwarder;
-            self.recorder.abused(&self.connection, abuse);
-            clients.abused(self.connection.remote.ip(), abuse, limits);
+            self.recorder.record_abuse(&self.connection, abuse);
+            clients.record_abuse(self.connection.remote.ip(), abuse, limits);
         }
         if let (Err(ServeError::HeadTimeout), true) = (&result, self.activity.has_partial_head()) {
             self.refused(&Refusal::timeout());

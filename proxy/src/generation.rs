@@ -17,8 +17,8 @@ use crate::acme::AcmePlan;
 use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::CertificateFiles;
 use crate::certs::health::{CurrentHealth, Expiry, Health, KnownKeys};
-use crate::certs::kept::KeptChain;
 use crate::certs::ocsp::Staple;
+use crate::certs::retained::RetainedChain;
 use crate::certs::served::SiteCertificates;
 use crate::config::{HostPattern, Limits, Network, TicketKeySource, Timeouts};
 use crate::observe::access_log::AccessLog;
@@ -82,11 +82,11 @@ impl Generation {
             Some(Expiry { site: site.clone(), not_after: directory.earliest_expiry()? })
         });
         let health = self.health();
-        let mut soonest: Vec<_> =
-            health.soonest.iter().take(limit).cloned().chain(looked_up).collect();
-        soonest.sort_by_key(|expiry| expiry.not_after);
-        soonest.truncate(limit);
-        soonest
+        let mut earliest: Vec<_> =
+            health.earliest.iter().take(limit).cloned().chain(looked_up).collect();
+        earliest.sort_by_key(|expiry| expiry.not_after);
+        earliest.truncate(limit);
+        earliest
     }
 
     /// Returns the number of sites.
@@ -112,8 +112,8 @@ impl Generation {
 
     /// Returns the previous certificates that are still served because the ones on disk are held
     /// back.
-    pub(crate) fn kept_certificates(&self) -> Vec<KeptChain> {
-        self.all_certificates().flat_map(|(_, site)| site.kept()).collect()
+    pub(crate) fn retained_certificates(&self) -> Vec<RetainedChain> {
+        self.all_certificates().flat_map(|(_, site)| site.retained()).collect()
     }
 
     /// Whether a reload would improve anything, because a held-back certificate or an OCSP response
@@ -131,7 +131,7 @@ impl Generation {
     /// Whether the proxy can serve any client: a site may have a working key, or there is a
     /// passthrough.
     pub(crate) fn has_working_site(&self) -> bool {
-        !self.health().no_site_signs
+        !self.health().all_keys_unusable
             || !self.directories.is_empty()
             || self.sites.has_passthroughs()
     }

@@ -105,7 +105,7 @@ impl Site {
     /// requires the same certificates and the same TLS requirements. HTTP/2 clients rely on it (RFC
     /// 9113, section 9.1.1).
     fn shares_connections_with(&self, other: &Self) -> bool {
-        self.policy == other.policy && self.certificates.same_as(&other.certificates)
+        self.policy == other.policy && self.certificates.has_same_leaves(&other.certificates)
     }
 }
 

@@ -444,8 +444,8 @@ impl Worker {
                     self.spawn(stream, remote, &listener_info, permit, &alive);
                 }
                 Err(error) if is_exhaustion(&error) => {
-                    if let Some(held_back) = self.shared.log_throttles.accept.admit() {
-                        tracing::error!(%error, held_back, "can't accept connections; raise \
+                    if let Some(suppressed) = self.shared.log_throttles.accept.admit() {
+                        tracing::error!(%error, held_back = suppressed, "can't accept connections; raise \
                             LimitNOFILE?");
                     }
                     sleep(ACCEPT_BACKOFF).await;
@@ -493,9 +493,13 @@ impl Worker {
         if let Ok(permit) = connections.try_acquire() {
             return Some(permit);
         }
-        if let Some(held_back) = self.shared.log_throttles.full.admit() {
+        if let Some(suppressed) = self.shared.log_throttles.full.admit() {
             let limit = self.serving().generation.limits.connections;
-            tracing::warn!(limit, held_back, "limits.connections is reached: new connections wait");
+            tracing::warn!(
+                limit,
+                held_back = suppressed,
+                "limits.connections is reached: new connections wait"
+            );
         }
         connections.acquire().await.ok()
     }

@@ -344,7 +344,7 @@ impl AcmeClient {
             Storage::Files(_) => &site.name,
             Storage::Cluster(_) => cluster::METRICS_NAME,
         };
-        self.metrics.attempted(metrics_name, started, outcome.is_ok());
+        self.metrics.record_attempt(metrics_name, started, outcome.is_ok());
         match &outcome {
             Ok(chain) => tracing::info!(
                 site = &*site.name,

@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 
 use crate::certs::chain::{Chain, ChainError, abbreviate_names, parse};
 use crate::certs::health::{KeyState, KnownKeys, Validity};
-use crate::certs::kept::KeptChain;
+use crate::certs::retained::RetainedChain;
 use crate::config::HostPattern;
 use crate::signing::keys::{KeyError, KeySource};
 use crate::signing::{BudgetedKey, ProofError, Side};
@@ -189,14 +189,14 @@ impl LoadedCertificate {
     /// Loads the certificates that the previous process retained instead of those in the files,
     /// keyed by file. Skips unusable ones.
     pub(crate) fn from_predecessor(
-        kept: &[KeptChain],
+        retained: &[RetainedChain],
         keys: &dyn KeySource,
     ) -> HashMap<PathBuf, Arc<Self>> {
-        let load = |kept: &KeptChain| {
-            let chain = Chain::from_der(kept.certificates()?, &kept.path).ok()?;
-            Some((kept.path.clone(), Arc::new(Self::new(&chain, None, keys).ok()?)))
+        let load = |retained: &RetainedChain| {
+            let chain = Chain::from_der(retained.certificates()?, &retained.path).ok()?;
+            Some((retained.path.clone(), Arc::new(Self::new(&chain, None, keys).ok()?)))
         };
-        kept.iter().filter_map(load).collect()
+        retained.iter().filter_map(load).collect()
     }
 
     /// Returns the certificate's public key.

@@ -60,7 +60,7 @@ impl Certificates {
     }
 
     /// A separate certificate for each name, found by `lookup`.
-    pub(crate) fn looked_up(lookup: Arc<dyn CertificateLookup>) -> Self {
+    pub(crate) fn from_lookup(lookup: Arc<dyn CertificateLookup>) -> Self {
         Self { served: Box::new([]), lookup: Some(lookup) }
     }
 
@@ -155,7 +155,7 @@ impl Certificates {
     }
 
     /// Whether each client gets the same certificate from `self` and from `other`.
-    pub(crate) fn same_as(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_leaves(&self, other: &Self) -> bool {
         self.lookup.is_none()
             && other.lookup.is_none()
             && self.served.len() == other.served.len()

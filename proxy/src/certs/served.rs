@@ -8,7 +8,7 @@ use time::OffsetDateTime;
 
 use crate::certs::files::{CertificateError, LoadedCertificate};
 use crate::certs::health::{KeyState, KnownKeys, Problem, uncovered_site_hosts};
-use crate::certs::kept::KeptChain;
+use crate::certs::retained::RetainedChain;
 use crate::config::SiteSettings;
 use crate::signing::Side;
 
@@ -29,12 +29,12 @@ pub(crate) struct ServedCertificate {
     /// A problem for each host of the site that the certificate does not cover.
     pub(crate) name_problems: Vec<Problem>,
     /// Set if this certificate is served instead of the one in the file.
-    pub(crate) held_back: Option<HeldBack>,
+    pub(crate) rejected: Option<RejectedReplacement>,
 }
 
 /// A replacement certificate that is not served, and why.
 #[derive(Clone)]
-pub(crate) struct HeldBack {
+pub(crate) struct RejectedReplacement {
     pub(crate) problem: Problem,
     /// The certificate in the file, if it could be read.
     pub(crate) candidate: Option<Candidate>,
@@ -68,10 +68,10 @@ impl SiteCertificates {
         let problems_of = move |served: &ServedCertificate| {
             let validity_problems =
                 served.certificate.validity.problems(&served.certificate.key_state(keys), now);
-            let held_back = served.held_back.iter().map(|held_back| held_back.problem.clone());
+            let rejected = served.rejected.iter().map(|rejected| rejected.problem.clone());
             validity_problems
                 .chain(served.name_problems.iter().cloned())
-                .chain(held_back)
+                .chain(rejected)
                 .collect::<Vec<_>>()
         };
         self.served.iter().flat_map(problems_of).chain(self.pending.clone())
@@ -86,7 +86,7 @@ impl SiteCertificates {
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<LoadedCertificate>> {
         self.served.iter().flat_map(|served| {
             let candidate =
-                served.held_back.as_ref().and_then(|held_back| held_back.candidate.as_ref());
+                served.rejected.as_ref().and_then(|rejected| rejected.candidate.as_ref());
             candidate
                 .map(|candidate| &candidate.certificate)
                 .into_iter()
@@ -95,10 +95,10 @@ impl SiteCertificates {
     }
 
     /// Returns the certificates that are served in place of what is in their files.
-    pub(crate) fn kept(&self) -> impl Iterator<Item = KeptChain> {
-        let kept = self.served.iter().filter(|served| served.held_back.is_some());
-        kept.map(|served| {
-            KeptChain::new(served.path.clone(), &served.certificate.certified_key.cert)
+    pub(crate) fn retained(&self) -> impl Iterator<Item = RetainedChain> {
+        let retained = self.served.iter().filter(|served| served.rejected.is_some());
+        retained.map(|served| {
+            RetainedChain::new(served.path.clone(), &served.certificate.certified_key.cert)
         })
     }
 
@@ -106,7 +106,7 @@ impl SiteCertificates {
     pub(crate) fn has_usable_replacement(&self, keys: &KnownKeys, now: OffsetDateTime) -> bool {
         self.served.iter().any(|served| {
             let candidate =
-                served.held_back.as_ref().and_then(|held_back| held_back.candidate.as_ref());
+                served.rejected.as_ref().and_then(|rejected| rejected.candidate.as_ref());
             candidate
                 .is_some_and(|candidate| candidate.may_replace(&served.as_candidate(), keys, now))
         })
@@ -141,9 +141,13 @@ impl Candidate {
         Self { certificate: Arc::clone(certificate), name_problems }
     }
 
-    pub(crate) fn serve(self, path: &Path, held_back: Option<HeldBack>) -> ServedCertificate {
+    pub(crate) fn serve(
+        self,
+        path: &Path,
+        rejected: Option<RejectedReplacement>,
+    ) -> ServedCertificate {
         let Self { certificate, name_problems } = self;
-        ServedCertificate { path: path.to_owned(), certificate, name_problems, held_back }
+        ServedCertificate { path: path.to_owned(), certificate, name_problems, rejected }
     }
 
     /// Whether this certificate's [`Impact`] on clients is no worse than that of `current`.
@@ -176,7 +180,7 @@ impl Candidate {
     }
 }
 
-impl HeldBack {
+impl RejectedReplacement {
     pub(crate) fn unreadable(error: &CertificateError) -> Self {
         let reason = error.to_string().into();
         Self { problem: Problem::Stale { kind: "unreadable", reason }, candidate: None }

@@ -86,12 +86,12 @@ impl Recorder {
 
     /// Counts and logs a connection that was closed because of the client's abuse. At most one line
     /// per second is logged, with the number of suppressed ones.
-    pub(crate) fn abused(&self, connection: &ClientConnection, abuse: Abuse) {
+    pub(crate) fn record_abuse(&self, connection: &ClientConnection, abuse: Abuse) {
         self.metrics.abuses.count(abuse);
-        if let Some(held_back) = self.abuse_throttle.admit() {
+        if let Some(suppressed) = self.abuse_throttle.admit() {
             let client = connection.remote.ip().to_canonical();
             let version = if connection.protocol == Protocol::Http3 { 3 } else { 2 };
-            tracing::warn!(%client, kind = %abuse, held_back, "HTTP/{version} connection ended \
+            tracing::warn!(%client, kind = %abuse, held_back = suppressed, "HTTP/{version} connection ended \
                 for abuse");
         }
     }
@@ -174,7 +174,7 @@ impl RequestRecord {
     pub(crate) fn add_sent(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
         if let Some(upstream) = self.upstream.as_ref().filter(|_| self.line.is_some()) {
-            upstream.progressed();
+            upstream.record_progress();
         }
     }
 }
@@ -182,9 +182,9 @@ impl RequestRecord {
 impl Drop for RequestRecord {
     fn drop(&mut self) {
         self.counts.count(self.status, self.bytes);
-        let took = self.start.map(|start| start.elapsed()).unwrap_or_default();
+        let duration = self.start.map(|start| start.elapsed()).unwrap_or_default();
         if self.start.is_some() {
-            self.counts.times.observe(took);
+            self.counts.times.observe(duration);
         }
         let Some(line) = self.line.take() else { return };
         let with_query = line.lines.as_ref().is_some_and(|lines| lines.with_query());
@@ -197,7 +197,7 @@ impl Drop for RequestRecord {
         let site = line.site.as_deref().map_or("", Site::name);
         let entry = Entry {
             received: line.received,
-            took,
+            duration,
             client: line.connection.remote.ip(),
             site,
             host: line.uri.host().or(line.connection.sni.as_deref()).unwrap_or(site),

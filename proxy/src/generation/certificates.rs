@@ -15,7 +15,7 @@ use crate::certs::directory::CertificateDirectory;
 use crate::certs::files::{CertificateError, CertificateFiles, LoadedCertificate};
 use crate::certs::health::{KeyState, Problem};
 use crate::certs::selection::{Certificates, NeverChosen};
-use crate::certs::served::{Candidate, HeldBack, ServedCertificate, SiteCertificates};
+use crate::certs::served::{Candidate, RejectedReplacement, ServedCertificate, SiteCertificates};
 use crate::config::{Config, SiteSettings};
 use crate::outgoing::trust::TrustError;
 use crate::signing::{ProofError, Side};
@@ -69,7 +69,7 @@ impl<'a> CertificateLoader<'a> {
         if settings.cert.is_looked_up() {
             let directory = self.directory(settings.cert.directory(), settings)?;
             self.directories.push((settings.name().into(), Arc::clone(&directory)));
-            return Ok(Certificates::looked_up(directory));
+            return Ok(Certificates::from_lookup(directory));
         }
         let files = config.certificate_files(settings);
         let purpose = Purpose { side: Side::Server, name: settings.name(), site: Some(settings) };
@@ -107,12 +107,12 @@ impl<'a> CertificateLoader<'a> {
             let old = old.filter(|old| old.served.len() == files.len()).ok_or(source);
             let old = old.map_err(failed)?;
             let reason = Arc::from(format!("{}: {source}", files[source.at].display()));
-            let kept = old.served.iter().zip(&files);
-            let kept = kept.map(|(kept, path)| {
-                Candidate::new(&kept.certificate, Some(settings)).serve(path, None)
+            let retained = old.served.iter().zip(&files);
+            let retained = retained.map(|(retained, path)| {
+                Candidate::new(&retained.certificate, Some(settings)).serve(path, None)
             });
-            site.served = kept.collect();
-            site.served[source.at].held_back = Some(HeldBack {
+            site.served = retained.collect();
+            site.served[source.at].rejected = Some(RejectedReplacement {
                 problem: Problem::Stale { kind: "never-chosen", reason },
                 candidate: None,
             });
@@ -161,7 +161,7 @@ impl<'a> CertificateLoader<'a> {
             (Ok(read), None) => return Ok(Candidate::new(&read, purpose.site).serve(path, None)),
             (Err(error), None) => return Err(error),
             (Err(error), Some(old)) => {
-                return Ok(old.serve(path, Some(HeldBack::unreadable(&error))));
+                return Ok(old.serve(path, Some(RejectedReplacement::unreadable(&error))));
             }
             (Ok(read), Some(old)) => (Candidate::new(&read, purpose.site), old),
         };
@@ -183,7 +183,7 @@ impl<'a> CertificateLoader<'a> {
         };
         let reason = format!("{}: {reason}", path.display()).into();
         let problem = Problem::Stale { kind, reason };
-        Ok(old.serve(path, Some(HeldBack { problem, candidate: Some(candidate) })))
+        Ok(old.serve(path, Some(RejectedReplacement { problem, candidate: Some(candidate) })))
     }
 
     /// Makes a test signature with the key of a replacement certificate. Returns the error if no
@@ -217,7 +217,7 @@ impl<'a> CertificateLoader<'a> {
             let served = served.map(|served| (&*served.path, &served.certificate));
             // Only the first generation uses the certificates of the previous process.
             let inherited = self.resources.inherited.iter().filter(|_| self.previous.is_none());
-            served.chain(inherited.map(|(path, kept)| (&**path, kept))).collect()
+            served.chain(inherited.map(|(path, retained)| (&**path, retained))).collect()
         })
     }
 

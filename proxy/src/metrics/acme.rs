@@ -24,7 +24,7 @@ struct Orders {
 }
 
 impl AcmeMetrics {
-    pub(crate) fn attempted(&self, site: &str, started: SystemTime, succeeded: bool) {
+    pub(crate) fn record_attempt(&self, site: &str, started: SystemTime, succeeded: bool) {
         let mut sites = self.sites();
         let orders = sites.entry(site.into()).or_default();
         orders.last = Some((started, succeeded));
@@ -92,9 +92,9 @@ mod tests {
     fn removed_sites_are_not_exported() {
         let metrics = AcmeMetrics::default();
         let time = |seconds| UNIX_EPOCH + Duration::from_secs(seconds);
-        metrics.attempted("a.example", time(10), false);
-        metrics.attempted("a.example", time(20), true);
-        metrics.attempted("gone.example", time(30), true);
+        metrics.record_attempt("a.example", time(10), false);
+        metrics.record_attempt("a.example", time(20), true);
+        metrics.record_attempt("gone.example", time(30), true);
         metrics.next("a.example", time(40));
         metrics.retain(|site| site == "a.example");
         let mut page = Page::default();

@@ -18,7 +18,7 @@ labels! {
         /// Too many connections from a load balancer are waiting for their PROXY headers. This is
         /// not the client's fault.
         #[error("connections waiting for their PROXY headers")]
-        NoHeaders = "proxy-headers",
+        ProxyHeaderBacklog = "proxy-headers",
     }
 }
 

@@ -110,7 +110,7 @@ impl Tracer {
         }
         let id = self.ids.span();
         let end = Instant::now();
-        let start = Start::from_instant(record.began);
+        let start = Start::from_instant(record.started_at);
         let mut attributes = Attributes::default();
         attributes.text("client.address", record.client.to_canonical().to_string());
         attributes.optional_text("server.address", record.sni);
@@ -160,7 +160,7 @@ impl Tracer {
     fn signature(
         &self,
         record: &HandshakeRecord<'_>,
-        began: Start,
+        started_at: Start,
         signature: &SignatureTime,
         parent_span: SpanRef,
     ) {
@@ -172,8 +172,8 @@ impl Tracer {
             attributes.number("hsm_proxy.engine.queued_us", queued.as_micros());
             attributes.number("hsm_proxy.engine.computing_us", computing.as_micros());
         }
-        let start = began.wall_at(signature.requested_at);
-        let end = began.wall_at(signature.requested_at + signature.latency);
+        let start = started_at.wall_at(signature.requested_at);
+        let end = started_at.wall_at(signature.requested_at + signature.latency);
         let SpanRef { trace, span } = parent_span;
         let id = self.ids.span();
         let parent = Some(span);
@@ -224,7 +224,7 @@ impl Drop for Tracer {
 
 /// The data recorded in a handshake's span.
 pub(crate) struct HandshakeRecord<'a> {
-    pub(crate) began: Instant,
+    pub(crate) started_at: Instant,
     pub(crate) client: IpAddr,
     pub(crate) sni: Option<&'a str>,
     pub(crate) outcome: Result<(&'a Handshake, Protocol), HandshakeFailure<'a>>,

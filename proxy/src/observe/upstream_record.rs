@@ -75,7 +75,7 @@ impl UpstreamRecord {
     }
 
     /// Updates the total time, after a body chunk or a failure.
-    pub(crate) fn progressed(&self) {
+    pub(crate) fn record_progress(&self) {
         if let Some(server) = &mut *self.server.borrow_mut() {
             server.total = server.started_at.elapsed();
         }

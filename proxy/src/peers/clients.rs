@@ -111,7 +111,7 @@ impl Clients {
     }
 
     /// Records that a connection of this client was closed because of a flood.
-    pub(crate) fn abused(&self, address: IpAddr, abuse: Abuse, limits: &Limits) {
+    pub(crate) fn record_abuse(&self, address: IpAddr, abuse: Abuse, limits: &Limits) {
         if limits.is_exempt(address) {
             return;
         }
@@ -228,7 +228,7 @@ mod tests {
         let limits =
             Limits { exempt: vec!["198.51.100.0/24".parse().unwrap()], ..Limits::default() };
         let connect = |address: &str| clients.connect(ip(address), &limits).err();
-        let abused = |address: &str, abuse| clients.abused(ip(address), abuse, &limits);
+        let abused = |address: &str, abuse| clients.record_abuse(ip(address), abuse, &limits);
         for _ in 0..4 {
             abused("192.0.2.1", Abuse::Pings);
             assert_eq!(connect("192.0.2.1"), None, "occasional floods are tolerated");
@@ -258,14 +258,14 @@ mod tests {
         let limits = Limits::default();
         let connect = || clients.connect(ip("192.0.2.1"), &limits).err();
         for _ in 0..20 {
-            clients.abused(ip("192.0.2.1"), Abuse::Resets, &limits);
+            clients.record_abuse(ip("192.0.2.1"), Abuse::Resets, &limits);
             assert!(
                 (0..10).all(|_| connect().is_none()),
                 "reloading a page that cancels many requests is not throttled"
             );
         }
         for _ in 0..5 {
-            clients.abused(ip("192.0.2.1"), Abuse::Resets, &limits);
+            clients.record_abuse(ip("192.0.2.1"), Abuse::Resets, &limits);
         }
         assert_eq!((0..10).find_map(|_| connect()), Some(RefusedConnection::Abuse));
     }

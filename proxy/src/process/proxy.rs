@@ -127,7 +127,7 @@ impl ProxyBuilder {
     pub fn bind(self) -> Result<Proxy, StartError> {
         let Self { config, watched, mut inherited, keys, handlers } = self;
         let watched = watched.map(|file| file.with_referenced_files(&config));
-        let from_predecessor = LoadedCertificate::from_predecessor(&inherited.kept, &*keys);
+        let from_predecessor = LoadedCertificate::from_predecessor(&inherited.retained, &*keys);
         let resources = SharedResources {
             handlers,
             inherited: from_predecessor,

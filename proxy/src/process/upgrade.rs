@@ -22,7 +22,7 @@ pub(crate) use attempt::Attempt;
 pub(crate) use predecessor::Predecessor;
 pub(crate) use successor::Program;
 
-use crate::certs::kept::KeptChain;
+use crate::certs::retained::RetainedChain;
 use crate::quic::Port;
 use crate::worker::listener;
 
@@ -56,7 +56,7 @@ pub(crate) struct Inherited {
     /// The HTTP/3 sockets in the kernel's order, each with the previous process's bank.
     udp: Vec<(u8, UdpSocket)>,
     /// Certificates to serve instead of those on disk.
-    pub(crate) kept: Vec<KeptChain>,
+    pub(crate) retained: Vec<RetainedChain>,
     /// The previous process, to be notified when this one is ready.
     pub(crate) predecessor: Option<Predecessor>,
 }
@@ -71,12 +71,12 @@ impl Inherited {
     pub(crate) fn from_environment() -> io::Result<Self> {
         if let Some(version) = std::env::var_os(UPGRADE_VAR) {
             let (predecessor, listeners) = Predecessor::receive_listeners()?;
-            let kept =
+            let retained =
                 if version == WITH_CERTIFICATES { predecessor.certificates()? } else { Vec::new() };
             let parent = std::os::unix::process::parent_id().to_string();
             let has_udp = std::env::var(UPGRADE_UDP_VAR).is_ok_and(|id| id == parent);
             let udp = if has_udp { predecessor.udp_sockets()? } else { Vec::new() };
-            return Ok(Self { listeners, udp, kept, predecessor: Some(predecessor) });
+            return Ok(Self { listeners, udp, retained, predecessor: Some(predecessor) });
         }
         let mut descriptors = ListenFd::from_env();
         let mut listeners = Vec::new();

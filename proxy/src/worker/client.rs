@@ -85,7 +85,7 @@ impl Worker {
         let admission = if serving.generation.is_load_balancer(remote.ip()) {
             match Arc::clone(&listener_info.headers).try_acquire_owned() {
                 Ok(waiting) => Admission::AfterHeader(waiting),
-                Err(_) => return self.refuse(remote, RefusedConnection::NoHeaders),
+                Err(_) => return self.refuse(remote, RefusedConnection::ProxyHeaderBacklog),
             }
         } else {
             let Ok(guard) = self.admit(&serving, remote) else { return };
@@ -118,9 +118,9 @@ impl Worker {
 
     fn refuse(&self, remote: SocketAddr, reason: RefusedConnection) {
         self.shared.metrics.refusals.connections.count(reason);
-        if let Some(held_back) = self.shared.log_throttles.refused.admit() {
+        if let Some(suppressed) = self.shared.log_throttles.refused.admit() {
             let client = remote.ip().to_canonical();
-            tracing::warn!(%client, limit = %reason, held_back, "connection refused");
+            tracing::warn!(%client, limit = %reason, held_back = suppressed, "connection refused");
         }
     }
 
@@ -320,7 +320,7 @@ fn handshake_record<'a>(
         signing_failed: matches!(error, HandshakeError::NoSignature(_)),
     });
     HandshakeRecord {
-        began: accepted.into_std(),
+        started_at: accepted.into_std(),
         client: endpoints.client.ip(),
         sni: info.sni.as_deref(),
         outcome,

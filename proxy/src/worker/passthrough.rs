@@ -72,10 +72,10 @@ impl Worker {
         {
             Ok(server) => server,
             Err(error) => {
-                if let Some(held_back) = self.shared.log_throttles.passthroughs.admit() {
+                if let Some(suppressed) = self.shared.log_throttles.passthroughs.admit() {
                     let passthrough = &*to.name;
                     let to = &to.to;
-                    tracing::warn!(passthrough, %to, %error, held_back, "passthrough failed");
+                    tracing::warn!(passthrough, %to, %error, held_back = suppressed, "passthrough failed");
                 }
                 return;
             }
@@ -137,7 +137,7 @@ impl Drop for Record<'_> {
         let settings = Rc::clone(&self.worker.current.borrow().serving.settings);
         settings.recorder.passed(&PassthroughEntry {
             received: self.received,
-            took: self.start.elapsed(),
+            duration: self.start.elapsed(),
             client: self.client.client.ip(),
             passthrough: &self.to.name,
             sni: self.sni,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::tool;
-use crate::{Finished, run};
+use crate::{CommandOutput, run};
 
 /// A browser with a temporary profile.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Browser {
 
     /// Loads a page in a window of `size` (`WIDTH,HEIGHT` in pixels) and runs it for four seconds
     /// of virtual time. Virtual time skips ahead while the page is idle.
-    pub fn load(&self, size: &str, url: &str, arguments: &[&str]) -> Finished {
+    pub fn load(&self, size: &str, url: &str, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new("timeout");
         command.arg("120").arg(&self.program).args([
             "--headless",

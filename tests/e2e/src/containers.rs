@@ -13,7 +13,7 @@ use std::process::{Command, ExitStatus, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::namespaces::Namespaces;
-use crate::{Finished, Program, run, wait};
+use crate::{CommandOutput, Program, run, wait};
 pub use compose::Project;
 pub use image::unpack;
 
@@ -64,7 +64,7 @@ impl Container {
         let mut command = Command::new("nsenter");
         command.args(["--net", "--uts", "--pid", "--target", &outer.init_pid().to_string()]);
         command.args(["unshare", "--mount", "--ipc"]);
-        if specification.has_own_processes {
+        if specification.has_pid_namespace {
             command.args(["--pid", "--fork"]);
         }
         if !specification.has_network {
@@ -91,7 +91,7 @@ impl Container {
     }
 
     /// Runs a command in the container to completion.
-    pub fn exec(&self, command: &[String]) -> Finished {
+    pub fn exec(&self, command: &[String]) -> CommandOutput {
         let mut enter = Command::new("nsenter");
         enter.args(["--all", "--target", &self.outer.to_string(), "env", "AS=", "sh"]);
         run(enter.arg(self.directory.join("enter")).args(command))
@@ -149,7 +149,7 @@ pub struct Specification {
     /// Resource limits by their names in `prlimit`; -1 means unlimited.
     pub limits: BTreeMap<String, i64>,
     /// Whether it has its own PID namespace.
-    pub has_own_processes: bool,
+    pub has_pid_namespace: bool,
     /// Whether it has network access.
     pub has_network: bool,
 }

@@ -14,7 +14,7 @@ const CERTIFICATE: &str = "localhost.pem";
 
 /// An `hsm-proxy run` that uses the engines of a [`Stack`], and its sd-notify socket.
 #[derive(Debug)]
-pub struct Front {
+pub struct ProxyProcess {
     program: Program,
     /// The configuration file.
     pub file: PathBuf,
@@ -25,7 +25,7 @@ pub struct Front {
     notify_socket: UnixDatagram,
 }
 
-impl Front {
+impl ProxyProcess {
     /// Starts a proxy for the upstream `to` with its files in `directory`, and waits until it is
     /// ready.
     ///
@@ -122,7 +122,7 @@ impl Front {
     ///
     /// If there is any other message.
     #[track_caller]
-    pub fn reloaded(&self) -> String {
+    pub fn await_reload(&self) -> String {
         let reloading = self.next_message();
         let microseconds = reloading.strip_prefix("RELOADING=1\nMONOTONIC_USEC=");
         assert!(microseconds.is_some_and(|number| number.parse::<u64>().is_ok()), "{reloading}");

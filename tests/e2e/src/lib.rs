@@ -2,7 +2,7 @@
 //! even if the test fails. The lower-level test kit is [`hsm_hosts`], which is partly re-exported.
 //!
 //! * [`Stack`]: `hsm-proxy dev` with its own directory and port
-//! * [`Front`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
+//! * [`ProxyProcess`]: `hsm-proxy run` on the engines of a stack, with its sd-notify messages
 //! * [`Site`]: engines set up by an administrator, with their users' password files
 //! * [`Token`]: such engines behind the PKCS#11 library
 //! * [`Authority`]: an ACME certificate authority
@@ -38,9 +38,9 @@ pub use arguments::Arguments;
 pub use authority::{Authority, AuthorityOptions, AuthorityTools};
 pub use browser::Browser;
 pub use certificate::{ExternalKey, self_signed};
-pub use front::Front;
+pub use front::ProxyProcess;
 pub use hsm_hosts::{
-    Finished, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
+    CommandOutput, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,
     namespaces, run, tool, wait, write_private,
 };
 pub use load::Load;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::namespaces::Namespaces;
 use crate::page::{self, Step};
-use crate::{Finished, binary, run};
+use crate::{CommandOutput, binary, run};
 use crate::{tool, wait};
 
 /// Targets that the service units refer to. They are empty here.
@@ -172,7 +172,7 @@ impl Machine {
                     }
                     let is_reload = line.contains("reload hsm-engine");
                     let before = if is_reload { self.engines() } else { Vec::new() };
-                    let output = self.type_line(&format!("{shell_state}{line}"), PASSWORD);
+                    let output = self.run_in_terminal(&format!("{shell_state}{line}"), PASSWORD);
                     println!("# {line}\n{}", output.stdout);
                     assert_eq!(
                         output.code,
@@ -203,20 +203,20 @@ impl Machine {
     }
 
     /// Runs a shell command line as root, in a clone of the repository.
-    pub fn run(&self, line: &str) -> Finished {
+    pub fn run(&self, line: &str) -> CommandOutput {
         run(&mut self.namespaces.command(&self.repository(), &["sh", "-c", line]))
     }
 
     /// Like [`Self::run`], in a terminal. Types `password` at each prompt.
-    pub fn type_line(&self, line: &str, password: &str) -> Finished {
-        self.namespaces.type_line(&self.repository(), line, password)
+    pub fn run_in_terminal(&self, line: &str, password: &str) -> CommandOutput {
+        self.namespaces.run_in_terminal(&self.repository(), line, password)
     }
 
-    /// Like [`Self::type_line`], with several prompts in this order. Each pair is a substring of a
+    /// Like [`Self::run_in_terminal`], with several prompts in this order. Each pair is a substring of a
     /// prompt, and the answer to it.
-    pub fn converse(&self, line: &str, dialogue: &[(&str, &str)]) -> Finished {
+    pub fn run_interactive(&self, line: &str, dialogue: &[(&str, &str)]) -> CommandOutput {
         let mut dialogue = dialogue.iter().peekable();
-        self.namespaces.converse(&[], &self.repository(), line, |transcript| {
+        self.namespaces.run_interactive(&[], &self.repository(), line, |transcript| {
             dialogue.next_if(|(words, _)| transcript.contains(words)).map(|(_, answer)| *answer)
         })
     }

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::{
-    Arguments, Finished, OpensslAuthority, Program, address, binaries, binary, run, wait,
+    Arguments, CommandOutput, OpensslAuthority, Program, address, binaries, binary, run, wait,
     write_private,
 };
 
@@ -148,12 +148,12 @@ impl Site {
     }
 
     /// Runs `hsm` for both replicas.
-    pub fn hsm(&self, arguments: &(impl Arguments + ?Sized)) -> Finished {
+    pub fn hsm(&self, arguments: &(impl Arguments + ?Sized)) -> CommandOutput {
         run(&mut self.hsm_at(&[0, 1], arguments))
     }
 
     /// Like [`Self::hsm`], logged in as a user.
-    pub fn as_user(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> Finished {
+    pub fn as_user(&self, user: &str, arguments: &(impl Arguments + ?Sized)) -> CommandOutput {
         self.hsm(&User::new(user, user).run(&arguments.list()))
     }
 
@@ -239,7 +239,7 @@ impl Site {
     ///
     /// If that fails.
     #[track_caller]
-    pub fn make_keys(&self, count: u32) {
+    pub fn generate_keys(&self, count: u32) {
         let mut client = self.client(&self.endpoints());
         for n in 0..count {
             let mut key = [0; 16];

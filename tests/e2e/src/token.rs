@@ -61,7 +61,7 @@ impl Token {
         let [ca, certificate, key] = [file("ca.crt"), file("client.crt"), file("client.key")];
         let tls = format!("tls-ca = {ca:?}\ntls-certificate = {certificate:?}\ntls-key = {key:?}");
         token.write(&token.site.addresses(), &tls, "");
-        token.make_keys();
+        token.generate_keys();
         token
     }
 
@@ -86,7 +86,7 @@ impl Token {
         site.initialize();
         let token = Self { site };
         token.write_settings(options.settings, options.slot);
-        token.make_keys();
+        token.generate_keys();
         token
     }
 
@@ -107,10 +107,10 @@ impl Token {
         fs::write(self.settings(), text).expect("a writable directory");
     }
 
-    fn make_keys(&self) {
-        self.make_key("ec", KeyAlgorithm::P256, Attributes::SIGN);
-        self.make_key("rsa", KeyAlgorithm::Rsa2048, Attributes::SIGN);
-        self.make_key("aes", KeyAlgorithm::Aes256, Attributes::ENCRYPT);
+    fn generate_keys(&self) {
+        self.generate_key("ec", KeyAlgorithm::P256, Attributes::SIGN);
+        self.generate_key("rsa", KeyAlgorithm::Rsa2048, Attributes::SIGN);
+        self.generate_key("aes", KeyAlgorithm::Aes256, Attributes::ENCRYPT);
     }
 
     /// Generates a key for the user.
@@ -119,7 +119,7 @@ impl Token {
     ///
     /// If that fails.
     #[track_caller]
-    pub fn make_key(&self, label: &str, algorithm: KeyAlgorithm, usage: Attributes) -> KeyInfo {
+    pub fn generate_key(&self, label: &str, algorithm: KeyAlgorithm, usage: Attributes) -> KeyInfo {
         let mut key = [0; 16];
         for (byte, letter) in key.iter_mut().zip(label.bytes()) {
             *byte = letter;

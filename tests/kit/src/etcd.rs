@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::host::Host;
 use crate::network::Network;
 use crate::openssl_authority::OpensslAuthority;
-use crate::program::{Finished, run};
+use crate::program::{CommandOutput, run};
 use crate::wait;
 
 /// The non-default etcd settings that `hsm-store-link` requires.
@@ -92,7 +92,7 @@ impl Etcd {
     }
 
     /// Runs `etcdctl` on a host against these members.
-    pub fn control(&self, host: &Host, members: &[u8], arguments: &[&str]) -> Finished {
+    pub fn control(&self, host: &Host, members: &[u8], arguments: &[&str]) -> CommandOutput {
         let urls: Vec<_> = members.iter().map(|&number| url(number, 2379)).collect();
         let mut command = Command::new("nsenter");
         command.args(["--net", "--target", &host.namespaces().init_pid().to_string(), "etcdctl"]);

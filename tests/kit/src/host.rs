@@ -145,7 +145,7 @@ impl Host {
     }
 
     /// Removes the clock offset for programs started from now on.
-    pub fn correct_clock(&self) {
+    pub fn reset_clock(&self) {
         self.clock().clear();
     }
 

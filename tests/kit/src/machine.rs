@@ -13,7 +13,7 @@ use crate::engines::{EngineDirectory, Unseal};
 use crate::etcd::Etcd;
 use crate::file::write_private;
 use crate::host::Host;
-use crate::program::{Finished, run};
+use crate::program::{CommandOutput, run};
 use crate::{delay, wait};
 
 /// Password of all users. Not a secret: the cluster is unreachable from outside this machine.
@@ -31,7 +31,7 @@ const PORTS: [u16; 2] = [2223, 2224];
 ///
 /// Its programs are named `etcd`, `link`, `engines` and `proxy`, for [`Host::log`] and
 /// [`Host::signal`]. Starting a running program does nothing. Methods panic on failure, except
-/// those that return a [`Finished`]. A `line` is split into arguments at spaces.
+/// those that return a [`CommandOutput`]. A `line` is split into arguments at spaces.
 #[derive(Debug)]
 pub struct Machine {
     host: Host,
@@ -200,7 +200,7 @@ impl Machine {
     /// Restarts etcd, engines and link, as after [`Host::kill`]. Does not wait until the engines
     /// reach the shared store.
     #[track_caller]
-    pub fn revive(&self) {
+    pub fn restart(&self) {
         self.start_etcd();
         self.start_engines();
         self.start_link();
@@ -242,12 +242,12 @@ impl Machine {
             }
             result.code == Some(0)
         });
-        self.await_contact();
+        self.await_store();
     }
 
     /// Waits until `web` can log in at each engine, which requires a commit in the shared store.
     #[track_caller]
-    pub fn await_contact(&self) {
+    pub fn await_store(&self) {
         for index in [0, 1] {
             let line = format!("--engine run/engine-{index}.sock crypto random --length 1");
             wait::eventually("the engine reaches the shared store", || {
@@ -257,7 +257,7 @@ impl Machine {
     }
 
     /// Runs `hsm-engine store`.
-    pub fn store(&self, line: &str) -> Finished {
+    pub fn store(&self, line: &str) -> CommandOutput {
         run(self
             .command("hsm-engine", &format!("store {line} --config"))
             .arg(self.path("engine.toml")))
@@ -270,17 +270,17 @@ impl Machine {
     }
 
     /// Runs `hsm` against this host's engines, unless the line has `--engine`.
-    pub fn hsm(&self, line: &str) -> Finished {
+    pub fn hsm(&self, line: &str) -> CommandOutput {
         run(&mut self.command("hsm", line))
     }
 
     /// Like [`Self::hsm`], as a user whose password is [`PASSWORD`].
-    pub fn hsm_as(&self, user: &str, line: &str) -> Finished {
+    pub fn hsm_as(&self, user: &str, line: &str) -> CommandOutput {
         self.hsm(&format!("--user {user} --password-file ../password {line}"))
     }
 
     /// Requests a path of [`SITE`] from the proxy on the host `proxy`, with curl on this host.
-    pub fn curl(&self, proxy: &Host, path: &str) -> Finished {
+    pub fn curl(&self, proxy: &Host, path: &str) -> CommandOutput {
         let mut curl = self.namespaces().command(&self.path(""), &["curl", "-sS", "-m", "20"]);
         curl.args(["--cacert", "../ca.crt", "--resolve"]);
         run(curl.args([format!("{SITE}:443:{}", proxy.address()), format!("https://{SITE}{path}")]))

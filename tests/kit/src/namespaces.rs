@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::program::{Finished, Program, run};
+use crate::program::{CommandOutput, Program, run};
 use crate::wait;
 
 /// Timeout of a command in the namespaces, in seconds.
@@ -138,23 +138,23 @@ impl Namespaces {
     /// # Panics
     ///
     /// If the terminal fails.
-    pub fn type_line(&self, directory: &Path, line: &str, password: &str) -> Finished {
+    pub fn run_in_terminal(&self, directory: &Path, line: &str, password: &str) -> CommandOutput {
         self.type_line_with(&[], directory, line, password)
     }
 
-    /// Like [`Self::type_line`], through a wrapper such as a program that drops privileges.
+    /// Like [`Self::run_in_terminal`], through a wrapper such as a program that drops privileges.
     ///
     /// # Panics
     ///
-    /// As [`Self::type_line`].
+    /// As [`Self::run_in_terminal`].
     pub fn type_line_with(
         &self,
         wrapper: &[String],
         directory: &Path,
         line: &str,
         password: &str,
-    ) -> Finished {
-        self.converse(wrapper, directory, line, |_prompt| Some(password))
+    ) -> CommandOutput {
+        self.run_interactive(wrapper, directory, line, |_prompt| Some(password))
     }
 
     /// Like [`Self::type_line_with`], with a callback for the answers. `answer` gets the output
@@ -162,14 +162,14 @@ impl Namespaces {
     ///
     /// # Panics
     ///
-    /// As [`Self::type_line`].
-    pub fn converse<'a>(
+    /// As [`Self::run_in_terminal`].
+    pub fn run_interactive<'a>(
         &self,
         wrapper: &[String],
         directory: &Path,
         line: &str,
         mut answer: impl FnMut(&str) -> Option<&'a str>,
-    ) -> Finished {
+    ) -> CommandOutput {
         // A user's terminal stays open, but this one closes after the line. The SIGHUP would kill a
         // background program that has not left the terminal's session yet.
         let line = &format!("trap '' HUP\n{line}");
@@ -193,7 +193,7 @@ impl Namespaces {
             }
         }
         let code = terminal.wait(Duration::from_secs(60));
-        Finished { code, stdout: text.replace('\r', ""), stderr: String::new() }
+        CommandOutput { code, stdout: text.replace('\r', ""), stderr: String::new() }
     }
 }
 

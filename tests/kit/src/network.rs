@@ -25,7 +25,7 @@ pub struct Network {
 
 /// The direction in which a host's packets are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cut {
+pub enum Partition {
     /// Both directions.
     BothWays,
     /// Outgoing packets. The host still receives packets.
@@ -77,11 +77,11 @@ impl Network {
     }
 
     /// Partitions a host from all others.
-    pub fn cut(&self, number: u8, cut: Cut) {
+    pub fn cut(&self, number: u8, cut: Partition) {
         let sets = match cut {
-            Cut::BothWays => &["send_nothing", "receive_nothing"][..],
-            Cut::Sent => &["send_nothing"],
-            Cut::Received => &["receive_nothing"],
+            Partition::BothWays => &["send_nothing", "receive_nothing"][..],
+            Partition::Sent => &["send_nothing"],
+            Partition::Received => &["receive_nothing"],
         };
         for set in sets {
             self.rule(&format!("add element bridge cables {set} {{ {} }}", veth(number)));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::process::{Signal, geteuid};
 use tempfile::TempDir;
 
-use crate::program::{Finished, Program, run};
+use crate::program::{CommandOutput, Program, run};
 use crate::{address, tool, wait};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -170,7 +170,7 @@ impl PostgresServer {
         wait::until(query, TIMEOUT, || (self.sql(query) == "t").then_some(()));
     }
 
-    fn psql(&self, database: &str, statements: &str) -> Finished {
+    fn psql(&self, database: &str, statements: &str) -> CommandOutput {
         run(self.command("psql").args(["-XAtq", "-d", database, "-c", statements]))
     }
 

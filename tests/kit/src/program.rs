@@ -37,7 +37,7 @@ pub fn binaries() -> PathBuf {
 
 /// The exit code and output of a program.
 #[derive(Debug)]
-pub struct Finished {
+pub struct CommandOutput {
     /// Exit code; `None` if the program was killed by a signal.
     pub code: Option<i32>,
     /// Standard output.
@@ -46,7 +46,7 @@ pub struct Finished {
     pub stderr: String,
 }
 
-impl Finished {
+impl CommandOutput {
     /// Asserts that the program succeeded, and returns its standard output.
     ///
     /// # Panics
@@ -75,12 +75,12 @@ impl Finished {
 /// # Panics
 ///
 /// If it can't be started.
-pub fn run(command: &mut Command) -> Finished {
+pub fn run(command: &mut Command) -> CommandOutput {
     let output = command
         .stdin(Stdio::null())
         .output()
         .unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    Finished {
+    CommandOutput {
         code: output.status.code(),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 
-use hsm_hosts::{Cluster, ClusterOptions, Cut, SITE};
+use hsm_hosts::{Cluster, ClusterOptions, Partition, SITE};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -53,11 +53,11 @@ fn execute(cluster: &Cluster, line: &str) -> Option<()> {
     match verb {
         "kill" => machine.kill(),
         "freeze" => machine.freeze(),
-        "cut" => cluster.network().cut(machine.number(), Cut::BothWays),
+        "cut" => cluster.network().cut(machine.number(), Partition::BothWays),
         "back" => {
             cluster.network().reconnect(machine.number());
             machine.thaw();
-            machine.revive();
+            machine.restart();
             // Don't wait: the proxy can't log in without a quorum, which a later command may
             // restore.
             machine.spawn_proxy();

@@ -221,9 +221,9 @@ fn sites<'a>(generation: &'a Generation, health: &Health, now: OffsetDateTime) -
             }
         }
     }
-    let soonest = generation.earliest_expiries(2 * MAX_ROWS);
+    let earliest = generation.earliest_expiries(2 * MAX_ROWS);
     let is_healthy = |site: &str| !worst.get(site).is_some_and(|problem| problem.is_error());
-    let healthy = soonest.iter().filter(|expiry| is_healthy(&expiry.site));
+    let healthy = earliest.iter().filter(|expiry| is_healthy(&expiry.site));
     listed.extend(healthy.map(|expiry| (&*expiry.site, Some(expiry.not_after))));
     listed
         .into_iter()

@@ -25,9 +25,9 @@ pub(crate) struct Health {
     /// The number of certificates that are served instead of a replacement in their file.
     pub(crate) stale: usize,
     /// The certificates that expire first; at most [`MAX_LISTED`].
-    pub(crate) soonest: Vec<Expiry>,
+    pub(crate) earliest: Vec<Expiry>,
     /// There are sites, and none of them has a key that signs.
-    pub(crate) no_site_signs: bool,
+    pub(crate) all_keys_unusable: bool,
 }
 
 /// A problem with a site's certificate.
@@ -79,12 +79,12 @@ impl Health {
             health.failing += usize::from(count_matching(|problem| problem.severity() > 0) > 0);
             health.stale += count_matching(|problem| matches!(problem, Problem::Stale { .. }));
             health
-                .soonest
+                .earliest
                 .extend(expires_at.map(|not_after| Expiry { site: site.clone(), not_after }));
         }
-        health.no_site_signs = count > 0 && without_key == count;
-        health.soonest.sort_by_key(|expiry| expiry.not_after);
-        health.soonest.truncate(MAX_LISTED);
+        health.all_keys_unusable = count > 0 && without_key == count;
+        health.earliest.sort_by_key(|expiry| expiry.not_after);
+        health.earliest.truncate(MAX_LISTED);
         health
             .problems
             .sort_by_key(|entry| (!entry.problem.is_error(), u8::MAX - entry.problem.severity()));

@@ -17,7 +17,7 @@ pub(crate) struct Entry<'a> {
     /// When the request head was received.
     pub(crate) received: OffsetDateTime,
     /// Time from `received` to the last byte of the response.
-    pub(crate) took: Duration,
+    pub(crate) duration: Duration,
     pub(crate) client: IpAddr,
     /// The site's name; empty if the request belongs to no site.
     pub(crate) site: &'a str,
@@ -71,7 +71,7 @@ impl<'a> Entry<'a> {
                 self.version,
                 Number(self.status.into()),
                 Number(self.bytes),
-                self.took.as_secs_f64(),
+                self.duration.as_secs_f64(),
             )?;
             if let Some(abort_reason) = self.abort_reason {
                 write!(f, ",\"broken\":\"{abort_reason}\"")?;
@@ -155,7 +155,7 @@ impl<'a> Entry<'a> {
 pub(crate) struct PassthroughEntry<'a> {
     /// When the connection began.
     pub(crate) received: OffsetDateTime,
-    pub(crate) took: Duration,
+    pub(crate) duration: Duration,
     pub(crate) client: IpAddr,
     /// The passthrough's name.
     pub(crate) passthrough: &'a str,
@@ -185,7 +185,7 @@ impl<'a> PassthroughEntry<'a> {
                 self.result,
                 self.from_client,
                 self.to_client,
-                self.took.as_secs_f64(),
+                self.duration.as_secs_f64(),
                 Json(self.upstream.to_string().as_bytes()),
             )
         })

@@ -14,7 +14,7 @@ fn entry<'a>(
 ) -> Entry<'a> {
     Entry {
         received: datetime!(2026-11-25 16:03:09.5 UTC),
-        took: Duration::from_micros(1_500),
+        duration: Duration::from_micros(1_500),
         client: "2001:db8::1".parse().unwrap(),
         site: "www.example.org",
         host: "www.example.org",

@@ -331,7 +331,7 @@ async fn hand_over(
         };
         let program = program.clone();
         let attempt = Arc::clone(&attempt);
-        let retained_certificates = reloader.generation().kept_certificates();
+        let retained_certificates = reloader.generation().retained_certificates();
         let proxy = reloader.clone();
         let upgrade = move || {
             let result =

@@ -8,7 +8,7 @@ use std::os::fd::OwnedFd;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 
 use super::{CERTIFICATES, END, LISTENER, READY};
-use crate::certs::kept::{self, KeptChain};
+use crate::certs::retained::{self, RetainedChain};
 
 /// The previous process, connected through stdin.
 pub(crate) struct Predecessor(());
@@ -27,9 +27,9 @@ impl Predecessor {
     }
 
     /// Receives the certificates that the previous process serves instead of those on disk.
-    pub(super) fn certificates(&self) -> io::Result<Vec<KeptChain>> {
+    pub(super) fn certificates(&self) -> io::Result<Vec<RetainedChain>> {
         match receive()? {
-            (CERTIFICATES, Some(file)) => kept::read(file),
+            (CERTIFICATES, Some(file)) => retained::read(file),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }

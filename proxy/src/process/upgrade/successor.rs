@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
-use crate::certs::kept::{self, KeptChain};
+use crate::certs::retained::{self, RetainedChain};
 use crate::process::notify::WATCHDOG_PID;
 use crate::quic::Port;
 
@@ -65,7 +65,7 @@ impl Program {
         &self,
         listeners: &[TcpListener],
         ports: &[Arc<Port>],
-        certificates: &[KeptChain],
+        certificates: &[RetainedChain],
         attempt: &Attempt,
     ) -> Result<u32, UpgradeError> {
         let failed = |source| UpgradeError::Start { path: self.path.clone(), source };
@@ -100,14 +100,14 @@ fn send_all(
     socket: &UnixStream,
     listeners: &[TcpListener],
     ports: &[Arc<Port>],
-    certificates: &[KeptChain],
+    certificates: &[RetainedChain],
 ) -> io::Result<()> {
     socket.set_write_timeout(Some(HANDOVER_TIMEOUT))?;
     for listener in listeners {
         send(socket, LISTENER, listener.as_fd())?;
     }
     rustix::net::send(socket, &[END], SendFlags::NOSIGNAL)?;
-    send(socket, CERTIFICATES, kept::write(certificates)?.as_fd())?;
+    send(socket, CERTIFICATES, retained::write(certificates)?.as_fd())?;
     for (sockets, bank) in ports.iter().map(|port| port.handed_over()) {
         sockets.iter().try_for_each(|udp| send(socket, bank, udp.as_fd()))?;
     }

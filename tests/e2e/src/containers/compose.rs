@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use super::{Container, Mount, Specification, unpack};
 use crate::namespaces::Namespaces;
-use crate::{Finished, run, tool};
+use crate::{CommandOutput, run, tool};
 
 const DOCKER_DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docker");
 
@@ -112,7 +112,7 @@ impl Project {
             environment: service.environment.clone(),
             user: service.user.clone().expect("uid:gid"),
             limits: service.ulimits.clone(),
-            has_own_processes: true,
+            has_pid_namespace: true,
             has_network: match service.network_mode.as_deref() {
                 None => true,
                 Some("none") => false,
@@ -167,14 +167,20 @@ impl Project {
     }
 
     /// Runs a shell command line in the shared network, in the project's root.
-    pub fn run(&self, line: &str) -> Finished {
+    pub fn run(&self, line: &str) -> CommandOutput {
         run(&mut self.network.command(self.root(), &["sh", "-c", line]))
     }
 
     /// Runs a command in a terminal like `docker exec`, optionally as another user of the image.
     /// Types `password` at each prompt.
-    pub fn exec(&self, service: &str, user: Option<&str>, line: &str, password: &str) -> Finished {
+    pub fn exec(
+        &self,
+        service: &str,
+        user: Option<&str>,
+        line: &str,
+        password: &str,
+    ) -> CommandOutput {
         let line = format!("AS={} sh {service}/enter {line}", user.unwrap_or_default());
-        self.network.type_line(self.root(), &line, password)
+        self.network.run_in_terminal(self.root(), &line, password)
     }
 }

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hsm_e2e::{Finished, Machine, wait};
+use hsm_e2e::{CommandOutput, Machine, wait};
 
 const PAGES: [&str; 3] = [
     include_str!("../../../../docs/operations.md"),
@@ -18,7 +18,7 @@ fn follow(machine: &Machine, heading: &str, replacements: &[(&str, &str)]) -> St
 }
 
 /// Fetches the site's page from the machine itself.
-fn page(machine: &Machine) -> Finished {
+fn page(machine: &Machine) -> CommandOutput {
     machine.run(
         "curl --silent --show-error --max-time 30 --cacert ca.crt \
          --resolve www.example.org:443:127.0.0.1 https://www.example.org/",

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::Command;
 
-use hsm_e2e::{Finished, run};
+use hsm_e2e::{CommandOutput, run};
 use serde_json::{Value, json};
 
 use crate::json::{items, text};
@@ -17,7 +17,7 @@ const EXISTING_VPC: &str = "ExistingVpc=vpc-1 MachineSubnets=subnet-1,subnet-2,s
     Address1=172.31.0.5 Address2=172.31.0.50 Address3=172.31.32.7";
 
 /// Runs a shell script in a directory that has `deploy`, and `input` in the file `parameters`.
-fn shell(script: &str, input: &str) -> Finished {
+fn shell(script: &str, input: &str) -> CommandOutput {
     let folder = tempfile::tempdir().unwrap();
     symlink(format!("{TESTS}/../../../../deploy"), folder.path().join("deploy")).unwrap();
     fs::write(folder.path().join("parameters"), input).unwrap();
@@ -40,7 +40,7 @@ fn find<'a>(manifests: &'a [Value], kind: &str, name: &str) -> &'a Value {
     manifests.iter().find(is_wanted).unwrap_or_else(|| panic!("no {kind} {name}"))
 }
 
-fn stack(zones: &str, parameters: &str) -> Finished {
+fn stack(zones: &str, parameters: &str) -> CommandOutput {
     let all = format!("{REQUIRED} Bundle={} {parameters}", "0".repeat(64));
     shell(&format!("python3 \"$TESTS/aws/mock.py\" render {zones}"), &all.replace(' ', "\n"))
 }

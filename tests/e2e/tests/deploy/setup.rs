@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{Finished, Machine, tool, wait};
+use hsm_e2e::{CommandOutput, Machine, tool, wait};
 use serde_json::{Value, json};
 
 const PAGE: &str = include_str!("../../../../docs/setup.md");
@@ -66,7 +66,7 @@ fn set_up(machine: &Machine) -> Value {
 
 /// Returns the lines that the error asks to add, if there are any.
 #[track_caller]
-fn assert_fails(output: &Finished, code: i32, message: &str) -> String {
+fn assert_fails(output: &CommandOutput, code: i32, message: &str) -> String {
     println!("{}", output.stderr);
     assert!(output.code == Some(code) && output.stderr.contains(message), "{output:?}");
     output.stderr.split_once("again:\n\n").unwrap_or_default().1.to_owned()
@@ -296,13 +296,13 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
         ("passwords differ", password),
         ("Once more", password),
     ];
-    let screen = machine.converse("timeout --foreground 200 hsm setup", &dialogue).success();
+    let screen = machine.run_interactive("timeout --foreground 200 hsm setup", &dialogue).success();
     println!("{screen}");
     assert!(screen.ends_with("serving https://www.example.org:8443/\n"));
     assert!(screen.contains("renewals of /etc/both.pem don't update"));
     assert!(screen.contains("\"certbot\" in docs/tls.md") && !listens(&machine, 80));
     assert_served(&machine, "/etc/site.pem", "www.example.org:8443");
-    machine.type_line("hsm login --user alice", password).success();
+    machine.run_in_terminal("hsm login --user alice", password).success();
     machine.run(&format!("! grep -r -e PRIVATE -e '{password}' /etc/hsm-proxy")).success();
 
     let again = machine.run("rm /etc/both.pem; hsm setup --output json").json();
@@ -349,8 +349,10 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
         (&own_ca, "made    /etc/hsm-proxy/c.example.pem"),
         (&wildcard, "made    /etc/hsm-proxy/_.d.example.pem"),
     ] {
-        let output = machine
-            .converse("rm /etc/hsm-proxy/setup.toml; timeout --foreground 200 hsm setup", dialogue);
+        let output = machine.run_interactive(
+            "rm /etc/hsm-proxy/setup.toml; timeout --foreground 200 hsm setup",
+            dialogue,
+        );
         assert!(output.code == Some(73) && output.stdout.contains(expected), "{output:?}");
     }
     write(&machine, "/etc/hsm-proxy/setup.toml", "```toml\n");

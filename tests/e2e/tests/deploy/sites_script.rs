@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use hsm_e2e::{Finished, Site, SiteOptions, binary, run, tool};
+use hsm_e2e::{CommandOutput, Site, SiteOptions, binary, run, tool};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart/scripts/sites.sh");
 
@@ -13,7 +13,7 @@ fn cluster() -> Site {
     site
 }
 
-fn script_as(site: &Site, user: &str, arguments: &str) -> Finished {
+fn script_as(site: &Site, user: &str, arguments: &str) -> CommandOutput {
     let programs = binary("hsm").parent().unwrap().display().to_string();
     let mut command = site.command(Path::new("timeout"), &["100", "sh", SCRIPT]);
     command.args(arguments.split(' ')).env("SITE_USER", user).env("SECRETS", site.path(""));
@@ -22,12 +22,12 @@ fn script_as(site: &Site, user: &str, arguments: &str) -> Finished {
     run(command.env("HSM_ENGINES", site.socket(0)))
 }
 
-fn script(site: &Site, arguments: &str) -> Finished {
+fn script(site: &Site, arguments: &str) -> CommandOutput {
     script_as(site, "web", arguments)
 }
 
 #[track_caller]
-fn assert_fails(output: &Finished, expected: &str) {
+fn assert_fails(output: &CommandOutput, expected: &str) {
     assert!(output.code == Some(65) && output.stdout.contains(expected), "{output:?}");
 }
 

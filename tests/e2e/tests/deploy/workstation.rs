@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{Finished, run, wait};
+use hsm_e2e::{CommandOutput, run, wait};
 use hsm_hosts::{Host, Network};
 
 pub(crate) const TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/deploy");
@@ -28,7 +28,7 @@ impl Workstation {
     }
 
     /// Runs a shell script with the functions of `workstation.sh` defined.
-    pub(crate) fn attempt(&self, lines: &str) -> Finished {
+    pub(crate) fn attempt(&self, lines: &str) -> CommandOutput {
         let mut shell = Command::new("timeout");
         // Stay outside the host's PID namespace, from which `kubectl exec` could not enter pods.
         shell.args([

@@ -225,7 +225,7 @@ fn killing_an_engine_leaves_no_partial_backup() {
     let (shares, backup) = keygen(offsite.path(), &backups);
     let site = start("the unseal secret of these engines\n", &backup);
     initialize(&site);
-    site.make_keys(400);
+    site.generate_keys(400);
     let mut interrupted_backups = 0;
     for round in 0..8 {
         let arguments = ["--user", "alice", "--password-file", "alice", "backup", "create"];
@@ -305,7 +305,7 @@ fn measure_a_backup_of_many_keys() {
         ..SiteOptions::default()
     });
     initialize(&old);
-    old.make_keys(keys);
+    old.generate_keys(keys);
     old.stop_engines(Signal::TERM);
     old.start_engines();
     let peak =

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::symlink;
 
-use hsm_e2e::{Finished, Site, SiteOptions, run, tool, write_private};
+use hsm_e2e::{CommandOutput, Site, SiteOptions, run, tool, write_private};
 
 /// A cluster with its users.
 fn active_cluster() -> Site {
@@ -11,7 +11,7 @@ fn active_cluster() -> Site {
     cluster
 }
 
-fn as_user(cluster: &Site, user: &str, line: &str) -> Finished {
+fn as_user(cluster: &Site, user: &str, line: &str) -> CommandOutput {
     cluster.as_user(user, &line.split(' ').collect::<Vec<_>>())
 }
 

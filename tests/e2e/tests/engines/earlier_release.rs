@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hsm_e2e::{Finished, Load, Orphan, Program, Upstream, address, binaries, run, wait};
+use hsm_e2e::{CommandOutput, Load, Orphan, Program, Upstream, address, binaries, run, wait};
 use rustix::process::Signal;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -60,7 +60,7 @@ impl Installation {
         command
     }
 
-    fn hsm(&self, arguments: &str) -> Finished {
+    fn hsm(&self, arguments: &str) -> CommandOutput {
         run(&mut self.command("hsm", arguments))
     }
 

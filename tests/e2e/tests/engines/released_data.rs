@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::{Finished, Program, Upstream, address, binary, run, wait};
+use hsm_e2e::{CommandOutput, Program, Upstream, address, binary, run, wait};
 use rustix::process::Signal;
 
 /// Defines a module with all tests for one archive.
@@ -66,7 +66,7 @@ impl Cluster {
     }
 
     /// Runs `hsm` in the directory.
-    fn hsm(&self, arguments: &str) -> Finished {
+    fn hsm(&self, arguments: &str) -> CommandOutput {
         let mut command = Command::new(binary("hsm"));
         command.current_dir(self.directory.path()).args(arguments.split(' '));
         command.env("HSM_ENGINES", self.path("run/engine-0.sock"));
@@ -74,7 +74,7 @@ impl Cluster {
         run(&mut command)
     }
 
-    fn as_user(&self, user: &str, arguments: &str) -> Finished {
+    fn as_user(&self, user: &str, arguments: &str) -> CommandOutput {
         self.hsm(&format!("--user {user} --password-file pw-{user} {arguments}"))
     }
 

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use hsm_e2e::{Finished, Program, Site, SiteOptions, Upstream, address, binary, run, tool};
+use hsm_e2e::{CommandOutput, Program, Site, SiteOptions, Upstream, address, binary, run, tool};
 
 /// Creates the trust anchor, the cluster's certificate and a client's, with the commands of
 /// docs/cluster.md.
@@ -38,7 +38,7 @@ fn issue_cluster_certificates(site: &Site) {
 }
 
 /// Runs `hsm` as the user web over the network.
-fn run_remote(site: &Site, arguments: &[&str]) -> Finished {
+fn run_remote(site: &Site, arguments: &[&str]) -> CommandOutput {
     let [first, second] = site.addresses();
     let engines = ["--engine", &first, "--engine", &second];
     let files =

@@ -146,7 +146,7 @@ fn a_cluster_key_rotation_under_load_survives_kills() {
     const KEYS: u32 = 1500;
     let site = start(Some(PASSPHRASE));
     site.initialize();
-    site.make_keys(KEYS);
+    site.generate_keys(KEYS);
     let stop = AtomicBool::new(false);
     let signature_count = AtomicU64::new(0);
     let mut client = site.client(&site.endpoints());

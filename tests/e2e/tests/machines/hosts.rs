@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hsm_e2e::{Program, tool, wait};
-use hsm_hosts::{Cut, Etcd, Host, Network};
+use hsm_hosts::{Etcd, Host, Network, Partition};
 
 const PUT: [&str; 4] = ["--command-timeout=1s", "put", "/key", "value"];
 
@@ -30,7 +30,7 @@ fn hosts_can_be_killed_frozen_and_partitioned() {
     let directory = tempfile::tempdir().unwrap();
     let (network, hosts, etcd) = boot(directory.path());
     let can_write = |host: &Host| etcd.control(host, &[host.number()], &PUT).code == Some(0);
-    for cut in [Cut::BothWays, Cut::Sent, Cut::Received] {
+    for cut in [Partition::BothWays, Partition::Sent, Partition::Received] {
         network.cut(1, cut);
         assert!(!can_write(&hosts[0]), "{cut:?}");
         etcd.await_member(&hosts[1]);

@@ -2,14 +2,14 @@
 //! is lost or rolled back.
 
 use hsm_e2e::wait;
-use hsm_hosts::{Cluster, Cut, Finished, Machine};
+use hsm_hosts::{Cluster, CommandOutput, Machine, Partition};
 use serde_json::Value;
 
 use crate::fixture::{self, with_one_etcd};
 
 /// Retries a command until it succeeds, because etcd may time out on a busy machine.
 #[track_caller]
-fn eventually(mut command: impl FnMut() -> Finished) -> String {
+fn eventually(mut command: impl FnMut() -> CommandOutput) -> String {
     let mut stdout = String::new();
     wait::eventually("the command succeeds", || {
         let output = command();
@@ -159,7 +159,7 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     // The machine that has the lost change reconnects first.
     lose_change("given-back");
     cluster.start_etcd();
-    second.await_contact();
+    second.await_store();
     first.start_link();
     assert!(has_key(first, "given-back"));
 
@@ -184,7 +184,7 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     });
 
     eventually(|| second.store("follow --yes"));
-    second.await_contact();
+    second.await_store();
     assert!(has_key(second, "in-its-place") && !has_key(second, "given-up"));
     wait::eventually("the problem has cleared", || second.status()["trouble"] == Value::Null);
 }
@@ -196,7 +196,7 @@ fn a_partitioned_machine_signs_across_restarts_until_stale_for_expires() {
     let [first, isolated] = [1, 2].map(|host| cluster.machine(host));
     eventually(|| isolated.hsm_as("alice", "user set-peer-uid web --peer-uid 0"));
     isolated.start_proxy();
-    cluster.network().cut(2, Cut::BothWays);
+    cluster.network().cut(2, Partition::BothWays);
     eventually(|| first.hsm_as("web", "key delete www --yes"));
 
     isolated.stop_engines();

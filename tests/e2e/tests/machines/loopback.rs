@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::writers::{Rng, random_idempotency_key};
-use hsm_e2e::{Finished, Program, address, binary, run, tool, wait, write_private};
+use hsm_e2e::{CommandOutput, Program, address, binary, run, tool, wait, write_private};
 use hsm_hosts::PASSWORD;
 use keycore_client::blocking::Client;
 use keycore_client::{Endpoint, Error, Identity};
@@ -75,7 +75,7 @@ impl Etcd {
         wait::eventually("etcd answers", || self.control(&["get", "/"]).code == Some(0));
     }
 
-    pub(crate) fn control(&self, arguments: &[&str]) -> Finished {
+    pub(crate) fn control(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(tool::require("etcdctl"));
         run(command.env("ETCDCTL_API", "3").args(["--endpoints", &self.url()]).args(arguments))
     }
@@ -286,13 +286,13 @@ impl Node {
     }
 
     /// Runs one of the programs in the machine's directory.
-    pub(crate) fn run(&self, program: &str, line: &str) -> Finished {
+    pub(crate) fn run(&self, program: &str, line: &str) -> CommandOutput {
         let mut command = Command::new(binary(program));
         command.current_dir(self.path("")).env("XDG_RUNTIME_DIR", self.path(""));
         run(command.env("HSM_ENGINES", self.path("run")).args(line.split_whitespace()))
     }
 
-    pub(crate) fn hsm(&self, line: &str) -> Finished {
+    pub(crate) fn hsm(&self, line: &str) -> CommandOutput {
         self.run("hsm", line)
     }
 
@@ -303,7 +303,7 @@ impl Node {
     }
 
     /// Runs `hsm-engine store`.
-    pub(crate) fn store(&self, line: &str) -> Finished {
+    pub(crate) fn store(&self, line: &str) -> CommandOutput {
         self.run("hsm-engine", &format!("store {line} --config engine.toml"))
     }
 
@@ -316,7 +316,7 @@ impl Node {
     /// Waits until the output of `store status` contains `expected`, and returns that command's
     /// result.
     #[track_caller]
-    pub(crate) fn await_status(&self, expected: &str) -> Finished {
+    pub(crate) fn await_status(&self, expected: &str) -> CommandOutput {
         wait::until(expected, wait::DEFAULT_TIMEOUT, || {
             Some(self.store("status")).filter(|status| status.stdout.contains(expected))
         })
@@ -377,7 +377,7 @@ pub(crate) fn unseal_secret(seed: u64) -> String {
 }
 
 #[track_caller]
-fn until_success(command: impl Fn() -> Finished) -> String {
+fn until_success(command: impl Fn() -> CommandOutput) -> String {
     wait::until("the command succeeds", wait::DEFAULT_TIMEOUT, || {
         let output = command();
         eprint!("{}", output.stderr);

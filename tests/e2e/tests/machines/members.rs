@@ -8,7 +8,7 @@ use cryptoki::object::{Attribute, ObjectClass};
 use cryptoki::session::UserType;
 use cryptoki::types::AuthPin;
 use hsm_e2e::{Library, Token, tool, wait};
-use hsm_hosts::{ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
+use hsm_hosts::{ClusterOptions, Machine, PASSWORD, Partition, TLS_NAME};
 use serde_json::{Value, json};
 
 use crate::fixture::{self, with_one_etcd};
@@ -133,7 +133,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     first.write("new", "another password of alice");
     first.hsm_as("alice", "user change-password --new-password-file new --wait").success();
 
-    cluster.network().cut(2, Cut::BothWays);
+    cluster.network().cut(2, Partition::BothWays);
     wait::eventually("machine 1 reports that it is cut off", || {
         let info = second.hsm("--output json cluster info").json();
         // After `stale-for`, it refuses all requests.
@@ -166,7 +166,7 @@ fn hsm_warns_of_clock_skew() {
             && info(second).contains("s ahead of most others")
     });
     second.stop_link();
-    second.correct_clock();
+    second.reset_clock();
     second.start_link();
     wait::eventually("the warning clears", || {
         let info = info(first);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use hsm_e2e::writers::{AuditRecords, History, Rng, Writer};
 use hsm_e2e::{run, tool, wait};
-use hsm_hosts::{Cluster, ClusterOptions, Cut, Machine, PASSWORD, TLS_NAME};
+use hsm_hosts::{Cluster, ClusterOptions, Machine, PASSWORD, Partition, TLS_NAME};
 use keycore_client::{Endpoint, TlsFiles};
 
 use crate::fixture;
@@ -33,15 +33,15 @@ const PROXIES: [u8; 2] = [1, 2];
 enum Outage {
     Killed,
     Frozen,
-    Partitioned(Cut),
+    Partitioned(Partition),
 }
 
 const OUTAGES: [Outage; 5] = [
     Outage::Killed,
     Outage::Frozen,
-    Outage::Partitioned(Cut::BothWays),
-    Outage::Partitioned(Cut::Sent),
-    Outage::Partitioned(Cut::Received),
+    Outage::Partitioned(Partition::BothWays),
+    Outage::Partitioned(Partition::Sent),
+    Outage::Partitioned(Partition::Received),
 ];
 
 #[test]
@@ -173,7 +173,7 @@ fn run_outage(cluster: &Cluster, contention: &Contention, victim: &Machine, outa
 
     let recovery_start = Instant::now();
     match outage {
-        Outage::Killed => victim.revive(),
+        Outage::Killed => victim.restart(),
         Outage::Frozen => victim.thaw(),
         Outage::Partitioned(_) => cluster.network().heal(),
     }

@@ -35,7 +35,7 @@ fn keys_sign_on_all_machines_and_survive_failover_to_a_lagging_standby() {
 
     standby.promote();
     standby.await_true(&format!("SELECT revision >= {revision} FROM hsm_head"));
-    first.await_contact();
+    first.await_store();
     second.start_link();
     sign(second, "lost");
     generate(second, "after");

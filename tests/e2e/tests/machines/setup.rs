@@ -23,7 +23,7 @@ fn machines_that_have_joined_serve_the_keys_of_the_first() {
     let metrics = cluster.machine(2).curl(client_host, "/metrics").success();
     assert!(metrics.contains("hsm_proxy_engine_up"), "{metrics}");
 
-    cluster.machine(1).revive();
+    cluster.machine(1).restart();
     let line = format!("--engine {} key info www", cluster.machine(1).addresses()[0]);
     wait::eventually("the first machine serves again", || {
         client_host.hsm_as("web", &line).code == Some(0)

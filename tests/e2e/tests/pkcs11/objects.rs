@@ -151,7 +151,7 @@ fn changes_by_others_are_seen_and_handles_outlive_engines() {
     let session = library.session();
     let private = find_one(&session, &[PRIVATE, label("ec")]);
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 2);
-    token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN);
+    token.generate_key("other", KeyAlgorithm::P256, Attributes::SIGN);
     // A search for an unknown label always asks an engine, however fresh the cache is.
     let other = find_one(&session, &[PRIVATE, label("other")]);
     wait::until("the list is read again", Duration::from_secs(5), || {
@@ -430,7 +430,7 @@ fn objects_are_sealed_on_disk_and_their_changes_are_audited() {
 #[test]
 fn remaining_keys_are_found_after_another_program_deletes_one() {
     let token = Token::start();
-    let key = token.make_key("other", KeyAlgorithm::P256, Attributes::SIGN).id;
+    let key = token.generate_key("other", KeyAlgorithm::P256, Attributes::SIGN).id;
     let library = token.open();
     let session = library.session();
     assert_eq!(session.find_objects(&[PRIVATE]).unwrap().len(), 3);

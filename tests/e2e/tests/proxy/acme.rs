@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 const HOST: &str = "by-itself.example";
 
-struct Front {
+struct ProxyProcess {
     directory: PathBuf,
     tls: SocketAddr,
     plain: SocketAddr,
@@ -30,7 +30,7 @@ struct Front {
     program: Option<Program>,
 }
 
-impl Front {
+impl ProxyProcess {
     fn new(directory: &Path) -> Self {
         let [tls, plain, admin] = address::free();
         let curl = tool::require("curl");
@@ -131,7 +131,7 @@ impl Front {
 }
 
 /// Prints the logs of the proxy and the CA if the test failed.
-impl Drop for Front {
+impl Drop for ProxyProcess {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for name in ["proxy.log", "pebble.log"] {
@@ -157,7 +157,7 @@ fn tls_alpn_issues_and_renews_a_certificate_with_a_new_key_while_serving() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = Front::new(directory.path());
+    let mut front = ProxyProcess::new(directory.path());
     let options = AuthorityOptions { lifetime: 60, ..front.options() };
     let mut authority = Authority::prepare(tools, directory.path(), options);
     authority.start();
@@ -203,7 +203,7 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = Front::new(directory.path());
+    let mut front = ProxyProcess::new(directory.path());
     let mut authority = Authority::prepare(tools, directory.path(), front.options());
     let settings = format!("{}challenge = \"http-01\"\n", authority.settings());
     front.configure(&stack, &upstream.url(), &settings);
@@ -250,7 +250,7 @@ fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = Front::new(directory.path());
+    let mut front = ProxyProcess::new(directory.path());
     let mut authority = Authority::prepare(
         tools,
         directory.path(),

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use hsm_e2e::{Front, OpensslAuthority, Stack, Upstream, binary, run, tool};
+use hsm_e2e::{OpensslAuthority, ProxyProcess, Stack, Upstream, binary, run, tool};
 
 const NAMES: usize = 12;
 
@@ -52,7 +52,7 @@ fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
     let issuer = Issuer { openssl: &openssl, directory: scratch.path(), authority, stack: &stack };
     (0..NAMES).for_each(|number| issuer.issue_for(number, &certificates));
 
-    let front = Front::start(&stack, front_directory.path(), &upstream.url());
+    let front = ProxyProcess::start(&stack, front_directory.path(), &upstream.url());
     let settings = std::fs::read_to_string(&front.file).unwrap();
     let site = format!(
         "\n[[site]]\nhost = \"*\"\ncert = \"{}/\"\nto = \"{}\"\n",
@@ -60,7 +60,7 @@ fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
         upstream.url()
     );
     hsm_e2e::front::replace(&front.file, settings + &site);
-    front.reloaded();
+    front.await_reload();
 
     let load = |kind: &[&str], numbers: &str| {
         let mut command = Command::new(binary("hsm-loadtest"));

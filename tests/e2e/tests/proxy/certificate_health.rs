@@ -10,7 +10,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Finished, Program, Stack, Upstream, address, binary, run, self_signed, tool, wait};
+use hsm_e2e::{
+    CommandOutput, Program, Stack, Upstream, address, binary, run, self_signed, tool, wait,
+};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -68,7 +70,7 @@ impl MonitoredProxy {
         serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {response}"))
     }
 
-    fn check(&self) -> Finished {
+    fn check(&self) -> CommandOutput {
         run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&self.file))
     }
 

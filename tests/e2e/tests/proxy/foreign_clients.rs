@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 
-use hsm_e2e::{Front, Program, Stack, run, tool};
+use hsm_e2e::{Program, ProxyProcess, Stack, run, tool};
 
 #[test]
 fn openssl_accepts_both_versions_and_every_group_that_it_knows() {
@@ -51,7 +51,7 @@ fn an_unknown_name_is_refused_by_its_alert() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     // The proxy of `dev` has a default site for unknown names.
-    let front = Front::start(&stack, directory.path(), "http://127.0.0.1:9");
+    let front = ProxyProcess::start(&stack, directory.path(), "http://127.0.0.1:9");
     let session = run(Command::new(&openssl).args([
         "s_client",
         "-connect",

@@ -9,7 +9,7 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hsm_bench_clients::http3::{self, Load, Plan, Tally};
-use hsm_e2e::{Front, Orphan, Stack, Upstream, wait};
+use hsm_e2e::{Orphan, ProxyProcess, Stack, Upstream, wait};
 use rustix::process::Signal;
 
 const PAGE: &str = "<body><script>document.body.append('by ' + \
@@ -17,7 +17,7 @@ const PAGE: &str = "<body><script>document.body.append('by ' + \
 
 /// A proxy with HTTP/3 on both loopback addresses, with its engines and its upstream.
 struct Site {
-    front: Front,
+    front: ProxyProcess,
     stack: Stack,
     directory: tempfile::TempDir,
     _upstream: Upstream,
@@ -30,7 +30,7 @@ impl Site {
         let directory = tempfile::tempdir().unwrap();
         let upstream = Upstream::with_page(PAGE);
         let front =
-            Front::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
+            ProxyProcess::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
                 let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
                 text.replace(&format!("\"{address}\"]"), &both) + more
             });
@@ -103,7 +103,7 @@ fn reloads_and_upgrades_drain_connections_gracefully() {
         for _ in 0..2 {
             served();
             serving.signal(Signal::HUP);
-            assert_eq!(site.front.reloaded(), "READY=1\nSTATUS=reloaded");
+            assert_eq!(site.front.await_reload(), "READY=1\nSTATUS=reloaded");
         }
         served();
         serving.signal(Signal::USR2);

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hsm_e2e::front::replace;
-use hsm_e2e::{Front, Stack, Upstream, run, self_signed, tool, wait};
+use hsm_e2e::{ProxyProcess, Stack, Upstream, run, self_signed, tool, wait};
 
 /// The response of a test responder for the stack's certificate. `status` is V or R, as in an
 /// authority's index.
@@ -49,7 +49,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let front = Front::start(&stack, directory.path(), &upstream.url());
+    let front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     let status = || {
         let mut client = Command::new(&openssl);
         client.args([
@@ -69,7 +69,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
     replace(&file, respond(&openssl, &stack, directory.path(), "V"));
     let configuration = std::fs::read_to_string(&front.file).unwrap();
     replace(&front.file, format!("{configuration}ocsp = \"{}\"\n", file.display()));
-    assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the response is stapled", Duration::from_secs(20), || {
         let output = status();
         (output.contains("OCSP Response Status: successful")
@@ -78,7 +78,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
     });
 
     replace(&file, respond(&openssl, &stack, directory.path(), "R"));
-    assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the response is no longer stapled", Duration::from_secs(20), || {
         status().contains("OCSP response: no response sent").then_some(())
     });

@@ -4,11 +4,19 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Finished, Front, Program, Stack, address, nginx, run, self_signed, tool};
+use hsm_e2e::{
+    CommandOutput, Program, ProxyProcess, Stack, address, nginx, run, self_signed, tool,
+};
 
 /// The output of `openssl s_client`, which trusts only that certificate and whose input ends at
 /// once.
-fn s_client(openssl: &Path, front: &Front, name: &str, alpn: &str, trusted: &Path) -> Finished {
+fn s_client(
+    openssl: &Path,
+    front: &ProxyProcess,
+    name: &str,
+    alpn: &str,
+    trusted: &Path,
+) -> CommandOutput {
     let mut client = Command::new(openssl);
     client.args([
         "s_client",
@@ -49,7 +57,7 @@ fn clients_see_the_upstreams_certificate_and_protocol() {
     let _nginx = nginx(&web, dir, &block, probe);
     address::await_socket("nginx", &socket);
 
-    let front = Front::start(&stack, dir, "http://127.0.0.1:9");
+    let front = ProxyProcess::start(&stack, dir, "http://127.0.0.1:9");
     let tables = format!(
         "[[passthrough]]\nhost = \"openssl.example\"\nto = \"tcp://{server}\"\n\
          [[passthrough]]\nhost = \"nginx.example\"\nto = \"unix:{}\"\n[proxy]\n",
@@ -57,7 +65,7 @@ fn clients_see_the_upstreams_certificate_and_protocol() {
     );
     let text = configuration(&stack, &front.certificate, front.address, "http://127.0.0.1:9");
     replace(&front.file, text.replace("[proxy]\n", &tables));
-    assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
 
     let proxy_ca = stack.ca();
     let alpn = "test/1";

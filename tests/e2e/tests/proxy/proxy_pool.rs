@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hsm_e2e::{Finished, Front, Stack, Upstream, address, run, self_signed, tool, wait};
+use hsm_e2e::{
+    CommandOutput, ProxyProcess, Stack, Upstream, address, run, self_signed, tool, wait,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn status(stack: &Stack, curl: &Path, front: &Front, from: &str) -> String {
+fn status(stack: &Stack, curl: &Path, front: &ProxyProcess, from: &str) -> String {
     let url = format!("https://localhost:{}/", front.address.port());
     run(stack.curl(curl).args([
         "--ipv4",
@@ -31,7 +33,7 @@ fn requests_at_one_proxy_count_at_the_other() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let admins = address::free::<2>();
     let [one, other] = [0, 1].map(|index| {
-        Front::start_with(&stack, directories[index].path(), &upstream.url(), |text, _| {
+        ProxyProcess::start_with(&stack, directories[index].path(), &upstream.url(), |text, _| {
             let admin = format!("[proxy]\nadmin-listen = \"{}\"", admins[index]);
             let own = shared[index];
             let all = shared.map(|address| address.to_string());
@@ -57,7 +59,7 @@ fn requests_at_one_proxy_count_at_the_other() {
 }
 
 #[track_caller]
-fn refused(output: &Finished, reason: &str) {
+fn refused(output: &CommandOutput, reason: &str) {
     assert!(output.code != Some(0) && output.stderr.contains(reason), "{}", output.stderr);
 }
 
@@ -67,7 +69,7 @@ fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
     let stack = Stack::start();
     let upstream = Upstream::start();
     let home = tempfile::tempdir().unwrap();
-    let front = Front::start_with(&stack, home.path(), &upstream.url(), |text, _| {
+    let front = ProxyProcess::start_with(&stack, home.path(), &upstream.url(), |text, _| {
         text.replace(&home.path().join("localhost.pem").display().to_string(), "cluster")
     });
     self_signed(&openssl, home.path(), "foreign");

@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Front, Program, Stack, address, nginx, run, tool};
+use hsm_e2e::{Program, ProxyProcess, Stack, address, nginx, run, tool};
 
 #[test]
 #[ignore = "needs haproxy, nginx"]
@@ -18,7 +18,7 @@ fn the_client_address_is_passed_end_to_end() {
     let block = format!("server {{ listen {server} proxy_protocol; {location} }}");
     let _nginx = nginx(&web, directory.path(), &block, server);
 
-    let front = Front::start(&stack, directory.path(), "http://127.0.0.1:9");
+    let front = ProxyProcess::start(&stack, directory.path(), "http://127.0.0.1:9");
     let text = configuration(&stack, &front.certificate, front.address, "nginx").replace(
         "[proxy]\n",
         &format!(
@@ -28,7 +28,7 @@ fn the_client_address_is_passed_end_to_end() {
         ),
     );
     replace(&front.file, text);
-    assert!(front.reloaded().starts_with("READY=1"), "the reload failed");
+    assert!(front.await_reload().starts_with("READY=1"), "the reload failed");
 
     let file = directory.path().join("haproxy.cfg");
     for send in ["send-proxy-v2", "send-proxy"] {

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Front, Stack, Upstream, tool, wait};
+use hsm_e2e::{ProxyProcess, Stack, Upstream, tool, wait};
 use rustix::process::Signal;
 
 #[test]
@@ -14,14 +14,14 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     let directory = tempfile::tempdir().unwrap();
     let one = Upstream::start();
     let other = Upstream::start();
-    let mut proxy = Front::start(&stack, directory.path(), &one.url());
+    let mut proxy = ProxyProcess::start(&stack, directory.path(), &one.url());
     assert!(!proxy.get(&stack, &curl).is_empty());
     let seen = one.requests();
 
     // SIGHUP loads a configuration with another upstream.
     replace(&proxy.file, configuration(&stack, &proxy.certificate, proxy.address, &other.url()));
     proxy.program().signal(Signal::HUP);
-    assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     proxy.get(&stack, &curl);
     assert_eq!((one.requests(), other.requests()), (seen, 1));
 
@@ -29,18 +29,18 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     // the process is not restarted.
     let intermediate = std::fs::read_to_string(&proxy.certificate).unwrap();
     replace(&proxy.certificate, format!("{intermediate}\n"));
-    assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
 
     // The configuration has an error, and a new site's certificate is missing.
     replace(&proxy.file, "[proxy]\nlisten = 5\n");
-    let status = proxy.reloaded();
+    let status = proxy.await_reload();
     assert!(
         status.contains("the last reload failed") && status.contains("proxy.toml:2:"),
         "{status}"
     );
     let missing = directory.path().join("missing.pem");
     replace(&proxy.file, configuration(&stack, &missing, proxy.address, &one.url()));
-    let status = proxy.reloaded();
+    let status = proxy.await_reload();
     assert!(
         status.contains("the last reload failed") && status.contains("missing.pem"),
         "{status}"
@@ -50,7 +50,7 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
 
     // Once the certificate exists, the proxy loads the configuration by itself.
     replace(&missing, intermediate);
-    assert_eq!(proxy.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the first upstream gets requests again", Duration::from_secs(10), || {
         proxy.get(&stack, &curl);
         (one.requests() > seen).then_some(())
@@ -62,14 +62,14 @@ fn a_busy_port_is_bound_once_it_is_free() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let proxy = Front::start(&stack, directory.path(), &upstream.url());
+    let proxy = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     let other_program = TcpListener::bind("127.0.0.1:0").unwrap();
     let port: SocketAddr = other_program.local_addr().unwrap();
 
     let both = configuration(&stack, &proxy.certificate, proxy.address, &upstream.url())
         .replace(&format!("\"{}\"", proxy.address), &format!("\"{}\", \"{port}\"", proxy.address));
     replace(&proxy.file, both);
-    let status = proxy.reloaded();
+    let status = proxy.await_reload();
     assert!(
         status.contains("the last reload failed") && status.contains(&port.to_string()),
         "{status}"

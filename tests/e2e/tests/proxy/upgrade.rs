@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Front, Load, Orphan, Stack, Upstream, binary, self_signed, tool, wait};
+use hsm_e2e::{Load, Orphan, ProxyProcess, Stack, Upstream, binary, self_signed, tool, wait};
 use rustix::process::Signal;
 
 #[test]
@@ -14,7 +14,7 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = Front::start(&stack, directory.path(), &upstream.url());
+    let mut front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     let load = Load::start(front.address, &stack.ca());
     load.await_progress();
 
@@ -31,13 +31,13 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     let good = configuration(&stack, &front.certificate, front.address, &upstream.url());
     replace(&front.file, good.replace("localhost.pem", "missing.pem"));
     second.signal(Signal::USR2);
-    let message = front.reloaded(); // the running process also sees the file
+    let message = front.await_reload(); // the running process also sees the file
     assert!(message.contains("missing.pem"), "{message}");
     load.await_progress();
     assert!(wait::is_running(second.0));
 
     replace(&front.file, good);
-    assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
     second.signal(Signal::USR2);
     let third = Orphan(front.successor());
     second.await_exit();
@@ -55,11 +55,11 @@ fn the_last_good_certificate_is_handed_to_the_new_process() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = Front::start(&stack, directory.path(), &upstream.url());
+    let mut front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     // No engine has its key.
     let (_key, renewed) = self_signed(&openssl, directory.path(), "renewed");
     replace(&front.certificate, std::fs::read(renewed).unwrap());
-    let message = front.reloaded();
+    let message = front.await_reload();
     assert!(message.contains("except for a certificate"), "{message}");
 
     front.program().signal(Signal::USR2);
@@ -91,7 +91,7 @@ fn sigterm_during_an_upgrade_also_stops_the_new_process() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = Front::start(&stack, directory.path(), &upstream.url());
+    let mut front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     // The new process takes over once an engine can sign.
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::STOP);
@@ -126,8 +126,13 @@ fn a_service_manager_may_hold_the_socket() {
     let mut command = Command::new("sh");
     command.args(["-c", "LISTEN_PID=$$ LISTEN_FDS=1 exec \"$0\" \"$@\" 3<&0 0</dev/null"]);
     command.arg(binary("hsm-proxy")).stdin(OwnedFd::from(listener.try_clone().unwrap()));
-    let mut front =
-        Front::start_with_command(command, address, &stack, directory.path(), &upstream.url());
+    let mut front = ProxyProcess::start_with_command(
+        command,
+        address,
+        &stack,
+        directory.path(),
+        &upstream.url(),
+    );
     front.get(&stack, &curl);
 
     // While it is restarted, clients wait in the kernel's queue.

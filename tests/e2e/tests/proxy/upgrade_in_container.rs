@@ -4,7 +4,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use hsm_e2e::{Front, Stack, Upstream, address, binary, tool, wait};
+use hsm_e2e::{ProxyProcess, Stack, Upstream, address, binary, tool, wait};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// The processes that a process has started or adopted.
@@ -27,8 +27,13 @@ fn a_container_outlives_the_process_that_it_began_with() {
     let mut container = Command::new("unshare");
     container.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(binary("hsm-proxy"));
     let [address] = address::free();
-    let mut front =
-        Front::start_with_command(container, address, &stack, directory.path(), &upstream.url());
+    let mut front = ProxyProcess::start_with_command(
+        container,
+        address,
+        &stack,
+        directory.path(),
+        &upstream.url(),
+    );
     let outside = front.program().pid().as_raw_pid();
     let [first] = children(outside)[..] else { panic!("one process is in the container") };
     let signal = |signal| kill_process(Pid::from_raw(first).unwrap(), signal).unwrap();

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use hsm_e2e::front::{configuration, replace};
-use hsm_e2e::{Front, OpensslAuthority, Stack, address, nginx, run, self_signed, tool};
+use hsm_e2e::{OpensslAuthority, ProxyProcess, Stack, address, nginx, run, self_signed, tool};
 use rustix::process::Signal;
 
 /// Makes a key of usage tls-client and its certificate as in docs/certificates.md, with openssl as
@@ -42,7 +42,7 @@ fn nginx_verifies_the_client_certificate_while_each_engine_is_killed() {
     );
     let _nginx = nginx(&web, dir, &block, server);
 
-    let front = Front::start(&stack, dir, "http://127.0.0.1:9");
+    let front = ProxyProcess::start(&stack, dir, "http://127.0.0.1:9");
     let upstream = |more: &str| {
         let tables = format!(
             "[[upstream]]\nname = \"inner\"\nservers = [\"https://localhost:{}\"]\n\
@@ -51,7 +51,7 @@ fn nginx_verifies_the_client_certificate_while_each_engine_is_killed() {
         );
         let text = configuration(&stack, &front.certificate, front.address, "inner");
         replace(&front.file, text.replace("[proxy]\n", &tables));
-        assert_eq!(front.reloaded(), "READY=1\nSTATUS=reloaded");
+        assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
     };
     upstream("");
     let output = front.get(&stack, &curl);

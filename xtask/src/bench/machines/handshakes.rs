@@ -35,7 +35,7 @@ pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Resu
     let mut rounds = Vec::new();
     for _ in 0..bench.rounds {
         shared.start_etcd();
-        shared.machine(1).await_contact();
+        shared.machine(1).await_store();
         let etcd_up = load(shared, bench.seconds)?;
         shared.stop_etcd();
         rounds.push([load(single, bench.seconds)?, etcd_up, load(shared, bench.seconds)?, remote]);

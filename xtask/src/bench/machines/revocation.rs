@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use hsm_hosts::{Cluster, Cut, Machine};
+use hsm_hosts::{Cluster, Machine, Partition};
 use serde_json::{Value, json};
 
 use super::hosts::{client, number, quantiles};
@@ -43,17 +43,17 @@ pub(super) fn measure(cluster: &Cluster, keys: u16) -> Result<Value, Error> {
 
     let mut client = start()?;
     generate(&mut client)?;
-    cluster.network().cut(PARTITIONED_HOST, Cut::BothWays);
+    cluster.network().cut(PARTITIONED_HOST, Partition::BothWays);
     let partitioned_at = Instant::now();
     // etcd may have lost its leader.
-    [1, 2].iter().for_each(|&host| cluster.machine(host).await_contact());
+    [1, 2].iter().for_each(|&host| cluster.machine(host).await_store());
     let seconds = partitioned_at.elapsed().as_secs_f64() + delete(&mut client)? / 1e3;
     println!(
         "on a host that is cut off, stale-for {STALE_FOR_SECONDS} s: {seconds:.2} s after the cut\n"
     );
     stop(client)?;
     cluster.network().heal();
-    cluster.machine(PARTITIONED_HOST).await_contact();
+    cluster.machine(PARTITIONED_HOST).await_store();
     Ok(json!({
         "keys": keys, "p50_ms": p50, "p99_ms": p99, "most_ms": max,
         "stale_for_seconds": STALE_FOR_SECONDS, "cut_off_seconds": seconds,

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use hsm_e2e::namespaces::Namespaces;
-use hsm_e2e::{Finished, run, wait};
+use hsm_e2e::{CommandOutput, run, wait};
 use hsm_hosts::Network;
 use serde_json::Value;
 
@@ -81,7 +81,7 @@ impl Instance {
     }
 
     /// Runs a shell script as root.
-    pub(super) fn run(&self, lines: &str) -> Finished {
+    pub(super) fn run(&self, lines: &str) -> CommandOutput {
         let target_pid = self.namespaces.as_ref().unwrap().init_pid().to_string();
         let mut shell = Command::new("timeout");
         shell.args(["600", "nsenter", "--all", "--target", &target_pid, "env", "-i", "HOME=/root"]);

@@ -168,7 +168,7 @@ impl Pod {
             user: format!("{}:{}", security["runAsUser"], spec["securityContext"]["runAsGroup"]),
             mounts: mounts.chain([names]).collect(),
             limits: BTreeMap::new(),
-            has_own_processes: spec["shareProcessNamespace"] != true,
+            has_pid_namespace: spec["shareProcessNamespace"] != true,
             has_network: true,
         };
         let folder = self.root.join(format!("pods/{name}/{}", text(&container["name"])));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use hsm_e2e::page::{self, Step};
-use hsm_e2e::{Finished, Program, run, tool};
+use hsm_e2e::{CommandOutput, Program, run, tool};
 use tempfile::TempDir;
 
 use super::dev::Dev;
@@ -65,7 +65,7 @@ impl Terminal {
         self.run("python script.py").success()
     }
 
-    pub(super) fn run(&self, line: &str) -> Finished {
+    pub(super) fn run(&self, line: &str) -> CommandOutput {
         run(&mut self.shell(line))
     }
 

@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use hsm_e2e::{Finished, Token, run, tool};
+use hsm_e2e::{CommandOutput, Token, run, tool};
 
 const CALLER_IV: &str = "gcm-iv = \"caller\"";
 
 /// Runs a program that encrypts and decrypts with the kind of IV that its last argument names.
-fn round_trip(token: &Token, program: &Path, arguments: &[&str], iv: &str) -> Finished {
+fn round_trip(token: &Token, program: &Path, arguments: &[&str], iv: &str) -> CommandOutput {
     run(token.command(program, arguments).arg(Token::library()).args([Token::PIN, iv]))
 }
 

@@ -15,7 +15,8 @@ fn openssh_certifies_users_and_logs_them_in() {
     machine.follow(&PAGES, "## OpenSSH", &[]);
     let login = |options: &str| {
         // No password is typed.
-        let output = machine.type_line(&format!("{SSH} {options} root@127.0.0.1 echo inside"), "");
+        let output =
+            machine.run_in_terminal(&format!("{SSH} {options} root@127.0.0.1 echo inside"), "");
         assert!(
             output.stdout.contains("inside"),
             "{options}: {}\n{}",

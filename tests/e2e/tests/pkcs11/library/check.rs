@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use hsm_e2e::{Finished, Token, binary, run, write_private};
+use hsm_e2e::{CommandOutput, Token, binary, run, write_private};
 use rustix::process::Signal;
 
-fn check(token: &Token, options: &str) -> Finished {
+fn check(token: &Token, options: &str) -> CommandOutput {
     let mut hsm = token.command(&binary("hsm"), &["--password-file", "pin", "pkcs11", "check"]);
     run(hsm.args(options.split(' ')))
 }

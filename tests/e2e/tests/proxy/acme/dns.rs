@@ -12,7 +12,7 @@ use hsm_e2e::{
 };
 use hsm_hosts::{Host, Network};
 
-use super::{Front, HOST, TIMEOUT};
+use super::{HOST, ProxyProcess, TIMEOUT};
 
 /// The zone to which the site's zone delegates its challenges.
 const OWN_ZONE: &str = "challenges.example";
@@ -138,7 +138,7 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     host.enter_network();
     let stack = Stack::start();
     let upstream = Upstream::start();
-    let mut front = Front::new(home.path());
+    let mut front = ProxyProcess::new(home.path());
     let [primary, secondary] = [1, 2].map(|last| SocketAddr::from(([127, 0, 0, last], 53)));
     let directory = home.path().to_owned();
     let servers = NameServers { knotd, kdig, directory, primary, secondary };
@@ -150,7 +150,7 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
     import(&stack, home.path(), "wrong", &[0xfe; 24]);
-    let configure = |front: &Front, key: &str, name: &str, extra: &str| {
+    let configure = |front: &ProxyProcess, key: &str, name: &str, extra: &str| {
         let acme = format!(
             "{}challenge = \"dns-01\"\ndns-tsig-key = \"{key}\"\ndns-tsig-name = \"{name}\"\n\
              dns-resolvers = [\"127.0.0.1\"]\n{extra}",

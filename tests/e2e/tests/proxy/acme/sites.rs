@@ -8,7 +8,7 @@ use std::process::Command;
 
 use hsm_e2e::{Authority, AuthorityTools, Program, Stack, address, binary, run, tool, wait};
 
-use super::{Front, TIMEOUT};
+use super::{ProxyProcess, TIMEOUT};
 
 /// The key `second`, as BIND's `tsig-keygen` writes it.
 const BIND_KEY: &str =
@@ -95,11 +95,11 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
         assert!(imported.stderr.contains(&setting), "{imported:?}");
         assert!(!imported.stderr.contains("shred"), "{imported:?}");
     }
-    let mut front = Front::new(home);
+    let mut front = ProxyProcess::new(home);
     let mut authority = Authority::prepare(tools, home, front.options());
     authority.set_resolver(dns);
     authority.start();
-    let configure = |front: &Front, sites: &[(&str, &str)]| {
+    let configure = |front: &ProxyProcess, sites: &[(&str, &str)]| {
         let state = stack.state_dir().display();
         let mut text = format!(
             "[proxy]\nlisten = ['{}']\nredirect-listen = ['{}']\nadmin-listen = '{}'\n\

@@ -10,23 +10,23 @@ use super::client::Client;
 use super::recorder::Recorder;
 
 /// A proxy with TLS in front of a recorder.
-pub(crate) struct Front {
+pub(crate) struct ProxyProcess {
     pub(crate) client: Client,
     _stack: Option<Stack>,
     _program: Option<Program>,
     _directory: Option<tempfile::TempDir>,
 }
 
-pub(crate) fn hsm_proxy(recorder: &Recorder) -> Front {
+pub(crate) fn hsm_proxy(recorder: &Recorder) -> ProxyProcess {
     let to = Some(format!("http://{}", recorder.address));
     let stack = Stack::start_with(StackOptions { to, ..StackOptions::default() });
     let client = Client::new(stack.address(), &stack.ca());
-    Front { client, _stack: Some(stack), _program: None, _directory: None }
+    ProxyProcess { client, _stack: Some(stack), _program: None, _directory: None }
 }
 
 /// nginx with its default settings, except those that a TLS proxy with persistent upstream
 /// connections needs.
-pub(crate) fn nginx(recorder: &Recorder) -> Front {
+pub(crate) fn nginx(recorder: &Recorder) -> ProxyProcess {
     let (nginx, directory, key, address) = prepared(tool::require_all(["openssl", "nginx"]));
     let http = format!(
         "server {{ listen {address} ssl; server_name localhost; ssl_certificate {certificate}; \
@@ -43,7 +43,7 @@ pub(crate) fn nginx(recorder: &Recorder) -> Front {
 }
 
 /// HAProxy with its default settings in HTTP mode, and `option forwardfor`.
-pub(crate) fn haproxy(recorder: &Recorder) -> Front {
+pub(crate) fn haproxy(recorder: &Recorder) -> ProxyProcess {
     let (haproxy, directory, key, address) = prepared(tool::require_all(["openssl", "haproxy"]));
     let both = directory.path().join("both.pem");
     let pem = std::fs::read_to_string(&key.certificate).unwrap()
@@ -81,7 +81,7 @@ fn started(
     directory: tempfile::TempDir,
     key: &ExternalKey,
     address: SocketAddr,
-) -> Front {
+) -> ProxyProcess {
     let client = Client::new(address, &key.certificate);
-    Front { client, _stack: None, _program: Some(program), _directory: Some(directory) }
+    ProxyProcess { client, _stack: None, _program: Some(program), _directory: Some(directory) }
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use aws_lc_rs::hmac;
 use hsm_e2e::front::configuration;
 use hsm_e2e::{
-    Finished, Front, Stack, Upstream, address, binaries, binary, run, self_signed, tool, wait,
-    write_private,
+    CommandOutput, ProxyProcess, Stack, Upstream, address, binaries, binary, run, self_signed,
+    tool, wait, write_private,
 };
 use keycore_client::blocking::Client;
 use keycore_wire::{
@@ -87,12 +87,12 @@ impl Fixture {
     }
 
     /// Starts a proxy that logs to the file `proxy.log`.
-    fn start_logging_proxy(&self) -> Front {
+    fn start_logging_proxy(&self) -> ProxyProcess {
         let mut command = Command::new(binary("hsm-proxy"));
         command.stderr(fs::File::create(self.file("proxy.log")).unwrap());
         let [address] = address::free();
         let to = self.upstream.url();
-        Front::start_with_command(command, address, &self.stack, self.directory.path(), &to)
+        ProxyProcess::start_with_command(command, address, &self.stack, self.directory.path(), &to)
     }
 
     fn log(&self) -> String {
@@ -110,7 +110,7 @@ impl Fixture {
         wait::until("the next second", TIMEOUT, || Some(now()).filter(|now| *now != first))
     }
 
-    fn recover(&self, output: &str, since: &str) -> Finished {
+    fn recover(&self, output: &str, since: &str) -> CommandOutput {
         if !self.file("new-password").exists() {
             write_private(&self.file("new-password"), "the operator's new password");
         }
@@ -234,7 +234,7 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     fixture.web("site add localhost --cert own.pem");
     let directory = fixture.directory.path();
     let to = fixture.upstream.url();
-    let front = Front::start_with(&fixture.stack, directory, &to, |text, _| {
+    let front = ProxyProcess::start_with(&fixture.stack, directory, &to, |text, _| {
         text.replace(&fixture.file("localhost.pem").display().to_string(), "cluster")
     });
     let site_key = fixture.web("key info localhost")["id"].take();

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 
 /// A chain that is served instead of the one in the file at `path`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptChain {
+pub(crate) struct RetainedChain {
     pub(crate) path: PathBuf,
     /// In DER, leaf first.
     chain: Vec<Vec<u8>>,
 }
 
-impl KeptChain {
+impl RetainedChain {
     pub(crate) fn new(path: PathBuf, chain: &[CertificateDer<'_>]) -> Self {
         Self { path, chain: chain.iter().map(|certificate| certificate.to_vec()).collect() }
     }
@@ -31,15 +31,15 @@ impl KeptChain {
 }
 
 /// Writes the chains to a memfd, which can be passed to another process.
-pub(crate) fn write(kept: &[KeptChain]) -> io::Result<OwnedFd> {
+pub(crate) fn write(retained: &[RetainedChain]) -> io::Result<OwnedFd> {
     let mut file = File::from(memfd_create("kept-certificates", MemfdFlags::CLOEXEC)?);
-    serde_json::to_writer(&mut file, kept)?;
+    serde_json::to_writer(&mut file, retained)?;
     file.flush()?;
     file.rewind()?;
     Ok(file.into())
 }
 
-pub(crate) fn read(file: OwnedFd) -> io::Result<Vec<KeptChain>> {
+pub(crate) fn read(file: OwnedFd) -> io::Result<Vec<RetainedChain>> {
     Ok(serde_json::from_reader(io::BufReader::new(File::from(file)))?)
 }
 
@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn chains_round_trip() {
-        let kept = [KeptChain::new("/etc/a.pem".into(), &[CertificateDer::from(vec![1, 2, 3])])];
-        assert_eq!(read(write(&kept).unwrap()).unwrap(), kept);
+        let retained =
+            [RetainedChain::new("/etc/a.pem".into(), &[CertificateDer::from(vec![1, 2, 3])])];
+        assert_eq!(read(write(&retained).unwrap()).unwrap(), retained);
     }
 }
