@@ -71,7 +71,7 @@ impl FileServer {
                 _ => None,
             },
             fallback_upstream: fallback.and_then(Fallback::upstream).map(|to| upstreams.get(to)),
-            error_log: Throttle::bursts(5, Duration::from_secs(10)),
+            error_log: Throttle::with_burst(5, Duration::from_secs(10)),
         }
     }
 

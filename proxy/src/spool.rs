@@ -77,7 +77,7 @@ impl SpoolStorage {
             memory: usage.memory(limits.buffer_memory as u64),
             disk: usage.disk(limits.buffer_disk as u64),
             directory: directory(limits).into(),
-            log: Throttle::bursts(1, Duration::from_secs(10)),
+            log: Throttle::with_burst(1, Duration::from_secs(10)),
         }
     }
 

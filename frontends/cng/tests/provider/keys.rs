@@ -81,9 +81,9 @@ fn openssl_verifies_signatures_of_each_algorithm() {
 #[test]
 fn existing_keys_are_listed_if_cng_supports_their_algorithm() {
     let cluster = Cluster::start();
-    cluster.make_key("edwards", KeyAlgorithm::Ed25519, Attributes::SIGN);
-    cluster.make_key("koblitz", KeyAlgorithm::Secp256k1, Attributes::SIGN);
-    cluster.make_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
+    cluster.generate_key("edwards", KeyAlgorithm::Ed25519, Attributes::SIGN);
+    cluster.generate_key("koblitz", KeyAlgorithm::Secp256k1, Attributes::SIGN);
+    cluster.generate_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
     let expected =
         [("ec", "ECDSA_P256", 0), ("mail", "RSA", AT_KEYEXCHANGE), ("rsa", "RSA", AT_SIGNATURE)];
     let expected = expected.map(|(name, algorithm, spec)| (name.into(), algorithm.into(), spec));
@@ -121,7 +121,7 @@ fn a_name_is_overwritten_only_on_request_and_only_when_the_new_key_exists() {
     assert_signs(&cluster, original);
 
     // Two keys have the name, and only the one that it resolves to can be deleted.
-    cluster.make_key("younger", KeyAlgorithm::P256, Attributes::SIGN);
+    cluster.generate_key("younger", KeyAlgorithm::P256, Attributes::SIGN);
     let twice = provider.key("twice").unwrap().public();
     cluster.hsm("key set-attribute younger --off destroyable");
     cluster.hsm("key set-names younger --own-id --label twice");
@@ -147,7 +147,7 @@ fn shared_keys_are_visible_only_if_enabled() {
 #[test]
 fn a_decryption_key_decrypts_openssl_ciphertexts() {
     let cluster = Cluster::start();
-    cluster.make_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
+    cluster.generate_key("mail", KeyAlgorithm::Rsa2048, Attributes::ENCRYPT);
     let provider = Provider::open();
     let key = provider.key("mail").unwrap();
     fs::write(cluster.site().path("public"), spki(&key.public())).unwrap();

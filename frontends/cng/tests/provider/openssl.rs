@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use hsm_e2e::{Finished, run, tool};
+use hsm_e2e::{CommandOutput, run, tool};
 use keycore_wire::der::{
     BIT_STRING, EC_PUBLIC_KEY, INTEGER, NULL, OBJECT_IDENTIFIER, RSA_ENCRYPTION, SECP256R1,
     SECP384R1, SECP521R1, SEQUENCE, element,
@@ -16,7 +16,7 @@ pub(crate) const SHA384: (&str, &[u8]) = ("SHA384", &[0x38; 48]);
 pub(crate) const SHA512: (&str, &[u8]) = ("SHA512", &[0x51; 64]);
 
 /// Runs openssl in the cluster's directory.
-pub(crate) fn openssl(cluster: &Cluster, arguments: &str) -> Finished {
+pub(crate) fn openssl(cluster: &Cluster, arguments: &str) -> CommandOutput {
     let arguments: Vec<_> = arguments.split_whitespace().collect();
     run(&mut cluster.site().command(&tool::require("openssl"), &arguments))
 }
