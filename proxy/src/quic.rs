@@ -4,13 +4,16 @@
 //! Each connection has a `quinn_proto::Endpoint` of its own. So the calls that may sign touch
 //! nothing that another connection needs, and can be suspended in a fiber.
 
+mod delivery;
 mod ids;
 mod listener;
 mod port;
 mod socket;
 mod streams;
 mod transport;
+mod window;
 
+pub(crate) use delivery::Delivery;
 pub(crate) use listener::{Attempt, Listener, Settings, transport_settings};
 pub(crate) use port::{Port, SOCKET_BUFFER_SIZE};
 pub(crate) use streams::{Connection, RecvStream, SendStream, StreamError};

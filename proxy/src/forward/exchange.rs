@@ -106,6 +106,9 @@ async fn forward(
 ) -> Result<Response<Source>, ForwardError> {
     let (mut parts, body) = request.into_parts();
     headers::check_framing(&parts.headers)?;
+    if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
+        return Err(ForwardError::TooManyHeaders);
+    }
     let is_final_hop = parts.method == Method::OPTIONS && !may_be_forwarded(&mut parts.headers);
     let target = Target::from_request(&parts)?;
     let site = &client.site_for(target.host)?;

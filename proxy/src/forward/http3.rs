@@ -27,11 +27,13 @@ use crate::peers::connection::Protocol;
 use crate::quic::{self, StreamError};
 use error::Code;
 pub(super) use error::Error;
-use flood::StreamGuard;
+use flood::{SectionBudget, StreamGuard};
 use frames::{Writer, encode_varints};
 
-/// How often a connection with requests is pinged. Browsers give up after 30 seconds of silence.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// The bounds of the interval at which a connection with requests is pinged. Within them, it is
+/// half of the client's idle timeout.
+const MIN_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The highest possible id of a request stream.
 const MAX_STREAM_ID: u64 = (1 << 62) - 4;
@@ -46,6 +48,7 @@ struct Shared {
     client: Rc<Client>,
     quic: quic::Connection,
     guard: RefCell<StreamGuard>,
+    sections: SectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
     streams: Cell<u8>,
     /// Why the proxy closed the connection.
@@ -61,6 +64,7 @@ impl NewConnection {
             client: self.into_client(),
             quic,
             guard: RefCell::new(StreamGuard::new(resets)),
+            sections: SectionBudget::default(),
             streams: Cell::new(0),
             failure: OnceCell::new(),
         });
@@ -104,7 +108,11 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
     let mut uni_streams = JoinSet::new();
     let mut phase = Phase::Open;
     let mut next_stream = 0;
-    let keep_alive = KEEP_ALIVE_INTERVAL.min(shared.client.forwarder.timeouts.idle);
+    let keep_alive = quic
+        .client_idle_timeout()
+        .map_or(MAX_KEEP_ALIVE_INTERVAL, |timeout| timeout / 2)
+        .clamp(MIN_KEEP_ALIVE_INTERVAL, MAX_KEEP_ALIVE_INTERVAL)
+        .min(shared.client.forwarder.timeouts.idle);
     let mut ping = pin!(sleep(keep_alive));
     let mut pause = pin!(sleep(Duration::ZERO));
     let mut closed = pin!(closing.notified());
@@ -112,21 +120,27 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
         let next_phase = tokio::select! {
             biased;
             accepted = poll_fn(|cx| quic.poll_accept_bi(cx)) => {
-                let (send, recv) = match accepted {
+                let (mut send, mut recv) = match accepted {
                     Ok(stream) => stream,
                     Err(reason) => return shared.outcome(reason),
                 };
                 if matches!(phase, Phase::Open | Phase::FirstGoaway) {
                     next_stream = send.id() + 4;
+                    shared.guard.borrow_mut().opened();
                     requests.spawn_local(Box::pin(request::serve(Rc::clone(shared), send, recv)));
                 } else {
-                    send.reset(Code::RequestRejected as u32);
-                    recv.stop(Code::RequestRejected as u32);
+                    send.set_reset_code(Code::RequestRejected as u32);
+                    recv.set_stop_code(Code::RequestRejected as u32);
                 }
                 continue;
             }
             Ok(stream) = poll_fn(|cx| quic.poll_accept_uni(cx)) => {
                 uni_streams.spawn_local(control::read(Rc::clone(shared), stream));
+                continue;
+            }
+            _ = poll_fn(|cx| control.stream.poll_end(cx)) => {
+                // The first branch then reports the end of the connection.
+                shared.fail(&control::CLOSED);
                 continue;
             }
             Some(_) = requests.join_next() => continue,
@@ -160,7 +174,7 @@ async fn accept(shared: &Rc<Shared>, closing: &Notify) -> Result<(), Error> {
 
 /// Sends `GOAWAY`: requests with an id of `stream` or higher are not served.
 async fn go_away(control: &mut Writer, stream: u64) -> Result<(), Error> {
-    control.frame(frames::GOAWAY, encode_varints(&[stream]).into()).await
+    control.frame(frames::GOAWAY, &encode_varints(&[stream])).await
 }
 
 impl Shared {

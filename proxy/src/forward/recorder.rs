@@ -170,6 +170,11 @@ impl RequestRecord {
         self.abort_reason = Some(abort_reason);
     }
 
+    /// Corrects the number of response body bytes sent.
+    pub(crate) fn set_sent(&mut self, bytes: u64) {
+        self.bytes = bytes;
+    }
+
     /// Adds to the number of response body bytes sent.
     pub(crate) fn add_sent(&mut self, bytes: usize) {
         self.bytes += bytes as u64;

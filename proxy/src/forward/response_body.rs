@@ -239,6 +239,21 @@ impl ResponseBody {
         Self { source, first: None, stall: StallTimer::new(stall), _in_flight: in_flight, record }
     }
 
+    /// The `stall` timeout of the request's site or route.
+    pub(super) fn stall_timeout(&self) -> Duration {
+        self.stall.limit()
+    }
+
+    /// Releases the source. The request is still in flight, and is logged when this is dropped.
+    pub(super) fn close(&mut self) {
+        self.source = Source::Local(None);
+    }
+
+    /// Corrects the logged length, for a response that did not reach the client in full.
+    pub(super) fn set_sent(&mut self, bytes: u64) {
+        self.record.set_sent(bytes);
+    }
+
     /// Prefetches the first frame, so that it is sent together with the head.
     pub(crate) async fn prefetch(mut self) -> Self {
         if !self.is_end_stream() {

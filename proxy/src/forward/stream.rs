@@ -2,13 +2,13 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::SystemTime;
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, DATE, Entry};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use hyper::body::Body;
+use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::oneshot;
 
 use super::response_body::ResponseBody;
@@ -21,11 +21,14 @@ pub(super) struct Continue(Option<oneshot::Receiver<()>>);
 
 impl Continue {
     /// Wraps the body of a request with these headers. If the request expects `100 Continue`, the
-    /// signal fires when the body is first polled.
+    /// signal fires when the body is first polled. The body fails if it has more than
+    /// `max_trailers` trailers.
     pub(super) fn wrap(
-        body: impl Body<Data = Bytes, Error = BodyError> + 'static,
+        body: impl Body<Data = Bytes, Error = BodyError> + Unpin + 'static,
         headers: &HeaderMap,
+        max_trailers: usize,
     ) -> (ClientBody, Self) {
+        let body = CheckedBody { body, max_trailers, last: None, trailers: None };
         let (sender, receiver) = headers::expects_continue(headers).then(oneshot::channel).unzip();
         (ClientBody::from_stream(body, sender), Self(receiver))
     }
@@ -33,7 +36,7 @@ impl Continue {
     /// Yields the interim response when it is due, at most once.
     pub(super) fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<Response<()>> {
         let Some(receiver) = &mut self.0 else { return Poll::Pending };
-        let is_wanted = std::task::ready!(Pin::new(receiver).poll(cx)).is_ok();
+        let is_wanted = ready!(Pin::new(receiver).poll(cx)).is_ok();
         self.0 = None;
         if !is_wanted {
             return Poll::Pending;
@@ -41,6 +44,64 @@ impl Continue {
         let mut response = Response::new(());
         *response.status_mut() = StatusCode::CONTINUE;
         Poll::Ready(response)
+    }
+}
+
+/// A request body whose last chunk is held back until the stream has ended.
+///
+/// An upstream acts on a request as soon as it has `Content-Length` bytes. But more data or invalid
+/// trailers can still make the request malformed (RFC 9114, section 4.1.2).
+struct CheckedBody<B> {
+    body: B,
+    max_trailers: usize,
+    /// The chunk that completes `Content-Length`.
+    last: Option<Bytes>,
+    /// The trailers, if they arrived while `last` was held back.
+    trailers: Option<Box<Frame<Bytes>>>,
+}
+
+impl<B: Body<Data = Bytes, Error = BodyError> + Unpin> Body for CheckedBody<B> {
+    type Data = Bytes;
+    type Error = BodyError;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let Self { body, max_trailers, last, trailers } = self.get_mut();
+        if let Some(trailers) = trailers.take() {
+            return Poll::Ready(Some(Ok(*trailers)));
+        }
+        while let Some(frame) = ready!(Pin::new(&mut *body).poll_frame(cx)?) {
+            if frame.trailers_ref().is_some_and(|trailers| trailers.len() > *max_trailers) {
+                let error = BodyError::Stream("it has more trailers than limits.headers".into());
+                return Poll::Ready(Some(Err(error)));
+            }
+            match frame.into_data() {
+                // Any further chunks are empty, because `body` enforces the length.
+                Ok(data) if body.size_hint().exact() == Some(0) => {
+                    last.get_or_insert(data);
+                }
+                Ok(data) => return Poll::Ready(Some(Ok(Frame::data(data)))),
+                Err(frame) if last.is_none() => return Poll::Ready(Some(Ok(frame))),
+                Err(frame) => {
+                    *trailers = Some(Box::new(frame));
+                    break;
+                }
+            }
+        }
+        Poll::Ready(last.take().map(|data| Ok(Frame::data(data))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.last.is_none() && self.trailers.is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.last {
+            Some(last) => SizeHint::with_exact(last.len() as u64),
+            None => self.body.size_hint(),
+        }
     }
 }
 
@@ -57,6 +118,11 @@ pub(super) fn split(
 ) -> (Response<()>, Option<ResponseBody>) {
     let (mut head, body) = response.into_parts();
     headers::remove_connection_headers(&mut head.headers);
+    headers::trim_values(&mut head.headers);
+    if head.status == StatusCode::NO_CONTENT {
+        // HTTP/1 clients ignore this mistake (RFC 9110, section 8.6), but nghttp2 rejects it.
+        head.headers.remove(CONTENT_LENGTH);
+    }
     if let Entry::Vacant(date) = head.headers.entry(DATE)
         && let Ok(now) = HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now()))
     {

@@ -8,6 +8,7 @@ mod client_certificates;
 mod compression;
 mod files;
 mod groups;
+mod http2_streams;
 mod http2_upstreams;
 mod lifetime;
 mod logins;

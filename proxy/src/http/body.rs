@@ -6,7 +6,7 @@ mod gate;
 mod request;
 mod stall;
 
-pub(crate) use client::ClientBody;
+pub(crate) use client::{ClientBody, MAX_DISCARD_TIME};
 pub(crate) use gate::ContinueGate;
 pub(crate) use request::{Progress, RequestBody};
 pub(crate) use stall::StallTimer;

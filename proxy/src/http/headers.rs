@@ -157,9 +157,8 @@ pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websock
     join_cookies(headers);
 }
 
-/// Prepares a request's trailers for the upstream. Some servers treat trailers as headers, so
-/// trailers that frame, route, authenticate or describe the request are removed (RFC 9110, section
-/// 6.5.1).
+/// Prepares trailers for forwarding. Some recipients treat trailers as headers, so trailers that
+/// frame, route, authenticate or describe the message are removed (RFC 9110, section 6.5.1).
 pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
     const NOT_IN_TRAILERS: [HeaderName; 11] = [
         AUTHORIZATION,
@@ -177,6 +176,7 @@ pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
     remove_where(trailers, |name| {
         is_hop_by_hop(name) || is_origin_header(name) || NOT_IN_TRAILERS.contains(name)
     });
+    trim_values(trailers);
 }
 
 /// Prepares an upstream's response headers for the client.
@@ -313,6 +313,30 @@ pub(crate) fn remove_all_spellings(headers: &mut HeaderMap, name: &HeaderName) {
         headers.keys().filter(|other| is_same_name(other, name)).cloned().collect();
     for other in spellings {
         headers.remove(other);
+    }
+}
+
+/// Whether a message has `Connection: close`.
+pub(crate) fn closes_connection(headers: &HeaderMap) -> bool {
+    tokens(headers, CONNECTION).any(|token| token.eq_ignore_ascii_case("close"))
+}
+
+/// Whether there are more than `max` headers. Cookies count as one, because HTTP/2 and HTTP/3
+/// clients send each in a header of its own.
+pub(crate) fn exceeds_count(headers: &HeaderMap, max: usize) -> bool {
+    headers.len() > max && headers.len() - headers.get_all(COOKIE).iter().skip(1).count() > max
+}
+
+/// Removes white space around values. HTTP/1 parsers do the same, and HTTP/2 and HTTP/3 don't allow
+/// it (RFC 9113, section 8.2.1).
+pub(crate) fn trim_values(headers: &mut HeaderMap) {
+    for value in headers.values_mut() {
+        if let [b' ' | b'\t', ..] | [.., b' ' | b'\t'] = value.as_bytes()
+            && let Ok(mut trimmed) = HeaderValue::from_bytes(value.as_bytes().trim_ascii())
+        {
+            trimmed.set_sensitive(value.is_sensitive());
+            *value = trimmed;
+        }
     }
 }
 

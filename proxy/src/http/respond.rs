@@ -66,6 +66,8 @@ pub(crate) enum ForwardError {
     TooLargeToBuffer,
     #[error("limits.buffer-disk is reached, or limits.buffer-dir can't be written")]
     BufferFull,
+    #[error("the request has more headers than limits.headers")]
+    TooManyHeaders,
     #[error("timed out reading the request body")]
     BodyTimeout,
     #[error("the client aborted its request")]
@@ -105,6 +107,7 @@ impl ForwardError {
             Self::TooManyRequests(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
             Self::BufferFull => StatusCode::SERVICE_UNAVAILABLE,
+            Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::BodyTimeout => StatusCode::REQUEST_TIMEOUT,
             Self::Unreachable(_)
             | Self::NoAddress(_)
@@ -149,6 +152,7 @@ impl ForwardError {
             Self::TooManyRequests(_) => "too many requests: try again later",
             Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",
             Self::BufferFull => "there is no space to buffer the request body",
+            Self::TooManyHeaders => "the request has too many headers",
             Self::BodyTimeout => "timed out reading the request body",
             Self::Unreachable(_) | Self::NoAddress(_) | Self::UpstreamTls(_) => {
                 "the upstream is unreachable"

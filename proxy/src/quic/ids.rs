@@ -4,11 +4,13 @@
 //! An id starts with a 32-bit word: [`ID_PREFIX`] plus the socket's index. Eight random bytes
 //! follow, so an observer can't link the ids of one connection.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use bytes::BytesMut;
 use libc::sock_filter;
-use quinn_proto::{ConnectionId, ConnectionIdGenerator};
+use quinn_proto::{ConnectionId, ConnectionIdGenerator, DatagramEvent, Endpoint};
 
 /// Distinguishes these ids from clients' random initial ones. It must never change, because
 /// different versions of the proxy share their sockets during an upgrade.
@@ -86,6 +88,17 @@ pub(super) fn has_long_header(datagram: &[u8]) -> bool {
 /// Whether the id was issued for this socket.
 pub(super) fn belongs_to(id: &[u8], socket: u16) -> bool {
     id.starts_with(&(ID_PREFIX + u32::from(socket)).to_be_bytes())
+}
+
+/// Whether the client has retired an id that `endpoint` issued.
+///
+/// quinn does not report retirements. This asks it to route a bare short header, which is too short
+/// to cause a stateless reset and never reaches the connection.
+pub(super) fn is_retired(endpoint: &mut Endpoint, remote: SocketAddr, id: &ConnectionId) -> bool {
+    const FIXED_BIT: u8 = 0x40;
+    let header: BytesMut = [FIXED_BIT].iter().chain(id.iter()).collect();
+    let routed = endpoint.handle(Instant::now(), remote, None, None, header, &mut Vec::new());
+    !matches!(routed, Some(DatagramEvent::ConnectionEvent(..)))
 }
 
 /// Returns a classic BPF program (`socket(7)`, `SO_ATTACH_REUSEPORT_CBPF`) that selects one of

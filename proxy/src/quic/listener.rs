@@ -22,6 +22,7 @@ use super::ids::{self, IdGenerator};
 use super::port::Port;
 use super::socket::{Datagram, Route, Socket};
 use super::transport::Transport;
+use super::window::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::config::{Limits, Timeouts};
 use crate::metrics::{Metrics, QuicEvent};
 use crate::throttle::Throttle;
@@ -34,10 +35,6 @@ const MESSAGE_SIZE: usize = 64 * 1024;
 /// Longer datagrams are dropped. This is the advertised limit, and it matters because one byte of
 /// stream data can keep its whole datagram in memory.
 const MAX_DATAGRAM_SIZE: usize = 1472;
-
-/// The flow control windows per stream and per connection.
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 2 << 20;
 
 /// How many unacknowledged bytes are buffered for a client.
 const SEND_WINDOW: u64 = 4 << 20;

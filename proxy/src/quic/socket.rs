@@ -13,6 +13,7 @@ use quinn_proto::{ConnectionId, EcnCodepoint, Transmit};
 
 use super::ids::IdGenerator;
 use super::port::Port;
+use super::window::WindowPool;
 use crate::metrics::{Metrics, QuicEvent};
 
 /// How many datagrams may be queued for a connection. The limit is low during the handshake, which
@@ -21,7 +22,8 @@ use crate::metrics::{Metrics, QuicEvent};
 const MAX_QUEUED_IN_HANDSHAKE: usize = 16;
 const MAX_QUEUED: usize = 2048;
 
-/// How many of a connection's newest ids are routed to it. A client holds at most eight.
+/// How many ids are routed to a connection. A client holds at most eight. The others are retired,
+/// and stay for a while so that late packets don't cause stateless resets.
 const MAX_IDS: usize = 32;
 
 /// A datagram that has arrived.
@@ -37,6 +39,7 @@ pub(super) struct Socket {
     pub(super) port: Arc<Port>,
     pub(super) slot: usize,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) windows: WindowPool,
     inboxes: RefCell<HashMap<ConnectionId, Rc<Inbox>>>,
     /// Scratch buffer for outgoing packets. It is never borrowed while a handshake is suspended.
     pub(super) packets: RefCell<Vec<u8>>,
@@ -48,6 +51,7 @@ impl Socket {
             port,
             slot,
             metrics,
+            windows: WindowPool::default(),
             inboxes: RefCell::default(),
             packets: RefCell::default(),
         })
@@ -132,14 +136,16 @@ impl Route {
         self.inbox.capacity.set(MAX_QUEUED);
     }
 
-    /// Registers the ids generated since the last call.
-    pub(super) fn add_new_ids(&mut self) {
+    /// Registers the ids generated since the last call. Above [`MAX_IDS`], each replaces the oldest
+    /// retired one.
+    pub(super) fn add_new_ids(&mut self, mut is_retired: impl FnMut(&ConnectionId) -> bool) {
         for id in self.generator.take() {
             let mut inboxes = self.socket.inboxes.borrow_mut();
             inboxes.insert(id, Rc::clone(&self.inbox));
             self.ids.push_back(id);
             if self.ids.len() > MAX_IDS
-                && let Some(oldest) = self.ids.pop_front()
+                && let Some(index) = self.ids.iter().position(&mut is_retired)
+                && let Some(oldest) = self.ids.remove(index)
             {
                 inboxes.remove(&oldest);
             }

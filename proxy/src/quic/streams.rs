@@ -9,6 +9,7 @@ use bytes::Bytes;
 use quinn_proto::{ConnectionError, Dir, ReadError, StreamId, VarInt, WriteError};
 
 use super::transport::{NO_ERROR, Transport, WakeEvent};
+use super::window::STREAM_WINDOW;
 
 /// `H3_REQUEST_CANCELLED`, for a stream that is dropped before it is fully acknowledged.
 const CANCELLED: u32 = 0x10c;
@@ -88,6 +89,11 @@ impl Connection {
         self.0.borrow().connection.rtt()
     }
 
+    /// Returns the idle timeout that the client has announced, if it has one.
+    pub(crate) fn client_idle_timeout(&self) -> Option<Duration> {
+        self.0.borrow().client_idle_timeout()
+    }
+
     fn poll_accept(&self, dir: Dir, cx: &Context<'_>) -> Poll<Result<StreamId, ConnectionError>> {
         self.poll(WakeEvent::Stream(dir), cx, |transport| {
             transport.connection.streams().accept(dir).map(Ok)
@@ -119,7 +125,7 @@ impl Connection {
     }
 
     fn recv_stream(&self, id: StreamId) -> RecvStream {
-        RecvStream { connection: self.clone(), id, code: NO_ERROR }
+        RecvStream { connection: self.clone(), id, code: NO_ERROR, reserved: 0 }
     }
 }
 
@@ -128,6 +134,8 @@ pub(crate) struct RecvStream {
     connection: Connection,
     id: StreamId,
     code: u32,
+    /// The credit that is reserved in the connection's window.
+    reserved: u32,
 }
 
 impl RecvStream {
@@ -152,8 +160,20 @@ impl RecvStream {
         })
     }
 
-    /// Sends `STOP_SENDING` with this error code.
-    pub(crate) fn stop(mut self, code: u32) {
+    /// Reserves connection credit for an upload of `length` bytes, so that it blocks no other
+    /// stream while it is not read.
+    pub(crate) fn reserve_credit(&mut self, length: Option<u64>) {
+        let transport = &mut **self.connection.0.borrow_mut();
+        let bytes = length.unwrap_or(u64::MAX).min(STREAM_WINDOW.into()) as u32;
+        self.reserved += bytes;
+        if let Some(size) = transport.window.reserve(bytes) {
+            transport.connection.set_receive_window(size.into());
+            transport.route.wake();
+        }
+    }
+
+    /// Sets the error code of the `STOP_SENDING` that dropping the stream sends.
+    pub(crate) fn set_stop_code(&mut self, code: u32) {
         self.code = code;
     }
 }
@@ -162,7 +182,10 @@ impl Drop for RecvStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
         transport.waiting.remove(&WakeEvent::Read(self.id));
-        if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok() {
+        transport.window.release(self.reserved);
+        if transport.connection.recv_stream(self.id).stop(VarInt::from_u32(self.code)).is_ok()
+            || transport.is_near_stream_limit()
+        {
             transport.route.wake();
         }
     }
@@ -216,8 +239,13 @@ impl SendStream {
         })
     }
 
-    /// Resets the stream with this error code.
-    pub(crate) fn reset(mut self, code: u32) {
+    /// The most that can be in transit to the client, in bytes.
+    pub(crate) fn congestion_window(&self) -> u64 {
+        self.connection.0.borrow().connection.congestion_state().window()
+    }
+
+    /// Sets the error code of the reset that dropping the stream sends.
+    pub(crate) fn set_reset_code(&mut self, code: u32) {
         self.code = code;
     }
 }

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use quinn_proto::coding::Codec;
 use quinn_proto::{
     Connection, ConnectionError, ConnectionHandle, DatagramEvent, Dir, Endpoint, Event,
     StreamEvent, StreamId, Transmit, VarInt,
@@ -17,6 +18,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::ids;
 use super::socket::{Datagram, Route};
+use super::window::ReceiveWindow;
 use crate::metrics::QuicEvent;
 
 /// The maximum number of datagrams per system call with GSO. Their total size must be below 64 KiB.
@@ -32,6 +34,9 @@ const SEND_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// memory of such packets while it retains the data coalesced with them.
 const MAX_LATE_DATAGRAMS: u8 = 32;
 
+/// The id of the transport parameter `max_idle_timeout` (RFC 9000, section 18.2).
+const MAX_IDLE_TIMEOUT: u64 = 1;
+
 /// `H3_NO_ERROR` (RFC 9114, section 8.1), used when a stream or connection is simply dropped.
 pub(super) const NO_ERROR: u32 = 0x100;
 
@@ -41,6 +46,7 @@ pub(crate) struct Transport {
     handle: ConnectionHandle,
     pub(super) connection: Connection,
     pub(super) route: Route,
+    pub(super) window: ReceiveWindow,
     timer: Pin<Box<Sleep>>,
     /// When the timer fires, if it is set.
     armed: Option<Instant>,
@@ -74,6 +80,7 @@ impl Transport {
             handle,
             remote: connection.remote_address(),
             connection,
+            window: ReceiveWindow::new(route.socket.windows.clone()),
             route,
             timer: Box::pin(sleep(Duration::ZERO)),
             armed: None,
@@ -135,7 +142,8 @@ impl Transport {
                 self.connection.handle_event(answer);
             }
         }
-        self.route.add_new_ids();
+        self.route.add_new_ids(|id| ids::is_retired(&mut self.endpoint, self.remote, id));
+        self.announce_free_streams();
         self.transmit(now);
         while let Some(event) = self.connection.poll() {
             self.handle_event(event);
@@ -143,6 +151,40 @@ impl Transport {
         let remote = self.connection.remote_address();
         if std::mem::replace(&mut self.remote, remote) != remote {
             self.route.socket.metrics.quic.events.count(QuicEvent::Migration);
+        }
+    }
+
+    /// Whether the client may be waiting for free streams that quinn has not announced. quinn
+    /// withholds them until they amount to more than an eighth of the limit.
+    pub(super) fn is_near_stream_limit(&mut self) -> bool {
+        let limit = self.connection.max_concurrent_streams(Dir::Bi);
+        self.connection.streams().remote_open_streams(Dir::Bi) + limit / 8 >= limit
+    }
+
+    fn announce_free_streams(&mut self) {
+        if self.is_near_stream_limit()
+            && let Ok(limit) = VarInt::from_u64(self.connection.max_concurrent_streams(Dir::Bi))
+        {
+            // Lowering the limit revokes nothing, but makes quinn check its threshold again.
+            self.connection.set_max_concurrent_streams(Dir::Bi, VarInt::from_u32(0));
+            self.connection.set_max_concurrent_streams(Dir::Bi, limit);
+        }
+    }
+
+    /// Returns the idle timeout that the client has announced, if it has one.
+    pub(super) fn client_idle_timeout(&self) -> Option<Duration> {
+        // quinn exposes transport parameters only in their wire format.
+        let mut encoded = Vec::new();
+        self.connection.crypto_session().transport_parameters().ok()??.write(&mut encoded);
+        let varint = |bytes: &mut &[u8]| VarInt::decode(bytes).ok().map(VarInt::into_inner);
+        let mut rest = &encoded[..];
+        loop {
+            let id = varint(&mut rest)?;
+            let length = usize::try_from(varint(&mut rest)?).ok()?;
+            let mut value = rest.split_off(..length)?;
+            if id == MAX_IDLE_TIMEOUT {
+                return varint(&mut value).filter(|&millis| millis > 0).map(Duration::from_millis);
+            }
         }
     }
 

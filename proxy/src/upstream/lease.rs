@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use http::uri::PathAndQuery;
+use tokio::task::spawn_local;
 
 use super::connect::Connection;
 use super::pool::InFlight;
@@ -24,6 +25,8 @@ pub(crate) struct Lease {
     pub(super) path: Option<PathAndQuery>,
     pub(super) end: BodyEnd,
     pub(super) is_grpc: bool,
+    /// Whether the response shows that the upstream does not want the rest of the request body.
+    pub(super) refuses_body: bool,
 }
 
 impl Lease {
@@ -41,6 +44,7 @@ impl Lease {
             path: None,
             end: BodyEnd::Framed,
             is_grpc: false,
+            refuses_body: false,
         }
     }
 
@@ -63,13 +67,25 @@ impl Lease {
         self.is_grpc
     }
 
-    /// Returns the connection to the pool after the response was read completely.
+    /// Returns the connection to the pool after the response was read completely. If the upload is
+    /// still in progress, that happens when it ends.
     pub(crate) fn finish(self) {
         if let Some(gate) = &self.gate {
             gate.finished();
         }
         self.connection.request_done();
-        self.in_flight.pool().keep(self.connection);
+        let Some(upload) = self.progress.filter(|progress| !progress.has_ended()) else {
+            return self.in_flight.pool().keep(self.connection);
+        };
+        let Self { connection, in_flight, refuses_body, .. } = self;
+        spawn_local(async move {
+            if upload.finish_upload(refuses_body).await {
+                in_flight.pool().keep(connection);
+            } else {
+                // Before `in_flight`, as in the lease.
+                drop(connection);
+            }
+        });
     }
 
     /// Logs what is wrong with the response.

@@ -21,6 +21,7 @@ use super::pool::{InFlight, Pool};
 use super::{Settings, UpstreamResponse, framing, head};
 use crate::config::UpstreamScheme;
 use crate::http::body::{ContinueGate, Progress, RequestBody};
+use crate::http::headers;
 use crate::http::respond::ForwardError;
 use crate::observe::traces::RequestTrace;
 use crate::peers::connection::ClientConnection;
@@ -138,6 +139,7 @@ pub(super) async fn send(
                 if credentials.is_some() || response.status() == StatusCode::UNAUTHORIZED {
                     pool.answered(lease.connection(), client, credentials, &response);
                 }
+                lease.refuses_body = progress.is_some() && refuses_body(&response);
                 apply_head(&response, &mut lease, is_reused);
                 return Ok((response, lease));
             }
@@ -260,6 +262,11 @@ fn closed_before_response(error: &hyper::Error) -> bool {
 fn wants_http1(error: &hyper::Error) -> bool {
     let error = error.source().and_then(|source| source.downcast_ref::<h2::Error>());
     error.and_then(h2::Error::reason) == Some(h2::Reason::HTTP_1_1_REQUIRED)
+}
+
+/// Whether a response shows that the rest of the request body is unwanted (RFC 9112, section 9.5).
+fn refuses_body(response: &Response<Incoming>) -> bool {
+    !response.status().is_success() || headers::closes_connection(response.headers())
 }
 
 /// Updates the lease from the response head: content type, body framing and keep-alive timeout.

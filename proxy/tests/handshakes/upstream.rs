@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex};
+use std::time::Duration;
 
 use crate::support::TEST_TIMEOUT;
 
@@ -18,7 +19,13 @@ pub(crate) enum Behavior {
     Truncated,
     /// The same, but the connection stays open.
     Stalled,
+    /// Answers a GET normally. For other requests, sends this text and neither reads nor closes.
+    Unread(&'static str),
+    /// Responds after this time.
+    Delayed(Duration),
 }
+
+const OK: &[u8] = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\nok";
 
 /// A server that listens until it is dropped.
 pub(crate) struct Upstream {
@@ -102,7 +109,7 @@ impl State {
 
 impl Drop for Upstream {
     fn drop(&mut self) {
-        self.state.stop.store(true, Relaxed);
+        self.state.count(|_| self.state.stop.store(true, Relaxed));
         drop(TcpStream::connect(self.address));
     }
 }
@@ -120,6 +127,21 @@ fn serve(mut stream: TcpStream, behavior: Behavior, state: &State) -> std::io::R
             stream.write_all(&buffer[..1000])?;
             while matches!(behavior, Behavior::Stalled) && stream.read(&mut buffer)? > 0 {}
             Ok(())
+        }
+        Behavior::Unread(response) => {
+            let length = stream.read(&mut buffer)?;
+            if buffer[..length].starts_with(b"GET ") {
+                return stream.write_all(OK);
+            }
+            stream.write_all(response.as_bytes())?;
+            let counts = state.counts.lock().unwrap();
+            drop(state.changed.wait_while(counts, |_| !state.stop.load(Relaxed)));
+            Ok(())
+        }
+        Behavior::Delayed(delay) => {
+            let _request = stream.read(&mut buffer)?;
+            std::thread::sleep(delay);
+            stream.write_all(OK)
         }
         Behavior::Endless => {
             let _request = stream.read(&mut buffer)?;

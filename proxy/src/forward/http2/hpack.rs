@@ -34,6 +34,9 @@ pub(crate) enum PathSearch {
 /// 8.3.1), preceded only by table size updates.
 const MAX_FIELDS_SEARCHED: usize = 8;
 
+/// How many bytes follow the prefix of a 62-bit integer at most.
+pub(crate) const MAX_CONTINUATION_LEN: usize = 9;
+
 /// Indexes of the static table: the entries for `:path`, the last pseudo-header of requests, and
 /// the last entry.
 const PATH_INDEXES: [usize; 2] = [4, 5];
@@ -178,6 +181,19 @@ impl<'a> Reader<'a> {
         let value = self.bytes.get(self.offset..self.offset.checked_add(length)?)?;
         self.offset += length;
         Some((is_huffman, value))
+    }
+
+    /// Skips an integer of up to 62 bits, as QPACK allows (RFC 9204, section 4.1.1). Also returns
+    /// `None` if it is longer.
+    pub(crate) fn skip_integer(&mut self, prefix: u32) -> Option<()> {
+        let max = u8::MAX >> (8 - prefix);
+        let (first, rest) = self.bytes.get(self.offset..)?.split_first()?;
+        if first & max == max {
+            let last = rest.iter().take(MAX_CONTINUATION_LEN).position(|byte| byte & 0x80 == 0)?;
+            self.offset += last + 1;
+        }
+        self.offset += 1;
+        Some(())
     }
 
     /// Reads an integer (section 5.1). Valid ones need at most three bytes after the first.

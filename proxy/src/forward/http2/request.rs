@@ -13,10 +13,12 @@ use http::{Method, Request};
 use hyper::body::{Body, Frame, SizeHint};
 use tracing::debug;
 
+use crate::forward::activity::InFlight;
 use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, content_length, split};
 use crate::forward::{Client, exchange};
 use crate::http::body::{BodyError, ClientBody, StallTimer};
+use crate::http::headers;
 
 /// Answers a request in its own task.
 pub(super) fn spawn(client: Rc<Client>, request: Request<RecvStream>, reply: SendResponse<Bytes>) {
@@ -39,13 +41,19 @@ async fn serve(
         exchange::cancelled(client, request);
         return Err(reset?.into());
     }
-    let stall = StallTimer::new(client.forwarder.stream_stall);
+    let mut stall = StallTimer::new(client.forwarder.stream_stall);
     let is_head = request.method() == Method::HEAD;
-    let (head, data) = request.into_parts();
+    let (mut head, data) = request.into_parts();
+    headers::trim_values(&mut head.headers);
     let (body, mut send_continue) = if data.is_end_stream() {
         (ClientBody::default(), Continue::default())
     } else {
-        Continue::wrap(RecvBody { data, remaining: content_length(&head.headers) }, &head.headers)
+        let body = RecvBody {
+            data,
+            remaining: content_length(&head.headers),
+            _in_flight: InFlight::begin(&client.activity, true),
+        };
+        Continue::wrap(body, &head.headers, client.forwarder.limits.headers)
     };
     let response = {
         let mut exchange = pin!(exchange::exchange(client, Request::from_parts(head, body)));
@@ -70,6 +78,7 @@ async fn serve(
         .send_response(head, body.is_none())
         .inspect_err(|_| reply.send_reset(Reason::INTERNAL_ERROR))?;
     let Some(body) = body else { return Ok(()) };
+    stall.extend_limit(body.stall_timeout());
     let mut writer = BodyWriter { body, stream, next: None, stall };
     poll_fn(|cx| writer.poll(cx)).await
 }
@@ -136,7 +145,15 @@ impl BodyWriter {
                     self.next = Some(data);
                     Ok(false)
                 }
-                Err(Ok(trailers)) => self.stream.send_trailers(trailers).map(|()| true),
+                Err(Ok(mut trailers)) => {
+                    headers::prepare_trailers(&mut trailers);
+                    let sent = if trailers.is_empty() {
+                        self.stream.send_data(Bytes::new(), true)
+                    } else {
+                        self.stream.send_trailers(trailers)
+                    };
+                    sent.map(|()| true)
+                }
                 Err(Err(_unknown)) => Ok(false),
             },
         })
@@ -159,6 +176,8 @@ fn reason_of(error: &BodyError) -> Reason {
 struct RecvBody {
     data: RecvStream,
     remaining: Option<u64>,
+    /// Keeps the connection from being idle while the upload continues after its response.
+    _in_flight: InFlight,
 }
 
 impl Body for RecvBody {

@@ -1,26 +1,32 @@
 //! HTTP/3 request bodies.
 
+use std::cell::{Cell, OnceCell};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use http::HeaderMap;
 use hyper::body::{Body, Frame, SizeHint};
+use tokio::sync::Notify;
 
 use super::error::Error;
+use super::flood::SectionPermit;
 use super::frames::{self, Reader};
 use super::{Shared, head};
 use crate::http::body::BodyError;
+use crate::peers::abuse::Abuse;
 
-/// A request body and its trailers. Fails if the body does not match `Content-Length`.
+/// A request body and its trailers. Fails if the body does not match `Content-Length`. It must not
+/// be polled after an error.
 pub(super) struct RecvBody {
     shared: Rc<Shared>,
     frames: Reader,
     left: Option<u64>,
     state: State,
-    /// Held back until the stream has ended.
-    trailers: Option<HeaderMap>,
+    /// The encoded trailers, which are held back until the stream has ended.
+    trailers: Option<Bytes>,
+    trailers_permit: Option<SectionPermit>,
+    upload: Option<Rc<Upload>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,9 +37,34 @@ enum State {
     Ended,
 }
 
+/// State that a body shares with the task that serves its stream.
+#[derive(Default)]
+pub(super) struct Upload {
+    /// Why the body was rejected. A cancellation by the client is not recorded.
+    pub(super) violation: OnceCell<Error>,
+    /// Set once the stream has been charged to the client's budget of resets, or has a response.
+    pub(super) is_settled: Cell<bool>,
+    /// Notified when the body is dropped.
+    pub(super) ended: Notify,
+}
+
 impl RecvBody {
     pub(super) fn new(shared: Rc<Shared>, frames: Reader, length: Option<u64>) -> Self {
-        Self { shared, frames, left: length, state: State::BetweenFrames, trailers: None }
+        Self {
+            shared,
+            frames,
+            left: length,
+            state: State::BetweenFrames,
+            trailers: None,
+            trailers_permit: None,
+            upload: None,
+        }
+    }
+
+    /// Prepares the body for being forwarded.
+    pub(super) fn begin_upload(&mut self) -> Rc<Upload> {
+        self.frames.reserve_credit(self.left);
+        Rc::clone(self.upload.insert(Rc::default()))
     }
 
     /// Reads up to the next data, or to the end of the stream.
@@ -43,9 +74,7 @@ impl RecvBody {
                 State::InData if self.frames.left() > 0 => return Poll::Ready(Ok(())),
                 State::Ended => return Poll::Ready(Ok(())),
                 State::InTrailers => {
-                    let max = self.shared.header_bytes();
-                    let section = ready!(self.frames.poll_payload(cx, max))?;
-                    self.trailers = Some(head::trailers(&section, max)?);
+                    self.trailers = Some(ready!(self.frames.poll_payload(cx))?);
                     State::BetweenFrames
                 }
                 State::BetweenFrames | State::InData => {
@@ -65,21 +94,47 @@ impl RecvBody {
         match kind {
             None if self.left.is_some_and(|left| left > 0) => Err(LENGTH_MISMATCH),
             None => Ok(State::Ended),
-            Some(kind) if !frames::is_known(kind) => Ok(State::BetweenFrames),
+            Some(kind) if !frames::is_known(kind) => Ok(self.skip_frame()),
             Some(_) if self.trailers.is_some() => Err(frames::UNEXPECTED),
             Some(frames::DATA) if self.left.is_some_and(|left| left < self.frames.left()) => {
                 Err(LENGTH_MISMATCH)
             }
+            Some(frames::DATA) if self.frames.left() == 0 => Ok(self.skip_frame()),
             Some(frames::DATA) => Ok(State::InData),
-            Some(frames::HEADERS) => Ok(State::InTrailers),
+            Some(frames::HEADERS) if self.left.is_some_and(|left| left > 0) => Err(LENGTH_MISMATCH),
+            Some(frames::HEADERS) => {
+                let length = self.frames.payload_len(self.shared.header_bytes())?;
+                self.trailers_permit = Some(self.shared.sections.reserve(length)?);
+                Ok(State::InTrailers)
+            }
             Some(_) => Err(frames::UNEXPECTED),
+        }
+    }
+
+    fn skip_frame(&self) -> State {
+        self.shared.charge(Abuse::IdleFrames);
+        State::BetweenFrames
+    }
+
+    fn fail(&mut self, error: &Error) {
+        self.shared.fail(error);
+        self.frames.set_stop_code(error.code());
+        let Some(upload) = &self.upload else { return };
+        if !upload.is_settled.replace(true) {
+            self.shared.charge(error.abuse());
+        }
+        if !matches!(error, Error::Stream(_)) {
+            upload.violation.get_or_init(|| error.clone());
         }
     }
 
     fn poll_chunk(&mut self, cx: &Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Error>> {
         ready!(self.poll_next(cx))?;
         if self.state == State::Ended {
-            return Poll::Ready(Ok(self.trailers.take().map(Frame::trailers)));
+            self.trailers_permit = None;
+            let decode = |section: Bytes| head::trailers(&section, self.shared.header_bytes());
+            let trailers = self.trailers.take().map(decode).transpose()?;
+            return Poll::Ready(Ok(trailers.map(Frame::trailers)));
         }
         let data = ready!(self.frames.poll_chunk(cx))?;
         self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
@@ -96,8 +151,7 @@ impl Body for RecvBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let part = ready!(self.poll_chunk(cx)).map_err(|error| {
-            self.shared.fail(&error);
-            self.shared.charge(error.abuse());
+            self.fail(&error);
             BodyError::Stream(error.into())
         });
         Poll::Ready(part.transpose())
@@ -109,5 +163,13 @@ impl Body for RecvBody {
 
     fn size_hint(&self) -> SizeHint {
         self.left.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
+
+impl Drop for RecvBody {
+    fn drop(&mut self) {
+        if let Some(upload) = &self.upload {
+            upload.ended.notify_one();
+        }
     }
 }

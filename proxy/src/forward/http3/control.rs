@@ -3,9 +3,12 @@
 use std::future::poll_fn;
 use std::rc::Rc;
 
+use bytes::Bytes;
+
 use super::Shared;
 use super::error::{Code, Error};
 use super::frames::{self, Reader, Writer, decode_varints, encode_varints};
+use crate::forward::http2::hpack::MAX_CONTINUATION_LEN;
 use crate::http::body::StallTimer;
 use crate::peers::abuse::Abuse;
 use crate::quic::RecvStream;
@@ -21,17 +24,20 @@ const MAX_FIELD_SECTION_SIZE: u64 = 6;
 /// The maximum length of a `SETTINGS` frame. Browsers send about 30 bytes.
 const MAX_SETTINGS_LEN: usize = 4096;
 
-const CLOSED: Error = Error::Connection(Code::ClosedCriticalStream, "a critical stream was closed");
+/// The maximum length of a varint.
+const MAX_VARINT_LEN: usize = 8;
+
+pub(super) const CLOSED: Error =
+    Error::Connection(Code::ClosedCriticalStream, "a critical stream was closed");
 
 /// Opens the proxy's control stream, and sends its settings.
 pub(super) async fn open(shared: &Shared) -> Result<Writer, Error> {
     let refused = Error::Connection(Code::Protocol, "the client allows no control stream");
     let stream = shared.quic.open_uni().ok_or(refused)?;
-    let mut control =
-        Writer { stream, stall: StallTimer::new(shared.client.forwarder.timeouts.header) };
-    control.write([encode_varints(&[CONTROL]).into()]).await?;
+    let mut control = Writer::new(stream, StallTimer::new(shared.client.forwarder.timeouts.header));
+    control.write([encode_varints(&[CONTROL]).into(), Bytes::new()]).await?;
     let settings = encode_varints(&[MAX_FIELD_SECTION_SIZE, shared.header_bytes() as u64]);
-    control.frame(frames::SETTINGS, settings.into()).await?;
+    control.frame(frames::SETTINGS, &settings).await?;
     // A client that has paused a download may block a `GOAWAY` for just as long.
     control.stall = StallTimer::new(shared.client.forwarder.stream_stall);
     Ok(control)
@@ -45,15 +51,15 @@ pub(super) async fn read(shared: Rc<Shared>, stream: RecvStream) {
     let outcome = match kind {
         Some([kind @ (CONTROL | ENCODER | DECODER)]) if !shared.mark_opened(kind) => match kind {
             CONTROL => read_control(&shared, &mut frames).await,
-            // Without a dynamic table, the QPACK streams carry nothing of interest.
-            _ => frames.discard().await,
+            ENCODER => read_encoder(&shared, &mut frames).await,
+            _ => read_decoder(&shared, &mut frames).await,
         },
         Some([CONTROL | PUSH | ENCODER | DECODER]) => {
             Err(Error::Connection(Code::StreamCreation, "a stream that the client may not open"))
         }
         _ => {
             shared.charge(Abuse::IdleFrames);
-            return frames.stop(Code::StreamCreation);
+            return frames.set_stop_code(Code::StreamCreation);
         }
     };
     shared.fail(
@@ -75,7 +81,7 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
         }
         None => return Ok(()),
     }
-    let settings = poll_fn(|cx| frames.poll_payload(cx, MAX_SETTINGS_LEN)).await?;
+    let settings = poll_fn(|cx| frames.poll_payload(cx)).await?;
     let mut rest = &settings[..];
     while !rest.is_empty() {
         match decode_varints(&mut rest) {
@@ -87,11 +93,67 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
             Some(_) => {}
         }
     }
+    // The other frames only affect server push, which the proxy doesn't use. They are validated all
+    // the same (sections 5.2, 7.2.3 and 7.2.7).
+    let mut goaway_id = u64::MAX;
+    let mut max_push_id = 0;
     while let Some(kind) = poll_fn(|cx| frames.poll_frame(cx)).await? {
-        // These three frames only affect server push, which the proxy doesn't use.
-        let is_allowed = matches!(kind, frames::GOAWAY | frames::CANCEL_PUSH | frames::MAX_PUSH_ID);
-        if frames::is_known(kind) && !is_allowed {
+        if matches!(kind, frames::GOAWAY | frames::CANCEL_PUSH | frames::MAX_PUSH_ID) {
+            let invalid = |reason| Err(Error::Connection(Code::Id, reason));
+            match (kind, read_push_id(frames).await?) {
+                (frames::GOAWAY, id) if id <= goaway_id => goaway_id = id,
+                (frames::GOAWAY, _) => return invalid("the id in GOAWAY has increased"),
+                (frames::MAX_PUSH_ID, id) if id >= max_push_id => max_push_id = id,
+                (frames::MAX_PUSH_ID, _) => return invalid("MAX_PUSH_ID has decreased"),
+                _ => return invalid("CANCEL_PUSH for a push that was not promised"),
+            }
+        } else if frames::is_known(kind) {
             return Err(frames::UNEXPECTED);
+        }
+        shared.charge(Abuse::IdleFrames);
+    }
+    Ok(())
+}
+
+/// Reads a payload that consists of one push id.
+async fn read_push_id(frames: &mut Reader) -> Result<u64, Error> {
+    const INVALID: Error = Error::Connection(Code::Frame, "a frame must hold exactly one push id");
+    frames.payload_len(MAX_VARINT_LEN).map_err(|_| INVALID)?;
+    let payload = poll_fn(|cx| frames.poll_payload(cx)).await?;
+    let mut rest = &payload[..];
+    let [id] = decode_varints(&mut rest).filter(|_| rest.is_empty()).ok_or(INVALID)?;
+    Ok(id)
+}
+
+/// Reads QPACK's encoder stream. Without a dynamic table, the only valid instruction sets its
+/// capacity to 0 (RFC 9204, section 4.3).
+async fn read_encoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error> {
+    const SET_CAPACITY_TO_ZERO: u8 = 0b0010_0000;
+    while let Some(instruction) = stream.byte().await? {
+        if instruction != SET_CAPACITY_TO_ZERO {
+            return Err(Error::Connection(Code::EncoderStream, "there is no dynamic table"));
+        }
+        shared.charge(Abuse::IdleFrames);
+    }
+    Ok(())
+}
+
+/// Reads QPACK's decoder stream. Without a dynamic table, the only valid instruction is Stream
+/// Cancellation (RFC 9204, section 4.4).
+async fn read_decoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error> {
+    const STREAM_CANCELLATION: u8 = 0b01;
+    const ID_PREFIX: u8 = 0b0011_1111;
+    let invalid = |reason| Err(Error::Connection(Code::DecoderStream, reason));
+    while let Some(first) = stream.byte().await? {
+        if first >> 6 != STREAM_CANCELLATION {
+            return invalid("there is nothing to acknowledge");
+        }
+        let mut continues = first & ID_PREFIX == ID_PREFIX;
+        for _ in 0..MAX_CONTINUATION_LEN {
+            continues = continues && stream.byte().await?.ok_or(CLOSED)? & 0x80 != 0;
+        }
+        if continues {
+            return invalid("a stream id is too large");
         }
         shared.charge(Abuse::IdleFrames);
     }

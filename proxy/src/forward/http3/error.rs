@@ -14,6 +14,7 @@ pub(in crate::forward) enum Code {
     FrameUnexpected = 0x105,
     Frame = 0x106,
     ExcessiveLoad = 0x107,
+    Id = 0x108,
     Settings = 0x109,
     MissingSettings = 0x10a,
     RequestRejected = 0x10b,
@@ -21,6 +22,8 @@ pub(in crate::forward) enum Code {
     RequestIncomplete = 0x10d,
     Message = 0x10e,
     Decompression = 0x200,
+    EncoderStream = 0x201,
+    DecoderStream = 0x202,
 }
 
 #[derive(Debug, Clone, thiserror::Error)]
@@ -32,6 +35,8 @@ pub(in crate::forward) enum Error {
     Malformed(&'static str),
     #[error("the header fields are longer than limits.header-bytes")]
     TooLarge,
+    #[error("the connection has too many unfinished request heads and trailers")]
+    TooManySections,
     #[error("the client did not send a whole request head")]
     Incomplete,
     #[error("the client did not read the response in time")]
@@ -53,6 +58,7 @@ impl Error {
         match self {
             Self::Connection(code, _) => *code,
             Self::Malformed(_) | Self::TooLarge => Code::Message,
+            Self::TooManySections => Code::ExcessiveLoad,
             Self::Incomplete => Code::RequestIncomplete,
             Self::Broken => Code::Internal,
             Self::Stalled | Self::Stream(_) => Code::RequestCancelled,

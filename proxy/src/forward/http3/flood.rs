@@ -1,7 +1,14 @@
 //! Flood protection for HTTP/3 connections.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
+use super::error::Error;
 use crate::forward::budget::{Budget, NOOP_FRAMES};
 use crate::peers::abuse::Abuse;
+
+/// How many bytes of unfinished heads and trailers a connection may hold.
+const MAX_SECTION_BYTES: usize = 2 << 20;
 
 /// Applies HTTP/2's quotas for resets and no-op frames to an HTTP/3 connection. The other frame
 /// types are handled by QUIC.
@@ -22,6 +29,11 @@ impl StreamGuard {
         }
     }
 
+    /// Credits the budget for a request stream, whose cancellation QPACK may report.
+    pub(super) fn opened(&mut self) {
+        self.noop_frames.earn(1);
+    }
+
     /// Credits the budget for a response.
     pub(super) fn answered(&mut self) {
         self.noop_frames.earn(2);
@@ -34,5 +46,33 @@ impl StreamGuard {
         self.resets.refill(elapsed);
         self.noop_frames.refill(elapsed);
         if abuse == Abuse::IdleFrames { self.noop_frames.spend() } else { self.resets.spend() }
+    }
+}
+
+/// Limits the memory of a connection's unfinished heads and trailers. Flow control does not,
+/// because reading them returns their credit.
+#[derive(Clone, Default)]
+pub(super) struct SectionBudget(Rc<Cell<usize>>);
+
+impl SectionBudget {
+    pub(super) fn reserve(&self, bytes: usize) -> Result<SectionPermit, Error> {
+        let total = self.0.get() + bytes;
+        if total > MAX_SECTION_BYTES {
+            return Err(Error::TooManySections);
+        }
+        self.0.set(total);
+        Ok(SectionPermit { budget: self.clone(), bytes })
+    }
+}
+
+/// A part of a [`SectionBudget`], which is returned on drop.
+pub(super) struct SectionPermit {
+    budget: SectionBudget,
+    bytes: usize,
+}
+
+impl Drop for SectionPermit {
+    fn drop(&mut self) {
+        self.budget.0.update(|total| total - self.bytes);
     }
 }

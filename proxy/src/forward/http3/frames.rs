@@ -9,7 +9,7 @@ use quinn_proto::coding::Codec;
 
 use super::error::{Code, Error};
 use crate::http::body::StallTimer;
-use crate::quic::{RecvStream, SendStream};
+use crate::quic::{Delivery, RecvStream, SendStream};
 
 pub(super) const DATA: u64 = 0;
 pub(super) const HEADERS: u64 = 1;
@@ -21,6 +21,9 @@ pub(super) const MAX_PUSH_ID: u64 = 13;
 /// Shorter payloads are copied into the buffer of the frame header. Otherwise they would keep their
 /// whole backing buffer alive until the client acknowledges them.
 const COPY_THRESHOLD: usize = 1024;
+
+/// The delivery of a body is tracked in pieces of this size.
+const PIECE_LEN: usize = 32 * 1024;
 
 pub(super) const UNEXPECTED: Error =
     Error::Connection(Code::FrameUnexpected, "a frame that is not allowed on this stream");
@@ -47,8 +50,20 @@ impl Reader {
         Self { stream, buffered: Bytes::new(), partial: Vec::new(), left: 0 }
     }
 
-    pub(super) fn stop(self, code: Code) {
-        self.stream.stop(code as u32);
+    /// Sets the error code with which the stream is stopped when this is dropped.
+    pub(super) fn set_stop_code(&mut self, code: Code) {
+        self.stream.set_stop_code(code as u32);
+    }
+
+    /// See [`RecvStream::reserve_credit`].
+    pub(super) fn reserve_credit(&mut self, length: Option<u64>) {
+        self.stream.reserve_credit(length);
+    }
+
+    /// Returns the length of the payload that is about to be read, or an error if it is longer than
+    /// `max`.
+    pub(super) fn payload_len(&self, max: usize) -> Result<usize, Error> {
+        usize::try_from(self.left).ok().filter(|&length| length <= max).ok_or(Error::TooLarge)
     }
 
     pub(super) fn left(&self) -> u64 {
@@ -78,20 +93,14 @@ impl Reader {
         Poll::Ready(Ok(self.buffered.split_to(length)))
     }
 
-    /// Returns the whole payload, or an error if it is longer than `max`.
-    pub(super) fn poll_payload(
-        &mut self,
-        cx: &Context<'_>,
-        max: usize,
-    ) -> Poll<Result<Bytes, Error>> {
-        if self.left + self.partial.len() as u64 > max as u64 {
-            return Poll::Ready(Err(Error::TooLarge));
-        }
+    /// Returns the whole payload. The caller must have checked its length.
+    pub(super) fn poll_payload(&mut self, cx: &Context<'_>) -> Poll<Result<Bytes, Error>> {
         while self.left > 0 {
             let part = ready!(self.poll_chunk(cx))?;
             if self.left == 0 && self.partial.is_empty() {
                 return Poll::Ready(Ok(part));
             }
+            self.partial.reserve_exact(part.len() + self.left as usize);
             self.partial.extend_from_slice(&part);
         }
         Poll::Ready(Ok(std::mem::take(&mut self.partial).into()))
@@ -119,10 +128,9 @@ impl Reader {
         }
     }
 
-    /// Discards the rest of the stream.
-    pub(super) async fn discard(&mut self) -> Result<(), Error> {
-        while poll_fn(|cx| self.stream.poll_read(cx)).await?.is_some() {}
-        Ok(())
+    /// Reads a byte of a stream that has no frames. Returns `None` at its end.
+    pub(super) async fn byte(&mut self) -> Result<Option<u8>, Error> {
+        Ok(poll_fn(|cx| self.poll_fill(cx)).await?.then(|| self.buffered.get_u8()))
     }
 
     /// Waits for buffered input. Returns false at the end of the stream.
@@ -155,37 +163,88 @@ pub(super) fn encode_varints(numbers: &[u64]) -> Vec<u8> {
     bytes
 }
 
-/// Writes frames, and fails if the client accepts no data before `stall` expires.
+/// Writes frames, and fails if the client neither accepts nor acknowledges data before `stall`
+/// expires.
 pub(super) struct Writer {
     pub(super) stream: SendStream,
     pub(super) stall: StallTimer,
+    /// The progress of the payloads of `DATA` frames.
+    delivery: Delivery,
+    /// The buffers that are being written. They are kept here if the write fails, because dropping
+    /// them would count them as acknowledged.
+    parts: [Bytes; 2],
 }
 
 impl Writer {
-    pub(super) async fn frame(&mut self, kind: u64, mut payload: Bytes) -> Result<(), Error> {
-        let mut head = encode_varints(&[kind, payload.len() as u64]);
-        if payload.len() < COPY_THRESHOLD {
-            head.extend_from_slice(&std::mem::take(&mut payload));
-        }
-        self.write([head.into(), payload]).await
+    pub(super) fn new(stream: SendStream, stall: StallTimer) -> Self {
+        Self { stream, stall, delivery: Delivery::default(), parts: Default::default() }
     }
 
-    pub(super) async fn write<const N: usize>(
-        &mut self,
-        mut parts: [Bytes; N],
-    ) -> Result<(), Error> {
+    /// Writes a frame other than `DATA`.
+    pub(super) async fn frame(&mut self, kind: u64, payload: &[u8]) -> Result<(), Error> {
+        let mut frame = encode_varints(&[kind, payload.len() as u64]);
+        frame.extend_from_slice(payload);
+        self.write([frame.into(), Bytes::new()]).await
+    }
+
+    /// Writes a `DATA` frame.
+    pub(super) async fn data(&mut self, mut payload: Bytes) -> Result<(), Error> {
+        let mut head = encode_varints(&[DATA, payload.len() as u64]);
+        if payload.len() < COPY_THRESHOLD {
+            head.extend_from_slice(&payload);
+            let frame = self.delivery.track(head, payload.len());
+            return self.write([frame, Bytes::new()]).await;
+        }
+        let mut head = Bytes::from(head);
+        while !payload.is_empty() {
+            let length = payload.len().min(PIECE_LEN);
+            let piece = self.delivery.track(payload.split_to(length), length);
+            self.write([std::mem::take(&mut head), piece]).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn write(&mut self, parts: [Bytes; 2]) -> Result<(), Error> {
+        self.parts = parts;
         poll_fn(|cx| {
-            while let Some(first) = parts.iter().position(|part| !part.is_empty()) {
-                if self.stream.poll_write(cx, &mut parts[first..])?.is_pending() {
+            while let Some(first) = self.parts.iter().position(|part| !part.is_empty()) {
+                if self.stream.poll_write(cx, &mut self.parts[first..])?.is_pending() {
                     // quinn reports a blocked stream before it reports a stopped one, so check for
                     // that too.
                     let _ = self.stream.poll_end(cx)?;
-                    return self.stall.poll_stalled(cx).map(|()| Err(Error::Stalled));
+                    return self.poll_stalled(cx);
                 }
                 self.stall.reset();
             }
             Poll::Ready(Ok(()))
         })
         .await
+    }
+
+    /// Ends the stream, and waits until the client has acknowledged all of it.
+    pub(super) async fn finish(&mut self) -> Result<(), Error> {
+        self.stream.finish();
+        poll_fn(|cx| match self.stream.poll_end(cx)? {
+            Poll::Ready(()) => Poll::Ready(Ok(())),
+            Poll::Pending => self.poll_stalled(cx),
+        })
+        .await
+    }
+
+    pub(super) fn delivery(&self) -> &Delivery {
+        &self.delivery
+    }
+
+    /// Whether the client may have received all data that it has not acknowledged.
+    pub(super) fn may_be_delivered(&self) -> bool {
+        self.parts.iter().all(Bytes::is_empty)
+            && self.delivery.unacknowledged() <= self.stream.congestion_window() + PIECE_LEN as u64
+    }
+
+    fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Error>> {
+        if let Some(time) = self.delivery.last_progress() {
+            self.stall.progressed_at(time);
+        }
+        self.stall.poll_stalled(cx).map(|()| Err(Error::Stalled))
     }
 }

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version};
 use super::error::Error;
 use super::qpack;
 use crate::forward::raw_target::{illegal_positions, percent_encode};
-use crate::http::headers::is_connection_specific;
+use crate::http::headers::{is_connection_specific, trim_values};
 
 /// Decodes a request head of at most `max` bytes.
 pub(super) fn request(section: &[u8], max: usize) -> Result<Request<()>, Error> {
@@ -25,6 +25,7 @@ pub(super) fn request(section: &[u8], max: usize) -> Result<Request<()>, Error> 
         b":path" => set(&mut target.path_and_query, path(value)),
         _ => add(&mut fields, name, value),
     })?;
+    trim_values(&mut fields);
     let method = method.ok_or(Error::Malformed("it has no method"))?;
     if target.authority.is_none() {
         let host = fields.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
@@ -57,7 +58,8 @@ fn set<T>(field: &mut Option<T>, value: Option<T>) -> Result<(), Error> {
 
 /// Parses a path, and percent-encodes illegal characters as for the other HTTP versions.
 fn path(text: &[u8]) -> Option<PathAndQuery> {
-    if !text.starts_with(b"/") && text != b"*" {
+    // `PathAndQuery` would silently drop a fragment.
+    if (!text.starts_with(b"/") && text != b"*") || text.contains(&b'#') {
         return None;
     }
     PathAndQuery::from_maybe_shared(Bytes::from(percent_encode(
@@ -72,7 +74,9 @@ fn add(fields: &mut HeaderMap, name: &[u8], value: &[u8]) -> Result<(), Error> {
     let (Some(name), Ok(value)) = (name, HeaderValue::from_bytes(value)) else {
         return Err(Error::Malformed("a header contains an invalid character"));
     };
-    if is_connection_specific(&name) && !(name == TE && value == "trailers") {
+    let accepts_trailers =
+        || name == TE && value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"trailers");
+    if is_connection_specific(&name) && !accepts_trailers() {
         return Err(Error::Malformed("it has a header that is only allowed in HTTP/1"));
     }
     fields.try_append(name, value).map(drop).map_err(|_| Error::TooLarge)
@@ -109,11 +113,19 @@ mod tests {
     }
 
     #[test]
+    fn values_are_trimmed_and_te_ignores_case() {
+        let request = read(&format!("{GET}|:path=/|te=Trailers|a= b c\t")).unwrap();
+        assert_eq!(request.headers()["a"], "b c");
+    }
+
+    #[test]
     fn ambiguous_requests_are_malformed() {
         let suffixes = [
             "",
             ":path=",
             ":path=a",
+            ":path=/e#x",
+            ":path=/e?a#x",
             ":path=/a b",
             ":path=/a\r\nx: y",
             ":path=/|:path=/b",
@@ -126,6 +138,7 @@ mod tests {
             ":path=/|=c",
             ":path=/|a=b\r\nc: d",
             ":path=/|a=b\0",
+            ":path=/|a=b\r\n",
             ":path=/|transfer-encoding=chunked",
             ":path=/|connection=close",
             ":path=/|upgrade=websocket",

@@ -24,8 +24,12 @@ pub(super) fn decode(
     mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), Error>,
 ) -> Result<(), Error> {
     let mut rest = Reader::new(section);
-    // The Required Insert Count must be 0. The Base that follows is then irrelevant.
-    if rest.integer(8) != Some(0) || rest.integer(7).is_none() {
+    // The Required Insert Count must be 0. The Base is then irrelevant, but the sign bit would make
+    // it negative (section 4.5.1.2).
+    if rest.integer(8) != Some(0)
+        || rest.peek().is_some_and(|first| first & 0x80 != 0)
+        || rest.skip_integer(7).is_none()
+    {
         return Err(DECOMPRESSION_FAILED);
     }
     let mut size = 0;
@@ -114,8 +118,21 @@ mod tests {
     }
 
     #[test]
+    fn any_positive_delta_base_is_skipped() {
+        for base in [1, 126, 127, 1 << 40, (1 << 62) - 1] {
+            let mut section = vec![0];
+            write_integer(0, 7, base, &mut section);
+            section.push(0xd1);
+            assert_eq!(decoded(&section, 999).unwrap(), [":method: GET"], "{base}");
+        }
+    }
+
+    #[test]
     fn dynamic_references_and_truncated_input_are_rejected() {
-        let sections: [&[u8]; 8] = [
+        let sections: [&[u8]; 11] = [
+            b"\0\x80",
+            b"\0\x7f\x80",
+            b"\0\x7f\x80\x80\x80\x80\x80\x80\x80\x80\x80\x01",
             b"",
             b"\0",
             b"\x02\0",

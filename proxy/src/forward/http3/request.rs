@@ -10,7 +10,7 @@ use hyper::body::{Body, Frame};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::body::RecvBody;
+use super::body::{RecvBody, Upload};
 use super::error::Error;
 use super::frames::{self, Reader, Writer};
 use super::{Shared, head, qpack};
@@ -18,48 +18,121 @@ use crate::forward::activity::InFlight;
 use crate::forward::exchange;
 use crate::forward::response_body::ResponseBody;
 use crate::forward::stream::{Continue, content_length, split};
-use crate::http::body::{ClientBody, StallTimer};
+use crate::http::body::{ClientBody, MAX_DISCARD_TIME, StallTimer};
+use crate::http::headers;
 use crate::metrics::RefusedRequest;
+use crate::peers::abuse::Abuse;
 use crate::quic::{RecvStream, SendStream, StreamError};
 
-/// The time that a client has to acknowledge a finished response, as a multiple of
-/// `timeouts.stall`. QUIC may still buffer megabytes after the last write.
-const DELIVERY_TIMEOUT_FACTOR: u32 = 4;
+/// A response is logged as soon as it is written if at most this much is unacknowledged, as it
+/// would fit into the send buffer of a TCP socket. Otherwise it is logged when its delivery ends.
+const MAX_UNACKNOWLEDGED_WHEN_LOGGED: u64 = 64 * 1024;
 
 /// Serves a stream that the client has opened.
 pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvStream) {
     // The connection is not idle before the client has the response.
     let _in_flight = InFlight::begin(&shared.client.activity, false);
-    let stall = shared.client.forwarder.stream_stall;
-    let mut writer = Writer { stream: writer, stall: StallTimer::new(stall) };
+    let writer = Writer::new(writer, StallTimer::new(shared.client.forwarder.stream_stall));
+    let mut responder = Responder { writer, body: None, has_stalled: false };
+    let mut upload = None;
     let outcome = async {
-        match answer(&shared, &mut writer, Reader::new(reader)).await {
+        match answer(&shared, &mut responder.writer, Reader::new(reader), &mut upload).await {
             Ok((head, body)) => {
+                responder.body = body;
+                if let Some(upload) = &upload {
+                    upload.violation.get().cloned().map_or(Ok(()), Err)?;
+                    upload.is_settled.set(true);
+                }
                 shared.guard.borrow_mut().answered();
-                respond(&mut writer, head, body).await?;
+                responder.respond(head).await?;
             }
-            Err(error) => refuse(&shared, &mut writer, error).await?,
+            Err(error) => refuse(&shared, &mut responder.writer, error, upload.as_deref()).await?,
         }
-        writer.stream.finish();
-        let delivered = poll_fn(|cx| writer.stream.poll_end(cx));
-        Ok(timeout(stall * DELIVERY_TIMEOUT_FACTOR, delivered)
-            .await
-            .map_err(|_| Error::Stalled)??)
+        responder.finish().await
     };
-    if let Err::<(), Error>(reason) = outcome.await {
+    if let Err(error) = outcome.await {
+        let reason = upload.as_ref().and_then(|upload| upload.violation.get()).unwrap_or(&error);
         debug!(%reason, "stream ended early");
-        writer.stream.reset(reason.code() as u32);
+        responder.has_stalled = matches!(reason, Error::Stalled);
+        return responder.writer.stream.set_reset_code(reason.code() as u32);
+    }
+    drop(responder);
+    // Chromium reads the response only after its upload, so the connection must outlive that.
+    if let Some(upload) = upload {
+        let _ = timeout(MAX_DISCARD_TIME, upload.ended.notified()).await;
     }
 }
 
-/// Reads the request, and waits for the head of its response.
+/// Sends a response, and logs how much of it was delivered.
+struct Responder {
+    writer: Writer,
+    /// Dropping the body logs the request.
+    body: Option<ResponseBody>,
+    has_stalled: bool,
+}
+
+impl Responder {
+    async fn respond(&mut self, head: Response<()>) -> Result<(), Error> {
+        let Self { writer, body, .. } = self;
+        write_headers(writer, Some(head.status()), head.headers()).await?;
+        // The headers keep the buffer alive that they were read into.
+        drop(head);
+        let Some(body) = body else { return Ok(()) };
+        writer.stall.extend_limit(body.stall_timeout());
+        while !body.is_end_stream() {
+            let next = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
+                Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(|_| Error::Broken)),
+                Poll::Pending => Poll::Ready(
+                    ready!(writer.stream.poll_end(cx)).map(|()| None).map_err(Error::from),
+                ),
+            });
+            match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
+                Some(Ok(data)) if !data.is_empty() => writer.data(data).await?,
+                Some(Err(Ok(mut trailers))) => {
+                    headers::prepare_trailers(&mut trailers);
+                    if !trailers.is_empty() {
+                        write_headers(writer, None, &trailers).await?;
+                    }
+                    break;
+                }
+                Some(_) => {}
+                None => break,
+            }
+        }
+        body.close();
+        Ok(())
+    }
+
+    /// Ends the response, and waits until the client has acknowledged it.
+    async fn finish(&mut self) -> Result<(), Error> {
+        if self.writer.delivery().unacknowledged() <= MAX_UNACKNOWLEDGED_WHEN_LOGGED {
+            self.body = None;
+        }
+        self.writer.finish().await
+    }
+}
+
+/// This also runs if the task is aborted because the connection has ended.
+impl Drop for Responder {
+    fn drop(&mut self) {
+        let Some(body) = &mut self.body else { return };
+        let delivery = self.writer.delivery();
+        // Clients often close the connection without acknowledging the last packets.
+        let is_delivered = !self.has_stalled && self.writer.may_be_delivered();
+        let in_transit = if is_delivered { delivery.unacknowledged() } else { 0 };
+        body.set_sent(delivery.acknowledged() + in_transit);
+    }
+}
+
+/// Reads the request, and waits for the head of its response. Sets `upload` if there is a body.
 async fn answer(
     shared: &Rc<Shared>,
     writer: &mut Writer,
     reader: Reader,
+    upload: &mut Option<Rc<Upload>>,
 ) -> Result<(Response<()>, Option<ResponseBody>), Error> {
     let client = Rc::clone(&shared.client);
-    let read = timeout(client.forwarder.timeouts.header, read(shared, reader)).await;
+    let read = timeout(client.forwarder.timeouts.header, read(shared, reader, upload)).await;
     let (request, mut send_continue) = read.map_err(|_| Error::Incomplete)??;
     // A request and its cancellation often arrive together. Don't forward those.
     if let Poll::Ready(Err(error)) = poll_fn(|cx| Poll::Ready(writer.stream.poll_end(cx))).await {
@@ -86,17 +159,28 @@ async fn answer(
 async fn read(
     shared: &Rc<Shared>,
     mut reader: Reader,
+    upload: &mut Option<Rc<Upload>>,
 ) -> Result<(Request<ClientBody>, Continue), Error> {
     loop {
         match poll_fn(|cx| reader.poll_frame(cx)).await? {
             Some(frames::HEADERS) => break,
             Some(kind) if frames::is_known(kind) => return Err(frames::UNEXPECTED),
-            Some(_) => {}
+            Some(_) => shared.charge(Abuse::IdleFrames),
             None => return Err(Error::Incomplete),
         }
     }
     let max = shared.header_bytes();
-    let request = head::request(&poll_fn(|cx| reader.poll_payload(cx, max)).await?, max)?;
+    let section_len = reader.payload_len(max)?;
+    let mut permit = None;
+    let section = poll_fn(|cx| {
+        let section = reader.poll_payload(cx);
+        if section.is_pending() && permit.is_none() {
+            permit = Some(shared.sections.reserve(section_len)?);
+        }
+        section
+    });
+    let request = head::request(&section.await?, max)?;
+    drop(permit);
     let length = content_length(request.headers());
     let mut body = RecvBody::new(Rc::clone(shared), reader, length);
     // The end of the stream may arrive in a separate packet. Wait for it, so that a GET is not
@@ -109,7 +193,8 @@ async fn read(
             Method::POST | Method::PUT | Method::PATCH | Method::CONNECT
         ),
     };
-    let should_wait = !may_have_body && !crate::http::headers::expects_continue(request.headers());
+    let should_wait =
+        length == Some(0) || (!may_have_body && !headers::expects_continue(request.headers()));
     poll_fn(|cx| match body.poll_next(cx) {
         Poll::Pending if !should_wait => Poll::Ready(Ok(())),
         polled => polled,
@@ -118,15 +203,23 @@ async fn read(
     let (body, send_continue) = if body.is_end_stream() {
         Default::default()
     } else {
-        Continue::wrap(body, request.headers())
+        *upload = Some(body.begin_upload());
+        Continue::wrap(body, request.headers(), shared.client.forwarder.limits.headers)
     };
     Ok((request.map(|()| body), send_continue))
 }
 
 /// Records a request that was not forwarded, and responds with 431 if its head is too large.
-async fn refuse(shared: &Shared, writer: &mut Writer, error: Error) -> Result<(), Error> {
+async fn refuse(
+    shared: &Shared,
+    writer: &mut Writer,
+    error: Error,
+    upload: Option<&Upload>,
+) -> Result<(), Error> {
     shared.fail(&error);
-    shared.charge(error.abuse());
+    if upload.is_none_or(|upload| !upload.is_settled.replace(true)) {
+        shared.charge(error.abuse());
+    }
     let refused = match error {
         Error::Malformed(_) => RefusedRequest::Reset,
         Error::TooLarge => RefusedRequest::HeadTooLarge,
@@ -145,36 +238,10 @@ async fn refuse(shared: &Shared, writer: &mut Writer, error: Error) -> Result<()
         .await
 }
 
-async fn respond(
-    writer: &mut Writer,
-    head: Response<()>,
-    body: Option<ResponseBody>,
-) -> Result<(), Error> {
-    write_headers(writer, Some(head.status()), head.headers()).await?;
-    // The headers keep the buffer alive that they were read into.
-    drop(head);
-    let Some(mut body) = body else { return Ok(()) };
-    while !body.is_end_stream() {
-        let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
-            Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(|_| Error::Broken)),
-            Poll::Pending => {
-                Poll::Ready(ready!(writer.stream.poll_end(cx)).map(|()| None).map_err(Error::from))
-            }
-        });
-        match next.await?.map(|frame| frame.into_data().map_err(Frame::into_trailers)) {
-            Some(Ok(data)) if !data.is_empty() => writer.frame(frames::DATA, data).await?,
-            Some(Err(Ok(trailers))) => return write_headers(writer, None, &trailers).await,
-            Some(_) => {}
-            None => break,
-        }
-    }
-    Ok(())
-}
-
 async fn write_headers(
     writer: &mut Writer,
     status: Option<StatusCode>,
     fields: &HeaderMap,
 ) -> Result<(), Error> {
-    writer.frame(frames::HEADERS, qpack::encode(status, fields).into()).await
+    writer.frame(frames::HEADERS, &qpack::encode(status, fields)).await
 }

@@ -376,7 +376,9 @@ fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
             );
             // The rest of the body is accepted, too.
             client.send(DATA, 0, 1, b"more").await;
+            tokio::time::pause();
             let (kind, _, reason) = client.next().await;
+            tokio::time::resume();
             assert_eq!(
                 (kind, reason),
                 (RST_STREAM, vec![0; 4]),

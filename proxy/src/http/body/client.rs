@@ -1,28 +1,32 @@
 //! A request's body as the client sends it.
 
+use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::BodyError;
+use super::stall::StallTimer;
 
-/// How long the rest of a body that is no longer needed is read and discarded.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the rest of a body that is no longer needed is read and discarded at most.
+pub(crate) const MAX_DISCARD_TIME: Duration = Duration::from_secs(300);
+
+/// Discarding ends earlier if the client sends nothing for this long.
+const DISCARD_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request body from a client, for any HTTP version.
 ///
 /// Dropping the body of an HTTP/2 or HTTP/3 stream before its end resets the stream. The reset
 /// would directly follow an early response such as `413 Content Too Large`, and some clients then
-/// report the reset instead of the response (curl 7.88: error 92). So the rest of the body is read
-/// and discarded for a while, which gives the client time to read the response and stop sending.
-/// HTTP/1 connections use a lingering close for the same purpose.
+/// report the reset instead of the response (curl 7.88: error 92). Chromium reads the response only
+/// after its upload, and hangs if an HTTP/3 upload is stopped. So the rest of the body is read and
+/// discarded while the client keeps sending. HTTP/1 connections use a lingering close instead.
 #[derive(Default)]
 pub(crate) struct ClientBody(Source);
 
@@ -31,12 +35,16 @@ enum Source {
     #[default]
     Empty,
     Http1(Incoming),
-    Buffered(Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>),
+    Buffered(BoxBody),
     Stream {
-        body: Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>,
+        body: BoxBody,
         on_first_poll: Option<oneshot::Sender<()>>,
     },
+    /// A stream that has returned an error. It is never read again.
+    Failed,
 }
+
+type BoxBody = Pin<Box<dyn Body<Data = Bytes, Error = BodyError>>>;
 
 impl ClientBody {
     /// The body of an HTTP/1 request. hyper sends `100 Continue` when it is first read.
@@ -76,8 +84,13 @@ impl Body for ClientBody {
                     // The response may have begun meanwhile.
                     let _ = on_first_poll.send(());
                 }
-                body.as_mut().poll_frame(cx)
+                let frame = ready!(body.as_mut().poll_frame(cx));
+                if matches!(frame, Some(Err(_))) {
+                    self.0 = Source::Failed;
+                }
+                Poll::Ready(frame)
             }
+            Source::Failed => Poll::Ready(Some(Err(BodyError::Unwanted))),
         }
     }
 
@@ -86,6 +99,7 @@ impl Body for ClientBody {
             Source::Empty => true,
             Source::Http1(incoming) => incoming.is_end_stream(),
             Source::Buffered(body) | Source::Stream { body, .. } => body.is_end_stream(),
+            Source::Failed => false,
         }
     }
 
@@ -94,19 +108,90 @@ impl Body for ClientBody {
             Source::Empty => SizeHint::with_exact(0),
             Source::Http1(incoming) => incoming.size_hint(),
             Source::Buffered(body) | Source::Stream { body, .. } => body.size_hint(),
+            Source::Failed => SizeHint::default(),
         }
     }
 }
 
 impl Drop for ClientBody {
     fn drop(&mut self) {
-        if let Source::Stream { mut body, .. } = std::mem::take(&mut self.0)
+        if let Source::Stream { body, .. } = std::mem::take(&mut self.0)
             && !body.is_end_stream()
         {
-            let discard = async move { while let Some(Ok(_)) = body.frame().await {} };
             // Create the timer inside the task, because bodies outlive the runtime when a worker
             // exits.
-            spawn_local(async { timeout(LINGER_TIMEOUT, discard).await });
+            spawn_local(async { timeout(MAX_DISCARD_TIME, discard(body)).await });
         }
+    }
+}
+
+/// Reads a body until it ends or fails, or the client stops sending.
+async fn discard(mut body: BoxBody) {
+    let mut idle = StallTimer::new(DISCARD_IDLE_TIMEOUT);
+    poll_fn(|cx| {
+        loop {
+            match body.as_mut().poll_frame(cx) {
+                Poll::Ready(Some(Ok(_))) => idle.reset(),
+                Poll::Ready(_) => return Poll::Ready(()),
+                Poll::Pending => return idle.poll_stalled(cx),
+            }
+        }
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use http_body_util::BodyExt;
+    use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+    use tokio::task::LocalSet;
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    type Item = Result<Frame<Bytes>, BodyError>;
+
+    struct ChannelBody(UnboundedReceiver<Item>);
+
+    impl Body for ChannelBody {
+        type Data = Bytes;
+        type Error = BodyError;
+
+        fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Item>> {
+            self.0.poll_recv(cx)
+        }
+    }
+
+    fn channel() -> (UnboundedSender<Item>, ClientBody) {
+        let (sender, receiver) = mpsc::unbounded_channel();
+        (sender, ClientBody::from_stream(ChannelBody(receiver), None))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dropped_body_is_discarded_while_the_client_keeps_sending() {
+        for (interval, seconds) in [(4, 300), (6, 5)] {
+            let discarding = async {
+                let (client, body) = channel();
+                let start = Instant::now();
+                drop(body);
+                loop {
+                    tokio::select! {
+                        () = client.closed() => return start.elapsed(),
+                        () = sleep(Duration::from_secs(interval)) => {}
+                    }
+                    let _ = client.send(Ok(Frame::data("x".into())));
+                }
+            };
+            assert_eq!(LocalSet::new().run_until(discarding).await.as_secs(), seconds);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failed_body_is_not_read_again_and_never_looks_complete() {
+        let (client, mut body) = channel();
+        client.send(Err(BodyError::Stalled)).unwrap();
+        assert!(matches!(body.frame().await, Some(Err(BodyError::Stalled))));
+        assert!(client.is_closed());
+        assert!(matches!(body.frame().await, Some(Err(_))) && !body.is_end_stream());
     }
 }

@@ -1,6 +1,6 @@
 //! Streams a request body to the upstream, and enforces its time and size limits.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::stall::StallTimer;
 use super::{BodyError, ClientBody, ContinueGate};
@@ -20,11 +21,13 @@ use crate::http::respond::ForwardError;
 /// may never send `100 Continue` (RFC 9110, section 10.1.1).
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long an upstream that has refused a request may pause reading its body.
+const REFUSED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// A client's request body on its way to an upstream.
 pub(crate) struct RequestBody(Option<Box<Stream>>);
 
 struct Stream {
-    incoming: ClientBody,
     stall: StallTimer,
     /// How many more bytes are allowed.
     remaining: u64,
@@ -34,6 +37,12 @@ struct Stream {
 
 /// The upload progress of a request body, shared with the code that waits for the response.
 pub(crate) struct Progress {
+    /// `None` once the upload has ended. It is kept here so that it can be released while hyper
+    /// still holds the [`RequestBody`].
+    incoming: RefCell<Option<ClientBody>>,
+    /// Notified when the [`RequestBody`] is dropped.
+    ended: Notify,
+    stall: Duration,
     last_progress: Cell<Instant>,
     /// Whether the upstream is ready for more data than the client has sent.
     awaits_client: Cell<bool>,
@@ -62,14 +71,16 @@ impl RequestBody {
         gate: Option<ContinueGate>,
     ) -> (Self, Rc<Progress>) {
         let progress = Rc::new(Progress {
+            incoming: RefCell::new(Some(incoming)),
+            ended: Notify::new(),
+            stall,
             last_progress: Cell::new(Instant::now()),
             awaits_client: Cell::new(false),
             failed: Cell::new(None),
         });
         let gate = gate.map(|gate| (gate, Box::pin(sleep(CONTINUE_TIMEOUT))));
         let stall = StallTimer::new(stall);
-        let stream =
-            Stream { incoming, stall, remaining: max, progress: Rc::clone(&progress), gate };
+        let stream = Stream { stall, remaining: max, progress: Rc::clone(&progress), gate };
         (Self(Some(Box::new(stream))), progress)
     }
 
@@ -84,6 +95,25 @@ impl Progress {
     /// timeout.
     pub(crate) fn last_progress(&self) -> Option<Instant> {
         (!self.awaits_client.get()).then(|| self.last_progress.get())
+    }
+
+    /// Whether the upstream has been handed all of the body, or the upload was aborted.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.incoming.borrow().as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    /// Waits for the end of an upload whose response is already complete. If the upstream stops
+    /// reading, releases the client's body and returns false. Browsers show a response only after
+    /// their upload, so the timeout is short if the response `is_refusal`.
+    pub(crate) async fn finish_upload(&self, is_refusal: bool) -> bool {
+        let limit = if is_refusal { REFUSED_UPLOAD_TIMEOUT } else { self.stall };
+        while timeout(limit, self.ended.notified()).await.is_err() {
+            if self.last_progress().is_some_and(|last| last.elapsed() >= limit) {
+                self.incoming.take();
+                return false;
+            }
+        }
+        true
     }
 
     /// Why the body failed, if the client caused it.
@@ -108,6 +138,13 @@ impl Stream {
     }
 }
 
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.progress.incoming.take();
+        self.progress.ended.notify_one();
+    }
+}
+
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = BodyError;
@@ -119,7 +156,11 @@ impl Body for RequestBody {
         let Some(stream) = &mut self.get_mut().0 else { return Poll::Ready(None) };
         ready!(stream.poll_gate(cx))?;
         let progress = &stream.progress;
-        match Pin::new(&mut stream.incoming).poll_frame(cx) {
+        let polled = match &mut *progress.incoming.borrow_mut() {
+            Some(incoming) => Pin::new(incoming).poll_frame(cx),
+            None => return Poll::Ready(Some(Err(BodyError::Unwanted))),
+        };
+        match polled {
             Poll::Ready(frame) => {
                 stream.stall.reset();
                 progress.last_progress.set(Instant::now());
@@ -151,12 +192,12 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(|stream| stream.incoming.is_end_stream())
+        let Some(stream) = &self.0 else { return true };
+        stream.progress.incoming.borrow().as_ref().is_some_and(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0
-            .as_ref()
-            .map_or_else(|| SizeHint::with_exact(0), |stream| stream.incoming.size_hint())
+        let Some(stream) = &self.0 else { return SizeHint::with_exact(0) };
+        stream.progress.incoming.borrow().as_ref().map(Body::size_hint).unwrap_or_default()
     }
 }

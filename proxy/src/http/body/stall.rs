@@ -25,9 +25,19 @@ impl StallTimer {
         self.limit
     }
 
+    /// Raises the limit to at least `limit`.
+    pub(crate) fn extend_limit(&mut self, limit: Duration) {
+        self.limit = self.limit.max(limit);
+    }
+
     /// Records progress, which ends the current wait.
     pub(crate) fn reset(&mut self) {
         self.since = None;
+    }
+
+    /// Records progress at an earlier time. The current wait then counts from that time.
+    pub(crate) fn progressed_at(&mut self, time: Instant) {
+        self.since = self.since.map(|since| since.max(time));
     }
 
     /// Call this when there is no data. Returns ready if none has arrived within the limit;

@@ -81,8 +81,137 @@ fn invalid_requests_reset_the_stream_or_close_the_connection() {
     });
 }
 
-fn contains_bytes(bytes: &[u8], part: &[u8]) -> bool {
+pub(super) fn contains_bytes(bytes: &[u8], part: &[u8]) -> bool {
     bytes.windows(part.len()).any(|window| window == part)
+}
+
+#[test]
+fn a_malformed_body_resets_only_its_stream() {
+    let upstream = Upstream::start(Behavior::Silent);
+    let mut config = config(&[&[A]]);
+    config.sites[0].to = upstream.url().parse().unwrap();
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let sized = [head(POST, A, &[("content-length", "2")]), frame(DATA, b"ab")].concat();
+    let chunked = [head(POST, A, &[]), frame(DATA, b"ab")].concat();
+    let capitals = frame(HEADERS, b"\0\0\x25X-Sum\x011");
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+        for (start, rest) in
+            [(&chunked, &capitals), (&sized, &capitals), (&sized, &frame(DATA, b"c"))]
+        {
+            let (mut send, mut recv) = connection.open_bi().await.unwrap();
+            send.write_all(&[&start[..], rest].concat()).await.unwrap();
+            let _ = send.finish();
+            assert_eq!(recv.received_reset().await.unwrap(), Some(0x10e_u32.into()), "{rest:?}");
+        }
+        assert_is_served(&connection).await;
+    });
+}
+
+/// Sends a request that the proxy answers itself.
+async fn assert_is_served(connection: &quinn::Connection) {
+    let (mut send, mut recv) = connection.open_bi().await.unwrap();
+    send.write_all(&head(GET, "unknown.example", &[])).await.unwrap();
+    send.finish().unwrap();
+    assert!(contains_bytes(&recv.read_to_end(1 << 20).await.unwrap(), b"421"));
+}
+
+#[test]
+fn a_flood_of_useless_frames_on_a_request_stream_closes_the_connection() {
+    let upstream = Upstream::start(Behavior::Silent);
+    let mut config = config(&[&[A]]);
+    config.sites[0].to = upstream.url().parse().unwrap();
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let started = [head(POST, A, &[]), frame(DATA, b"x")].concat();
+    with_clients(async {
+        for (start, kind) in [(&[][..], 0x21), (&started, 0x21), (&started, DATA)] {
+            let bytes = [start, &[kind, 0].repeat(10_000)].concat();
+            assert_eq!(outcome(&proxy, &bytes).await, Outcome::Closed(0x107), "{kind}");
+        }
+    });
+}
+
+#[test]
+fn unfinished_heads_and_trailers_are_limited_per_connection() {
+    let upstream = Upstream::start(Behavior::Silent);
+    let mut config = config(&[&[A]]);
+    (config.sites[0].to, config.limits.header_bytes) = (upstream.url().parse().unwrap(), 1 << 20);
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    let unfinished = [frame_header(HEADERS, 700_000), vec![0; 100]].concat();
+    let started = [head(POST, A, &[]), frame(DATA, b"x")].concat();
+    let cases = [
+        [&started[..], &unfinished].concat(),
+        [started, frame(HEADERS, &vec![0; 700_000])].concat(),
+        unfinished,
+    ];
+    with_clients(async {
+        for bytes in cases {
+            let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+            let mut open = Vec::new();
+            let mut resets = tokio::task::JoinSet::new();
+            for _ in 0..3 {
+                let (mut send, mut recv) = connection.open_bi().await.unwrap();
+                let _ = send.write_all(&bytes).await;
+                open.push(send);
+                resets.spawn(async move { recv.received_reset().await });
+            }
+            let code = resets.join_next().await.unwrap().unwrap().unwrap();
+            assert_eq!(code, Some(0x107_u32.into()), "H3_EXCESSIVE_LOAD");
+            assert_is_served(&connection).await;
+        }
+    });
+}
+
+#[test]
+fn a_cancelled_upload_counts_as_one_reset() {
+    let upstream = Upstream::start(Behavior::Silent);
+    let mut config = config(&[&[A]]);
+    (config.sites[0].to, config.limits.http2_resets) = (upstream.url().parse().unwrap(), 10);
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+        let mut streams = Vec::new();
+        // As many as one burst allows.
+        for _ in 0..20 {
+            let (mut send, recv) = connection.open_bi().await.unwrap();
+            send.write_all(&[head(POST, A, &[]), frame(DATA, b"x")].concat()).await.unwrap();
+            streams.push((send, recv));
+        }
+        upstream.wait_for(|counts| counts.started == 20);
+        for (send, recv) in &mut streams {
+            send.reset(0x10c_u32.into()).unwrap();
+            recv.stop(0x10c_u32.into()).unwrap();
+        }
+        assert_is_served(&connection).await;
+        assert_is_served(&connection).await;
+    });
+}
+
+#[test]
+fn valid_instructions_on_unidirectional_streams_are_accepted() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
+    let push_ids = [frame(13, &[4]), frame(13, &[4]), frame(7, &[4]), frame(7, &[0])].concat();
+    let control = [&[0], &*frame(SETTINGS, b""), &push_ids].concat();
+    with_clients(async {
+        for bytes in [&control[..], &[2, 0x20], &[3, 0x44, 0x7f, 0x81, 0x01, 0x48]] {
+            let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+            let mut stream = connection.open_uni().await.unwrap();
+            stream.write_all(bytes).await.unwrap();
+            // The end of the stream is the first error.
+            stream.finish().unwrap();
+            assert_eq!(closed_with(&connection).await, 0x104, "{bytes:?}");
+        }
+    });
+}
+
+#[test]
+fn stopping_the_control_stream_of_the_proxy_closes_the_connection() {
+    let proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
+    with_clients(async {
+        let connection = Client::new(&proxy).over_quic().handshake(A).await.unwrap();
+        connection.accept_uni().await.unwrap().stop(0x100_u32.into()).unwrap();
+        assert_eq!(closed_with(&connection).await, 0x104, "H3_CLOSED_CRITICAL_STREAM");
+    });
 }
 
 #[test]
@@ -111,6 +240,21 @@ fn invalid_control_streams_close_the_connection() {
         ("two of them", vec![control(b""), control(b"")], 0x103),
         ("a push", vec![vec![1, 0]], 0x103),
         ("frames without end", vec![control(&frame(0x21, b"").repeat(5000))], 0x107),
+        ("a higher GOAWAY", vec![control(&[frame(7, &[0]), frame(7, &[4])].concat())], 0x108),
+        ("a lower MAX_PUSH_ID", vec![control(&[frame(13, &[4]), frame(13, &[0])].concat())], 0x108),
+        ("CANCEL_PUSH", vec![control(&frame(3, &[0]))], 0x108),
+        ("GOAWAY without an id", vec![control(&frame(7, b""))], 0x106),
+        ("GOAWAY with two ids", vec![control(&frame(7, &[0, 0]))], 0x106),
+        ("a long MAX_PUSH_ID", vec![control(&frame_header(13, 1 << 40))], 0x106),
+        ("a table capacity", vec![vec![2, 0x21]], 0x201),
+        ("an insertion", vec![vec![2, 0xc0, 1, b'a']], 0x201),
+        ("a duplicate", vec![vec![2, 0]], 0x201),
+        ("endless capacities", vec![[vec![2], vec![0x20; 5000]].concat()], 0x107),
+        ("an increment of 0", vec![vec![3, 0]], 0x202),
+        ("an increment of 1", vec![vec![3, 1]], 0x202),
+        ("an acknowledgement", vec![vec![3, 0x80]], 0x202),
+        ("an endless stream id", vec![[vec![3, 0x7f], vec![0x80; 20]].concat()], 0x202),
+        ("endless cancellations", vec![[vec![3], vec![0x40; 5000]].concat()], 0x107),
     ];
     with_clients(async {
         for (what, streams, code) in cases {

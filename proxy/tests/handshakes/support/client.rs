@@ -138,6 +138,21 @@ impl Client {
         http3::Client::new(self.address, ClientConfig::clone(self.config())).unwrap()
     }
 
+    /// Completes a QUIC handshake for HTTP/3 with these transport settings.
+    pub(crate) async fn quic_handshake(
+        &self,
+        name: &str,
+        transport: quinn::TransportConfig,
+    ) -> quinn::Connection {
+        let mut tls = ClientConfig::clone(self.config());
+        tls.alpn_protocols = vec![b"h3".to_vec()];
+        let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
+        let mut config = quinn::ClientConfig::new(Arc::new(crypto));
+        config.transport_config(Arc::new(transport));
+        let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).unwrap();
+        endpoint.connect_with(config, self.address, name).unwrap().await.unwrap()
+    }
+
     fn config(&self) -> &Arc<ClientConfig> {
         self.config.get_or_init(|| {
             let mut provider = CryptoProvider {

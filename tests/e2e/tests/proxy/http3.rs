@@ -4,12 +4,15 @@
 mod foreign;
 mod relay;
 mod transfers;
+mod uploads;
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{Ipv6Addr, SocketAddr, TcpStream};
+use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hsm_bench_clients::http3::{self, Load, Plan, Tally};
-use hsm_e2e::{Front, Orphan, Stack, Upstream, wait};
+use hsm_e2e::{Browser, Front, Orphan, Stack, Upstream, run, tool, wait};
 use rustix::process::Signal;
 
 const PAGE: &str = "<body><script>document.body.append('by ' + \
@@ -20,21 +23,39 @@ struct Site {
     front: Front,
     stack: Stack,
     directory: tempfile::TempDir,
-    _upstream: Upstream,
+    _upstream: Option<Upstream>,
 }
 
 impl Site {
     /// `more` is added to the configuration.
     fn start(more: &str) -> Self {
+        let upstream = Upstream::with_page(PAGE);
+        let site = Self::in_front_of(&upstream.url(), more);
+        Self { _upstream: Some(upstream), ..site }
+    }
+
+    fn in_front_of(url: &str, more: &str) -> Self {
         let stack = Stack::start();
         let directory = tempfile::tempdir().unwrap();
-        let upstream = Upstream::with_page(PAGE);
-        let front =
-            Front::start_with(&stack, directory.path(), &upstream.url(), |text, address| {
-                let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
-                text.replace(&format!("\"{address}\"]"), &both) + more
-            });
-        Self { front, stack, directory, _upstream: upstream }
+        let front = Front::start_with(&stack, directory.path(), url, |text, address| {
+            let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
+            text.replace(&format!("\"{address}\"]"), &both) + more
+        });
+        let site = Self { front, stack, directory, _upstream: None };
+        site.await_engines();
+        site
+    }
+
+    /// Waits until handshakes succeed. The proxy reports readiness before its workers have
+    /// connected to the engines, and any worker may accept a connection.
+    fn await_engines(&self) {
+        let tls = Arc::new(self.tls());
+        let handshake = || {
+            let name = "localhost".try_into().unwrap();
+            let mut client = rustls::ClientConnection::new(Arc::clone(&tls), name).unwrap();
+            client.complete_io(&mut TcpStream::connect(self.front.address).unwrap()).is_ok()
+        };
+        wait::eventually("the workers can sign", || (0..16).all(|_| handshake()));
     }
 
     fn addresses(&self) -> [SocketAddr; 2] {
@@ -43,6 +64,23 @@ impl Site {
 
     fn tls(&self) -> rustls::ClientConfig {
         http3::trusting(&self.stack.ca()).unwrap()
+    }
+
+    /// Loads `/` in Chromium over HTTP/3 from this port, and returns the document.
+    fn browse(&self, port: u16) -> String {
+        let browser = Browser::find();
+        let openssl = tool::require("openssl");
+        let script = "$0 x509 -in localhost.pem -pubkey -noout | $0 pkey -pubin -outform der | \
+                      $0 dgst -sha256 -binary | $0 base64";
+        let mut hash = Command::new("sh");
+        hash.args(["-c", script]).arg(openssl).current_dir(&self.directory);
+        let trusted =
+            format!("--ignore-certificate-errors-spki-list={}", run(&mut hash).success().trim());
+        // Chromium follows Alt-Svc only for certificates of public authorities.
+        let forced = format!("--origin-to-force-quic-on=localhost:{port}");
+        let only_loopback = "--host-resolver-rules=MAP localhost 127.0.0.1, MAP * ~NOTFOUND";
+        let arguments = ["--dump-dom", &forced, &trusted, only_loopback];
+        browser.load("800,600", &format!("https://localhost:{port}/"), &arguments).success()
     }
 
     fn load(&self, plan: Plan) -> Load {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use hsm_e2e::{Browser, run, tool};
+use hsm_e2e::{run, tool};
 
 use super::Site;
 
@@ -50,20 +50,21 @@ fn aioquic_sends_requests_side_by_side_and_resumes() {
 }
 
 #[test]
+#[ignore = "needs pypi"]
+fn a_client_keeps_its_connection_id_while_it_retires_many_others() {
+    let python = tool::from_environment("pypi", "python");
+    let site = Site::start("");
+    let printed = run(Command::new(python)
+        .args(["-c", include_str!("retire_ids.py"), &site.front.address.port().to_string()])
+        .arg(site.stack.ca()))
+    .success();
+    assert_eq!(printed, "retired 100 ids\n");
+}
+
+#[test]
 #[ignore = "needs chromium"]
 fn chromium_shows_a_page() {
-    let browser = Browser::find();
-    let openssl = tool::require("openssl");
     let site = Site::start("");
-    let script = "$0 x509 -in localhost.pem -pubkey -noout | $0 pkey -pubin -outform der | \
-                  $0 dgst -sha256 -binary | $0 base64";
-    let mut hash = Command::new("sh");
-    let key = run(hash.args(["-c", script]).arg(openssl).current_dir(&site.directory)).success();
-    let origin = format!("localhost:{}", site.front.address.port());
-    // Chromium follows Alt-Svc only for certificates of public authorities.
-    let forced = format!("--origin-to-force-quic-on={origin}");
-    let trusted = format!("--ignore-certificate-errors-spki-list={}", key.trim());
-    let url = format!("https://{origin}/");
-    let page = browser.load("800,600", &url, &["--dump-dom", &forced, &trusted]).success();
+    let page = site.browse(site.front.address.port());
     assert!(page.contains("by h3"), "{page}");
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Buf, Bytes};
 use hsm_bench_clients::http3::{Client, raw};
-use hsm_e2e::memory;
+use hsm_e2e::{memory, wait};
 
 use super::Site;
-use super::relay::Relay;
+use super::relay::{Relay, slow_link};
 
 const PART: usize = 256 << 10;
 
@@ -75,6 +75,40 @@ fn lost_repeated_and_reordered_datagrams_change_nothing() {
         let relay = Relay::to(site.front.address).await;
         echo(&site, relay.address, 2 << 20).await;
         assert!(relay.lost() > 100, "{}", relay.lost());
+    });
+}
+
+/// The download takes 12 seconds, and a stream may stall for 9.
+#[test]
+#[ignore = "slow"]
+fn a_slow_download_is_not_cut_and_the_log_shows_what_was_delivered() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let timeouts = "[timeouts]\nstall = \"4s\"\nupstream-response = \"4s\"";
+    let site = Site::start(&format!("{timeouts}\n[log]\naccess = {:?}\n", log.path()));
+    run_with_timeout(async {
+        let link = slow_link(site.front.address, 100_000).await;
+        let connection = Client::new(link, site.tls()).unwrap().connect("localhost").await.unwrap();
+        assert_eq!(connection.get("/bytes/1200000").await.unwrap().len(), 1_200_000);
+        let mut cancelled =
+            connection.begin(connection.request("GET", "/bytes/1200000")).await.unwrap();
+        cancelled.finish().await.unwrap();
+        cancelled.recv_response().await.unwrap();
+        let mut received = 0;
+        while received < 100_000 {
+            received += cancelled.recv_data().await.unwrap().unwrap().remaining();
+        }
+        connection.quic.close(0x100_u32.into(), b"");
+        let logged = tokio::task::spawn_blocking(move || {
+            wait::until("both requests are logged", Duration::from_secs(120), || {
+                let text = std::fs::read_to_string(log.path()).unwrap();
+                let bytes =
+                    |line| serde_json::from_str::<serde_json::Value>(line).ok()?["bytes"].as_u64();
+                <[u64; 2]>::try_from(text.lines().filter_map(bytes).collect::<Vec<_>>()).ok()
+            })
+        });
+        let [complete, partial] = logged.await.unwrap();
+        assert_eq!(complete, 1_200_000);
+        assert!((1..1_200_000).contains(&partial), "{partial}");
     });
 }
 
