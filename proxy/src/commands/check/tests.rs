@@ -261,6 +261,18 @@ fn start_up_errors_fail_the_check() {
 }
 
 #[test]
+fn an_unusable_root_and_buffer_directory_cause_warnings() {
+    let text = "[limits]\nbuffer-dir = '/nonexistent/buffers'\n[[site]]\nhost = 'a.example'\n\
+                cert = '/c'\nto = 'files:/nonexistent/www'\nbuffer-requests = true";
+    let config = Config::parse(text).unwrap();
+    let Report { warnings, .. } =
+        check(&config, Path::new("/nonexistent.toml"), &no_engine(), OffsetDateTime::now_utc());
+    for expected in ["files from /nonexistent/www", "bodies in /nonexistent/buffers"] {
+        assert!(warnings.iter().any(|warning| warning.contains(expected)), "{warnings:?}");
+    }
+}
+
+#[test]
 fn a_configuration_without_sites_causes_a_warning() {
     let text = |config: &str| {
         let config = Config::parse(config).unwrap();

@@ -203,6 +203,25 @@ fn the_end_of_a_buffered_response_is_passed_on_in_both_directions() {
 }
 
 #[test]
+fn an_upgrade_is_forwarded_before_its_body() {
+    on_worker(async {
+        let upstream = upstream_with(|mut stream| async move {
+            stream.read_u8().await.unwrap();
+            stream.write_all(OK.as_bytes()).await.unwrap();
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        });
+        let (proxy, _directory) = buffering_proxy(upstream.await, "upgrades = ['tcp']", "");
+        let (mut client, _) = proxy.connect(Protocol::Http1);
+        let request = "POST / HTTP/1.1\r\nHost: example.org\r\nConnection: upgrade\r\n\
+                       Upgrade: tcp\r\nContent-Length: 2\r\n\r\na";
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        client.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+    });
+}
+
+#[test]
 fn streams_are_not_buffered() {
     let headers = |name: &'static str, value: &str| {
         HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())])

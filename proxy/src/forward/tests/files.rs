@@ -101,6 +101,7 @@ fn directories_have_an_index_and_a_final_slash() {
             (&format!("GET /{}", "a".repeat(5000)), "404"),
         ];
         check(&proxy, &cases).await;
+        check(&tree.proxy("index = []"), &[("GET /", "404")]).await;
     });
 }
 
