@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::forward::buffering::{request, response};
+use crate::spool::Spool;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n";
@@ -126,8 +127,8 @@ fn requests_beyond_a_limit_are_refused() {
         assert!(stalled.starts_with("HTTP/1.1 408 "), "{stalled}");
 
         let (proxy, _directory) = buffering_proxy(upstream, "", "buffer-disk = '2MiB'");
-        let (mut first, _) = announce(&proxy, 2_000_000).await;
-        first.write_all(&content(1_999_999)).await.unwrap();
+        let mut other_body = Spool::new(&proxy.forwarder.spools, u64::MAX);
+        other_body.push(&content(1_000_000)).unwrap();
         assert_eq!(post(&proxy, &content(1_500_000)).await.status(), 503);
 
         let (proxy, directory) = buffering_proxy(upstream, "", "");
