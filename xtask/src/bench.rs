@@ -11,6 +11,7 @@ mod client;
 mod cores;
 mod engine;
 mod engine_process;
+mod files;
 mod html;
 mod idle;
 mod instructions;
@@ -21,6 +22,7 @@ mod machines;
 mod peers;
 mod results;
 mod rotation;
+mod routes;
 mod scale;
 mod scenario;
 mod sites;
@@ -39,7 +41,7 @@ use cores::Cores;
 use peers::{Peer, Settings, Testbed};
 use results::{Comparison, Results};
 
-use scenario::{HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
+use scenario::{FILES, HANDSHAKES, HTTP3, REQUESTS, RESUMED, Scenario, TRANSFER};
 use tail::Tail;
 
 /// The same default as hsm-loadtest's. It is high enough that no server waits for a client.
@@ -112,6 +114,8 @@ enum Benchmark {
     Http3,
     /// Bodies of 100 MB.
     Transfer,
+    /// Static files of 1 kB and 1 MB, compared with nginx.
+    Files,
     /// Tail latency of handshakes: compared with nginx at the same rate, and while engines are
     /// frozen, killed or flooded.
     Tail,
@@ -136,13 +140,15 @@ enum Benchmark {
     /// Instructions per operation in the proxy and the engine, counted by callgrind and compared
     /// with the baseline. Needs valgrind.
     Instructions,
+    /// Instructions per request to a site with 10 routes and with 1,000. Needs valgrind.
+    Routes,
     /// Three hosts with etcd in network namespaces: commits, revocation, handshakes, and joining a
     /// cluster with 100,000 keys. Needs root.
     Machines,
     /// Encryptions and decryptions by hsm-kms, compared with OpenBao's Transit; and XKS at 1,800
     /// requests per second while one engine is frozen and another killed.
     Kms,
-    /// Everything except http3, instructions, machines and kms.
+    /// Everything except files, http3, instructions, routes, machines and kms.
     All,
 }
 
@@ -158,6 +164,7 @@ impl Benchmark {
             Self::Requests => REQUESTS.iter().collect(),
             Self::Http3 => HTTP3.iter().chain([&HANDSHAKES[0], &REQUESTS[1]]).collect(),
             Self::Transfer => TRANSFER.iter().collect(),
+            Self::Files => FILES.iter().collect(),
             Self::All => all_scenarios().collect(),
             Self::Tail
             | Self::Engine
@@ -169,6 +176,7 @@ impl Benchmark {
             | Self::Idle
             | Self::Machines
             | Self::Kms
+            | Self::Routes
             | Self::Instructions => Vec::new(),
         }
     }
@@ -184,7 +192,9 @@ impl Benchmark {
             Self::Abuse | Self::Idle => {
                 &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-bench-clients"]
             }
-            Self::Instructions => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"],
+            Self::Instructions | Self::Routes => {
+                &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-loadtest"]
+            }
             Self::Kms => &["hsm-proxy", "hsm-engine", "hsm-cli", "hsm-kms", "hsm-bench-clients"],
             Self::Machines => &[
                 "hsm-proxy",
@@ -224,14 +234,19 @@ pub(crate) fn run_training_load(programs: &Path) -> Result<(), Error> {
     const SECONDS: u16 = 2;
 
     let cores = Cores::choose()?;
-    let testbed = Testbed::new(programs, &cores)?;
-    let settings = Settings { http3: true, ..testbed.settings() };
-    let mut peer = Peer::ours(&settings)?;
-    let client = Client::new(programs, settings.scratch, DEFAULT_CONCURRENCY, &cores)?;
-    for scenario in all_scenarios().chain(&HTTP3) {
-        client.measure(scenario, &mut peer, SECONDS)?;
+    let proxying = all_scenarios().chain(&HTTP3).collect();
+    for (scenarios, serves_files) in [(proxying, false), (Benchmark::Files.scenarios(), true)] {
+        let testbed = Testbed::new(programs, &cores)?;
+        let root = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
+        let settings = Settings { http3: true, files: root.as_deref(), ..testbed.settings() };
+        let mut peer = Peer::ours(&settings)?;
+        let client = Client::new(programs, settings.scratch, DEFAULT_CONCURRENCY, &cores)?;
+        for scenario in scenarios {
+            client.measure(scenario, &mut peer, SECONDS)?;
+        }
+        peer.stop()?;
     }
-    peer.stop()
+    Ok(())
 }
 
 impl Bench {
@@ -277,6 +292,7 @@ impl Bench {
             Benchmark::Abuse => abuse(),
             Benchmark::Idle => idle(),
             Benchmark::Instructions => instructions::run(self, &programs, root, &cores),
+            Benchmark::Routes => routes::run(&programs, &cores),
             Benchmark::Machines => {
                 machines::run(self, self.keys.unwrap_or(100_000), &programs, root)
             }
@@ -298,8 +314,16 @@ impl Bench {
     /// Compares the servers.
     fn compare(&self, root: &Path, programs: &Path, cores: &Cores) -> Result<(), Error> {
         let testbed = Testbed::new(programs, cores)?;
-        let settings = Settings { http3: self.benchmark == Benchmark::Http3, ..testbed.settings() };
-        let mut peers = Peer::start_all(&settings, self.haproxy.as_deref())?;
+        let serves_files = self.benchmark == Benchmark::Files;
+        let files = serves_files.then(|| files::create(testbed.settings().scratch)).transpose()?;
+        let http3 = self.benchmark == Benchmark::Http3;
+        let settings = Settings { http3, files: files.as_deref(), ..testbed.settings() };
+        let mut peers = if serves_files {
+            cores::check_accounting()?;
+            vec![Peer::ours(&settings)?, Peer::nginx(&settings)?]
+        } else {
+            Peer::start_all(&settings, self.haproxy.as_deref())?
+        };
         let client = Client::new(programs, settings.scratch, self.concurrency_or_default(), cores)?;
         let mut results = Results {
             timestamp: results::now(),

@@ -31,33 +31,36 @@ const TOLERANCE: f64 = 0.05;
 const BASELINE: &str = "loadtest/instructions.json";
 
 /// An operation, and the load that measures it.
-struct Operation {
+struct Operation<'a> {
     name: &'static str,
-    load: Load,
+    load: Load<'a>,
     /// Number of operations in the short load and in the long one.
     lengths: [u32; 2],
 }
 
-enum Load {
+enum Load<'a> {
     Handshakes { site: Site, resume: bool },
-    Requests { options: &'static [&'static str] },
+    Requests { options: &'static [&'static str], path: &'a str },
 }
 
-const OPERATIONS: [Operation; 5] = [
+/// The options of h2load for HTTP/1.1.
+const HTTP1: &[&str] = &["--h1", "-c", "1"];
+
+const OPERATIONS: [Operation<'static>; 5] = [
     Operation::handshakes("full handshake, P-256", Site::P256, false, [100, 400]),
     Operation::handshakes("full handshake, RSA-2048", Site::Rsa2048, false, [20, 80]),
     Operation::handshakes("resumed handshake", Site::P256, true, [100, 400]),
-    Operation::requests("HTTP/1.1 request", &["--h1", "-c", "1"]),
-    Operation::requests("HTTP/2 request, 32 streams", &["-c", "1", "-m", "32"]),
+    Operation::requests("HTTP/1.1 request", HTTP1, "/small"),
+    Operation::requests("HTTP/2 request, 32 streams", &["-c", "1", "-m", "32"], "/small"),
 ];
 
-impl Operation {
+impl<'a> Operation<'a> {
     const fn handshakes(name: &'static str, site: Site, resume: bool, lengths: [u32; 2]) -> Self {
         Self { name, load: Load::Handshakes { site, resume }, lengths }
     }
 
-    const fn requests(name: &'static str, options: &'static [&'static str]) -> Self {
-        Self { name, load: Load::Requests { options }, lengths: [200, 1200] }
+    const fn requests(name: &'static str, options: &'static [&'static str], path: &'a str) -> Self {
+        Self { name, load: Load::Requests { options, path }, lengths: [200, 1200] }
     }
 }
 
@@ -75,16 +78,7 @@ struct Baseline {
 pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) -> Result<(), Error> {
     let valgrind = tools::valgrind()?;
     let testbed = Testbed::new(programs, cores)?;
-    let settings = Settings {
-        many_idle_connections: true,
-        valgrind: Some(valgrind.clone()),
-        ..testbed.settings()
-    };
-    let mut instrumented = Instrumented {
-        peer: Peer::ours(&settings)?,
-        directory: settings.scratch.join("ours"),
-        programs,
-    };
+    let mut instrumented = Instrumented::start(&testbed.settings(), valgrind.clone())?;
     let mut instruction_counts = InstructionCounts::new();
     for operation in &OPERATIONS {
         let per_operation = instrumented.measure(operation, cores)?;
@@ -118,6 +112,17 @@ pub(super) fn run(bench: &Bench, programs: &Path, root: &Path, cores: &Cores) ->
     Err(Error::Regression { baseline: path, regressions: regressions.join("; ") })
 }
 
+/// Starts a proxy, and returns its instructions per HTTP/1.1 request for each of `paths`.
+pub(super) fn per_request(settings: &Settings<'_>, paths: &[String]) -> Result<Vec<u64>, Error> {
+    let cores = settings.cores;
+    let mut instrumented = Instrumented::start(settings, tools::valgrind()?)?;
+    let measure = |path: &String| {
+        let counts = instrumented.measure(&Operation::requests("request", HTTP1, path), cores)?;
+        Ok(counts.get("hsm-proxy").copied().unwrap_or_default())
+    };
+    paths.iter().map(measure).collect()
+}
+
 /// A proxy and an engine that run under callgrind.
 struct Instrumented<'a> {
     peer: Peer,
@@ -125,11 +130,18 @@ struct Instrumented<'a> {
     programs: &'a Path,
 }
 
-impl Instrumented<'_> {
+impl<'a> Instrumented<'a> {
+    fn start(settings: &Settings<'a>, valgrind: PathBuf) -> Result<Self, Error> {
+        let settings =
+            Settings { many_idle_connections: true, valgrind: Some(valgrind), ..*settings };
+        let directory = settings.scratch.join("ours");
+        Ok(Self { peer: Peer::ours(&settings)?, directory, programs: settings.programs })
+    }
+
     /// Returns each program's instructions per operation.
     fn measure(
         &mut self,
-        operation: &Operation,
+        operation: &Operation<'_>,
         cores: &Cores,
     ) -> Result<BTreeMap<String, u64>, Error> {
         let [short, long] = operation.lengths;
@@ -148,7 +160,7 @@ impl Instrumented<'_> {
         Ok(short_counts.into_iter().map(per_operation).collect())
     }
 
-    fn run_load(&self, operation: &Operation, count: u32, cores: &Cores) -> Result<(), Error> {
+    fn run_load(&self, operation: &Operation<'_>, count: u32, cores: &Cores) -> Result<(), Error> {
         let count = count.to_string();
         let address = self.peer.address();
         let command = match operation.load {
@@ -170,11 +182,11 @@ impl Instrumented<'_> {
                 command.args(resume.then_some("--resume"));
                 command
             }
-            Load::Requests { options } => {
+            Load::Requests { options, path } => {
                 let mut command =
                     Command::new(find("h2load").ok_or(Error::MissingTool("nghttp2-client"))?);
                 command.args(["-n", &count]).args(options);
-                command.arg(format!("https://{}:{}/small", Site::P256.host(), address.port()));
+                command.arg(format!("https://{}:{}{path}", Site::P256.host(), address.port()));
                 command
             }
         };

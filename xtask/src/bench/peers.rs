@@ -95,6 +95,8 @@ impl<'a> Testbed<'a> {
             http3: false,
             on_all_cores: false,
             valgrind: None,
+            files: None,
+            routes: "",
         }
     }
 }
@@ -114,6 +116,10 @@ pub(crate) struct Settings<'a> {
     pub(crate) on_all_cores: bool,
     /// The path of valgrind, if instructions are counted.
     pub(crate) valgrind: Option<PathBuf>,
+    /// The directory that this proxy and nginx serve, instead of forwarding to the upstream.
+    pub(crate) files: Option<&'a Path>,
+    /// The `[[route]]` tables of this proxy.
+    pub(crate) routes: &'a str,
 }
 
 impl Peer {

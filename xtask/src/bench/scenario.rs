@@ -1,5 +1,6 @@
 //! The scenarios: a kind of work, the client that generates it, and the goals of the comparison.
 
+use super::files;
 use super::peers::Kind;
 
 /// One comparison of servers.
@@ -208,3 +209,32 @@ pub(crate) static TRANSFER: [Scenario; 1] = [Scenario {
     site: Site::P256,
     goals: &[(Kind::Nginx, 1.0)],
 }];
+
+/// These need servers with `Settings::files`. The large file is first, because the proxy does not
+/// cache a small one until it is a few seconds old.
+pub(crate) static FILES: [Scenario; 3] = [
+    Scenario {
+        name: "files-large",
+        title: "A static file of 1 MB, HTTP/1.1, four at a time, access log on",
+        unit: Unit::Requests,
+        driver: Driver::Wrk { path: files::LARGE.0, connections: 4 },
+        site: Site::P256,
+        goals: &[(Kind::Nginx, 1.0)],
+    },
+    Scenario {
+        name: "files",
+        title: "A static file of 1 kB on kept-alive connections, HTTP/1.1, access log on",
+        unit: Unit::Requests,
+        driver: Driver::Wrk { path: files::SMALL.0, connections: 32 },
+        site: Site::P256,
+        goals: &[(Kind::Nginx, 1.0)],
+    },
+    Scenario {
+        name: "files-http2",
+        title: "A static file of 1 kB, HTTP/2, 32 streams on each of 8 connections, access log on",
+        unit: Unit::Requests,
+        driver: Driver::H2load { path: files::SMALL.0, connections: 8, streams: 32 },
+        site: Site::P256,
+        goals: &[(Kind::Nginx, 1.0)],
+    },
+];

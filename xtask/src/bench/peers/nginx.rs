@@ -11,6 +11,14 @@ use crate::bench::cores::version_with_library;
 use crate::bench::scenario::Site;
 use crate::error::Error;
 
+const PROXY_LOCATION: &str = "proxy_pass http://origin;
+proxy_http_version 1.1;
+proxy_set_header Connection \"\";
+proxy_set_header Host $host;
+proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;
+proxy_max_temp_file_size 0;
+";
+
 /// The location of the private keys.
 pub(super) enum Keys {
     Files,
@@ -46,6 +54,10 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
          upstream origin {{ server {upstream}; keepalive 512; keepalive_requests 1000000000; }}\n",
         upstream = settings.upstream.address(),
     );
+    let location = match settings.files {
+        Some(root) => format!("root {};\n", root.display()),
+        None => PROXY_LOCATION.to_owned(),
+    };
     for site in keys.sites() {
         let certificate = settings.certificates.for_site(*site);
         text.push_str(&format!(
@@ -55,11 +67,7 @@ pub(super) fn start(program: &Path, settings: &Settings<'_>, keys: Keys) -> Resu
              ssl_ciphers ECDHE-ECDSA-AES128-GCM-SHA256:ECDHE-RSA-AES128-GCM-SHA256;\n\
              ssl_conf_command Ciphersuites TLS_AES_128_GCM_SHA256;\n\
              ssl_conf_command NumTickets 1;\n\
-             location / {{\n    proxy_pass http://origin;\n    proxy_http_version 1.1;\n    \
-             proxy_set_header Connection \"\";\n\
-             proxy_set_header Host $host;\n    proxy_set_header X-Forwarded-For \
-             $proxy_add_x_forwarded_for;\n\
-             proxy_max_temp_file_size 0;\n  }}\n}}\n",
+             location / {{\n{location}  }}\n}}\n",
             host = site.host(),
             chain = certificate.chain.display(),
             key = keys.key(&certificate.key),

@@ -41,6 +41,7 @@ pub(super) fn start(settings: &Settings<'_>) -> Result<Peer, Error> {
         log = directory.join("access.log"),
     );
     text.push_str(&site_tables(settings, &Site::ALL));
+    text.push_str(settings.routes);
     // The HTTP/3 client exits without closing its connections, and a drain would wait for them.
     text.push_str("[timeouts]\ndrain = \"1s\"\n");
     if settings.many_idle_connections {
@@ -80,14 +81,17 @@ fn program_command(settings: &Settings<'_>, program: &Path, out_file: &Path) -> 
 
 /// Returns the `[[site]]` tables of the proxy's configuration.
 pub(super) fn site_tables(settings: &Settings<'_>, sites: &[Site]) -> String {
+    let to = match settings.files {
+        Some(root) => format!("files:{}", root.display()),
+        None => format!("http://{}", settings.upstream.address()),
+    };
     sites
         .iter()
         .map(|site| {
             format!(
-                "[[site]]\nhost = \"{host}\"\ncert = {chain:?}\nto = \"http://{upstream}\"\n",
+                "[[site]]\nhost = \"{host}\"\ncert = {chain:?}\nto = {to:?}\n",
                 host = site.host(),
                 chain = settings.certificates.for_site(*site).chain,
-                upstream = settings.upstream.address(),
             )
         })
         .collect()
