@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::forward::buffering::{request, response};
+use crate::spool::Spool;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 const POST: &str = "POST / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n";
@@ -126,8 +127,8 @@ fn requests_beyond_a_limit_are_refused() {
         assert!(stalled.starts_with("HTTP/1.1 408 "), "{stalled}");
 
         let (proxy, _directory) = buffering_proxy(upstream, "", "buffer-disk = '2MiB'");
-        let (mut first, _) = announce(&proxy, 2_000_000).await;
-        first.write_all(&content(1_999_999)).await.unwrap();
+        let mut other_body = Spool::new(&proxy.forwarder.spools, u64::MAX);
+        other_body.push(&content(1_000_000)).unwrap();
         assert_eq!(post(&proxy, &content(1_500_000)).await.status(), 503);
 
         let (proxy, directory) = buffering_proxy(upstream, "", "");
@@ -199,6 +200,25 @@ fn the_end_of_a_buffered_response_is_passed_on_in_both_directions() {
         let (body, mut stream) = start().await;
         stream.write_all(b"0\r\nX-Sum: 1\r\n\r\n").await.unwrap();
         assert_eq!(body.collect().await.unwrap().trailers().unwrap()["x-sum"], "1");
+    });
+}
+
+#[test]
+fn an_upgrade_is_forwarded_before_its_body() {
+    on_worker(async {
+        let upstream = upstream_with(|mut stream| async move {
+            stream.read_u8().await.unwrap();
+            stream.write_all(OK.as_bytes()).await.unwrap();
+            let _ = stream.read_to_end(&mut Vec::new()).await;
+        });
+        let (proxy, _directory) = buffering_proxy(upstream.await, "upgrades = ['tcp']", "");
+        let (mut client, _) = proxy.connect(Protocol::Http1);
+        let request = "POST / HTTP/1.1\r\nHost: example.org\r\nConnection: upgrade\r\n\
+                       Upgrade: tcp\r\nContent-Length: 2\r\n\r\na";
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        client.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
     });
 }
 
