@@ -84,7 +84,8 @@ pub(crate) struct Forwarder {
     upstreams: Upstreams,
     compressors: CompressorSlots,
     files: FileCache,
-    spools: Rc<SpoolStorage>,
+    request_spools: Rc<SpoolStorage>,
+    response_spools: Rc<SpoolStorage>,
     timeouts: Timeouts,
     max_line_len: usize,
     clients: Arc<Clients>,
@@ -235,6 +236,7 @@ impl Forwarder {
             .max_buf_size(max_line_len);
 
         let upstreams = Upstreams::new(limits, timeouts);
+        let spools = SpoolStorage::new(limits, &SpoolUsage::default());
         Self {
             http1,
             http2: http2::builder(limits),
@@ -244,7 +246,8 @@ impl Forwarder {
             upstreams,
             compressors: CompressorSlots::default(),
             files: FileCache::default(),
-            spools: Rc::new(SpoolStorage::new(limits, &SpoolUsage::default())),
+            response_spools: Rc::new(spools.for_responses()),
+            request_spools: Rc::new(spools),
             timeouts: timeouts.clone(),
             max_line_len,
             clients: Arc::clone(clients),
@@ -254,7 +257,8 @@ impl Forwarder {
 
     /// Makes buffered bodies share their limits with the other forwarders that use `usage`.
     pub(crate) fn with_spool_usage(mut self, usage: &SpoolUsage) -> Self {
-        self.spools = Rc::new(SpoolStorage::new(&self.limits, usage));
+        self.request_spools = Rc::new(SpoolStorage::new(&self.limits, usage));
+        self.response_spools = Rc::new(self.request_spools.for_responses());
         self
     }
 

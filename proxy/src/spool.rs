@@ -33,6 +33,8 @@ use crate::throttle::Throttle;
 /// The most bytes that one spool keeps in memory.
 const MAX_MEMORY: usize = 128 * 1024;
 
+const LOG_PERIOD: Duration = Duration::from_secs(10);
+
 /// The storage and the limits that a worker's spools share.
 pub(crate) struct SpoolStorage {
     memory: Quota,
@@ -77,7 +79,18 @@ impl SpoolStorage {
             memory: usage.memory(limits.buffer_memory as u64),
             disk: usage.disk(limits.buffer_disk as u64),
             directory: directory(limits).into(),
-            log: Throttle::bursts(1, Duration::from_secs(10)),
+            log: Throttle::bursts(1, LOG_PERIOD),
+        }
+    }
+
+    /// Returns the storage for responses. They can be streamed instead, so they stop at half of
+    /// each limit and leave the rest to requests.
+    pub(crate) fn for_responses(&self) -> Self {
+        Self {
+            memory: self.memory.half(),
+            disk: self.disk.half(),
+            directory: Arc::clone(&self.directory),
+            log: Throttle::bursts(1, LOG_PERIOD),
         }
     }
 
@@ -118,7 +131,8 @@ impl Spool {
         }
         if !self.disk.grow_to(end) {
             self.storage.warn(format_args!(
-                "limits.buffer-disk is reached: large requests get 503, and responses are streamed"
+                "a body can't be buffered: responses are streamed above half of \
+                 limits.buffer-disk, and requests get 503 above all of it"
             ));
             return Err(SpoolFull);
         }

@@ -195,7 +195,13 @@ impl From<io::Error> for LookupError {
 type Opened = (File, Metadata);
 
 fn open(root: &Root<'_>, path: &[u8]) -> Result<Opened, LookupError> {
-    let file = root.open_file(path)?;
+    let file = match root.open_file(path) {
+        // The permission to search a directory is enough to serve its index.
+        Err(denied) if denied.kind() == io::ErrorKind::PermissionDenied => {
+            root.open_directory(path).map_err(|_| denied)?
+        }
+        opened => opened?,
+    };
     let metadata = file.metadata()?;
     Ok((file, metadata))
 }
@@ -238,4 +244,39 @@ fn entity_tag(metadata: &Metadata, coding: Option<Coding>) -> String {
 
 fn header_value(text: String) -> io::Result<HeaderValue> {
     HeaderValue::try_from(text).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::PermissionsExt;
+
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+
+    use super::*;
+
+    #[test]
+    fn files_must_be_readable_and_directories_searchable() {
+        let top = tempfile::tempdir().unwrap();
+        let path = |name: &str| top.path().join(name);
+        let chmod = |name, mode| fs::set_permissions(path(name), Permissions::from_mode(mode));
+        fs::create_dir(path("a")).unwrap();
+        fs::write(path("a/index"), "").unwrap();
+        fs::write(path("private"), "").unwrap();
+        chmod("a", 0o100).unwrap();
+        chmod("private", 0).unwrap();
+        let directory = Directory { root: top.path().to_owned(), index: vec!["index".into()] };
+        let unprivileged = std::thread::spawn(move || {
+            // Root would ignore the modes. This affects only the calling thread.
+            let mut sets = capabilities(None).unwrap();
+            sets.effective = CapabilitySet::empty();
+            set_capabilities(None, sets).unwrap();
+            ["a", "private"].map(|name| {
+                let found = directory.find(name.as_bytes(), &[], IoMode::Blocking, 0);
+                found.map(|file| file.is_index).map_err(|error| error.status())
+            })
+        });
+        assert_eq!(unprivileged.join().unwrap(), [Ok(true), Err(StatusCode::FORBIDDEN)]);
+        chmod("a", 0o700).unwrap();
+    }
 }

@@ -55,24 +55,33 @@ impl<'a> Root<'a> {
 
     /// Opens a file of any type. A path that leads out of the root is not found.
     pub(super) fn open_file(&self, relative: &[u8]) -> io::Result<File> {
+        self.open_below(relative, FILE)
+    }
+
+    /// Opens a directory, which needs no permission to read it.
+    pub(super) fn open_directory(&self, relative: &[u8]) -> io::Result<File> {
+        self.open_below(relative, DIRECTORY)
+    }
+
+    fn open_below(&self, relative: &[u8], flags: OFlags) -> io::Result<File> {
         let relative = Path::new(OsStr::from_bytes(relative));
         if !*HAS_OPENAT2 {
-            return self.open_resolved(relative);
+            return self.open_resolved(relative, flags);
         }
         let is_cached = self.mode == IoMode::Cached;
         let resolve = if is_cached { BENEATH | ResolveFlags::CACHED } else { BENEATH };
-        match openat2(&self.directory, relative, FILE, Mode::empty(), resolve) {
+        match openat2(&self.directory, relative, flags, Mode::empty(), resolve) {
             // The kernel rejects all absolute links, including those that stay below the root. It
             // also gives up if a rename on the system coincides with a `..` in a link.
             Err(Errno::XDEV | Errno::AGAIN) if is_cached => Err(Errno::AGAIN.into()),
-            Err(Errno::XDEV | Errno::AGAIN) => self.open_resolved(relative),
+            Err(Errno::XDEV | Errno::AGAIN) => self.open_resolved(relative, flags),
             opened => Ok(opened?.into()),
         }
     }
 
     /// Opens a file without `openat2`. Resolves its links first, and then descends without
     /// following any, so that a link that appears meanwhile causes an error.
-    fn open_resolved(&self, relative: &Path) -> io::Result<File> {
+    fn open_resolved(&self, relative: &Path, flags: OFlags) -> io::Result<File> {
         let root = self.path.canonicalize()?;
         let resolved = root.join(relative).canonicalize()?;
         let below = resolved.strip_prefix(&root).map_err(|_| Errno::NOENT)?;
@@ -82,7 +91,7 @@ impl<'a> Root<'a> {
         for parent in names {
             directory = openat(&directory, parent, DIRECTORY | OFlags::NOFOLLOW, Mode::empty())?;
         }
-        Ok(openat(&directory, name, FILE | OFlags::NOFOLLOW, Mode::empty())?.into())
+        Ok(openat(&directory, name, flags | OFlags::NOFOLLOW, Mode::empty())?.into())
     }
 }
 
@@ -122,7 +131,8 @@ mod tests {
             ("outside", false),
             ("loop", false),
         ] {
-            for opened in [root.open_file(name.as_bytes()), root.open_resolved(Path::new(name))] {
+            let resolved = root.open_resolved(Path::new(name), FILE);
+            for opened in [root.open_file(name.as_bytes()), resolved] {
                 let content = opened.and_then(io::read_to_string).ok();
                 assert_eq!(content.as_deref(), is_served.then_some("public"), "{name}");
             }

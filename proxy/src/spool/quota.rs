@@ -39,6 +39,11 @@ impl Quota {
         self.limit
     }
 
+    /// Returns a quota that is exhausted when half of this one is in use.
+    pub(super) fn half(&self) -> Self {
+        Self { used: Arc::clone(&self.used), limit: self.limit / 2 }
+    }
+
     /// Returns an empty reservation.
     pub(super) fn reservation(&self) -> Reservation {
         Reservation { quota: self.clone(), size: 0 }

@@ -41,7 +41,7 @@ pub(in crate::forward) async fn buffer(
     stall: Duration,
     limit: u64,
 ) -> Result<ClientBody, ForwardError> {
-    let storage = &client.forwarder.spools;
+    let storage = &client.forwarder.request_spools;
     let default_limit = client.forwarder.limits.buffer_body_bytes as u64;
     let max = if limit == u64::MAX { default_limit } else { limit }.min(storage.max_len());
     let too_large =

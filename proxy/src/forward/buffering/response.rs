@@ -62,7 +62,10 @@ impl BufferedResponse {
     ) -> Self {
         let queue = Rc::new(RefCell::new(Queue {
             first: None,
-            spool: Spool::new(&forwarder.spools, forwarder.limits.buffer_body_bytes as u64),
+            spool: Spool::new(
+                &forwarder.response_spools,
+                forwarder.limits.buffer_body_bytes as u64,
+            ),
             last: None,
             is_complete: false,
             reader: None,
@@ -150,10 +153,8 @@ async fn append(queue: &RefCell<Queue>, data: Bytes) -> std::io::Result<()> {
     if !is_empty && queue.borrow_mut().spool.push(&data).is_ok() {
         poll_fn(|cx| queue.borrow_mut().spool.poll_flush(cx)).await?;
     } else {
-        if !is_empty {
-            poll_fn(|cx| queue.borrow_mut().poll_empty(cx)).await;
-            queue.borrow_mut().spool.release_file();
-        }
+        poll_fn(|cx| queue.borrow_mut().poll_empty(cx)).await;
+        queue.borrow_mut().spool.release_file();
         queue.borrow_mut().first = Some(data);
     }
     wake(&mut queue.borrow_mut().reader);

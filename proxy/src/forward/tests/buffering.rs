@@ -127,7 +127,7 @@ fn requests_beyond_a_limit_are_refused() {
         assert!(stalled.starts_with("HTTP/1.1 408 "), "{stalled}");
 
         let (proxy, _directory) = buffering_proxy(upstream, "", "buffer-disk = '2MiB'");
-        let mut other_body = Spool::new(&proxy.forwarder.spools, u64::MAX);
+        let mut other_body = Spool::new(&proxy.forwarder.request_spools, u64::MAX);
         other_body.push(&content(1_000_000)).unwrap();
         assert_eq!(post(&proxy, &content(1_500_000)).await.status(), 503);
 
@@ -155,6 +155,35 @@ fn a_response_starts_at_once_and_frees_the_upstream_before_it_is_read() {
         stream.write_all(&rest).await.unwrap();
         assert_eq!(stream.read(&mut [0]).await.unwrap(), 0, "the proxy closes the connection");
         assert!(body.collect().await.unwrap().to_bytes() == rest);
+    });
+}
+
+#[test]
+fn responses_leave_disk_space_to_requests() {
+    on_worker(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let limits = "buffer-disk = '4MiB'";
+        let (proxy, _directory) = buffering_proxy(listener.local_addr().unwrap(), "", limits);
+        let Forwarder { request_spools, response_spools, .. } = &*proxy.forwarder;
+        let fits = |storage, length| Spool::new(storage, u64::MAX).push(&content(length)).is_ok();
+        assert!(fits(response_spools, 2 << 20) && !fits(response_spools, 3 << 20));
+
+        let mut client = proxy.http1().await;
+        let response = spawn_local(client.send_request(get("/")));
+        let (mut stream, _) = listener.accept().await.unwrap();
+        read_request(&mut stream).await.unwrap();
+        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9000000\r\n\r\n").await.unwrap();
+        stream.write_all(&content(1_500_000)).await.unwrap();
+        let mut body = response.await.unwrap().unwrap().into_body();
+        let mut read = async |mut length: usize| {
+            while length > 0 {
+                length -= body.frame().await.unwrap().unwrap().into_data().unwrap().len();
+            }
+        };
+        read(1_500_000).await;
+        stream.write_all(b"a").await.unwrap();
+        read(1).await;
+        assert!(fits(request_spools, 4 << 20), "a client that has caught up needs no file");
     });
 }
 
