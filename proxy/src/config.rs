@@ -1,6 +1,7 @@
 //! The configuration file: TOML, kebab-case keys, two levels. `docs/configuration.md` lists every
 //! key.
 
+mod access;
 mod acme;
 mod certificate;
 mod coding;
@@ -41,6 +42,8 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+pub(crate) use access::AddressFilter;
+pub use access::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
 pub use acme::{
     AcmeKeyType, AcmeSettings, AcmeUrl, ChallengeKind, Contact, InvalidAcmeUrl, InvalidNameServer,
     NameServer, SiteAcmeSettings, TsigAlgorithm, TsigHash,
@@ -202,7 +205,20 @@ impl Config {
         let client_certs =
             self.upstreams.iter().filter_map(|upstream| upstream.client_cert.as_ref());
         let traces = self.traces.headers_file.iter().chain(&self.traces.ca);
+        let others = others.chain(self.password_files());
         certificates.chain(others.chain(anchors).chain(client_certs).chain(traces).cloned())
+    }
+
+    /// Returns the `basic-auth` files of all sites and routes. May contain duplicates.
+    pub(crate) fn password_files(&self) -> impl Iterator<Item = &PathBuf> {
+        let sites = self.sites.iter().filter_map(|site| site.basic_auth.as_ref());
+        sites.chain(self.route_rules.iter().filter_map(|rule| rule.basic_auth.as_ref()?.as_ref()))
+    }
+
+    /// Returns the `forward-auth` services of all sites and routes.
+    fn auth_services(&self) -> impl Iterator<Item = &AuthService> {
+        let sites = self.sites.iter().filter_map(|site| site.forward_auth.as_ref());
+        sites.chain(self.route_rules.iter().filter_map(|rule| rule.forward_auth.as_ref()?.as_ref()))
     }
 
     /// Returns a site's certificate files. An ACME certificate's file may not exist yet.
@@ -223,6 +239,7 @@ impl Config {
     /// Returns the destinations of all sites and routes.
     pub(crate) fn destinations(&self) -> impl Iterator<Item = &Destination> {
         let sites = self.sites.iter().map(|site| &site.to);
+        let sites = sites.chain(self.auth_services().map(|service| &service.destination));
         let rules = self.route_rules.iter().filter_map(|rule| rule.to.as_ref());
         let fallbacks = self.sites.iter().map(|site| &site.fallback);
         let fallbacks = fallbacks.chain(self.route_rules.iter().map(|rule| &rule.fallback));
@@ -244,6 +261,7 @@ impl Config {
         validate::validate(self)?;
         route::validate(self)?;
         upstream::validate(self)?;
+        access::validate(self)?;
         acme::validate(self)?;
         limits::validate(self)?;
         passthrough::validate(self)

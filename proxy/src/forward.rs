@@ -6,6 +6,7 @@
 //!
 //! Code that is specific to one protocol version is in [`http1`], [`http2`] and [`http3`].
 
+mod access;
 mod activity;
 mod budget;
 mod buffering;

@@ -5,6 +5,7 @@
 //! `handshake-fiber` crate. Apart from that it is a plain reverse proxy: one single-threaded
 //! runtime for each core, nothing shared between them on the hot path.
 
+mod access;
 mod acme;
 mod admin;
 mod capacity;
@@ -57,6 +58,7 @@ pub use config::{
     TlsPreset, TlsSettings, TraceSettings, TsigAlgorithm, TsigHash, UpgradeProtocol,
     UpstreamAddress, UpstreamName, UpstreamScheme, UpstreamSettings, UpstreamUrl,
 };
+pub use config::{AuthService, CopiedHeader, InvalidAccessSetting, Realm};
 pub use generation::StartError;
 pub use observe::traces::TracesError;
 pub use outgoing::trust::TrustError;

@@ -9,11 +9,12 @@ pub(crate) mod routes;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::access::AccessControl;
 use crate::certs::selection::Certificates;
 use crate::challenges::Challenges;
 use crate::config::HostPattern;
 use crate::http::alt_svc::AltSvc;
-use crate::http::headers::LoadBalancers;
+use crate::http::headers::{IdentityHeaders, LoadBalancers};
 use crate::http::policy::HttpPolicy;
 use crate::metrics::{GenerationGuard, SiteRequests};
 use crate::sites::handler::Handler;
@@ -61,6 +62,10 @@ pub struct Site {
     pub routes: Routes,
     /// The site's rules for rewriting requests and responses.
     pub http: HttpPolicy,
+    /// The checks for requests that match no route.
+    pub(crate) access: Option<Box<AccessControl>>,
+    /// The headers that are removed from all requests, because `forward-auth` sets them.
+    pub(crate) identity_headers: Option<IdentityHeaders>,
     /// Limits the rate of requests. It is kept over reloads that don't change the rate.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
     /// The maximum length of a request's body in bytes, unless `http` or a route sets another;
@@ -89,6 +94,8 @@ impl Site {
             upstream,
             routes: Routes::default(),
             http: HttpPolicy::default(),
+            access: None,
+            identity_headers: None,
             max_requests: None,
             body_bytes: u64::MAX,
             challenges: None,

@@ -40,6 +40,13 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["limitexcept", "method"], "methods"),
     (&["limitreq", "ratelimit"], "max-requests"),
     (&["return", "respond", "redir", "redirect"], "to"),
+    (&["authbasic", "authbasicuserfile", "authuserfile", "basicauth", "htpasswd"], "basic-auth"),
+    (&["authname", "realm"], "basic-auth-realm"),
+    (&["authrequest", "authurl", "forwardauth"], "forward-auth"),
+    (&["authrequestset", "authresponseheaders", "copyheaders"], "forward-auth-headers"),
+    (&["authsignin"], "forward-auth-redirect"),
+    (&["allowfrom", "allowlist", "ipallowlist", "sourcerange", "whitelist"], "allow"),
+    (&["blacklist", "blocklist", "denyfrom", "denylist"], "deny"),
     (&["accesslog", "customlog"], "access"),
 ];
 

@@ -23,6 +23,19 @@ pub struct InvalidNetwork {
 }
 
 impl Network {
+    pub(super) fn prefix_length(&self) -> u8 {
+        self.length
+    }
+
+    /// Converts a network of IPv4-mapped addresses, which [`Self::contains`] would never match, to
+    /// IPv4.
+    pub(super) fn canonical(&self) -> Self {
+        match (self.address.to_canonical(), self.length.checked_sub(96)) {
+            (address @ IpAddr::V4(_), Some(length)) => Self { address, length },
+            _ => *self,
+        }
+    }
+
     /// Whether the network contains `address`. An IPv4-mapped IPv6 address counts as IPv4 (RFC
     /// 4291, section 2.5.5.2).
     pub(crate) fn contains(&self, address: IpAddr) -> bool {

@@ -16,10 +16,12 @@ pub(crate) use path::PathMatch;
 pub use path::{InvalidRoutePath, RoutePath};
 
 use super::Config;
+use super::access::{self, AuthService, CopiedHeader, Realm};
 use super::coding::Coding;
 use super::destination::Destination;
 use super::headers::{self, AddedField, Hsts, RemovedField};
 use super::host::HostPattern;
+use super::network::Network;
 use super::rate::Rate;
 use super::site::{self, SiteSettings};
 use super::static_files::{self, Fallback};
@@ -104,6 +106,31 @@ pub struct RouteRule {
     strip_prefix: bool,
     /// The replacement for `path` in the upstream request.
     rewrite: Option<RoutePath>,
+    /// Networks whose clients are admitted. If it is set, all other clients get 403.
+    #[serde(default, deserialize_with = "access::networks")]
+    allow: Option<Vec<Network>>,
+    /// Networks whose clients get 403. The most specific network of `allow` and `deny` decides.
+    #[serde(default, deserialize_with = "access::networks")]
+    deny: Option<Vec<Network>>,
+    /// An htpasswd file with the users who are admitted, or "off".
+    #[serde(default, deserialize_with = "access::override_or_off")]
+    #[schemars(with = "Option<String>")]
+    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
+    pub(super) basic_auth: Option<Option<PathBuf>>,
+    /// The name that the password prompt shows. Defaults to "Restricted".
+    basic_auth_realm: Option<Realm>,
+    /// The URL of a service that is asked about each request, or "off".
+    #[serde(default, deserialize_with = "access::override_or_off")]
+    #[schemars(with = "Option<String>")]
+    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
+    pub(super) forward_auth: Option<Option<AuthService>>,
+    /// Headers that are copied from the service's response to the request. Clients can't set them.
+    pub(crate) forward_auth_headers: Option<Vec<CopiedHeader>>,
+    /// Where clients are sent if the service answers 401, or "off". It may contain variables.
+    #[serde(default, deserialize_with = "access::override_or_off")]
+    #[schemars(with = "Option<String>")]
+    #[expect(clippy::option_option, reason = "\"off\" differs from an absent key")]
+    forward_auth_redirect: Option<Option<Template>>,
     /// Maximum request rate of all clients combined, like "5/s". The site's limit also applies.
     pub(crate) max_requests: Option<Rate>,
     /// Maximum request body size in bytes.
@@ -174,6 +201,16 @@ impl RouteRule {
         self.rewrite.as_ref().map(|path| &*path.0).or(self.strip_prefix.then_some("/"))
     }
 
+    /// Whether the route depends on more than the path.
+    pub(super) fn is_conditional(&self) -> bool {
+        !self.methods.is_empty() || !self.match_headers.is_empty()
+    }
+
+    /// Whether the route replaces the site's `allow` and `deny`.
+    pub(super) fn sets_addresses(&self) -> bool {
+        self.allow.is_some() || self.deny.is_some()
+    }
+
     /// Returns `suffix` or `pattern` as a regular expression.
     pub(crate) fn regex(&self) -> Option<String> {
         let flags = if self.ignore_case { "(?i)" } else { "" };
@@ -218,6 +255,12 @@ impl RouteRule {
         override_value!(compress, compress_min_size);
         override_optional!(fallback);
         override_value!(index, precompressed, dotfiles, buffer_requests, buffer_responses);
+        override_optional!(basic_auth_realm);
+        override_value!(basic_auth, forward_auth, forward_auth_headers, forward_auth_redirect);
+        if self.sets_addresses() {
+            settings.allow.clone_from(&self.allow);
+            settings.deny.clone_from(&self.deny);
+        }
         headers::merge(
             (&mut settings.add_headers, &mut settings.remove_headers),
             (&self.add_headers, &self.remove_headers),
@@ -314,9 +357,8 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         let reason = match owner {
             None => Some("no [[site]] has this host"),
             Some(owner) => {
-                let is_conditional = !route.methods.is_empty() || !route.match_headers.is_empty();
                 let key = (owner, route.path(), route.path_match, route.regex());
-                let is_duplicate = !is_conditional && !seen.insert(key);
+                let is_duplicate = !route.is_conditional() && !seen.insert(key);
                 route
                     .violation()
                     .or(is_duplicate.then_some("this path of the site has a route already"))

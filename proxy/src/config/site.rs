@@ -7,6 +7,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 
+use super::access::{self, AccessRules, AuthService, CopiedHeader, Realm};
 use super::acme::SiteAcmeSettings;
 use super::certificate::CertificateSource;
 use super::coding::Coding;
@@ -14,6 +15,7 @@ use super::destination::Destination;
 use super::files;
 use super::headers::{AddedField, Hsts, RemovedField};
 use super::host::{self, HostPattern};
+use super::network::Network;
 use super::rate::Rate;
 use super::static_files::{self, Fallback};
 use super::template::Template;
@@ -78,6 +80,26 @@ pub struct SiteSettings {
     #[serde(default, deserialize_with = "client_names")]
     #[schemars(length(min = 1))]
     pub client_names: Vec<String>,
+    /// Networks whose clients are admitted. If it is set, all other clients get 403.
+    #[serde(default, deserialize_with = "access::networks")]
+    pub allow: Option<Vec<Network>>,
+    /// Networks whose clients get 403. The most specific network of `allow` and `deny` decides.
+    #[serde(default, deserialize_with = "access::networks")]
+    pub deny: Option<Vec<Network>>,
+    /// An htpasswd file with the users who are admitted, or "off".
+    #[serde(default, deserialize_with = "access::unless_off")]
+    pub basic_auth: Option<PathBuf>,
+    /// The name that the password prompt shows. Defaults to "Restricted".
+    pub basic_auth_realm: Option<Realm>,
+    /// The URL of a service that is asked about each request, or "off".
+    #[serde(default, deserialize_with = "access::unless_off")]
+    pub forward_auth: Option<AuthService>,
+    /// Headers that are copied from the service's response to the request. Clients can't set them.
+    #[serde(default)]
+    pub forward_auth_headers: Vec<CopiedHeader>,
+    /// Where clients are sent if the service answers 401, or "off". It may contain variables.
+    #[serde(default, deserialize_with = "access::unless_off")]
+    pub forward_auth_redirect: Option<Template>,
     /// Maximum request rate of all clients combined, like "500/s". Unlimited by default.
     pub max_requests: Option<Rate>,
     /// Maximum request body size in bytes. Defaults to `limits.body-bytes`.
@@ -146,6 +168,7 @@ pub struct SiteSettings {
 pub(crate) struct Restrictions {
     /// Whether every request gets a fixed error response.
     pub(crate) refuses: bool,
+    pub(crate) access: AccessRules,
 }
 
 /// A site parsed from only the required keys, so that serde fills in the defaults.
@@ -165,8 +188,12 @@ impl SiteSettings {
     }
 
     pub(crate) fn restrictions(&self) -> Restrictions {
-        let refuses = matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400);
-        Restrictions { refuses }
+        Restrictions { refuses: self.refuses(), access: AccessRules::from_settings(self) }
+    }
+
+    /// Whether every request gets a fixed error response.
+    pub(super) fn refuses(&self) -> bool {
+        matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400)
     }
 
     /// Returns the reason why keys that a route can also set contradict each other, if they do.

@@ -434,9 +434,14 @@ fn the_manual_lists_exactly_the_keys_that_exist() {
 
 #[test]
 fn the_examples_in_the_manual_can_be_used() {
-    for page in
-        ["configuration.md", "from-nginx.md", "routes.md", "static-files.md", "buffering.md"]
-    {
+    for page in [
+        "access-control.md",
+        "configuration.md",
+        "from-nginx.md",
+        "routes.md",
+        "static-files.md",
+        "buffering.md",
+    ] {
         let path = format!("{}/../docs/{page}", env!("CARGO_MANIFEST_DIR"));
         let manual = std::fs::read_to_string(path).unwrap();
         let examples =

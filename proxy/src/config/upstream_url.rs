@@ -60,6 +60,10 @@ impl InvalidUpstream {
     pub(super) fn new(text: &str, reason: &'static str) -> Self {
         Self { text: text.to_owned(), reason }
     }
+
+    pub(super) fn reason(&self) -> &'static str {
+        self.reason
+    }
 }
 
 impl UpstreamUrl {

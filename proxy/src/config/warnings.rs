@@ -1,12 +1,13 @@
 //! Warnings about settings that are valid but probably unintended.
 
-use super::{Config, Destination, SiteSettings};
+use super::{Config, Destination, SiteSettings, access};
 
 /// Returns the warnings for all sites and routes, without duplicates.
 pub(super) fn warnings(config: &Config) -> Vec<String> {
     let mut warnings = Vec::new();
     for site in &config.sites {
         warnings.extend(site_warnings(site));
+        warnings.extend(access::warnings(config, site));
         for route in config.routes_of(site) {
             warnings.extend(route.warning());
             warnings.extend(site_warnings(&route.apply(site)));
@@ -27,7 +28,9 @@ fn site_warnings(site: &SiteSettings) -> Vec<String> {
         Destination::Redirect(redirect) => Some(("to", redirect.warning())),
         _ => None,
     };
-    let all = responses.chain(requests).chain(hsts).chain(redirect);
+    let sign_in =
+        site.forward_auth_redirect.iter().map(|to| ("forward-auth-redirect", to.warning()));
+    let all = responses.chain(requests).chain(hsts).chain(redirect).chain(sign_in);
     all.filter_map(|(key, warning)| Some(format!("{key}: {}", warning?))).collect()
 }
 

@@ -1,5 +1,6 @@
 //! Forwards a request to its site's upstream, and returns the response.
 
+use std::cell::OnceCell;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
+use super::access::{self, Decision, Grant};
 use super::activity::InFlight;
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
@@ -104,7 +106,7 @@ async fn forward(
     record: &mut RequestRecord,
     stall: &mut Duration,
 ) -> Result<Response<Source>, ForwardError> {
-    let (mut parts, body) = request.into_parts();
+    let (mut parts, mut body) = request.into_parts();
     headers::check_framing(&parts.headers)?;
     if headers::exceeds_count(&parts.headers, client.forwarder.limits.headers) {
         return Err(ForwardError::TooManyHeaders);
@@ -115,6 +117,13 @@ async fn forward(
     record.set_site(site);
     if is_final_hop {
         return Ok(options());
+    }
+    let forwarded = client.forwarding.headers_for(target.authority)?;
+    let host_is_sent = target.host_is_sent;
+    if let Some(identity) = &site.identity_headers {
+        // This comes first, so that neither routes nor variables see forged values.
+        identity.remove_except_credentials(&mut parts.headers);
+        body = body.without_trailers(identity);
     }
     let selection = site.routes.find(&parts);
     let route = selection.as_ref().ok().and_then(|selection| selection.entry);
@@ -130,13 +139,12 @@ async fn forward(
         *stall = policy.stall.unwrap_or(*stall);
     }
     let version = parts.version;
-    let forwarded = client.forwarding.headers_for(target.authority)?;
-    let host_is_sent = target.host_is_sent;
     let authority = forwarded.authority();
     // This can't fail: the value was made from a `str`.
     let authority = authority.to_str().unwrap_or_default();
     let info = RequestInfo::new(&client.connection, authority, site.name());
     let expanded = policy.expand(&info, &parts);
+    let grant = OnceCell::<Box<Grant>>::new();
     let add_headers = |headers: &mut HeaderMap| {
         forwarded.write(headers, host_is_sent);
         if let Some(prefix) = route.and_then(|route| route.forwarded_prefix.as_ref()) {
@@ -146,10 +154,21 @@ async fn forward(
             identity.write(headers);
         }
         policy.rewrite_request(headers, &expanded);
+        if let Some(grant) = grant.get() {
+            grant.add_to_request(headers);
+        }
     };
     let servers = record.upstream();
-    let context =
-        RequestContext { client, site, route, policy, info: &info, servers: servers.as_deref() };
+    let context = RequestContext {
+        client,
+        site,
+        route,
+        policy,
+        info: &info,
+        servers: servers.as_deref(),
+        record,
+        grant: &grant,
+    };
     let path = selection.map(|Selection { path, .. }| path);
     let mut response = match route_request(&context, path, parts, body, add_headers).await {
         Ok(response) => response,
@@ -161,6 +180,9 @@ async fn forward(
     if let Some(alt_svc) = &client.alt_svc {
         // Added before the site's header rules run, so that they can remove it.
         response.headers_mut().insert(ALT_SVC, alt_svc.clone());
+    }
+    if let Some(grant) = grant.get() {
+        grant.add_to_response(response.headers_mut());
     }
     policy.rewrite_response(&mut response, &expanded);
     Ok(response)
@@ -200,6 +222,9 @@ struct RequestContext<'a> {
     info: &'a RequestInfo<'a>,
     /// Records which servers were tried, for logs and traces. `None` if neither needs it.
     servers: Option<&'a UpstreamRecord>,
+    record: &'a RequestRecord,
+    /// Set when access control has allowed the request.
+    grant: &'a OnceCell<Box<Grant>>,
 }
 
 impl RequestContext<'_> {
@@ -209,8 +234,8 @@ impl RequestContext<'_> {
     }
 }
 
-/// Applies the limits, and gets the response from the request's upstream or handler. `path` is an
-/// error if no route could be selected.
+/// Applies the limits and access control, and gets the response from the request's upstream or
+/// handler. `path` is an error if no route could be selected.
 async fn route_request(
     context: &RequestContext<'_>,
     path: Result<PathAction, ForwardError>,
@@ -225,7 +250,17 @@ async fn route_request(
     if body.size_hint().lower() > context.body_limit() {
         return Err(ForwardError::BodyTooLarge);
     }
-    let rewritten = match path? {
+    let path = path?;
+    if let Some(access) = route.map_or(&site.access, |route| &route.access) {
+        match Box::pin(access::authorize(access, client, info, &parts, context.record)).await? {
+            Decision::Allow(grant) => _ = context.grant.set(Box::new(grant)),
+            Decision::Respond(response) => return Ok(response.map(Source::local)),
+        }
+    }
+    if let Some(identity) = &site.identity_headers {
+        identity.remove(&mut parts.headers);
+    }
+    let rewritten = match path {
         PathAction::Keep => None,
         PathAction::Rewrite(target) => Some(target),
         PathAction::Redirect(target) => {

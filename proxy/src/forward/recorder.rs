@@ -1,5 +1,6 @@
 //! Counts each request, and writes it to the access log and to traces.
 
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
@@ -51,6 +52,7 @@ struct LogData {
     lines: Option<Rc<WorkerLog>>,
     connection: Rc<ClientConnection>,
     site: Option<Arc<Site>>,
+    user: OnceCell<Arc<[u8]>>,
     received: OffsetDateTime,
     method: Method,
     uri: Uri,
@@ -123,6 +125,7 @@ impl Recorder {
                 lines: self.lines.clone(),
                 connection: Rc::clone(connection),
                 site: None,
+                user: OnceCell::new(),
                 received: OffsetDateTime::now_utc(),
                 method: request.method().clone(),
                 uri: request.uri().clone(),
@@ -152,6 +155,13 @@ impl RequestRecord {
         self.counts = Arc::clone(&site.requests);
         if let Some(line) = &mut self.line {
             line.site = Some(Arc::clone(site));
+        }
+    }
+
+    /// Sets the name of the user whose password was verified.
+    pub(crate) fn set_user(&self, name: Arc<[u8]>) {
+        if let Some(line) = &self.line {
+            line.user.get_or_init(|| name);
         }
     }
 
@@ -206,6 +216,7 @@ impl Drop for RequestRecord {
             client: line.connection.remote.ip(),
             site,
             host: line.uri.host().or(line.connection.sni.as_deref()).unwrap_or(site),
+            user: line.user.get().map(|name| &**name),
             method: &line.method,
             target,
             version: line.version,

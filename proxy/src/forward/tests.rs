@@ -1,12 +1,14 @@
 //! Tests of the forwarder without TLS. Clients are connected by pipes, upstreams by loopback
 //! sockets.
 
+mod access;
 mod addresses;
 mod bodies;
 mod buffering;
 mod client_certificates;
 mod compression;
 mod files;
+mod forward_auth;
 mod groups;
 mod http2_streams;
 mod http2_upstreams;
@@ -45,6 +47,7 @@ use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use super::recorder::Recorder;
 use super::reload::{Settings, SettingsSource};
 use super::{ClientStream, Forwarder, NewConnection, Role};
+use crate::access::PasswordFiles;
 use crate::certs::selection::Certificates;
 use crate::config::{Config, Limits, Timeouts};
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
@@ -121,7 +124,10 @@ impl Proxy {
         let config = Config::parse(&text).unwrap_or_else(|error| panic!("{error}\n{text}"));
         let upstreams =
             &ServerGroups::new(&config, None, None).map_err(|(_, error)| error).unwrap();
-        let builder = SiteBuilder { config: &config, upstreams, handler: None, previous: None };
+        let files = PasswordFiles::default();
+        let passwords = &files.loader();
+        let builder =
+            SiteBuilder { config: &config, upstreams, passwords, handler: None, previous: None };
         let configure = |site: &mut Site| builder.build(site, &config.sites[0]).unwrap();
         Self::build(ServerGroup::empty(), &config.timeouts, &config.limits, configure)
     }

@@ -8,6 +8,7 @@ use time::OffsetDateTime;
 
 use super::certificates::CertificateLoader;
 use super::{Generation, StartError};
+use crate::access::{PasswordFiles, PasswordLoader};
 use crate::acme::AcmePlan;
 use crate::certs::files::LoadedCertificate;
 use crate::certs::health::{CurrentHealth, KnownKeys, LoggedProblems};
@@ -40,6 +41,7 @@ pub(crate) struct SharedResources {
     pub(crate) exporters: Arc<Exporters>,
     /// Shared, because an ACME order may be in progress during a reload.
     pub(crate) challenges: Arc<Challenges>,
+    pub(crate) password_files: PasswordFiles,
     pub(crate) known_keys: KnownKeys,
     pub(crate) logged_problems: LoggedProblems,
     /// The certificates that the previous process served instead of those on disk, by path.
@@ -61,6 +63,7 @@ impl SharedResources {
             tickets: TicketKeys::new().map_err(StartError::Tls)?,
             exporters: Arc::new(Exporters::new(&metrics.spans)),
             metrics,
+            password_files: PasswordFiles::default(),
             known_keys: KnownKeys::default(),
             logged_problems: LoggedProblems::default(),
             inherited: HashMap::new(),
@@ -89,7 +92,8 @@ impl SharedResources {
             previous.map(|previous| &previous.upstreams),
         )
         .map_err(|(upstream, source)| StartError::Upstream { upstream, source })?;
-        let (sites, staples) = self.sites(&mut loader, config, &upstreams)?;
+        let passwords = self.password_files.loader();
+        let (sites, staples) = self.sites(&mut loader, config, &upstreams, &passwords)?;
         let CertificateLoader {
             files: certificates,
             sites: site_certificates,
@@ -99,7 +103,7 @@ impl SharedResources {
         } = loader;
         let storage =
             files::root_warnings(config).into_iter().chain(spool::directory_warning(config));
-        for warning in config.warnings().into_iter().chain(storage) {
+        for warning in config.warnings().into_iter().chain(storage).chain(passwords.warnings()) {
             tracing::warn!("{warning}");
         }
         let tls = Tls::new(&sites, &self.tickets).map_err(StartError::Tls)?;
@@ -137,11 +141,12 @@ impl SharedResources {
         loader: &mut CertificateLoader<'_>,
         config: &Config,
         upstreams: &ServerGroups,
+        passwords: &PasswordLoader<'_>,
     ) -> Result<(Arc<Sites>, Vec<Staple>), StartError> {
         let mut sites = Sites::new();
         let mut staples = Vec::new();
         for settings in &config.sites {
-            let (site, staple) = self.site(loader, config, settings, upstreams)?;
+            let (site, staple) = self.site(loader, config, settings, upstreams, passwords)?;
             sites.add(site);
             staples.extend(staple);
         }
@@ -170,8 +175,9 @@ impl SharedResources {
             ServerGroups::default()
         });
         let mut sites = Sites::new();
+        let passwords = self.password_files.loader();
         for settings in &config.sites {
-            match self.site(&mut loader, config, settings, &upstreams) {
+            match self.site(&mut loader, config, settings, &upstreams, &passwords) {
                 Ok((site, _)) => sites.add(site),
                 Err(error) => errors.push(error),
             }
@@ -186,6 +192,7 @@ impl SharedResources {
         config: &Config,
         settings: &SiteSettings,
         upstreams: &ServerGroups,
+        passwords: &PasswordLoader<'_>,
     ) -> Result<(Site, Option<Staple>), StartError> {
         let mut certificates = loader.load_site(config, settings)?;
         let staple = Staple::load(settings, &mut certificates);
@@ -196,6 +203,7 @@ impl SharedResources {
         let builder = SiteBuilder {
             config,
             upstreams,
+            passwords,
             handler: self.handler(settings),
             previous: previous.map(|site| &**site).filter(|site| site.name() == name),
         };

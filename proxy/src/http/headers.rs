@@ -5,6 +5,7 @@
 //! a configured load balancer. `Via` is not added. It carries no more information than `Forwarded`,
 //! and some upstreams (nginx) don't compress responses to requests that have it.
 
+mod identity;
 mod load_balancers;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use crate::http::respond::ForwardError;
 use crate::peers::client_identity::is_identity_header;
 use crate::peers::connection::ClientConnection;
 
+pub(crate) use identity::IdentityHeaders;
 pub(crate) use load_balancers::LoadBalancers;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");

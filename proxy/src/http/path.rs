@@ -114,6 +114,15 @@ pub(crate) fn is_plain(path: &str) -> bool {
     })
 }
 
+/// Whether some server could find a `.` or `..` segment in the path.
+pub(crate) fn may_have_dot_segments(path: &str) -> bool {
+    let has_dots = |path: &[u8]| {
+        path.split(|&byte| byte == b'/').any(|segment| matches!(segment, b"." | b".."))
+    };
+    !is_plain(path)
+        && !Readings::unnormalized(path).is_ok_and(|readings| !readings.iter().any(has_dots))
+}
+
 /// Resolves dot segments, encoded or not, and merges slashes. The other segments keep their
 /// percent-encoding.
 pub(crate) fn normalize(path: &str) -> Cow<'_, str> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::header::{
     ALLOW, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, RETRY_AFTER,
+    WWW_AUTHENTICATE,
 };
 use http::{Response, StatusCode, Version};
 
@@ -60,6 +61,12 @@ pub(crate) enum ForwardError {
     Misdirected,
     #[error("limits.requests-per-ip or max-requests is reached; try again in {0:?}")]
     TooManyRequests(Duration),
+    #[error("allow or deny excludes the client's address")]
+    AddressDenied,
+    #[error("basic-auth: {reason}")]
+    Unauthorized { reason: &'static str, challenge: Box<HeaderValue> },
+    #[error("basic-auth: too many passwords are waiting to be checked")]
+    PasswordQueueFull,
     #[error("the request body is larger than body-bytes")]
     BodyTooLarge,
     #[error("the request body is larger than limits.buffer-body-bytes or limits.buffer-disk")]
@@ -73,6 +80,8 @@ pub(crate) enum ForwardError {
     #[error("the client aborted its request")]
     ClientGone,
     // Upstream errors.
+    #[error("forward-auth: {0}")]
+    AuthService(Box<Self>),
     #[error("the upstream could not be reached: {0}")]
     Unreachable(std::io::Error),
     #[error("the upstream's name did not resolve: {0}")]
@@ -104,7 +113,9 @@ impl ForwardError {
             Self::BadRequest(_) | Self::ClientGone => StatusCode::BAD_REQUEST,
             Self::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Self::Misdirected => StatusCode::MISDIRECTED_REQUEST,
-            Self::TooManyRequests(_) => StatusCode::TOO_MANY_REQUESTS,
+            Self::TooManyRequests(_) | Self::PasswordQueueFull => StatusCode::TOO_MANY_REQUESTS,
+            Self::AddressDenied => StatusCode::FORBIDDEN,
+            Self::Unauthorized { .. } => StatusCode::UNAUTHORIZED,
             Self::BodyTooLarge | Self::TooLargeToBuffer => StatusCode::PAYLOAD_TOO_LARGE,
             Self::BufferFull => StatusCode::SERVICE_UNAVAILABLE,
             Self::TooManyHeaders => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
@@ -113,6 +124,7 @@ impl ForwardError {
             | Self::NoAddress(_)
             | Self::UpstreamTls(_)
             | Self::UpstreamProtocol(_)
+            | Self::AuthService(_)
             | Self::NoUpgrade
             | Self::UpstreamConnection(_) => StatusCode::BAD_GATEWAY,
             Self::ConnectTimeout(_) | Self::ResponseTimeout(_) => StatusCode::GATEWAY_TIMEOUT,
@@ -149,7 +161,12 @@ impl ForwardError {
             Self::ClientGone => "the request was aborted",
             Self::MethodNotAllowed => "this method is not forwarded",
             Self::Misdirected => "no site has this host name here",
-            Self::TooManyRequests(_) => "too many requests: try again later",
+            Self::TooManyRequests(_) | Self::PasswordQueueFull => {
+                "too many requests: try again later"
+            }
+            Self::AddressDenied => "access from this address is denied",
+            Self::Unauthorized { .. } => "a valid user name and password are required",
+            Self::AuthService(_) => "the authentication service failed to respond",
             Self::BodyTooLarge | Self::TooLargeToBuffer => "the request body is too large",
             Self::BufferFull => "there is no space to buffer the request body",
             Self::TooManyHeaders => "the request has too many headers",
@@ -196,6 +213,9 @@ impl ForwardError {
         }
         if let Self::TooManyRequests(wait) = self {
             headers.insert(RETRY_AFTER, HeaderValue::from(wait.as_secs() + 1));
+        }
+        if let Self::Unauthorized { challenge, .. } = self {
+            headers.insert(WWW_AUTHENTICATE, HeaderValue::clone(challenge));
         }
         if let Self::MethodNotAllowed = self {
             headers.insert(ALLOW, FORWARDED_METHODS);

@@ -26,6 +26,8 @@ labels! {
     /// The status with which a request was rejected for a client error.
     pub(crate) enum RefusedRequest {
         BadRequest = "400",
+        Unauthorized = "401",
+        Forbidden = "403",
         MethodNotAllowed = "405",
         Timeout = "408",
         BodyTooLarge = "413",
@@ -49,6 +51,8 @@ impl RefusedRequest {
     /// Returns the label for a response status. Unlisted statuses count as 400.
     pub(crate) fn from_status(status: StatusCode) -> Self {
         match status {
+            StatusCode::UNAUTHORIZED => Self::Unauthorized,
+            StatusCode::FORBIDDEN => Self::Forbidden,
             StatusCode::METHOD_NOT_ALLOWED => Self::MethodNotAllowed,
             StatusCode::REQUEST_TIMEOUT => Self::Timeout,
             StatusCode::PAYLOAD_TOO_LARGE => Self::BodyTooLarge,

@@ -46,7 +46,7 @@ pub(crate) struct Clients {
 /// A client: an IPv4 address, or an IPv6 /64 network, which is what one household or server gets
 /// (RFC 6177).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Client {
+pub(crate) enum Client {
     V4(u32),
     V6(u64),
 }
@@ -170,7 +170,7 @@ fn state_of(shard: &mut LruCache<Client, State>, client: Client) -> &mut State {
 }
 
 impl Client {
-    fn from_ip(address: IpAddr) -> Self {
+    pub(crate) fn from_ip(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(address) => Self::V4(address.to_bits()),
             IpAddr::V6(address) => Self::V6((address.to_bits() >> 64) as u64),

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::handler::Handler;
 use super::routes::{Route, RouteEntry, Routes};
 use super::{Site, Upstream};
+use crate::access::{AccessControl, PasswordFileError, PasswordLoader};
 use crate::config::{Config, Destination, Rate, SiteSettings};
 use crate::files::FileServer;
+use crate::http::headers::IdentityHeaders;
 use crate::http::policy::{ErrorPageError, HttpPolicy};
 use crate::throttle::SharedBucket;
 use crate::upstream::ServerGroups;
@@ -16,6 +18,7 @@ use crate::upstream::ServerGroups;
 pub(crate) struct SiteBuilder<'a> {
     pub(crate) config: &'a Config,
     pub(crate) upstreams: &'a ServerGroups,
+    pub(crate) passwords: &'a PasswordLoader<'a>,
     /// Replaces the site's `to`.
     pub(crate) handler: Option<&'a Handler>,
     /// The same site before a reload.
@@ -27,6 +30,8 @@ pub(crate) struct SiteBuilder<'a> {
 pub(crate) enum SiteError {
     #[error(transparent)]
     ErrorPage(#[from] ErrorPageError),
+    #[error(transparent)]
+    PasswordFile(#[from] PasswordFileError),
     #[error("the patterns of its routes can't be compiled: {0}")]
     Patterns(#[from] regex::Error),
 }
@@ -39,6 +44,8 @@ impl SiteBuilder<'_> {
         site.body_bytes = self.config.limits.body_bytes.map_or(u64::MAX, |size| size as u64);
         let previous = self.previous.and_then(|previous| previous.max_requests.as_ref());
         site.max_requests = settings.max_requests.map(|rate| rate_limiter(rate, previous));
+        site.access = AccessControl::from_settings(settings, self.upstreams, self.passwords)?;
+        site.identity_headers = self.identity_headers(settings);
         site.routes = self.routes(settings, &site.http)?;
         Ok(())
     }
@@ -56,6 +63,7 @@ impl SiteBuilder<'_> {
             let mut entry = RouteEntry::from_rule(route, &rule, settings.restrictions());
             let inherited = rule.error_pages.is_none().then_some(site_policy);
             entry.policy = Some(HttpPolicy::with_error_pages_of(&settings, inherited)?);
+            entry.access = AccessControl::from_settings(&settings, self.upstreams, self.passwords)?;
             entry.max_requests = rule.max_requests.map(|rate| {
                 let previous = self.previous.and_then(|site| site.routes.rate_limiter_of(&entry));
                 rate_limiter(rate, previous)
@@ -63,6 +71,13 @@ impl SiteBuilder<'_> {
             entries.push(entry);
         }
         Ok(Routes::from_entries(entries, site.restrictions())?)
+    }
+
+    fn identity_headers(self, site: &SiteSettings) -> Option<IdentityHeaders> {
+        let rules = self.config.route_rules.iter().filter(|rule| rule.belongs_to(site));
+        let of_routes = rules.flat_map(|rule| rule.forward_auth_headers.iter().flatten());
+        let headers = site.forward_auth_headers.iter().chain(of_routes);
+        IdentityHeaders::new(headers.map(|header| header.to.clone()))
     }
 
     fn site_upstream(self, settings: &SiteSettings) -> Upstream {

@@ -136,6 +136,7 @@ fn input_files(config: &Config, file: &Path) -> BTreeSet<PathBuf> {
     let upstreams = config.upstreams.iter().filter_map(|upstream| upstream.tls_ca.as_ref());
     sites
         .chain(hsm.into_iter().flatten().chain(upstreams).cloned())
+        .chain(config.password_files().cloned())
         .chain([file.to_owned()])
         .collect()
 }

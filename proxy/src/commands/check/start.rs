@@ -12,6 +12,7 @@ use rustix::fs::{Access, OFlags, access};
 use rustix::process::geteuid;
 
 use super::environment;
+use crate::access::PasswordFiles;
 use crate::config::Config;
 use crate::generation::{SharedResources, StartError};
 use crate::observe::access_log;
@@ -54,11 +55,22 @@ pub(super) fn check(config: &Config, file: &Path, keys: &EngineKeys) -> (Vec<Str
             errors.push(error.to_string());
         }
     }
+    warnings.extend(password_warnings(config));
     addresses(config, &mut errors, &mut warnings);
     if geteuid().is_root() {
         warnings.extend(environment::root_only_files(config, file));
     }
     (errors, warnings)
+}
+
+fn password_warnings(config: &Config) -> Vec<String> {
+    let files = PasswordFiles::default();
+    let loader = files.loader();
+    for path in config.password_files() {
+        // An unreadable file is among the start errors.
+        let _ = loader.load(path);
+    }
+    loader.warnings()
 }
 
 /// Checks that a file is writable or could be created.

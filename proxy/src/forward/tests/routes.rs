@@ -6,14 +6,14 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Type: text/pla
                   Set-Cookie: a=1\r\nVary: Cookie\r\nX-Frame-Options: ALLOWALL\r\n\r\nhi";
 
 /// Sends a request that starts with `line`, which may be followed by headers.
-async fn send(proxy: &Proxy, line: &str) -> String {
+pub(super) async fn send(proxy: &Proxy, line: &str) -> String {
     let (line, headers) = line.split_once('\n').unwrap_or((line, "X-Test: 1"));
     let headers = headers.replace('\n', "\r\n");
     let common = "Host: example.org\r\nConnection: close";
     proxy.raw(format!("{line} HTTP/1.1\r\n{common}\r\n{headers}\r\n\r\n")).await
 }
 
-fn values<'a>(message: &'a str, name: &str) -> Vec<&'a str> {
+pub(super) fn values<'a>(message: &'a str, name: &str) -> Vec<&'a str> {
     message.lines().filter_map(|line| line.strip_prefix(name)?.strip_prefix(": ")).collect()
 }
 

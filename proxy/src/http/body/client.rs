@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::BodyError;
 use super::stall::StallTimer;
+use crate::http::headers::IdentityHeaders;
 
 /// How long the rest of a body that is no longer needed is read and discarded at most.
 pub(crate) const MAX_DISCARD_TIME: Duration = Duration::from_secs(300);
@@ -36,6 +37,8 @@ enum Source {
     Empty,
     Http1(Incoming),
     Buffered(BoxBody),
+    /// Another body, from whose trailers these headers are removed.
+    Filtered(Box<(ClientBody, IdentityHeaders)>),
     Stream {
         body: BoxBody,
         on_first_poll: Option<oneshot::Sender<()>>,
@@ -65,6 +68,14 @@ impl ClientBody {
     ) -> Self {
         Self(Source::Stream { body: Box::pin(body), on_first_poll })
     }
+
+    /// Removes identity headers from the trailers, which some servers merge with the headers.
+    pub(crate) fn without_trailers(self, identity: &IdentityHeaders) -> Self {
+        if self.is_end_stream() {
+            return self;
+        }
+        Self(Source::Filtered(Box::new((self, identity.clone()))))
+    }
 }
 
 impl Body for ClientBody {
@@ -77,6 +88,15 @@ impl Body for ClientBody {
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match &mut self.0 {
             Source::Empty => Poll::Ready(None),
+            Source::Filtered(filtered) => {
+                let (body, identity) = &mut **filtered;
+                Pin::new(body).poll_frame(cx).map_ok(|mut frame| {
+                    if let Some(trailers) = frame.trailers_mut() {
+                        identity.remove(trailers);
+                    }
+                    frame
+                })
+            }
             Source::Http1(incoming) => Pin::new(incoming).poll_frame(cx).map_err(BodyError::from),
             Source::Buffered(body) => body.as_mut().poll_frame(cx),
             Source::Stream { body, on_first_poll } => {
@@ -97,6 +117,7 @@ impl Body for ClientBody {
     fn is_end_stream(&self) -> bool {
         match &self.0 {
             Source::Empty => true,
+            Source::Filtered(filtered) => filtered.0.is_end_stream(),
             Source::Http1(incoming) => incoming.is_end_stream(),
             Source::Buffered(body) | Source::Stream { body, .. } => body.is_end_stream(),
             Source::Failed => false,
@@ -106,6 +127,7 @@ impl Body for ClientBody {
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
             Source::Empty => SizeHint::with_exact(0),
+            Source::Filtered(filtered) => filtered.0.size_hint(),
             Source::Http1(incoming) => incoming.size_hint(),
             Source::Buffered(body) | Source::Stream { body, .. } => body.size_hint(),
             Source::Failed => SizeHint::default(),

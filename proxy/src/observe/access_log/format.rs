@@ -23,6 +23,8 @@ pub(crate) struct Entry<'a> {
     pub(crate) site: &'a str,
     /// The requested host if known, otherwise the site's name. Used in traces, not in the log.
     pub(crate) host: &'a str,
+    /// The user whose password `basic-auth` verified.
+    pub(crate) user: Option<&'a [u8]>,
     pub(crate) method: &'a Method,
     /// The path, with the query if `log.query` is set.
     pub(crate) target: &'a str,
@@ -76,7 +78,11 @@ impl<'a> Entry<'a> {
             if let Some(abort_reason) = self.abort_reason {
                 write!(f, ",\"broken\":\"{abort_reason}\"")?;
             }
-            for (name, value) in [("referer", self.referer()), ("user-agent", self.user_agent())] {
+            for (name, value) in [
+                ("user", self.user),
+                ("referer", self.referer()),
+                ("user-agent", self.user_agent()),
+            ] {
                 if let Some(value) = value {
                     write!(f, ",\"{name}\":{}", Json(value))?;
                 }
@@ -112,8 +118,9 @@ impl<'a> Entry<'a> {
         fmt_fn(move |f| {
             write!(
                 f,
-                "{} - - [{}] \"{} {} {:?}\" {} ",
+                "{} - {} [{}] \"{} {} {:?}\" {} ",
                 Address(self.client),
+                self.user_field(),
                 Ncsa(self.received),
                 Quoted(self.method.as_str().as_bytes()),
                 Quoted(self.target.as_bytes()),
@@ -135,6 +142,14 @@ impl<'a> Entry<'a> {
                 field(self.referer()),
                 field(self.user_agent())
             )
+        })
+    }
+
+    /// The user as one word, since the field has no quotation marks.
+    fn user_field(&'a self) -> impl Display + 'a {
+        fmt_fn(move |f| match self.user {
+            Some(user) => f.write_str(&Quoted(user).to_string().replace(' ', "\\x20")),
+            None => f.write_char('-'),
         })
     }
 

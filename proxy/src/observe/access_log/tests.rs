@@ -18,6 +18,7 @@ fn entry<'a>(
         client: "2001:db8::1".parse().unwrap(),
         site: "www.example.org",
         host: "www.example.org",
+        user: None,
         method: &Method::GET,
         target,
         version: Version::HTTP_2,
@@ -35,6 +36,13 @@ fn entry<'a>(
         upstream: None,
         with_query: false,
     }
+}
+
+#[test]
+fn the_user_is_escaped() {
+    let entry = Entry { user: Some(b"a \"b"), ..entry("/", None, None) };
+    assert!(entry.common().to_string().starts_with(r"2001:db8::1 - a\x20\x22b ["));
+    assert!(entry.json().to_string().contains(r#","user":"a \"b","#));
 }
 
 #[test]

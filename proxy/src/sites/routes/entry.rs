@@ -7,6 +7,7 @@ use http::HeaderValue;
 use http::header::HOST;
 use http::request::Parts;
 
+use crate::access::AccessControl;
 use crate::config::{HeaderCondition, MethodCondition, PathMatch, Restrictions, RouteRule};
 use crate::http::headers::is_same_name;
 use crate::http::path::{self, Readings};
@@ -32,6 +33,8 @@ pub(crate) struct RouteEntry {
     pub(super) restrictions: Restrictions,
     /// Replaces the site's policy.
     pub(crate) policy: Option<HttpPolicy>,
+    /// The route's checks, including those that it inherits from the site.
+    pub(crate) access: Option<Box<AccessControl>>,
     /// Applies in addition to the site's rate limit.
     pub(crate) max_requests: Option<Arc<SharedBucket>>,
     /// The value of `X-Forwarded-Prefix`, if the route strips its prefix.
@@ -79,6 +82,7 @@ impl RouteEntry {
             selector,
             restrictions: Restrictions::default(),
             policy: None,
+            access: None,
             max_requests: None,
         }
     }

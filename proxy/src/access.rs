@@ -1,0 +1,70 @@
+//! The access control of sites and routes: address lists, password files and authentication
+//! services. `forward::access` applies it to requests.
+
+mod apr1;
+mod credentials;
+mod htpasswd;
+mod password_file;
+mod queue;
+
+use std::sync::Arc;
+
+use http::Uri;
+
+pub(crate) use credentials::Credentials;
+use password_file::PasswordFile;
+pub(crate) use password_file::{PasswordFileError, PasswordFiles, PasswordLoader};
+
+use crate::config::{AddressFilter, CopiedHeader, Realm, SiteSettings, Template};
+use crate::upstream::{ServerGroup, ServerGroups};
+
+/// The checks of a site or route. A request must pass all of them.
+pub(crate) struct AccessControl {
+    pub(crate) addresses: Option<AddressFilter>,
+    pub(crate) basic_auth: Option<BasicAuth>,
+    pub(crate) forward_auth: Option<ForwardAuth>,
+}
+
+/// HTTP Basic authentication (RFC 7617).
+pub(crate) struct BasicAuth {
+    pub(crate) file: Arc<PasswordFile>,
+    pub(crate) realm: Realm,
+}
+
+/// A service that is asked about each request.
+pub(crate) struct ForwardAuth {
+    pub(crate) servers: Arc<ServerGroup>,
+    pub(crate) target: Uri,
+    pub(crate) copied_headers: Vec<CopiedHeader>,
+    /// Where the client is sent if the service answers 401.
+    pub(crate) redirect: Option<Template>,
+}
+
+impl AccessControl {
+    /// Returns `None` if the settings admit every request.
+    ///
+    /// # Errors
+    ///
+    /// If the password file can't be read.
+    pub(crate) fn from_settings(
+        settings: &SiteSettings,
+        upstreams: &ServerGroups,
+        passwords: &PasswordLoader<'_>,
+    ) -> Result<Option<Box<Self>>, PasswordFileError> {
+        let rules = settings.restrictions().access;
+        let file = rules.password_file.map(|path| passwords.load(&path)).transpose()?;
+        let basic_auth = file.map(|file| BasicAuth {
+            file,
+            realm: settings.basic_auth_realm.clone().unwrap_or_default(),
+        });
+        let forward_auth = rules.service.map(|service| ForwardAuth {
+            servers: upstreams.get(&service.destination),
+            target: service.target.into(),
+            copied_headers: settings.forward_auth_headers.clone(),
+            redirect: settings.forward_auth_redirect.clone(),
+        });
+        let addresses = rules.addresses;
+        let has_checks = addresses.is_some() || basic_auth.is_some() || forward_auth.is_some();
+        Ok(has_checks.then(|| Box::new(Self { addresses, basic_auth, forward_auth })))
+    }
+}

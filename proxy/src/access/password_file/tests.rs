@@ -1,0 +1,99 @@
+//! Loading of password files, and the cache of verified credentials.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use http::HeaderMap;
+use http::header::AUTHORIZATION;
+
+use super::*;
+
+/// Hashes of `secret` and of the empty password.
+const SECRET: &str = "$apr1$4KtZuGkt$2owxLd3q8UDNGTpWjdz7K1";
+const EMPTY: &str = "$apr1$8O/3sJKx$gR3ostkwhj7OKTose.JZc1";
+
+const CLIENT: [u8; 4] = [192, 0, 2, 1];
+
+fn credentials(joined: &str) -> Credentials {
+    let value = format!("Basic {}", data_encoding::BASE64.encode(joined.as_bytes()));
+    let headers = HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]);
+    Credentials::from_headers(&headers).unwrap()
+}
+
+async fn accepts(file: &Arc<PasswordFile>, joined: &str) -> bool {
+    file.verify(credentials(joined), CLIENT.into()).await.unwrap().is_some()
+}
+
+/// Whether verifying the credentials has to wait while the client's turn is taken.
+async fn needs_hash(file: &Arc<PasswordFile>, joined: &str, address: [u8; 4]) -> bool {
+    let _turn = file.queue.turn(Client::from_ip(address.into())).await.unwrap();
+    let mut verify = pin!(file.verify(credentials(joined), address.into()));
+    poll_fn(|cx| Poll::Ready(verify.as_mut().poll(cx).is_pending())).await
+}
+
+fn load(content: impl AsRef<[u8]>) -> (Arc<PasswordFile>, Vec<String>) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("users");
+    std::fs::write(&path, content).unwrap();
+    let files = PasswordFiles::default();
+    let loader = files.loader();
+    (loader.load(&path).unwrap(), loader.warnings())
+}
+
+#[tokio::test]
+async fn only_correct_credentials_of_the_same_client_skip_the_hash() {
+    let (file, _) = load(format!("ann:{SECRET}"));
+    assert!(needs_hash(&file, "ann:secret", CLIENT).await);
+    assert!(accepts(&file, "ann:secret").await);
+    assert!(!needs_hash(&file, "ann:secret", CLIENT).await);
+    assert!(needs_hash(&file, "ann:secret", [192, 0, 2, 2]).await);
+    // The unknown user is checked against ann's hash, which this password matches.
+    for wrong in ["ann:wrong", "unknown:secret"] {
+        assert!(!accepts(&file, wrong).await, "{wrong}");
+        assert!(needs_hash(&file, wrong, CLIENT).await, "{wrong}");
+    }
+}
+
+#[tokio::test]
+async fn a_file_is_read_once_and_keeps_its_cache_until_it_changes() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("users");
+    std::fs::write(&path, format!("ann:{SECRET}")).unwrap();
+    let files = PasswordFiles::default();
+    let loader = files.loader();
+    let first = loader.load(&path).unwrap();
+    assert!(accepts(&first, "ann:secret").await);
+    assert!(!needs_hash(&files.loader().load(&path).unwrap(), "ann:secret", CLIENT).await);
+
+    std::fs::write(&path, format!("ann:{EMPTY}")).unwrap();
+    assert!(Arc::ptr_eq(&first, &loader.load(&path).unwrap()));
+    let second = files.loader().load(&path).unwrap();
+    assert!(!accepts(&second, "ann:secret").await);
+    assert!(accepts(&second, "ann:").await);
+
+    std::fs::remove_file(&path).unwrap();
+    let error = files.loader().load(&path).err().unwrap().to_string();
+    assert!(error.contains(path.to_str().unwrap()), "{error}");
+}
+
+#[tokio::test]
+async fn files_from_other_systems_are_read() {
+    let text = format!("\u{feff}ann:{SECRET}\r\n");
+    let utf16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let latin1 = [b"# caf\xe9\nann:", SECRET.as_bytes()].concat();
+    for content in [text.into_bytes(), utf16, latin1] {
+        let (file, warnings) = load(&content);
+        assert!(accepts(&file, "ann:secret").await && warnings.is_empty(), "{content:?}");
+    }
+}
+
+#[tokio::test]
+async fn warnings_name_the_line_but_not_its_content() {
+    let (file, warnings) = load("# staff\nann:hunter2\n");
+    assert!(!accepts(&file, "ann:hunter2").await);
+    assert!(warnings[0].contains("/users:2 is ignored"), "{warnings:?}");
+    assert!(warnings[1].contains("no users") && !warnings.concat().contains("hunter2"));
+    let (_, warnings) = load("x\n".repeat(25));
+    assert!(warnings[MAX_REPORTED_LINES].contains("5 more lines"), "{warnings:?}");
+}

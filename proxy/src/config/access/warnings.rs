@@ -1,0 +1,188 @@
+//! Warnings about access control that protects less than it appears to.
+
+use super::AccessRules;
+use crate::config::route::Pattern;
+use crate::config::{Config, PathMatch, RouteRule, SiteSettings};
+
+/// A route with its effective settings.
+struct Route<'a> {
+    rule: &'a RouteRule,
+    settings: SiteSettings,
+    regex: Option<String>,
+}
+
+/// Returns the warnings for a site and its routes.
+pub(in crate::config) fn warnings(config: &Config, site: &SiteSettings) -> Vec<String> {
+    let rules: Vec<_> = config.routes_of(site).collect();
+    let routes: Vec<_> = rules
+        .iter()
+        .map(|rule| Route { rule, settings: rule.apply(site), regex: rule.regex() })
+        .collect();
+    let mut warnings = unprotected_routes(site, &routes);
+    warnings.extend(ineffective_keys(site, &routes));
+    warnings.extend(redirect_loop(site, &routes));
+    warnings
+}
+
+/// Finds routes that take requests from a protected route without setting the same kind of check.
+fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
+    let inherited = AccessRules::from_settings(site);
+    let mut warnings = Vec::new();
+    for (index, outer) in routes.iter().enumerate() {
+        let own = AccessRules::from_settings(&outer.settings);
+        let has_addresses = own.addresses.is_some() && own.addresses != inherited.addresses;
+        let has_passwords =
+            own.password_file.is_some() && own.password_file != inherited.password_file;
+        let has_service = own.service.is_some() && own.service != inherited.service;
+        if !(has_addresses || has_passwords || has_service) {
+            continue;
+        }
+        let pattern = outer.regex.as_ref().and_then(|regex| regex.parse().ok());
+        for (other, inner) in routes.iter().enumerate() {
+            let rule = inner.rule;
+            let missing = [
+                ("`allow` or `deny`", has_addresses && !rule.sets_addresses()),
+                ("`basic-auth`", has_passwords && rule.basic_auth.is_none()),
+                ("`forward-auth`", has_service && rule.forward_auth.is_none()),
+            ];
+            if let Some((key, _)) = missing.into_iter().find(|&(_, is_missing)| is_missing)
+                && !inner.settings.refuses()
+                && inner.takes_requests_from(outer, pattern.as_ref(), other < index)
+            {
+                warnings.push(format!(
+                    "{} takes requests from {} without its {key}, because routes inherit only \
+                     from the site: set the key in both, even if only to lift it",
+                    rule.name(),
+                    outer.rule.name(),
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+impl Route<'_> {
+    /// Whether this route lies below `outer`, or is its conditional twin, and has precedence.
+    /// `pattern` is that of `outer`, and `is_earlier` tells their order in the file.
+    fn takes_requests_from(
+        &self,
+        outer: &Self,
+        pattern: Option<&Pattern>,
+        is_earlier: bool,
+    ) -> bool {
+        let path = self.rule.path();
+        if !outer.rule.path_match.matches(outer.rule.path().as_bytes(), path.as_bytes()) {
+            return false;
+        }
+        let is_exact = self.rule.path_match == PathMatch::Exact;
+        if let Some(pattern) = pattern {
+            return (is_exact && pattern.is_match(path.as_bytes()))
+                || (is_earlier && self.regex == outer.regex);
+        }
+        let wins_tie = match (self.rule.is_conditional(), outer.rule.is_conditional()) {
+            (true, false) => true,
+            (false, true) => false,
+            _ => is_earlier,
+        };
+        if outer.rule.path_match == PathMatch::Exact {
+            is_exact && wins_tie
+        } else if self.regex.is_some() {
+            outer.rule.skip_patterns != Some(true)
+        } else {
+            is_exact || path != outer.rule.path() || wins_tie
+        }
+    }
+}
+
+/// Finds keys whose check is enabled nowhere in the site.
+fn ineffective_keys(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
+    let any = |has: fn(&SiteSettings) -> bool| {
+        has(site) || routes.iter().any(|route| has(&route.settings))
+    };
+    let lacks_passwords = !any(|settings| settings.basic_auth.is_some());
+    let lacks_service = !any(|settings| settings.forward_auth.is_some());
+    let has_realm = any(|settings| settings.basic_auth_realm.is_some());
+    let has_redirect = any(|settings| settings.forward_auth_redirect.is_some());
+    let has_headers = any(|settings| !settings.forward_auth_headers.is_empty());
+    [
+        ("basic-auth-realm", "basic-auth", has_realm && lacks_passwords),
+        ("forward-auth-redirect", "forward-auth", has_redirect && lacks_service),
+        ("forward-auth-headers", "forward-auth", has_headers && lacks_service),
+    ]
+    .into_iter()
+    .filter(|&(_, _, is_ineffective)| is_ineffective)
+    .map(|(key, needed, _)| {
+        format!("site {}: `{key}` protects nothing without `{needed}`", site.name())
+    })
+    .collect()
+}
+
+/// Warns if the sign-in page is on the site, and no route exempts it from `forward-auth`.
+fn redirect_loop(site: &SiteSettings, routes: &[Route<'_>]) -> Option<String> {
+    let target = site.forward_auth.as_ref().and(site.forward_auth_redirect.as_ref())?.as_str();
+    let path = target.split('?').next().filter(|path| path.starts_with('/'))?;
+    let is_exempt = routes.iter().any(|route| {
+        route.settings.forward_auth.is_none()
+            && route.rule.path_match.matches(route.rule.path().as_bytes(), path.as_bytes())
+    });
+    (!is_exempt).then(|| {
+        format!(
+            "site {}: forward-auth-redirect leads to {path}, which requires a login itself: add a \
+             route for it with forward-auth = \"off\"",
+            site.name()
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::Config;
+
+    /// `tables` holds the keys of the site and of each route, separated by `|`.
+    fn warnings(tables: &str) -> Vec<String> {
+        let keys = tables.replace(", ", "\n").replace('|', "\n[[route]]\nsite = 'a.example'\n");
+        let text = format!("[[site]]\nhost = 'a.example'\ncert = '/c'\nto = 'http://b'\n{keys}");
+        Config::parse(&text).unwrap().warnings()
+    }
+
+    #[test]
+    fn a_route_that_drops_the_checks_of_another_gets_a_warning() {
+        let admin = "|path = '/admin', basic-auth = '/p'";
+        let php = "|suffix = ['.php'], allow = []";
+        for (tables, is_reported) in [
+            (format!("{admin}|path = '/admin/api', to = 'http://c'"), true),
+            (format!("{admin}|path = '/admin/api', allow = ['::1']"), true),
+            (format!("{admin}|path = '/admin', methods = ['PUT']"), true),
+            (format!("{admin}|path = '/admin', match = 'exact'"), true),
+            (format!("{admin}|path = '/admin', suffix = ['.css']"), true),
+            (format!("|suffix = ['.php'], methods = ['PUT']{php}"), true),
+            (format!("{php}|path = '/a.php', match = 'exact'"), true),
+            (format!("{php}|suffix = ['.php'], methods = ['PUT']"), false),
+            (format!("{php}|path = '/a'"), false),
+            (format!("{admin}|path = '/admin/api', basic-auth = 'off'"), false),
+            (format!("{admin}|path = '/admin/api', to = 'respond:404'"), false),
+            (format!("{admin}|path = '/administrator'|suffix = ['.css']"), false),
+            (format!("{admin}, methods = ['PUT']|path = '/admin'"), false),
+            (format!("basic-auth = '/p'{admin}|path = '/admin/api'"), false),
+        ] {
+            let warnings = warnings(&tables);
+            assert_eq!(warnings.len(), usize::from(is_reported), "{tables}: {warnings:?}");
+            assert!(warnings.iter().all(|warning| warning.contains("inherit only from the site")));
+        }
+    }
+
+    #[test]
+    fn incomplete_settings_get_a_warning() {
+        let login =
+            "forward-auth = 'http://c/auth', forward-auth-redirect = '/oauth2/start?rd=$uri'";
+        for (tables, expected) in [
+            ("basic-auth-realm = 'Staff'", "without `basic-auth`"),
+            ("|path = '/a', forward-auth-headers = ['X-User']", "without `forward-auth`"),
+            (login, "requires a login itself"),
+        ] {
+            let warnings = warnings(tables);
+            assert!(warnings.len() == 1 && warnings[0].contains(expected), "{warnings:?}");
+        }
+        assert_eq!(warnings(&format!("{login}|path = '/oauth2/', forward-auth = 'off'")), [""; 0]);
+    }
+}

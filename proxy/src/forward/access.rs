@@ -1,0 +1,214 @@
+//! Applies the access control of a site or route to a request.
+
+use std::future::poll_fn;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{
+    CACHE_CONTROL, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, SET_COOKIE, TRAILER,
+};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderMap, Request, Response, StatusCode, Version};
+use hyper::body::Body;
+use tokio::time::timeout;
+
+use super::Client;
+use super::recorder::RequestRecord;
+use super::response_body::Source;
+use crate::access::{AccessControl, BasicAuth, Credentials, ForwardAuth};
+use crate::http::body::{RequestBody, StallTimer};
+use crate::http::headers::{self, Framing};
+use crate::http::path;
+use crate::http::respond::{self, ForwardError};
+use crate::http::variables::RequestInfo;
+use crate::upstream::Outgoing;
+
+/// The size limit of the body of an authentication service's response, in bytes.
+const MAX_BODY_SIZE: usize = 256 * 1024;
+
+/// The outcome of access control, unless it is an error.
+pub(super) enum Decision {
+    Allow(Grant),
+    /// The client gets this response instead, such as a redirect to a sign-in page.
+    Respond(Response<Bytes>),
+}
+
+/// The additions of the authentication service to a request that it allowed.
+#[derive(Default)]
+pub(super) struct Grant {
+    request_headers: HeaderMap,
+    cookies: Vec<HeaderValue>,
+}
+
+impl Grant {
+    /// Adds the copied headers to a request that is otherwise ready for the upstream.
+    pub(super) fn add_to_request(&self, headers: &mut HeaderMap) {
+        headers.extend(self.request_headers.clone());
+    }
+
+    /// Adds the service's cookies, with which it refreshes sessions.
+    pub(super) fn add_to_response(&self, headers: &mut HeaderMap) {
+        for cookie in &self.cookies {
+            headers.append(SET_COOKIE, cookie.clone());
+        }
+    }
+}
+
+/// Checks the client's address, then its password, and then asks the authentication service. The
+/// request's body is not touched.
+pub(super) async fn authorize(
+    access: &AccessControl,
+    client: &Client,
+    info: &RequestInfo<'_>,
+    request: &Parts,
+    record: &RequestRecord,
+) -> Result<Decision, ForwardError> {
+    let address = client.connection.remote.ip();
+    if access.addresses.as_ref().is_some_and(|filter| !filter.allows(address)) {
+        return Err(ForwardError::AddressDenied);
+    }
+    if let Some(BasicAuth { file, realm }) = &access.basic_auth {
+        let refusal = |reason| ForwardError::Unauthorized {
+            reason,
+            challenge: Box::new(realm.challenge.clone()),
+        };
+        let credentials =
+            Credentials::from_headers(&request.headers).ok_or_else(|| refusal("no credentials"))?;
+        let user = file.verify(credentials, address).await?;
+        record.set_user(user.ok_or_else(|| refusal("wrong user name or password"))?);
+    }
+    let Some(service) = &access.forward_auth else { return Ok(Decision::Allow(Grant::default())) };
+    // The service may exempt `/public/`, and not know that the upstream resolves `/public/../`.
+    if path::may_have_dot_segments(request.uri.path()) {
+        return Err(ForwardError::BadRequest("the path is ambiguous"));
+    }
+    let subrequest = subrequest(service, client, info, request)?;
+    let response = send(service, client, subrequest)
+        .await
+        .map_err(|cause| ForwardError::AuthService(Box::new(cause)))?;
+    Ok(decide(service, response, info, request))
+}
+
+/// Builds the request to the service: a GET with the client's headers, and with headers that
+/// describe the client's request.
+fn subrequest(
+    service: &ForwardAuth,
+    client: &Client,
+    info: &RequestInfo<'_>,
+    request: &Parts,
+) -> Result<Request<RequestBody>, ForwardError> {
+    let mut headers = request.headers.clone();
+    headers::prepare_request(&mut headers, Framing::AsSent, false);
+    for name in [CONTENT_LENGTH, EXPECT, TRAILER] {
+        headers.remove(name);
+    }
+    client.forwarding.headers_for(info.authority)?.write(&mut headers, false);
+    if let Some(identity) = &client.connection.identity {
+        identity.write(&mut headers);
+    }
+    if let Some(host) = service.servers.host() {
+        headers.insert(HOST, host.0.clone());
+    }
+    let method = request.method.as_str();
+    let target = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+    // An absolute target may lack a path, and that of `OPTIONS *` would extend the host name.
+    let target = &format!("/{}", target.strip_prefix('/').unwrap_or(target));
+    // Services read either the `X-Forwarded` or the `X-Original` headers, so both must be ours.
+    for (name, value) in [
+        ("x-forwarded-method", method),
+        ("x-forwarded-uri", target),
+        ("x-original-method", method),
+        ("x-original-uri", target),
+        ("x-original-url", &format!("https://{}{target}", info.authority)),
+        ("x-real-ip", &client.connection.remote.ip().to_canonical().to_string()),
+    ] {
+        let name = HeaderName::from_static(name);
+        let value = HeaderValue::from_str(value)
+            .map_err(|_| ForwardError::BadRequest("the path is not valid"))?;
+        headers::remove_all_spellings(&mut headers, &name);
+        headers.insert(name, value);
+    }
+    let mut subrequest = Request::new(RequestBody::empty());
+    *subrequest.uri_mut() = service.target.clone();
+    *subrequest.headers_mut() = headers;
+    Ok(subrequest)
+}
+
+/// Returns the service's complete response.
+async fn send(
+    service: &ForwardAuth,
+    client: &Client,
+    request: Request<RequestBody>,
+) -> Result<Response<Bytes>, ForwardError> {
+    let outgoing = Outgoing { request, progress: None, gate: None, timeout: None };
+    let upstreams = &client.forwarder.upstreams;
+    let ((response, lease), sticky_cookie) =
+        upstreams.send(&service.servers, &client.connection, outgoing, None).await?;
+    let (mut head, incoming) = response.into_parts();
+    let prepared = if head.status.is_informational() {
+        Err(ForwardError::UpstreamProtocol("it switched to a protocol that was not requested"))
+    } else {
+        headers::prepare_response(&mut head.headers, incoming.size_hint().exact(), false)
+    };
+    let length = prepared.inspect_err(|failure| lease.log_failure(failure))?;
+    headers::detach(&mut head.headers);
+    head.version = Version::HTTP_11;
+    if let Some(cookie) = sticky_cookie.and_then(|cookie| HeaderValue::try_from(cookie).ok()) {
+        head.headers.append(SET_COOKIE, cookie);
+    }
+    let limit = client.forwarder.timeouts.upstream_response;
+    let body = read_body(Source::upstream(incoming, lease).with_length(length), limit).await?;
+    Ok(Response::from_parts(head, body))
+}
+
+/// Reads a whole body within the time `limit`.
+async fn read_body(mut source: Source, limit: Duration) -> Result<Bytes, ForwardError> {
+    let mut stall = StallTimer::new(limit);
+    let read = async {
+        let mut body = Vec::new();
+        while let Some(frame) = poll_fn(|cx| source.poll(cx, &mut stall)).await {
+            let frame =
+                frame.map_err(|_| ForwardError::UpstreamProtocol("its response is incomplete"))?;
+            body.extend_from_slice(frame.data_ref().map_or(&[][..], |data| &data[..]));
+            if body.len() > MAX_BODY_SIZE {
+                return Err(ForwardError::UpstreamProtocol("its response has more than 256 KiB"));
+            }
+        }
+        Ok(Bytes::from(body))
+    };
+    let result = timeout(limit, read).await.unwrap_or(Err(ForwardError::ResponseTimeout(limit)));
+    if let (Err(failure), Source::Upstream { lease: Some(lease), .. }) = (&result, &source) {
+        lease.log_failure(failure);
+    }
+    result
+}
+
+/// Interprets the service's response. Only a 2xx status allows the request.
+fn decide(
+    service: &ForwardAuth,
+    response: Response<Bytes>,
+    info: &RequestInfo<'_>,
+    request: &Parts,
+) -> Decision {
+    let cookies = response.headers().get_all(SET_COOKIE).iter().cloned().collect();
+    let mut grant = Grant { request_headers: HeaderMap::new(), cookies };
+    if response.status().is_success() {
+        for header in &service.copied_headers {
+            let values = response.headers().get_all(&header.from).iter();
+            for value in values.filter(|value| !value.is_empty()) {
+                grant.request_headers.append(&header.to, value.clone());
+            }
+        }
+        return Decision::Allow(grant);
+    }
+    match &service.redirect {
+        Some(target) if response.status() == StatusCode::UNAUTHORIZED => {
+            let mut redirect = respond::redirect(StatusCode::FOUND, &info.expand(target, request));
+            redirect.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+            grant.add_to_response(redirect.headers_mut());
+            Decision::Respond(redirect)
+        }
+        _ => Decision::Respond(response),
+    }
+}

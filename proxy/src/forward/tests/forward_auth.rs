@@ -1,0 +1,219 @@
+//! `forward-auth`, with a mock service.
+
+use super::access::{OK, basic, password_file, status};
+use super::routes::{send, values};
+use super::*;
+
+const ALLOWED: &str = "HTTP/1.1 202 Accepted\r\nRemote-User: ann\r\nRemote-Name: \r\n\
+                       X-Email: a@example.org\r\nX-Private: 1\r\nSet-Cookie: a=1\r\n\
+                       Set-Cookie: b=2\r\nContent-Length: 2\r\n\r\nok";
+
+/// Returns a proxy whose service sends `response`, and the requests to service and upstream.
+async fn proxy_with(response: &str, keys: &str) -> (Proxy, Seen, Seen) {
+    let (service, asked) = mock_upstream(response).await;
+    let (upstream, seen) = mock_upstream(OK).await;
+    let proxy = Proxy::from_config(&format!(
+        "to = 'http://{upstream}'\nforward-auth = 'http://{service}/auth?group=staff'\n{keys}"
+    ));
+    (proxy, asked, seen)
+}
+
+#[test]
+fn the_service_gets_a_description_of_the_request_and_the_upstream_gets_the_body() {
+    on_worker(async {
+        let (proxy, asked, seen) =
+            proxy_with(ALLOWED, "[[route]]\npath = '/app'\nstrip-prefix = true").await;
+        let request = "POST /app/a%2Fb?x=1\nCookie: s=1\nX-Forwarded-Uri: /forged\n\
+                       X-Original-URL: /forged\nX_Original_Method: forged\nX-Real-IP: forged\n\
+                       Connection: x-forwarded-uri, x-original-url\nContent-Length: 4\n\nbody";
+        let response = send(&proxy, request).await;
+        assert_eq!((status(&response), values(&response, "set-cookie")), (200, vec!["a=1", "b=2"]));
+        let asked = asked.last();
+        assert!(asked.starts_with("GET /auth?group=staff HTTP/1.1\r\n"), "{asked}");
+        for (name, expected) in [
+            ("host", "example.org"),
+            ("cookie", "s=1"),
+            ("x-forwarded-method", "POST"),
+            ("x-forwarded-proto", "https"),
+            ("x-forwarded-host", "example.org"),
+            ("x-forwarded-uri", "/app/a%2Fb?x=1"),
+            ("x-forwarded-for", "192.0.2.7"),
+            ("x-real-ip", "192.0.2.7"),
+            ("x-original-method", "POST"),
+            ("x-original-url", "https://example.org/app/a%2Fb?x=1"),
+        ] {
+            assert_eq!(values(&asked, name), [expected], "{asked}");
+        }
+        assert!(!asked.contains("forged") && !asked.contains("content-length"), "{asked}");
+        let seen = seen.last();
+        assert!(seen.starts_with("POST /a%2Fb?x=1 ") && seen.ends_with("\r\n\r\nbody"), "{seen}");
+    });
+}
+
+#[test]
+fn only_the_service_sets_identity_headers() {
+    on_worker(async {
+        let keys = "forward-auth-headers = \
+                        ['Remote-User', 'Remote-Groups', 'Remote-Name', 'X-Email>X-Forwarded-Email']
+            add-request-headers = ['X-Copy: $http_remote_groups']
+            [[route]]
+            path = '/open'
+            forward-auth = 'off'
+            [[route]]
+            path = '/buffered'
+            buffer-requests = true
+            [[route]]
+            path = '/other'
+            forward-auth-headers = ['X-Role']
+            [[route]]
+            path = '/'
+            match-headers = ['Remote-User: .']
+            to = 'respond:500'";
+        let (proxy, asked, seen) = proxy_with(ALLOWED, keys).await;
+        for (path, user, email) in [
+            ("/", &["ann"][..], &["a@example.org"][..]),
+            ("/buffered", &["ann"], &["a@example.org"]),
+            ("/open", &[], &[]),
+        ] {
+            let request = format!(
+                "POST {path} HTTP/1.1\r\nHost: example.org\r\nRemote-User: forged\r\n\
+                 Remote_User: forged\r\nREMOTE.USER: forged\r\nRemote-Groups: forged\r\n\
+                 X-Role: forged\r\nConnection: close, remote-user, x-forwarded-email\r\n\
+                 Trailer: Remote-Groups, Remote_User, X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n\
+                 1\r\na\r\n0\r\nRemote-Groups: forged\r\nRemote_User: forged\r\nX-Sum: 1\r\n\r\n"
+            );
+            assert_eq!(status(&proxy.raw(request).await), 200);
+            let seen = seen.last();
+            assert!(!seen.contains("forged") && !asked.last().contains("forged"), "{seen}");
+            assert!(!seen.contains("x-private") && !seen.contains("remote-name"), "{seen}");
+            assert_eq!(values(&seen, "remote-user"), user);
+            assert_eq!(values(&seen, "x-forwarded-email"), email);
+            assert!(path == "/buffered" || seen.to_lowercase().contains("x-sum: 1"), "{seen}");
+        }
+        assert_eq!(asked.count(), 2);
+    });
+}
+
+#[test]
+fn credentials_are_checked_before_the_service_replaces_them() {
+    on_worker(async {
+        let file = password_file();
+        let keys =
+            format!("basic-auth = {:?}\nforward-auth-headers = ['Authorization']", file.path());
+        let token = "HTTP/1.1 204 No Content\r\nAuthorization: Bearer t\r\n\r\n";
+        for (response, expected) in [(token, &["Bearer t"][..]), (ALLOWED, &[])] {
+            let (proxy, asked, seen) = proxy_with(response, &keys).await;
+            assert_eq!((status(&send(&proxy, "GET /").await), asked.count()), (401, 0));
+            let header = basic("ann:secret");
+            assert_eq!(status(&send(&proxy, &format!("GET /\n{header}")).await), 200);
+            assert_eq!(values(&asked.last(), "authorization"), values(&header, "Authorization"));
+            assert_eq!(values(&seen.last(), "authorization"), expected);
+        }
+    });
+}
+
+#[test]
+fn a_refusal_is_passed_on_whole_unless_401_is_redirected() {
+    on_worker(async {
+        let keys =
+            "[[route]]\npath = '/app'\nforward-auth-redirect = '/in?rd=$escaped_request_uri'";
+        for code in [302, 401, 403, 500] {
+            let response = format!(
+                "HTTP/1.1 {code} X\r\nLocation: https://sso.example/\r\nSet-Cookie: a=1\r\n\
+                 WWW-Authenticate: Bearer\r\nSet-Cookie: b=2\r\nContent-Length: 7\r\n\r\nsign in"
+            );
+            let (proxy, _, seen) = proxy_with(&response, keys).await;
+            for path in ["/", "/app?a&b"] {
+                let response = send(&proxy, &format!("GET {path}")).await;
+                assert_eq!(values(&response, "set-cookie"), ["a=1", "b=2"]);
+                if code == 401 && path != "/" {
+                    assert_eq!(status(&response), 302);
+                    assert_eq!(values(&response, "location"), ["/in?rd=%2Fapp%3Fa%26b"]);
+                    continue;
+                }
+                assert!(status(&response) == code && response.ends_with("sign in"), "{response}");
+                assert_eq!(values(&response, "location"), ["https://sso.example/"]);
+                assert_eq!(values(&response, "www-authenticate"), ["Bearer"]);
+            }
+            assert!(send(&proxy, "HEAD /").await.ends_with("\r\n\r\n"));
+            assert_eq!(seen.count(), 0);
+        }
+    });
+}
+
+#[test]
+fn a_failing_service_gives_502() {
+    on_worker(async {
+        let oversized =
+            format!("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n{}", "x".repeat(300_000));
+        let short = "[timeouts]\nupstream-response = '100ms'";
+        for (response, keys) in [
+            ("", short),
+            ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n", short),
+            ("200 OK\r\n\r\n", ""),
+            ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n", ""),
+            (&oversized, ""),
+        ] {
+            let (proxy, _, seen) = proxy_with(response, keys).await;
+            let status = status(&send(&proxy, "GET /").await);
+            assert_eq!((status, seen.count()), (502, 0), "{response:.50}");
+        }
+    });
+}
+
+#[test]
+fn the_service_may_be_a_socket_or_an_upstream_and_its_cookies_survive_a_failure() {
+    on_worker(async {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("auth");
+        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+        let (service, asked) = mock_upstream(ALLOWED).await;
+        // Only one connection is accepted, so it must be reused.
+        spawn_local(async move {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let mut server = TcpStream::connect(service).await.unwrap();
+            tokio::io::copy_bidirectional(&mut client, &mut server).await
+        });
+        let socket = socket.display();
+        let proxy = Proxy::from_config(&format!(
+            "to = 'unix:{socket}.absent'
+            forward-auth = 'unix:{socket}:/by-socket'
+            [[route]]
+            path = '/named'
+            forward-auth = 'sso/by-name'
+            [[route]]
+            path = '/absent'
+            to = 'respond:200'
+            forward-auth = 'unix:{socket}.absent'
+            [[upstream]]
+            name = 'sso'
+            servers = ['http://{service}']
+            host-header = 'sso.example'"
+        ));
+        for (path, target, host) in [
+            ("/", "/by-socket", "example.org"),
+            ("/", "/by-socket", "example.org"),
+            ("/named", "/by-name", "sso.example"),
+        ] {
+            let response = send(&proxy, &format!("GET {path}")).await;
+            assert!(status(&response) >= 502, "{response}");
+            assert_eq!(values(&response, "set-cookie"), ["a=1", "b=2"]);
+            assert!(asked.last().starts_with(&format!("GET {target} ")), "{}", asked.last());
+            assert_eq!(values(&asked.last(), "host"), [host]);
+        }
+        assert_eq!(status(&send(&proxy, "GET /absent").await), 502);
+    });
+}
+
+#[test]
+fn the_service_is_not_asked_about_paths_with_dot_segments() {
+    on_worker(async {
+        let (proxy, asked, _) = proxy_with(ALLOWED, "").await;
+        for path in ["/public/../a", "/public/%2E%2e/a", "/public/..%2Fa", "/public/..;/a", "/./a"]
+        {
+            assert_eq!(status(&send(&proxy, &format!("GET {path}")).await), 400, "{path}");
+        }
+        assert_eq!(asked.count(), 0);
+        assert_eq!(status(&send(&proxy, "GET /.well-known//a..b%2F?../").await), 200);
+    });
+}
