@@ -8,6 +8,7 @@ use hsm_hosts::tool::find;
 use crate::error::Error;
 use crate::process::run;
 
+pub(crate) mod conda;
 pub(crate) mod pypi;
 
 /// Packages that Debian 12 has in its backports only.

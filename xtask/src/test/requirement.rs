@@ -7,7 +7,7 @@ use hsm_hosts::tool::find;
 
 use crate::cargo::Workspace;
 use crate::error::Error;
-use crate::tools::{self, pypi};
+use crate::tools::{self, conda, pypi};
 
 /// Something that a test needs and a machine may lack.
 #[derive(Debug, PartialEq)]
@@ -33,6 +33,8 @@ enum Kind {
     Pypi,
     /// The Python environment `target/pypi-kms`.
     KmsClients,
+    /// This version of the conda-forge package with the requirement's name, in `target/NAME`.
+    Conda(&'static str),
     Root,
     /// Root that may create namespaces, unlike the root of most containers.
     Privileged,
@@ -55,6 +57,7 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "ptrace", kind: Kind::Ptrace },
     Requirement { name: "pypi", kind: Kind::Pypi },
     Requirement { name: "kms-clients", kind: Kind::KmsClients },
+    Requirement { name: "oauth2-proxy", kind: Kind::Conda("7.15.1") },
     modules("pykcs11", &["python3-pykcs11"], &["PyKCS11"]),
     modules("python-grpc", &["python3-grpcio"], &["grpc"]),
     modules(
@@ -79,6 +82,7 @@ static SECOND_TIER: &[Requirement] = &[
     programs("gnutls", &["gnutls-bin"], &["gnutls-cli", "p11tool", "certtool"]),
     programs("h2load", &["nghttp2-client"], &["h2load"]),
     programs("haproxy", &["haproxy"], &["haproxy"]),
+    programs("htpasswd", &["apache2-utils"], &["htpasswd"]),
     programs("iproute2", &["iproute2"], &["ip", "ss"]),
     programs("java", &["openjdk-17-jdk-headless"], &["java", "keytool", "jarsigner"]),
     programs(
@@ -153,6 +157,7 @@ impl Requirement {
             }
             Kind::Pypi => pypi::is_installed(workspace.target()),
             Kind::KmsClients => pypi::kms::is_installed(workspace.target()),
+            Kind::Conda(version) => conda::is_installed(workspace.target(), self.name, version),
             Kind::Root => is_root(),
             Kind::Privileged => is_root() && namespaces::can_create(),
             Kind::Namespaces if namespaces::can_create() => true,
@@ -172,6 +177,7 @@ impl Requirement {
         match self.kind {
             Kind::Privileged | Kind::Namespaces | Kind::UserNamespaces => true,
             Kind::Pypi => pypi::python().is_none(),
+            Kind::Conda(_) => !conda::is_available(),
             _ => false,
         }
     }
@@ -184,6 +190,7 @@ impl Requirement {
             }
             Kind::Pypi => "needs Python 3.12 or later with venv, and access to PyPI".into(),
             Kind::KmsClients => "needs Python 3.11 or later with venv, and access to PyPI".into(),
+            Kind::Conda(_) => "needs micromamba, and access to conda-forge".into(),
             Kind::Privileged => "needs root, outside a container or in a privileged one".into(),
             Kind::Root => "this user is not root".into(),
             Kind::Namespaces | Kind::UserNamespaces => "this user may not create them".into(),
@@ -227,6 +234,9 @@ pub(super) fn install(needs: &[&Requirement], workspace: &Workspace) {
         match need.kind {
             Kind::Pypi => report(pypi::ensure_installed(workspace.target())),
             Kind::KmsClients => report(pypi::kms::programs(workspace.target()).map(drop)),
+            Kind::Conda(version) if conda::is_available() => {
+                report(conda::install(workspace.target(), need.name, version));
+            }
             _ => {}
         }
     }
