@@ -108,6 +108,16 @@ impl Site {
         self.hosts.first().map_or("", HostPattern::as_str)
     }
 
+    /// Whether one of the site's hosts matches `host`, which is in lower case.
+    pub(crate) fn has_host(&self, host: &str) -> bool {
+        let parent = host.split_once('.').map(|(_, parent)| parent);
+        self.hosts.iter().any(|pattern| {
+            pattern.is_any()
+                || pattern.as_str() == host
+                || pattern.wildcard_suffix().is_some_and(|suffix| parent == Some(suffix))
+        })
+    }
+
     /// Whether a connection that was made for this site may carry requests for the other one. This
     /// requires the same certificates and the same TLS requirements. HTTP/2 clients rely on it (RFC
     /// 9113, section 9.1.1).

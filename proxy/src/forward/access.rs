@@ -8,7 +8,6 @@ use http::header::{
     CACHE_CONTROL, CONTENT_LENGTH, EXPECT, HOST, HeaderName, HeaderValue, SET_COOKIE, TRAILER,
 };
 use http::request::Parts;
-use http::uri::PathAndQuery;
 use http::{HeaderMap, Request, Response, StatusCode, Version};
 use hyper::body::Body;
 use tokio::time::timeout;
@@ -17,11 +16,13 @@ use super::Client;
 use super::recorder::RequestRecord;
 use super::response_body::Source;
 use crate::access::{AccessControl, BasicAuth, Credentials, ForwardAuth};
+use crate::http::authority::host_and_port;
 use crate::http::body::{RequestBody, StallTimer};
 use crate::http::headers::{self, Framing};
 use crate::http::path;
 use crate::http::respond::{self, ForwardError};
 use crate::http::variables::RequestInfo;
+use crate::sites::Site;
 use crate::upstream::Outgoing;
 
 /// The size limit of the body of an authentication service's response, in bytes.
@@ -55,15 +56,24 @@ impl Grant {
     }
 }
 
+/// A request that access control decides on.
+pub(super) struct AccessRequest<'a> {
+    pub(super) client: &'a Client,
+    pub(super) site: &'a Site,
+    pub(super) info: &'a RequestInfo<'a>,
+    pub(super) head: &'a Parts,
+    pub(super) record: &'a RequestRecord,
+    /// Whether the proxy merges the path's slashes, to rewrite it or to find a file.
+    pub(super) merges_slashes: bool,
+}
+
 /// Checks the client's address, then its password, and then asks the authentication service. The
 /// request's body is not touched.
 pub(super) async fn authorize(
     access: &AccessControl,
-    client: &Client,
-    info: &RequestInfo<'_>,
-    request: &Parts,
-    record: &RequestRecord,
+    request: AccessRequest<'_>,
 ) -> Result<Decision, ForwardError> {
+    let AccessRequest { client, info, head, record, .. } = request;
     let address = client.connection.remote.ip();
     if access.addresses.as_ref().is_some_and(|filter| !filter.allows(address)) {
         return Err(ForwardError::AddressDenied);
@@ -74,53 +84,47 @@ pub(super) async fn authorize(
             challenge: Box::new(realm.challenge.clone()),
         };
         let credentials =
-            Credentials::from_headers(&request.headers).ok_or_else(|| refusal("no credentials"))?;
+            Credentials::from_headers(&head.headers).ok_or_else(|| refusal("no credentials"))?;
         let user = file.verify(credentials, address).await?;
         record.set_user(user.ok_or_else(|| refusal("wrong user name or password"))?);
     }
     let Some(service) = &access.forward_auth else { return Ok(Decision::Allow(Grant::default())) };
-    // The service may exempt `/public/`, and not know that the upstream resolves `/public/../`.
-    if path::may_have_dot_segments(request.uri.path()) {
-        return Err(ForwardError::BadRequest("the path is ambiguous"));
-    }
-    let subrequest = subrequest(service, client, info, request)?;
+    let subrequest = subrequest(service, &request)?;
     let response = send(service, client, subrequest)
         .await
         .map_err(|cause| ForwardError::AuthService(Box::new(cause)))?;
-    Ok(decide(service, response, info, request))
+    Ok(decide(service, response, info, head))
 }
 
 /// Builds the request to the service: a GET with the client's headers, and with headers that
 /// describe the client's request.
 fn subrequest(
     service: &ForwardAuth,
-    client: &Client,
-    info: &RequestInfo<'_>,
-    request: &Parts,
+    request: &AccessRequest<'_>,
 ) -> Result<Request<RequestBody>, ForwardError> {
-    let mut headers = request.headers.clone();
+    let AccessRequest { client, head, .. } = *request;
+    let authority = canonical_authority(request)?;
+    let target = &canonical_target(request)?;
+    let mut headers = head.headers.clone();
     headers::prepare_request(&mut headers, Framing::AsSent, false);
     for name in [CONTENT_LENGTH, EXPECT, TRAILER] {
         headers.remove(name);
     }
-    client.forwarding.headers_for(info.authority)?.write(&mut headers, false);
+    client.forwarding.headers_for(&authority)?.write(&mut headers, false);
     if let Some(identity) = &client.connection.identity {
         identity.write(&mut headers);
     }
     if let Some(host) = service.servers.host() {
         headers.insert(HOST, host.0.clone());
     }
-    let method = request.method.as_str();
-    let target = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    // An absolute target may lack a path, and that of `OPTIONS *` would extend the host name.
-    let target = &format!("/{}", target.strip_prefix('/').unwrap_or(target));
+    let method = head.method.as_str();
     // Services read either the `X-Forwarded` or the `X-Original` headers, so both must be ours.
     for (name, value) in [
         ("x-forwarded-method", method),
         ("x-forwarded-uri", target),
         ("x-original-method", method),
         ("x-original-uri", target),
-        ("x-original-url", &format!("https://{}{target}", info.authority)),
+        ("x-original-url", &format!("https://{authority}{target}")),
         ("x-real-ip", &client.connection.remote.ip().to_canonical().to_string()),
     ] {
         let name = HeaderName::from_static(name);
@@ -133,6 +137,38 @@ fn subrequest(
     *subrequest.uri_mut() = service.target.clone();
     *subrequest.headers_mut() = headers;
     Ok(subrequest)
+}
+
+/// Returns the host and port in the spelling that the service's rules expect.
+///
+/// The default site also gets requests for other hosts. They are refused, or the client could
+/// choose whose rules apply.
+fn canonical_authority(request: &AccessRequest<'_>) -> Result<String, ForwardError> {
+    let (host, port) = host_and_port(request.info.authority);
+    let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();
+    if !request.site.has_host(&host) {
+        return Err(ForwardError::Misdirected);
+    }
+    Ok(match port.and_then(|port| port.parse::<u16>().ok()) {
+        None | Some(443) => host,
+        Some(port) => format!("{host}:{port}"),
+    })
+}
+
+/// Returns the path and query in the spelling that the service's rules expect.
+///
+/// A path is refused if it could lead to another resource than it appears to: the service may
+/// exempt `/public/`, and not resolve `/public/../admin`.
+fn canonical_target(request: &AccessRequest<'_>) -> Result<String, ForwardError> {
+    let uri = &request.head.uri;
+    let raw = uri.path();
+    let has_empty_segment = raw.starts_with("//") || (request.merges_slashes && raw.contains("//"));
+    let path = path::decode_unreserved(raw)
+        .filter(|_| !has_empty_segment && !path::may_have_dot_segments(raw))
+        .ok_or(ForwardError::BadRequest("the path is ambiguous"))?;
+    // The target of `OPTIONS *` would otherwise extend the host name.
+    let path = path.strip_prefix('/').unwrap_or(&path);
+    Ok(uri.query().map_or_else(|| format!("/{path}"), |query| format!("/{path}?{query}")))
 }
 
 /// Returns the service's complete response.

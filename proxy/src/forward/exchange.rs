@@ -16,7 +16,7 @@ use hyper::body::Body;
 use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
-use super::access::{self, Decision, Grant};
+use super::access::{self, AccessRequest, Decision, Grant};
 use super::activity::InFlight;
 use super::http1::refusal::is_hyper_error_status;
 use super::recorder::RequestRecord;
@@ -252,7 +252,12 @@ async fn route_request(
     }
     let path = path?;
     if let Some(access) = route.map_or(&site.access, |route| &route.access) {
-        match Box::pin(access::authorize(access, client, info, &parts, context.record)).await? {
+        let destination = route.map_or(&site.upstream, |entry| &entry.route.upstream);
+        let merges_slashes = matches!(path, PathAction::Rewrite(_))
+            || matches!(destination, Upstream::Handler(handler) if handler.file_server().is_some());
+        let record = context.record;
+        let request = AccessRequest { client, site, info, head: &parts, record, merges_slashes };
+        match Box::pin(access::authorize(access, request)).await? {
             Decision::Allow(grant) => _ = context.grant.set(Box::new(grant)),
             Decision::Respond(response) => return Ok(response.map(Source::local)),
         }

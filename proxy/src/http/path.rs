@@ -114,6 +114,17 @@ pub(crate) fn is_plain(path: &str) -> bool {
     })
 }
 
+/// Decodes the characters whose encoding makes no difference (RFC 3986, section 6.2.2.2). Returns
+/// `None` if a `%` starts no valid escape, because decoding could complete one.
+pub(crate) fn decode_unreserved(path: &str) -> Option<String> {
+    let starts_with_hex = |rest: &str| {
+        rest.as_bytes().get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
+    };
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    let is_valid = path.split('%').skip(1).all(starts_with_hex);
+    String::from_utf8(decode(path.as_bytes(), is_unreserved)).ok().filter(|_| is_valid)
+}
+
 /// Whether some server could find a `.` or `..` segment in the path.
 pub(crate) fn may_have_dot_segments(path: &str) -> bool {
     let has_dots = |path: &[u8]| {

@@ -6,7 +6,7 @@ use hsm_hosts::{Program, address, tool};
 use hsm_proxy::{Config, LogFormat};
 
 use super::access_log::lines;
-use super::support::{Client, ScriptedUpstream, Signing, TestProxy, config, request};
+use super::support::{Client, ScriptedUpstream, Signing, TestProxy, config, get, request};
 
 const HOST: &str = "app.example.org";
 
@@ -63,6 +63,21 @@ fn the_address_lists_apply_to_the_client_of_a_trusted_load_balancer() {
     for (addresses, status) in [("192.0.2.1", "200 "), ("192.0.2.1, 198.51.100.1", "403 ")] {
         let response = send(&proxy, "GET /", &format!("X-Forwarded-For: {addresses}"), "");
         assert!(response.starts_with(status), "{addresses}: {response}");
+    }
+}
+
+#[test]
+fn a_default_site_does_not_ask_its_service_about_other_hosts() {
+    let [service] = address::free();
+    let mut config = config(&[&[HOST, "*.apps.example.org"]]);
+    config.tls.default_site = Some(HOST.parse().unwrap());
+    config.sites[0].forward_auth = Some(format!("http://{service}/").parse().unwrap());
+    let proxy = TestProxy::start(config, Signing::Immediate);
+    // Nothing listens at the service's address, so asking it gives 502.
+    for (host, status) in [("public.example.org", 421), ("a.apps.example.org", 502)] {
+        let client = Client::new(&proxy).without_verification();
+        let response = get(&mut client.connect(host).unwrap(), host);
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{host}: {response}");
     }
 }
 

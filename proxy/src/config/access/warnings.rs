@@ -9,34 +9,38 @@ struct Route<'a> {
     rule: &'a RouteRule,
     settings: SiteSettings,
     regex: Option<String>,
+    /// Whether the route has checks that differ from the site's.
+    has_own_checks: bool,
 }
 
 /// Returns the warnings for a site and its routes.
 pub(in crate::config) fn warnings(config: &Config, site: &SiteSettings) -> Vec<String> {
     let rules: Vec<_> = config.routes_of(site).collect();
+    let inherited = AccessRules::from_settings(site);
     let routes: Vec<_> = rules
         .iter()
-        .map(|rule| Route { rule, settings: rule.apply(site), regex: rule.regex() })
+        .map(|rule| {
+            let settings = rule.apply(site);
+            let checks = AccessRules::from_settings(&settings);
+            let has_own_checks = checks != AccessRules::default() && checks != inherited;
+            Route { rule, settings, regex: rule.regex(), has_own_checks }
+        })
         .collect();
-    let mut warnings = unprotected_routes(site, &routes);
+    let mut warnings = unprotected_routes(&inherited, &routes);
     warnings.extend(ineffective_keys(site, &routes));
     warnings.extend(redirect_loop(site, &routes));
     warnings
 }
 
 /// Finds routes that take requests from a protected route without setting the same kind of check.
-fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> {
-    let inherited = AccessRules::from_settings(site);
+fn unprotected_routes(inherited: &AccessRules, routes: &[Route<'_>]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for (index, outer) in routes.iter().enumerate() {
+    for (index, outer) in routes.iter().enumerate().filter(|(_, route)| route.has_own_checks) {
         let own = AccessRules::from_settings(&outer.settings);
         let has_addresses = own.addresses.is_some() && own.addresses != inherited.addresses;
         let has_passwords =
             own.password_file.is_some() && own.password_file != inherited.password_file;
         let has_service = own.service.is_some() && own.service != inherited.service;
-        if !(has_addresses || has_passwords || has_service) {
-            continue;
-        }
         let pattern = outer.regex.as_ref().and_then(|regex| regex.parse().ok());
         for (other, inner) in routes.iter().enumerate() {
             let rule = inner.rule;
@@ -62,7 +66,7 @@ fn unprotected_routes(site: &SiteSettings, routes: &[Route<'_>]) -> Vec<String> 
 }
 
 impl Route<'_> {
-    /// Whether this route lies below `outer`, or is its conditional twin, and has precedence.
+    /// Whether this route matches some requests of `outer`, and has precedence.
     /// `pattern` is that of `outer`, and `is_earlier` tells their order in the file.
     fn takes_requests_from(
         &self,
@@ -71,13 +75,15 @@ impl Route<'_> {
         is_earlier: bool,
     ) -> bool {
         let path = self.rule.path();
+        let is_exact = self.rule.path_match == PathMatch::Exact;
+        if outer.regex.is_some() && !is_exact {
+            return self.overlaps(outer) && self.precedes_pattern(outer, is_earlier);
+        }
         if !outer.rule.path_match.matches(outer.rule.path().as_bytes(), path.as_bytes()) {
             return false;
         }
-        let is_exact = self.rule.path_match == PathMatch::Exact;
         if let Some(pattern) = pattern {
-            return (is_exact && pattern.is_match(path.as_bytes()))
-                || (is_earlier && self.regex == outer.regex);
+            return pattern.is_match(path.as_bytes());
         }
         let wins_tie = match (self.rule.is_conditional(), outer.rule.is_conditional()) {
             (true, false) => true,
@@ -91,6 +97,42 @@ impl Route<'_> {
         } else {
             is_exact || path != outer.rule.path() || wins_tie
         }
+    }
+
+    /// Whether this prefix or pattern wins over the pattern of `outer`, without being told to.
+    fn precedes_pattern(&self, outer: &Self, is_earlier: bool) -> bool {
+        if self.regex.is_some() {
+            return is_earlier;
+        }
+        let is_nested = outer.rule.has_path()
+            && self
+                .rule
+                .path_match
+                .matches(self.rule.path().as_bytes(), outer.rule.path().as_bytes());
+        self.has_own_checks && self.rule.skip_patterns.is_none() && !is_nested
+    }
+
+    /// Estimates whether a path can match both routes. Different patterns for the end of a path are
+    /// assumed to exclude each other.
+    fn overlaps(&self, other: &Self) -> bool {
+        let has_ending =
+            |route: &Self| route.regex.as_ref().is_some_and(|text| text.ends_with('$'));
+        let [one, two] = [self, other].map(Self::common_prefix);
+        (one.starts_with(two) || two.starts_with(one))
+            && (self.regex == other.regex || !has_ending(self) || !has_ending(other))
+    }
+
+    /// Returns the text that all paths of the route start with.
+    fn common_prefix(&self) -> &str {
+        let anchored = self.regex.as_ref().and_then(|regex| regex.strip_prefix('^'));
+        let literal = anchored.filter(|rest| !rest.contains('|')).map_or("", |rest| {
+            let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c));
+            let (literal, rest) = rest.split_at(end.unwrap_or(rest.len()));
+            // A quantifier may make the last character optional.
+            let optional = usize::from(rest.starts_with(['?', '*', '{']));
+            &literal[..literal.len().saturating_sub(optional)]
+        });
+        std::cmp::max_by_key(self.rule.path(), literal, |prefix| prefix.len())
     }
 }
 
@@ -159,6 +201,12 @@ mod tests {
             (format!("{php}|path = '/a.php', match = 'exact'"), true),
             (format!("{php}|suffix = ['.php'], methods = ['PUT']"), false),
             (format!("{php}|path = '/a'"), false),
+            (format!("{php}{admin}"), true),
+            (format!("{php}{admin}, skip-patterns = true"), false),
+            (format!("|suffix = ['.css']{php}"), false),
+            ("|suffix = ['.css']|pattern = '^/a/', allow = []".to_owned(), true),
+            ("|pattern = '^/b/'|pattern = '^/a/', allow = []".to_owned(), false),
+            (format!("|pattern = '^/a/', allow = []{admin}"), false),
             (format!("{admin}|path = '/admin/api', basic-auth = 'off'"), false),
             (format!("{admin}|path = '/admin/api', to = 'respond:404'"), false),
             (format!("{admin}|path = '/administrator'|suffix = ['.css']"), false),

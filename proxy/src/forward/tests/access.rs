@@ -191,6 +191,10 @@ fn no_spelling_of_a_protected_path_reaches_the_upstream() {
                 "{check}\n[[route]]\npath = '/public/'\ndeny = []\nbasic-auth = 'off'\n\
                  forward-auth = 'off'"
             );
+            let protected_pattern = format!("[[route]]\npattern = '^/Admin'\n{check}");
+            let proxy =
+                Proxy::from_config(&format!("to = 'http://{upstream}'\n{protected_pattern}"));
+            assert_eq!(status(&send(&proxy, "GET /admin").await), 400);
             for keys in [protected_route, protected_site] {
                 let proxy = Proxy::from_config(&format!("to = 'http://{upstream}'\n{keys}"));
                 for path in [

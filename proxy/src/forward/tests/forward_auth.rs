@@ -206,14 +206,45 @@ fn the_service_may_be_a_socket_or_an_upstream_and_its_cookies_survive_a_failure(
 }
 
 #[test]
-fn the_service_is_not_asked_about_paths_with_dot_segments() {
+fn the_service_is_not_asked_about_ambiguous_paths() {
     on_worker(async {
-        let (proxy, asked, _) = proxy_with(ALLOWED, "").await;
-        for path in ["/public/../a", "/public/%2E%2e/a", "/public/..%2Fa", "/public/..;/a", "/./a"]
-        {
+        let keys = "[[route]]\npath = '/app'\nstrip-prefix = true
+            [[route]]\npath = '/files'\nto = 'files:/absent'";
+        let (proxy, asked, _) = proxy_with(ALLOWED, keys).await;
+        for path in [
+            "/public/../a",
+            "/public/%2E%2e/a",
+            "/public/..%2Fa",
+            "/public/..;/a",
+            "/./a",
+            "/%%370ublic",
+            "//admin",
+            "/app//admin",
+            "/files//admin",
+        ] {
             assert_eq!(status(&send(&proxy, &format!("GET {path}")).await), 400, "{path}");
         }
         assert_eq!(asked.count(), 0);
         assert_eq!(status(&send(&proxy, "GET /.well-known//a..b%2F?../").await), 200);
+    });
+}
+
+#[test]
+fn the_service_sees_one_spelling_of_the_host_and_the_path() {
+    on_worker(async {
+        let (proxy, asked, seen) = proxy_with(ALLOWED, "").await;
+        for (host, expected) in
+            [("EXAMPLE.org.:0443", "example.org"), ("example.org.:8443", "example.org:8443")]
+        {
+            let target = "/%61dmin%7E%2F%2561?%61";
+            proxy
+                .raw(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"))
+                .await;
+            let asked = asked.last();
+            let url = format!("https://{expected}/admin~%2F%2561?%61");
+            assert_eq!(values(&asked, "x-original-url"), [&*url]);
+            assert_eq!(values(&asked, "x-forwarded-host"), [expected]);
+            assert!(seen.last().starts_with(&format!("GET {target} ")), "{}", seen.last());
+        }
     });
 }
