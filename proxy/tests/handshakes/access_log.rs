@@ -44,8 +44,10 @@ fn requests_are_logged_without_secrets_and_reload_applies_settings() {
         )
     };
     assert!(send("/page?token=hush").starts_with("HTTP/1.1 200"));
+    // Another worker may get the next request, and write its line first.
+    lines(&first, 1);
     assert!(send("/\"<script>").contains("HTTP/1.1 "));
-    let written = lines(&first, 1);
+    let written = lines(&first, 2);
     assert!(
         written[0].contains("\"site\":\"a.example\",\"method\":\"GET\",\"target\":\"/page\""),
         "{}",
