@@ -241,6 +241,8 @@ async fn errors_about_broken_files_are_throttled() {
     let lines = tracing_subscriber::fmt()
         .with_writer(Arc::new(std::fs::File::create(&log).unwrap()))
         .finish();
+    // With a single subscriber, tracing lets a test on another thread disable the log statement.
+    let _second = tracing::Dispatch::new(tracing_subscriber::registry());
     let _this_thread_only = tracing::subscriber::set_default(lines);
     let hosts: Vec<_> = (0..40).map(|number| format!("s{number}.example")).collect();
     for host in &hosts {
