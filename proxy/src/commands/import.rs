@@ -25,6 +25,8 @@ mod server;
 mod settings;
 mod site;
 mod syntax;
+#[cfg(test)]
+mod tests;
 mod translate;
 mod units;
 mod upstream;

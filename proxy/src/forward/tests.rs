@@ -72,6 +72,19 @@ pub(super) fn on_worker(test: impl Future<Output = ()>) {
     }));
 }
 
+/// Builds a site of a configuration, without a certificate.
+pub(crate) fn site_of(config: &Config, settings: &crate::SiteSettings) -> Site {
+    let upstreams = &ServerGroups::new(config, None, None).map_err(|(_, error)| error).unwrap();
+    let certificates = Certificates::one(Arc::new(CertifiedKey::new(Vec::new(), Arc::new(NoKey))));
+    let upstream = Upstream::Http(ServerGroup::empty());
+    let mut site = Site::new(settings.host.clone(), certificates, upstream);
+    let files = PasswordFiles::default();
+    let passwords = &files.loader();
+    let builder = SiteBuilder { config, upstreams, passwords, handler: None, previous: None };
+    builder.build(&mut site, settings).unwrap();
+    site
+}
+
 pub(crate) fn connection_from(remote: &str, protocol: Protocol) -> ClientConnection {
     ClientConnection {
         remote: remote.parse().unwrap(),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::action::Keys;
 use super::headers;
-use super::notes::Note;
+use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::variables::Variables;
 
@@ -22,6 +22,9 @@ const AUTH_HEADERS: &[(&str, &[&str])] = &[
     ("x-original-url", &["https://$host$request_uri", "https://$http_host$request_uri"]),
     ("x-real-ip", &["$remote_addr"]),
 ];
+
+/// Headers that only tell an authentication service that the client uses TLS.
+const TLS_HEADERS: [(&str, &str); 2] = [("x-forwarded-ssl", "on"), ("x-scheme", "https")];
 
 /// The meaning of a block's `allow` and `deny` directives.
 pub(super) enum Addresses {
@@ -115,7 +118,11 @@ pub(super) fn basic_auth(
 
 /// Fails if the location of an `auth_request` sets a header that the proxy does not send. The
 /// service would get the client's header of that name instead, and trust it.
-pub(super) fn check_auth_headers(scope: &Scope<'_>, variables: &Variables) -> Result<(), Note> {
+pub(super) fn check_auth_headers(
+    scope: &Scope<'_>,
+    variables: &Variables,
+    notes: &Notes,
+) -> Result<(), Note> {
     for directive in scope.all("proxy_set_header") {
         let [name, value] = directive.arguments()[..] else { return Err(Note::invalid(directive)) };
         if headers::is_automatic(name) || name.eq_ignore_ascii_case("host") {
@@ -127,7 +134,9 @@ pub(super) fn check_auth_headers(scope: &Scope<'_>, variables: &Variables) -> Re
         };
         let is_unchanged =
             value == format!("$http_{}", name.to_ascii_lowercase().replace('-', "_"));
-        if !is_unchanged && !AUTH_HEADERS.iter().any(is_sent) {
+        if TLS_HEADERS.contains(&(&name.to_ascii_lowercase(), &value)) {
+            notes.ignored(directive, "the service gets X-Forwarded-Proto instead");
+        } else if !is_unchanged && !AUTH_HEADERS.iter().any(is_sent) {
             let reason =
                 format!("`forward-auth` can't set {name}; remove it if the service allows");
             return Err(Note::refused(directive, reason));

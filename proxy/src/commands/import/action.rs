@@ -1,4 +1,4 @@
-//! What happens to a request, expressed in the keys of a route.
+//! The destination and settings of requests, as the keys of a route.
 
 use toml::Value;
 

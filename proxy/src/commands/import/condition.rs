@@ -15,14 +15,10 @@ pub(super) enum Condition {
 
 /// A test of a request's method or of a header.
 #[derive(Clone)]
-pub(super) struct RequestTest {
-    subject: Subject,
-    is_negated: bool,
-}
-
-#[derive(Clone)]
-enum Subject {
+pub(super) enum RequestTest {
     Methods(Vec<String>),
+    /// Any method but these.
+    OtherMethods(Vec<String>),
     /// A value of `match-headers`.
     Header(String),
 }
@@ -67,45 +63,53 @@ impl Condition {
             _ => return None,
         };
         let value = variables.expand(variable).ok().filter(|_| variable.starts_with('$'))?;
+        let value = match (&*value, &comparison, variables.port) {
+            ("$server_port", _, Some(port)) => port.to_string(),
+            // Both tests ask whether the connection has TLS.
+            ("$ssl_protocol", Comparison::IsSet, _) => "TLS".to_owned(),
+            ("$ssl_protocol", Comparison::Equals(text), _) if text.is_empty() => "TLS".to_owned(),
+            _ => value,
+        };
         if !value.contains('$') {
             return Some(Self::Constant(comparison.holds_for(&value) != is_negated));
         }
-        let subject = match value.strip_prefix('$')? {
-            "request_method" => Subject::Methods(comparison.methods(is_negated)?),
+        let methods = match value.strip_prefix('$')? {
+            "request_method" => comparison.methods(is_negated)?,
             "uri" if !is_negated => return Some(Self::Path(PathTest::Regex(comparison.regex()))),
             // HTTP/2 and HTTP/3 requests have no Host header.
             "http_host" => return None,
             name => {
                 let is_name = |name: &&str| name.chars().all(|c| c.is_alphanumeric() || c == '_');
                 let name = name.strip_prefix("http_").filter(is_name)?.replace('_', "-");
-                Subject::Header(format!("{name}: {}", comparison.regex().for_header()))
+                // One matching value selects a route. A client could add one to the header that a
+                // load balancer sets, so the test must look for a value that does not match.
+                let regex = comparison.regex();
+                let regex = if is_negated { regex.complement()? } else { regex };
+                let test = RequestTest::Header(format!("{name}: {}", regex.for_header()));
+                return Some(Self::Request(test));
             }
         };
-        Some(Self::Request(RequestTest { subject, is_negated }))
+        Some(Self::Request(match is_negated {
+            true => RequestTest::OtherMethods(methods),
+            false => RequestTest::Methods(methods),
+        }))
     }
 }
 
 impl RequestTest {
-    /// Creates a test for any method but these.
-    pub(super) fn other_methods(methods: Vec<String>) -> Self {
-        Self { subject: Subject::Methods(methods), is_negated: true }
-    }
-
     /// Returns the cases that apply `action` if the test succeeds, and `otherwise` if it fails.
     pub(super) fn branch<'a>(&self, action: Action<'a>, otherwise: Vec<Case<'a>>) -> Vec<Case<'a>> {
-        let limit = |mut case: Case<'a>| match &self.subject {
-            Subject::Methods(methods) => case.with_methods(methods),
-            Subject::Header(header) => {
-                case.headers.push(header.clone());
-                Some(case)
+        let mut case = Case::new(action);
+        match self {
+            Self::Methods(methods) => case.methods.clone_from(methods),
+            Self::Header(header) => case.headers.push(header.clone()),
+            // Routes have no negation, so the branches are swapped.
+            Self::OtherMethods(methods) => {
+                let listed = otherwise.into_iter().filter_map(|case| case.with_methods(methods));
+                return listed.chain([case]).collect();
             }
-        };
-        // Routes have no negation, so a negated test swaps the branches.
-        let (matching, other) = match self.is_negated {
-            true => (otherwise, vec![Case::new(action)]),
-            false => (vec![Case::new(action)], otherwise),
-        };
-        matching.into_iter().filter_map(limit).chain(other).collect()
+        }
+        std::iter::once(case).chain(otherwise).collect()
     }
 }
 

@@ -1,5 +1,4 @@
-//! What a location does with a request that its script lets through: access control, and then an
-//! upstream or files.
+//! The phases of a location that follow its script: access control, and an upstream or files.
 
 use std::path::Path;
 
@@ -55,6 +54,19 @@ impl<'a> Handlers<'a, '_> {
         self.error(location, 404, &location.scope, self.variables)
     }
 
+    /// Reports each `error_page`, except for one that redirects to a login page.
+    pub(super) fn report_error_pages(&self, scope: &Scope<'a>) {
+        let has_auth = || {
+            scope.get("auth_request").is_some()
+                || self.root.directive.contains(&|directive| directive.name == "auth_request")
+        };
+        for page in scope.all("error_page") {
+            if self.login_page(page, self.variables).is_none() || !has_auth() {
+                self.notes.ignored(page, "see `error-pages`, a directory with pages like 502.html");
+            }
+        }
+    }
+
     /// Sets the body limit, which nginx checks before it runs a location's script.
     pub(super) fn limit_body(&self, action: &mut Action<'a>, scope: &Scope<'a>) {
         match settings::body_limit(scope) {
@@ -95,11 +107,6 @@ impl<'a> Handlers<'a, '_> {
         if let Some(rate) = self.globals.max_requests(scope, self.notes)? {
             keys.set("max-requests", rate);
         }
-        for page in scope.all("error_page") {
-            if keys.get("forward-auth-redirect").is_none() || page.value() != "401" {
-                self.notes.ignored(page, "see `error-pages`, a directory with pages like 502.html");
-            }
-        }
         keys.set_list("add-headers", headers::response(scope, true, variables, self.notes));
         keys.extend(settings::compression(scope));
         let mut action = match pass_directive(scope).or_else(|| pass_directive(&location.scope)) {
@@ -108,6 +115,9 @@ impl<'a> Handlers<'a, '_> {
         };
         action.keys.extend(keys);
         self.add_fallback(&mut action, scope);
+        if action.serves_files() {
+            headers::add_to_files(&mut action, scope, self.notes);
+        }
         Ok(action)
     }
 
@@ -185,6 +195,7 @@ impl<'a> Handlers<'a, '_> {
                 "write an absolute path: nginx's prefix is unknown",
             ));
         }
+        let is_rewritten = rewrite.is_some();
         let (root, rewrite) = match (alias, owner.path(), rewrite) {
             (None, ..) => (path.trim_end_matches('/'), rewrite.cloned()),
             // nginx appends the rest of the path to the alias, even within its last segment.
@@ -202,6 +213,11 @@ impl<'a> Handlers<'a, '_> {
         }
         if let Some(try_files) = try_files {
             self.try_files(&mut action, try_files)?;
+        }
+        if is_rewritten && !action.keys.list("index").is_empty() {
+            // nginx looks for the location of an index file by the rewritten path.
+            self.notes.changed(location.directive, "index files are not served after `rewrite`");
+            action.keys.set("index", Vec::<String>::new());
         }
         Ok(action)
     }
@@ -322,11 +338,13 @@ impl<'a> Handlers<'a, '_> {
             && ["limit_except", "try_files"].iter().all(|name| service.own(name).is_empty())
             && ["proxy_method", "proxy_set_body"].iter().all(|name| service.get(name).is_none())
             && service.with_value("proxy_pass_request_headers", "off").is_none()
-            && !path.contains(['$', '?']);
+            && !path.contains(['$', '?'])
+            // A pattern without an equivalent may match here, although it does not in nginx.
+            && service.path().is_some();
         let pass =
             service.own("proxy_pass").first().filter(|_| is_plain).ok_or_else(unsupported)?;
         let target = Target::parse(pass, &script.variables)?;
-        access::check_auth_headers(service, &script.variables)?;
+        access::check_auth_headers(service, &script.variables, self.notes)?;
         let path = match (&target.path, service.path()) {
             (Some(to), _) if target.has_variables => Some(to.clone()),
             (Some(to), Some(from)) => Rewrite::new(from, to).apply(path),
@@ -337,26 +355,27 @@ impl<'a> Handlers<'a, '_> {
         let server = self.upstreams.destination(&target, service, &script.variables, self.notes)?;
         let separator = if server.starts_with("unix:") { ":" } else { "" };
         keys.set("forward-auth", format!("{server}{separator}{path}"));
-        if let Some(url) = self.login_page(scope, variables) {
+        let mut pages = scope.all("error_page").iter();
+        if let Some(url) = pages.find_map(|page| self.login_page(page, variables)) {
             keys.set("forward-auth-redirect", url);
         }
         Ok(keys)
     }
 
-    /// Returns the URL to which `error_page 401` redirects.
-    fn login_page(&self, scope: &Scope<'a>, variables: &Variables) -> Option<String> {
-        let page = scope.all("error_page").iter().find(|page| page.value() == "401")?;
-        match page.arguments()[1..] {
-            [name] | [_, name] if name.starts_with('@') => {
-                let script = self.script(self.root.named(name)?);
-                let Some(Effect::Answer(action)) = script.last else { return None };
-                let url = action.to().strip_prefix("redirect-")?.split_once(':')?.1;
-                (script.rules.is_empty() && !action.to().starts_with("redirect-t"))
-                    .then(|| url.to_owned())
-            }
-            [url] | [_, url] => variables.expand(url).ok().filter(|url| url.starts_with("http")),
-            _ => None,
-        }
+    /// Returns the URL to which an `error_page 401` redirects.
+    fn login_page(&self, page: &Directive, variables: &Variables) -> Option<String> {
+        let target = match page.arguments()[..] {
+            ["401", target] => target,
+            ["401", status, target] if status.starts_with('=') => target,
+            _ => return None,
+        };
+        let Some(named) = self.root.named(target) else {
+            return variables.expand(target).ok().filter(|url| url.starts_with("http"));
+        };
+        let script = self.script(named);
+        let Some(Effect::Answer(action)) = script.last else { return None };
+        let (_, url) = action.to().strip_prefix("redirect-")?.split_once(':')?;
+        (script.rules.is_empty() && action.rewrite.is_none()).then(|| url.to_owned())
     }
 }
 

@@ -56,6 +56,7 @@ impl<'a> Globals<'a> {
         };
         globals.trust_load_balancers(servers, has_proxy_protocol, notes);
         globals.limit_clients(servers, notes);
+        globals.reserve_buffers(servers);
         for (key, names) in [
             ("header", &["client_header_timeout"][..]),
             ("idle", &["keepalive_timeout"]),
@@ -69,7 +70,7 @@ impl<'a> Globals<'a> {
     /// Fails if `allow` and `deny` would test another address than they do in nginx.
     pub(super) fn check_client_address(&self, scope: &Scope<'a>) -> Result<(), Note> {
         let Some(directive) = scope.get("set_real_ip_from") else { return Ok(()) };
-        match RealIp::of(scope) {
+        match RealIp::from_scope(scope) {
             Some(own) if self.real_ip.as_ref() == Some(&own) => Ok(()),
             _ => Err(Note::refused(directive, "`allow` and `deny` would test another address")),
         }
@@ -97,9 +98,9 @@ impl<'a> Globals<'a> {
         has_proxy_protocol: bool,
         notes: &Notes,
     ) {
-        let first = servers.first().and_then(|server| RealIp::of(server));
+        let first = servers.first().and_then(|server| RealIp::from_scope(server));
         self.real_ip = first.filter(|first| {
-            servers.iter().all(|server| RealIp::of(server).as_ref() == Some(first))
+            servers.iter().all(|server| RealIp::from_scope(server).as_ref() == Some(first))
                 && (has_proxy_protocol || first.header != "proxy_protocol")
         });
         let Some(RealIp { networks, header }) = &self.real_ip else {
@@ -138,6 +139,16 @@ impl<'a> Globals<'a> {
                 directive,
                 "see `connections-per-ip` in [limits], which counts idle ones too",
             );
+        }
+    }
+
+    /// Raises the disk space for buffered requests, so that the largest allowed body fits.
+    fn reserve_buffers(&mut self, servers: &[&Scope<'a>]) {
+        const GIB: u64 = 1 << 30;
+        let limits = find_all(&self.http, servers, &["client_max_body_size"]);
+        let largest = limits.iter().filter_map(|limit| units::bytes(limit.value())).max();
+        if let Some(largest) = largest.filter(|&largest| largest > GIB) {
+            self.limits.set("buffer-disk", format!("{}GiB", 2 * largest.div_ceil(GIB)));
         }
     }
 
@@ -181,7 +192,7 @@ impl<'a> Globals<'a> {
 
 impl RealIp {
     /// Returns `None` if the block trusts nobody, or a host name.
-    fn of(scope: &Scope<'_>) -> Option<Self> {
+    fn from_scope(scope: &Scope<'_>) -> Option<Self> {
         let trusted = scope.all("set_real_ip_from").iter().filter(|from| from.value() != "unix:");
         let networks = trusted.map(|from| Some(Network::parse(from.value())?.to_string()));
         let networks = networks.collect::<Option<BTreeSet<_>>>().filter(|all| !all.is_empty())?;

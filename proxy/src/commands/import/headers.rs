@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::action::{Action, Keys};
+use super::directives::Context;
 use super::notes::{Note, Notes};
 use super::scope::Scope;
 use super::syntax::Directive;
@@ -37,6 +38,25 @@ pub(super) fn add_to_fixed_response(
         headers.push(format!("Content-Type: {}", media_type(scope)));
     }
     action.keys.set_list("add-headers", headers);
+}
+
+/// Applies a `types` block of a server or location to its files. An empty one gives all of them the
+/// default type, which keeps browsers from running uploaded pages.
+pub(super) fn add_to_files(action: &mut Action<'_>, scope: &Scope<'_>, notes: &Notes) {
+    let Some(owner) = scope.innermost(&["types"]) else { return };
+    let blocks = owner.own("types");
+    let mut headers = action.keys.list("add-headers");
+    let is_empty = blocks.iter().all(|types| types.children().is_empty());
+    if is_empty && action.keys.get("fallback").is_none() {
+        if !headers.iter().any(|header| has_name(header, "content-type")) {
+            headers.push(format!("Content-Type: {}", media_type(scope)));
+        }
+        action.keys.set("add-headers", headers);
+    } else if is_empty || owner.context() != Context::Http {
+        for types in blocks {
+            notes.ignored(types, "the proxy has its own table of media types");
+        }
+    }
 }
 
 /// Returns the value of `add-headers`, for successful responses or for errors.
@@ -93,6 +113,12 @@ pub(super) fn forwarded(
         } else if value.is_empty() {
             remove.push(name);
         } else if let Some(from) = auth_response_header(scope, value) {
+            if ["authorization", "cookie"].contains(&&*name.to_ascii_lowercase()) {
+                notes.changed(
+                    directive,
+                    format!("no route of the site passes on the client's {name}"),
+                );
+            }
             let is_renamed = !from.eq_ignore_ascii_case(name);
             copy.push(if is_renamed { format!("{from}>{name}") } else { name.to_owned() });
         } else {

@@ -50,8 +50,8 @@ impl<'a> Origin<'a, '_> {
             Matcher::Pattern(regex) => !regex.depends_on_end() || regex.may_end_in("/", 0),
         };
         names.retain(|name| {
-            let is_target = |other: &&Entry<'a>| self.may_redirect_to(other, name, all);
-            let other = all.iter().filter(is_target).find(|other| !self.is_served_by(other));
+            let mut others = all.iter().filter(|other| !self.is_served_by(other));
+            let other = others.find(|other| self.may_redirect_to(other, name, all));
             let Some(case) = other.and_then(|other| other.cases.last()) else { return true };
             if has_directories {
                 let position = &case.action.source.position;

@@ -67,14 +67,16 @@ pub(super) fn primary_address(servers: &BTreeMap<SocketAddr, usize>) -> Option<S
 
 /// Formats addresses, without those that a wildcard address includes. Both can't be bound.
 pub(super) fn to_strings(addresses: &[SocketAddr]) -> Vec<String> {
-    let is_included = |address: &SocketAddr| {
-        addresses.iter().any(|other| {
-            other != address
-                && other.ip().is_unspecified()
-                && (other.port(), other.is_ipv4()) == (address.port(), address.is_ipv4())
-        })
-    };
+    let is_included =
+        |address: &SocketAddr| addresses.iter().any(|other| includes(*other, *address));
     addresses.iter().filter(|address| !is_included(address)).map(ToString::to_string).collect()
+}
+
+/// Whether `wildcard` is another address than `address`, and accepts connections to it.
+pub(super) fn includes(wildcard: SocketAddr, address: SocketAddr) -> bool {
+    wildcard != address
+        && wildcard.ip().is_unspecified()
+        && (wildcard.port(), wildcard.is_ipv4()) == (address.port(), address.is_ipv4())
 }
 
 fn address(text: &str) -> Option<SocketAddr> {

@@ -15,7 +15,7 @@ pub(super) struct Note {
     pub(super) reason: String,
 }
 
-/// What happened to a directive.
+/// The treatment of a directive, from the least to the most severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Severity {
     /// It only tunes nginx, or the proxy does the same without being asked.

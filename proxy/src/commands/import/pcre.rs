@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use crate::config::Pattern;
 
-/// The longest look-ahead that is expanded, in tokens. The regex crate limits nesting.
-const MAX_LOOK_AHEAD: usize = 128;
+/// The longest text that can be negated. Each byte needs a group, whose nesting is limited.
+const MAX_NEGATED_LEN: usize = 64;
 
 /// A translated pattern.
 #[derive(Clone)]
@@ -104,6 +104,37 @@ impl Regex {
         let Split { is_anchored, literal, rest } = self.split();
         let is_prefix = self.is_exact && is_anchored && matches!(&*rest, "" | ".*" | "(.*)");
         is_prefix.then_some(literal)
+    }
+
+    /// Returns the pattern for the header values that this one does not match, if this one lists
+    /// texts, like `^(a|b)$` or `^a`.
+    pub(super) fn complement(&self) -> Option<Self> {
+        let is = |token: &Token, syntax: &str| matches!(token, Token::Syntax(own) if own == syntax);
+        let ignore_case = is(self.tokens.first()?, "(?i)");
+        let (start, rest) = self.tokens[usize::from(ignore_case)..].split_first()?;
+        let (is_whole, rest) = match rest {
+            [rest @ .., end] if *end == Token::End || is(end, "$") => (true, rest),
+            _ => (false, rest),
+        };
+        let list = match rest {
+            [open, list @ .., close] if (is(open, "(") || is(open, "(?:")) && is(close, ")") => {
+                list
+            }
+            _ if rest.iter().any(|token| is(token, "|")) => return None,
+            _ => rest,
+        };
+        let mut texts = alternatives(list).filter(|_| is(start, "^"))?;
+        let mut lexer = Lexer { rest: &[], tokens: Vec::new(), is_exact: true };
+        if ignore_case {
+            lexer.syntax("(?i)");
+            texts.iter_mut().for_each(|text| text.make_ascii_lowercase());
+        }
+        if !is_whole && texts.iter().any(Vec::is_empty) {
+            return None;
+        }
+        lexer.syntax("^");
+        lexer.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>(), is_whole);
+        Self::compile(lexer.tokens, true)
     }
 
     /// Whether a path that matches can stop matching when text is appended.
@@ -279,25 +310,17 @@ impl Lexer<'_> {
     /// for literal texts at the end of a pattern, as in `/\.(?!well-known)`, has an equivalent.
     fn look_around(&mut self, start: usize, is_outer_negative: bool) {
         let content = self.tokens.split_off(start);
-        let literal = |tokens: &[Token]| {
-            let bytes = tokens.iter().map(|token| match token {
-                Token::Literal(byte) => Some(*byte),
-                _ => None,
-            });
-            bytes.collect::<Option<Vec<_>>>().filter(|bytes| !bytes.is_empty())
-        };
-        let alternatives = content.split(|token| *token == Token::Syntax("|".to_owned()));
-        let texts: Option<Vec<_>> = alternatives.map(literal).collect();
+        let texts = alternatives(&content).filter(|texts| !texts.iter().any(Vec::is_empty));
         let is_last = matches!(self.rest, b"" | b".*" | b".*$");
         // With mixed case, `(?i)` would make different branches of the expansion overlap.
         let is_ambiguous = |texts: &[Vec<u8>]| {
             texts.len() > 1 && texts.iter().flatten().any(u8::is_ascii_uppercase)
         };
-        match texts.filter(|texts| !is_ambiguous(texts) && content.len() <= MAX_LOOK_AHEAD) {
+        match texts.filter(|texts| !is_ambiguous(texts)) {
             Some(texts) if is_outer_negative && is_last => {
                 self.is_exact &= self.rest != b".*$";
                 self.rest = b"";
-                self.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>());
+                self.none_of(&texts.iter().map(Vec::as_slice).collect::<Vec<_>>(), false);
             }
             _ => {
                 self.is_exact = false;
@@ -306,22 +329,26 @@ impl Lexer<'_> {
         }
     }
 
-    /// Adds a group that matches where none of `texts` follows.
-    fn none_of(&mut self, texts: &[&[u8]]) {
+    /// Adds a group that matches unless the rest of the text starts with one of `texts`, or with
+    /// `is_whole`, equals one.
+    fn none_of(&mut self, texts: &[&[u8]], is_whole: bool) {
         let first: BTreeSet<u8> = texts.iter().filter_map(|text| text.first().copied()).collect();
         let excluded: String =
             first.iter().map(|&byte| class_item(&Token::Literal(byte))).collect();
-        for syntax in ["(?:", "$", "|"] {
-            self.syntax(syntax);
+        self.syntax("(?:");
+        if texts.iter().all(|text| !text.is_empty()) {
+            self.syntax("$");
+            self.syntax("|");
         }
-        self.tokens.push(Token::Class(format!("[^{excluded}]")));
+        let other = if first.is_empty() { ".".to_owned() } else { format!("[^{excluded}]") };
+        self.tokens.push(Token::Class(other));
         for byte in first {
             let rests: Vec<_> =
                 texts.iter().filter_map(|text| text.strip_prefix(&[byte])).collect();
-            if rests.iter().all(|rest| !rest.is_empty()) {
+            if is_whole || rests.iter().all(|rest| !rest.is_empty()) {
                 self.syntax("|");
                 self.tokens.push(Token::Literal(byte));
-                self.none_of(&rests);
+                self.none_of(&rests, is_whole);
             }
         }
         self.syntax(")");
@@ -363,6 +390,18 @@ impl Lexer<'_> {
     fn skip(&mut self, text: &str) -> bool {
         self.rest.strip_prefix(text.as_bytes()).map(|rest| self.rest = rest).is_some()
     }
+}
+
+/// Returns the texts in `a|b|c`, or `None` if an alternative is not literal or is too long.
+fn alternatives(tokens: &[Token]) -> Option<Vec<Vec<u8>>> {
+    let literal = |tokens: &[Token]| {
+        let bytes = tokens.iter().map(|token| match token {
+            Token::Literal(byte) => Some(*byte),
+            _ => None,
+        });
+        bytes.collect::<Option<Vec<_>>>().filter(|text| text.len() <= MAX_NEGATED_LEN)
+    };
+    tokens.split(|token| *token == Token::Syntax("|".to_owned())).map(literal).collect()
 }
 
 /// Returns the text of `tokens`, with `end` for [`Token::End`].
@@ -409,6 +448,21 @@ mod tests {
             assert!(regex.is_exact, "{pcre}");
             assert!(matching.iter().all(|path| regex.is_match(path)), "{}", regex.as_str());
             assert!(!other.iter().any(|path| regex.is_match(path)), "{}", regex.as_str());
+        }
+    }
+
+    #[test]
+    fn a_complement_matches_exactly_the_other_texts() {
+        let long = format!("^{}$", "a".repeat(MAX_NEGATED_LEN));
+        for pcre in ["^ab$", "^(a|ab|b)$", "^ab", "^$", "^(?:aB|Ac)$", &long] {
+            let regex = Regex::new(pcre, pcre.contains('B'));
+            let complement = regex.complement().unwrap();
+            for text in ["", "a", "ab", "AB", "ac", "abc", "b", "ba", &long[1..=MAX_NEGATED_LEN]] {
+                assert_ne!(regex.is_match(text), complement.is_match(text), "{pcre} {text}");
+            }
+        }
+        for pcre in ["a", "^a|b", "^a+$", "^(a)|(b)$", "^"] {
+            assert!(Regex::new(pcre, false).complement().is_none(), "{pcre}");
         }
     }
 

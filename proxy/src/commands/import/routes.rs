@@ -22,6 +22,7 @@ use crate::http::path;
 
 /// Returns the routes of a server. There is always one for the prefix `/`.
 pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> Vec<Entry<'a>> {
+    handlers.report_error_pages(&handlers.root.scope);
     let mut flattener = Flattener { handlers, tests: Vec::new(), guards: Vec::new() };
     for rule in &script.rules {
         match rule {
@@ -46,6 +47,7 @@ pub(super) fn flatten<'a>(handlers: &Handlers<'a, '_>, script: &Script<'a>) -> V
     };
     let mut seen = HashSet::new();
     entries.retain(|entry| seen.insert(entry.key()));
+    remove_automatic_redirects(&mut entries);
     entries
 }
 
@@ -68,7 +70,9 @@ impl<'a> Flattener<'a, '_> {
     fn locations(mut self) -> Vec<Entry<'a>> {
         let root = self.handlers.root;
         let locations = root.descendants();
-        let mut entries = Vec::new();
+        // These come first, because they hide the exact locations of inner levels.
+        let mut entries: Vec<_> =
+            locations.iter().filter_map(|location| self.slash_redirect(location)).collect();
         for &location in &locations {
             if let Kind::Exact(path) = location.kind
                 && std::ptr::eq(root.find(path), location)
@@ -82,7 +86,6 @@ impl<'a> Flattener<'a, '_> {
                 }
             }
         }
-        entries.extend(locations.iter().filter_map(|location| self.slash_redirect(location)));
 
         let prefixes = locations.iter().filter_map(|location| match location.kind {
             Kind::Prefix { path, .. } => Some(path).filter(|path| path.starts_with('/')),
@@ -102,7 +105,6 @@ impl<'a> Flattener<'a, '_> {
         entries.append(&mut self.guards);
         let patterns = groups.into_iter().rev().flat_map(|group| group.patterns);
         entries.extend(patterns.flat_map(|(_, entries)| entries));
-        remove_automatic_redirects(&mut entries);
         entries
     }
 
@@ -203,6 +205,7 @@ impl<'a> Flattener<'a, '_> {
             Ok(other_methods) => other_methods,
             Err(reason) => return (Vec::new(), self.refusal(directive, reason)),
         };
+        handlers.report_error_pages(scope);
         let script = handlers.script(location);
         let cases = |tests: &[(RequestTest, Action<'a>)], effect: Option<&Effect<'a>>| {
             let content = |rewrite: Option<&Rewrite>| {
@@ -257,7 +260,7 @@ impl<'a> Flattener<'a, '_> {
             methods.push("HEAD".to_owned());
         }
         let action = self.handlers.content(location, &scope, self.handlers.variables, None);
-        Ok(Some((RequestTest::other_methods(methods), action)))
+        Ok(Some((RequestTest::OtherMethods(methods), action)))
     }
 
     /// Returns the redirect from `/app` to the location `/app/`, if that has an upstream.
@@ -274,8 +277,12 @@ impl<'a> Flattener<'a, '_> {
         let is_parent = |level: &&Location<'a>| {
             level.children.iter().any(|child| std::ptr::eq(child, location))
         };
-        let parent = root.prefix_chain(path).into_iter().find(is_parent)?;
-        if parent.children.iter().any(|sibling| sibling.kind.path() == Some(path)) {
+        let chain = root.prefix_chain(path);
+        let (parent, outer) = chain[..=chain.iter().position(is_parent)?].split_last()?;
+        let mut outer = outer.iter().flat_map(|level| &level.children);
+        if parent.children.iter().any(|sibling| sibling.kind.path() == Some(path))
+            || outer.any(|other| matches!(other.kind, Kind::Exact(own) if own == path))
+        {
             return None;
         }
         let target = format!("redirect-301:{}$is_args$args", path::encode(directory));

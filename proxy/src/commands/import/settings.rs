@@ -49,6 +49,10 @@ pub(super) fn forwarding(scope: &Scope<'_>, module: &str, notes: &Notes) -> Resu
             keys.set(key, true);
         }
     }
+    let unlimited = scope.with_value("client_max_body_size", "0");
+    if let Some(directive) = unlimited.filter(|_| keys.get("buffer-requests").is_some()) {
+        notes.changed(directive, "buffered bodies are limited by `buffer-body-bytes` in [limits]");
+    }
     for directive in scope.all("proxy_redirect") {
         match directive.arguments()[..] {
             ["off"] => keys.set("rewrite-location", false),

@@ -12,7 +12,7 @@ use super::directives::{self, Context};
 use super::document::{Document, KeyFile, Table};
 use super::globals::Globals;
 use super::include::Input;
-use super::listen::{self, HTTPS_PORT};
+use super::listen::{self, HTTPS_PORT, Listen};
 use super::location::Location;
 use super::notes::{Note, Notes, Severity};
 use super::route_table::{Entry, Matcher};
@@ -72,7 +72,7 @@ pub(super) fn translate(
     let translator = Translator {
         directory: &input.directory,
         port: selection.address.map_or(HTTPS_PORT, |address| address.port()),
-        variables: defined_variables(&http),
+        variables: defined_variables(&http, selection.port),
         proxy: &proxy,
         globals: &globals,
         upstreams: &upstreams,
@@ -106,6 +106,8 @@ pub(super) fn translate(
 /// The servers that are imported, and their addresses.
 struct Selection<'a, 'b> {
     address: Option<SocketAddr>,
+    /// The port of all addresses, if they have only one.
+    port: Option<u16>,
     servers: Vec<&'b Server<'a>>,
     /// The keys of `[proxy]`.
     proxy: Keys,
@@ -119,14 +121,19 @@ impl<'a, 'b> Selection<'a, 'b> {
             let listens = server.listens.iter();
             listens.filter(|listen| listen.has("ssl") || server.scope.is_on("ssl"))
         });
-        let tls: BTreeSet<_> = tls.filter_map(listen::Listen::tcp_address).collect();
+        let tls: BTreeSet<_> = tls.filter_map(Listen::tcp_address).collect();
         let count = |address| all.iter().filter(|server| server.listens_on(address)).count();
         let tls: BTreeMap<_, _> =
             tls.into_iter().map(|address| (address, count(address))).collect();
         if wanted.is_some_and(|address| !tls.contains_key(&address)) {
             return None;
         }
-        let address = wanted.or_else(|| listen::primary_address(&tls));
+        let (exposing, tls): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            tls.into_iter().partition(|(address, _)| hidden_address(all, *address).is_some());
+        let address = match wanted {
+            Some(wanted) => Some(wanted).filter(|address| tls.contains_key(address)),
+            None => listen::primary_address(&tls),
+        };
         let is_selected = |server: &&Server<'_>| address.is_some_and(|own| server.listens_on(own));
         let servers: Vec<_> = all.iter().filter(is_selected).collect();
         let is_shared = |own: &SocketAddr| servers.iter().all(|server| server.listens_on(*own));
@@ -144,6 +151,11 @@ impl<'a, 'b> Selection<'a, 'b> {
                 match (listen.address, server.https_redirect()) {
                     (None, _) => refuse("only IP addresses and ports are supported"),
                     (Some(own), _) if is_imported && shared.contains(&own) => {}
+                    (Some(own), _) if exposing.contains_key(&own) => refuse(&format!(
+                        "{own} is not served, because nginx has other servers on {}: write the \
+                         addresses that this server should have",
+                        hidden_address(all, own).unwrap_or(own)
+                    )),
                     (Some(own), _) if tls.contains_key(&own) => refuse(&format!(
                         "all sites share the proxy's addresses, so {own} is not served: import it \
                          with --address for another proxy"
@@ -162,7 +174,9 @@ impl<'a, 'b> Selection<'a, 'b> {
             }
         }
 
-        let mut selection = Self { address, servers, proxy: Keys::default() };
+        let port = address.map(|address| address.port());
+        let port = port.filter(|&port| shared.iter().all(|address| address.port() == port));
+        let mut selection = Self { address, port, servers, proxy: Keys::default() };
         selection.proxy.set_list("listen", listen::to_strings(&shared));
         if selection.listen_with("quic").is_some() {
             selection.proxy.set("http3", true);
@@ -193,6 +207,17 @@ impl<'a, 'b> Selection<'a, 'b> {
     }
 }
 
+/// Returns an address within `wildcard` on which nginx does not serve all servers of the wildcard.
+/// A specific `listen` takes all connections to its address, but the proxy would serve them there.
+fn hidden_address(all: &[Server<'_>], wildcard: SocketAddr) -> Option<SocketAddr> {
+    let addresses = all.iter().flat_map(|server| &server.listens).filter_map(Listen::tcp_address);
+    let mut included = addresses
+        .filter(|address| listen::includes(wildcard, *address) && !address.ip().is_loopback());
+    included.find(|address| {
+        all.iter().any(|server| server.listens_on(wildcard) && !server.listens_on(*address))
+    })
+}
+
 /// Returns the port to which a plain HTTP server redirects, and reports how `redirect-listen`
 /// differs from that server.
 fn redirect_target(
@@ -213,16 +238,26 @@ fn redirect_target(
         if path.is_empty() || !is_same_host {
             notes.changed(directive, "plain HTTP is redirected to the same host and path");
         }
-        for location in server.scope.own("location").iter().filter(|own| own.arguments() != ["/"]) {
-            notes.add(Note::refused(location, "plain HTTP is only redirected; see docs/acme.md"));
+        // A server's own `return` runs before all locations.
+        let is_redirect = |step: &Directive| matches!(&*step.name, "return" | "rewrite");
+        if !server.scope.block().iter().any(is_redirect) {
+            let (redirecting, other): (Vec<_>, Vec<_>) =
+                server.scope.own("location").iter().copied().partition(|location| {
+                    location.arguments() == ["/"] && location.children().iter().any(is_redirect)
+                });
+            for block in other.into_iter().chain(redirecting.is_empty().then_some(server.directive))
+            {
+                notes.add(Note::refused(block, "plain HTTP is only redirected to HTTPS"));
+            }
         }
     }
     port.parse().ok().filter(|_| is_same_host)
 }
 
 /// Returns the variables of all servers. A `map` may hide a variable of the request.
-fn defined_variables(http: &Scope<'_>) -> Variables {
+fn defined_variables(http: &Scope<'_>, port: Option<u16>) -> Variables {
     let mut variables = Variables::default();
+    variables.port = port;
     variables.set("scheme", "https");
     variables.set("https", "on");
     for directive in ["map", "geo", "split_clients"].iter().flat_map(|name| http.own(name)) {
@@ -325,7 +360,7 @@ impl<'a> Translator<'a, '_> {
             Some((_, host)) if has_all_names => sites.tls.set("default-site", host),
             Some((server, _)) => self.notes.changed(
                 server,
-                "it is not the default site, which would get names that other servers have in nginx",
+                "it is not the default site, which would also get the names of other servers",
             ),
             None => {}
         }

@@ -20,6 +20,13 @@ pub(super) fn size(text: &str) -> Option<String> {
     Some(format!("{number}{unit}"))
 }
 
+/// Parses a size, and returns it in bytes.
+pub(super) fn bytes(text: &str) -> Option<u64> {
+    let (number, unit) = split_number(text)?;
+    let power = ["", "k", "m", "g"].iter().position(|name| name.eq_ignore_ascii_case(unit))?;
+    number.checked_mul(1 << (10 * power))
+}
+
 /// Parses a time like `1h 30m`. A number without a unit counts seconds.
 pub(super) fn time(mut text: &str) -> Option<Duration> {
     let mut total = Duration::ZERO;

@@ -14,6 +14,9 @@ const MAX_VALUE_LEN: usize = 64 * 1024;
 pub(super) struct Variables {
     /// Templates in which all variables have braces. `None` if the value depends on a condition.
     values: HashMap<String, Option<String>>,
+    /// The port of all imported addresses, for conditions. The proxy's `$server_port` is the one in
+    /// the Host header.
+    pub(super) port: Option<u16>,
 }
 
 /// A variable that the proxy does not have.

@@ -1,0 +1,64 @@
+//! `root`, `alias`, `index` and `try_files`.
+
+use super::*;
+
+#[test]
+fn root_and_alias_name_the_same_files_as_in_nginx() {
+    let imported = Imported::server(
+        "root /srv/www/; index a.html; index b.html;
+         location /a/ { alias /srv/a/; location /a/b/ { gzip_static on; } }
+         location = /c { alias /srv/c.txt; }
+         location /d { try_files $uri =404; }
+         location /e { types {} default_type a/b; }",
+    );
+    imported.assert_settings("/", "to = 'files:/srv/www'\nindex = ['a.html', 'b.html']", &[]);
+    imported.assert_settings(
+        "/a/",
+        "to = 'files:/srv/a'\nstrip-prefix = true\nprecompressed = false",
+        &[],
+    );
+    imported.assert_settings("/a/b/", "to = 'files:/srv/a'\nrewrite = '/b/'", &["precompressed"]);
+    imported.assert_settings("/c", "to = 'files:/srv'\nrewrite = '/c.txt'", &[]);
+    imported.assert_settings("/d", "to = 'files:/srv/www'\nindex = []", &[]);
+    imported.assert_settings("/e", "add-headers = ['Content-Type: a/b']", &[]);
+    assert_eq!(imported.exit_code, 0, "{:?}", imported.notes);
+}
+
+#[test]
+fn a_fallback_is_kept_only_if_its_location_is_as_open() {
+    let pass = "proxy_set_header Host $host; proxy_pass http://a;";
+    let password = "auth_basic a; auth_basic_user_file /b;";
+    for (last, other, expected) in [
+        ("/app.html", String::new(), Some("/app.html")),
+        ("/app.html", format!("location = /app.html {{ {password} }}"), None),
+        ("/index.php?$args", r"location ~ \.php$ { fastcgi_pass a:1; }".to_owned(), None),
+        ("@app", format!("location @app {{ {pass} }}"), Some("http://a")),
+        ("@app", format!("location @app {{ {pass} {password} }}"), None),
+        ("@app", format!("location @app {{ {pass} if ($http_a) {{ return 403; }} }}"), None),
+        ("@app", format!("location @app {{ {pass} waf on; }}"), None),
+    ] {
+        let imported =
+            Imported::server(&format!("root /a; location / {{ try_files $uri {last}; }} {other}"));
+        let settings = imported.settings("/");
+        assert_eq!(settings.get("fallback").and_then(toml::Value::as_str), expected, "{other}");
+        assert_eq!(imported.notes.is_empty(), expected.is_some(), "{}", imported.text);
+    }
+}
+
+#[test]
+fn an_index_file_is_not_served_if_another_location_may_restrict_it() {
+    for (other, expected) in [
+        (r"location ~ \.php$ { fastcgi_pass a:1; }", "['index.htm']"),
+        (r"location = /a/index.htm { deny all; }", "['index.php']"),
+        (r"location ~ ^/private/.+ { deny all; }", "[]"),
+        (r"location /a/index { deny all; }", "[]"),
+        (r"location / { rewrite ^/(.*) /b/$1 break; }", "[]"),
+        (
+            r"location ~ /\. { deny all; } location ~ \.htm$ { expires 1h; }",
+            "['index.php', 'index.htm']",
+        ),
+    ] {
+        let imported = Imported::server(&format!("root /a; index index.php index.htm; {other}"));
+        imported.assert_settings("/", &format!("index = {expected}"), &[]);
+    }
+}

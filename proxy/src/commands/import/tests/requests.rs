@@ -1,0 +1,198 @@
+//! Locations, scripts, access control and the settings of requests.
+
+use super::*;
+
+const PASS: &str = "proxy_set_header Host $host; proxy_pass";
+
+#[test]
+fn proxy_pass_replaces_the_location_only_if_it_has_a_path() {
+    Imported::server(&format!(
+        "location / {{ {PASS} http://a; }}
+         location /b/ {{ {PASS} http://b/; }}
+         location /c {{ {PASS} http://unix:/c.sock:/v; }}
+         location = /d {{ {PASS} http://d/e; }}
+         location /f {{ rewrite ^/f/(.*)$ /g/$1 break; set $u http://f; {PASS} $u; }}
+         location ~ ^/h/ {{ rewrite ^/h(/.*) $1 break; {PASS} http://h; }}
+         location /i/ {{ deny all; {PASS} http://i; }}"
+    ))
+    .assert_outcomes(&[
+        ("/x", "http://a"),
+        ("/b/x?y", "http://b /x?y"),
+        ("/b?y", "301 /b/?y"),
+        ("/cx", "unix:/c.sock /vx"),
+        ("/d", "http://d /e"),
+        ("/f/x", "http://f /g/x"),
+        ("/fx", "http://f"),
+        ("/h/x", "http://h /x"),
+        ("/i", "301 /i/"),
+    ]);
+}
+
+#[test]
+fn return_and_rewrite_redirect() {
+    Imported::server(
+        r"rewrite ^/old/(.*)$ /new/$1 permanent;
+          rewrite ^/page\.html$ /page? redirect;
+          location = /old/exact { return 201; }
+          location ^~ /page { return 202; }
+          location /a { rewrite ^/(.*)$ https://b.example/$1 permanent; }
+          location /b { return $scheme://b.example$request_uri; }
+          location /c { rewrite ^/c/d$ /e last; return 203; }",
+    )
+    .assert_outcomes(&[
+        ("/old/exact?q", "301 https://a.example/new/exact?q"),
+        ("/page.html?q", "302 /page"),
+        ("/page", "202"),
+        ("/a/x?q", "301 https://b.example/a/x?q"),
+        ("/b?q", "302 https://b.example/b?q"),
+        ("/c/d", "403"),
+        ("/c/e", "203"),
+    ]);
+}
+
+#[test]
+fn conditions_select_methods_and_headers() {
+    Imported::server(
+        r#"if ($http_user_agent ~* "bad bot|crawler") { return 429; }
+           if ($request_method !~ ^(GET|HEAD|PUT|POST)$) { return 405; }
+           if ($scheme != https) { return 500; }
+           if ($server_port = 80) { return 500; }
+           if ($ssl_protocol = "") { return 500; }
+           location /a { if ($request_method != GET) { return 406; } return 201; }
+           location /b { if ($http_x_token != "a.b") { return 401; } return 202; }
+           location /c { limit_except GET { deny all; } return 203; }"#,
+    )
+    .assert_outcomes(&[
+        ("/a", "201"),
+        ("HEAD /a", "406"),
+        ("PATCH /a", "405"),
+        ("GET /a user-agent:Crawler/1", "429"),
+        ("GET /b x-token:a.b", "202"),
+        ("GET /b x-token:a-b", "401"),
+        ("/b", "401"),
+        ("GET /b x-token:other x_token:a.b", "401"),
+        ("HEAD /c", "203"),
+        ("PUT /c", "403"),
+    ]);
+}
+
+#[test]
+fn a_block_inherits_a_list_only_if_it_has_none() {
+    let imported = Imported::server(
+        "add_header A 1; add_header B ${host}x always; proxy_set_header Host $host;
+         proxy_set_header X-A $remote_addr; allow 10.0.0.0/8; deny all; gzip on;
+         location /a { proxy_pass http://a; location /a/b { root /b; } }
+         location /c { proxy_pass http://c:80; add_header C 3; proxy_set_header X-B '';
+                       allow all; gzip off; client_max_body_size 0; proxy_buffering off; }
+         location /d { return 404; }",
+    );
+    imported.assert_settings(
+        "/a",
+        "to = 'http://a'\nadd-headers = ['A: 1', 'B: ${host}x']\nallow = ['10.0.0.0/8']\n\
+         add-request-headers = ['X-A: $remote_addr']\nbody-bytes = '1MiB'\ncompress = ['gzip']\n\
+         buffer-requests = true\nbuffer-responses = true",
+        &["deny"],
+    );
+    imported.assert_settings("/a/b", "to = 'files:/b'\nallow = ['10.0.0.0/8']", &[]);
+    imported.assert_settings(
+        "/c",
+        "to = 'c-80'\nadd-headers = ['C: 3']\nremove-request-headers = ['X-B']",
+        &["allow", "compress", "body-bytes", "buffer-responses", "add-request-headers"],
+    );
+    assert_eq!(imported.table()["upstream"][0]["host-header"].as_str(), Some("c"));
+    // `return` runs before access control.
+    imported.assert_settings("/d", "add-headers = ['B: ${host}x']", &["allow"]);
+}
+
+#[test]
+fn the_first_matching_network_decides() {
+    for (rules, expected, absent) in [
+        ("allow 10.0.0.0/8; deny 10.1.0.0/16; deny all;", "allow = ['10.0.0.0/8']", &["deny"][..]),
+        ("deny 10.0.0.9/8; allow 10.0.0.1;", "deny = ['10.0.0.0/8']", &["allow"]),
+        (
+            "allow 10.0.0.1; deny 10.0.0.0/8;",
+            "allow = ['10.0.0.1', '0.0.0.0/0', '::/0']\ndeny = ['10.0.0.0/8']",
+            &[],
+        ),
+        ("deny 0.0.0.0/0;", "allow = ['::/0']", &[]),
+        ("deny all; allow ::1;", "to = 'respond:403'", &["allow"]),
+        ("allow all; deny all;", "to = 'http://a'", &["allow", "deny"]),
+    ] {
+        let imported = Imported::server(&format!("location / {{ {rules} {PASS} http://a; }}"));
+        imported.assert_settings("/", expected, absent);
+    }
+}
+
+#[test]
+fn authentication_is_translated() {
+    let imported = Imported::server(&format!(
+        "auth_basic Staff; auth_basic_user_file users;
+         location /a {{ limit_except GET {{ auth_basic Editors; }}
+                        auth_basic off; {PASS} http://a; }}
+         location /b {{
+             auth_request /auth; error_page 401 = @login; {PASS} http://b;
+             auth_request_set $user $upstream_http_remote_user; proxy_set_header X-User $user;
+             proxy_set_header X-Name $remote_user;
+         }}
+         location = /auth {{
+             internal; {PASS} http://c/verify; proxy_pass_request_body off;
+             proxy_set_header Content-Length ''; proxy_set_header X-Original-URI $request_uri;
+         }}
+         location @login {{ return 302 /login; }}"
+    ));
+    imported.assert_settings("/a", "methods = ['GET', 'HEAD']", &["basic-auth"]);
+    assert!(imported.text.contains("basic-auth-realm = \"Editors\""));
+    imported.assert_settings(
+        "/b",
+        "basic-auth = 'users'\nbasic-auth-realm = 'Staff'\nforward-auth = 'http://c/verify'\n\
+         forward-auth-headers = ['remote-user>X-User']\nforward-auth-redirect = '/login'\n\
+         remove-request-headers = ['X-Name']",
+        &[],
+    );
+    imported.assert_settings("/auth", "to = 'respond:404'", &[]);
+    assert_eq!(imported.notes.len(), 1, "{:?}", imported.notes);
+}
+
+#[test]
+fn timeouts_expiry_and_rates_are_translated() {
+    let imported = Imported::new(&format!(
+        "map $http_upgrade $connection_upgrade {{ default upgrade; '' close; }}
+         limit_req_zone $binary_remote_addr zone=all:1m rate=50r/s; limit_req zone=all;
+         limit_req_zone $binary_remote_addr zone=login:1m rate=5r/m; proxy_connect_timeout 1m30s;
+         client_max_body_size 5000m;
+         {}",
+        server(
+            "a.example",
+            &format!(
+                "location /a {{ {PASS} http://a; proxy_read_timeout 1h; expires 1d;
+                     proxy_set_header Upgrade $http_upgrade;
+                     proxy_set_header Connection $connection_upgrade; }}
+                 location /b {{ {PASS} http://a; proxy_read_timeout 5; limit_req zone=login; }}"
+            )
+        )
+    ));
+    imported.assert_settings(
+        "/a",
+        "stall = '1h'\nadd-headers = ['Cache-Control: max-age=86400']",
+        &["max-requests", "add-request-headers"],
+    );
+    imported.assert_settings("/b", "upstream-response = '5s'\nmax-requests = '5/m'", &["stall"]);
+    let table = imported.table();
+    assert_eq!(table["limits"]["buffer-disk"].as_str(), Some("10GiB"));
+    assert_eq!(table["limits"]["requests-per-ip"].as_str(), Some("50/s"));
+    assert_eq!(table["timeouts"]["upstream-connect"].as_str(), Some("90s"));
+    assert_eq!(imported.notes.len(), 1, "{:?}", imported.notes);
+}
+
+#[test]
+fn upstream_blocks_become_tables() {
+    let imported = Imported::new(&format!(
+        "upstream App {{ least_conn; server a weight=2 max_fails=3; server b:81; server c down;
+                         server d backup; }} {}",
+        server("a.example", "location / { proxy_pass http://App; }")
+    ));
+    let expected = "name = 'app'\nservers = ['http://a:80', 'http://b:81']\nweights = [2, 1]\n\
+                    balance = 'least-connections'\nmax-failures = 3\nhost-header = 'App'";
+    assert_eq!(imported.table()["upstream"][0].as_table(), expected.parse::<Table>().ok().as_ref());
+    imported.assert_note("nginx.conf:2: ignored: server: backup");
+}

@@ -1,0 +1,115 @@
+//! Addresses, names, TLS and client addresses.
+
+use super::*;
+
+fn hosts(imported: &Imported) -> Vec<String> {
+    let config = Config::parse(&imported.text).unwrap();
+    config.sites.iter().flat_map(|site| &site.host).map(ToString::to_string).collect()
+}
+
+#[test]
+fn no_server_becomes_reachable_on_another_address() {
+    let other =
+        |listen| format!("server {{ listen {listen}; server_name b.example; {TLS} root /b; }}");
+    for listen in ["80", "127.0.0.1:443 ssl", "8443 ssl", "unix:/s ssl"] {
+        let imported = Imported::new(&(other(listen) + &server("a.example", "")));
+        assert_eq!(hosts(&imported), ["a.example"], "{listen}");
+        assert!(imported.text.contains("\nlisten = [\"0.0.0.0:443\"]\n"), "{}", imported.text);
+        imported.assert_note("nginx.conf:1: refused: listen");
+    }
+    let loopback = Imported::new(&other("localhost:8443 ssl"));
+    assert!(loopback.text.contains("\nlisten = [\"127.0.0.1:8443\"]\n"));
+    assert!(hosts(&Imported::new(&other("80"))).is_empty());
+
+    // nginx does not serve a.example on 192.0.2.1.
+    let specific = Imported::new(&(other("192.0.2.1:443 ssl") + &server("a.example", "")));
+    assert_eq!(hosts(&specific), ["b.example"]);
+    assert!(specific.text.contains("\nlisten = [\"192.0.2.1:443\"]\n"), "{}", specific.text);
+    specific.assert_note("0.0.0.0:443 is not served");
+
+    // `ssl` applies to the address, and only one of the servers has IPv6.
+    let imported = Imported::new(&(other("443") + &server("a.example", "listen [::]:443 ssl;")));
+    assert_eq!(hosts(&imported), ["b.example", "a.example"]);
+    assert!(imported.text.contains("\nlisten = [\"0.0.0.0:443\"]\n"), "{}", imported.text);
+}
+
+#[test]
+fn the_redirect_server_of_certbot_becomes_redirect_listen() {
+    let imported = Imported::new(&format!(
+        "{} server {{ if ($host = a.example) {{ return 301 https://$host$request_uri; }}
+                      listen 80; listen [::]:80; server_name a.example; return 404; }}",
+        server("a.example", "")
+    ));
+    assert!(imported.text.contains("redirect-listen = [\"0.0.0.0:80\", \"[::]:80\"]\n"));
+    assert_eq!(imported.exit_code, 0, "{:?}", imported.notes);
+
+    let partly =
+        "server { if ($host = a.example) { return 301 https://$host$request_uri; } root /a; }";
+    Imported::new(partly).assert_note("nginx.conf:1: refused: server: plain HTTP");
+}
+
+#[test]
+fn the_default_site_gets_no_names_of_other_servers() {
+    let default_site = |other: &str| {
+        let imported = Imported::new(&format!("http {{ {}{other} }}", server("a.example", "")));
+        Config::parse(&imported.text).unwrap().tls.default_site.map(|host| host.to_string())
+    };
+    assert_eq!(default_site(&server("b.example", "")).as_deref(), Some("a.example"));
+    let explicit = server("b.example", "").replace(" ssl;", " ssl default_server;");
+    assert_eq!(default_site(&explicit).as_deref(), Some("b.example"));
+    for other in [
+        server(r"~^b\d", ""),
+        server("*.b.example", ""),
+        server("b.example", "ssl_reject_handshake on;"),
+        explicit.replace(TLS, "ssl_reject_handshake on;").replace("b.example", "_"),
+    ] {
+        assert_eq!(default_site(&other), None, "{other}");
+    }
+}
+
+#[test]
+fn a_server_that_is_left_out_does_not_fall_to_a_wildcard() {
+    let omitted = server("b.a.example", "").replace("/a.pem", "/$ssl_server_name.pem");
+    let imported = Imported::new(&(omitted + &server(".a.example", "return 200;")));
+    assert_eq!(hosts(&imported), ["a.example", "*.a.example", "b.a.example"]);
+    assert_eq!(imported.table()["site"][1]["to"].as_str(), Some("respond:403"));
+}
+
+#[test]
+fn a_test_of_the_host_splits_the_server() {
+    let directives =
+        "if ($host != a.example) { return 301 https://a.example$request_uri; } return 200;";
+    let table = Imported::new(&server("a.example www.a.example", directives)).table();
+    assert_eq!(table["site"][0]["to"].as_str(), Some("respond:200"));
+    assert_eq!(table["site"][1]["to"].as_str(), Some("redirect-301:https://a.example$request_uri"));
+}
+
+#[test]
+fn client_certificates_are_required_or_the_server_is_refused() {
+    let verify = "ssl_client_certificate ca.pem; return 200; ssl_verify_client";
+    Imported::server(&format!("{verify} on; ssl_crl /crl; ssl_protocols TLSv1.3;"))
+        .assert_settings(
+            "/",
+            "client-auth = 'require'\nclient-ca = 'ca.pem'\nclient-crl = '/crl'\nmin-tls = '1.3'",
+            &[],
+        );
+    for directives in [
+        format!("{verify} optional_no_ca;"),
+        format!("{verify} on; ssl_ocsp on;"),
+        format!("if ($ssl_client_verify != SUCCESS) {{ return 401; }} {verify} optional;"),
+    ] {
+        Imported::server(&directives).assert_outcomes(&[("/", "403")]);
+    }
+}
+
+#[test]
+fn address_rules_are_refused_if_they_would_test_another_address() {
+    let rules = "set_real_ip_from 10.0.0.0/8; deny 192.0.2.1; root /a;";
+    let alone = Imported::server(rules);
+    assert!(alone.text.contains("accept-forwarded-from = [\"10.0.0.0/8\"]"));
+    assert!(alone.text.contains("forwarded-header = \"x-real-ip\""));
+    alone.assert_settings("/", "to = 'files:/a'", &[]);
+    let mixed = Imported::new(&(server("a.example", rules) + &server("b.example", "")));
+    assert!(!mixed.text.contains("accept-forwarded-from"));
+    mixed.assert_outcomes(&[("/", "403")]);
+}
