@@ -22,6 +22,7 @@ mod engines;
 mod files;
 mod handshake;
 mod interview;
+mod nginx;
 mod ports;
 mod program;
 mod proxy;
@@ -30,7 +31,7 @@ mod service;
 mod trust;
 
 use account::Account;
-use answers::{Answers, SAVED_ANSWERS};
+use answers::{Answers, SAVED_ANSWERS, Source};
 use cluster::Cluster;
 use proxy::Proxy;
 use report::Report;
@@ -80,16 +81,19 @@ impl Setup {
         let ca_password = cluster.ensure(&answers)?;
         certificate::ensure(&cluster, &answers, ca_password, &report)?;
         let url = proxy.ensure(&proxy_service, &sockets, timeout, &report)?;
+        if let Source::Nginx(import) = &answers.source {
+            import.report_remaining_steps(proxy.listen(), &report);
+        }
         Ok(report.finish(&url))
     }
 
     fn answers(&self, proxy: &Path, report: &Report) -> Result<Answers, CliError> {
         if let Some(path) = &self.answers {
-            return Answers::read(path);
+            return Answers::read(path, proxy);
         }
         let path = Path::new(SAVED_ANSWERS);
         files::ensure(path, files::PUBLIC, report, || interview::run(proxy))?;
-        Answers::read(path)
+        Answers::read(path, proxy)
     }
 }
 

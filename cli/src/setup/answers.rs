@@ -9,6 +9,7 @@ use serde::Deserialize;
 use toml::{Table, Value};
 
 use super::files;
+use super::nginx::Import;
 use crate::error::CliError;
 
 /// The file in which interactive answers are saved for the next run.
@@ -29,9 +30,9 @@ pub(super) const CA_FILE: &str = "/etc/hsm-proxy/ca.pem";
 pub(super) struct Answers {
     /// The file that they were read from.
     pub(super) path: PathBuf,
-    /// Never empty.
+    /// Never empty. With an import, the names of its first site.
     pub(super) hosts: Vec<DnsName>,
-    /// The upstream, which the proxy validates.
+    /// The upstream, which the proxy validates. Empty with an import.
     pub(super) to: String,
     pub(super) source: Source,
     pub(super) admin: UserName,
@@ -53,10 +54,22 @@ pub(super) enum Source {
         certificate: PathBuf,
         key: PathBuf,
     },
+    /// The files of nginx, whose sites replace `host` and `to`.
+    Nginx(Import),
+}
+
+/// An existing certificate, whose key is imported and whose chain is copied.
+pub(super) struct CertificateFiles<'a> {
+    pub(super) certificate: &'a Path,
+    pub(super) key: &'a Path,
+    /// The names that it must be valid for. Never empty.
+    pub(super) hosts: &'a [DnsName],
+    pub(super) copy: PathBuf,
 }
 
 impl Answers {
-    pub(super) fn read(path: &Path) -> Result<Self, CliError> {
+    /// Reads an answers file. The executable `proxy` translates its `nginx` file.
+    pub(super) fn read(path: &Path, proxy: &Path) -> Result<Self, CliError> {
         let invalid = |problem: &str| CliError::Content {
             path: path.to_owned(),
             problem: problem.to_owned(),
@@ -70,21 +83,43 @@ impl Answers {
             .map_err(|source| CliError::Read { path: path.to_owned(), source })?;
         let resolve = |file: PathBuf| absolute.with_file_name(file);
 
-        let hosts = parsed.host.names().iter().map(|name| name.parse::<DnsName>());
-        let hosts = hosts.collect::<Result<Vec<_>, _>>();
-        let hosts = hosts.map_err(|error| invalid(&format!("`host`: {error}")))?;
-        if !(1..=ServerNames::MAX).contains(&hosts.len()) {
-            return Err(invalid(&format!("`host` must have 1 to {} names", ServerNames::MAX)));
-        }
         if parsed.listen.as_ref().is_some_and(|listen| {
             listen.is_empty() || listen.iter().any(|address| address.port() == 0)
         }) {
             return Err(invalid("`listen` needs an address, and port 0 is not allowed"));
         }
+        let admin = parsed.admin.as_deref().unwrap_or(DEFAULT_ADMIN).parse::<UserName>();
+        let admin = admin.map_err(|error| invalid(&format!("`admin`: {error}")))?;
         if let Some(key) = parsed.conflicting_key() {
-            return Err(invalid(&format!("`{key}` can't be combined with this `certificate`")));
+            let other = if parsed.nginx.is_some() { "`nginx`" } else { "this `certificate`" };
+            return Err(invalid(&format!("`{key}` can't be combined with {other}")));
         }
-        let source = match parsed.certificate {
+        let answers = |hosts, to, source| Self {
+            path: path.to_owned(),
+            hosts,
+            to,
+            source,
+            admin,
+            admin_password_file: parsed.admin_password_file.map(resolve),
+            listen: parsed.listen,
+            redirect_listen: parsed.redirect_listen,
+            admin_listen: parsed.admin_listen,
+        };
+        if let Some(file) = parsed.nginx {
+            let import = Import::run(proxy, &resolve(file))?;
+            return Ok(answers(import.hosts.clone(), String::new(), Source::Nginx(import)));
+        }
+
+        let missing = |key: &str| invalid(&format!("missing field `{key}`"));
+        let names = parsed.host.ok_or_else(|| missing("host"))?;
+        let to = parsed.to.ok_or_else(|| missing("to"))?;
+        let hosts = names.names().iter().map(|name| name.parse::<DnsName>());
+        let hosts = hosts.collect::<Result<Vec<_>, _>>();
+        let hosts = hosts.map_err(|error| invalid(&format!("`host`: {error}")))?;
+        if !(1..=ServerNames::MAX).contains(&hosts.len()) {
+            return Err(invalid(&format!("`host` must have 1 to {} names", ServerNames::MAX)));
+        }
+        let source = match parsed.certificate.ok_or_else(|| missing("certificate"))? {
             SourceName::Acme => {
                 let acme = parsed.acme.unwrap_or_default();
                 if hosts.iter().any(is_wildcard) {
@@ -106,18 +141,7 @@ impl Answers {
                 Source::Files { certificate: resolve(certificate), key: resolve(key) }
             }
         };
-        let admin = parsed.admin.as_deref().unwrap_or(DEFAULT_ADMIN).parse();
-        Ok(Self {
-            path: path.to_owned(),
-            hosts,
-            to: parsed.to,
-            source,
-            admin: admin.map_err(|error| invalid(&format!("`admin`: {error}")))?,
-            admin_password_file: parsed.admin_password_file.map(resolve),
-            listen: parsed.listen,
-            redirect_listen: parsed.redirect_listen,
-            admin_listen: parsed.admin_listen,
-        })
+        Ok(answers(hosts, to, source))
     }
 
     /// Returns advice on how to correct a wrong answer.
@@ -125,17 +149,51 @@ impl Answers {
         advice(&self.path)
     }
 
-    /// Returns the name for the site's file and key: its first host, with `_` for a wildcard.
-    pub(super) fn site_name(&self) -> String {
-        self.hosts[0].as_str().replace('*', "_")
-    }
-
     /// Returns the path of the site's certificate, unless it comes from ACME.
     pub(super) fn certificate_path(&self) -> PathBuf {
-        let path = PathBuf::from(format!("/etc/hsm-proxy/{}.pem", self.site_name()));
-        // No DNS name contains `+`, so this is not the file of another site.
-        if path == Path::new(CA_FILE) { path.with_file_name("ca+site.pem") } else { path }
+        certificate_path(&site_name(&self.hosts))
     }
+
+    /// Returns the existing certificates that the answers name.
+    pub(super) fn certificate_files(&self) -> Vec<CertificateFiles<'_>> {
+        match &self.source {
+            Source::Acme(_) | Source::OwnCa { .. } => Vec::new(),
+            Source::Files { certificate, key } => {
+                let copy = self.certificate_path();
+                vec![CertificateFiles { certificate, key, hosts: &self.hosts, copy }]
+            }
+            Source::Nginx(import) => {
+                let mut all: Vec<CertificateFiles<'_>> = Vec::new();
+                for (files, hosts) in &import.certificates {
+                    // A site may have a certificate for each key type.
+                    let name = match all.iter().filter(|other| other.hosts[0] == hosts[0]).count() {
+                        0 => site_name(hosts),
+                        earlier => format!("{}+{}", site_name(hosts), earlier + 1),
+                    };
+                    let certificate = &files.certificate;
+                    let key = files.key.as_ref().unwrap_or(certificate);
+                    all.push(CertificateFiles {
+                        certificate,
+                        key,
+                        hosts,
+                        copy: certificate_path(&name),
+                    });
+                }
+                all
+            }
+        }
+    }
+}
+
+/// Returns the name for a site's file and key: its first host, with `_` for a wildcard.
+pub(super) fn site_name(hosts: &[DnsName]) -> String {
+    hosts[0].as_str().replace('*', "_")
+}
+
+fn certificate_path(name: &str) -> PathBuf {
+    let path = PathBuf::from(format!("/etc/hsm-proxy/{name}.pem"));
+    // No DNS name contains `+`, so this is not the file of another site.
+    if path == Path::new(CA_FILE) { path.with_file_name("ca+site.pem") } else { path }
 }
 
 fn advice(path: &Path) -> String {
@@ -168,9 +226,10 @@ impl Hosts {
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 struct AnswersFile {
-    host: Hosts,
-    to: String,
-    certificate: SourceName,
+    host: Option<Hosts>,
+    to: Option<String>,
+    certificate: Option<SourceName>,
+    nginx: Option<PathBuf>,
     admin: Option<String>,
     admin_password_file: Option<PathBuf>,
     ca_password_file: Option<PathBuf>,
@@ -190,8 +249,16 @@ impl AnswersFile {
             ("certificate-file", self.certificate_file.is_some(), SourceName::Files),
             ("key-file", self.key_file.is_some(), SourceName::Files),
         ];
-        keys.into_iter()
-            .find_map(|(key, is_set, source)| (is_set && source != self.certificate).then_some(key))
+        let site_keys = [
+            ("host", self.host.is_some()),
+            ("to", self.to.is_some()),
+            ("certificate", self.certificate.is_some()),
+        ];
+        let is_import = self.nginx.is_some();
+        let conflicts = |source| self.certificate.map_or(is_import, |chosen| chosen != source);
+        let keys = keys.map(|(key, is_set, source)| (key, is_set && conflicts(source)));
+        let site_keys = site_keys.map(|(key, is_set)| (key, is_set && is_import));
+        site_keys.into_iter().chain(keys).find_map(|(key, conflicts)| conflicts.then_some(key))
     }
 }
 
@@ -212,7 +279,7 @@ mod tests {
     fn read(content: impl AsRef<[u8]>) -> Result<Answers, CliError> {
         let file = tempfile::NamedTempFile::new_in("/tmp").unwrap();
         std::fs::write(&file, content).unwrap();
-        Answers::read(file.path())
+        Answers::read(file.path(), Path::new("/nonexistent"))
     }
 
     #[test]
@@ -245,6 +312,7 @@ mod tests {
             (format!("{GOOD}lisen = []"), "did you mean `listen`?"),
             (format!("{GOOD}listen = []"), "needs an address"),
             (format!("{GOOD}key-file = 'k'"), "`key-file` can't be combined with"),
+            (format!("{GOOD}nginx = 'n'"), "`host` can't be combined with `nginx`"),
             (format!("{GOOD}admin = 'a b'"), "`admin`: a user name"),
             (GOOD.replace("*.", "../"), "not a valid DNS name"),
             (GOOD.replace("'*.Example.org'", "[]"), "1 to 100 names"),

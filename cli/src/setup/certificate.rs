@@ -15,7 +15,7 @@ use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::PrivateKeyDer;
 use time::OffsetDateTime;
 
-use super::answers::{Answers, CA_FILE, Source};
+use super::answers::{Answers, CA_FILE, CertificateFiles, site_name};
 use super::cluster::{Cluster, PasswordUser, Session};
 use super::diagnostics::CA_NAME;
 use super::report::Report;
@@ -34,16 +34,17 @@ const MAX_FILE_LEN: usize = 256 * 1024;
 
 /// Checks the certificate and key files that [`ensure`] will import.
 pub(super) fn check_files(answers: &Answers) -> Result<(), CliError> {
-    let Source::Files { certificate, key } = &answers.source else { return Ok(()) };
-    // A pipe can be read only once.
-    if files::exists(&answers.certificate_path()) || files::is_inherited(certificate) {
-        return Ok(());
-    }
     let advice = answers.advice();
-    let chain = read_site_chain(certificate, &answers.hosts, Some(&advice))?;
-    // The key file may be missing if the engines already have the key.
-    if key.exists() && !files::is_inherited(key) {
-        read_site_key(key, &chain, certificate, Some(&advice))?;
+    for CertificateFiles { certificate, key, hosts, copy } in answers.certificate_files() {
+        // A pipe can be read only once.
+        if files::exists(&copy) || files::is_inherited(certificate) {
+            continue;
+        }
+        let chain = read_site_chain(certificate, hosts, Some(&advice))?;
+        // The key file may be missing if the engines already have the key.
+        if key.exists() && !files::is_inherited(key) {
+            read_site_key(key, &chain, certificate, Some(&advice))?;
+        }
     }
     Ok(())
 }
@@ -55,37 +56,50 @@ pub(super) fn ensure(
     ca_password: Option<Secret>,
     report: &Report,
 ) -> Result<(), CliError> {
-    let path = answers.certificate_path();
-    if let Source::Files { certificate, key } = &answers.source {
-        let has_copy = files::exists(&path);
-        let source = if has_copy { &path } else { certificate };
-        let chain = import(cluster, answers, source, key)?;
-        files::ensure(&path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
-        if !has_copy {
-            report.warn(format_args!(
-                "{} is a copy, which renewals of {} don't update: install the hook under \
-                 \"certbot\" in docs/tls.md, or remove the copy and rerun hsm setup each time. \
-                 certbot --standalone can't renew while the proxy listens on port 80",
-                path.display(),
-                certificate.display()
-            ));
-        }
-        if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
-            let given = certificate.display();
-            let path = path.display();
-            report.warn(format_args!(
-                "{given} contains a different certificate: remove {path} to use it"
-            ));
-        }
-        if key.exists() {
-            let key = key.display();
-            report.warn(format_args!("destroy {key} and its copies when nothing else needs them"));
-        }
-    } else if let Some(ca) = PasswordUser::ca(answers) {
+    for files in answers.certificate_files() {
+        ensure_imported(cluster, &files, &answers.advice(), report)?;
+    }
+    if let Some(ca) = PasswordUser::ca(answers) {
+        let path = answers.certificate_path();
         files::ensure(&path, files::PUBLIC, report, || {
             issue(cluster, answers, &ca, ca_password.map_or_else(|| ca.password(), Ok)?)
         })?;
         warn_unless_confined(cluster, &path)?;
+    }
+    Ok(())
+}
+
+/// Ensures that the engines have the key of an existing certificate, and the proxy a copy of it.
+fn ensure_imported(
+    cluster: &Cluster<'_>,
+    CertificateFiles { certificate, key, hosts, copy }: &CertificateFiles<'_>,
+    advice: &str,
+    report: &Report,
+) -> Result<(), CliError> {
+    let path = copy.as_path();
+    let has_copy = files::exists(path);
+    let source = if has_copy { path } else { *certificate };
+    let chain = import(cluster, hosts, source, key, advice)?;
+    files::ensure(path, files::PUBLIC, report, || Ok(chain.chain_pem()))?;
+    if !has_copy {
+        report.warn(format_args!(
+            "{} is a copy, which renewals of {} don't update: install the hook under \
+                 \"certbot\" in docs/tls.md, or remove the copy and rerun hsm setup each time. \
+                 certbot --standalone can't renew while the proxy listens on port 80",
+            path.display(),
+            certificate.display()
+        ));
+    }
+    if read_chain(certificate).is_ok_and(|given| given.der() != chain.der()) {
+        let given = certificate.display();
+        let path = path.display();
+        report.warn(format_args!(
+            "{given} contains a different certificate: remove {path} to use it"
+        ));
+    }
+    if key.exists() {
+        let key = key.display();
+        report.warn(format_args!("destroy {key} and its copies when nothing else needs them"));
     }
     Ok(())
 }
@@ -113,7 +127,7 @@ fn issue(
 ) -> Result<String, CliError> {
     let report = cluster.report;
     let site_key = cluster.as_proxy(|session| {
-        let key = ensure_key(session, &answers.site_name(), Attributes::TLS_SERVER, report)?;
+        let key = ensure_key(session, &site_name(&answers.hosts), Attributes::TLS_SERVER, report)?;
         // Anybody who had the proxy's login could have put a key under this label.
         cert::require_confined(key.info())?;
         Ok(key.subject())
@@ -164,12 +178,12 @@ fn ensure_key<'a>(
 /// Imports a certificate's key. The key file is not needed if the engines already have the key.
 fn import(
     cluster: &Cluster<'_>,
-    answers: &Answers,
+    hosts: &[DnsName],
     certificate: &Path,
     key: &Path,
+    advice: &str,
 ) -> Result<Certificate, CliError> {
-    let advice = answers.advice();
-    let chain = read_site_chain(certificate, &answers.hosts, Some(&advice))?;
+    let chain = read_site_chain(certificate, hosts, Some(advice))?;
     let spki = chain.public_key()?.spki();
     let hash = SpkiSha256(sha256(&spki));
     if let Some(existing) =
@@ -178,9 +192,9 @@ fn import(
         cluster.report.kept(format_args!("key {}", existing.label));
         return Ok(chain);
     }
-    let pkcs8 = read_site_key(key, &chain, certificate, Some(&advice))?;
+    let pkcs8 = read_site_key(key, &chain, certificate, Some(advice))?;
     // A renewed certificate may have another key, which needs another label.
-    let label = label(&format!("{}-{}", answers.site_name(), short_hash(&spki)));
+    let label = label(&format!("{}-{}", site_name(hosts), short_hash(&spki)));
     let request = ImportKey {
         idempotency_key: idempotency_key()?,
         template: KeyTemplate::new(label.clone(), Attributes::TLS_SERVER),

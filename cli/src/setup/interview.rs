@@ -11,6 +11,7 @@ use keycore_wire::UserName;
 use toml::{Table, Value};
 
 use super::answers::{CA_USER, DEFAULT_ADMIN, NO_WILDCARDS, is_wildcard};
+use super::nginx::{self, Import};
 use super::proxy::{self, ADMIN_LISTEN, site_table};
 use super::service::PROXY_CONFIGURATION;
 use super::{certificate, draft, files, ports};
@@ -38,11 +39,19 @@ pub(super) fn run(proxy: &Path) -> Result<String, CliError> {
     }
     let proxy_user = proxy::configured_user()?;
     let mut interview = Interview { proxy, answers: Table::new() };
-    let hosts = interview.ask_site()?;
-    if !files::exists(PROXY_CONFIGURATION.as_ref()) {
-        interview.ask_ports()?;
+    let is_new = !files::exists(PROXY_CONFIGURATION.as_ref());
+    let import = if is_new { interview.offer_import()? } else { None };
+    let mut source = String::new();
+    if let Some(import) = import {
+        interview.ask_ports(&import.listen)?;
+    } else {
+        let hosts = interview.ask_site()?;
+        if is_new {
+            interview.ask_ports(&ports::wildcard_addresses(ports::HTTPS))?;
+        }
+        source = interview.ask_source(&hosts)?;
+        interview.set("certificate", source.as_str());
     }
-    let source = interview.ask_source(&hosts)?;
     let admin = question("Name of the admin", DEFAULT_ADMIN, |line| {
         let name: UserName = line.parse().map_err(Retry::because)?;
         if name == proxy_user || (source == "own-ca" && name.as_str() == CA_USER) {
@@ -50,7 +59,6 @@ pub(super) fn run(proxy: &Path) -> Result<String, CliError> {
         }
         Ok(name)
     })?;
-    interview.set("certificate", source);
     interview.set("admin", admin.as_str());
     let answers = interview.answers;
     Ok(format!("# Answers to hsm setup. Remove this file to be asked again.\n{answers}"))
@@ -62,6 +70,24 @@ struct Interview<'a> {
 }
 
 impl Interview<'_> {
+    /// Offers to import the sites of an installed nginx. Returns them if the operator accepts.
+    fn offer_import(&mut self) -> Result<Option<Import>, CliError> {
+        let Some(file) = nginx::find() else { return Ok(None) };
+        let import = match Import::run(self.proxy, file) {
+            Ok(import) => import,
+            Err(error) => {
+                eprint(&format!("The sites of nginx can't be imported.\n{}", error.text()));
+                return Ok(None);
+            }
+        };
+        eprint(&import.summary());
+        if !question("Import these sites and their keys (yes or no)", "", yes_or_no)? {
+            return Ok(None);
+        }
+        self.set("nginx", file.display().to_string());
+        Ok(Some(import))
+    }
+
     /// Prompts for the site's names and upstream, and returns the names.
     fn ask_site(&mut self) -> Result<Vec<DnsName>, CliError> {
         let cert = Value::from("site.pem");
@@ -85,8 +111,8 @@ impl Interview<'_> {
         Ok(hosts)
     }
 
-    /// Prompts for a replacement of each default port that is in use.
-    fn ask_ports(&mut self) -> Result<(), CliError> {
+    /// Prompts for a replacement of each port that is in use. The IP addresses are kept.
+    fn ask_ports(&mut self, listen: &[SocketAddr]) -> Result<(), CliError> {
         let is_in_use = |port| ports::wildcard_addresses(port).iter().any(ports::is_in_use);
         let free_port = |line: &str, reserved: u16| {
             let port = line.parse::<NonZeroU16>();
@@ -96,12 +122,16 @@ impl Interview<'_> {
             }
             Ok(port)
         };
-        let mut https = ports::HTTPS;
-        if is_in_use(https) && !proxy::has_socket_unit() {
-            https = question("Port 443 is in use. Another port", "8443", |line| {
-                free_port(line, ADMIN_LISTEN.port())
-            })?;
-            self.set("listen", ports::to_toml(&ports::wildcard_addresses(https)));
+        let mut https = listen.first().map_or(ports::HTTPS, SocketAddr::port);
+        if let Some(used) = listen.iter().find(|address| ports::is_in_use(address))
+            && !proxy::has_socket_unit()
+        {
+            let text = format!("Port {} is in use. Another port", used.port());
+            https = question(&text, "8443", |line| free_port(line, ADMIN_LISTEN.port()))?;
+            let mut moved: Vec<_> =
+                listen.iter().map(|address| SocketAddr::new(address.ip(), https)).collect();
+            moved.dedup();
+            self.set("listen", ports::to_toml(&moved));
         }
         if ports::is_in_use(&ADMIN_LISTEN) {
             let text = "Port 9443 is in use. Another port for the status page";
@@ -145,13 +175,7 @@ impl Interview<'_> {
             };
             setting("contact", addresses.into())
         })?;
-        let agrees = question("Do you agree to its terms of service (yes or no)", "", |line| {
-            match line.to_ascii_lowercase().as_str() {
-                "yes" => Ok(true),
-                "no" => Ok(false),
-                _ => Err(Retry::because("type the whole word")),
-            }
-        })?;
+        let agrees = question("Do you agree to its terms of service (yes or no)", "", yes_or_no)?;
         let terms = ("terms-agreed".to_owned(), true.into());
         Ok(agrees.then(|| Table::from_iter([directory, contact, terms])))
     }
@@ -196,6 +220,14 @@ impl Retry {
 impl From<CliError> for Retry {
     fn from(error: CliError) -> Self {
         Self(error.text())
+    }
+}
+
+fn yes_or_no(line: &str) -> Result<bool, Retry> {
+    match line.to_ascii_lowercase().as_str() {
+        "yes" => Ok(true),
+        "no" => Ok(false),
+        _ => Err(Retry::because("type the whole word")),
     }
 }
 

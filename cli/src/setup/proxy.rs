@@ -48,8 +48,8 @@ impl<'a> Proxy<'a> {
             None => {
                 let listen = free_addresses(answers)?;
                 let redirect_listen = answers.redirect_listen.clone();
-                let redirect_listen =
-                    redirect_listen.unwrap_or_else(|| default_redirect_addresses(&listen, report));
+                let redirect_listen = redirect_listen
+                    .unwrap_or_else(|| default_redirect_addresses(answers, &listen, report));
                 (listen, redirect_listen)
             }
         };
@@ -74,6 +74,10 @@ impl<'a> Proxy<'a> {
             let problem = format!("{}: {reason}", path.display());
             Err(CliError::setup(CliError::REFUSED, problem, self.answers.advice()))
         })
+    }
+
+    pub(super) fn listen(&self) -> &[SocketAddr] {
+        &self.listen
     }
 
     /// Returns the crypto user that the proxy logs in as.
@@ -169,6 +173,14 @@ impl<'a> Proxy<'a> {
     fn compare(&self, existing: &ExistingConfig, report: &Report) -> Result<(), CliError> {
         let answers = self.answers;
         let path = Path::new(PROXY_CONFIGURATION);
+        if let Source::Nginx(import) = &answers.source {
+            // The operator has probably edited the imported sites, so they are not compared.
+            if existing.site_for(&answers.hosts[0]).is_some() {
+                return Ok(());
+            }
+            let problem = format!("has no site {}", answers.hosts[0]);
+            return Err(files::missing_settings(path, &problem, &self.with_copies(&import.tables)));
+        }
         let Some(site) = existing.site_for(&answers.hosts[0]) else {
             let acme = if existing.acme.is_empty() { self.acme_table() } else { String::new() };
             let problem = format!("has no site {}", answers.hosts[0]);
@@ -179,7 +191,7 @@ impl<'a> Proxy<'a> {
             Source::Acme(acme) => {
                 acme.iter().all(|(key, value)| existing.acme.get(key) == Some(value))
             }
-            Source::OwnCa { .. } | Source::Files { .. } => true,
+            Source::OwnCa { .. } | Source::Files { .. } | Source::Nginx(_) => true,
         };
         let keys = [
             ("host", answers.hosts.iter().all(|host| site.has(host))),
@@ -211,7 +223,12 @@ impl<'a> Proxy<'a> {
 
     fn configuration(&self, sockets: &Path) -> String {
         let answers = self.answers;
-        let mut text = "# Every setting and its default: configuration.md\n[proxy]\n".to_owned();
+        let import = match &answers.source {
+            Source::Nginx(import) => Some(import),
+            _ => None,
+        };
+        let mut text = import.map(|import| format!("{}\n", import.preamble)).unwrap_or_default();
+        text += "# Every setting and its default: configuration.md\n[proxy]\n";
         text += &format!("listen = {}\n", ports::to_toml(&self.listen));
         if !self.redirect_listen.is_empty() {
             text += &format!("redirect-listen = {}\n", ports::to_toml(&self.redirect_listen));
@@ -221,11 +238,24 @@ impl<'a> Proxy<'a> {
             // Not in /run: if this system boots with systemd later, the unit can't write there.
             text += &format!("pid-file = \"{STATE_DIRECTORY}/hsm-proxy.pid\"\n");
         }
+        text.extend(import.map(|import| import.proxy_keys.to_string()));
         text += &self.hsm_table();
         if sockets != Path::new(SOCKET_DIRECTORY) {
             text += &format!("engines = [{}]\n", Value::from(sockets.display().to_string()));
         }
-        format!("{text}\n{}{}", self.acme_table(), self.site_table())
+        match import {
+            Some(import) => format!("{text}\n{}", self.with_copies(&import.tables)),
+            None => format!("{text}\n{}{}", self.acme_table(), self.site_table()),
+        }
+    }
+
+    /// Replaces the paths of nginx's certificates by those of their copies. The proxy's user often
+    /// can't read the originals.
+    fn with_copies(&self, tables: &str) -> String {
+        let quoted = |path: &Path| Value::from(path.display().to_string()).to_string();
+        self.answers.certificate_files().iter().fold(tables.to_owned(), |tables, files| {
+            tables.replace(&quoted(files.certificate), &quoted(&files.copy))
+        })
     }
 
     fn hsm_table(&self) -> String {
@@ -270,15 +300,23 @@ pub(super) fn has_socket_unit() -> bool {
     is_active("hsm-proxy.socket")
 }
 
-/// Returns port 80 of each address that serves port 443, unless another program uses it.
-fn default_redirect_addresses(listen: &[SocketAddr], report: &Report) -> Vec<SocketAddr> {
+/// Returns nginx's redirecting addresses, or port 80 of each address that serves port 443. Returns
+/// none if another program uses one.
+fn default_redirect_addresses(
+    answers: &Answers,
+    listen: &[SocketAddr],
+    report: &Report,
+) -> Vec<SocketAddr> {
     let standard = listen.iter().filter(|address| address.port() == ports::HTTPS);
-    let addresses: Vec<_> =
-        standard.map(|address| SocketAddr::new(address.ip(), ports::HTTP)).collect();
-    if addresses.iter().any(|address| listen.contains(address) || ports::is_in_use(address)) {
+    let addresses: Vec<_> = match &answers.source {
+        Source::Nginx(import) => import.redirect_listen.clone(),
+        _ => standard.map(|address| SocketAddr::new(address.ip(), ports::HTTP)).collect(),
+    };
+    let is_in_use = |address: &&SocketAddr| listen.contains(address) || ports::is_in_use(address);
+    if let Some(port) = addresses.iter().find(is_in_use).map(SocketAddr::port) {
         report.warn(format_args!(
-            "port 80 is in use, so the proxy will not redirect HTTP to HTTPS: once it is free, set \
-             `redirect-listen` in {PROXY_CONFIGURATION}"
+            "port {port} is in use, so the proxy will not redirect HTTP to HTTPS: once it is free, \
+             set `redirect-listen` in {PROXY_CONFIGURATION}"
         ));
         return Vec::new();
     }
@@ -287,7 +325,10 @@ fn default_redirect_addresses(listen: &[SocketAddr], report: &Report) -> Vec<Soc
 
 /// Returns the TLS listen addresses, after checking that all configured addresses are free.
 fn free_addresses(answers: &Answers) -> Result<Vec<SocketAddr>, CliError> {
-    let listen = answers.listen.clone().unwrap_or_else(|| ports::wildcard_addresses(ports::HTTPS));
+    let listen = answers.listen.clone().unwrap_or_else(|| match &answers.source {
+        Source::Nginx(import) => import.listen.clone(),
+        _ => ports::wildcard_addresses(ports::HTTPS),
+    });
     let admin = [answers.admin_listen.unwrap_or(ADMIN_LISTEN)];
     let to_bind: &[SocketAddr] = if has_socket_unit() { &[] } else { &listen };
     for (key, addresses) in [

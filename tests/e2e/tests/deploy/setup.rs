@@ -358,6 +358,75 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
 }
 
 #[test]
+#[ignore = "needs privileged, systemd, iproute2, nginx, python3"]
+fn setup_imports_the_sites_and_keys_of_a_running_nginx() {
+    tool::require_all(["nginx"]);
+    let machine = machine_without_systemd();
+    self_signed(&machine, "www", "www.example.org");
+    self_signed(&machine, "shop", "shop.example.org");
+    let server = |name: &str, rest: &str| {
+        format!(
+            "server {{ listen 127.0.0.1:443 ssl; server_name {name}.example.org;
+             ssl_certificate /etc/{name}.pem; ssl_certificate_key /etc/{name}.key;
+             location / {{ proxy_pass http://127.0.0.1:3000; }} {rest} }}\n"
+        )
+    };
+    let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+        .map(|module| format!("{module}_temp_path /run/nginx-{module};"));
+    let main = format!(
+        "events {{}}\nhttp {{ access_log off; {} include sites/*; }}\n",
+        temporary.concat()
+    );
+    machine.run("mkdir -p /etc/nginx/sites; chmod 600 /etc/shop.pem").success();
+    write(&machine, "/etc/nginx/nginx.conf", &main);
+    write(
+        &machine,
+        "/etc/nginx/sites/1",
+        &server("www", "location /php { fastcgi_pass unix:/a; }"),
+    );
+    write(&machine, "/etc/nginx/sites/2", &server("shop", ""));
+    serve(&machine, "nginx -g 'daemon off;'", 443);
+
+    let password = "correct horse";
+    let dialogue = [
+        ("Import these sites", "yes"),
+        ("Port 443 is in use", ""),
+        ("Name of the admin", ""),
+        ("New password of admin", password),
+        ("Once more", password),
+    ];
+    let screen = machine.converse("timeout --foreground 200 hsm setup", &dialogue).success();
+    println!("{screen}");
+    for expected in [
+        "/etc/nginx/sites/1:3: refused: fastcgi_pass",
+        "destroy /etc/shop.key",
+        "does not serve 127.0.0.1:443 yet",
+        "serving https://www.example.org:8443/",
+    ] {
+        assert!(screen.contains(expected), "{expected}");
+    }
+    for name in ["www", "shop"] {
+        for port in [443, 8443] {
+            assert_served(
+                &machine,
+                &format!("/etc/{name}.pem"),
+                &format!("{name}.example.org:{port}"),
+            );
+        }
+    }
+    let php = "curl -sSk --resolve www.example.org:8443:127.0.0.1 https://www.example.org:8443/php";
+    assert_eq!(machine.run(php).success(), "403 Forbidden\n");
+    assert!(read(&machine, PROXY).contains("\nlisten = [\"127.0.0.1:8443\"]\n"));
+    machine.run("test -s /etc/www.key && ! grep -r PRIVATE /etc/hsm-proxy").success();
+
+    // Later runs need neither the key files nor nginx's configuration.
+    for removed in ["/etc/www.key /etc/shop.key", "/etc/nginx/nginx.conf"] {
+        let again = machine.run(&format!("rm {removed}; hsm setup --output json")).json();
+        assert_eq!(again["data"]["made"], json!([]), "{again}");
+    }
+}
+
+#[test]
 #[ignore = "needs privileged, systemd, iproute2, pebble, python3"]
 fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
     tool::require_all(["pebble", "pebble-challtestsrv"]);
