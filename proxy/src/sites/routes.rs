@@ -239,8 +239,8 @@ impl<'a> Lookup<'a, '_> {
     }
 
     fn accepts(&self, index: usize) -> bool {
-        let selector = &self.routes.entries[index].selector;
-        let evaluate = || selector.accepts(self.request);
+        let RouteEntry { selector, restrictions, .. } = &self.routes.entries[index];
+        let evaluate = || selector.accepts(self.request, *restrictions != Restrictions::default());
         !selector.is_conditional()
             || *self.accepted.borrow_mut().entry(index).or_insert_with(evaluate)
     }

@@ -70,7 +70,14 @@ impl<'a> Globals<'a> {
     /// Fails if `allow` and `deny` would test another address than they do in nginx.
     pub(super) fn check_client_address(&self, scope: &Scope<'a>) -> Result<(), Note> {
         let Some(directive) = scope.get("set_real_ip_from") else { return Ok(()) };
+        let is_recursive = scope.get("real_ip_recursive").is_some_and(|flag| flag.value() == "on");
         match RealIp::from_scope(scope) {
+            // A client in a trusted network could claim any address, which nginx would ignore.
+            Some(own) if own.header == "x-forwarded-for" && !is_recursive => Err(Note::refused(
+                directive,
+                "`allow` and `deny` would skip all trusted addresses of X-Forwarded-For: add \
+                 `real_ip_recursive on` if no client is in these networks",
+            )),
             Some(own) if self.real_ip.as_ref() == Some(&own) => Ok(()),
             _ => Err(Note::refused(directive, "`allow` and `deny` would test another address")),
         }

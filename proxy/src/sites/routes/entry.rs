@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderValue;
-use http::header::HOST;
+use http::header::{COOKIE, HOST};
 use http::request::Parts;
 
 use crate::access::AccessControl;
@@ -125,17 +125,27 @@ impl Selector {
     }
 
     /// Whether the request has the method and the headers that the route requires.
-    pub(super) fn accepts(&self, request: &Parts) -> bool {
+    ///
+    /// Of several values of a header, one is enough if the route `is_restricted`; otherwise all must
+    /// match. So a client gains nothing by adding a value to one that a load balancer has set.
+    pub(super) fn accepts(&self, request: &Parts, is_restricted: bool) -> bool {
         let has_header = |condition: &HeaderCondition| {
             // HTTP/2 and HTTP/3 have the host in the request's target.
             if let Some(authority) = request.uri.authority().filter(|_| condition.name == HOST) {
                 return condition.value.is_match(authority.as_str().as_bytes());
             }
             let headers = request.headers.iter();
-            let mut values = headers.filter(|(name, _)| is_same_name(name, &condition.name));
-            let first = values.next().map_or(&[][..], |(_, value)| value.as_bytes());
-            condition.value.is_match(first)
-                || values.any(|(_, value)| condition.value.is_match(value.as_bytes()))
+            let values = headers.filter(|(name, _)| is_same_name(name, &condition.name));
+            let mut matches =
+                values.map(|(_, value)| condition.value.is_match(value.as_bytes())).peekable();
+            if matches.peek().is_none() {
+                condition.value.is_match(b"")
+            } else if is_restricted || condition.name == COOKIE {
+                // HTTP/2 splits the cookies over several headers.
+                matches.any(|is_match| is_match)
+            } else {
+                matches.all(|is_match| is_match)
+            }
         };
         let has_method = |condition: &MethodCondition| condition.matches(&request.method);
         (self.methods.is_empty() || self.methods.iter().any(has_method))

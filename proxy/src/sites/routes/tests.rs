@@ -201,7 +201,7 @@ fn a_route_whose_conditions_fail_is_skipped() {
         ("put /a", "1"),
         ("POST /a/b", "0"),
         ("POST /a/b x-agent:old/1.2", "2"),
-        ("POST /a/b x-agent:new x_agent:old/1.2", "2"),
+        ("POST /a/b x-agent:new x_agent:old/1.2", "0"),
         ("POST /a/b x-agent:old/1.2 x-other:1", "0"),
     ];
     assert_outcomes(&routes("http://b", &rules), &cases);
@@ -273,6 +273,7 @@ fn patterns_and_exceptions_do_not_lift_a_refusal() {
         ("/apps/admin", "8 /s/admin"),
         ("https://public.example/host", "10"),
         ("GET /host host:public.example", "10"),
+        ("GET /host host:other host:public.example", "10"),
     ];
     assert_outcomes(&routes("http://b", &rules), &cases);
     let rules = ["path = '/admin', to = 'respond:403'", "suffix = ['.jpg'], to = 'http://b'"];

@@ -397,7 +397,7 @@ fn setup_imports_the_sites_and_keys_of_a_running_nginx() {
         ("New password of admin", password),
         ("Once more", password),
     ];
-    let screen = machine.converse("timeout --foreground 200 hsm setup", &dialogue).success();
+    let screen = machine.run_interactive("timeout --foreground 200 hsm setup", &dialogue).success();
     println!("{screen}");
     for expected in [
         "/etc/nginx/sites/1:3: refused: fastcgi_pass",

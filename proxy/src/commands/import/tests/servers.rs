@@ -112,4 +112,8 @@ fn address_rules_are_refused_if_they_would_test_another_address() {
     let mixed = Imported::new(&(server("a.example", rules) + &server("b.example", "")));
     assert!(!mixed.text.contains("accept-forwarded-from"));
     mixed.assert_outcomes(&[("/", "403")]);
+    let list = format!("real_ip_header X-Forwarded-For; {rules}");
+    Imported::server(&list).assert_outcomes(&[("/", "403")]);
+    let recursive = Imported::server(&format!("real_ip_recursive on; {list}"));
+    recursive.assert_settings("/", "to = 'files:/a'", &[]);
 }
