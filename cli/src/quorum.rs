@@ -197,10 +197,12 @@ fn list(connection: &Connection) -> Result<Output, CliError> {
     connection.as_user(|engine| {
         let tokens = engine.call(&QuorumList)?.tokens;
         // Older engines don't support this request.
-        let own = engine.call(&QuorumListOwn).ok().map(|own| own.tokens);
+        let session_tokens = engine.call(&QuorumListOwn).ok().map(|reply| reply.tokens);
         Ok(listing(&tokens, |token| {
-            let is_own = |own: &Vec<QuorumToken>| own.iter().any(|own| own.id == token.id);
-            token.proposer == engine.user && own.as_ref().is_some_and(|own| !is_own(own))
+            let is_listed =
+                |list: &Vec<QuorumToken>| list.iter().any(|listed| listed.id == token.id);
+            token.proposer == engine.user
+                && session_tokens.as_ref().is_some_and(|list| !is_listed(list))
         }))
     })
 }

@@ -15,7 +15,7 @@ static DIRECTORY: LazyLock<TempDir> = LazyLock::new(|| tempfile::tempdir().unwra
 
 fuzz_target!(|input: &[u8]| {
     let log = DIRECTORY.path();
-    checks::segment(log, input);
+    checks::segment_verifies(log, input);
     if let Some((header, mut rest)) = input.split_first_chunk() {
         let mut entries = Vec::new();
         while let Some((&length, tail)) = rest.split_first() {
@@ -23,6 +23,6 @@ fuzz_target!(|input: &[u8]| {
             entries.push(entry);
             rest = tail;
         }
-        checks::segment(log, &checks::forged(header, &entries));
+        checks::segment_verifies(log, &checks::forged(header, &entries));
     }
 });

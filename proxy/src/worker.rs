@@ -86,7 +86,7 @@ pub(crate) enum WorkerCommand {
     Listen(StdListener, ListenerKind),
     /// Accept the connections that are already waiting at this address, and close its sockets.
     Close(SocketAddr, CloseSignal),
-    /// Serve QUIC on this socket of the port's bank, too.
+    /// Serve QUIC on this socket of the port's socket set, too.
     ListenUdp(Arc<Port>, usize),
     /// Gracefully close the QUIC connections at this address, and then close its sockets.
     CloseUdp(SocketAddr),
@@ -321,7 +321,7 @@ impl Worker {
         admin: Option<StdListener>,
     ) -> io::Result<()> {
         // Each connection holds a sender. The receiver notices when all of them are dropped.
-        let (alive, mut all_closed) = mpsc::channel::<Infallible>(1);
+        let (drain_guard, mut all_closed) = mpsc::channel::<Infallible>(1);
         let mut admin = match admin {
             Some(listener) => Some(self.serve_admin(listener)?),
             None => None,
@@ -350,7 +350,7 @@ impl Worker {
                         listener,
                         kind,
                         stop,
-                        alive.clone(),
+                        drain_guard.clone(),
                     ));
                     listening.entry(address).or_default().push(ListenerHandle {
                         copy,
@@ -372,7 +372,8 @@ impl Worker {
                         quic::Listener::new(port, slot, Arc::clone(&self.shared.metrics))?;
                     let (handle, stop) = Shutdown::new();
                     udp_listeners.push((listener.address(), handle));
-                    let serving = Rc::clone(&self).serve_datagrams(listener, stop, alive.clone());
+                    let serving =
+                        Rc::clone(&self).serve_datagrams(listener, stop, drain_guard.clone());
                     tokio::task::spawn_local(serving);
                 }
                 WorkerCommand::CloseUdp(address) => {
@@ -388,7 +389,7 @@ impl Worker {
                 }
             }
         }
-        drop(alive);
+        drop(drain_guard);
         udp_listeners.iter().for_each(|(_, handle)| handle.request());
         listening.into_values().flatten().for_each(ListenerHandle::stop);
         while let Some(result) = accepting.join_next().await {
@@ -424,14 +425,14 @@ impl Worker {
         listener: TcpListener,
         kind: ListenerKind,
         mut stop: Shutdown,
-        alive: mpsc::Sender<Infallible>,
+        drain_guard: mpsc::Sender<Infallible>,
     ) {
         let listener_info = ListenerInfo::new(kind, &listener);
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = stop.requested() => {
-                    return self.accept_queued(listener, &listener_info, &alive);
+                    return self.accept_queued(listener, &listener_info, &drain_guard);
                 }
                 accepted = listener.accept() => accepted,
             };
@@ -441,7 +442,7 @@ impl Worker {
                     else {
                         return;
                     };
-                    self.spawn(stream, remote, &listener_info, permit, &alive);
+                    self.spawn(stream, remote, &listener_info, permit, &drain_guard);
                 }
                 Err(error) if is_exhaustion(&error) => {
                     if let Some(suppressed) = self.shared.log_throttles.accept.admit() {
@@ -463,7 +464,7 @@ impl Worker {
         self: &Rc<Self>,
         listener: TcpListener,
         listener_info: &ListenerInfo,
-        alive: &mpsc::Sender<Infallible>,
+        drain_guard: &mpsc::Sender<Infallible>,
     ) {
         // This bypasses the runtime, which may not know of these connections yet.
         let Ok(listener) = listener.into_std() else { return };
@@ -475,7 +476,7 @@ impl Worker {
             match accepted {
                 Ok((stream, remote)) => {
                     let Ok(permit) = self.shared.connections.try_acquire() else { return };
-                    self.spawn(stream, remote, listener_info, permit, alive);
+                    self.spawn(stream, remote, listener_info, permit, drain_guard);
                 }
                 Err(error)
                     if error.kind() == io::ErrorKind::WouldBlock || is_exhaustion(&error) =>

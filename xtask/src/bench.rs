@@ -16,10 +16,10 @@ mod html;
 mod idle;
 mod instructions;
 mod kms;
-mod library;
 mod machine;
 mod machines;
 mod peers;
+mod pkcs11;
 mod results;
 mod rotation;
 mod routes;
@@ -285,7 +285,7 @@ impl Bench {
         let idle = || idle::run(self, self.connections, &programs, root, &cores);
         match self.benchmark {
             Benchmark::Engine => engine(),
-            Benchmark::Pkcs11 => library::run(self, &programs, root, &cores),
+            Benchmark::Pkcs11 => pkcs11::run(self, &programs, root, &cores),
             Benchmark::Scale => scale(),
             Benchmark::Sites => sites(),
             Benchmark::Rotation => rotation(),
@@ -300,7 +300,7 @@ impl Bench {
             Benchmark::All => {
                 self.compare(root, &programs, &cores)?;
                 engine()?;
-                library::run(self, &programs, root, &cores)?;
+                pkcs11::run(self, &programs, root, &cores)?;
                 scale()?;
                 sites()?;
                 rotation()?;

@@ -14,9 +14,9 @@ pub(crate) fn is_logged_in(session: CK_SESSION_HANDLE) -> Result<bool> {
 }
 
 pub(crate) fn log_in(session: CK_SESSION_HANDLE) -> Result<()> {
-    let Credential { user, stored } =
+    let Credential { user, password } =
         system::credential()?.ok_or_else(|| Error::config(no_credential()))?;
-    match MODULE.login(session, CKU_USER, Some(&decode_password(&stored)), Some(&user)) {
+    match MODULE.login(session, CKU_USER, Some(&decode_password(&password)), Some(&user)) {
         Err(mut fault) if fault.code != CKR_USER_ALREADY_LOGGED_IN => {
             fault.reason = format!("{fault} (user {user:?} of the credential {CREDENTIAL})").into();
             Err(fault.into())

@@ -21,5 +21,5 @@ pub(crate) const CREDENTIAL: &str = "hsm-ksp";
 pub(crate) struct Credential {
     pub(crate) user: String,
     /// The password, in the encoding of the tool that has stored it.
-    pub(crate) stored: Zeroizing<Vec<u8>>,
+    pub(crate) password: Zeroizing<Vec<u8>>,
 }

@@ -212,7 +212,7 @@ fn open_engine(
     clock: Clock,
 ) -> Result<Engine, StartError> {
     let unseal = unseal::read(config)?;
-    let (store, watch) = match link {
+    let (store, watcher_store) = match link {
         Some(_) => (open_store(config, link)?, open_store(config, link)?),
         None => (Box::new(open_local_store(config)?) as Box<dyn Store>, open_store(config, None)?),
     };
@@ -245,7 +245,7 @@ fn open_engine(
         ..engine
     };
     let hint = unseal.as_ref().and_then(UnsealSecret::hint);
-    let mut engine = Engine::open(store, watch, log, unseal, options, clock.now())
+    let mut engine = Engine::open(store, watcher_store, log, unseal, options, clock.now())
         .map_err(|error| StartError::from_open_error(error, hint))?;
     let path = config.store_path();
     let archive: Box<dyn Archive> = match link {

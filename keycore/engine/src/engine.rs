@@ -29,8 +29,8 @@ const MAX_JOB_LEN_BEFORE_LOGIN: usize = 1024;
 impl Engine {
     /// Opens the engine of one replica.
     ///
-    /// `store` serves the control plane and cache misses. `watch`, another handle of the same
-    /// store, reads the changes by other replicas. If the store is empty, the cluster is
+    /// `store` serves the control plane and cache misses. `watcher_store`, another handle of the
+    /// same store, reads the changes by other replicas. If the store is empty, the cluster is
     /// uninitialized. Without an unseal secret, or if custodians unseal the cluster, the engine
     /// stays sealed until it gets the secret or the shares.
     ///
@@ -43,13 +43,13 @@ impl Engine {
     /// log does not match its anchor in the store.
     pub fn open(
         store: Box<dyn Store>,
-        watch: Box<dyn Store>,
+        watcher_store: Box<dyn Store>,
         log: Log,
         unseal: impl Into<Option<UnsealSecret>>,
         options: Options,
         now: Now,
     ) -> Result<Self, OpenError> {
-        let engine = Self::new(store, watch, log, unseal.into(), options, now)?;
+        let engine = Self::new(store, watcher_store, log, unseal.into(), options, now)?;
         self_test::at_start(&engine.self_tests, &engine.audit, now);
         if engine.failed_self_test().is_none() {
             engine.load_cluster_view(now)?;

@@ -51,7 +51,7 @@ const LOGIN_LOCKS: usize = 16;
 
 /// One replica of the engine, shared by all threads of the daemon.
 ///
-/// Locks are taken in this order: `watch` or `writer`, `store`, then one of the others.
+/// Locks are taken in this order: `watcher` or `writer`, `store`, then one of the others.
 pub struct Engine {
     pub(crate) options: Options,
     pub(crate) started_at: UnixMillis,
@@ -77,7 +77,7 @@ pub struct Engine {
     last_own_commit: AtomicU64,
     /// The link to other machines; `None` if the store is local.
     pub(crate) sharing: Option<Arc<Sharing>>,
-    pub(crate) watch: Mutex<StoreWatcher>,
+    pub(crate) watcher: Mutex<StoreWatcher>,
     pub(crate) snapshot: RwLock<Snapshot>,
     pub(crate) key_cache: Mutex<KeyCache>,
     pub(crate) nonces: Mutex<GcmNonces>,
@@ -136,7 +136,7 @@ impl Engine {
     /// Creates an engine that has not read its store yet.
     pub(crate) fn new(
         store: Box<dyn Store>,
-        watch: Box<dyn Store>,
+        watcher_store: Box<dyn Store>,
         log: Log,
         unseal: Option<UnsealSecret>,
         options: Options,
@@ -159,7 +159,7 @@ impl Engine {
             last_own_commit: AtomicU64::new(0),
             sharing,
             store: Mutex::new(store),
-            watch: Mutex::new(StoreWatcher::new(watch)),
+            watcher: Mutex::new(StoreWatcher::new(watcher_store)),
             snapshot: RwLock::default(),
             key_cache: Mutex::new(KeyCache::new(options.key_cache)),
             nonces: Mutex::new(GcmNonces::new()),

@@ -34,7 +34,7 @@ pub(super) enum AcmeError {
          generates a new key. \
          If you did not create it, run hsm user recover and revoke its certificates"
     )]
-    UnconfinedKey { label: KeyLabel, id: KeyId },
+    ImportedOrExtractableKey { label: KeyLabel, id: KeyId },
     #[error(transparent)]
     TooLarge(#[from] hsm_certs::SiteTooLarge),
     #[error("another proxy has taken the order over, or the site was changed")]

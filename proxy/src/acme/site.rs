@@ -509,7 +509,7 @@ impl AcmeClient {
             };
             // Anyone with the user's credentials can create a key with this label.
             if !key.info.is_confined() {
-                return Err(AcmeError::UnconfinedKey { label, id: key.info.id });
+                return Err(AcmeError::ImportedOrExtractableKey { label, id: key.info.id });
             }
             if !site_key::is_tls_server_key(&key.info, algorithm) {
                 return Err(AcmeError::WrongKey(label.to_string()));

@@ -106,7 +106,8 @@ fn check_keys(
         if let Some(key) = found.existing
             && !key.info.is_confined()
         {
-            let failure = AcmeError::UnconfinedKey { label: key.info.label, id: key.info.id };
+            let failure =
+                AcmeError::ImportedOrExtractableKey { label: key.info.label, id: key.info.id };
             warnings.push(format!("acme: {}: {failure}", site.name));
         }
         if let Ok(chain) = Chain::load(&file)

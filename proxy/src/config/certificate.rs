@@ -46,7 +46,7 @@ impl CertificateSource {
         matches!(self, Self::Directory(_) | Self::Cluster)
     }
 
-    /// Whether any proxy in the pool may order the certificate, in which case this proxy must
+    /// Whether any proxy of the cluster may order the certificate, in which case this proxy must
     /// answer the CA's challenges.
     pub(crate) fn may_be_ordered(&self) -> bool {
         matches!(self, Self::Acme | Self::Cluster)

@@ -188,11 +188,14 @@ impl SiteSettings {
     }
 
     pub(crate) fn restrictions(&self) -> Restrictions {
-        Restrictions { refuses: self.refuses(), access: AccessRules::from_settings(self) }
+        Restrictions {
+            refuses: self.refuses_all_requests(),
+            access: AccessRules::from_settings(self),
+        }
     }
 
     /// Whether every request gets a fixed error response.
-    pub(super) fn refuses(&self) -> bool {
+    pub(super) fn refuses_all_requests(&self) -> bool {
         matches!(self.to, Destination::Respond(status) if status.as_u16() >= 400)
     }
 

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
 use crate::peers::socket::Socket;
-use crate::tls::handshake::Gate;
+use crate::tls::handshake::HandshakeIo;
 
 /// A client's connection. It can distinguish a client that has only finished sending from one that
 /// has disconnected.
@@ -21,7 +21,7 @@ pub(crate) trait ClientStream: AsyncRead + AsyncWrite + Unpin {
     fn prepare_shutdown(&mut self) {}
 }
 
-impl ClientStream for Box<TlsStream<Gate<Socket>>> {
+impl ClientStream for Box<TlsStream<HandshakeIo<Socket>>> {
     fn prepare_shutdown(&mut self) {
         self.get_mut().0.get_mut().prepare_shutdown();
     }

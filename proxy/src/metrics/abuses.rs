@@ -24,7 +24,7 @@ labels! {
         /// `WINDOW_UPDATE` beyond what was sent to the client.
         WindowUpdates = "window-updates",
         /// Frames that have no effect here: `PRIORITY`, and those of unknown types.
-        IdleFrames = "idle-frames",
+        NoopFrames = "idle-frames",
         /// Another of h2's built-in limits.
         Other = "other",
     }

@@ -10,7 +10,7 @@ labels! {
         Sent = "sent",
         /// Sending failed, because the socket buffer was full or there was no route.
         Unsent = "unsent",
-        /// It was received from another proxy in the pool.
+        /// It was received from another proxy that shares the limits.
         Received = "received",
         /// It has the wrong key, is a replay, or comes from a machine with a skewed clock.
         Rejected = "rejected",

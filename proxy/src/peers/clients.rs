@@ -1,6 +1,6 @@
 //! Per-address limits on concurrent connections, connection rate and request rate.
 
-mod pool;
+mod shared_usage;
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -13,8 +13,8 @@ use crate::config::{Limits, Rate};
 use crate::metrics::RefusedConnection;
 use crate::peers::abuse::Abuse;
 use crate::throttle::Bucket;
-use pool::PoolState;
-pub(crate) use pool::REPORT_LEN;
+pub(crate) use shared_usage::REPORT_LEN;
+use shared_usage::SharedUsage;
 
 /// The number of shards. Each has its own lock, so that workers seldom contend.
 const SHARDS: usize = 16;
@@ -60,7 +60,8 @@ struct State {
     penalty_until: Duration,
     /// Limits new connections while the penalties are above [`ABUSE_THRESHOLD`].
     abuser_connections: Bucket,
-    pool: PoolState,
+    /// Usage exchanged with the other proxies in `limits.share-with`.
+    shared_usage: SharedUsage,
 }
 
 /// Guard that counts a connection against its client's limit.
@@ -99,12 +100,13 @@ impl Clients {
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);
         let now = self.start.elapsed();
-        if max > 0 && state.connections + state.pool.remote_connections(now) >= max {
+        if max > 0 && state.connections + state.shared_usage.remote_connections(now) >= max {
             return Err(RefusedConnection::ConnectionLimit);
         }
         if let Some(rate) = rate {
             state.new_connections.take(rate, now).map_err(|_| RefusedConnection::RateLimit)?;
-            state.pool.new_connections = state.pool.new_connections.saturating_add(1);
+            state.shared_usage.new_connections =
+                state.shared_usage.new_connections.saturating_add(1);
         }
         state.connections += 1;
         Ok(Some(ConnectionGuard { clients: Arc::clone(self), client }))
@@ -143,7 +145,7 @@ impl Clients {
         let mut shard = self.shard(client);
         let state = state_of(&mut shard, client);
         state.requests.take(rate, self.start.elapsed())?;
-        state.pool.requests = state.pool.requests.saturating_add(1);
+        state.shared_usage.requests = state.shared_usage.requests.saturating_add(1);
         Ok(())
     }
 

@@ -167,10 +167,10 @@ mod tests {
 
     #[test]
     fn stale_foreign_and_replayed_messages_are_rejected() {
-        let pool = TicketKeys::new().unwrap();
-        let other_pool = TicketKeys::new().unwrap();
+        let keys = TicketKeys::new().unwrap();
+        let other_keys = TicketKeys::new().unwrap();
         let [mut one, mut other, mut outsider] =
-            [&pool, &pool, &other_pool].map(|keys| MessageCodec::new(keys.for_shared_limits()));
+            [&keys, &keys, &other_keys].map(|keys| MessageCodec::new(keys.for_shared_limits()));
         let full = one.seal(&[7; MAX_REPORTS * REPORT_LEN], 1000).unwrap();
         assert!(full.len() <= 1200 && !full.windows(8).any(|part| part == [7; 8]));
         assert_eq!(other.open(&full, 1000 + MAX_CLOCK_SKEW + 1), None);

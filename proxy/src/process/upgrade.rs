@@ -41,9 +41,9 @@ const END: u8 = b'E';
 const CERTIFICATES: u8 = b'C';
 
 /// If this variable holds the parent's PID, the certificates are followed by the HTTP/3 sockets and
-/// another [`END`]. The byte sent with each socket is the old process's bank (see [`Port`]). The
-/// PID is needed because an older version, running between two newer ones, passes the variable on
-/// unchanged.
+/// another [`END`]. The byte sent with each socket is the old process's socket set (see [`Port`]).
+/// The PID is needed because an older version, running between two newer ones, passes the variable
+/// on unchanged.
 const UPGRADE_UDP_VAR: &str = "HSM_PROXY_UPGRADE_UDP";
 
 /// Sent by the new process once it accepts connections.
@@ -53,7 +53,7 @@ const READY: u8 = b'R';
 #[derive(Default)]
 pub(crate) struct Inherited {
     listeners: Vec<TcpListener>,
-    /// The HTTP/3 sockets in the kernel's order, each with the previous process's bank.
+    /// The HTTP/3 sockets in the kernel's order, each with the previous process's socket set.
     udp: Vec<(u8, UdpSocket)>,
     /// Certificates to serve instead of those on disk.
     pub(crate) retained: Vec<RetainedChain>,
@@ -112,8 +112,9 @@ impl Inherited {
         let matches_address = |(_, socket): &mut (u8, UdpSocket)| {
             socket.local_addr().is_ok_and(|local| local == address)
         };
-        let (banks, sockets): (Vec<_>, Vec<_>) = self.udp.extract_if(.., matches_address).unzip();
-        Some(Port::inherit(address, sockets, *banks.first()?))
+        let (socket_sets, sockets): (Vec<_>, Vec<_>) =
+            self.udp.extract_if(.., matches_address).unzip();
+        Some(Port::inherit(address, sockets, *socket_sets.first()?))
     }
 
     /// Closes the unused sockets, with a warning for each TCP listener.

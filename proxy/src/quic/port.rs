@@ -1,9 +1,9 @@
 //! The UDP sockets of one address.
 //!
 //! Unlike TCP, UDP has no accepted sockets that can stay with the old process during an upgrade. So
-//! an address has [`BANKS`] banks of sockets, each with one socket per worker. A process serves one
-//! bank, and its successor the next. The kernel indexes the sockets of an address in bind order,
-//! and reindexes them if one is closed, so every process keeps all of them open.
+//! an address has [`SOCKET_SETS`] sets of sockets, each with one socket per worker. A process
+//! serves one socket set, and its successor the next. The kernel indexes the sockets of an address
+//! in bind order, and reindexes them if one is closed, so every process keeps all of them open.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -15,18 +15,18 @@ use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use super::ids;
 
 /// How many processes can have connections at a time: one that serves, and three that drain.
-const BANKS: u8 = 4;
+const SOCKET_SETS: u8 = 4;
 
 /// The requested size of a socket's send and receive buffers. The kernel caps it at
 /// `net.core.wmem_max` and `rmem_max`.
 pub(crate) const SOCKET_BUFFER_SIZE: usize = 4 << 20;
 
-/// The sockets of an address, and the bank that this process serves.
+/// The sockets of an address, and the socket set that this process serves.
 pub(crate) struct Port {
     address: SocketAddr,
     sockets: Vec<UdpSocket>,
-    bank: u8,
-    /// quinn's state for each socket of the bank.
+    socket_set: u8,
+    /// quinn's state for each socket of the set.
     states: Vec<UdpSocketState>,
 }
 
@@ -39,7 +39,7 @@ impl Port {
     pub(crate) fn bind(address: SocketAddr, workers: usize) -> io::Result<Self> {
         // With `SO_REUSEPORT` the kernel would let these sockets join those of another proxy.
         Self::probe(address)?;
-        let bound = (0..workers * usize::from(BANKS)).map(|_| {
+        let bound = (0..workers * usize::from(SOCKET_SETS)).map(|_| {
             let socket = socket(address)?;
             socket.set_reuse_port(true)?;
             socket.bind(&address.into())?;
@@ -60,20 +60,24 @@ impl Port {
     }
 
     /// Takes over the sockets of the previous process, which must be in their original order, and
-    /// selects the next bank. It receives new clients after [`Self::steer`].
+    /// selects the next socket set. It receives new clients after [`Self::steer`].
     pub(crate) fn inherit(
         address: SocketAddr,
         sockets: Vec<UdpSocket>,
-        previous_bank: u8,
+        previous_socket_set: u8,
     ) -> io::Result<Self> {
-        if sockets.is_empty() || !sockets.len().is_multiple_of(BANKS.into()) {
+        if sockets.is_empty() || !sockets.len().is_multiple_of(SOCKET_SETS.into()) {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        Self::from_sockets(address, sockets, previous_bank.wrapping_add(1) % BANKS)
+        Self::from_sockets(address, sockets, previous_socket_set.wrapping_add(1) % SOCKET_SETS)
     }
 
-    fn from_sockets(address: SocketAddr, sockets: Vec<UdpSocket>, bank: u8) -> io::Result<Self> {
-        let mut port = Self { address, sockets, bank, states: Vec::new() };
+    fn from_sockets(
+        address: SocketAddr,
+        sockets: Vec<UdpSocket>,
+        socket_set: u8,
+    ) -> io::Result<Self> {
+        let mut port = Self { address, sockets, socket_set, states: Vec::new() };
         for slot in 0..port.slots() {
             let socket = &port.sockets[usize::from(port.number(slot))];
             port.states.push(UdpSocketState::new(socket.into())?);
@@ -95,19 +99,20 @@ impl Port {
         self.address
     }
 
-    /// The number of sockets per bank, which is the worker count of the process that bound them.
+    /// The number of sockets per socket set, which is the worker count of the process that bound
+    /// them.
     pub(crate) fn slots(&self) -> usize {
-        self.sockets.len() / usize::from(BANKS)
+        self.sockets.len() / usize::from(SOCKET_SETS)
     }
 
-    /// All sockets and this process's bank, for the next process.
-    pub(crate) fn handed_over(&self) -> (&[UdpSocket], u8) {
-        (&self.sockets, self.bank)
+    /// All sockets and this process's socket set, for the next process.
+    pub(crate) fn sockets_for_upgrade(&self) -> (&[UdpSocket], u8) {
+        (&self.sockets, self.socket_set)
     }
 
-    /// The kernel's index of a socket of this bank.
+    /// The kernel's index of a socket of this set.
     pub(super) fn number(&self, slot: usize) -> u16 {
-        (usize::from(self.bank) * self.slots() + slot) as u16
+        (usize::from(self.socket_set) * self.slots() + slot) as u16
     }
 
     pub(super) fn socket(&self, slot: usize) -> (&UdpSocket, &UdpSocketState) {
@@ -144,11 +149,11 @@ mod tests {
     }
 
     #[test]
-    fn connections_stay_with_their_socket_and_new_clients_go_to_the_newest_bank() {
+    fn connections_stay_with_their_socket_and_new_clients_go_to_the_newest_socket_set() {
         let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let mut port = Port::bind(address, 3).unwrap();
         assert_eq!(Port::bind(address, 3).err().unwrap().kind(), io::ErrorKind::AddrInUse);
-        for bank in [0, 1, 2, 3, 0] {
+        for socket_set in [0, 1, 2, 3, 0] {
             for socket in 0..12 {
                 let id = ids::IdGenerator::new(socket).generate_cid();
                 assert!(ids::belongs_to(&id, socket));
@@ -159,10 +164,10 @@ mod tests {
                 (0..9).map(|byte| arrives_at(&port, &[0, 0, 0, byte, 1, 2, 3, 4], true)).collect();
             chosen.sort_unstable();
             chosen.dedup();
-            assert_eq!(chosen, [3 * bank, 3 * bank + 1, 3 * bank + 2]);
-            let (sockets, bank) = port.handed_over();
+            assert_eq!(chosen, [3 * socket_set, 3 * socket_set + 1, 3 * socket_set + 2]);
+            let (sockets, socket_set) = port.sockets_for_upgrade();
             let copies = sockets.iter().map(|socket| socket.try_clone().unwrap()).collect();
-            port = Port::inherit(address, copies, bank).unwrap();
+            port = Port::inherit(address, copies, socket_set).unwrap();
             port.steer().unwrap();
         }
     }

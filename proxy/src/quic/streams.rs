@@ -37,7 +37,7 @@ impl Connection {
     pub(crate) fn poll_packets(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut transport = self.0.borrow_mut();
         if transport.poll_work(cx).is_ready() {
-            transport.turn();
+            transport.drive();
             if transport.poll_work(cx).is_ready() {
                 // Yield to other tasks.
                 transport.route.wake();

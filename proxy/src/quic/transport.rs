@@ -105,7 +105,7 @@ impl Transport {
         }
     }
 
-    /// Ready when [`Self::turn`] has something to do.
+    /// Ready when [`Self::drive`] has something to do.
     pub(crate) fn poll_work(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.route.poll_work(cx).is_ready() {
             return Poll::Ready(());
@@ -129,7 +129,7 @@ impl Transport {
 
     /// Processes received datagrams and timeouts, and sends pending packets. During the handshake
     /// this may sign.
-    pub(crate) fn turn(&mut self) {
+    pub(crate) fn drive(&mut self) {
         while let Some(datagram) = self.route.next_datagram() {
             self.receive(datagram);
         }

@@ -31,7 +31,7 @@ pub(crate) struct InProgress {
     /// How long that engine took for the signature, if it reports that.
     engine_time: Cell<Option<EngineTime>>,
     signature: Rc<Cell<Option<SignatureTime>>>,
-    /// Set if signing failed. This closes the connection's `Gate`.
+    /// Set if signing failed. This closes the connection's `HandshakeIo`.
     signing_failed: Arc<AtomicBool>,
     metrics: Arc<Metrics>,
     admission: Admission,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::Rate;
 
-/// Maximum debt of a bucket in bursts: one for each proxy in the largest pool.
+/// Maximum debt of a bucket in bursts: one for each proxy that may share the limit.
 const MAX_DEBT: u32 = 64;
 
 /// The state of the generic cell rate algorithm (GCRA).

@@ -4,7 +4,7 @@ mod alert;
 mod error;
 mod established;
 mod failure_log;
-mod gate;
+mod handshake_io;
 mod offered_tickets;
 mod quic;
 mod reject;
@@ -28,7 +28,7 @@ use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 pub(crate) use error::HandshakeError;
 pub(crate) use failure_log::FailureLog;
-pub(crate) use gate::Gate;
+pub(crate) use handshake_io::HandshakeIo;
 pub(crate) use quic::{EstablishedQuic, QuicTls};
 
 use alert::{INTERNAL_ERROR, MISSING_EXTENSION, UNRECOGNIZED_NAME, refuse};
@@ -72,7 +72,7 @@ pub(crate) struct HandshakeInfo {
 
 /// A connection whose ClientHello has been read but not yet answered.
 pub(crate) struct Hello<IO> {
-    start: StartHandshake<Gate<IO>>,
+    start: StartHandshake<HandshakeIo<IO>>,
     signing_failed: Arc<AtomicBool>,
     /// The SNI name in lower case.
     name: Option<String>,
@@ -115,16 +115,16 @@ impl Handshaker {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let signing_failed = Arc::new(AtomicBool::new(false));
-        let gated = Gate::new(io, Arc::clone(&signing_failed));
+        let handshake_io = HandshakeIo::new(io, Arc::clone(&signing_failed));
         // This runs without a fiber, so that an idle client costs no stack.
-        let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), gated);
+        let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), handshake_io);
         let mut start = match (&mut acceptor).await {
             Ok(start) => start,
             Err(error) => {
                 let error = HandshakeError::from_io(error);
                 return Err(match acceptor.take_io() {
-                    Some(gate) if matches!(error, HandshakeError::Tls(_)) => {
-                        reject_client(gate, error).await
+                    Some(handshake_io) if matches!(error, HandshakeError::Tls(_)) => {
+                        reject_client(handshake_io, error).await
                     }
                     _ => error,
                 });
@@ -169,7 +169,7 @@ impl Handshaker {
                 let clients = site.policy.client_certificates.as_ref();
                 establish(stream, info.sni, clients, progress.take_signer()).await
             }
-            Err((error, gate)) => Err(abort(error, gate, &progress, site).await),
+            Err((error, handshake_io)) => Err(abort(error, handshake_io, &progress, site).await),
         }
     }
 
@@ -307,7 +307,7 @@ fn will_resume(first_bytes: &[u8], config: &ServerConfig, name: Option<&str>) ->
 /// Closes a connection whose handshake failed in rustls, and returns the cause.
 async fn abort<IO>(
     error: io::Error,
-    mut gate: Gate<IO>,
+    mut handshake_io: HandshakeIo<IO>,
     progress: &InProgress,
     site: &Site,
 ) -> HandshakeError
@@ -316,10 +316,11 @@ where
 {
     if !progress.has_signing_failed() {
         // A write error is ignored: the connection is being closed anyway.
-        let _ = poll_fn(|cx| Poll::Ready(gate.poll_release(cx))).await;
+        let _ = poll_fn(|cx| Poll::Ready(handshake_io.poll_release(cx))).await;
         return HandshakeError::from_io(error);
     }
-    refuse(&mut gate.into_inner(), &INTERNAL_ERROR, signing_error(error, progress, site)).await
+    refuse(&mut handshake_io.into_inner(), &INTERNAL_ERROR, signing_error(error, progress, site))
+        .await
 }
 
 /// Returns the error for a handshake that got no signature.

@@ -22,7 +22,7 @@ use crate::peers::clients::ConnectionGuard;
 use crate::peers::connection::{ClientConnection, Handshake, Protocol};
 use crate::peers::proxy_protocol::{self, Endpoints};
 use crate::peers::socket::Socket;
-use crate::tls::handshake::{Accepted, Gate, HandshakeError, HandshakeInfo};
+use crate::tls::handshake::{Accepted, HandshakeError, HandshakeInfo, HandshakeIo};
 use crate::worker::listener;
 
 /// How many connections of a listening socket may wait for their PROXY header. They don't count for
@@ -66,7 +66,7 @@ enum AfterHello {
 
 /// A connection after its handshake, or after its ClientHello if it is passed through.
 enum AfterHandshake {
-    Client(Box<TlsStream<Gate<Socket>>>, Rc<ClientConnection>),
+    Client(Box<TlsStream<HandshakeIo<Socket>>>, Rc<ClientConnection>),
     PassthroughConnection(Box<PassthroughConnection>),
 }
 
@@ -79,7 +79,7 @@ impl Worker {
         remote: SocketAddr,
         listener_info: &ListenerInfo,
         permit: OwnedSemaphorePermit,
-        alive: &mpsc::Sender<Infallible>,
+        drain_guard: &mpsc::Sender<Infallible>,
     ) {
         let serving = self.serving();
         let admission = if serving.generation.is_load_balancer(remote.ip()) {
@@ -94,11 +94,11 @@ impl Worker {
         let Some(local) = listener_info.local.or_else(|| stream.local_addr().ok()) else { return };
         let endpoints = Endpoints::new(remote, local);
         let worker = Rc::clone(self);
-        let alive = alive.clone();
+        let drain_guard = drain_guard.clone();
         let kind = listener_info.kind;
         tokio::task::spawn_local(async move {
             worker.client(stream, endpoints, admission, kind, serving, permit).await;
-            drop(alive);
+            drop(drain_guard);
         });
     }
 

@@ -87,10 +87,10 @@ impl Worker {
         self: Rc<Self>,
         mut listener: Listener,
         stop: Shutdown,
-        alive: mpsc::Sender<Infallible>,
+        drain_guard: mpsc::Sender<Infallible>,
     ) {
         let mut stopping = stop.clone();
-        let draining = alive.downgrade();
+        let draining = drain_guard.downgrade();
         let read = |listener: &mut Listener, is_open| {
             let address = listener.address();
             let settings = || {
@@ -106,14 +106,14 @@ impl Worker {
             listener.read(settings, |attempt, (tls, serving)| {
                 // A client that returns after a Retry can't know that another process has taken
                 // over.
-                let alive = draining.upgrade().filter(|_| is_open || attempt.is_validated());
-                let Some(alive) = alive else { return attempt.refuse() };
+                let drain_guard = draining.upgrade().filter(|_| is_open || attempt.is_validated());
+                let Some(drain_guard) = drain_guard else { return attempt.refuse() };
                 let Some(admitted) = self.admit_quic(attempt, tls, serving) else { return };
                 let worker = Rc::clone(&self);
                 let stop = stop.clone();
                 spawn_local(async move {
                     Box::pin(worker.quic_client(admitted, stop)).await;
-                    drop(alive);
+                    drop(drain_guard);
                 });
             })
         };
@@ -127,7 +127,7 @@ impl Worker {
             yield_now().await;
         }
         for _ in (0..MAX_FINAL_READS).take_while(|_| read(&mut listener, true)) {}
-        drop(alive);
+        drop(drain_guard);
         while listener.has_connections() {
             tokio::select! {
                 _ = listener.readable() => drop(read(&mut listener, false)),

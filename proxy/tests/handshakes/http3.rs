@@ -21,7 +21,8 @@ const SLOW: &str = "slow.example";
 fn config(sites: &[&[&str]]) -> Config {
     let mut config = support::config(sites);
     config.proxy.http3 = true;
-    // Clients end with their runtime, and may not have acknowledged their last response.
+    // Dropping the runtime kills the clients, possibly before they acknowledge their last response.
+    // The proxy would wait for them until the drain timeout, so keep it short.
     config.timeouts.drain = Duration::from_secs(2);
     config
 }
@@ -70,7 +71,7 @@ fn sites_certificates_tickets_and_log_work_as_over_tcp() {
         let error = other.connect(A).await.unwrap_err().to_string();
         assert!(error.contains("error 120"), "no_application_protocol: {error}");
         let connection = client.connect(A).await.unwrap();
-        let head = connection.ask(connection.request("HEAD", "/")).await.unwrap();
+        let head = connection.fetch(connection.request("HEAD", "/")).await.unwrap();
         assert_eq!((head.status().as_u16(), head.body().len()), (200, 0));
     });
     let line = &lines(log.path(), 5)[0];
@@ -106,7 +107,7 @@ fn a_site_that_requires_a_certificate_does_so_over_quic() {
         assert!(page.contains("x-client-cert-subject: CN=alice"), "{page}");
         assert!(in_background(&proxy, A).await.unwrap().is_err());
         let open = Client::new(&proxy).over_quic().connect("open.example").await.unwrap();
-        let misdirected = open.ask(http::Request::get("https://a.example/")).await.unwrap();
+        let misdirected = open.fetch(http::Request::get("https://a.example/")).await.unwrap();
         assert_eq!(misdirected.status(), 421);
     });
 }

@@ -118,7 +118,7 @@ fn unreachable_or_silent_upstream_closes_the_connection() {
     proxy.wait_for_metric("hsm_proxy_connections 0\n");
 }
 
-/// Browsers use a connection for every name in its certificate.
+/// Browsers reuse a connection for all names that its certificate covers (connection coalescing).
 #[test]
 fn requests_for_a_passthrough_name_get_421() {
     let directory = tempfile::tempdir().unwrap();

@@ -217,22 +217,22 @@ impl TestProxy {
 
     /// Removes a key from the engines.
     pub(crate) fn lose(&self, key: &[u8]) {
-        self.keys.vault.lost.lock().unwrap().insert(key.to_vec());
+        self.keys.states.lost.lock().unwrap().insert(key.to_vec());
     }
 
     /// Returns a removed key to the engines.
     pub(crate) fn import(&self, key: &[u8]) {
-        self.keys.vault.lost.lock().unwrap().remove(key);
+        self.keys.states.lost.lock().unwrap().remove(key);
     }
 
     /// Rotates a key, which is deleted at the time `until`.
     pub(crate) fn retire(&self, key: &[u8], until: SystemTime) {
-        self.keys.vault.retired.lock().unwrap().insert(key.to_vec(), until);
+        self.keys.states.retired.lock().unwrap().insert(key.to_vec(), until);
     }
 
     /// Sets whether the check of a key can reach an engine.
     pub(crate) fn reach_engines(&self, reached: bool) {
-        self.keys.vault.unreachable.store(!reached, Relaxed);
+        self.keys.states.unreachable.store(!reached, Relaxed);
     }
 
     /// Returns how many signatures were requested.

@@ -90,7 +90,7 @@ impl Machine {
     ///
     /// # Panics
     ///
-    /// If a command of the pages fails.
+    /// If a command in the guides fails.
     pub fn with_library() -> Self {
         let machine = Self::boot();
         machine.follow(
@@ -134,8 +134,8 @@ impl Machine {
         pids.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// Follows the section under `heading` in one of the pages: writes its files and runs its
-    /// commands. Returns the commands' output. `replacements` fills in the placeholders.
+    /// Follows the section under `heading` in one of the Markdown `pages`: writes its files and
+    /// runs its commands. Returns the commands' output. `replacements` fills in the placeholders.
     ///
     /// # Panics
     ///
@@ -212,8 +212,8 @@ impl Machine {
         self.namespaces.run_in_terminal(&self.repository(), line, password)
     }
 
-    /// Like [`Self::run_in_terminal`], with several prompts in this order. Each pair is a substring of a
-    /// prompt, and the answer to it.
+    /// Like [`Self::run_in_terminal`], with several prompts in this order. Each pair is a substring
+    /// of a prompt, and the answer to it.
     pub fn run_interactive(&self, line: &str, dialogue: &[(&str, &str)]) -> CommandOutput {
         let mut dialogue = dialogue.iter().peekable();
         self.namespaces.run_interactive(&[], &self.repository(), line, |transcript| {

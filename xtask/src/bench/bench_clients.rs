@@ -25,7 +25,7 @@ impl BenchClients<'_> {
         arguments: &[&str],
     ) -> Result<Value, Error> {
         let command = self.client_command(server, subcommand, arguments);
-        self.cores.on_client(|| report_of(command))
+        self.cores.pinned_to_client_core(|| report_of(command))
     }
 
     /// Starts one of the clients. An attacker gets the lowest priority, because in reality it would
@@ -37,7 +37,7 @@ impl BenchClients<'_> {
         arguments: &[&str],
     ) -> Result<HelperProgram, Error> {
         let command = self.client_command(server, subcommand, arguments);
-        self.cores.on_client(|| HelperProgram::start(command))
+        self.cores.pinned_to_client_core(|| HelperProgram::start(command))
     }
 
     fn client_command(&self, server: &Peer, subcommand: &str, arguments: &[&str]) -> Command {

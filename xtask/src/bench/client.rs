@@ -101,7 +101,7 @@ impl<'a> Client<'a> {
         let mut command = self.loadtest(scenario, peer, seconds)?;
         command.args(["--rate", &format!("{rate:.0}"), "--concurrency", MAX_OPEN_LOOP_CONCURRENCY]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let child = self.cores.on_client(|| {
+        let child = self.cores.pinned_to_client_core(|| {
             command
                 .spawn()
                 .map_err(|source| Error::Start { program: "hsm-loadtest".to_owned(), source })
@@ -227,7 +227,7 @@ impl<'a> Client<'a> {
     fn output(&self, mut command: Command) -> Result<String, Error> {
         command.stdin(Stdio::null()).stderr(Stdio::null());
         let program = command.get_program().to_string_lossy().into_owned();
-        let output = self.cores.on_client(|| {
+        let output = self.cores.pinned_to_client_core(|| {
             command.output().map_err(|source| Error::Start { program: program.clone(), source })
         })?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();

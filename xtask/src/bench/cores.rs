@@ -30,15 +30,15 @@ impl Cores {
     }
 
     /// Runs `start`. The processes that it starts stay on the server's core.
-    pub(crate) fn on_server<T>(
+    pub(crate) fn pinned_to_server_core<T>(
         &self,
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.with_affinity(self.server, start)
     }
 
-    /// Like [`Self::on_server`], for the client's core.
-    pub(crate) fn on_client<T>(
+    /// Like [`Self::pinned_to_server_core`], for the client's core.
+    pub(crate) fn pinned_to_client_core<T>(
         &self,
         start: impl FnOnce() -> Result<T, Error>,
     ) -> Result<T, Error> {

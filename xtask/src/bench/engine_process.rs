@@ -66,7 +66,7 @@ impl EngineSetup {
     /// Starts the supervisor on the server's core and returns at once.
     pub(super) fn start(&self, cores: &Cores) -> Result<Server, Error> {
         let command = self.directory.run_command(&self.programs);
-        cores.on_server(|| Server::start(command, &self.directory.path("log")))
+        cores.pinned_to_server_core(|| Server::start(command, &self.directory.path("log")))
     }
 
     /// Waits until its replicas accept connections.
@@ -86,7 +86,7 @@ impl EngineSetup {
         command: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        cores.on_client(|| report_of(self.client_command(0, command, arguments)))
+        cores.pinned_to_client_core(|| report_of(self.client_command(0, command, arguments)))
     }
 
     /// Like [`Self::client`], with the PKCS#11 library configured for the provisioned user.
@@ -103,7 +103,7 @@ impl EngineSetup {
         let mut client = self.client_command(0, command, arguments);
         client.arg("--library").arg(self.programs.join("libhsm_pkcs11.so"));
         client.env("HSM_PKCS11_CONFIG", settings);
-        cores.on_client(|| report_of(client))
+        cores.pinned_to_client_core(|| report_of(client))
     }
 
     /// Runs a client of this engine on the engine's core.
@@ -113,7 +113,7 @@ impl EngineSetup {
         command: &str,
         arguments: &[&str],
     ) -> Result<Value, Error> {
-        cores.on_server(|| report_of(self.client_command(0, command, arguments)))
+        cores.pinned_to_server_core(|| report_of(self.client_command(0, command, arguments)))
     }
 
     /// Starts a client of this engine on the client's core. It signs on request.
@@ -123,7 +123,9 @@ impl EngineSetup {
         command: &str,
         arguments: &[&str],
     ) -> Result<HelperProgram, Error> {
-        cores.on_client(|| HelperProgram::start(self.client_command(0, command, arguments)))
+        cores.pinned_to_client_core(|| {
+            HelperProgram::start(self.client_command(0, command, arguments))
+        })
     }
 
     /// Like [`Self::spawn_client`], for the second replica, and on the first replica's core.
@@ -133,7 +135,9 @@ impl EngineSetup {
         command: &str,
         arguments: &[&str],
     ) -> Result<HelperProgram, Error> {
-        cores.on_server(|| HelperProgram::start(self.client_command(1, command, arguments)))
+        cores.pinned_to_server_core(|| {
+            HelperProgram::start(self.client_command(1, command, arguments))
+        })
     }
 
     /// Starts a program on the engine's core that signs in process on request.
@@ -144,7 +148,7 @@ impl EngineSetup {
     ) -> Result<HelperProgram, Error> {
         let mut raw = Command::new(self.programs.join("hsm-bench-signatures"));
         raw.arg("raw").args(arguments);
-        cores.on_server(|| HelperProgram::start(raw))
+        cores.pinned_to_server_core(|| HelperProgram::start(raw))
     }
 
     fn client_command(&self, replica: u16, command: &str, arguments: &[&str]) -> Command {

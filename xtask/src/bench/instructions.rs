@@ -190,7 +190,7 @@ impl<'a> Instrumented<'a> {
                 command
             }
         };
-        let text = cores.on_client(|| output_of(command))?;
+        let text = cores.pinned_to_client_core(|| output_of(command))?;
         match operation.load {
             Load::Requests { .. } if !text.contains(&format!("{count} succeeded, 0 failed")) => {
                 Err(Error::LoadReport(text))

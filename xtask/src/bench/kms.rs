@@ -71,7 +71,7 @@ impl Settings<'_> {
         ];
         let any_port = SocketAddr::new(proxy.ip(), 0);
         let start = || KmsStack::start(self.programs, &state, &options, any_port);
-        Ok((self.cores.on_server(start)?, proxy))
+        Ok((self.cores.pinned_to_server_core(start)?, proxy))
     }
 
     fn client(&self, api: &str, address: SocketAddr, access_key: &Path) -> Command {
@@ -85,7 +85,7 @@ impl Settings<'_> {
     /// Starts a client and waits until its connections are warm. The load begins when the client
     /// receives a line.
     fn start_client(&self, client: Command) -> Result<HelperProgram, Error> {
-        let mut client = self.cores.on_client(|| HelperProgram::start(client))?;
+        let mut client = self.cores.pinned_to_client_core(|| HelperProgram::start(client))?;
         client.read_line()?;
         Ok(client)
     }

@@ -262,8 +262,11 @@ impl Program {
         log: &Path,
     ) -> Result<Self, Error> {
         let start = || Server::start(command, log);
-        let server =
-            if settings.on_all_cores { start()? } else { settings.cores.on_server(start)? };
+        let server = if settings.on_all_cores {
+            start()?
+        } else {
+            settings.cores.pinned_to_server_core(start)?
+        };
         Ok(Self { name, server })
     }
 }

@@ -61,6 +61,7 @@ pub(crate) struct Measurement {
     pub(crate) per_second: f64,
     pub(crate) cpu_seconds: f64,
     pub(crate) per_cpu_second: f64,
+    /// `cpu_seconds`, broken down by program.
     pub(crate) parts: Vec<ProgramCpuTime>,
     pub(crate) latency: Option<Latency>,
 }

@@ -270,7 +270,8 @@ impl<'a> SitesSetup<'a> {
 
         let start_time = Instant::now();
         let engine = self.engine.start(self.cores)?;
-        let proxy = self.cores.on_server(|| Server::start(command, &path("proxy.log")))?;
+        let proxy =
+            self.cores.pinned_to_server_core(|| Server::start(command, &path("proxy.log")))?;
         let mut servers = Servers { address, proxy, engine };
         let is_listening = || TcpStream::connect(address).is_ok();
         servers.proxy.await_ready("hsm-proxy", &address, START_TIMEOUT, is_listening)?;
@@ -355,7 +356,7 @@ impl<'a> SitesSetup<'a> {
         ]);
         command.args(limit_args).arg("--ca").arg(self.scratch.join("sites-ca.pem"));
         command.stdin(Stdio::null()).stderr(Stdio::null());
-        let output = self.cores.on_client(|| {
+        let output = self.cores.pinned_to_client_core(|| {
             command
                 .output()
                 .map_err(|source| Error::Start { program: "hsm-loadtest".to_owned(), source })

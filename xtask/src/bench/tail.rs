@@ -237,5 +237,7 @@ fn flood(settings: &Settings<'_>, cluster: &Cluster) -> Result<Server, Error> {
     ]);
     command.arg("--seconds").arg("600").arg("--socket").arg(cluster.socket(0));
     command.arg("--token").arg(settings.scratch.join("flood-token")).stdin(Stdio::null());
-    settings.cores.on_client(|| Server::start(command, &settings.scratch.join("flood.log")))
+    settings
+        .cores
+        .pinned_to_client_core(|| Server::start(command, &settings.scratch.join("flood.log")))
 }

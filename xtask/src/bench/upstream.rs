@@ -48,7 +48,8 @@ impl Upstream {
         std::fs::write(&config, text).map_err(Error::file(&config))?;
         let mut command = Command::new(nginx);
         command.arg("-p").arg(&directory).arg("-c").arg(&config).args(["-e", "stderr"]);
-        let mut server = cores.on_client(|| Server::start(command, &directory.join("log")))?;
+        let mut server =
+            cores.pinned_to_client_core(|| Server::start(command, &directory.join("log")))?;
         let accepts = || TcpStream::connect(address).is_ok();
         server.await_ready("the upstream", &address, START_TIMEOUT, accepts)?;
         Ok(Self { _server: server, address })

@@ -12,8 +12,10 @@ static CREDENTIAL: Mutex<Option<Credential>> = Mutex::new(None);
 
 /// Sets the user and password that stand in for those in Credential Manager.
 pub fn use_credential(credential: Option<(&str, &[u8])>) {
-    *lock(&CREDENTIAL) = credential
-        .map(|(user, stored)| Credential { user: user.to_owned(), stored: stored.to_vec().into() });
+    *lock(&CREDENTIAL) = credential.map(|(user, password)| Credential {
+        user: user.to_owned(),
+        password: password.to_vec().into(),
+    });
 }
 
 pub(crate) fn set_settings_file(file: &Path) {

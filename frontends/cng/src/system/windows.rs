@@ -44,7 +44,7 @@ pub(crate) fn credential() -> Result<Option<Credential>> {
     let found = found.map_err(|error| {
         Error::config(format!("can't read the credential {CREDENTIAL}: {error}"))
     })?;
-    Ok(found.map(|found| Credential { user: found.user, stored: found.password }))
+    Ok(found.map(|found| Credential { user: found.user, password: found.password }))
 }
 
 /// Pins the DLL, which Windows may unload with its last provider. Keys outlive the provider, and so

@@ -35,7 +35,7 @@ pub trait Record: Serialize + DeserializeOwned + Clone + 'static {
         ObjectFilter::WithLabel(label::<Self>(name))
     }
 
-    /// Selects the records of a group.
+    /// Returns the filter that selects the records of a group.
     fn in_group(group: &str) -> ObjectFilter {
         ObjectFilter::WithId(given_id::<Self>(group))
     }

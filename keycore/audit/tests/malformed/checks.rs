@@ -18,7 +18,7 @@ pub(crate) fn first_segment(log: &Path) -> PathBuf {
 /// Replaces the first segment by `bytes`. Either the log verifies, and its records are read with
 /// consecutive numbers; or the verifier reports an error, and no record from the bad one on is
 /// returned.
-pub(crate) fn segment(log: &Path, bytes: &[u8]) -> bool {
+pub(crate) fn segment_verifies(log: &Path, bytes: &[u8]) -> bool {
     fs::create_dir_all(log.join("engine-0")).unwrap();
     fs::write(first_segment(log), bytes).unwrap();
     let mut records = 0;

@@ -75,7 +75,7 @@ fn sample_segment() -> (Vec<u8>, Vec<core::ops::Range<usize>>) {
 fn mutated_log_verifies_only_if_truncated_between_records() {
     let (original, entries) = sample_segment();
     let directory = directory();
-    assert!(checks::segment(directory.path(), &original));
+    assert!(checks::segment_verifies(directory.path(), &original));
     let ends: Vec<_> =
         entries.iter().map(|range| range.end + 32).chain([checks::HEADER_LEN]).collect();
     let mut random = Random(7);
@@ -84,7 +84,11 @@ fn mutated_log_verifies_only_if_truncated_between_records() {
         mutate(&mut random, &mut bytes);
         // Records missing at the end are only detected with checkpoints and anchors.
         let cut = ends.contains(&bytes.len()) && original.starts_with(&bytes);
-        assert_eq!(checks::segment(directory.path(), &bytes), cut, "change {n}: {bytes:02x?}");
+        assert_eq!(
+            checks::segment_verifies(directory.path(), &bytes),
+            cut,
+            "change {n}: {bytes:02x?}"
+        );
     }
 }
 
@@ -102,15 +106,18 @@ fn mutated_entries_with_recomputed_hashes_are_read_or_refused() {
         let mut changed = entries[random.below(entries.len())].to_vec();
         mutate(&mut random, &mut changed);
         let bytes = checks::forged(&header, &[entries[0], &changed]);
-        *(if checks::segment(directory.path(), &bytes) { &mut verified } else { &mut refused }) +=
-            1;
+        *(if checks::segment_verifies(directory.path(), &bytes) {
+            &mut verified
+        } else {
+            &mut refused
+        }) += 1;
     }
     // The highest possible sequence numbers. They follow a checkpoint (the third entry), as in a
     // log whose oldest segments were deleted.
     for (first, is_valid) in [(u64::MAX - 2, true), (u64::MAX - 1, false), (u64::MAX, false)] {
         header[16..24].copy_from_slice(&first.to_be_bytes());
         let bytes = checks::forged(&header, &[entries[2], entries[0]]);
-        assert_eq!(checks::segment(directory.path(), &bytes), is_valid, "{first}");
+        assert_eq!(checks::segment_verifies(directory.path(), &bytes), is_valid, "{first}");
     }
     assert!(verified > 1000 && refused > 1000, "{verified} verified, {refused} refused");
 }

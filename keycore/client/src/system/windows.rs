@@ -26,7 +26,7 @@ pub(crate) trait Socket {
 }
 
 impl Socket for TcpStream {
-    /// Windows has no `fork`.
+    /// Returns `None`. Only a forked child needs the descriptor, and Windows has no `fork`.
     fn descriptor(&self) -> Option<c_int> {
         None
     }

@@ -133,7 +133,7 @@ pub(crate) fn unseal(
 
 /// Returns whether the engine is unsealed now. If not, more shares are needed.
 fn try_unseal(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
-    let mut watch = locked(&engine.watch);
+    let mut watcher = locked(&engine.watcher);
     let mut store = locked(&engine.store);
     if engine.sealing_keys.get().is_some() {
         return Err(Denial::cluster_state("this engine is not sealed"));
@@ -143,11 +143,11 @@ fn try_unseal(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     let damaged = |error: UnsealError| Denial::internal(error.to_string());
     let wrapped = WrappedRing::read(&record).map_err(damaged)?;
     engine.unsealing.update(Some(&wrapped));
-    let opened = match (wrapped.split(), wrapped.method()) {
-        (Some(split), UnsealMethod::Custodians { needed, of: total }) => {
+    let opened = match (wrapped.split_id(), wrapped.method()) {
+        (Some(split_id), UnsealMethod::Custodians { needed, of: total }) => {
             let share = Share::parse(SharePurpose::Unseal, part)
                 .map_err(|error| wrong_share_or_secret(error.to_string()))?;
-            let is_same_split = share.split_id() == split && share.threshold() == needed;
+            let is_same_split = share.split_id() == split_id && share.threshold() == needed;
             if !is_same_split || !(1..=total).contains(&share.index()) {
                 return Err(wrong_share_or_secret(
                     "it is a share of another cluster, or of an earlier set of shares",
@@ -162,7 +162,7 @@ fn try_unseal(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
     };
     let keys = match opened {
         Ok(keys) => keys,
-        Err(UnsealError::WrongSecret) if wrapped.split().is_some() => {
+        Err(UnsealError::WrongSecret) if wrapped.split_id().is_some() => {
             engine.unsealing.clear_shares();
             return Err(wrong_share_or_secret(
                 "the shares do not unseal the cluster: one of them is forged; all were \
@@ -182,6 +182,6 @@ fn try_unseal(engine: &Engine, part: &[u8], now: Now) -> Result<bool, Denial> {
         other => Denial::internal(other.to_string()),
     };
     let keys = current_keys::apply_session_epoch(&mut **store, keys).map_err(denied)?;
-    engine.unseal_with(&mut watch, &mut **store, keys, now).map_err(denied)?;
+    engine.unseal_with(&mut watcher, &mut **store, keys, now).map_err(denied)?;
     Ok(true)
 }

@@ -2,12 +2,12 @@
 
 /// Whether a unit test made this self-test fail. Always false in a shipped engine.
 #[cfg(not(test))]
-pub(crate) const fn is_broken(_name: &str) -> bool {
+pub(crate) const fn is_fault_injected(_name: &str) -> bool {
     false
 }
 
 #[cfg(test)]
-pub(crate) use injection::{break_test, is_broken};
+pub(crate) use injection::{break_test, is_fault_injected};
 
 #[cfg(test)]
 mod injection {
@@ -22,7 +22,7 @@ mod injection {
         BROKEN.set(name);
     }
 
-    pub(crate) fn is_broken(name: &str) -> bool {
+    pub(crate) fn is_fault_injected(name: &str) -> bool {
         BROKEN.get() == Some(name)
     }
 }

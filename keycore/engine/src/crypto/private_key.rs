@@ -15,7 +15,7 @@ use keycore_wire::der::{
 use keycore_wire::{KeyAlgorithm, RefusalCode, SignMechanism, SignatureScheme, SpkiSha256};
 use zeroize::Zeroizing;
 
-use crate::crypto::fault::is_broken;
+use crate::crypto::fault::is_fault_injected;
 use crate::crypto::public_key::{Curve, PublicKey, PublicKeyKind};
 use crate::crypto::roca;
 use crate::crypto::signature::verify;
@@ -66,7 +66,8 @@ impl PrivateKey {
             | KeyAlgorithm::GenericSecret(_) => return Err(not_a_pair()),
         };
         let key = Self { algorithm, pair };
-        let consistent = key.check_consistency().is_ok() && !is_broken(PAIRWISE_CONSISTENCY);
+        let consistent =
+            key.check_consistency().is_ok() && !is_fault_injected(PAIRWISE_CONSISTENCY);
         if consistent { Ok(key) } else { Err(Denial::self_test_failed(PAIRWISE_CONSISTENCY)) }
     }
 

@@ -120,8 +120,10 @@ impl<const KIND: u8> Countdown<KIND> {
                 return Some(max_remaining);
             }
         } else if let Some(start) = engine.clock.start() {
-            // The date is older than this process. A forward jump since startup does not count,
-            // unless the clock at startup was behind the one that set the date.
+            // The countdown was written before this process started. Measure from startup on the
+            // monotonic clock, so that a forward jump of the wall clock can't shorten the period.
+            // Skip this if more than the whole period remained at startup: the wall clock was
+            // slow then, and the jump has corrected it.
             let remaining_at_start =
                 Duration::from_millis(self.ends_at.0.saturating_sub(start.wall.0));
             let min_remaining = (start.mono + remaining_at_start).saturating_sub(now.mono);
@@ -131,6 +133,7 @@ impl<const KIND: u8> Countdown<KIND> {
                 return Some(min_remaining);
             }
         }
+        // If the writing machine's clock lags behind this one's, its deadline is too early.
         let shifted =
             remaining_by_wall_clock(engine.clock.clock_lag(self.machine)?).min(self.period());
         (shifted > remaining + TOLERANCE).then_some(shifted)

@@ -12,7 +12,7 @@ use aws_lc_rs::rand;
 
 use super::ENTROPY;
 use super::known_answer::{ACCEPTED, KnownAnswer, REFUSED, verdicts};
-use crate::crypto::fault::is_broken;
+use crate::crypto::fault::is_fault_injected;
 
 /// Number of bytes sampled and tested before a key is generated.
 pub(super) const SAMPLE_LEN: usize = 64;
@@ -86,7 +86,7 @@ impl EntropyHealth {
 /// Fills `bytes` from the generator.
 pub(super) fn draw(bytes: &mut [u8]) -> Result<(), Unspecified> {
     rand::fill(bytes)?;
-    if is_broken(ENTROPY) {
+    if is_fault_injected(ENTROPY) {
         bytes.fill(0x55);
     }
     Ok(())

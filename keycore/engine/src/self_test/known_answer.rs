@@ -2,7 +2,7 @@
 
 use aws_lc_rs::error::Unspecified;
 
-use crate::crypto::fault::is_broken;
+use crate::crypto::fault::is_fault_injected;
 
 /// A computation whose result is known.
 pub(crate) struct KnownAnswer {
@@ -18,7 +18,7 @@ impl KnownAnswer {
     /// Runs the test, and returns whether the answer is right.
     pub(crate) fn passes(&self) -> bool {
         let computed = (self.compute)();
-        !is_broken(self.name) && computed.is_ok_and(|computed| computed == self.expected)
+        !is_fault_injected(self.name) && computed.is_ok_and(|computed| computed == self.expected)
     }
 }
 

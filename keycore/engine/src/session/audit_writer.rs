@@ -217,9 +217,11 @@ impl AuditWriter {
         log.sync()
     }
 
-    /// Applies the global limit to the record of a throttled refusal, which `unrecorded` others
-    /// preceded on its connection. Returns the number of unrecorded refusals to report in the
-    /// record, or `None` if the limit is reached and the refusal is only counted.
+    /// Applies the global rate limit on audit records of refusals. `unrecorded` is the number of
+    /// earlier refusals on the same connection that got no record.
+    ///
+    /// Returns the number of unrecorded refusals to report in this record, or `None` if the limit
+    /// is reached and the refusal is only counted.
     pub(crate) fn admit_refusal(&self, now: Now, unrecorded: u64) -> Option<u64> {
         locked(&self.refusals).admit(now, unrecorded)
     }

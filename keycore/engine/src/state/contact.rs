@@ -39,7 +39,7 @@ impl Freshness {
     }
 
     /// Records that the engine has applied everything that the machine's copy had at the time
-    /// `contact`. The caller must hold the `watch` lock.
+    /// `contact`. The caller must hold the `watcher` lock.
     pub(super) fn update(&self, is_shared: bool, contact: Option<Duration>, now: Now) {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(Self::NEVER);
         let synced_at = match self.synced_at.load(Ordering::Acquire) {

@@ -74,23 +74,23 @@ impl Engine {
             return Ok(false);
         }
         self.backups.drop_orphans();
-        let mut watch = locked(&self.watch);
+        let mut watcher = locked(&self.watcher);
         // Read this first, so that the changes read below cover everything up to this contact.
         let contact = self.sharing.as_ref().and_then(|sharing| sharing.link().contact());
-        let is_shared = self.sharing.is_some() && watch.store.is_shared()?;
-        let changed = self.apply_changes(&mut watch, is_shared, now)?;
+        let is_shared = self.sharing.is_some() && watcher.store.is_shared()?;
+        let changed = self.apply_changes(&mut watcher, is_shared, now)?;
         self.freshness.update(is_shared, contact, now);
         Ok(changed)
     }
 
     fn apply_changes(
         &self,
-        watch: &mut StoreWatcher,
+        watcher: &mut StoreWatcher,
         is_shared: bool,
         now: Now,
     ) -> Result<bool, FollowError> {
-        let last_revision = watch.last_revision;
-        let (revision, changes) = watch.store.changes_since(last_revision)?;
+        let last_revision = watcher.last_revision;
+        let (revision, changes) = watcher.store.changes_since(last_revision)?;
         // `hsm-engine store follow` switches a machine to another history, which may be shorter.
         let is_replaced = is_shared && changes == Changes::All;
         if !is_replaced {
@@ -100,7 +100,7 @@ impl Engine {
             check_not_rolled_back(last_revision, revision)?;
         }
         if self.sealing_keys.get().is_some() {
-            check_authentic(&mut *watch.store)?;
+            check_authentic(&mut *watcher.store)?;
         }
         let mut store = locked(&self.store);
         let initialized_elsewhere = self.sealing_keys.get().is_none();
@@ -115,7 +115,7 @@ impl Engine {
         };
         // Changes that could not be read now are tried again the next time.
         if !matches!(outcome, Err(FollowError::Store(_) | FollowError::Audit(_))) {
-            watch.last_revision = revision;
+            watcher.last_revision = revision;
             let mut snapshot = self.snapshot_mut();
             snapshot.revision =
                 if is_replaced { revision } else { snapshot.revision.max(revision) };
@@ -125,11 +125,11 @@ impl Engine {
 
     /// Reads the cluster, all users and all logged-out sessions, when the engine starts.
     pub(crate) fn load_cluster_view(&self, now: Now) -> Result<(), OpenError> {
-        let mut watch = locked(&self.watch);
+        let mut watcher = locked(&self.watcher);
         if let Some(sharing) = &self.sharing {
-            self.freshness.update(watch.store.is_shared()?, sharing.link().contact(), now);
+            self.freshness.update(watcher.store.is_shared()?, sharing.link().contact(), now);
         }
-        let revision = watch.store.revision()?;
+        let revision = watcher.store.revision()?;
         match self.reload(&mut **locked(&self.store), now) {
             Ok(()) => {}
             Err(FollowError::Store(error)) => return Err(OpenError::Store(error)),
@@ -144,7 +144,7 @@ impl Engine {
                 return Err(OpenError::Damaged(error.to_string()));
             }
         }
-        watch.last_revision = revision;
+        watcher.last_revision = revision;
         self.snapshot_mut().revision = revision;
         Ok(())
     }
@@ -196,19 +196,19 @@ impl Engine {
     /// installed.
     pub(crate) fn unseal_with(
         &self,
-        watch: &mut StoreWatcher,
+        watcher: &mut StoreWatcher,
         store: &mut dyn Store,
         keys: SealingKeys,
         now: Now,
     ) -> Result<(), FollowError> {
-        let revision = watch.store.revision()?;
+        let revision = watcher.store.revision()?;
         self.set_commit_key(Some(&keys.ring()))?;
         check_authentic(store)?;
         let (view, outcome) = read_cluster_view(store, &keys)?;
         outcome?;
         self.compare_with_anchor(store, &keys, now)?;
         self.publish(view);
-        watch.last_revision = revision;
+        watcher.last_revision = revision;
         self.snapshot_mut().revision = revision;
         self.clock.begin(now, revision, keys.ring().newest().number);
         let _ = self.sealing_keys.set(keys);

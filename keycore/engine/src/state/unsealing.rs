@@ -59,7 +59,7 @@ impl Unsealing {
 
     /// Returns the secret in the configuration, unless custodians unseal this cluster.
     pub(crate) fn secret_for(&self, wrapped: &WrappedRing) -> Option<&UnsealSecret> {
-        self.secret.as_ref().filter(|_| wrapped.split().is_none())
+        self.secret.as_ref().filter(|_| wrapped.split_id().is_none())
     }
 
     /// Whether this engine is sealed.
@@ -71,7 +71,7 @@ impl Unsealing {
     pub(crate) fn update(&self, sealed: Option<&WrappedRing>) {
         let mut state = locked(&self.state);
         let sealed = sealed
-            .map(|wrapped| SealedCluster { cluster: wrapped.cluster(), split: wrapped.split() });
+            .map(|wrapped| SealedCluster { cluster: wrapped.cluster(), split: wrapped.split_id() });
         if state.sealed != sealed {
             state.clear_shares();
         }

@@ -75,7 +75,7 @@ impl Method {
         Ok(Arc::new(SecretBytes::copy_from(&mut *key).map_err(DeriveError::from)?))
     }
 
-    fn split(&self) -> Option<[u8; 8]> {
+    fn split_id(&self) -> Option<[u8; 8]> {
         match *self {
             Self::Custodians { split, .. } => Some(split),
             Self::HighEntropySecret { .. } | Self::Passphrase { .. } => None,
@@ -188,8 +188,8 @@ pub(crate) struct PreparedMethod {
 
 impl PreparedMethod {
     /// Returns the split that the shares belong to.
-    pub(crate) fn split(&self) -> Option<[u8; 8]> {
-        self.method.split()
+    pub(crate) fn split_id(&self) -> Option<[u8; 8]> {
+        self.method.split_id()
     }
 
     /// Completes the method with its secret. Returns `None` if the secret is wrong.
@@ -242,7 +242,7 @@ fn wrap(
 pub fn try_secret(store: &mut dyn Store, secret: &UnsealSecret) -> Result<(), OpenError> {
     let Some(record) = store.load(CLUSTER, SINGLETON_ID)? else { return Ok(()) };
     let wrapped = WrappedRing::read(&record)?;
-    if wrapped.split().is_none() {
+    if wrapped.split_id().is_none() {
         wrapped.open(secret.expose())?;
     }
     Ok(())
@@ -286,8 +286,8 @@ impl WrappedRing {
     }
 
     /// Returns the split that the shares belong to, if custodians unseal the cluster.
-    pub(crate) fn split(&self) -> Option<[u8; 8]> {
-        self.method.split()
+    pub(crate) fn split_id(&self) -> Option<[u8; 8]> {
+        self.method.split_id()
     }
 
     /// Whether this secret opens it.

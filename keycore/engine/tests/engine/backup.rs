@@ -21,7 +21,7 @@ use keycore_wire::{
 
 use crate::harness::{Client, PASSWORD, Replica, World, name};
 use crate::key_states::{run_maintenance, set};
-use crate::key_versions::{DATA, aes, decrypt, encrypt, keep, versions};
+use crate::key_versions::{DATA, aes, decrypt, encrypt, rotate_and_keep, versions};
 use crate::quorum::{PersonalKey, propose, register};
 use crate::{named_keys, objects};
 
@@ -746,7 +746,7 @@ fn a_restored_key_has_its_versions_and_an_overdue_deletion_can_be_cancelled() {
     let mut web = old.client_of("web");
     let first = aes(&mut web, "k");
     let sealed = web.call(&encrypt(first)).unwrap();
-    let key = (0..10).fold(first, |key, _| web.call(&keep(key)).unwrap().id);
+    let key = (0..10).fold(first, |key, _| web.call(&rotate_and_keep(key)).unwrap().id);
     let before = web.call(&set(key, StateChange::ScheduleDeletion { after_secs: 60 })).unwrap();
     let (_, file) = backup(&old, &backups);
 

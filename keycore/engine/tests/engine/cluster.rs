@@ -131,7 +131,7 @@ fn bad_requests_are_refused_without_closing_the_connection() {
 fn random_bytes_are_bounded() {
     let (_world, replica) = World::active();
     let mut client = replica.client_of("web");
-    let (bytes, inline) = client.call_with_inline(&Random { length: 4096 });
+    let (bytes, inline) = client.call_and_report_inline(&Random { length: 4096 });
     assert_eq!((bytes.unwrap().bytes.len(), inline), (4096, true));
     for length in [0, 4097] {
         assert_eq!(client.refused(&Random { length }), RefusalCode::Malformed);

@@ -100,7 +100,7 @@ fn queue_power_cuts(events: &[Event], seeds: u64, queue: &mpsc::SyncSender<Power
 }
 
 fn check_power_cut(cut: &PowerCut) -> bool {
-    let directory = recording::fast_directory();
+    let directory = recording::tmpfs_directory();
     cut.image.write_to(directory.path());
     let passed = catch_unwind(AssertUnwindSafe(|| cut.expected.check(directory.path()))).is_ok();
     if !passed {

@@ -96,12 +96,12 @@ impl World {
     pub(crate) fn open_with(
         &self,
         store: Box<dyn Store>,
-        watch: Box<dyn Store>,
+        watcher_store: Box<dyn Store>,
         number: u16,
         unseal: u8,
         password_cost: PasswordCost,
     ) -> Result<Replica, OpenError> {
-        self.open_with_secret(store, watch, number, Some(&[unseal; 32]), password_cost)
+        self.open_with_secret(store, watcher_store, number, Some(&[unseal; 32]), password_cost)
     }
 
     /// Opens a replica that is configured with the given unseal secret, if any.
@@ -116,13 +116,13 @@ impl World {
     fn open_with_secret(
         &self,
         store: Box<dyn Store>,
-        watch: Box<dyn Store>,
+        watcher_store: Box<dyn Store>,
         number: u16,
         unseal: Option<&[u8]>,
         password_cost: PasswordCost,
     ) -> Result<Replica, OpenError> {
         let options = Options { password_cost, unseal_cost: COST, ..Options::new(number, 100) };
-        self.open_with_options(store, watch, unseal, options)
+        self.open_with_options(store, watcher_store, unseal, options)
     }
 
     /// Opens a replica with custom options.
@@ -140,7 +140,7 @@ impl World {
     pub(crate) fn open_with_options(
         &self,
         store: Box<dyn Store>,
-        watch: Box<dyn Store>,
+        watcher_store: Box<dyn Store>,
         unseal: Option<&[u8]>,
         options: Options,
     ) -> Result<Replica, OpenError> {
@@ -148,7 +148,7 @@ impl World {
         let log = Log::new(Chain::new(options.replica), Box::new(audit.clone()));
         let locked = |secret: &[u8]| SecretBytes::copy_from(&mut secret.to_vec()).unwrap();
         let unseal = unseal.map(|secret| UnsealSecret::new(locked(secret)).unwrap());
-        let engine = Engine::open(store, watch, log, unseal, options, self.time.now())?;
+        let engine = Engine::open(store, watcher_store, log, unseal, options, self.time.now())?;
         Ok(Replica { engine: Arc::new(engine), audit, time: Arc::clone(&self.time) })
     }
 
@@ -265,11 +265,11 @@ impl Client {
     }
 
     pub(crate) fn call<T: Operation>(&mut self, operation: &T) -> Result<T::Reply, Refusal> {
-        self.call_with_inline(operation).0
+        self.call_and_report_inline(operation).0
     }
 
     /// Returns the reply, and whether it was produced inline (without a worker).
-    pub(crate) fn call_with_inline<T: Operation>(
+    pub(crate) fn call_and_report_inline<T: Operation>(
         &mut self,
         operation: &T,
     ) -> (Result<T::Reply, Refusal>, bool) {

@@ -10,7 +10,7 @@ use keycore_wire::{
 
 use crate::harness::{Client, World};
 use crate::key_states::set;
-use crate::key_versions::{DATA, aes, decrypt, encrypt, keep};
+use crate::key_versions::{DATA, aes, decrypt, encrypt, rotate_and_keep};
 
 /// The values mimic the length prefixes and separators of the record encoding.
 const CONTEXT: AuditContext<'_> = AuditContext {
@@ -36,7 +36,11 @@ fn recorded<T: Operation>(client: &mut Client, request: &T) -> Result<T::Reply, 
     });
     assert_eq!(matches.last(), Some(&true), "{}", T::NAME);
     if answer.is_ok() {
-        assert!(client.call_with_inline(request).1, "{} needs a worker for a cached key", T::NAME);
+        assert!(
+            client.call_and_report_inline(request).1,
+            "{} needs a worker for a cached key",
+            T::NAME
+        );
     }
     answer
 }
@@ -60,7 +64,7 @@ fn uses_and_refusals_are_recorded_with_their_context() {
     let prehashed = false;
     let request = SignData { key, mechanism, prehashed, data: DATA };
     let signature = &recorded(web, &SignInContext { context, request }).unwrap().bytes;
-    web.call(&keep(key)).unwrap();
+    web.call(&rotate_and_keep(key)).unwrap();
     for (data, refusal) in [(DATA, None), (b"other", Some(RefusalCode::WrongSignature))] {
         let request =
             VerifyData { signer: Signer::Key(key), mechanism, prehashed, data, signature };
@@ -103,7 +107,7 @@ fn re_encryption_needs_both_keys() {
     let old = aes(web, "k");
     let disabled = aes(web, "off");
     let sealed = web.call(&encrypt(old)).unwrap();
-    let new = web.call(&keep(old)).unwrap().id;
+    let new = web.call(&rotate_and_keep(old)).unwrap().id;
     let mechanism = CipherMechanism::AesGcm { aad: b"another" };
     let re_encrypt =
         |from, to| ReEncrypt { context: CONTEXT, from: decrypt(from, &sealed), to, mechanism };

@@ -16,7 +16,7 @@ use keycore_wire::{
 use crate::harness::{Client, Replica, World, generate, handshake, name, random_key};
 use crate::in_context::data_key;
 use crate::key_states::set;
-use crate::key_versions::{GCM, aes, decrypt, encrypt, keep};
+use crate::key_versions::{GCM, aes, decrypt, encrypt, rotate_and_keep};
 use crate::quorum::{PersonalKey, propose, register};
 
 const RULES: &str = include_str!("../../../../docs/quorum.md");
@@ -225,7 +225,7 @@ impl Keys {
         let key = self.cipher.id;
         let from = Decrypt { key, mechanism: GCM, iv: &[0; 12], data: &[0; 32] };
         match row {
-            "RotateAndKeep" => body(&keep(self.base.id)),
+            "RotateAndKeep" => body(&rotate_and_keep(self.base.id)),
             "SetKeyState" => body(&set(self.tls.id, StateChange::Disable)),
             "SignInContext" => body(&SignInContext { context, request: sign(self.secret.id, b"") }),
             "EncryptInContext" => body(&EncryptInContext { context, request: encrypt(key) }),
@@ -678,8 +678,8 @@ fn approval_to_disable_a_key_does_not_allow_deleting_it() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
     let old = web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k", 2, 0)).unwrap().id;
-    fixture.get_approval(&mut web, &keep(old));
-    let key = web.call(&keep(old)).unwrap().id;
+    fixture.get_approval(&mut web, &rotate_and_keep(old));
+    let key = web.call(&rotate_and_keep(old)).unwrap().id;
     fixture.get_approval(&mut web, &set(key, StateChange::Disable));
     assert_eq!(web.refused(&set(key, StateChange::ScheduleDeletion { after_secs: 0 })), REQUIRED);
     for _ in 0..2 {

@@ -15,7 +15,7 @@ use crate::harness::{Replica, World, generate, handshake, name, random_key};
 use crate::hooked::{Hook, Hooked};
 use crate::key_quorum::body;
 use crate::key_versions::{
-    aes, decrypt, encrypt, ids, keep, records_of_keys, versions, with_grace,
+    aes, decrypt, encrypt, ids, records_of_keys, rotate_and_keep, versions, with_grace,
 };
 
 const DAY: Duration = Duration::from_hours(24);
@@ -84,7 +84,7 @@ fn key_state_is_enforced_for_every_operation_on_other_replicas() {
     let old = aes(&mut web, "data");
     let sealed = web.call(&encrypt(old)).unwrap();
     web.call(&ShareKey { key: old, with: name("app") }).unwrap();
-    let data = web.call(&keep(old)).unwrap().id;
+    let data = web.call(&rotate_and_keep(old)).unwrap().id;
     let site = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
     let renewed = web.call(&with_grace(site.id, 60)).unwrap().id;
     let extractable = Attributes::SIGN.set(Attribute::Extractable, true);
@@ -119,7 +119,10 @@ fn key_state_is_enforced_for_every_operation_on_other_replicas() {
             web.call(&set(key, change)).unwrap();
             other.follow();
             assert_eq!(user.send(&request).body[..2], [1, code.code()], "{:#x}", request[0]);
-            assert_eq!([web.refused(&keep(key)), web.refused(&with_grace(key, 0))], [code; 2]);
+            assert_eq!(
+                [web.refused(&rotate_and_keep(key)), web.refused(&with_grace(key, 0))],
+                [code; 2]
+            );
             // Older engines without key states rely on these attributes.
             let stored = web.call(&FindKey { key: KeySelector::Id(key) }).unwrap().attributes;
             assert!(!stored.has_any(Attributes::USAGES.with(extractable)));
@@ -145,7 +148,11 @@ fn a_state_applies_across_a_deleted_version() {
     let sealed = web.call(&encrypt(first)).unwrap();
     let second = web.call(&with_grace(first, 60)).unwrap().id;
     let third = web.call(&with_grace(second, 0)).unwrap().id;
-    assert_eq!(web.refused(&keep(third)), AttributeFixed, "a version that is due is kept");
+    assert_eq!(
+        web.refused(&rotate_and_keep(third)),
+        AttributeFixed,
+        "a version that is due is kept"
+    );
     run_maintenance(&replica);
     assert_eq!(ids(&mut web, third), [first, third]);
     web.call(&set(third, Disable)).unwrap();
@@ -177,7 +184,7 @@ fn a_state_applies_to_versions_from_an_earlier_release() {
     web.call(&set(second, Disable)).unwrap();
     assert_eq!(web.refused(&decrypt(first, &sealed)), KeyDisabled);
     web.call(&set(second, Enable)).unwrap();
-    let third = web.call(&keep(second)).unwrap().id;
+    let third = web.call(&rotate_and_keep(second)).unwrap().id;
     assert_eq!(ids(&mut web, first), [first, second, third]);
 }
 
@@ -201,7 +208,7 @@ fn all_versions_are_deleted_at_the_date_and_not_by_a_clock_that_jumps() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let old = aes(&mut web, "k");
-    let key = web.call(&keep(old)).unwrap().id;
+    let key = web.call(&rotate_and_keep(old)).unwrap().id;
     web.call(&set_attribute(old, Attribute::Destroyable, false)).unwrap();
     assert_eq!(web.refused(&set(key, TOMORROW)), AttributeFixed);
     web.call(&set_attribute(old, Attribute::Destroyable, true)).unwrap();

@@ -29,7 +29,7 @@ pub(crate) fn decrypt(key: KeyId, sealed: &Ciphertext) -> Decrypt<'_> {
     Decrypt { key, mechanism: GCM, iv: &sealed.iv, data: &sealed.bytes }
 }
 
-pub(crate) fn keep(key: KeyId) -> RotateAndKeep {
+pub(crate) fn rotate_and_keep(key: KeyId) -> RotateAndKeep {
     RotateAndKeep { idempotency_key: random_key(), key }
 }
 
@@ -59,7 +59,7 @@ fn old_ciphertexts_decrypt_after_ten_rotations_and_two_centuries() {
     let mut sealed = Vec::new();
     for index in 0..10 {
         sealed.push(web.call(&encrypt(all[index])).unwrap());
-        let rotate = keep(all[index]);
+        let rotate = rotate_and_keep(all[index]);
         let created = web.call(&rotate).unwrap();
         assert_eq!(web.call(&rotate).unwrap(), created, "sent twice");
         assert_eq!(versions(&mut web, all[0]).current, created);
@@ -72,7 +72,7 @@ fn old_ciphertexts_decrypt_after_ten_rotations_and_two_centuries() {
         assert_eq!(ids(&mut web, key), all);
         assert_eq!(web.call(&decrypt(key, sealed)).unwrap().bytes.expose(), DATA);
         assert_eq!(web.refused(&encrypt(key)), RefusalCode::KeyNotSuitable);
-        assert_eq!(web.refused(&keep(key)), RefusalCode::AttributeFixed);
+        assert_eq!(web.refused(&rotate_and_keep(key)), RefusalCode::AttributeFixed);
     }
     let by_label = ListKeyVersions { key: KeySelector::Label("k".parse().unwrap()) };
     assert_eq!(web.call(&by_label).unwrap().current.id, all[10]);
@@ -84,7 +84,7 @@ fn a_kept_version_cannot_be_deleted_individually() {
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
     let second = web.call(&with_grace(first, 60)).unwrap().id;
-    let third = web.call(&keep(second)).unwrap().id;
+    let third = web.call(&rotate_and_keep(second)).unwrap().id;
     for key in [first, second, third] {
         for on in [false, true] {
             let change = AttributeChange::Set(Attribute::Destroyable, on);
@@ -110,12 +110,12 @@ fn sharing_and_unsharing_apply_to_all_kept_versions() {
     let mut app = replica.client_of("app");
     let old = aes(&mut web, "k");
     let sealed = web.call(&encrypt(old)).unwrap();
-    let key = web.call(&keep(old)).unwrap().id;
+    let key = web.call(&rotate_and_keep(old)).unwrap().id;
     web.call(&ShareKey { key, with: name("app") }).unwrap();
     app.call(&decrypt(old, &sealed)).unwrap();
     assert_eq!(ids(&mut app, old), [old, key]);
     assert_eq!(versions(&mut app, old).current.check_value, [0; 3]);
-    assert_eq!(app.refused(&keep(key)), RefusalCode::PermissionDenied);
+    assert_eq!(app.refused(&rotate_and_keep(key)), RefusalCode::PermissionDenied);
     web.call(&UnshareKey { key, with: name("app") }).unwrap();
     assert_eq!(app.refused(&decrypt(old, &sealed)), RefusalCode::NotFound);
     assert_eq!(app.refused(&ListKeyVersions { key: KeySelector::Id(old) }), RefusalCode::NotFound);
@@ -130,8 +130,8 @@ fn unsharing_an_older_version_revokes_all_versions() {
     let mut web = replica.client_of("web");
     let mut app = replica.client_of("app");
     let oldest = aes(&mut web, "k");
-    let middle = web.call(&keep(oldest)).unwrap().id;
-    let newest = web.call(&keep(middle)).unwrap().id;
+    let middle = web.call(&rotate_and_keep(oldest)).unwrap().id;
+    let newest = web.call(&rotate_and_keep(middle)).unwrap().id;
     web.call(&ShareKey { key: newest, with: name("app") }).unwrap();
     web.call(&UnshareKey { key: middle, with: name("app") }).unwrap();
     for key in [oldest, middle, newest] {
@@ -148,8 +148,9 @@ fn the_maximum_number_of_versions_change_state_in_one_commit_and_are_deleted() {
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
     let sealed = web.call(&encrypt(first)).unwrap();
-    let newest = (1..MAX_KEY_VERSIONS).fold(first, |key, _| web.call(&keep(key)).unwrap().id);
-    assert_eq!(web.refused(&keep(newest)), RefusalCode::LimitReached);
+    let newest =
+        (1..MAX_KEY_VERSIONS).fold(first, |key, _| web.call(&rotate_and_keep(key)).unwrap().id);
+    assert_eq!(web.refused(&rotate_and_keep(newest)), RefusalCode::LimitReached);
     let before = world.store().revision().unwrap();
     let due = web.call(&set(newest, StateChange::ScheduleDeletion { after_secs: 0 })).unwrap();
     assert_eq!(due.versions.len(), MAX_KEY_VERSIONS);

@@ -110,7 +110,7 @@ fn failed_logins_are_throttled_per_peer() {
     for number in 0..32 {
         assert_eq!(guesser.refused(&guess(number)), RefusalCode::BadCredentials);
     }
-    let (refused, inline) = guesser.call_with_inline(&guess(32));
+    let (refused, inline) = guesser.call_and_report_inline(&guess(32));
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::LoginThrottled, true));
     // Another connection of the same uid is the same peer. It is refused even with the right
     // password.

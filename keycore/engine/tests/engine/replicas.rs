@@ -48,7 +48,7 @@ fn key_creation_and_deletion_reach_the_other_replica() {
     let scheme = SignatureScheme::EcdsaP256Sha256;
     let sign = TlsSign { key: info.spki_sha256.unwrap(), scheme, site: "www", message: &message };
     second_client.call(&sign).unwrap();
-    let (signed, inline) = second_client.call_with_inline(&sign);
+    let (signed, inline) = second_client.call_and_report_inline(&sign);
     assert_eq!((signed.is_ok(), inline), (true, true));
 
     first_client.call(&DeleteKey { key: info.id }).unwrap();

@@ -34,7 +34,7 @@ fn a_token_is_valid_on_every_replica() {
     let second = world.replica(1);
     let grant = first.client().login("web", PASSWORD).unwrap();
     let mut client = second.client();
-    let (resumed, inline) = client.call_with_inline(&resume(&grant.token));
+    let (resumed, inline) = client.call_and_report_inline(&resume(&grant.token));
     let resumed = resumed.unwrap();
     assert!(inline, "resuming must not take a worker");
     assert_eq!(
@@ -157,7 +157,7 @@ fn long_requests_are_not_queued_before_login() {
     let mut client = replica.client();
     let login = |length| Login { user: name("web"), password: Secret::new(vec![b'a'; length]) };
     assert_eq!(client.refused(&login(900)), RefusalCode::BadCredentials);
-    let (refused, inline) = client.call_with_inline(&login(100_000));
+    let (refused, inline) = client.call_and_report_inline(&login(100_000));
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::Malformed, true));
     client.login("web", PASSWORD).unwrap();
 }
@@ -166,7 +166,7 @@ fn list(client: &mut Client, of: SessionFilter) -> Result<Vec<SessionInfo>, Refu
     client.call(&SessionList { of, after: None, limit: 64 }).map(|page| page.sessions)
 }
 
-fn own(client: &mut Client) -> SessionInfo {
+fn current_session(client: &mut Client) -> SessionInfo {
     let own = list(client, SessionFilter::Own).unwrap();
     own.into_iter().find(|session| session.current).unwrap()
 }
@@ -201,9 +201,9 @@ fn a_session_is_listed_once_and_only_while_connected() {
     assert_eq!(session.peers, [SessionPeer::Process { uid: 1000, gid: 1000, pid: 4242 }]);
 
     // A new login on the same connection shows in the list at once.
-    assert_eq!(own(&mut again).handle, session.handle);
+    assert_eq!(current_session(&mut again).handle, session.handle);
     again.login("web", PASSWORD).unwrap();
-    assert_ne!(own(&mut again).handle, session.handle);
+    assert_ne!(current_session(&mut again).handle, session.handle);
     let handle = session.handle;
     let web_is_listed = |root: &mut Client| {
         list(root, SessionFilter::All).unwrap().into_iter().find(|session| session.handle == handle)
@@ -261,7 +261,7 @@ fn ended_sessions_are_not_listed_even_if_connected() {
         new: secret("another one"),
     };
     web.call(&new).unwrap();
-    assert_eq!((web_sessions(&mut root), own(&mut web).connections), (1, 1));
+    assert_eq!((web_sessions(&mut root), current_session(&mut web).connections), (1, 1));
     root.call(&UserLogout { name: name("web") }).unwrap();
     assert_eq!(web_sessions(&mut root), 0);
     assert!(!is_session_valid(&mut web));
@@ -279,7 +279,7 @@ fn ending_a_session_applies_everywhere_and_spares_other_sessions() {
     let mut second_client = second.client();
     second_client.call(&resume(&token)).unwrap();
     let mut kept = first.client_of("web");
-    let session = own(&mut stolen).handle;
+    let session = current_session(&mut stolen).handle;
 
     first.client_of("root").call(&SessionEnd { session }).unwrap();
     assert!(!is_session_valid(&mut stolen));
@@ -304,14 +304,14 @@ fn users_can_end_only_their_own_sessions() {
     let mut root = replica.client_of("root");
     let mut web = replica.client_of("web");
     let mut other = replica.client_of("web");
-    let root_session = own(&mut root).handle;
+    let root_session = current_session(&mut root).handle;
     assert_eq!(web.refused(&SessionEnd { session: root_session }), RefusalCode::NotFound);
     assert_eq!(web.refused(&SessionEnd { session: SessionHandle([7; 16]) }), RefusalCode::NotFound);
     assert!(is_session_valid(&mut root));
-    web.call(&SessionEnd { session: own(&mut other).handle }).unwrap();
+    web.call(&SessionEnd { session: current_session(&mut other).handle }).unwrap();
     assert!(!is_session_valid(&mut other));
     // A client that ends its own session is logged out.
-    let session = own(&mut web).handle;
+    let session = current_session(&mut web).handle;
     web.call(&SessionEnd { session }).unwrap();
     assert_eq!(web.refused(&Random { length: 1 }), RefusalCode::NotLoggedIn);
 }
@@ -401,7 +401,7 @@ fn a_token_stays_valid_while_any_replica_renews_it() {
     // The earlier tokens count as last used when they were issued.
     for replica in [&first, &second] {
         let mut client = replica.client();
-        let (refused, _) = client.call_with_inline(&resume(&grant.token));
+        let (refused, _) = client.call_and_report_inline(&resume(&grant.token));
         assert_eq!(refused.unwrap_err().code, RefusalCode::SessionEnded);
     }
     world.advance(IDLE);
@@ -512,13 +512,13 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     let given = short.client().call(&resume(&issued)).unwrap().token;
     let mut client = short.client();
     client.call(&resume(&given)).unwrap();
-    let session = own(&mut client).handle;
+    let session = current_session(&mut client).handle;
     short.client_of("root").call(&SessionEnd { session }).unwrap();
     assert_revoked_everywhere(&issued);
 }
 
 #[test]
-fn a_token_is_of_version_1_until_it_is_renewed_for_a_later_use() {
+fn tokens_have_format_version_1_until_renewed_under_an_idle_timeout() {
     let (world, without_timeout) = World::active();
     let second = with_idle_timeout(&world, 1);
     let version_and_length = |token: &SessionToken| (token.0.expose()[0], token.0.expose().len());

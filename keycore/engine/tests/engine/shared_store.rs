@@ -48,7 +48,7 @@ fn changes_are_visible_on_other_machines_before_updates_arrive() {
     let [mut local, mut remote, _] = clients(&cluster);
     let key = new_key(&mut local, "new");
     remote.call(&sign(key)).unwrap();
-    assert!(remote.call_with_inline(&sign(key)).1, "a warm key needs no worker");
+    assert!(remote.call_and_report_inline(&sign(key)).1, "a warm key needs no worker");
 
     cluster.engines[0].client_of("root").create_user("mail", Role::CryptoUser).unwrap();
     let token = cluster.engines[0].client().login("mail", PASSWORD).unwrap().token;

@@ -134,12 +134,12 @@ fn cheap_signatures_need_no_worker_once_the_key_is_cached() {
             web.generate(algorithm, Attributes::TLS_SERVER, algorithm.name()).spki_sha256.unwrap();
         let request =
             TlsSign { key, scheme: algorithm.schemes()[0], site: "www", message: &message };
-        let (first, inline) = web.call_with_inline(&request);
+        let (first, inline) = web.call_and_report_inline(&request);
         assert_eq!((first.is_ok(), inline), (true, false));
-        let (second, inline) = web.call_with_inline(&request);
+        let (second, inline) = web.call_and_report_inline(&request);
         assert_eq!((second.is_ok(), inline), (true, cheap));
         web.loop_load = LoopLoad::Idle;
-        let (third, inline) = web.call_with_inline(&request);
+        let (third, inline) = web.call_and_report_inline(&request);
         assert_eq!((third.is_ok(), inline), (true, cheap_when_idle), "{algorithm}");
     }
 }
@@ -152,7 +152,7 @@ fn long_messages_are_hashed_by_a_worker() {
     let message = vec![1; 4097];
     let mut signs = |message| {
         let (signed, inline) =
-            web.call_with_inline(&Sign { key, scheme: Scheme::EcdsaP256Sha256, message });
+            web.call_and_report_inline(&Sign { key, scheme: Scheme::EcdsaP256Sha256, message });
         signed.unwrap();
         inline
     };
@@ -212,7 +212,7 @@ fn a_timed_signature_behaves_like_tls_sign() {
     let timed = web.call(&TlsSignTimed(sign(&tls, &message))).unwrap();
     verify(Scheme::EcdsaP256Sha256, &spki, &message, &timed.bytes);
     assert_eq!((timed.queued_us, timed.computing_us), (0, 0), "the engine has no clock");
-    let (timed, inline) = web.call_with_inline(&TlsSignTimed(sign(&tls, &message)));
+    let (timed, inline) = web.call_and_report_inline(&TlsSignTimed(sign(&tls, &message)));
     assert!(inline && timed.is_ok());
     web.call(&sign(&tls, &message)).unwrap();
     for refused in [sign(&tls, b"anything else"), sign(&plain, &message)] {

@@ -46,8 +46,8 @@ impl Store for TamperingStore {
     delegate!(honest: walk, total, erase, purge, commit);
 
     fn revision(&mut self) -> Result<Revision, StoreError> {
-        let forgotten = self.hidden_commits.load(Ordering::SeqCst);
-        Ok(Revision(self.honest.revision()?.0 - forgotten))
+        let hidden_commits = self.hidden_commits.load(Ordering::SeqCst);
+        Ok(Revision(self.honest.revision()?.0 - hidden_commits))
     }
 
     fn load(&mut self, kind: Kind, id: RecordId) -> Result<Option<Record>, StoreError> {
@@ -95,7 +95,7 @@ impl Store for TamperingStore {
         let (revision, changes) = self.honest.changes_since(since)?;
         match self.hidden_commits.load(Ordering::SeqCst) {
             0 => Ok((revision, changes)),
-            forgotten => Ok((Revision(revision.0 - forgotten), Changes::All)),
+            hidden_commits => Ok((Revision(revision.0 - forgotten), Changes::All)),
         }
     }
 }
@@ -106,14 +106,14 @@ fn swapped_modified_or_replayed_records_do_not_open() {
     let mut web = honest.client_of("web");
     let one = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "one");
     let two = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "two");
-    let own_record = RecordId(one.id.0);
-    let others = RecordId(two.id.0);
+    let target_id = RecordId(one.id.0);
+    let other_id = RecordId(two.id.0);
     let mut store = world.store();
     let mut load = |kind, id| store.load(kind, id).unwrap().unwrap();
-    let public = load(PUBLIC, own_record);
-    let private = load(PRIVATE, own_record);
-    let other_public = load(PUBLIC, others);
-    let other_private = load(PRIVATE, others);
+    let public = load(PUBLIC, target_id);
+    let private = load(PRIVATE, target_id);
+    let other_public = load(PUBLIC, other_id);
+    let other_private = load(PRIVATE, other_id);
     let mut flipped = private.clone();
     flipped.sealed[60] ^= 1;
 
@@ -132,8 +132,8 @@ fn swapped_modified_or_replayed_records_do_not_open() {
             PRIVATE,
             Record { sealed: other_private.sealed.clone(), ..private.clone() },
         ),
-        ("the same with its version", PRIVATE, Record { id: own_record, ..other_private }),
-        ("another key's public half", PUBLIC, Record { id: own_record, ..other_public.clone() }),
+        ("the same with its version", PRIVATE, Record { id: target_id, ..other_private }),
+        ("another key's public half", PUBLIC, Record { id: target_id, ..other_public.clone() }),
         ("the public half as the private one", PRIVATE, public.clone()),
         ("another key's whole record", PUBLIC, other_public),
         (
@@ -144,7 +144,7 @@ fn swapped_modified_or_replayed_records_do_not_open() {
         ("a flipped bit", PRIVATE, flipped),
         ("nothing", PRIVATE, Record { sealed: Vec::new(), ..private }),
     ] {
-        overrides.lock().unwrap().insert((kind, own_record), tampered);
+        overrides.lock().unwrap().insert((kind, target_id), tampered);
         let replica = world.open(tampering(), 1, 7).unwrap();
         let mut web = replica.client_of("web");
         let sign = Sign { key: one.id, scheme: SignatureScheme::EcdsaP256Sha256, message: b"m" };
@@ -231,8 +231,8 @@ fn a_running_engine_detects_a_rolled_back_store() {
 #[test]
 fn a_rolled_back_cluster_key_stops_the_engine_until_restart() {
     let (world, honest) = World::active();
-    let only = RecordId([0; 16]);
-    let old = world.store().load(CLUSTER, only).unwrap().unwrap();
+    let singleton_id = RecordId([0; 16]);
+    let old = world.store().load(CLUSTER, singleton_id).unwrap().unwrap();
     let overrides = Arc::new(Mutex::new(HashMap::new()));
     let tampering = TamperingStore {
         honest: world.store(),
@@ -249,7 +249,7 @@ fn a_rolled_back_cluster_key_stops_the_engine_until_restart() {
     replica.follow();
     web.call(&sign).unwrap();
 
-    overrides.lock().unwrap().insert((CLUSTER, only), old);
+    overrides.lock().unwrap().insert((CLUSTER, singleton_id), old);
     honest.client_of("web");
     let followed = replica.engine.follow(replica.now());
     assert!(matches!(followed, Err(FollowError::ClusterKeyPutBack { known: 2 })), "{followed:?}");

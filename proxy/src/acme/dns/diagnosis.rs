@@ -34,10 +34,10 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
         } else if settings.can_update_dns() {
             let is_dns_01 = settings.challenge == ChallengeKind::Dns01;
             let hosts = site.host.iter().filter(|host| !host.is_any()).map(HostPattern::as_str);
-            let own: BTreeSet<_> = hosts
+            let dns_01_names: BTreeSet<_> = hosts
                 .filter_map(|host| host.strip_prefix("*.").or(is_dns_01.then_some(host)))
                 .collect();
-            names.extend(own.into_iter().map(|name| (name.to_owned(), settings.clone())));
+            names.extend(dns_01_names.into_iter().map(|name| (name.to_owned(), settings.clone())));
         }
     }
     if names.len() > MAX_TESTED_NAMES {
@@ -104,19 +104,21 @@ async fn test(
     if settings.dns_tsig_key.is_some()
         && let Err(failure) = update::send(&record, Action::Remove).await
     {
+        // If a wildcard CNAME covers the record's name, try again at the CNAME's target.
         let Some(target) = wildcard_target else { return Err(failure) };
         update::send(&record.moved_to(target).await?, Action::Remove).await.map_err(|_| failure)?;
     }
     if !settings.dns_check {
         return Ok(());
     }
-    // Not the record's name: a resolver would cache that it does not exist.
+    // Query the domain itself, not its `_acme-challenge` record. That record does not exist yet,
+    // and a resolver would cache the negative answer.
     let name: DnsName = name.parse().map_err(hsm_certs::Error::from)?;
     let mut outcome = Ok(());
     for server in record.name_servers().await? {
-        let is_queried_early = settings.dns_follow_cname || settings.dns_delay.is_zero();
+        let may_cache_absence = settings.dns_follow_cname || settings.dns_delay.is_zero();
         match server.has_txt(&name, UNUSED_VALUE).await {
-            Ok(_) if is_queried_early && record.resolvers.contains(&server) => {
+            Ok(_) if may_cache_absence && record.resolvers.contains(&server) => {
                 return Err(AcmeError::Dns(format!("{server} {RESOLVER_ADVICE}")));
             }
             Ok(_) => return Ok(()),

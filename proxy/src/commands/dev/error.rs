@@ -63,7 +63,7 @@ pub(crate) enum DevError {
         "the key {0} was imported or is extractable, so it is not certified: choose another \
              --state-dir"
     )]
-    UnconfinedKey(keycore_wire::KeyLabel),
+    ImportedOrExtractableKey(keycore_wire::KeyLabel),
     /// A certificate could not be issued.
     #[error("can't issue the certificate: {0}")]
     Certificate(#[from] hsm_certs::Error),

@@ -98,7 +98,7 @@ fn ensure_key(
     let mut client = client.borrow_mut();
     match client.call(&FindKey { key: KeySelector::Label(label.clone()) }) {
         Ok(key) if key.is_confined() => return Ok(key),
-        Ok(_) => return Err(DevError::UnconfinedKey(label)),
+        Ok(_) => return Err(DevError::ImportedOrExtractableKey(label)),
         Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => {}
         Err(error) => return Err(DevError::engine("looking for the key")(error)),
     }

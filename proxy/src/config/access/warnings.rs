@@ -50,7 +50,7 @@ fn unprotected_routes(inherited: &AccessRules, routes: &[Route<'_>]) -> Vec<Stri
                 ("`forward-auth`", has_service && rule.forward_auth.is_none()),
             ];
             if let Some((key, _)) = missing.into_iter().find(|&(_, is_missing)| is_missing)
-                && !inner.settings.refuses()
+                && !inner.settings.refuses_all_requests()
                 && inner.takes_requests_from(outer, pattern.as_ref(), other < index)
             {
                 warnings.push(format!(
@@ -99,7 +99,8 @@ impl Route<'_> {
         }
     }
 
-    /// Whether this prefix or pattern wins over the pattern of `outer`, without being told to.
+    /// Whether this route takes precedence over the pattern of `outer` implicitly, rather than
+    /// through an explicit `skip-patterns`.
     fn precedes_pattern(&self, outer: &Self, is_earlier: bool) -> bool {
         if self.regex.is_some() {
             return is_earlier;
@@ -115,11 +116,13 @@ impl Route<'_> {
     /// Estimates whether a path can match both routes. Different patterns for the end of a path are
     /// assumed to exclude each other.
     fn overlaps(&self, other: &Self) -> bool {
-        let has_ending =
+        let is_anchored_at_end =
             |route: &Self| route.regex.as_ref().is_some_and(|text| text.ends_with('$'));
         let [one, two] = [self, other].map(Self::common_prefix);
         (one.starts_with(two) || two.starts_with(one))
-            && (self.regex == other.regex || !has_ending(self) || !has_ending(other))
+            && (self.regex == other.regex
+                || !is_anchored_at_end(self)
+                || !is_anchored_at_end(other))
     }
 
     /// Returns the text that all paths of the route start with.

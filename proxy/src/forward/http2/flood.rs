@@ -123,7 +123,7 @@ impl FloodGuard {
                 frames::PING => (&mut *pings, Abuse::Pings),
                 frames::SETTINGS => (&mut *settings, Abuse::Settings),
                 frames::WINDOW_UPDATE => (&mut *window_updates, Abuse::WindowUpdates),
-                _ => (&mut *noop_frames, Abuse::IdleFrames),
+                _ => (&mut *noop_frames, Abuse::NoopFrames),
             };
             if budget.spend() {
                 return Ok(());
@@ -227,8 +227,8 @@ mod tests {
             (frames::PING, 100, 10, Abuse::Pings),
             (frames::SETTINGS, 50, 1, Abuse::Settings),
             (frames::WINDOW_UPDATE, 2000, 200, Abuse::WindowUpdates),
-            (2, 1000, 100, Abuse::IdleFrames),
-            (0x10, 1000, 100, Abuse::IdleFrames),
+            (2, 1000, 100, Abuse::NoopFrames),
+            (0x10, 1000, 100, Abuse::NoopFrames),
         ] {
             assert_eq!(count_allowed(&mut guard(), kind, 1_000_000), burst, "{abuse}");
             let mut guard = guard();

@@ -112,7 +112,7 @@ impl RecvBody {
     }
 
     fn skip_frame(&self) -> State {
-        self.shared.charge(Abuse::IdleFrames);
+        self.shared.charge(Abuse::NoopFrames);
         State::BetweenFrames
     }
 

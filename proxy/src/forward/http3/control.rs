@@ -58,7 +58,7 @@ pub(super) async fn read(shared: Rc<Shared>, stream: RecvStream) {
             Err(Error::Connection(Code::StreamCreation, "a stream that the client may not open"))
         }
         _ => {
-            shared.charge(Abuse::IdleFrames);
+            shared.charge(Abuse::NoopFrames);
             return frames.set_stop_code(Code::StreamCreation);
         }
     };
@@ -110,7 +110,7 @@ async fn read_control(shared: &Shared, frames: &mut Reader) -> Result<(), Error>
         } else if frames::is_known(kind) {
             return Err(frames::UNEXPECTED);
         }
-        shared.charge(Abuse::IdleFrames);
+        shared.charge(Abuse::NoopFrames);
     }
     Ok(())
 }
@@ -133,7 +133,7 @@ async fn read_encoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error>
         if instruction != SET_CAPACITY_TO_ZERO {
             return Err(Error::Connection(Code::EncoderStream, "there is no dynamic table"));
         }
-        shared.charge(Abuse::IdleFrames);
+        shared.charge(Abuse::NoopFrames);
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ async fn read_decoder(shared: &Shared, stream: &mut Reader) -> Result<(), Error>
         if continues {
             return invalid("a stream id is too large");
         }
-        shared.charge(Abuse::IdleFrames);
+        shared.charge(Abuse::NoopFrames);
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ impl StreamGuard {
         let elapsed = millis.saturating_sub(std::mem::replace(&mut self.refilled_at, millis));
         self.resets.refill(elapsed);
         self.noop_frames.refill(elapsed);
-        if abuse == Abuse::IdleFrames { self.noop_frames.spend() } else { self.resets.spend() }
+        if abuse == Abuse::NoopFrames { self.noop_frames.spend() } else { self.resets.spend() }
     }
 }
 

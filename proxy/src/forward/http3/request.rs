@@ -165,7 +165,7 @@ async fn read(
         match poll_fn(|cx| reader.poll_frame(cx)).await? {
             Some(frames::HEADERS) => break,
             Some(kind) if frames::is_known(kind) => return Err(frames::UNEXPECTED),
-            Some(_) => shared.charge(Abuse::IdleFrames),
+            Some(_) => shared.charge(Abuse::NoopFrames),
             None => return Err(Error::Incomplete),
         }
     }

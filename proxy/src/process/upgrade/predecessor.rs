@@ -34,12 +34,12 @@ impl Predecessor {
         }
     }
 
-    /// Receives the previous process's HTTP/3 sockets, each with the bank that it serves.
+    /// Receives the previous process's HTTP/3 sockets, each with the socket set that it serves.
     pub(super) fn udp_sockets(&self) -> io::Result<Vec<(u8, UdpSocket)>> {
         let mut sockets = Vec::new();
         loop {
             match receive()? {
-                (bank, Some(socket)) => sockets.push((bank, socket.into())),
+                (socket_set, Some(socket)) => sockets.push((socket_set, socket.into())),
                 (END, None) => return Ok(sockets),
                 _ => return Err(io::ErrorKind::InvalidData.into()),
             }

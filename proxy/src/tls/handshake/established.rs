@@ -10,7 +10,7 @@ use rustls::{CommonState, HandshakeKind, ServerConnection};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 
-use super::{Accepted, Gate, HandshakeError};
+use super::{Accepted, HandshakeError, HandshakeIo};
 use crate::certs::client_auth::ClientCertificates;
 use crate::challenges::ACME_TLS;
 use crate::peers::client_identity::ClientIdentity;
@@ -19,7 +19,7 @@ use crate::peers::connection::{Handshake, Protocol};
 /// A finished handshake.
 pub(crate) struct Established<IO> {
     /// Boxed, since each future that it is moved through would otherwise reserve space for a copy.
-    pub(crate) stream: Box<TlsStream<Gate<IO>>>,
+    pub(crate) stream: Box<TlsStream<HandshakeIo<IO>>>,
     pub(crate) sni: Option<Arc<str>>,
     pub(crate) protocol: Protocol,
     pub(crate) handshake: Handshake,
@@ -29,7 +29,7 @@ pub(crate) struct Established<IO> {
 /// Returns the connection of a finished handshake. Closes it instead if it is a TLS-ALPN-01
 /// validation, or if the client's certificate is no longer valid.
 pub(super) async fn establish<IO>(
-    mut stream: Box<TlsStream<Gate<IO>>>,
+    mut stream: Box<TlsStream<HandshakeIo<IO>>>,
     sni: Option<Arc<str>>,
     clients: Option<&ClientCertificates>,
     signed_by: Option<Arc<str>>,
@@ -37,15 +37,15 @@ pub(super) async fn establish<IO>(
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let (gate, connection) = stream.get_mut();
-    gate.finish_handshake();
-    // The gate buffers the session ticket, to send it with the next write. That write comes soon if
-    // a request arrived with the client's Finished, or if HTTP/2 starts with SETTINGS. Otherwise
+    let (handshake_io, connection) = stream.get_mut();
+    handshake_io.finish_handshake();
+    // The wrapper buffers the session ticket, to send it with the next write. That write comes soon
+    // if a request arrived with the client's Finished, or if HTTP/2 starts with SETTINGS. Otherwise
     // the ticket is sent now: a client that uses Nagle's algorithm holds back its request until its
     // Finished is acknowledged, and a delayed ACK would take 40 ms.
     if connection.wants_read() && protocol(connection) == Protocol::Http1 {
         // Bytes that the socket does not accept now are sent before the next write.
-        let _ = poll_fn(|cx| Poll::Ready(gate.poll_release(cx))).await;
+        let _ = poll_fn(|cx| Poll::Ready(handshake_io.poll_release(cx))).await;
     }
     if stream.get_ref().1.alpn_protocol() == Some(ACME_TLS) {
         // The CA has seen the certificate, so a failed shutdown does not matter.

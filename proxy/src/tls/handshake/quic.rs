@@ -64,7 +64,7 @@ impl Step {
             Self::First(attempt) => attempt.accept()?,
             Self::Next(transport) => transport,
         };
-        transport.turn();
+        transport.drive();
         Ok(transport)
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::alert::{PROTOCOL_VERSION, alert};
 use super::error::HandshakeError;
-use super::gate::Gate;
+use super::handshake_io::HandshakeIo;
 use crate::http::respond::closing_response;
 
 /// How long to keep reading from a plain HTTP client after the response. Closing the socket while
@@ -23,13 +23,16 @@ const MAX_DISCARDED: u64 = 64 * 1024;
 const MAX_ECHOED_PATH: usize = 200;
 
 /// Sends the client a more specific rejection than rustls would.
-pub(super) async fn reject_client<IO>(mut gate: Gate<IO>, error: HandshakeError) -> HandshakeError
+pub(super) async fn reject_client<IO>(
+    mut handshake_io: HandshakeIo<IO>,
+    error: HandshakeError,
+) -> HandshakeError
 where
     IO: AsyncRead + AsyncWrite + Unpin,
 {
-    let withheld = gate.take_alert();
-    let first_bytes = gate.take_first_bytes();
-    let mut io = gate.into_inner();
+    let rustls_alert = handshake_io.take_alert();
+    let first_bytes = handshake_io.take_first_bytes();
+    let mut io = handshake_io.into_inner();
     if is_http(&first_bytes) {
         // A write error is ignored: the connection is being closed anyway.
         let _ = timeout(LINGER_TIMEOUT, answer_http(&mut io, &first_bytes)).await;
@@ -37,7 +40,7 @@ where
     }
     let (description, error) = match old_version(&first_bytes) {
         Some(version) => (Some(PROTOCOL_VERSION), HandshakeError::OldVersion(version)),
-        None => (withheld, error),
+        None => (rustls_alert, error),
     };
     if let Some(description) = description {
         // A failed write is ignored here, too.

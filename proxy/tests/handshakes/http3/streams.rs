@@ -117,7 +117,7 @@ fn the_number_of_headers_is_limited_and_cookies_count_as_one() {
         for (name, count, status) in [("x-a", 100, 200), ("x-a", 101, 431), ("cookie", 150, 200)] {
             let get =
                 (0..count).fold(connection.request("GET", "/"), |get, _| get.header(name, "b"));
-            assert_eq!(connection.ask(get).await.unwrap().status(), status, "{count} of {name}");
+            assert_eq!(connection.fetch(get).await.unwrap().status(), status, "{count} of {name}");
         }
     });
 }

@@ -52,9 +52,9 @@ pub(super) struct SignCounter {
 /// A SubjectPublicKeyInfo in DER.
 pub(crate) type PublicKey = Vec<u8>;
 
-/// The changes to keys while the proxy runs.
+/// The simulated state of the keys and their engine, which a test changes while the proxy runs.
 #[derive(Debug, Default)]
-pub(super) struct Vault {
+pub(super) struct KeyStates {
     pub(super) lost: Mutex<HashSet<PublicKey>>,
     pub(super) retired: Mutex<HashMap<PublicKey, SystemTime>>,
     pub(super) unreachable: AtomicBool,
@@ -64,7 +64,7 @@ pub(super) struct Vault {
 /// The keys of all sites.
 pub(super) struct TestKeys {
     keys: Mutex<Vec<(SubjectPublicKeyInfoDer<'static>, Arc<TestKey>)>>,
-    pub(super) vault: Arc<Vault>,
+    pub(super) states: Arc<KeyStates>,
     pub(super) sign_requests: Arc<SignCounter>,
     pub(super) released: watch::Sender<bool>,
 }
@@ -73,7 +73,7 @@ impl TestKeys {
     pub(super) fn new() -> Self {
         Self {
             keys: Mutex::default(),
-            vault: Arc::default(),
+            states: Arc::default(),
             sign_requests: Arc::default(),
             released: watch::Sender::new(false),
         }
@@ -88,8 +88,8 @@ impl TestKeys {
         let blocks = matches!(signing, Signing::Blocking { site } if site == host);
         let release = (waits || blocks).then(|| self.released.subscribe());
         let sign_requests = Arc::clone(&self.sign_requests);
-        let vault = Arc::clone(&self.vault);
-        let key = Arc::new(TestKey { key, fails, blocks, release, sign_requests, vault });
+        let states = Arc::clone(&self.states);
+        let key = Arc::new(TestKey { key, fails, blocks, release, sign_requests, states });
         self.keys.lock().unwrap().push((spki, key));
     }
 }
@@ -110,10 +110,10 @@ impl KeySource for TestKeys {
         spki: &SubjectPublicKeyInfoDer<'_>,
         _: &str,
     ) -> Result<(), ProofError> {
-        if self.vault.unreachable.load(Relaxed) {
+        if self.states.unreachable.load(Relaxed) {
             return Err(ProofError::NobodyAsked("nobody is there".into()));
         }
-        let is_lost = self.vault.lost.lock().unwrap().contains(spki.as_ref());
+        let is_lost = self.states.lost.lock().unwrap().contains(spki.as_ref());
         if is_lost { Err(ProofError::NoKey) } else { Ok(()) }
     }
 
@@ -121,8 +121,8 @@ impl KeySource for TestKeys {
         let has_hash = |spki: &[u8], key: &SpkiSha256| {
             ::aws_lc_rs::digest::digest(&::aws_lc_rs::digest::SHA256, spki).as_ref() == key.0
         };
-        let lost = self.vault.lost.lock().unwrap();
-        let retired = self.vault.retired.lock().unwrap();
+        let lost = self.states.lost.lock().unwrap();
+        let retired = self.states.retired.lock().unwrap();
         let fate = |key| match lost.iter().any(|spki| has_hash(spki, key)) {
             true => KeyFate::Gone,
             false => {
@@ -134,7 +134,7 @@ impl KeySource for TestKeys {
     }
 
     fn refusals(&self) -> u64 {
-        self.vault.refusals.load(Relaxed)
+        self.states.refusals.load(Relaxed)
     }
 }
 
@@ -145,7 +145,7 @@ struct TestKey {
     blocks: bool,
     release: Option<watch::Receiver<bool>>,
     pub(super) sign_requests: Arc<SignCounter>,
-    pub(super) vault: Arc<Vault>,
+    pub(super) states: Arc<KeyStates>,
 }
 
 impl SigningKey for TestKey {
@@ -176,8 +176,8 @@ impl Signer for TestSigner {
             return Err(rustls::Error::General("simulated signing failure".to_owned()));
         }
         let spki = self.key.public_key().unwrap().to_vec();
-        if self.key.vault.lost.lock().unwrap().contains(&spki) {
-            self.key.vault.refusals.fetch_add(1, Relaxed);
+        if self.key.states.lost.lock().unwrap().contains(&spki) {
+            self.key.states.refusals.fetch_add(1, Relaxed);
             return Err(rustls::Error::General("no such key".to_owned()));
         }
         if let Some(release) = self.key.release.as_ref().filter(|_| self.key.blocks) {

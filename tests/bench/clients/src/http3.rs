@@ -134,7 +134,7 @@ impl Connection {
     /// # Errors
     ///
     /// Fails if the response is missing or incomplete.
-    pub async fn ask(&self, head: http::request::Builder) -> Result<Response<Vec<u8>>, Error> {
+    pub async fn fetch(&self, head: http::request::Builder) -> Result<Response<Vec<u8>>, Error> {
         let mut stream = self.begin(head).await?;
         stream.finish().await?;
         let mut response = stream.recv_response().await?.map(|()| Vec::new());
@@ -150,7 +150,7 @@ impl Connection {
     ///
     /// Fails if the response is incomplete or its status is not 200.
     pub async fn get(&self, path: &str) -> Result<String, Error> {
-        let response = self.ask(self.request("GET", path)).await?;
+        let response = self.fetch(self.request("GET", path)).await?;
         if response.status() != 200 {
             return Err(format!("status {}", response.status()).into());
         }

@@ -36,6 +36,7 @@ impl Latencies {
                 "signatures": times.len(),
                 "p50_us": latency_at(500),
                 "p99_us": latency_at(990),
+                // The maximum.
                 "most_us": latency_at(1000),
             })
         });

@@ -29,10 +29,10 @@ fn an_old_snapshot_is_overwritten_by_the_newest_machine_only() {
     assert!(second.store("publish --replace").stderr.contains("has more changes"));
     first.await_status("`hsm-engine store publish --replace`");
     assert!(first.store("publish").stderr.contains("--replace"));
-    let offer = first.store("follow").stdout;
+    let preview = first.store("follow").stdout;
     let count: u64 =
-        offer.strip_prefix("At least ").unwrap().split(' ').next().unwrap().parse().unwrap();
-    assert!(count >= 4 && offer.contains("would work again"), "{offer}");
+        preview.strip_prefix("At least ").unwrap().split(' ').next().unwrap().parse().unwrap();
+    assert!(count >= 4 && preview.contains("would work again"), "{preview}");
 
     first.retry_store("publish --replace");
     wait::eventually("the other machine catches up", || {

@@ -45,7 +45,7 @@ impl OpenBao {
             command
         };
         let start = || Server::start(command("", "server -config=bao.hcl"), &directory.join("log"));
-        let mut server = settings.cores.on_server(start)?;
+        let mut server = settings.cores.pinned_to_server_core(start)?;
         let accepts = || TcpStream::connect(address).is_ok();
         server.await_ready("OpenBao", &address, Duration::from_secs(60), accepts)?;
 

@@ -162,7 +162,9 @@ impl Cluster {
         // valgrind instead of a replica.
         directory.create_subdirectories()?;
         command.args(["replica", "--index", "0", "--config"]).arg(directory.config());
-        let server = settings.cores.on_server(|| Server::start_with_stdin_pipe(command, &log))?;
+        let server = settings
+            .cores
+            .pinned_to_server_core(|| Server::start_with_stdin_pipe(command, &log))?;
         Ok(Program { name: "hsm-engine", server })
     }
 

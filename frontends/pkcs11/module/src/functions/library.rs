@@ -33,6 +33,7 @@ exported! {
     fn C_Initialize(arguments: Initialization) {
         let settings = arguments.read()?;
         fork::register_handlers()?;
+        // Detect the loaded language bindings again on next use.
         bindings::clear_cache();
         MODULE.initialize(settings, !privileges::is_elevated())
     }

@@ -111,20 +111,21 @@ impl Sink for ReportingSink {
 fn the_audit_log_is_written_while_the_store_is_blocked() {
     let dir = tempfile::tempdir().unwrap();
     let open = || SqliteStore::open(&dir.path().join("store.db")).unwrap();
-    let (entered, following) = mpsc::channel();
+    let (entered, store_blocked) = mpsc::channel();
     let (release, released) = mpsc::channel();
     let (report, reports) = mpsc::channel();
     let log = Log::new(Chain::new(0), Box::new(ReportingSink(report)));
     let secret = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
-    let watch = BlockedStore { store: open(), entered, release: released };
+    let blocked_store = BlockedStore { store: open(), entered, release: released };
     let clock = Clock;
     let store = Box::new(open());
     let options = Options::new(0, 1);
-    let engine = Engine::open(store, Box::new(watch), log, secret, options, clock.now()).unwrap();
+    let engine =
+        Engine::open(store, Box::new(blocked_store), log, secret, options, clock.now()).unwrap();
     let engine = Arc::new(engine);
 
     let periodic_tasks = PeriodicTasks::start(&engine, Box::new(open()), None, clock).unwrap();
-    following.recv_timeout(TIMEOUT).unwrap();
+    store_blocked.recv_timeout(TIMEOUT).unwrap();
     let mut connection = engine.connect(Peer::Local { uid: 0, gid: 0, pid: 1 });
     let _refused =
         engine.begin(&mut connection, clock.now(), b"no hello", keycore_engine::LoopLoad::Busy);

@@ -79,7 +79,7 @@ pub(crate) fn confirm(
     engine.transact_as(permission, |txn| {
         user_index::check_exists(txn, admin)?;
         let wrapped = txn.cluster()?;
-        if wrapped.split() == Some(split) {
+        if wrapped.split_id() == Some(split) {
             // The change was made already, and the reply was lost.
             return if wrapped.is_opened_by(&*secret).map_err(internal)? {
                 Ok(())
@@ -89,7 +89,7 @@ pub(crate) fn confirm(
         }
         let prepared = txn.load::<PreparedShares>(SINGLETON_ID)?;
         let prepared = prepared.filter(|found| {
-            found.content.method.split() == Some(split) && now.wall < found.content.expires_at()
+            found.content.method.split_id() == Some(split) && now.wall < found.content.expires_at()
         });
         let Some(prepared) = prepared else {
             return Err(Denial::cluster_state(

@@ -66,7 +66,7 @@ fn the_unseal_method_is_authenticated() {
         .iter()
         .map(|text| Share::parse(SharePurpose::Unseal, text.expose()).unwrap())
         .collect();
-    assert!(parsed.iter().all(|share| Some(share.split_id()) == wrapped.split()));
+    assert!(parsed.iter().all(|share| Some(share.split_id()) == wrapped.split_id()));
     let secret = Share::combine(&parsed[1..]).unwrap();
     assert!(wrapped.open(&*secret).is_ok());
     let Method::Custodians { salt, split, .. } = wrapped.method else { panic!("another method") };

@@ -76,9 +76,10 @@ impl Expected {
         let directory = directory.join("audit");
         let mut done = [Vec::new(), Vec::new()];
         let mut collect = |record: &keycore_audit::Record<'_>| {
-            let managed = self.steps.iter().filter_map(|&step| audit_operation(step));
+            let management_operations = self.steps.iter().filter_map(|&step| audit_operation(step));
             if record.entry.outcome == Outcome::Done
-                && let Some(name) = managed.into_iter().find(|name| *name == record.entry.operation)
+                && let Some(name) =
+                    management_operations.into_iter().find(|name| *name == record.entry.operation)
             {
                 done[usize::from(record.replica)].push(name);
             }

@@ -62,7 +62,7 @@ fn a_power_cut_leaves_the_secret_or_the_acknowledged_shares_valid() {
             PersistedWrites::All,
             PersistedWrites::RandomSubset(index as u64),
         ] {
-            let directory = recording::fast_directory();
+            let directory = recording::tmpfs_directory();
             disk.after_power_cut(persisted).write_to(directory.path());
             match recover(directory.path(), &replies) {
                 UnsealMethod::Custodians { .. } => by_shares += 1,

@@ -65,7 +65,7 @@ pub(super) fn count_writes_and_syncs(events: &[Event]) -> (usize, usize) {
 }
 
 /// Returns a temporary directory in memory if possible, because thousands of stores are opened.
-pub(super) fn fast_directory() -> TempDir {
+pub(super) fn tmpfs_directory() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() {
         tempfile::tempdir_in(memory).unwrap()

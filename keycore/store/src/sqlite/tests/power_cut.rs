@@ -42,7 +42,7 @@ fn a_power_cut_at_any_write_or_sync_leaves_the_copy_consistent() {
         ] {
             let image = disk.after_power_cut(persisted);
             if seen.insert((image.digest(), acknowledged)) {
-                let directory = recording::fast_directory();
+                let directory = recording::tmpfs_directory();
                 image.write_to(directory.path());
                 println!(
                     "power cut at {index}, {event}; on disk: {persisted:?}; \

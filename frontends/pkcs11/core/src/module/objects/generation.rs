@@ -36,7 +36,7 @@ impl Module {
             CKM_GENERIC_SECRET_KEY_GEN => CKK_GENERIC_SECRET,
             _ => return Err(not_a_generator(mechanism)),
         };
-        let algorithm = secret(key_type, template.required_number(CKA_VALUE_LEN)?)?;
+        let algorithm = secret_key_algorithm(key_type, template.required_number(CKA_VALUE_LEN)?)?;
         let new =
             NewKey { session, key_type, template, public: None, is_unwrapped_or_derived: false };
         let created =
@@ -89,7 +89,7 @@ impl Module {
 }
 
 /// Returns the algorithm of a secret key with this type and length.
-pub(super) fn secret(key_type: CK_KEY_TYPE, bytes: CK_ULONG) -> Result<KeyAlgorithm> {
+pub(super) fn secret_key_algorithm(key_type: CK_KEY_TYPE, bytes: CK_ULONG) -> Result<KeyAlgorithm> {
     let algorithm = match (key_type, bytes) {
         (CKK_AES, 16) => Some(KeyAlgorithm::Aes128),
         (CKK_AES, 24) => Some(KeyAlgorithm::Aes192),

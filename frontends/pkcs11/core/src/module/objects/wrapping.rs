@@ -17,7 +17,7 @@ use crate::fault::{Fault, Result};
 use crate::mechanism::Mechanism;
 use crate::module::Module;
 use crate::module::objects::ResolvedObject;
-use crate::module::objects::generation::secret;
+use crate::module::objects::generation::secret_key_algorithm;
 use crate::module::objects::new_key::NewKey;
 use crate::objects::private_key::is_generic;
 use crate::objects::{Key, Object};
@@ -180,7 +180,7 @@ fn derived_algorithm(
         (DeriveMechanism::Ecdh { .. }, None, Some(shared)) => shared,
         _ => template.required_number(CKA_VALUE_LEN)?,
     };
-    secret(key_type, length)
+    secret_key_algorithm(key_type, length)
 }
 
 /// Fails with `code` unless the key has the boolean attribute `kind`.

@@ -1,5 +1,5 @@
-//! Usage reports that the proxies of a pool exchange, so that client limits apply to the pool as a
-//! whole.
+//! Usage reports that proxies exchange (`limits.share-with`), so that client limits apply across
+//! all of them.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ struct Report {
 
 /// The part of a client's state that is about other proxies.
 #[derive(Default)]
-pub(super) struct PoolState {
+pub(super) struct SharedUsage {
     /// Usage that has not been reported yet.
     pub(super) requests: u32,
     pub(super) new_connections: u32,
@@ -38,7 +38,7 @@ pub(super) struct PoolState {
     remote_counts: Vec<(u64, u32, Duration)>,
 }
 
-impl PoolState {
+impl SharedUsage {
     pub(super) fn remote_connections(&self, now: Duration) -> usize {
         let current = self.remote_counts.iter().filter(|(.., until)| now < *until);
         current.map(|(_, count, _)| *count as usize).sum()
@@ -51,15 +51,17 @@ impl Clients {
     pub(crate) fn reports(&self, round: usize) -> Vec<u8> {
         let mut reports = Vec::new();
         for shard in 0..SHARDS {
-            for (client, State { connections, pool, .. }) in self.shard_at(shard).iter_mut() {
+            for (client, State { connections, shared_usage, .. }) in self.shard_at(shard).iter_mut()
+            {
                 let connections = u32::try_from(*connections).unwrap_or(u32::MAX);
                 let report = Report {
                     client: *client,
-                    requests: std::mem::take(&mut pool.requests),
-                    new_connections: std::mem::take(&mut pool.new_connections),
+                    requests: std::mem::take(&mut shared_usage.requests),
+                    new_connections: std::mem::take(&mut shared_usage.new_connections),
                     connections,
                 };
-                if std::mem::replace(&mut pool.reported_connections, connections) != connections
+                if std::mem::replace(&mut shared_usage.reported_connections, connections)
+                    != connections
                     || (report.requests, report.new_connections) != (0, 0)
                     || (connections > 0 && shard == round % SHARDS)
                 {
@@ -82,7 +84,7 @@ impl Clients {
             if let Some(rate) = limits.new_connections_per_ip {
                 state.new_connections.charge(rate, now, report.new_connections);
             }
-            let remote_counts = &mut state.pool.remote_counts;
+            let remote_counts = &mut state.shared_usage.remote_counts;
             remote_counts.retain(|(id, _, until)| *id != proxy && now < *until);
             if report.connections > 0 && remote_counts.len() < MAX_PROXIES {
                 remote_counts.push((proxy, report.connections, now + COUNT_TTL));
@@ -167,7 +169,7 @@ mod tests {
         let client = Client::from_ip(address);
         let now = other.start.elapsed();
         let shard = other.shard(client);
-        let counted = |time| shard.peek(&client).unwrap().pool.remote_connections(time);
+        let counted = |time| shard.peek(&client).unwrap().shared_usage.remote_connections(time);
         assert_eq!((counted(now), counted(now + COUNT_TTL)), (1, 0));
     }
 }

@@ -20,11 +20,11 @@ use crate::slices::poll_write_slices;
 /// * It withholds the server's last message in a TLS 1.3 handshake, a ticket, until something
 ///   else is written or [`Self::poll_release`] is called. That saves a system call if a response is
 ///   written next.
-/// * Before the ClientHello is read, rustls writes nothing but alerts. The gate keeps the alert's
-///   description, so that the client can be sent a more specific response.
+/// * Before the ClientHello is read, rustls writes nothing but alerts. The wrapper keeps the
+///   alert's description, so that the client can be sent a more specific response.
 /// * It records the first bytes that are read until [`Self::take_first_bytes`] is called, since
 ///   rustls does not expose the whole ClientHello.
-pub(crate) struct Gate<IO> {
+pub(crate) struct HandshakeIo<IO> {
     io: IO,
     closed: Arc<AtomicBool>,
     phase: Phase,
@@ -62,7 +62,7 @@ const MAX_WITHHELD: usize = 2048;
 /// Maximum number of slices in a write that includes the withheld bytes. A response has fewer.
 const MAX_SLICES: usize = 16;
 
-impl<IO> Gate<IO> {
+impl<IO> HandshakeIo<IO> {
     pub(super) fn new(io: IO, closed: Arc<AtomicBool>) -> Self {
         Self {
             io,
@@ -127,7 +127,7 @@ impl<IO> Gate<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> Gate<IO> {
+impl<IO: AsyncWrite + Unpin> HandshakeIo<IO> {
     /// Writes the withheld bytes.
     pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.has_withheld() {
@@ -167,7 +167,7 @@ impl<IO: AsyncWrite + Unpin> Gate<IO> {
     }
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Gate<IO> {
+impl<IO: AsyncRead + Unpin> AsyncRead for HandshakeIo<IO> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -192,7 +192,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Gate<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Gate<IO> {
+impl<IO: AsyncWrite + Unpin> AsyncWrite for HandshakeIo<IO> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

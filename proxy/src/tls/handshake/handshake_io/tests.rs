@@ -1,0 +1,224 @@
+//! Tests of `HandshakeIo`.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::*;
+
+/// Beginnings of records: a ServerHello, a ticket or an alert, and a response.
+const HELLO: &[u8] = b"\x16\x03\x03server's flight";
+const TICKET: &[u8] = b"\x17\x03\x03ticket";
+const RESPONSE: &[u8] = b"\x17\x03\x03response";
+
+/// A mock socket that returns `reads` and records each write. A write accepts as many bytes as the
+/// next entry of `write_limits`, or all if there is none.
+#[derive(Default)]
+struct Socket {
+    reads: VecDeque<&'static [u8]>,
+    writes: Vec<Vec<u8>>,
+    write_limits: VecDeque<usize>,
+    shut_down: bool,
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Some(read) = self.reads.pop_front() else { return Poll::Pending };
+        buffer.put_slice(read);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut bytes = slices.iter().flat_map(|slice| slice.iter().copied()).collect::<Vec<_>>();
+        bytes.truncate(self.write_limits.pop_front().unwrap_or(usize::MAX));
+        if bytes.is_empty() && !slices.is_empty() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let taken = bytes.len();
+        self.writes.push(bytes);
+        Poll::Ready(Ok(taken))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.shut_down = true;
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// A wrapper that has read a ClientHello, and has written the server's flight.
+async fn after_server_flight() -> HandshakeIo<Socket> {
+    let socket = Socket { reads: [b"hello".as_slice(), b"finished"].into(), ..Socket::default() };
+    let mut handshake_io = HandshakeIo::new(socket, Arc::default());
+    read(&mut handshake_io, b"hello").await;
+    assert_eq!(handshake_io.take_first_bytes(), b"hello");
+    handshake_io.finish_hello();
+    handshake_io.write_all(HELLO).await.unwrap();
+    handshake_io
+}
+
+async fn read(handshake_io: &mut HandshakeIo<Socket>, expected: &[u8]) {
+    let mut buffer = [0; 64];
+    let read = handshake_io.read(&mut buffer).await.unwrap();
+    assert_eq!(&buffer[..read], expected);
+}
+
+#[tokio::test]
+async fn ticket_is_sent_with_the_first_response() {
+    let mut handshake_io = after_server_flight().await;
+    read(&mut handshake_io, b"finished").await;
+    handshake_io.write_all(TICKET).await.unwrap();
+    handshake_io.flush().await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO], "a flush does not send the ticket");
+    handshake_io.finish_handshake();
+    handshake_io.flush().await.unwrap();
+    handshake_io.write_all(RESPONSE).await.unwrap();
+    handshake_io.write_all(RESPONSE).await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO, &[TICKET, RESPONSE].concat(), RESPONSE]);
+}
+
+#[tokio::test]
+async fn short_writes_lose_and_duplicate_nothing() {
+    for step in 1..=RESPONSE.len() {
+        let mut handshake_io = after_server_flight().await;
+        read(&mut handshake_io, b"finished").await;
+        handshake_io.write_all(TICKET).await.unwrap();
+        handshake_io.finish_handshake();
+        // The socket alternately accepts `step` bytes and none.
+        handshake_io.io.write_limits =
+            (0..64).map(|turn| if turn % 2 == 0 { step } else { 0 }).collect();
+        let mut response = RESPONSE;
+        while !response.is_empty() {
+            let (first, second) = response.split_at(response.len() / 2);
+            let slices = [IoSlice::new(first), IoSlice::new(second)];
+            let written = handshake_io.write_vectored(&slices).await.unwrap();
+            assert!(written > 0, "callers treat a zero-length write as an error");
+            response = &response[written..];
+        }
+        assert_eq!(
+            handshake_io.io.writes.concat(),
+            [HELLO, TICKET, RESPONSE].concat(),
+            "{step} bytes at a time"
+        );
+    }
+}
+
+#[tokio::test]
+async fn large_writes_follow_the_withheld_ticket() {
+    let mut handshake_io = after_server_flight().await;
+    read(&mut handshake_io, b"finished").await;
+    handshake_io.write_all(TICKET).await.unwrap();
+    let large = [TICKET, &[7; MAX_WITHHELD]].concat();
+    handshake_io.write_all(&large).await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO, &[TICKET, large.as_slice()].concat()]);
+
+    // A write may have any number of slices.
+    let mut handshake_io = after_server_flight().await;
+    read(&mut handshake_io, b"finished").await;
+    handshake_io.write_all(TICKET).await.unwrap();
+    handshake_io.finish_handshake();
+    let bytes = (0..2 * MAX_SLICES as u8).collect::<Vec<_>>();
+    let pieces = bytes.chunks(1).map(IoSlice::new).collect::<Vec<_>>();
+    let written = handshake_io.write_vectored(&pieces).await.unwrap();
+    assert_eq!(written, MAX_SLICES - 1);
+    assert_eq!(
+        handshake_io.write_vectored(&pieces[written..]).await.unwrap(),
+        bytes.len() - written
+    );
+    assert_eq!(handshake_io.io.writes.concat(), [HELLO, TICKET, bytes.as_slice()].concat());
+}
+
+#[tokio::test]
+async fn shutdown_before_the_handshake_writes_nothing() {
+    let mut handshake_io = HandshakeIo::new(
+        Socket { reads: [b"hello".as_slice()].into(), ..Socket::default() },
+        Arc::default(),
+    );
+    read(&mut handshake_io, b"hello").await;
+    handshake_io.shutdown().await.unwrap();
+    assert!(handshake_io.io.writes.is_empty() && handshake_io.io.shut_down);
+}
+
+#[tokio::test]
+async fn alert_for_an_invalid_hello_is_captured() {
+    let mut handshake_io = HandshakeIo::new(
+        Socket { reads: [b"GET / ".as_slice()].into(), ..Socket::default() },
+        Arc::default(),
+    );
+    read(&mut handshake_io, b"GET / ").await;
+    handshake_io.write_all(b"\x15\x03\x03\x00\x02\x02\x32").await.unwrap();
+    assert_eq!(handshake_io.take_alert(), Some(50));
+    assert_eq!(handshake_io.take_first_bytes(), b"GET / ");
+    assert!(handshake_io.io.writes.is_empty());
+}
+
+#[tokio::test]
+async fn a_flight_is_never_withheld() {
+    // The flight continues in a second write, and the client has sent nothing since the first.
+    let mut handshake_io = after_server_flight().await;
+    handshake_io.write_all(TICKET).await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO, TICKET]);
+
+    // A handshake of TLS 1.2 ends with a plaintext record.
+    let mut handshake_io = after_server_flight().await;
+    read(&mut handshake_io, b"finished").await;
+    let end = b"\x14\x03\x03change cipher spec";
+    handshake_io.write_all(end).await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO, end]);
+}
+
+#[tokio::test]
+async fn withheld_bytes_are_sent_on_release_or_shutdown() {
+    let mut handshake_io = after_server_flight().await;
+    read(&mut handshake_io, b"finished").await;
+    handshake_io.write_all(TICKET).await.unwrap();
+    poll_fn(|cx| handshake_io.poll_release(cx)).await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO, TICKET]);
+
+    let mut handshake_io = after_server_flight().await;
+    read(&mut handshake_io, b"finished").await;
+    handshake_io.write_all(TICKET).await.unwrap();
+    handshake_io.finish_handshake();
+    handshake_io.shutdown().await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO, TICKET]);
+    assert!(handshake_io.io.shut_down);
+}
+
+#[tokio::test]
+async fn closed_wrapper_discards_writes_and_fails_reads() {
+    let mut handshake_io = after_server_flight().await;
+    handshake_io.closed.store(true, Relaxed);
+    handshake_io.write_all(HELLO).await.unwrap();
+    assert_eq!(handshake_io.io.writes, [HELLO]);
+    assert_eq!(
+        handshake_io.read(&mut [0; 8]).await.unwrap_err().kind(),
+        io::ErrorKind::ConnectionAborted
+    );
+}
