@@ -86,7 +86,7 @@ impl<'a> Reader<'a> {
             chain,
             segment: None,
             report,
-            record: Vec::with_capacity(Window::MARGIN),
+            record: Vec::with_capacity(Window::MAX_RECORD_LEN),
         }
     }
 
@@ -122,7 +122,7 @@ impl<'a> Reader<'a> {
             let Some(segment) = &mut self.segment else {
                 if self.open_next_segment()? { continue } else { return Ok(None) }
             };
-            if segment.window.rest().len() >= Window::MARGIN {
+            if segment.window.rest().len() >= Window::MAX_RECORD_LEN {
                 break;
             }
             // Check both before reading: an incomplete tail is acceptable only while an engine is
@@ -267,7 +267,7 @@ impl<'a> Reader<'a> {
         };
         let rest = segment.window.rest();
         record.clear();
-        record.extend_from_slice(&rest[..rest.len().min(Window::MARGIN)]);
+        record.extend_from_slice(&rest[..rest.len().min(Window::MAX_RECORD_LEN)]);
         let (entry, length) =
             chain.verify_next(record).map_err(|error| broken(offset, error.into()))?;
         let is_first = before.next == segment.header.first;

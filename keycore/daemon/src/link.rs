@@ -124,12 +124,13 @@ struct State {
     /// The shared store's head as of the last update. The outer `None` means that there was no
     /// update yet, the inner one that the store has no cluster.
     shared: Option<Option<Head>>,
+    /// The link's last report on the state of the shared store.
     condition: Condition,
     /// How the copy compared with the shared store in the last update.
     sync_status: Option<SyncStatus>,
     peers: Peers,
     /// Whether the copy had all commits that the last update reported.
-    complete: bool,
+    is_up_to_date: bool,
     /// The last contact: when the copy was last known to be up to date, on the monotonic clock.
     contact: Option<Duration>,
     /// The last contact that the previous process saved.
@@ -504,7 +505,7 @@ impl State {
         self.refresh = None;
         self.last_reported = None;
         self.shared = None;
-        self.complete = false;
+        self.is_up_to_date = false;
         self.condition = Condition::default();
     }
 }

@@ -75,7 +75,7 @@ impl Connection {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.0.borrow().lost.is_none()
+        self.0.borrow().close_reason.is_none()
     }
 
     /// Sends a `PING`, which keeps the connection alive.
@@ -108,7 +108,7 @@ impl Connection {
         attempt: impl FnOnce(&mut Transport) -> Option<Result<T, E>>,
     ) -> Poll<Result<T, E>> {
         let mut transport = self.0.borrow_mut();
-        if let Some(reason) = &transport.lost {
+        if let Some(reason) = &transport.close_reason {
             return Poll::Ready(Err(reason.clone().into()));
         }
         attempt(&mut transport).map_or_else(
@@ -254,7 +254,7 @@ impl Drop for SendStream {
     fn drop(&mut self) {
         let mut transport = self.connection.0.borrow_mut();
         transport.waiting.remove(&WakeEvent::Write(self.id));
-        if transport.lost.is_none()
+        if transport.close_reason.is_none()
             && transport.connection.send_stream(self.id).reset(VarInt::from_u32(self.code)).is_ok()
         {
             transport.route.wake();

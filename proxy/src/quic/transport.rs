@@ -56,7 +56,7 @@ pub(crate) struct Transport {
     is_connected: bool,
     /// Counts down from [`MAX_LATE_DATAGRAMS`].
     late_datagrams: u8,
-    pub(super) lost: Option<ConnectionError>,
+    pub(super) close_reason: Option<ConnectionError>,
     pub(super) waiting: HashMap<WakeEvent, Waker>,
 }
 
@@ -87,7 +87,7 @@ impl Transport {
             unsent: None,
             is_connected: false,
             late_datagrams: MAX_LATE_DATAGRAMS,
-            lost: None,
+            close_reason: None,
             waiting: HashMap::new(),
         })
     }
@@ -98,7 +98,7 @@ impl Transport {
     ///
     /// Why the connection has ended.
     pub(crate) fn handshake(&self) -> Result<Option<Box<dyn Any>>, ConnectionError> {
-        match (&self.lost, self.is_connected) {
+        match (&self.close_reason, self.is_connected) {
             (_, true) => Ok(self.connection.crypto_session().handshake_data()),
             (Some(reason), false) => Err(reason.clone()),
             (None, false) => Ok(None),
@@ -250,7 +250,7 @@ impl Transport {
 
     /// Closes the connection with an application error code, unless it is already closed.
     pub(crate) fn close(&mut self, code: u32, reason: &'static str) {
-        if self.lost.is_none() {
+        if self.close_reason.is_none() {
             let now = Instant::now();
             self.connection.close(
                 now,
@@ -263,7 +263,7 @@ impl Transport {
     }
 
     fn terminate(&mut self, reason: ConnectionError) {
-        self.lost.get_or_insert(reason);
+        self.close_reason.get_or_insert(reason);
         self.waiting.drain().for_each(|(_, task)| task.wake());
     }
 }

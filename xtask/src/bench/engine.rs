@@ -73,6 +73,7 @@ struct Round {
 /// Medians in microseconds.
 #[derive(Debug, Clone, Serialize)]
 struct SequentialLatency {
+    /// The latency of the in-process signer.
     raw: f64,
     engine: f64,
     /// The engine's latency minus that of the in-process signature that followed it.

@@ -19,7 +19,7 @@ pub(super) struct Window {
 
 impl Window {
     /// This many unconsumed bytes always contain a whole record, unless the record is invalid.
-    pub(super) const MARGIN: usize = chain::MAX_BODY_LEN + chain::OVERHEAD;
+    pub(super) const MAX_RECORD_LEN: usize = chain::MAX_BODY_LEN + chain::OVERHEAD;
 
     pub(super) fn new(file: File) -> Self {
         Self { file, buffer: Vec::with_capacity(CAPACITY), position: 0, offset: 0 }

@@ -145,7 +145,7 @@ impl Reader {
                 state.refusal = None;
                 // The next update re-evaluates both.
                 state.shared = None;
-                state.complete = false;
+                state.is_up_to_date = false;
             }
             FromLink::Excluded(reason) => {
                 let mut state = self.link.state();
@@ -199,7 +199,7 @@ impl Reader {
                 let mut state = link.state();
                 state.update_error = Some(error.to_string());
                 state.shared = Some(shared);
-                state.complete = false;
+                state.is_up_to_date = false;
             }
         }
     }
@@ -243,7 +243,7 @@ impl Reader {
         state.sync_status = Some(sync_status);
         state.peers = peers;
         state.copy = copy;
-        state.complete = is_complete;
+        state.is_up_to_date = is_complete;
         state.task = match (sync_status, copy) {
             (SyncStatus::TooOld, Some(copy)) if is_store_confirmed => Some(Task::CopyAll(copy)),
             (SyncStatus::Lost, _) if is_store_confirmed => Some(Task::Restore),
@@ -317,7 +317,7 @@ impl Reader {
         let mut state = self.link.state();
         if let Some((_, since)) = state.refresh.take_if(|(id, _)| *id == request) {
             // The update before this answer comes from a poll that began after the request.
-            if answer == Answer::Done && state.complete {
+            if answer == Answer::Done && state.is_up_to_date {
                 state.contact = state.contact.max(Some(since));
             }
         } else if let Some(sender) = state.pending_replies.remove(&request) {

@@ -4,9 +4,9 @@
 //! |---|---|
 //! | `commit/REVISION`, 20 digits | a commit, as [`Commit::encode`] writes it |
 //! | `head` | revision and id of the last commit, as text |
-//! | `machine/NUMBER` | 1, then the machine's entry, in postcard |
+//! | `machine/NUMBER` | format byte 1, then the machine's entry, in postcard |
 //! | `publication` | id of the publication that is filling the cluster; no head meanwhile |
-//! | `record/KIND/ID` | 1, then the record, in postcard |
+//! | `record/KIND/ID` | format byte 1, then the record, in postcard |
 //!
 //! Nothing sorts between `head` and `machine`, so one range reads both.
 
@@ -64,7 +64,7 @@ pub(super) fn encode_head(head: Head) -> Vec<u8> {
 pub(super) fn decode_head(value: &[u8]) -> Result<Head, UnknownValue> {
     let (revision, id) =
         str::from_utf8(value).ok().and_then(|text| text.split_once(' ')).ok_or(UnknownValue)?;
-    // At most 32 digits, so that nothing is lost.
+    // Require exactly 32 hex digits: `from_str_radix` also accepts fewer, and a leading `+`.
     let is_id = id.len() == 32 && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     let id = if is_id { u128::from_str_radix(id, 16).ok() } else { None };
     match (revision.parse(), id) {

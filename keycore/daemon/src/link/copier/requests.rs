@@ -247,7 +247,7 @@ impl Copier {
     pub(super) fn await_contact(&self) {
         let deadline = Instant::now() + UPDATE_TIMEOUT;
         let mut state = self.link.state();
-        while !state.complete && Instant::now() < deadline {
+        while !state.is_up_to_date && Instant::now() < deadline {
             state = self.link.wait(state, deadline.saturating_duration_since(Instant::now()));
         }
     }
