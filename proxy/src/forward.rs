@@ -69,7 +69,7 @@ use http2::flood::FloodGuard;
 use http2::inspect::Http2Inspector;
 use metered::{Inspection, Metered, RefusalReporter};
 use recorder::Recorder;
-use reload::{Follower, Settings, SettingsSource, Standing};
+use reload::{ReloadStatus, ReloadTracker, Settings, SettingsSource};
 use tunnel::Tunnel;
 
 /// Maximum size of the HTTP/1 read and write buffers. Together with the header size limit, it
@@ -100,9 +100,9 @@ struct Client {
     connection: Rc<ClientConnection>,
     /// Weak, so that open connections and slow requests don't keep replaced sites in memory.
     settings: Weak<Settings>,
-    standing: Standing,
+    reload_status: ReloadStatus,
     /// Set only in the instance that the connection began with.
-    follower: Option<Follower>,
+    reload_tracker: Option<ReloadTracker>,
     recorder: Rc<Recorder>,
     activity: Arc<Activity>,
     role: Role,
@@ -135,8 +135,8 @@ impl Client {
                 .then(RefCell::default),
             connection,
             settings: Rc::downgrade(settings),
-            standing: Standing::Current,
-            follower: None,
+            reload_status: ReloadStatus::Current,
+            reload_tracker: None,
             recorder: Rc::clone(&settings.recorder),
             activity,
             role,
@@ -172,8 +172,8 @@ impl Client {
             forwarding: Forwarding::new(&connection),
             connection,
             settings: Weak::clone(&self.settings),
-            standing: self.standing,
-            follower: None,
+            reload_status: self.reload_status,
+            reload_tracker: None,
             recorder: Rc::clone(&self.recorder),
             activity: Arc::clone(&self.activity),
             role: self.role,
@@ -186,7 +186,8 @@ impl Client {
     /// Returns the site that answers a request for `host`. Call this before the request first
     /// waits, because a reload may then free the sites.
     fn site_for(&self, host: &str) -> Result<Arc<Site>, ForwardError> {
-        let settings = self.settings.upgrade().filter(|_| self.standing != Standing::Revoked);
+        let settings =
+            self.settings.upgrade().filter(|_| self.reload_status != ReloadStatus::Revoked);
         let sites = &settings.as_ref().ok_or(ForwardError::Misdirected)?.sites;
         let site = match self.role {
             Role::Forward => sites.for_request(self.connection.sni.as_deref(), host),
@@ -315,10 +316,10 @@ impl NewConnection {
 
     fn into_client(self) -> Rc<Client> {
         let Self { role, connection, settings, source, .. } = self;
-        let follower = Follower::new(source, &settings.sites, connection.sni.as_deref());
+        let reload_tracker = ReloadTracker::new(source, &settings.sites, connection.sni.as_deref());
         let activity = Arc::new(Activity::new());
         Rc::new(Client {
-            follower: Some(follower),
+            reload_tracker: Some(reload_tracker),
             ..Client::new(&settings, role, connection, activity, Rc::default())
         })
     }

@@ -250,7 +250,7 @@ impl OrderFlow<'_> {
         authorizations: &[AcmeUrl],
         records: &mut Vec<dns::Published>,
     ) -> Result<(), AcmeError> {
-        let mut by_dns = Vec::new();
+        let mut dns_challenges = Vec::new();
         for url in authorizations {
             let Some(pending) = self.pending_challenge(url).await? else { continue };
             let name = &pending.name;
@@ -267,14 +267,19 @@ impl OrderFlow<'_> {
                 ChallengeKind::Dns01 => {
                     records
                         .push(dns::Published::add(self.settings, self.keys, name, digest).await?);
-                    by_dns.push(pending);
+                    dns_challenges.push(pending);
                     if self.settings.dns_sequential {
-                        self.validate_records(&std::mem::take(&mut by_dns), records).await?;
+                        self.validate_records(&std::mem::take(&mut dns_challenges), records)
+                            .await?;
                     }
                 }
             }
         }
-        if by_dns.is_empty() { Ok(()) } else { self.validate_records(&by_dns, records).await }
+        if dns_challenges.is_empty() {
+            Ok(())
+        } else {
+            self.validate_records(&dns_challenges, records).await
+        }
     }
 
     /// Waits for the records to propagate, has their challenges validated, and removes them.

@@ -49,11 +49,11 @@ pub(super) struct Window {
 
 /// The CA's renewal information for a certificate.
 #[derive(Debug)]
-pub(super) struct Advice {
+pub(super) struct RenewalSuggestion {
     pub(super) window: Window,
     /// How long to cache it.
     pub(super) ttl: Duration,
-    /// The URL of a page that explains the advice.
+    /// The URL of a page that explains the suggested window.
     pub(super) explanation: Option<String>,
 }
 
@@ -77,14 +77,14 @@ impl Window {
         https: &HttpsClient,
         directory: &Directory,
         certificate: &str,
-    ) -> Result<Option<Advice>, AcmeError> {
+    ) -> Result<Option<RenewalSuggestion>, AcmeError> {
         let Some(base) = &directory.renewal_info else { return Ok(None) };
         let url: AcmeUrl = format!("{}/{certificate}", base.to_string().trim_end_matches('/'))
             .parse()
             .map_err(|_| AcmeError::Malformed("renewalInfo"))?;
         let reply = https.request(http::Method::GET, &url, None).await?.success()?;
         let info = reply.json::<RenewalInfo>()?;
-        Ok(Some(Advice {
+        Ok(Some(RenewalSuggestion {
             window: Self::from_info(&info)?,
             ttl: reply
                 .retry_after()
@@ -142,7 +142,7 @@ fn renewal_fraction(lifetime: Duration) -> f64 {
 }
 
 /// Returns the latest renewal time, whatever the CA suggests: after nine tenths of the lifetime.
-pub(super) fn latest(chain: &Chain) -> OffsetDateTime {
+pub(super) fn latest_renewal_time(chain: &Chain) -> OffsetDateTime {
     chain.not_before() + lifetime(chain).mul_f64(0.9)
 }
 
@@ -158,10 +158,10 @@ pub(super) fn lifetime(chain: &Chain) -> Duration {
 pub(super) fn cooldown(
     lifetime: Duration,
     base: Duration,
-    early: u32,
+    early_orders: u32,
     due_at_issuance: bool,
 ) -> Duration {
-    if early < MAX_EARLY_ORDERS && !due_at_issuance {
+    if early_orders < MAX_EARLY_ORDERS && !due_at_issuance {
         base
     } else {
         base.saturating_mul(60).max(lifetime / 20)

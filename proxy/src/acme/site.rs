@@ -19,7 +19,7 @@ use super::directory::DirectoryCache;
 use super::error::AcmeError;
 use super::https::HttpsClient;
 use super::order::OrderFlow;
-use super::renewal::{self, Advice, Window};
+use super::renewal::{self, RenewalSuggestion, Window};
 use super::site_key::{self, SiteKey};
 use super::state::{Progress, SiteFiles};
 use super::storage::{Storage, parse_chain};
@@ -101,9 +101,9 @@ impl AcmeSite {
         })
     }
 
-    /// Identifies the CA, challenge type, names and profile. [`Progress`] with another purpose is
-    /// ignored.
-    fn purpose(&self, settings: &AcmeSettings) -> String {
+    /// Returns the CA, challenge type, names and profile as one string. [`Progress`] that was
+    /// stored for other parameters is ignored.
+    fn order_params(&self, settings: &AcmeSettings) -> String {
         let names: Vec<_> = self.hosts.iter().map(HostPattern::as_str).collect();
         let profile = settings.profile.as_ref().map(|profile| format!(" profile={profile}"));
         let challenge = settings.challenge.name();
@@ -243,8 +243,10 @@ impl AcmeClient {
             }
             return None;
         }
-        let renew_at = match schedule.advice(self, site, &chain).await {
-            Some(window) => window.renewal_time(schedule.fraction, renewal::latest(&chain)),
+        let renew_at = match schedule.suggested_window(self, site, &chain).await {
+            Some(window) => {
+                window.renewal_time(schedule.fraction, renewal::latest_renewal_time(&chain))
+            }
             None => renewal::default_renewal_time(&chain, schedule.fraction),
         };
         let wait = renew_at - OffsetDateTime::now_utc();
@@ -253,9 +255,9 @@ impl AcmeClient {
 
     pub(super) async fn progress(&self, site: &AcmeSite) -> Progress {
         let storage = site.storage.clone();
-        let purpose = site.purpose(&self.settings_of(site));
-        let fresh = Progress { purpose: purpose.clone(), ..Progress::default() };
-        let stored = on_blocking_thread(move || Ok(storage.read(&purpose)));
+        let order_params = site.order_params(&self.settings_of(site));
+        let fresh = Progress { order_params: order_params.clone(), ..Progress::default() };
+        let stored = on_blocking_thread(move || Ok(storage.read(&order_params)));
         let mut progress = stored.await.unwrap_or(fresh);
         // The new settings may fix the failure, so they are tried at once.
         if !progress.failed_with.is_empty() && progress.failed_with != self.settings_digest(site) {
@@ -322,7 +324,7 @@ impl AcmeClient {
         progress: &mut Progress,
     ) -> Result<(), AcmeError> {
         let settings = self.settings_of(site);
-        let _turn =
+        let _sequential_guard =
             if settings.dns_sequential { Some(self.sequential_lock.lock().await) } else { None };
         let started = SystemTime::now();
         let limit = self.attempt_timeout.saturating_add(site.propagation_time(&settings));
@@ -492,7 +494,8 @@ impl AcmeClient {
         let keys = Arc::clone(&self.keys);
         let label = site.key_label(&self.settings)?;
         let algorithm = self.settings.key_type.algorithm();
-        let certified = current.map(|chain| (chain.spki().clone(), renewal::lifetime(chain)));
+        let current_certificate =
+            current.map(|chain| (chain.spki().clone(), renewal::lifetime(chain)));
         let renew = self.settings.renew_key;
         let found = on_blocking_thread(move || site_key::find(&*keys, label, algorithm, renew));
         let SiteKey { label, existing, warnings } = found.await?;
@@ -514,7 +517,7 @@ impl AcmeClient {
             if !site_key::is_tls_server_key(&key.info, algorithm) {
                 return Err(AcmeError::WrongKey(label.to_string()));
             }
-            match certified {
+            match current_certificate {
                 Some((spki, lifetime))
                     if renew
                         && spki.as_ref() == key.spki
@@ -589,7 +592,7 @@ impl Schedule {
     }
 
     /// Returns the CA's renewal window for the certificate, from the cache or by fetching it.
-    async fn advice(
+    async fn suggested_window(
         &mut self,
         client: &AcmeClient,
         site: &AcmeSite,
@@ -611,7 +614,7 @@ impl Schedule {
         let outcome = fetch.await;
         let failed_before = std::mem::replace(&mut self.ari_failed, outcome.is_err());
         let (window, ttl) = match outcome {
-            Ok(Some(Advice { window, ttl, explanation })) => {
+            Ok(Some(RenewalSuggestion { window, ttl, explanation })) => {
                 self.log_explanation(site, explanation);
                 (Some(window), ttl)
             }
@@ -640,7 +643,7 @@ impl Schedule {
         window
     }
 
-    /// Logs the page on which the CA explains its advice (RFC 9773, section 4.2), once.
+    /// Logs the page on which the CA explains its window (RFC 9773, section 4.2), once.
     fn log_explanation(&mut self, site: &AcmeSite, explanation: Option<String>) {
         if let Some(page) = &explanation
             && self.explanation != explanation

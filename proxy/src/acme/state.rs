@@ -21,9 +21,9 @@ const MAX_PAUSE: Duration = Duration::from_secs(7 * 24 * 3600);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case")]
 pub(super) struct Progress {
-    /// Identifies the CA, challenge type and names. Progress with another purpose is ignored.
+    /// The CA, challenge type, names and profile. Progress stored for other parameters is ignored.
     #[serde(rename = "of")]
-    pub(super) purpose: String,
+    pub(super) order_params: String,
     /// The URL of the current order, if any.
     pub(super) order: Option<String>,
     /// The number of consecutive failures.
@@ -40,11 +40,11 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// Parses stored progress. Returns a fresh one if it is malformed or has a different `purpose`.
-    pub(super) fn parse(text: &[u8], purpose: &str) -> Self {
+    /// Parses stored progress. Returns a fresh one if it is malformed or has other `order_params`.
+    pub(super) fn parse(text: &[u8], order_params: &str) -> Self {
         match serde_json::from_slice::<Self>(text) {
-            Ok(progress) if progress.purpose == purpose => progress,
-            _ => Self { purpose: purpose.to_owned(), ..Self::default() },
+            Ok(progress) if progress.order_params == order_params => progress,
+            _ => Self { order_params: order_params.to_owned(), ..Self::default() },
         }
     }
 
@@ -83,7 +83,7 @@ impl Progress {
         let early =
             if renewal::is_early(since, lifetime) { self.early.saturating_add(1) } else { 0 };
         let mut progress = Self {
-            purpose: self.purpose.clone(),
+            order_params: self.order_params.clone(),
             issued: unix.as_secs(),
             early,
             ..Self::default()
@@ -120,11 +120,11 @@ impl SiteFiles {
         self.certificate.with_extension("json")
     }
 
-    /// Reads the progress. Returns a fresh one if the file is unreadable or has a different
-    /// `purpose`.
-    pub(super) fn read(&self, purpose: &str) -> Progress {
+    /// Reads the progress. Returns a fresh one if the file is unreadable or has other
+    /// `order_params`.
+    pub(super) fn read(&self, order_params: &str) -> Progress {
         let stored = keycore_files::read(self.progress(), keycore_files::MAX_STATE_FILE);
-        Progress::parse(&stored.unwrap_or_default(), purpose)
+        Progress::parse(&stored.unwrap_or_default(), order_params)
     }
 
     pub(super) fn write(&self, progress: &Progress) -> Result<(), AcmeError> {
@@ -206,7 +206,7 @@ mod tests {
         let files = SiteFiles { certificate: directory.path().join("a.example.pem") };
         let order = Some("https://ca.example/1".to_owned());
         let progress = Progress {
-            purpose: "a".to_owned(),
+            order_params: "a".to_owned(),
             order,
             failures: 3,
             failed_with: String::new(),
@@ -216,10 +216,13 @@ mod tests {
         };
         files.write(&progress).unwrap();
         assert_eq!(files.read("a"), progress);
-        assert_eq!(files.read("b"), Progress { purpose: "b".to_owned(), ..Progress::default() });
+        assert_eq!(
+            files.read("b"),
+            Progress { order_params: "b".to_owned(), ..Progress::default() }
+        );
         assert_eq!(progress.pause(UNIX_EPOCH + Duration::from_secs(40)), Duration::from_secs(60));
         assert_eq!(progress.pause(SystemTime::now()), Duration::ZERO);
-        let mut fresh = Progress { purpose: "a".to_owned(), ..Progress::default() };
+        let mut fresh = Progress { order_params: "a".to_owned(), ..Progress::default() };
         fresh.merge(&progress);
         assert_eq!(fresh, Progress { order: None, ..progress.clone() });
         let far = Progress { not_before: u64::MAX, ..Progress::default() };

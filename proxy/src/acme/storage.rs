@@ -36,12 +36,12 @@ impl Storage {
         }
     }
 
-    /// Returns the stored progress, or a fresh one if it has a different `purpose`.
-    pub(super) fn read(&self, purpose: &str) -> Progress {
+    /// Returns the stored progress, or a fresh one if it has other `order_params`.
+    pub(super) fn read(&self, order_params: &str) -> Progress {
         match self {
-            Self::Files(files) => files.read(purpose),
+            Self::Files(files) => files.read(order_params),
             Self::Cluster(claim) => {
-                Progress::parse(&claim.read().unwrap_or_default().1.progress, purpose)
+                Progress::parse(&claim.read().unwrap_or_default().1.progress, order_params)
             }
         }
     }

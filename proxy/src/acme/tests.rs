@@ -19,7 +19,7 @@ use mock_ca::{CaResponse, GoodCa, MockCa};
 
 use super::directory::Directory;
 use super::https::HttpsClient;
-use super::renewal::{Advice, Window, certificate_id};
+use super::renewal::{RenewalSuggestion, Window, certificate_id};
 use crate::certs::chain::Chain;
 
 /// A directory that offers renewal information.
@@ -46,9 +46,9 @@ async fn renewal_info_is_fetched_with_its_retry_after() {
     .await;
     let https = authority.https();
     let fetched = Directory::fetch(&https, &authority.directory()).await.unwrap();
-    let advice =
+    let suggestion =
         Window::fetch(&https, &fetched, "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE").await.unwrap();
-    let Advice { window, ttl, explanation } = advice.unwrap();
+    let RenewalSuggestion { window, ttl, explanation } = suggestion.unwrap();
     let latest = datetime!(2027-01-01 00:00 UTC);
     assert_eq!(window.renewal_time(0.0, latest), datetime!(2026-01-02 04:00 UTC));
     assert_eq!(window.renewal_time(0.5, latest), datetime!(2026-01-02 16:00 UTC));

@@ -81,7 +81,7 @@ impl ClientCertificates {
                 reason: error.to_string(),
             })?;
         }
-        let mut revoked = Vec::new();
+        let mut crls = Vec::new();
         let mut revoked_ids = HashSet::new();
         for path in lists {
             for list in read(path, Kind::Crl)? {
@@ -91,15 +91,15 @@ impl ClientCertificates {
                     entries
                         .map_err(|reason| ClientAuthError::File { path: path.clone(), reason })?,
                 );
-                revoked.push(CertificateRevocationListDer::from(list.to_vec()));
+                crls.push(CertificateRevocationListDer::from(list.to_vec()));
             }
         }
         names.iter().for_each(|name| hash_field(&mut digest, name.as_bytes()));
         let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-        if !revoked.is_empty() {
+        if !crls.is_empty() {
             // If there are lists, a certificate is refused if its issuer has no list, or only an
             // outdated one. Otherwise a missing file would let revoked clients in.
-            verifier = verifier.with_crls(revoked).enforce_revocation_expiration();
+            verifier = verifier.with_crls(crls).enforce_revocation_expiration();
         }
         if auth == ClientAuth::Request {
             verifier = verifier.allow_unauthenticated();

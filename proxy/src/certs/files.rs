@@ -61,7 +61,7 @@ pub(crate) enum HostCertificateError {
     )]
     Expired(PathBuf, OffsetDateTime),
     #[error("{}: {source}", .path.display())]
-    Unproven { path: PathBuf, source: ProofError },
+    TestSignature { path: PathBuf, source: ProofError },
 }
 
 impl CertificateFiles {
@@ -179,9 +179,10 @@ impl LoadedCertificate {
         if self.key == previous.key {
             return Ok(());
         }
-        let unproven = |source| HostCertificateError::Unproven { path: path.to_owned(), source };
+        let to_error =
+            |source| HostCertificateError::TestSignature { path: path.to_owned(), source };
         match self.spki() {
-            Some(spki) => keys.prove(Side::Server, &spki, host.as_str()).map_err(unproven),
+            Some(spki) => keys.prove(Side::Server, &spki, host.as_str()).map_err(to_error),
             None => Ok(()),
         }
     }

@@ -51,8 +51,8 @@ pub(crate) struct Candidate {
 /// number of uncovered hosts.
 type Impact = (u8, usize);
 
-/// The minimum impact of a certificate whose key has not been proven.
-const UNPROVEN: Impact = (1, 0);
+/// The minimum impact of a certificate whose key has not made a test signature yet.
+const UNTESTED_KEY_IMPACT: Impact = (1, 0);
 
 impl SiteCertificates {
     pub(crate) fn new(side: Side) -> Self {
@@ -82,7 +82,7 @@ impl SiteCertificates {
         self.served.iter().map(|served| served.certificate.usable_until(keys)).min()
     }
 
-    /// Returns the served and the held-back certificates, all of whose keys must be checked.
+    /// Returns the served certificates and rejected replacements, whose keys must all be checked.
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<LoadedCertificate>> {
         self.served.iter().flat_map(|served| {
             let candidate =
@@ -102,7 +102,7 @@ impl SiteCertificates {
         })
     }
 
-    /// Whether a certificate that is held back has become usable.
+    /// Whether a rejected replacement has become usable.
     pub(crate) fn has_usable_replacement(&self, keys: &KnownKeys, now: OffsetDateTime) -> bool {
         self.served.iter().any(|served| {
             let candidate =
@@ -158,7 +158,7 @@ impl Candidate {
         now: OffsetDateTime,
     ) -> bool {
         let impact = match self.certificate.key_state(keys) {
-            KeyState::Unknown => self.impact(keys, now).max(UNPROVEN),
+            KeyState::Unknown => self.impact(keys, now).max(UNTESTED_KEY_IMPACT),
             _ => self.impact(keys, now),
         };
         impact <= current.impact(keys, now)

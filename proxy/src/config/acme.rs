@@ -360,8 +360,9 @@ pub(super) fn validate(config: &Config) -> Result<(), Violation> {
         return acme_error("retry", "acme.retry is less than a second: CAs rate-limit failures");
     }
     // `[acme]` may be incomplete if every site that uses it adds keys.
-    let users = || config.sites.iter().filter(|site| config.may_order(site));
-    let is_used_alone = users().next().is_none() || users().any(|site| site.acme.is_empty());
+    let acme_sites = || config.sites.iter().filter(|site| config.may_order(site));
+    let is_used_alone =
+        acme_sites().next().is_none() || acme_sites().any(|site| site.acme.is_empty());
     if let Some((key, message)) = settings.dns_violation().filter(|_| is_used_alone) {
         return acme_error(key, message);
     }

@@ -58,8 +58,8 @@ impl FileCache {
         let Content::Small(content) = &file.content else { return };
         let mut entries = self.0.borrow_mut();
         let size = entries.size + content.len() + 2 * key.bytes.len() + ENTRY_OVERHEAD;
-        let is_settled = file.version.changed.0 <= now.saturating_sub(MIN_AGE).cast_signed();
-        if is_settled && size <= MAX_SIZE && entries.second == now {
+        let is_old_enough = file.version.changed.0 <= now.saturating_sub(MIN_AGE).cast_signed();
+        if is_old_enough && size <= MAX_SIZE && entries.second == now {
             entries.size = size;
             entries.files.insert(key.bytes, (Arc::clone(key.directory), Rc::clone(file)));
         }

@@ -105,8 +105,8 @@ impl ConnectionTimeouts {
             Waiting::Head(since) | Waiting::NextRequest(since) => {
                 (since + self.idle, Action::Close)
             }
-            Waiting::Exchange(since, site) => (
-                since + self.stall.max(site.saturating_add(GRACE_PERIOD)),
+            Waiting::Exchange(since, site_stall) => (
+                since + self.stall.max(site_stall.saturating_add(GRACE_PERIOD)),
                 Action::Abort(ServeError::Stalled),
             ),
         };

@@ -362,7 +362,7 @@ async fn to_upstream(
 ) -> Result<Response<Source>, ForwardError> {
     let RequestContext { client, route, policy, info, servers, .. } = *context;
     let timeouts = &client.forwarder.timeouts;
-    let rules = policy.addresses;
+    let url_rewriting = policy.addresses;
     let route = route.map(|entry| &entry.route);
     let rewriter = UrlRewriter { site: info.authority, route, host_header: upstream.host() };
     let upgrade = parts.extensions.remove::<OnUpgrade>().and_then(|client| {
@@ -389,7 +389,7 @@ async fn to_upstream(
     if let Some(Upgrade { protocol, .. }) = &upgrade {
         parts.headers.insert(UPGRADE, protocol.clone());
     }
-    if rules.rewrites_destination {
+    if url_rewriting.rewrites_destination {
         rewriter.rewrite_destination(&mut parts.headers, upstream.has_tls());
     }
     add_headers(&mut parts.headers);
@@ -422,7 +422,7 @@ async fn to_upstream(
     let (upstream_response, cookie) =
         upstreams.send(upstream, &client.connection, outgoing, servers).await?;
     let (mut head, lease) = upstream_response;
-    if rules.rewrites_location {
+    if url_rewriting.rewrites_location {
         rewriter.rewrite_response(head.headers_mut(), lease.upstream());
     }
     let mut response = from_upstream(client, (head, lease), upgrade)?;

@@ -50,7 +50,7 @@ struct Shared {
     guard: RefCell<StreamGuard>,
     sections: SectionBudget,
     /// One bit per type of unidirectional stream that the client may open only once.
-    streams: Cell<u8>,
+    opened_stream_types: Cell<u8>,
     /// Why the proxy closed the connection.
     failure: OnceCell<Error>,
 }
@@ -65,7 +65,7 @@ impl NewConnection {
             quic,
             guard: RefCell::new(StreamGuard::new(resets)),
             sections: SectionBudget::default(),
-            streams: Cell::new(0),
+            opened_stream_types: Cell::new(0),
             failure: OnceCell::new(),
         });
         let closing = Notify::new();
@@ -184,7 +184,8 @@ impl Shared {
 
     /// Marks a stream type as opened, and returns whether it already was.
     fn mark_opened(&self, kind: u64) -> bool {
-        self.streams.replace(self.streams.get() | 1 << kind) & 1 << kind != 0
+        self.opened_stream_types.replace(self.opened_stream_types.get() | 1 << kind) & 1 << kind
+            != 0
     }
 
     /// Closes the connection if `error` is a connection error.

@@ -155,7 +155,7 @@ impl<IO> Metered<IO> {
             }
             Inspection::Http1(inspector) => {
                 let inspected = inspector.inspect(read);
-                let raw = inspector.take_raw();
+                let to_encode = inspector.take_illegal_positions();
                 let mut result = Ok(());
                 match inspected {
                     Ok(()) => {
@@ -182,10 +182,12 @@ impl<IO> Metered<IO> {
                         }
                     }
                 }
-                if !raw.is_empty() {
+                if !to_encode.is_empty() {
                     let read = &buffer.filled()[start..];
-                    let bytes =
-                        percent_encode(read, raw.into_iter().filter(|&offset| offset < read.len()));
+                    let bytes = percent_encode(
+                        read,
+                        to_encode.into_iter().filter(|&offset| offset < read.len()),
+                    );
                     self.replace(buffer, start, bytes);
                 }
                 return result;

@@ -24,7 +24,7 @@ use crate::trace_ids::SpanRef;
 /// Records the connections and requests of one worker.
 pub(crate) struct Recorder {
     metrics: Arc<Metrics>,
-    lines: Option<Rc<WorkerLog>>,
+    access_log: Option<Rc<WorkerLog>>,
     tracer: Option<Rc<Tracer>>,
     abuse_throttle: Throttle,
     pub(crate) refused_requests: Arc<RefusedRequests>,
@@ -41,15 +41,15 @@ pub(crate) struct RequestRecord {
     /// When the request's head had arrived. `None` if request times are not needed.
     start: Option<Instant>,
     /// For the access log and for traces. `None` if the request is in neither.
-    line: Option<Box<LogData>>,
-    traced: Option<Rc<RequestTrace>>,
+    log_data: Option<Box<LogData>>,
+    trace: Option<Rc<RequestTrace>>,
     /// The servers that the request was sent to. `None` if neither metrics, logs nor traces need
     /// them.
     upstream: Option<Rc<UpstreamRecord>>,
 }
 
 struct LogData {
-    lines: Option<Rc<WorkerLog>>,
+    access_log: Option<Rc<WorkerLog>>,
     connection: Rc<ClientConnection>,
     site: Option<Arc<Site>>,
     user: OnceCell<Arc<[u8]>>,
@@ -71,11 +71,11 @@ impl Default for Recorder {
 impl Recorder {
     pub(crate) fn new(
         metrics: Arc<Metrics>,
-        lines: Option<Rc<WorkerLog>>,
+        access_log: Option<Rc<WorkerLog>>,
         tracer: Option<Rc<Tracer>>,
     ) -> Self {
         let refused_requests = Arc::new(RefusedRequests::new(Arc::clone(&metrics)));
-        Self { metrics, lines, tracer, abuse_throttle: Throttle::new(), refused_requests }
+        Self { metrics, access_log, tracer, abuse_throttle: Throttle::new(), refused_requests }
     }
 
     /// Renders the metrics page.
@@ -105,9 +105,9 @@ impl Recorder {
     }
 
     /// Logs a passthrough connection after it has closed.
-    pub(crate) fn passed(&self, entry: &PassthroughEntry<'_>) {
-        if let Some(lines) = &self.lines {
-            lines.write_passthrough(entry);
+    pub(crate) fn record_passthrough(&self, entry: &PassthroughEntry<'_>) {
+        if let Some(access_log) = &self.access_log {
+            access_log.write_passthrough(entry);
         }
     }
 
@@ -117,12 +117,12 @@ impl Recorder {
         connection: &Rc<ClientConnection>,
         request: &Request<B>,
     ) -> RequestRecord {
-        let traced = self.tracer.as_ref().map(|tracer| tracer.request(request.headers()));
-        let is_sampled = traced.as_ref().is_some_and(|traced| traced.is_sampled());
-        let line = (is_sampled || self.lines.is_some()).then(|| {
+        let trace = self.tracer.as_ref().map(|tracer| tracer.request(request.headers()));
+        let is_sampled = trace.as_ref().is_some_and(|trace| trace.is_sampled());
+        let log_data = (is_sampled || self.access_log.is_some()).then(|| {
             let field = |name| request.headers().get(name).cloned();
             Box::new(LogData {
-                lines: self.lines.clone(),
+                access_log: self.access_log.clone(),
                 connection: Rc::clone(connection),
                 site: None,
                 user: OnceCell::new(),
@@ -134,17 +134,17 @@ impl Recorder {
                 user_agent: field(USER_AGENT),
             })
         });
-        let is_timed = line.is_some() || self.metrics.is_exported();
+        let is_timed = log_data.is_some() || self.metrics.is_exported();
         RequestRecord {
             counts: Arc::clone(&self.metrics.requests.no_site),
             status: None,
             bytes: 0,
             abort_reason: None,
             start: is_timed.then(Instant::now),
-            line,
-            upstream: (is_timed || traced.is_some())
-                .then(|| Rc::new(UpstreamRecord::new(traced.clone(), is_timed))),
-            traced,
+            log_data,
+            upstream: (is_timed || trace.is_some())
+                .then(|| Rc::new(UpstreamRecord::new(trace.clone(), is_timed))),
+            trace,
         }
     }
 }
@@ -153,15 +153,15 @@ impl RequestRecord {
     /// Sets the site of the request.
     pub(crate) fn set_site(&mut self, site: &Arc<Site>) {
         self.counts = Arc::clone(&site.requests);
-        if let Some(line) = &mut self.line {
-            line.site = Some(Arc::clone(site));
+        if let Some(log_data) = &mut self.log_data {
+            log_data.site = Some(Arc::clone(site));
         }
     }
 
     /// Sets the name of the user whose password was verified.
     pub(crate) fn set_user(&self, name: Arc<[u8]>) {
-        if let Some(line) = &self.line {
-            line.user.get_or_init(|| name);
+        if let Some(log_data) = &self.log_data {
+            log_data.user.get_or_init(|| name);
         }
     }
 
@@ -188,7 +188,7 @@ impl RequestRecord {
     /// Adds to the number of response body bytes sent.
     pub(crate) fn add_sent(&mut self, bytes: usize) {
         self.bytes += bytes as u64;
-        if let Some(upstream) = self.upstream.as_ref().filter(|_| self.line.is_some()) {
+        if let Some(upstream) = self.upstream.as_ref().filter(|_| self.log_data.is_some()) {
             upstream.record_progress();
         }
     }
@@ -201,44 +201,45 @@ impl Drop for RequestRecord {
         if self.start.is_some() {
             self.counts.times.observe(duration);
         }
-        let Some(line) = self.line.take() else { return };
-        let with_query = line.lines.as_ref().is_some_and(|lines| lines.with_query());
-        let target = match line.uri.path_and_query() {
+        let Some(log_data) = self.log_data.take() else { return };
+        let with_query =
+            log_data.access_log.as_ref().is_some_and(|access_log| access_log.with_query());
+        let target = match log_data.uri.path_and_query() {
             Some(target) if with_query => target.as_str(),
-            _ => line.uri.path(),
+            _ => log_data.uri.path(),
         };
-        let handshake = &line.connection.handshake;
+        let handshake = &log_data.connection.handshake;
         let upstream = self.upstream.as_ref().and_then(|upstream| upstream.server());
-        let site = line.site.as_deref().map_or("", Site::name);
+        let site = log_data.site.as_deref().map_or("", Site::name);
         let entry = Entry {
-            received: line.received,
+            received: log_data.received,
             duration,
-            client: line.connection.remote.ip(),
+            client: log_data.connection.remote.ip(),
             site,
-            host: line.uri.host().or(line.connection.sni.as_deref()).unwrap_or(site),
-            user: line.user.get().map(|name| &**name),
-            method: &line.method,
+            host: log_data.uri.host().or(log_data.connection.sni.as_deref()).unwrap_or(site),
+            user: log_data.user.get().map(|name| &**name),
+            method: &log_data.method,
             target,
-            version: line.version,
+            version: log_data.version,
             status: self.status.unwrap_or(Entry::CLIENT_GONE),
             is_client_gone: self.status.is_none(),
             bytes: self.bytes,
             abort_reason: self.abort_reason.map(AbortReason::label),
-            referer: line.referer.as_ref(),
-            user_agent: line.user_agent.as_ref(),
+            referer: log_data.referer.as_ref(),
+            user_agent: log_data.user_agent.as_ref(),
             tls_version: handshake.version,
             cipher_suite: handshake.cipher_suite,
             resumed: handshake.resumed,
             signed_by: handshake.signed_by.as_deref(),
-            trace: self.traced.as_ref().map(|traced| traced.trace()),
+            trace: self.trace.as_ref().map(|trace| trace.trace()),
             upstream: upstream.as_deref(),
             with_query,
         };
-        if let Some(lines) = &line.lines {
-            lines.write(&entry);
+        if let Some(access_log) = &log_data.access_log {
+            access_log.write(&entry);
         }
-        if let Some(traced) = &self.traced {
-            traced.end(&entry, line.connection.traced.as_deref().copied());
+        if let Some(trace) = &self.trace {
+            trace.end(&entry, log_data.connection.traced.as_deref().copied());
         }
     }
 }

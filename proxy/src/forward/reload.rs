@@ -4,7 +4,7 @@
 //! its own site, so a reload frees the previous configuration however long connections last.
 //!
 //! The TLS handshake and the limits of the HTTP layer can't change on an open connection. If a
-//! reload affects them, the connection is closed gracefully: see [`Standing`].
+//! reload affects them, the connection is closed gracefully: see [`ReloadStatus`].
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -45,7 +45,7 @@ pub(crate) trait SettingsSource {
 
 /// How a connection relates to the current configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum ReloadStatus {
     /// A new connection would be equivalent.
     Current,
     /// A new connection would have other limits, or be asked for an optional certificate. Requests
@@ -56,8 +56,8 @@ pub(super) enum Standing {
     Revoked,
 }
 
-/// The state with which a connection follows reloads.
-pub(super) struct Follower {
+/// The per-connection state that is needed to apply reloads.
+pub(super) struct ReloadTracker {
     source: Rc<dyn SettingsSource>,
     /// The client for the latest settings that were applied. `None` before the first reload.
     latest: RefCell<Option<Rc<Client>>>,
@@ -67,7 +67,7 @@ pub(super) struct Follower {
     accepted_by: Cell<[u8; 32]>,
 }
 
-impl Follower {
+impl ReloadTracker {
     /// Creates the state of a connection whose handshake was made for one of `sites`.
     pub(super) fn new(source: Rc<dyn SettingsSource>, sites: &Sites, sni: Option<&str>) -> Self {
         let listed = sni.and_then(|name| sites.find_listed(name));
@@ -86,8 +86,8 @@ impl Follower {
         &self,
         connection: &ClientConnection,
         sites: &Sites,
-    ) -> (Standing, Option<ClientIdentity>) {
-        const REVOKED: (Standing, Option<ClientIdentity>) = (Standing::Revoked, None);
+    ) -> (ReloadStatus, Option<ClientIdentity>) {
+        const REVOKED: (ReloadStatus, Option<ClientIdentity>) = (ReloadStatus::Revoked, None);
         let sni = connection.sni.as_deref();
         let has_lost_site = sni.is_some_and(|name| {
             sites.find_passthrough(name).is_some()
@@ -98,7 +98,7 @@ impl Follower {
             return REVOKED;
         }
         let Some(clients) = &site.policy.client_certificates else {
-            return (Standing::Current, None);
+            return (ReloadStatus::Current, None);
         };
         if clients.digest() != self.accepted_by.get() {
             if !clients.accepts(connection.identity.as_ref().map_or(&[], ClientIdentity::chain)) {
@@ -107,8 +107,8 @@ impl Follower {
             self.accepted_by.set(clients.digest());
         }
         match &connection.identity {
-            Some(identity) => (Standing::Current, Some(identity.clone())),
-            None => (Standing::Outdated, Some(ClientIdentity::from_chain(None))),
+            Some(identity) => (ReloadStatus::Current, Some(identity.clone())),
+            None => (ReloadStatus::Outdated, Some(ClientIdentity::from_chain(None))),
         }
     }
 }
@@ -116,36 +116,46 @@ impl Follower {
 impl Client {
     /// Returns this connection's client for the current settings.
     pub(super) fn current(self: Rc<Self>) -> Rc<Self> {
-        let Some(follower) = &self.follower else { return self };
-        let settings = follower.source.current();
+        let Some(reload_tracker) = &self.reload_tracker else { return self };
+        let settings = reload_tracker.source.current();
         // A weak reference keeps its allocation, so the address identifies the settings.
         let is_current = |client: &Self| client.settings.as_ptr() == Rc::as_ptr(&settings);
         if is_current(&self) {
             return self;
         }
         let latest = self.latest();
-        if is_current(&latest) { latest } else { self.apply(follower, &latest, &settings) }
+        if is_current(&latest) { latest } else { self.apply(reload_tracker, &latest, &settings) }
     }
 
     /// Returns this connection's client for the latest settings that were applied to it.
     pub(super) fn latest(self: &Rc<Self>) -> Rc<Self> {
-        let latest = self.follower.as_ref().and_then(|follower| follower.latest.borrow().clone());
+        let latest = self
+            .reload_tracker
+            .as_ref()
+            .and_then(|reload_tracker| reload_tracker.latest.borrow().clone());
         latest.unwrap_or_else(|| Rc::clone(self))
     }
 
     /// Creates the client for new settings, which succeeds `previous`.
     #[cold]
-    fn apply(&self, follower: &Follower, previous: &Self, settings: &Rc<Settings>) -> Rc<Self> {
-        let (role, (mut standing, identity)) = match self.role {
+    fn apply(
+        &self,
+        reload_tracker: &ReloadTracker,
+        previous: &Self,
+        settings: &Rc<Settings>,
+    ) -> Rc<Self> {
+        let (role, (mut reload_status, identity)) = match self.role {
             Role::Forward => {
-                (Role::Forward, follower.check_handshake(&self.connection, &settings.sites))
+                (Role::Forward, reload_tracker.check_handshake(&self.connection, &settings.sites))
             }
             Role::Redirect { .. } => {
-                (Role::Redirect { port: settings.redirect_port }, (Standing::Current, None))
+                (Role::Redirect { port: settings.redirect_port }, (ReloadStatus::Current, None))
             }
         };
-        if standing == Standing::Current && !Rc::ptr_eq(&self.forwarder, &settings.forwarder) {
-            standing = Standing::Outdated;
+        if reload_status == ReloadStatus::Current
+            && !Rc::ptr_eq(&self.forwarder, &settings.forwarder)
+        {
+            reload_status = ReloadStatus::Outdated;
         }
         // The connection's own timer still has the old timeouts, and must not fire first.
         let timeouts = &settings.forwarder.timeouts;
@@ -157,7 +167,7 @@ impl Client {
             Rc::new(ClientConnection { identity, ..ClientConnection::clone(&self.connection) })
         };
         let client = Rc::new(Self {
-            standing,
+            reload_status,
             ..Self::new(
                 settings,
                 role,
@@ -167,7 +177,7 @@ impl Client {
             )
         });
         client.inherit_upstream_connections(previous);
-        follower.latest.replace(Some(Rc::clone(&client)));
+        reload_tracker.latest.replace(Some(Rc::clone(&client)));
         client
     }
 
@@ -189,28 +199,30 @@ impl Client {
     /// Completes when a reload requires a graceful shutdown of the connection. Must be polled by a
     /// single task.
     pub(super) async fn retired(self: &Rc<Self>) {
-        let Some(follower) = &self.follower else { return std::future::pending().await };
+        let Some(reload_tracker) = &self.reload_tracker else {
+            return std::future::pending().await;
+        };
         loop {
             // Read first, so that a reload in between can't be missed.
-            let replaced = follower.source.current().replaced.clone();
-            let standing = Rc::clone(self).current().standing;
-            match standing {
-                Standing::Revoked => return,
+            let replaced = reload_tracker.source.current().replaced.clone();
+            let reload_status = Rc::clone(self).current().reload_status;
+            match reload_status {
+                ReloadStatus::Revoked => return,
                 // Closing an idle HTTP/1 connection would lose a request that is in transit, so
                 // `announce_close` ends it with its next response.
-                Standing::Outdated if self.connection.protocol != Protocol::Http1 => return,
-                Standing::Outdated | Standing::Current => {}
+                ReloadStatus::Outdated if self.connection.protocol != Protocol::Http1 => return,
+                ReloadStatus::Outdated | ReloadStatus::Current => {}
             }
             replaced.requested_in_task().await;
             if self.connection.identity.is_some() {
-                Box::pin(wait_for_turn(follower.source.current())).await;
+                Box::pin(wait_for_turn(reload_tracker.source.current())).await;
             }
         }
     }
 
     /// Makes `response` the last one of an HTTP/1 connection that a reload has retired.
     pub(super) fn announce_close<B>(&self, response: &mut Response<B>) {
-        if self.standing != Standing::Current
+        if self.reload_status != ReloadStatus::Current
             && self.connection.protocol == Protocol::Http1
             && response.status() != StatusCode::SWITCHING_PROTOCOLS
         {

@@ -135,7 +135,7 @@ impl Drop for Record<'_> {
         self.worker.shared.metrics.passthroughs.count(self.passed, from_client, to_client);
         // `Worker::serving` may spawn tasks, which is impossible while the worker exits.
         let settings = Rc::clone(&self.worker.current.borrow().serving.settings);
-        settings.recorder.passed(&PassthroughEntry {
+        settings.recorder.record_passthrough(&PassthroughEntry {
             received: self.received,
             duration: self.start.elapsed(),
             client: self.client.client.ip(),

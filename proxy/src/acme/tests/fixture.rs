@@ -118,7 +118,8 @@ impl Fixture {
     /// Restores the initial state, in which the certificate is due for renewal.
     pub(super) fn make_due(&mut self) {
         std::fs::write(self.files.path().join("a.example.pem"), &self.before).unwrap();
-        self.progress = Progress { purpose: self.progress.purpose.clone(), ..Progress::default() };
+        self.progress =
+            Progress { order_params: self.progress.order_params.clone(), ..Progress::default() };
         self.schedule = Schedule::new();
     }
 

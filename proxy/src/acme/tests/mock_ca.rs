@@ -371,11 +371,11 @@ impl GoodCa {
             "/order/1" => {
                 let status = if progress.contains_key("finalize") {
                     "valid"
-                } else if progress.contains_key("proven") {
+                } else if progress.contains_key("authorized") {
                     "ready"
                 } else {
                     // The client reads all authorizations before it reads the order again.
-                    progress.insert("proven", Value::Null);
+                    progress.insert("authorized", Value::Null);
                     "pending"
                 };
                 CaResponse::json(&self.order(request, status))

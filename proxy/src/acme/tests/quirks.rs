@@ -84,14 +84,14 @@ async fn busy_ca_keeps_the_order_and_retry_after_is_respected() {
 
 #[tokio::test]
 async fn external_binding_is_needed_only_for_registration() {
-    let bound = Arc::new(AtomicUsize::new(0));
-    let counts = Arc::clone(&bound);
+    let registrations = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&registrations);
     // Google's CA behaves like this: a binding is valid for one account, and an account needs a
     // contact.
     let respond = on_path("/account", move |_, request| {
         let account_response =
             || CaResponse::new(200, "{}").with("location", format!("{}/account/1", request.base));
-        let is_bound = counts.load(Ordering::Relaxed) > 0;
+        let is_bound = counter.load(Ordering::Relaxed) > 0;
         match &request.payload {
             payload if payload["onlyReturnExisting"] == true && is_bound => account_response(),
             payload if payload["onlyReturnExisting"] == true => CaResponse::problem(
@@ -105,7 +105,7 @@ async fn external_binding_is_needed_only_for_registration() {
             payload if payload["contact"][0] != "mailto:ops@a.example" => {
                 CaResponse::problem(400, "malformed", "Accounts must have at least one contact.")
             }
-            _ if counts.fetch_add(1, Ordering::Relaxed) == 0 => account_response(),
+            _ if counter.fetch_add(1, Ordering::Relaxed) == 0 => account_response(),
             _ => CaResponse::problem(
                 403,
                 "unauthorized",
@@ -125,7 +125,7 @@ async fn external_binding_is_needed_only_for_registration() {
     std::fs::remove_file(file).unwrap();
     fixture.make_due();
     assert!(obtained_certificate(&fixture.attempt().await));
-    assert_eq!(bound.load(Ordering::Relaxed), 1);
+    assert_eq!(registrations.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn slow_clock_does_not_cause_a_second_order() {
 }
 
 /// Suggests immediate renewal for each of the first `orders` certificates.
-fn revokes(orders: usize) -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> {
+fn urges_renewal(orders: usize) -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> {
     move |good_ca, request| match &*request.path {
         "/directory" => {
             let mut directory = GoodCa::directory(&request.base);
@@ -172,7 +172,7 @@ fn revokes(orders: usize) -> impl Fn(&GoodCa, &CaRequest) -> Option<CaResponse> 
 
 #[tokio::test]
 async fn certificate_revoked_right_after_issuance_is_renewed_immediately() {
-    let mut fixture = Fixture::new(revokes(1)).await;
+    let mut fixture = Fixture::new(urges_renewal(1)).await;
     let lines = fixture.attempt().await;
     assert!(obtained_certificate(&lines));
     let explained =

@@ -93,8 +93,8 @@ fn revoked_certificate_and_version_1_crl_are_rejected() {
             "{serial}"
         );
     }
-    // Without the version, INTEGER 1, which is the first field of the content; lengths are written
-    // in two bytes here.
+    // Make a version 1 CRL: remove the version field (INTEGER 1), and subtract its three bytes from
+    // the lengths of the two enclosing sequences.
     let list = crl_revoking(7);
     let der = list.der();
     let offset = der.windows(3).position(|bytes| bytes == [2, 1, 1]).unwrap();

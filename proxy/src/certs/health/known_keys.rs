@@ -11,7 +11,7 @@ use crate::signing::keys::{KeyFate, KeySource};
 use crate::signing::{ProofError, Side};
 
 /// The state of the certificates' keys. Survives reloads, so that a renewed certificate with the
-/// same key needs no new proof.
+/// same key needs no new test signature.
 #[derive(Default)]
 pub(crate) struct KnownKeys {
     states: Mutex<HashMap<SpkiSha256, KeyState>>,
@@ -67,18 +67,18 @@ impl KnownKeys {
         Ok(state)
     }
 
-    /// Updates the keys that have signed. A key that is gone becomes `Unknown`, and must be proven
+    /// Updates the keys that have signed. A key that is gone becomes `Unknown`, and must be tested
     /// again.
-    pub(crate) fn update(&self, fates: impl Iterator<Item = (SpkiSha256, KeyFate)>) {
+    pub(crate) fn update(&self, statuses: impl Iterator<Item = (SpkiSha256, KeyFate)>) {
         let mut known = self.lock();
-        for (key, fate) in fates {
+        for (key, key_status) in statuses {
             let Some(state) = known.get_mut(&key) else { continue };
-            match (&mut *state, fate) {
+            match (&mut *state, key_status) {
                 (KeyState::Signs { until }, KeyFate::Kept { retired_until }) => {
                     *until = retired_until;
                 }
                 (KeyState::Signs { .. }, KeyFate::Gone) => *state = KeyState::Unknown,
-                // Keys that have not signed are proven again anyway: they may have been created or
+                // Keys that have not signed are tested again anyway: they may have been created or
                 // shared since.
                 _ => {}
             }
@@ -86,7 +86,7 @@ impl KnownKeys {
     }
 
     /// Forgets keys that are unused now and were unused at the last call. The delay protects a key
-    /// that a reload has just proven but does not serve yet.
+    /// that a reload has just tested but does not serve yet.
     pub(crate) fn retain(&self, used: &HashSet<SpkiSha256>) {
         let mut unused = self.unused.lock().unwrap_or_else(PoisonError::into_inner);
         let mut states = self.lock();

@@ -105,7 +105,7 @@ fn defects_that_clients_tolerate_are_warnings() {
     }
     // An expired cross-signed CA above an intermediate that is still valid, and that intermediate
     // itself.
-    let old = |name: &str, issuer: &str| {
+    let expired_ca = |name: &str, issuer: &str| {
         let key = KeyPair::generate().unwrap();
         let ca = |name: &str| {
             let mut params = CertificateParams::new(Vec::new()).unwrap();
@@ -116,12 +116,14 @@ fn defects_that_clients_tolerate_are_warnings() {
         };
         ca(name).signed_by(&key, &Issuer::new(ca(issuer), &key)).unwrap()
     };
-    let crossed = generated.inspect(&[leaf, intermediate, &old("root", "an older root")], 0);
+    let cross_signed =
+        generated.inspect(&[leaf, intermediate, &expired_ca("root", "an older root")], 0);
     assert!(
-        crossed.errors.is_empty() && crossed.warnings[0].contains("certificate 3 expired on"),
-        "{crossed:?}"
+        cross_signed.errors.is_empty()
+            && cross_signed.warnings[0].contains("certificate 3 expired on"),
+        "{cross_signed:?}"
     );
-    let broken = generated.inspect(&[leaf, &old("intermediate", "root")], 0);
+    let broken = generated.inspect(&[leaf, &expired_ca("intermediate", "root")], 0);
     assert!(broken.errors[0].contains("certificate 2 expired on"), "{broken:?}");
 }
 

@@ -145,13 +145,15 @@ impl Regex {
         })
     }
 
-    /// Whether a match in some path that ends with `tail` may end after the first `skip` bytes of
-    /// that tail. If this returns `false`, none does.
+    /// Whether a path that ends with `tail` may have a match that extends beyond the first `skip`
+    /// bytes of `tail`. For example, `\.html$` may end in `/index.html`. There may be false
+    /// positives, but no false negatives.
     pub(super) fn may_end_in(&self, tail: &str, skip: usize) -> bool {
         let any = [Token::Class(".".to_owned()), Token::Syntax("*".to_owned())];
         // A final `.*` extends a match, but never causes one.
         let tokens = self.tokens.strip_suffix(&any).unwrap_or(&self.tokens);
-        // The part of a match that precedes the tail is replaced by empty matches at its start.
+        // Only `tail` is searched, so each byte of the pattern may also match `^`, which stands for
+        // the unknown text before `tail`.
         let relaxed = tokens.iter().map(|token| match token {
             Token::Literal(_) | Token::Class(_) => {
                 format!("(?:{}|^)", render(std::slice::from_ref(token), ""))

@@ -132,22 +132,24 @@ impl<'a> Flattener<'a, '_> {
         let outer = groups.iter().rev().filter(|group| path.starts_with(group.path));
         let outer: Vec<_> =
             outer.flat_map(|group| &group.patterns).map(|(from, _)| *from).collect();
-        let shared = wanted.len().checked_sub(outer.len()).filter(|&own| {
+        // If `wanted` ends with the patterns of the shorter prefixes, their groups supply those.
+        // This is then the number of patterns that precede them.
+        let own_count = wanted.len().checked_sub(outer.len()).filter(|&own| {
             let is_same = |(wanted, outer): (&&Location<'a>, &Option<&Directive>)| {
                 outer.is_some_and(|outer| std::ptr::eq(outer, wanted.directive))
             };
             (own_guards.is_empty() || outer.is_empty())
                 && wanted[own..].iter().zip(&outer).all(is_same)
         });
-        let skips = shared.is_none() && wanted.is_empty() && own_guards.is_empty() && may_skip;
-        wanted.truncate(shared.unwrap_or(wanted.len()));
+        let skips = own_count.is_none() && wanted.is_empty() && own_guards.is_empty() && may_skip;
+        wanted.truncate(own_count.unwrap_or(wanted.len()));
         let patterns =
             wanted.iter().map(|pattern| (Some(pattern.directive), self.pattern(pattern, path)));
         let mut patterns: Vec<_> = patterns.collect();
         if !own_guards.is_empty() {
             patterns.push((None, own_guards));
         }
-        if shared.is_none() && !skips {
+        if own_count.is_none() && !skips {
             let rest = pattern_entry(path, &PathTest::Prefix(path.to_owned()), cases.clone());
             patterns.push((None, rest.into_iter().collect()));
         }

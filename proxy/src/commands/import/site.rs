@@ -126,7 +126,8 @@ impl<'a> Site<'a, '_> {
         route
     }
 
-    /// Checks that the proxy accepts a site with one route, of which one has the keys of `action`.
+    /// Checks that the proxy accepts `site` and `route`. `action` is the source of their keys: it
+    /// names the upstreams that they need, and the directive to report.
     fn validate(
         &self,
         site: &Table,

@@ -128,8 +128,8 @@ impl<'a, 'b> Selection<'a, 'b> {
         if wanted.is_some_and(|address| !tls.contains_key(&address)) {
             return None;
         }
-        let (exposing, tls): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            tls.into_iter().partition(|(address, _)| hidden_address(all, *address).is_some());
+        let (shadowed, tls): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            tls.into_iter().partition(|(address, _)| shadowing_address(all, *address).is_some());
         let address = match wanted {
             Some(wanted) => Some(wanted).filter(|address| tls.contains_key(address)),
             None => listen::primary_address(&tls),
@@ -151,10 +151,10 @@ impl<'a, 'b> Selection<'a, 'b> {
                 match (listen.address, server.https_redirect()) {
                     (None, _) => refuse("only IP addresses and ports are supported"),
                     (Some(own), _) if is_imported && shared.contains(&own) => {}
-                    (Some(own), _) if exposing.contains_key(&own) => refuse(&format!(
+                    (Some(own), _) if shadowed.contains_key(&own) => refuse(&format!(
                         "{own} is not served, because nginx has other servers on {}: write the \
                          addresses that this server should have",
-                        hidden_address(all, own).unwrap_or(own)
+                        shadowing_address(all, own).unwrap_or(own)
                     )),
                     (Some(own), _) if tls.contains_key(&own) => refuse(&format!(
                         "all sites share the proxy's addresses, so {own} is not served: import it \
@@ -209,7 +209,7 @@ impl<'a, 'b> Selection<'a, 'b> {
 
 /// Returns an address within `wildcard` on which nginx does not serve all servers of the wildcard.
 /// A specific `listen` takes all connections to its address, but the proxy would serve them there.
-fn hidden_address(all: &[Server<'_>], wildcard: SocketAddr) -> Option<SocketAddr> {
+fn shadowing_address(all: &[Server<'_>], wildcard: SocketAddr) -> Option<SocketAddr> {
     let addresses = all.iter().flat_map(|server| &server.listens).filter_map(Listen::tcp_address);
     let mut included = addresses
         .filter(|address| listen::includes(wildcard, *address) && !address.ip().is_loopback());
@@ -318,11 +318,11 @@ impl<'a> Translator<'a, '_> {
                     continue;
                 }
             };
-            let tests_host = server.directive.contains(&|directive| {
+            let has_host_condition = server.directive.contains(&|directive| {
                 directive.name == "if"
                     && directive.arguments().iter().any(|word| is_host_variable(word))
             });
-            let is_default = is_default && !tests_host;
+            let is_default = is_default && !has_host_condition;
             if hosts.is_empty() && is_default && has_all_names {
                 hosts.extend(self.name_from_certificate(server, &key_files[0], &claimed));
             }
@@ -338,8 +338,8 @@ impl<'a> Translator<'a, '_> {
                 wildcards.insert(suffix.to_owned(), key_files.clone());
             }
             // With a site for each name, `$host` is constant.
-            for hosts in hosts.chunks(if tests_host { 1 } else { hosts.len() }) {
-                sites.tables.extend(self.site(server, hosts, tests_host, &key_files));
+            for hosts in hosts.chunks(if has_host_condition { 1 } else { hosts.len() }) {
+                sites.tables.extend(self.site(server, hosts, has_host_condition, &key_files));
             }
             for files in key_files {
                 if !sites.key_files.contains(&files) {
@@ -389,13 +389,13 @@ impl<'a> Translator<'a, '_> {
         &self,
         server: &Server<'a>,
         hosts: &[String],
-        tests_host: bool,
+        has_host_condition: bool,
         key_files: &[KeyFile],
     ) -> Vec<Table> {
         let mut site = self.new_site(server, hosts, key_files);
         let entries = server.tls(self.directory, self.notes).and_then(|tls| {
             site.keys.extend(tls);
-            self.entries(server, hosts, tests_host)
+            self.entries(server, hosts, has_host_condition)
         });
         site.tables(entries.unwrap_or_else(|reason| self.refuse_all(server, reason)))
     }
@@ -423,7 +423,7 @@ impl<'a> Translator<'a, '_> {
         &self,
         server: &Server<'a>,
         hosts: &[String],
-        tests_host: bool,
+        has_host_condition: bool,
     ) -> Result<Vec<Entry<'a>>, Note> {
         let scope = &server.scope;
         scope.check()?;
@@ -435,7 +435,7 @@ impl<'a> Translator<'a, '_> {
         });
         let mut variables = self.variables.clone();
         variables.set("server_name", &server.first_name());
-        if let Some(host) = only_host.filter(|_| tests_host) {
+        if let Some(host) = only_host.filter(|_| has_host_condition) {
             variables.set("host", host);
         }
         if scope.with_value("ssl_verify_client", "on").is_some() {

@@ -30,7 +30,7 @@ pub(super) struct Target<'a> {
 pub(super) struct Upstreams<'a> {
     blocks: HashMap<String, &'a Directive>,
     directory: &'a Path,
-    /// The tables without their names, by name.
+    /// Each table with its name. The `name` key is added only when the table is printed.
     tables: RefCell<Vec<(String, Table)>>,
 }
 

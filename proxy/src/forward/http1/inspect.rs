@@ -40,7 +40,7 @@ pub(crate) struct Inspector {
     max_line_len: usize,
     heads: u32,
     /// Positions in the last inspected bytes that must be percent-encoded.
-    raw: Vec<usize>,
+    illegal_positions: Vec<usize>,
 }
 
 enum State {
@@ -63,13 +63,13 @@ impl Inspector {
     /// them.
     pub(crate) fn new(max_line_len: usize) -> Self {
         let state = State::Head(Head::default());
-        Self { state, partial: Vec::new(), max_line_len, heads: 0, raw: Vec::new() }
+        Self { state, partial: Vec::new(), max_line_len, heads: 0, illegal_positions: Vec::new() }
     }
 
     /// Takes the positions in the last inspected bytes at which request targets must be
     /// percent-encoded.
-    pub(crate) fn take_raw(&mut self) -> Vec<usize> {
-        mem::take(&mut self.raw)
+    pub(crate) fn take_illegal_positions(&mut self) -> Vec<usize> {
+        mem::take(&mut self.illegal_positions)
     }
 
     /// The number of complete request heads.
@@ -108,7 +108,7 @@ impl Inspector {
                 }
                 _ => match memchr::memchr(b'\n', rest) {
                     Some(end) => {
-                        self.record_raw(offset, &rest[..end], true);
+                        self.record_illegal_bytes(offset, &rest[..end], true);
                         let in_head = matches!(self.state, State::Head(_));
                         self.line(&rest[..end])
                             .map_err(|reason| self.refuse(offset + end, reason, in_head))?;
@@ -121,7 +121,7 @@ impl Inspector {
                             self.partial = Vec::new();
                             return Ok(());
                         }
-                        self.record_raw(offset, rest, false);
+                        self.record_illegal_bytes(offset, rest, false);
                         self.partial.extend_from_slice(rest);
                         rest.len()
                     }
@@ -133,7 +133,7 @@ impl Inspector {
 
     /// Records which bytes of a request line fragment must be percent-encoded. The fragment starts
     /// at offset `offset`.
-    fn record_raw(&mut self, offset: usize, fragment: &[u8], is_last: bool) {
+    fn record_illegal_bytes(&mut self, offset: usize, fragment: &[u8], is_last: bool) {
         let reads_request_line = matches!(&self.state, State::Head(head) if head.is_empty());
         if !reads_request_line || !raw_target::may_need_encoding(fragment) {
             return;
@@ -146,8 +146,8 @@ impl Inspector {
         };
         let in_query = self.partial.contains(&b'?');
         let is_whole = is_last && self.partial.is_empty();
-        let raw = raw_target::illegal_positions(&fragment[target_start..], in_query, is_whole);
-        self.raw.extend(raw.map(|position| offset + target_start + position));
+        let found = raw_target::illegal_positions(&fragment[target_start..], in_query, is_whole);
+        self.illegal_positions.extend(found.map(|position| offset + target_start + position));
     }
 
     /// Handles the end of a line, without its LF.

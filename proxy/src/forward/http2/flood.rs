@@ -182,8 +182,9 @@ impl FloodGuard {
 fn abuse_from_goaway(head: &FrameHeader, payload: &[u8]) -> Option<Abuse> {
     let code = payload.get(4..8)?;
     let debug_data = &payload[8..];
-    let is_calm = code == ENHANCE_YOUR_CALM.to_be_bytes();
-    (is_calm && payload.len() == head.length as usize).then(|| Abuse::from_debug_data(debug_data))
+    let is_abuse_code = code == ENHANCE_YOUR_CALM.to_be_bytes();
+    (is_abuse_code && payload.len() == head.length as usize)
+        .then(|| Abuse::from_debug_data(debug_data))
 }
 
 #[cfg(test)]

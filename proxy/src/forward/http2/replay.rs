@@ -72,19 +72,19 @@ pub(super) fn resume<IO: ClientStream>(
 /// Returns the frames up to the request's headers. The table size is set to 0, because the response
 /// must not add entries to the encoder table.
 fn first_frames(state: &ConnectionState) -> Vec<u8> {
-    let mut script = frames::PREFACE.to_vec();
-    write_frame(frames::SETTINGS, 0, 0, &setting(HEADER_TABLE_SIZE, 0), &mut script);
-    write_frame(frames::SETTINGS, ACK, 0, &[], &mut script);
-    write_frame(frames::HEADERS, END_HEADERS, state.last_stream, REQUEST, &mut script);
-    script
+    let mut input = frames::PREFACE.to_vec();
+    write_frame(frames::SETTINGS, 0, 0, &setting(HEADER_TABLE_SIZE, 0), &mut input);
+    write_frame(frames::SETTINGS, ACK, 0, &[], &mut input);
+    write_frame(frames::HEADERS, END_HEADERS, state.last_stream, REQUEST, &mut input);
+    input
 }
 
 /// Returns the remaining frames: the trailers, the client's settings, and a window update if the
 /// send window has grown.
 fn last_frames(state: &ConnectionState) -> Option<Vec<u8>> {
-    let mut script = Vec::new();
+    let mut input = Vec::new();
     let flags = END_HEADERS | END_STREAM;
-    write_frame(frames::HEADERS, flags, state.last_stream, &state.table.block(), &mut script);
+    write_frame(frames::HEADERS, flags, state.last_stream, &state.table.block(), &mut input);
     let mut values = state.settings;
     values.get_mut(usize::from(HEADER_TABLE_SIZE))?.get_or_insert(TABLE_SIZE.into());
     let settings: Vec<u8> = (0..)
@@ -92,11 +92,11 @@ fn last_frames(state: &ConnectionState) -> Option<Vec<u8>> {
         .filter_map(|(number, value)| Some(setting(number, value?)))
         .flatten()
         .collect();
-    write_frame(frames::SETTINGS, 0, 0, &settings, &mut script);
+    write_frame(frames::SETTINGS, 0, 0, &settings, &mut input);
     if let Ok(grown @ 1..) = u32::try_from(state.send_window - i64::from(INITIAL_WINDOW)) {
-        write_frame(frames::WINDOW_UPDATE, 0, 0, &grown.to_be_bytes(), &mut script);
+        write_frame(frames::WINDOW_UPDATE, 0, 0, &grown.to_be_bytes(), &mut input);
     }
-    Some(script)
+    Some(input)
 }
 
 fn setting(number: u16, value: u32) -> [u8; 6] {

@@ -24,7 +24,7 @@ struct Inner<IO> {
     /// Whether anything was read since [`SharedIo::take_activity`].
     had_activity: bool,
     /// The input for h2 during a replay. Meanwhile its output is discarded.
-    script: Option<Bytes>,
+    replay_input: Option<Bytes>,
 }
 
 impl<IO> SharedIo<IO> {
@@ -35,7 +35,7 @@ impl<IO> SharedIo<IO> {
             tracker,
             is_drained: false,
             had_activity: false,
-            script: None,
+            replay_input: None,
         })))
     }
 
@@ -59,14 +59,14 @@ impl<IO> SharedIo<IO> {
         std::mem::take(&mut self.0.borrow_mut().had_activity)
     }
 
-    /// Detaches h2 from the client, and feeds it `script` instead.
-    pub(super) fn start_replay(&self, script: Vec<u8>) {
-        self.0.borrow_mut().script = Some(script.into());
+    /// Detaches h2 from the client, and feeds it `replay_input` instead.
+    pub(super) fn start_replay(&self, replay_input: Vec<u8>) {
+        self.0.borrow_mut().replay_input = Some(replay_input.into());
     }
 
-    /// Reattaches h2 to the client. Returns whether it has consumed the whole script.
+    /// Reattaches h2 to the client. Returns whether it has consumed all replay input.
     pub(super) fn end_replay(&self) -> bool {
-        self.0.borrow_mut().script.take().is_some_and(|remaining| remaining.is_empty())
+        self.0.borrow_mut().replay_input.take().is_some_and(|remaining| remaining.is_empty())
     }
 }
 
@@ -83,11 +83,11 @@ impl<IO: ClientStream> AsyncRead for SharedIo<IO> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let inner = &mut *self.0.borrow_mut();
-        if let Some(script) = &mut inner.script {
-            if script.is_empty() {
+        if let Some(replay_input) = &mut inner.replay_input {
+            if replay_input.is_empty() {
                 return Poll::Pending;
             }
-            buffer.put_slice(&script.split_to(script.len().min(buffer.remaining())));
+            buffer.put_slice(&replay_input.split_to(replay_input.len().min(buffer.remaining())));
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
@@ -114,7 +114,7 @@ impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let inner = &mut *self.0.borrow_mut();
-        if inner.script.is_some() {
+        if inner.replay_input.is_some() {
             return Poll::Ready(Ok(slices.iter().map(|slice| slice.len()).sum()));
         }
         let written = ready!(Pin::new(&mut inner.io).poll_write_vectored(cx, slices))?;
@@ -133,14 +133,14 @@ impl<IO: ClientStream> AsyncWrite for SharedIo<IO> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self.0.borrow_mut() {
-            Inner { script: Some(_), .. } => Poll::Ready(Ok(())),
+            Inner { replay_input: Some(_), .. } => Poll::Ready(Ok(())),
             Inner { io, .. } => Pin::new(io).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self.0.borrow_mut() {
-            Inner { script: Some(_), .. } => Poll::Ready(Ok(())),
+            Inner { replay_input: Some(_), .. } => Poll::Ready(Ok(())),
             Inner { io, .. } => Pin::new(io).poll_shutdown(cx),
         }
     }

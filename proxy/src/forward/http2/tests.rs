@@ -146,7 +146,10 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Reads frames until `is_last` matches. Returns their types and the last frame's payload.
-async fn until(io: &mut DuplexStream, is_last: impl Fn(u8, u8) -> bool) -> (Vec<u8>, Vec<u8>) {
+async fn read_frames_until(
+    io: &mut DuplexStream,
+    is_last: impl Fn(u8, u8) -> bool,
+) -> (Vec<u8>, Vec<u8>) {
     let mut kinds = Vec::new();
     loop {
         let mut head = [0; 9];
@@ -169,7 +172,7 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
         let (served, mut io) = Served::new().await;
         let opening = [frames::PREFACE, &frame(frames::SETTINGS, 0, 0, &[])].concat();
         io.write_all(&[opening, frame(frames::HEADERS, WHOLE, 1, GET)].concat()).await.unwrap();
-        until(&mut io, ends).await;
+        read_frames_until(&mut io, ends).await;
         assert!(!served.hibernate().await, "the proxy's settings are not acknowledged");
         io.write_all(&frame(frames::SETTINGS, ACK, 0, &[])).await.unwrap();
         assert!(served.hibernate().await);
@@ -188,7 +191,7 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
             assert_eq!(served.hibernate().await, count < frames::FRAME_HEADER_LEN + 5, "{count}");
         }
         io.write_u8(*last).await.unwrap();
-        let (kinds, body) = until(&mut io, ends).await;
+        let (kinds, body) = read_frames_until(&mut io, ends).await;
         assert_eq!(kinds, [frames::HEADERS, frames::DATA]);
         assert!(String::from_utf8(body).unwrap().contains("host: example.org"));
         assert!(served.hibernate().await);
@@ -199,13 +202,13 @@ fn partial_state_prevents_hibernation_and_late_frames_are_accepted() {
             frame(frames::PING, 0, 0, b"12345678"),
         ];
         io.write_all(&late.concat()).await.unwrap();
-        let answer = until(&mut io, |kind, _| kind == frames::PING).await;
+        let answer = read_frames_until(&mut io, |kind, _| kind == frames::PING).await;
         assert_eq!(answer, (vec![frames::PING], b"12345678".to_vec()));
         assert!(served.hibernate().await);
 
         // Stream ids can't be reused.
         io.write_all(&frame(frames::HEADERS, WHOLE, 3, GET)).await.unwrap();
-        let (_, goaway) = until(&mut io, |kind, _| kind == frames::GOAWAY).await;
+        let (_, goaway) = read_frames_until(&mut io, |kind, _| kind == frames::GOAWAY).await;
         assert_eq!(goaway[..8], [0, 0, 0, 5, 0, 0, 0, 1]);
     });
 }
@@ -222,15 +225,15 @@ fn a_response_before_the_settings_acknowledgement_confirms_the_table_size() {
     on_worker(async {
         let (served, mut io) = Served::new().await;
         io.write_all(&[frames::PREFACE, &table_size(65_536), &get(1)].concat()).await.unwrap();
-        until(&mut io, ends).await;
+        read_frames_until(&mut io, ends).await;
         io.write_all(&frame(frames::SETTINGS, ACK, 0, &[])).await.unwrap();
         assert!(served.hibernate().await);
 
         io.write_all(&table_size(100)).await.unwrap();
-        until(&mut io, |kind, flags| kind == frames::SETTINGS && flags == ACK).await;
+        read_frames_until(&mut io, |kind, flags| kind == frames::SETTINGS && flags == ACK).await;
         assert!(!served.hibernate().await, "no response has confirmed the new size");
         io.write_all(&get(3)).await.unwrap();
-        until(&mut io, ends).await;
+        read_frames_until(&mut io, ends).await;
         assert!(served.hibernate().await);
     });
 }

@@ -43,7 +43,7 @@ pub(super) struct Upload {
     /// Why the body was rejected. A cancellation by the client is not recorded.
     pub(super) violation: OnceCell<Error>,
     /// Set once the stream has been charged to the client's budget of resets, or has a response.
-    pub(super) is_settled: Cell<bool>,
+    pub(super) is_accounted_for: Cell<bool>,
     /// Notified when the body is dropped.
     pub(super) ended: Notify,
 }
@@ -120,7 +120,7 @@ impl RecvBody {
         self.shared.fail(error);
         self.frames.set_stop_code(error.code());
         let Some(upload) = &self.upload else { return };
-        if !upload.is_settled.replace(true) {
+        if !upload.is_accounted_for.replace(true) {
             self.shared.charge(error.abuse());
         }
         if !matches!(error, Error::Stream(_)) {

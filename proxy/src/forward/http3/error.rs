@@ -42,7 +42,7 @@ pub(in crate::forward) enum Error {
     #[error("the client did not read the response in time")]
     Stalled,
     #[error("the response was aborted")]
-    Broken,
+    ResponseAborted,
     #[error(transparent)]
     Stream(#[from] StreamError),
 }
@@ -60,7 +60,7 @@ impl Error {
             Self::Malformed(_) | Self::TooLarge => Code::Message,
             Self::TooManySections => Code::ExcessiveLoad,
             Self::Incomplete => Code::RequestIncomplete,
-            Self::Broken => Code::Internal,
+            Self::ResponseAborted => Code::Internal,
             Self::Stalled | Self::Stream(_) => Code::RequestCancelled,
         }
     }

@@ -49,8 +49,8 @@ impl StreamGuard {
     }
 }
 
-/// Limits the memory of a connection's unfinished heads and trailers. Flow control does not,
-/// because reading them returns their credit.
+/// Limits the memory of a connection's unfinished field sections (heads and trailers). Flow control
+/// does not, because reading them returns their credit.
 #[derive(Clone, Default)]
 pub(super) struct SectionBudget(Rc<Cell<usize>>);
 

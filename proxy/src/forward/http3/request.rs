@@ -41,7 +41,7 @@ pub(super) async fn serve(shared: Rc<Shared>, writer: SendStream, reader: RecvSt
                 responder.body = body;
                 if let Some(upload) = &upload {
                     upload.violation.get().cloned().map_or(Ok(()), Err)?;
-                    upload.is_settled.set(true);
+                    upload.is_accounted_for.set(true);
                 }
                 shared.guard.borrow_mut().answered();
                 responder.respond(head).await?;
@@ -81,7 +81,9 @@ impl Responder {
         writer.stall.extend_limit(body.stall_timeout());
         while !body.is_end_stream() {
             let next = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
-                Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(|_| Error::Broken)),
+                Poll::Ready(frame) => {
+                    Poll::Ready(frame.transpose().map_err(|_| Error::ResponseAborted))
+                }
                 Poll::Pending => Poll::Ready(
                     ready!(writer.stream.poll_end(cx)).map(|()| None).map_err(Error::from),
                 ),
@@ -217,7 +219,7 @@ async fn refuse(
     upload: Option<&Upload>,
 ) -> Result<(), Error> {
     shared.fail(&error);
-    if upload.is_none_or(|upload| !upload.is_settled.replace(true)) {
+    if upload.is_none_or(|upload| !upload.is_accounted_for.replace(true)) {
         shared.charge(error.abuse());
     }
     let refused = match error {

@@ -50,7 +50,7 @@ async fn post(proxy: &Proxy, body: &Bytes) -> Response<Incoming> {
 }
 
 /// Starts an upload of `length` bytes, and returns the start of the proxy's first response.
-async fn announce(proxy: &Proxy, length: usize) -> (DuplexStream, String) {
+async fn start_upload(proxy: &Proxy, length: usize) -> (DuplexStream, String) {
     let (mut client, _) = proxy.connect(Protocol::Http1);
     let head = format!("{POST}Expect: 100-continue\r\nContent-Length: {length}\r\n\r\n");
     client.write_all(head.as_bytes()).await.unwrap();
@@ -80,10 +80,10 @@ fn a_slow_upload_does_not_occupy_an_upstream_with_one_worker() {
     on_worker(async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (proxy, _directory) = buffering_proxy(listener.local_addr().unwrap(), "", "");
-        let (mut slow, status) = announce(&proxy, 4).await;
+        let (mut slow, status) = start_upload(&proxy, 4).await;
         assert_eq!(status, "100");
         slow.write_all(b"sl").await.unwrap();
-        let (mut fast, _) = announce(&proxy, 4).await;
+        let (mut fast, _) = start_upload(&proxy, 4).await;
         for (client, rest, body) in [(&mut fast, "fast", "fast"), (&mut slow, "ow", "slow")] {
             client.write_all(rest.as_bytes()).await.unwrap();
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -116,8 +116,8 @@ fn requests_beyond_a_limit_are_refused() {
             ("", "buffer-memory = '0B'\nbuffer-disk = '4B'"),
         ] {
             let (proxy, _directory) = buffering_proxy(upstream, keys, limits);
-            assert_eq!(announce(&proxy, 4).await.1, "100");
-            assert_eq!(announce(&proxy, 5).await.1, "413");
+            assert_eq!(start_upload(&proxy, 4).await.1, "100");
+            assert_eq!(start_upload(&proxy, 5).await.1, "413");
             let chunked =
                 format!("{POST}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
             assert!(proxy.raw(chunked).await.starts_with("HTTP/1.1 413 "), "{keys}{limits}");

@@ -57,16 +57,16 @@ enum Selector {
     Pattern(usize),
 }
 
-fn nodes(is_exact: bool) -> impl Strategy<Value = Vec<Node>> {
-    let prefixes = &PREFIXES[..if is_exact { 6 } else { 7 }];
+fn nodes(only_translatable: bool) -> impl Strategy<Value = Vec<Node>> {
+    let prefixes = &PREFIXES[..if only_translatable { 6 } else { 7 }];
     let selector = prop_oneof![
         1 => select(prefixes).prop_map(Selector::Exact),
         3 => (select(prefixes), any::<bool>())
             .prop_map(|(path, skips)| Selector::Prefix(path, skips)),
-        2 => (0..if is_exact { 5 } else { PATTERNS.len() }).prop_map(Selector::Pattern),
+        2 => (0..if only_translatable { 5 } else { PATTERNS.len() }).prop_map(Selector::Pattern),
     ];
     let restriction =
-        select(&RESTRICTIONS[..]).prop_map(move |text| Some(text).filter(|_| !is_exact));
+        select(&RESTRICTIONS[..]).prop_map(move |text| Some(text).filter(|_| !only_translatable));
     let node = (selector, prop_oneof![2 => Just(None), 1 => restriction]).boxed();
     let mut level = Just(Vec::new()).boxed();
     for width in [3, 4, 6] {
@@ -79,13 +79,13 @@ fn nodes(is_exact: bool) -> impl Strategy<Value = Vec<Node>> {
         level = vec((node.clone(), level).prop_map(build), 0..width).boxed();
     }
     level.prop_map(move |mut nodes| {
-        make_valid(&mut nodes, Selector::Prefix("/", false), "u", is_exact);
+        make_valid(&mut nodes, Selector::Prefix("/", false), "u", only_translatable);
         nodes
     })
 }
 
 /// Removes the locations that nginx would reject, and names the others.
-fn make_valid(nodes: &mut Vec<Node>, parent: Selector, id: &str, is_exact: bool) {
+fn make_valid(nodes: &mut Vec<Node>, parent: Selector, id: &str, only_translatable: bool) {
     let mut seen = Vec::new();
     nodes.retain(|node| {
         let key = match node.selector {
@@ -97,17 +97,21 @@ fn make_valid(nodes: &mut Vec<Node>, parent: Selector, id: &str, is_exact: bool)
         is_new
             && match (parent, key) {
                 (Selector::Prefix(..), Selector::Pattern(_)) => true,
-                (Selector::Pattern(outer), Selector::Pattern(_)) => !is_exact || outer == 1,
+                (Selector::Pattern(outer), Selector::Pattern(_)) => {
+                    !only_translatable || outer == 1
+                }
                 (Selector::Prefix(outer, _), Selector::Exact(path) | Selector::Prefix(path, _)) => {
                     path.starts_with(outer)
                 }
                 _ => false,
             }
-            && !(is_exact && matches!(parent, Selector::Pattern(_)) && !node.children.is_empty())
+            && !(only_translatable
+                && matches!(parent, Selector::Pattern(_))
+                && !node.children.is_empty())
     });
     for (index, node) in nodes.iter_mut().enumerate() {
         node.id = format!("{id}{index}");
-        make_valid(&mut node.children, node.selector, &node.id, is_exact);
+        make_valid(&mut node.children, node.selector, &node.id, only_translatable);
     }
 }
 
