@@ -75,7 +75,7 @@ fn handshakes(args: &HandshakesArgs) -> Result<bool, Error> {
 fn drill(args: &DrillArgs) -> Result<bool, Error> {
     // Each concurrent handshake needs a file descriptor.
     keycore_files::raise_open_files(u64::from(args.load.concurrency) + 64);
-    let (number, disturbance) = match (args.kill, args.stop) {
+    let (number, fault) = match (args.kill, args.stop) {
         (Some(number), _) => (number, Fault::Kill),
         (None, stop) => (stop.unwrap_or(0), Fault::Stop(args.frozen)),
     };
@@ -90,7 +90,7 @@ fn drill(args: &DrillArgs) -> Result<bool, Error> {
     let drill = Drill {
         replica,
         number,
-        disturbance,
+        disturbance: fault,
         at: match args.at {
             Some(FaultTime::After(time)) => Trigger::After(time),
             Some(FaultTime::Percentage(percent)) => percent.to_trigger(limit),

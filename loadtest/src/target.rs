@@ -109,8 +109,9 @@ impl Target {
         let server_names =
             ServerNames::new(&options.server_name, options.numbers.as_ref(), options.skip)?;
         let provider = Arc::new(provider(options.key_exchange));
-        let trust = trusted(&options.ca, &provider, options.verify_one_in)?;
-        let config = client_config(provider, trust, options.version).map_err(TargetError::Tls)?;
+        let verifier = load_verifier(&options.ca, &provider, options.verify_one_in)?;
+        let config =
+            client_config(provider, verifier, options.version).map_err(TargetError::Tls)?;
         Ok(Self {
             address: resolve(&options.connect)?,
             fallbacks: Arc::new([]),
@@ -141,7 +142,7 @@ impl Target {
         let first = if count == 1 { 0 } else { self.next_address.fetch_add(1, Ordering::Relaxed) };
         (0..count).map(move |attempt| match (first + attempt) % count {
             0 => self.address,
-            further => self.fallbacks[further - 1],
+            index => self.fallbacks[index - 1],
         })
     }
 
@@ -179,7 +180,7 @@ fn resolve(connect: &str) -> Result<SocketAddr, TargetError> {
         .ok_or_else(|| failed(io::Error::new(io::ErrorKind::NotFound, "the name has no address")))
 }
 
-fn trusted(
+fn load_verifier(
     ca: &Path,
     provider: &Arc<CryptoProvider>,
     verify_one_in: NonZeroU32,
@@ -208,7 +209,7 @@ fn provider(key_exchange: Option<KeyExchange>) -> CryptoProvider {
 
 fn client_config(
     provider: Arc<CryptoProvider>,
-    trust: Verifier,
+    verifier: Verifier,
     version: Option<TlsVersion>,
 ) -> Result<ClientConfig, rustls::Error> {
     let versions: &[&SupportedProtocolVersion] = match version {
@@ -219,7 +220,7 @@ fn client_config(
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(versions)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(trust))
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     config.resumption = Resumption::disabled();
     Ok(config)

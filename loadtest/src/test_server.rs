@@ -121,15 +121,15 @@ impl TestServer {
         }
     }
 
-    pub(crate) fn load(&self, extent: LoadLimit) -> Load {
-        load(&self.options(), extent)
+    pub(crate) fn load(&self, limit: LoadLimit) -> Load {
+        load(&self.options(), limit)
     }
 }
 
-pub(crate) fn load(options: &TargetOptions, extent: LoadLimit) -> Load {
+pub(crate) fn load(options: &TargetOptions, limit: LoadLimit) -> Load {
     Load {
         target: Target::new(options).unwrap(),
-        extent,
+        extent: limit,
         rate: None,
         concurrency: 8,
         threads: 1,

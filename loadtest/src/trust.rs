@@ -18,13 +18,13 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 /// checked.
 ///
 /// A chain is verified only when it changes, so that the load saturates the server before the
-/// client. Handshake signatures differ each time, and one in `one_in` is verified.
+/// client. Handshake signatures differ each time, and one in `verify_one_in` is verified.
 #[derive(Debug)]
 pub(crate) struct Verifier {
-    chains: Arc<WebPkiServerVerifier>,
+    webpki: Arc<WebPkiServerVerifier>,
     pinned: Vec<CertificateDer<'static>>,
     last_verified: Mutex<Option<VerifiedChain>>,
-    one_in: NonZeroU32,
+    verify_one_in: NonZeroU32,
     handshakes: AtomicU32,
 }
 
@@ -52,28 +52,28 @@ impl Verifier {
     pub(crate) fn new(
         pinned: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
-        one_in: NonZeroU32,
+        verify_one_in: NonZeroU32,
     ) -> Result<Self, Error> {
         let mut roots = RootCertStore::empty();
         for certificate in &pinned {
             roots.add(certificate.clone())?;
         }
-        let chains =
+        let webpki =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(provider))
                 .build()
                 .map_err(|error| Error::General(error.to_string()))?;
         Ok(Self {
-            chains,
+            webpki,
             pinned,
             last_verified: Mutex::new(None),
-            one_in,
+            verify_one_in,
             handshakes: AtomicU32::new(0),
         })
     }
 
     /// Whether to skip verifying this handshake's signature.
     fn skips_verification(&self) -> bool {
-        self.handshakes.fetch_add(1, Ordering::Relaxed) % self.one_in != 0
+        self.handshakes.fetch_add(1, Ordering::Relaxed) % self.verify_one_in != 0
     }
 
     fn verify_chain(
@@ -84,7 +84,7 @@ impl Verifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let verified = self.chains.verify_server_cert(
+        let verified = self.webpki.verify_server_cert(
             end_entity,
             intermediates,
             server_name,
@@ -139,7 +139,7 @@ impl ServerCertVerifier for Verifier {
         if self.skips_verification() {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        self.chains.verify_tls12_signature(message, certificate, signature)
+        self.webpki.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -151,11 +151,11 @@ impl ServerCertVerifier for Verifier {
         if self.skips_verification() {
             return Ok(HandshakeSignatureValid::assertion());
         }
-        self.chains.verify_tls13_signature(message, certificate, signature)
+        self.webpki.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chains.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }
 
@@ -182,11 +182,11 @@ mod tests {
         let other = issued(|_| ());
         let expired = issued(|parameters| parameters.not_after = rcgen::date_time_ymd(2020, 1, 1));
         let provider = Arc::new(default_provider());
-        let trust =
+        let verifier =
             Verifier::new(vec![good.clone(), expired.clone()], &provider, NonZeroU32::MIN).unwrap();
         let verify = |certificate: &CertificateDer<'_>, name: &'static str| {
             let name = ServerName::try_from(name).unwrap();
-            trust.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).map(drop)
+            verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).map(drop)
         };
         verify(&good, "a.example").unwrap();
         for (certificate, name) in

@@ -83,9 +83,9 @@ impl Lockdown {
 /// `RLIMIT_MEMLOCK`, or `CAP_IPC_LOCK` in the initial user namespace; it has no effect in others.
 #[expect(clippy::disallowed_methods, reason = "reports each measure separately")]
 pub fn lock_down_process() -> Lockdown {
-    let mut gaps = Vec::new();
+    let mut failures = Vec::new();
     let mut record = |measure, outcome: Result<(), Errno>| {
-        gaps.extend(outcome.err().map(|error| FailedMeasure { measure, error }));
+        failures.extend(outcome.err().map(|error| FailedMeasure { measure, error }));
     };
     record(Measure::NotDumpable, set_dumpable_behavior(DumpableBehavior::NotDumpable));
     record(
@@ -94,7 +94,7 @@ pub fn lock_down_process() -> Lockdown {
     );
     record(Measure::NoNewPrivileges, set_no_new_privs(true));
     record(Measure::LockedMemory, lock_memory());
-    Lockdown { gaps }
+    Lockdown { gaps: failures }
 }
 
 /// Returns whether any secret's memory could not be locked, because `RLIMIT_MEMLOCK` was exhausted.

@@ -15,7 +15,7 @@ fn status(field: &str) -> String {
 #[test]
 fn process_is_locked_down_and_failures_are_reported() {
     let lockdown = lock_down_process();
-    let missing = |measure| lockdown.gaps.iter().any(|gap| gap.measure == measure);
+    let missing = |measure| lockdown.gaps.iter().any(|failure| failure.measure == measure);
 
     assert!(!missing(Measure::NotDumpable) && !missing(Measure::NoCoreLimit), "{lockdown:?}");
     assert!(!missing(Measure::NoNewPrivileges), "{lockdown:?}");
@@ -29,8 +29,8 @@ fn process_is_locked_down_and_failures_are_reported() {
         let locked: u64 = status("VmLck").split(' ').next().unwrap().parse().unwrap();
         assert!(locked * 1024 >= touched.len() as u64, "only {locked} KiB are locked");
     }
-    for gap in &lockdown.gaps {
-        assert!(gap.to_string().contains("failed"), "{gap}");
+    for failure in &lockdown.gaps {
+        assert!(failure.to_string().contains("failed"), "{failure}");
     }
     assert_eq!(lock_down_process(), lockdown, "a second call changes nothing");
 }

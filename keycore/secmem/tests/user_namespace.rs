@@ -18,7 +18,10 @@ const MEMLOCK_LIMIT_KIB: u32 = 8 * 1024;
 fn lock_down_and_allocate() {
     assert!(std::env::var_os(IN_NAMESPACE_ENV).is_some(), "another test starts this one");
     let lockdown = lock_down_process();
-    assert!(lockdown.gaps.iter().any(|gap| gap.measure == Measure::LockedMemory), "{lockdown:?}");
+    assert!(
+        lockdown.gaps.iter().any(|failure| failure.measure == Measure::LockedMemory),
+        "{lockdown:?}"
+    );
     let mut large = Vec::new();
     large.try_reserve_exact(64 << 20).unwrap();
     large.resize(64 << 20, 1_u8);

@@ -171,7 +171,7 @@ fn serve<S: Inspect + 'static>(config: &Config, store: S) -> Result<(), StartErr
         let link = Link::new(store, info);
         // A misconfigured store mostly still works, so its problems are only logged.
         let inspection = async {
-            link.answered().await;
+            link.wait_for_first_poll().await;
             let inspection = link.store().inspect().await;
             for problem in inspection.problems {
                 tracing::error!("{problem}");

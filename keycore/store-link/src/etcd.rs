@@ -368,9 +368,9 @@ impl Etcd {
             return Ok(None);
         };
         let mut resealed = Vec::new();
-        for ((kind, id), after) in last_changes(changes, commit.head.revision) {
+        for ((kind, id), state) in last_changes(changes, commit.head.revision) {
             let key = self.keys.record(kind, id);
-            match after {
+            match state {
                 FinalState::Written(record) => transaction.put(&key, &encode_record(&record)),
                 FinalState::Deleted => transaction.delete(&key),
                 FinalState::Resealed(sealed) => resealed.push(((kind, id), sealed)),

@@ -79,7 +79,7 @@ struct View {
     /// The shared store's head.
     head: Option<Head>,
     /// Incremented whenever the machine list must be resent to the engines.
-    machines: u64,
+    machines_version: u64,
     /// Why engines get no updates and can't commit.
     unavailable: Option<Unavailable>,
     /// Whether this machine is confirmed to own its number, or has none.
@@ -138,7 +138,7 @@ impl<S: SharedStore + 'static> Link<S> {
     }
 
     /// Waits until the shared store has answered for the first time.
-    pub(crate) async fn answered(&self) {
+    pub(crate) async fn wait_for_first_poll(&self) {
         // Fails only if the sender is dropped, and `self` owns the sender.
         let _answered = self.view.subscribe().wait_for(|view| view.poll > 0).await.is_ok();
     }
@@ -157,12 +157,12 @@ impl<S: SharedStore + 'static> Link<S> {
     async fn poll_loop(&self) {
         // When the first unanswered poll began. A pause of this process between two polls must not
         // count as an outage of the store.
-        let mut unanswered = None;
+        let mut first_unanswered_at = None;
         let mut reasons = Vec::new();
         loop {
             let started_at = Instant::now();
             let poll_started_at = clock::boot_millis();
-            let silent_since = *unanswered.get_or_insert(started_at);
+            let silent_since = *first_unanswered_at.get_or_insert(started_at);
             let number = self.last_started_poll.get() + 1;
             self.last_started_poll.set(number);
             let mut poll = pin!(timeout(POLL_TIMEOUT, self.store.look()));
@@ -179,7 +179,7 @@ impl<S: SharedStore + 'static> Link<S> {
             };
             let interval = match outcome {
                 Ok(Ok(result)) => {
-                    unanswered = None;
+                    first_unanswered_at = None;
                     reasons.clear();
                     self.on_poll(result, number, poll_started_at);
                     POLL_INTERVAL
@@ -232,7 +232,7 @@ impl<S: SharedStore + 'static> Link<S> {
             view.poll = number;
             view.poll_started_at = poll_started_at;
             view.head = result.head;
-            view.machines = version;
+            view.machines_version = version;
             view.unavailable = excluded;
             view.condition.identity = self.store.identity();
             self.update_condition(view);

@@ -223,7 +223,7 @@ impl SharedStore for Postgres {
     }
 
     fn identity(&self) -> String {
-        let system = self.primary.system.get();
+        let system = self.primary.system_id.get();
         let database = &self.primary.login.database;
         format!("postgres {system} {database} {}", self.cluster)
     }

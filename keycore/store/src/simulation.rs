@@ -177,13 +177,13 @@ impl Simulation {
 
     /// Drops the shared store's latest commits, as after a failover to a lagging server.
     pub fn drop_latest_commits(&self, number: usize) {
-        self.world.state().server.forget(number);
+        self.world.state().server.drop_latest(number);
     }
 
     /// Limits the number of commits that the shared store retains. Machines that are further behind
     /// must copy all records.
     pub fn set_commit_retention(&self, number: usize) {
-        self.world.state().server.keep(number);
+        self.world.state().server.set_retention(number);
     }
 
     /// Clears all faults, delivers all delayed commits, and brings all machines up to date.

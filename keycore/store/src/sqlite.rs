@@ -96,6 +96,7 @@ impl SqliteStore {
         Ok(*self.cached_head.insert(CachedHead { data_version, revision, id }))
     }
 
+    /// Converts a SQLite error to a [`StoreError`] with the store's path.
     fn fail(&self, error: rusqlite::Error) -> StoreError {
         store_error(&self.path, error)
     }

@@ -212,21 +212,24 @@ pub(super) enum FaultTime {
 pub(super) struct Percent(u8);
 
 impl FaultTime {
-    fn parse(text: &str) -> Result<Self, InvalidAt> {
+    fn parse(text: &str) -> Result<Self, InvalidFaultTime> {
         match text.strip_suffix('%') {
             Some(number) => {
-                let percent =
-                    number.parse().ok().filter(|percent| *percent <= 100).ok_or(InvalidAt)?;
+                let percent = number
+                    .parse()
+                    .ok()
+                    .filter(|percent| *percent <= 100)
+                    .ok_or(InvalidFaultTime)?;
                 Ok(Self::Percentage(Percent(percent)))
             }
-            None => parse_duration(text).map(Self::After).map_err(|_| InvalidAt),
+            None => parse_duration(text).map(Self::After).map_err(|_| InvalidFaultTime),
         }
     }
 }
 
 impl Percent {
-    pub(super) fn to_trigger(self, extent: LoadLimit) -> Trigger {
-        match extent {
+    pub(super) fn to_trigger(self, limit: LoadLimit) -> Trigger {
+        match limit {
             LoadLimit::Count(count) => {
                 let share = u128::from(count) * u128::from(self.0) / 100;
                 Trigger::Handshakes(u64::try_from(share).unwrap_or(count))
@@ -242,7 +245,7 @@ fn parse_rate(text: &str) -> Result<f64, InvalidRate> {
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("write a time like 3s, or a percentage like 50%")]
-struct InvalidAt;
+struct InvalidFaultTime;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("write a number greater than 0")]

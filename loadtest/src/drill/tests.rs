@@ -84,11 +84,11 @@ fn spawn_with_pid_file(directory: &Path) -> Child {
     child
 }
 
-fn drill(replica: Replica, load: Load, disturbance: Fault) -> Drill {
+fn drill(replica: Replica, load: Load, fault: Fault) -> Drill {
     Drill {
         replica,
         number: 0,
-        disturbance,
+        disturbance: fault,
         at: Trigger::midpoint(load.extent),
         load,
         rounds: 1,

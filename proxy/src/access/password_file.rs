@@ -58,6 +58,7 @@ pub(crate) struct PasswordFile {
     queue: Arc<HashQueue>,
 }
 
+/// A cache key: the client, and the HMAC of its credentials.
 type Login = (Client, Box<[u8]>);
 
 /// A password file that can't be loaded.

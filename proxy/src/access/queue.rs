@@ -59,6 +59,7 @@ impl HashQueue {
         Ok(Turn { threads: Arc::clone(&self.threads), _permit: permit })
     }
 
+    /// Returns the client's semaphore, or `None` if the queue is full.
     fn join(&self, client: Client) -> Option<Arc<Semaphore>> {
         let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
         if clients.len() >= MAX_CLIENTS && !clients.contains_key(&client) {

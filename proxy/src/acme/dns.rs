@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FIREWALL_ADVICE: &str =
     "if a firewall blocks them, set acme.dns-check = false and acme.dns-delay";
 
-/// Advice for a resolver in `dns-name-servers`, to follow its name.
+/// Advice for when `dns-name-servers` lists a resolver. Messages put the server's name before it.
 const RESOLVER_ADVICE: &str = "is a resolver, which may cache the record's absence: set \
                                acme.dns-delay and acme.dns-follow-cname = false";
 
@@ -82,7 +82,8 @@ impl Published {
         // Create the guard first: a change that fails or is cancelled may still have been applied.
         let published = Self(Some(record.clone()));
         if let Err(failure) = record.change(Action::Add).await {
-            // Not in the background, where it could remove the next value of a single-value record.
+            // Wait for the removal. If it ran in the background, it could delete a later
+            // challenge's value at a provider that keeps only one value per name.
             published.remove().await;
             return Err(failure);
         }

@@ -83,7 +83,7 @@ pub(super) enum AcmeError {
     ValidationFailed { name: String, problem: Problem },
     #[error(
         "the CA offers no {kind} challenge for {name}{}",
-        other_challenge(*.other), name = sanitize(name)
+        other_challenge_hint(*.other), name = sanitize(name)
     )]
     NoSuchChallenge { name: String, kind: &'static str, other: Option<&'static str> },
     #[error("acme.profile: the CA has no profile {profile:?}; it offers {}", sanitize(offered))]
@@ -178,7 +178,7 @@ fn trust_hint(error: &io::Error) -> &'static str {
     }
 }
 
-fn other_challenge(other: Option<&str>) -> String {
+fn other_challenge_hint(other: Option<&str>) -> String {
     other
         .map(|kind| format!("; it offers {kind}: set acme.challenge = \"{kind}\""))
         .unwrap_or_default()

@@ -116,7 +116,7 @@ impl<'a> Expected<'a> {
 mod tests {
     use super::*;
 
-    /// Corrects `key = WRITTEN` for a program that validates the value with `validate`.
+    /// Corrects `key = {literal}` for a program that validates the value with `validate`.
     fn corrected(
         literal: &str,
         message: &str,
@@ -164,9 +164,9 @@ mod tests {
             corrected("true", boolean, |_| Ok(())).unwrap(),
             "expected text in quotes, not true"
         );
-        let own = "invalid type: integer `5`, expected a server, as in \"http://a\"";
+        let custom = "invalid type: integer `5`, expected a server, as in \"http://a\"";
         let described = "expected a server, as in \"http://a\", not 5";
-        assert_eq!(corrected("5", own, |_| Ok(())).unwrap(), described);
+        assert_eq!(corrected("5", custom, |_| Ok(())).unwrap(), described);
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub(super) struct Engine {
     /// The cluster id in the engine's local copy.
     pub(super) cluster: Cell<Option<[u8; 16]>>,
     /// The identity of the store that the engine has accepted. Commits go to no other store.
-    accepted: RefCell<Option<String>>,
+    accepted_store: RefCell<Option<String>>,
     /// The commits that were sent to the engine and are not acknowledged yet.
     sent: RefCell<Option<SentBatch>>,
     /// Notified when the engine reports a new position.
@@ -99,7 +99,7 @@ impl Engine {
 
     /// Returns whether the engine's commits may be sent to the store with this identity.
     pub(super) fn accepts(&self, identity: &str) -> bool {
-        self.accepted.borrow().as_deref().is_none_or(|accepted| accepted == identity)
+        self.accepted_store.borrow().as_deref().is_none_or(|accepted| accepted == identity)
     }
 
     /// Returns the head of the machine's copy.
@@ -163,7 +163,7 @@ impl<S: SharedStore + 'static> Link<S> {
             info,
             position: Cell::new(None),
             cluster: Cell::new(None),
-            accepted: RefCell::default(),
+            accepted_store: RefCell::default(),
             sent: RefCell::default(),
             progress: Notify::new(),
             refreshes: RefCell::default(),
@@ -196,7 +196,7 @@ impl<S: SharedStore + 'static> Link<S> {
                 FromEngine::Have { copy, applied } => engine.set_position(copy, applied),
                 FromEngine::Expect { cluster, store } => {
                     engine.cluster.set(cluster);
-                    engine.accepted.replace(store);
+                    engine.accepted_store.replace(store);
                 }
                 FromEngine::Refresh { request: number } => {
                     let request = request(number);
@@ -219,17 +219,17 @@ impl<S: SharedStore + 'static> Link<S> {
     async fn update_loop(&self, engine: &Engine) -> io::Result<()> {
         let mut views = self.view.subscribe();
         let mut poll = 0;
-        let mut machines = 0;
+        let mut machines_version = 0;
         let mut unavailable = None;
         let mut condition = None;
         loop {
             let view = views.borrow_and_update().clone();
             // The engine needs the machines and the condition to evaluate the head, so they come
             // first.
-            if view.machines != machines {
+            if view.machines_version != machines_version {
                 let statuses = self.machines.borrow().statuses(clock::boot_millis());
                 engine.send(&FromLink::Machines(statuses)).await?;
-                machines = view.machines;
+                machines_version = view.machines_version;
             }
             if view.poll > 0 && condition.as_ref() != Some(&view.condition) {
                 engine.send(&FromLink::Condition(view.condition.clone())).await?;
@@ -293,12 +293,12 @@ impl<S: SharedStore + 'static> Link<S> {
         copy: Revision,
         head: Head,
     ) -> Result<(Vec<Rc<Commit>>, bool), Unreachable> {
-        let mut is_repeated = false;
+        let mut is_resend = false;
         if let Some(sent) = engine.sent.borrow().as_ref().filter(|sent| sent.after == copy) {
             if sent.sent_at.elapsed() < RESEND_INTERVAL {
                 return Ok((vec![Rc::clone(&sent.first)], sent.last >= head.revision));
             }
-            is_repeated = true;
+            is_resend = true;
         }
         let commits = self.commits_after(copy, head).await?;
         let (Some(first), Some(last)) = (commits.first(), commits.last()) else {
@@ -310,7 +310,7 @@ impl<S: SharedStore + 'static> Link<S> {
         let sent =
             SentBatch { after: copy, first: Rc::clone(first), last, sent_at: Instant::now() };
         *engine.sent.borrow_mut() = Some(sent);
-        Ok((commits, is_repeated || last >= head.revision))
+        Ok((commits, is_resend || last >= head.revision))
     }
 
     /// Returns the commits after `after` that fit into one message. If the shared store no longer

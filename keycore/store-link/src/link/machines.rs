@@ -58,11 +58,12 @@ impl Machines {
                     changed |= !eq_ignoring_heartbeat(&tracked.machine, &machine);
                     let offset = difference(machine.clock, wall);
                     if gap.is_some_and(|gap| gap < MAX_POLL_GAP_MS) {
-                        let is_delay = gap >= Some(FAST_POLL_GAP_MS)
+                        // After a slow poll, a small offset may only be the age of the entry.
+                        let is_ambiguous = gap >= Some(FAST_POLL_GAP_MS)
                             && offset.unsigned_abs() < 2 * MAX_POLL_GAP_MS;
                         tracked.clock_offsets.truncate(MAX_SAMPLES - 1);
                         tracked.clock_offsets.push_front(match tracked.clock_offsets.front() {
-                            _ if !is_delay => offset,
+                            _ if !is_ambiguous => offset,
                             Some(&last) if last.unsigned_abs() < 2 * MAX_POLL_GAP_MS => last,
                             _ => 0,
                         });

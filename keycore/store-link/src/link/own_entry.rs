@@ -285,10 +285,11 @@ impl<S: SharedStore + 'static> Link<S> {
         let now = clock::boot_millis();
         if let Some(before) = before.as_ref().filter(|_| self.own_entry.borrow().owns_number()) {
             let since_write = now.saturating_sub(self.own_entry.borrow().written_at);
-            let is_new = machine.applied != before.applied
+            let has_changed = machine.applied != before.applied
                 || machine.engines != before.engines
                 || machine.addresses != before.addresses;
-            if since_write < if is_new { MIN_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS }
+            if since_write
+                < if has_changed { MIN_HEARTBEAT_INTERVAL_MS } else { HEARTBEAT_INTERVAL_MS }
             {
                 return;
             }
@@ -322,12 +323,14 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Checks that a store without this machine's entry does not hold another cluster.
     async fn is_own_cluster(&self) -> bool {
-        let own = self.engines.borrow().iter().find_map(|engine| engine.cluster.get());
-        let Some(own) = own.filter(|_| self.view.borrow().head.is_some()) else { return true };
+        let own_id = self.engines.borrow().iter().find_map(|engine| engine.cluster.get());
+        let Some(own_id) = own_id.filter(|_| self.view.borrow().head.is_some()) else {
+            return true;
+        };
         let Ok(Ok(stored)) = timeout(WRITE_TIMEOUT, self.store.cluster_id()).await else {
             return false;
         };
-        let is_own = stored.is_none_or(|stored| stored == own);
+        let is_own = stored.is_none_or(|stored| stored == own_id);
         if !is_own {
             let mut entry = self.own_entry.borrow_mut();
             entry.written_at = clock::boot_millis();
@@ -375,8 +378,9 @@ mod tests {
     use super::super::machines::tests::machine;
     use super::*;
 
-    /// The entry of `machine` has the writer 1 and the mark 5.
-    fn own() -> OwnEntry {
+    /// Returns the state of machine 5, with writer id 9. `machine()` uses writer id 1, so its
+    /// entries look like those of another process.
+    fn new_own_entry() -> OwnEntry {
         let mut own = OwnEntry::new(CommitId([9; 16]));
         own.set_identity(Some((5, CommitId([5; 16]))));
         own
@@ -384,12 +388,12 @@ mod tests {
 
     #[test]
     fn a_missing_entry_is_written_at_once() {
-        assert_eq!(own().step(None, 10), Step::Replace(None));
+        assert_eq!(new_own_entry().step(None, 10), Step::Replace(None));
     }
 
     #[test]
     fn an_entry_is_taken_over_when_nobody_else_writes_it() {
-        let mut own = own();
+        let mut own = new_own_entry();
         let stored = machine(5, 7, 0);
         assert_eq!(own.step(Some(&stored), 1_000), Step::Wait);
         assert_eq!(own.step(Some(&stored), 3_499), Step::Wait);
@@ -399,7 +403,7 @@ mod tests {
 
     #[test]
     fn a_clone_is_detected_and_stays_excluded() {
-        let mut own = own();
+        let mut own = new_own_entry();
         assert_eq!(own.step(Some(&machine(5, 7, 0)), 1_000), Step::Wait);
         assert_eq!(own.step(Some(&machine(5, 8, 0)), 1_900), Step::Wait);
         assert!(own.excluded().unwrap().contains("machine-5"));
@@ -409,7 +413,7 @@ mod tests {
 
     #[test]
     fn another_process_that_takes_over_is_noticed() {
-        let mut own = own();
+        let mut own = new_own_entry();
         own.on_written(Machine { writer: CommitId([9; 16]), ..machine(5, 8, 0) }, 100);
         // A poll that began before the write.
         assert!(matches!(own.step(Some(&machine(5, 7, 0)), 90), Step::Replace(Some(_))));
@@ -421,7 +425,7 @@ mod tests {
     #[test]
     fn an_older_entry_reveals_a_restored_store_and_restarts_settling() {
         let own_entry = |beat| Machine { writer: CommitId([9; 16]), ..machine(5, beat, 0) };
-        let mut own = own();
+        let mut own = new_own_entry();
         let mut machines = Machines::default();
         own.on_written(own_entry(8), 100);
         machines.update(vec![own_entry(8), machine(6, 1, 0)], 5_000, 0);
@@ -437,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_reassigned_number_is_distinguished_from_a_clone() {
-        let mut own = own();
+        let mut own = new_own_entry();
         let stored = Machine { mark: CommitId([8; 16]), ..machine(5, 0, 0) };
         assert_eq!(own.step(Some(&stored), 10), Step::Wait);
         assert!(own.excluded().unwrap().contains("join again"));

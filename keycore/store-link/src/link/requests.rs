@@ -32,7 +32,7 @@ const ACTIVE_TIMEOUT_MS: u64 = 10_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
     New,
-    Lost,
+    Resent,
 }
 
 impl<S: SharedStore + 'static> Link<S> {
@@ -90,7 +90,7 @@ impl<S: SharedStore + 'static> Link<S> {
             FromEngine::Commit { commit, .. } => self.commit(engine, commit, Origin::New).await,
             FromEngine::Restore { commits, .. } => {
                 for commit in commits {
-                    match self.commit(engine, commit, Origin::Lost).await {
+                    match self.commit(engine, commit, Origin::Resent).await {
                         Answer::Done => {}
                         other => return Ok(Some(other)),
                     }
@@ -253,7 +253,7 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Removes the entry of a machine that is gone.
     async fn forget(&self, machine: u16) -> Answer {
-        if self.own_entry.borrow().identity().is_some_and(|(own, _)| own == machine) {
+        if self.own_entry.borrow().identity().is_some_and(|(number, _)| number == machine) {
             return Answer::Refused(
                 "a machine can't forget itself: use `hsm-engine store leave`".to_owned(),
             );
@@ -269,14 +269,14 @@ impl<S: SharedStore + 'static> Link<S> {
 
     /// Leaves the cluster. The last machine also removes the cluster from the shared store.
     async fn leave(&self, engine: &Engine, last: bool) -> Answer {
-        let own = self.own_entry.borrow().identity();
+        let identity = self.own_entry.borrow().identity();
         if last {
             let others: Vec<_> = self
                 .machines
                 .borrow()
                 .statuses(clock::boot_millis())
                 .into_iter()
-                .filter(|status| Some(status.machine.number) != own.map(|(number, _)| number))
+                .filter(|status| Some(status.machine.number) != identity.map(|(number, _)| number))
                 .filter(|status| {
                     status.silent_millis < ACTIVE_TIMEOUT_MS && !status.machine.has_left()
                 })
@@ -294,16 +294,16 @@ impl<S: SharedStore + 'static> Link<S> {
             self.set_identity(None);
             let answer = to_answer(retry(deadline, || self.store.clear(head)).await);
             if answer != Answer::Done {
-                self.set_identity(own);
+                self.set_identity(identity);
             }
             return answer;
         }
-        let Some((number, mark)) = own else { return Answer::Done };
+        let Some((number, mark)) = identity else { return Answer::Done };
         // This stops the heartbeat.
         self.set_identity(None);
         let answer = self.write_final_entry(number, mark).await;
         if answer != Answer::Done {
-            self.set_identity(own);
+            self.set_identity(identity);
         }
         answer
     }

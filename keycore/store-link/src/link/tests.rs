@@ -188,11 +188,11 @@ fn lost_commits_are_restored() {
         let second = commit_after(FIRST, 0);
         let third = commit_after(second.head, 0);
         let mut engine = machine.engine(0, Some(third.head)).await;
-        let behind = |message: &FromLink| match message {
+        let head_and_count = |message: &FromLink| match message {
             FromLink::News { head, commits, .. } => Some((*head, commits.len())),
             _ => None,
         };
-        assert_eq!(engine.wait_for(behind).await, (Some(FIRST), 0));
+        assert_eq!(engine.wait_for(head_and_count).await, (Some(FIRST), 0));
         // Another machine has already restored the first commit.
         memory.apply(&second);
         let commits = vec![second, third.clone()];
@@ -408,19 +408,19 @@ fn a_machine_joins_leaves_and_is_forgotten() {
         assert_eq!(numbers, [1, 2]);
         // The request is repeated, as after a lost answer.
         engines[1].send(&FromEngine::Claim { request: 2, mark: machines[1].0 }).await;
-        let Answer::Number(own) = engines[1].answer(2).await else { panic!("no number") };
-        engines[1].send(&FromEngine::Forget { request: 3, machine: own }).await;
+        let Answer::Number(own_number) = engines[1].answer(2).await else { panic!("no number") };
+        engines[1].send(&FromEngine::Forget { request: 3, machine: own_number }).await;
         assert!(matches!(engines[1].answer(3).await, Answer::Refused(_)));
         // `last` is refused while another machine remains.
         engines[1].send(&FromEngine::Leave { request: 4, last: true }).await;
         assert!(matches!(engines[1].answer(4).await, Answer::Refused(_)));
         engines[0].send(&FromEngine::Leave { request: 4, last: false }).await;
         assert_eq!(engines[0].answer(4).await, Answer::Done);
-        let other = 3 - own;
+        let other = 3 - own_number;
         assert!(memory.machines.borrow()[&other].has_left());
         engines[1].send(&FromEngine::Forget { request: 7, machine: other }).await;
         assert_eq!(engines[1].answer(7).await, Answer::Done);
-        assert_eq!(memory.machines.borrow().keys().copied().collect::<Vec<_>>(), [own]);
+        assert_eq!(memory.machines.borrow().keys().copied().collect::<Vec<_>>(), [own_number]);
 
         // The copy must be current.
         engines[1].send(&FromEngine::Refresh { request: 8 }).await;

@@ -31,7 +31,7 @@ impl Inspect for Postgres {
     /// Determines the role of each host, and checks the primary's settings.
     async fn inspect(&self) -> Inspection {
         let mut inspection = Inspection::default();
-        let (servers, mut others) = self.primary.servers(true).await;
+        let (servers, mut non_primaries) = self.primary.servers(true).await;
         let mut primaries = Vec::new();
         for server in &servers {
             let host = &server.host;
@@ -49,9 +49,9 @@ impl Inspect for Postgres {
                 )),
                 Ok(false) => match Session::open(server, login).await {
                     Ok(session) => primaries.push(session),
-                    Err(error) => others.push(format!("{host}: {error}")),
+                    Err(error) => non_primaries.push(format!("{host}: {error}")),
                 },
-                Err(error) => others.push(format!("{host}: {error}")),
+                Err(error) => non_primaries.push(format!("{host}: {error}")),
             }
         }
         if primaries.is_empty() && !inspection.problems.is_empty() {
@@ -60,7 +60,7 @@ impl Inspect for Postgres {
         let Some(primary) = primaries.first() else {
             inspection
                 .problems
-                .push(format!("no PostgreSQL primary responds: {}", others.join("; ")));
+                .push(format!("no PostgreSQL primary responds: {}", non_primaries.join("; ")));
             return inspection;
         };
         // Two addresses of one server have the same timeline.
@@ -71,7 +71,7 @@ impl Inspect for Postgres {
             ));
         }
         inspection.notes.push(format!("{}: it is the primary", primary.host));
-        inspection.notes.append(&mut others);
+        inspection.notes.append(&mut non_primaries);
         let has_network = self.primary.hosts.iter().any(|host| matches!(host, Host::Tcp { .. }));
         if has_network && self.primary.login.tls.is_none() {
             let risk = "without TLS, anyone on the network can delete the cluster: set ca";

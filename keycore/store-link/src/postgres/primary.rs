@@ -32,7 +32,7 @@ pub(super) struct PrimaryPool {
     /// The newest timeline that any server has reported.
     newest: Cell<Option<Timeline>>,
     /// The system identifier of the server that answered last, or 0.
-    pub(super) system: Cell<i64>,
+    pub(super) system_id: Cell<i64>,
 }
 
 impl PrimaryPool {
@@ -47,7 +47,7 @@ impl PrimaryPool {
             login: Arc::new(login),
             idle: RefCell::default(),
             newest: Cell::new(None),
-            system: Cell::new(0),
+            system_id: Cell::new(0),
         }
     }
 
@@ -80,7 +80,7 @@ impl PrimaryPool {
             Some(session) => session,
             None => self.connect_to_primary().await?,
         };
-        self.system.set(session.timeline.map_or(0, |timeline| timeline.system));
+        self.system_id.set(session.timeline.map_or(0, |timeline| timeline.system));
         let outcome = work(&session).await;
         match outcome.and_then(|response| self.check_timeline(&session).map(|()| response)) {
             Ok(response) => {

@@ -142,7 +142,7 @@ async fn a_repeated_commit_is_applied_once(store: &impl SharedStore) {
         assert_eq!(store.commit(commit).await, Ok(WriteOutcome::Made));
     }
     assert_eq!(copy(store).await, (Records::new(), Some(second.clone())));
-    // The same, where etcd has to read before it writes.
+    // Also repeat a reseal, for which the etcd client reads the record before it writes.
     let reseal =
         Change::Reseal { kind: record.kind, id: record.id, expect: Revision(44), sealed: vec![2] };
     let third = commit_on(second.head, vec![put(&record)]);

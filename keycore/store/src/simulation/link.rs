@@ -29,6 +29,7 @@ pub(super) struct LinkState {
     error: Option<String>,
     /// The machine's running replicas.
     pub(super) replicas: Vec<Weak<Sharing>>,
+    /// How far the machine's clock is ahead, in milliseconds.
     pub(super) ahead_millis: i64,
     forgotten: bool,
 }
@@ -56,15 +57,15 @@ pub(super) struct SimulatedLink {
 
 impl Link for SimulatedLink {
     fn commit(&self, commit: &Commit) -> CommitOutcome {
-        self.world.scheduler.pause();
+        self.world.scheduler.yield_now();
         let outcome = self.world.state().commit(self.machine, commit);
         // Other machines may see the commit before its sender does.
-        self.world.scheduler.pause();
+        self.world.scheduler.yield_now();
         outcome
     }
 
     fn refresh(&self) -> bool {
-        self.world.scheduler.pause();
+        self.world.scheduler.yield_now();
         self.world.state().follow(self.machine)
     }
 
@@ -101,7 +102,7 @@ impl Link for SimulatedLink {
 
 impl LinkState {
     /// Returns this machine's status as other machines see it, or `None` if it never connected.
-    fn observe(&self, number: usize, now: Duration, own_ahead: i64) -> Option<ObservedMachine> {
+    fn observe(&self, number: usize, now: Duration, local_offset: i64) -> Option<ObservedMachine> {
         let synced_at = self.synced_at?;
         let synced_head = self.synced_head?;
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap();
@@ -123,7 +124,7 @@ impl LinkState {
             writer: id,
             boot: id,
         };
-        let ahead_millis = self.ahead_millis - own_ahead;
+        let ahead_millis = self.ahead_millis - local_offset;
         Some(ObservedMachine {
             machine,
             silent_millis: millis(now.saturating_sub(synced_at)),
@@ -203,13 +204,13 @@ impl State {
             let replica = Arc::clone(&running[self.random.below(running.len())]);
             let mut copy = SharedCopy::open(path, replica).unwrap();
             let followed = self.bring_up_to_date(&mut copy);
-            let contact = &mut self.machines[machine];
+            let link = &mut self.machines[machine];
             match followed {
-                Ok(Some(head)) => (contact.synced_head, contact.error) = (Some(head), None),
+                Ok(Some(head)) => (link.synced_head, link.error) = (Some(head), None),
                 // The machine has no copy yet.
                 Ok(None) => return false,
                 Err(error) => {
-                    contact.error = Some(error.to_owned());
+                    link.error = Some(error.to_owned());
                     return false;
                 }
             }

@@ -8,6 +8,7 @@ impl Random {
         Self(seed)
     }
 
+    /// Returns a number in `0..limit`.
     pub fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -17,6 +18,7 @@ impl Random {
         usize::try_from(mixed % limit as u64).unwrap()
     }
 
+    /// Returns true with this probability, in percent.
     pub fn percent(&mut self, probability: u8) -> bool {
         self.below(100) < usize::from(probability)
     }

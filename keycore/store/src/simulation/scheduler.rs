@@ -56,7 +56,7 @@ impl Scheduler {
     }
 
     /// Yields to a randomly chosen task, possibly this one. Does nothing outside a task.
-    pub(super) fn pause(&self) {
+    pub(super) fn yield_now(&self) {
         let Some(number) = TASK.get() else { return };
         let mut state = self.state();
         state.choose();

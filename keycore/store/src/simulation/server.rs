@@ -35,7 +35,7 @@ impl Server {
         }
         self.commits.push_back(commit.clone());
         if let Some(max_commits) = self.max_commits {
-            self.keep(max_commits);
+            self.set_retention(max_commits);
         }
         true
     }
@@ -50,12 +50,12 @@ impl Server {
     }
 
     /// Drops the latest commits, but never the first retained one.
-    pub(super) fn forget(&mut self, number: usize) {
+    pub(super) fn drop_latest(&mut self, number: usize) {
         let retained = self.commits.len().saturating_sub(number).max(1);
         self.commits.truncate(retained);
     }
 
-    pub(super) fn keep(&mut self, max_commits: usize) {
+    pub(super) fn set_retention(&mut self, max_commits: usize) {
         self.max_commits = Some(max_commits);
         while self.commits.len() > max_commits.max(1) {
             self.commits.pop_front();

@@ -84,9 +84,9 @@ pub(super) fn begin_import(db: &Connection) -> Result<Revision, Error> {
         end(db);
         return Err(Error::Shared(RESTORE_REMEDY));
     }
-    let records: bool =
+    let has_records: bool =
         db.query_row("SELECT EXISTS (SELECT 1 FROM records)", [], |row| row.get(0))?;
-    if records {
+    if has_records {
         end(db);
         return Err(Error::Conflict);
     }

@@ -11,11 +11,15 @@ use crate::error::{CommitError, StoreError};
 /// An error without the store's path.
 pub(super) enum Error {
     Conflict,
+    /// Another record of this kind has one of the unique tags.
     Taken(Kind),
+    /// The commit changes this record twice.
     Repeated(Kind, RecordId),
     /// The store is shared with other machines. Holds the advice for the operator.
     Shared(&'static str),
+    /// The store is being copied to or from the shared store.
     Copying,
+    /// The machine can't join, because its local store has records.
     Occupied,
     Sealed,
     Forged,

@@ -10,7 +10,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 
 use crate::error::StoreError;
 use crate::sqlite::error::store_error;
-use crate::sqlite::permissions::{check_directory, check_file, secure};
+use crate::sqlite::permissions::{check_directory, check_file, create_and_check};
 use crate::sqlite::schema::{create, index_changes, inspect, is_store};
 
 /// How long an operation waits for another process's commit. A commit takes milliseconds.
@@ -23,7 +23,7 @@ const JOURNAL_SIZE_LIMIT: i64 = 8 << 20;
 
 /// Opens the file, and creates the tables if it is new.
 pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
-    secure(path)?;
+    create_and_check(path)?;
     let map_error = |error| store_error(path, error);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
         | OpenFlags::SQLITE_OPEN_NO_MUTEX

@@ -9,7 +9,7 @@ use crate::error::StoreError;
 
 /// Creates the file if it does not exist, and refuses it if users other than this one and root
 /// could access it.
-pub(super) fn secure(path: &Path) -> Result<(), StoreError> {
+pub(super) fn create_and_check(path: &Path) -> Result<(), StoreError> {
     check_directory(path)?;
     let map_error = |source| StoreError::Open { path: path.to_owned(), source };
     match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path) {

@@ -163,12 +163,13 @@ impl Store for SharedStore {
     /// revision is unchanged.
     fn changes_since(&mut self, since: Revision) -> Result<(Revision, Changes), StoreError> {
         let last = self.copy.store.last()?;
-        let known = self.followed.filter(|(revision, _)| *revision == since).and_then(|(_, id)| id);
-        if last.revision == since && ids_match(known, last.id) {
+        let known_id =
+            self.followed.filter(|(revision, _)| *revision == since).and_then(|(_, id)| id);
+        if last.revision == since && ids_match(known_id, last.id) {
             self.followed = Some((since, last.id));
             return Ok((since, Changes::These(Vec::new())));
         }
-        let (now, changes) = changes_since(&self.copy.store.db, since, known)
+        let (now, changes) = changes_since(&self.copy.store.db, since, known_id)
             .map_err(|error| self.copy.store.fail(error))?;
         self.followed = Some(now);
         Ok((now.0, changes))
@@ -231,11 +232,11 @@ impl Archive for SharedStore {
     }
 }
 
-/// Returns the last commit, and the changes since the commit with revision `since` and id `known`.
+/// Returns the last commit, and the changes since the commit with revision `since` and `known_id`.
 fn changes_since(
     db: &Connection,
     since: Revision,
-    known: Option<CommitId>,
+    known_id: Option<CommitId>,
 ) -> rusqlite::Result<((Revision, Option<CommitId>), Changes)> {
     let snapshot = db.unchecked_transaction()?;
     let last = read::last(&snapshot)?;
@@ -244,7 +245,7 @@ fn changes_since(
         (revision, id) if revision == since => id,
         _ => tables::id(&snapshot, since)?,
     };
-    let changes = if ids_match(known, id_at_since) {
+    let changes = if ids_match(known_id, id_at_since) {
         read::changes_until(&snapshot, last.0, since)?
     } else {
         Changes::All

@@ -7,7 +7,11 @@ use crate::message::request::{Operation, Repeat, decode_content, operations};
 use crate::names::UserName;
 use crate::refusal::{Refusal, RefusalCode};
 
-// Columns that no type below explains:
+// The columns (the types below have the details):
+//   repeat    whether the request can be retried after a lost reply
+//   record    how success is audited: asynchronously (`soon`), on disk before the reply (`synced`),
+//             or both before and after the operation (`twice`)
+//   cost      the class of slow work, or `now` if it can run on the event loop
 //   secret    request or reply holds a secret, so their buffers are wiped
 //   quick     a healthy engine answers within milliseconds, so clients hedge a late request
 //   health    which unhealthy engines also answer: `failed` (a self-test), `sealed`, `either` of

@@ -27,7 +27,7 @@ impl Claim {
         lease: Duration,
     ) -> Result<Option<(Arc<Self>, bool)>, AcmeError> {
         let Some(label) = StoredSite::label(name) else { return Ok(None) };
-        // Proxies serve the first object. A duplicate must not let its certificate expire.
+        // If several objects have this label, renew the first, because proxies serve that one.
         let mut labelled = objects.all_labelled(&label)?.into_iter();
         let Some(object) = labelled.next() else { return Ok(None) };
         let claim = Self { objects, written: Mutex::new(object) };

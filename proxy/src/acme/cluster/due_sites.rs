@@ -19,7 +19,7 @@ pub(super) struct DueSites {
     changes: ChangeTracker,
     hosts: Vec<ClusterHost>,
     /// The last week whose sites were listed.
-    listed: Option<u64>,
+    listed_week: Option<u64>,
     /// How many objects the user had at the last listing.
     total: u64,
     /// Due times and site names. An entry may be stale; that is detected when the site is claimed.
@@ -29,12 +29,12 @@ pub(super) struct DueSites {
 impl DueSites {
     pub(super) fn new(objects: Arc<dyn SharedObjects>, hosts: Vec<ClusterHost>) -> Self {
         let changes = ChangeTracker::new(Arc::clone(&objects));
-        Self { objects, changes, hosts, listed: None, total: 0, due: BTreeSet::new() }
+        Self { objects, changes, hosts, listed_week: None, total: 0, due: BTreeSet::new() }
     }
 
     /// Applies changes, and lists the sites of a newly started week. Blocks.
     pub(super) fn update(&mut self, now: u64) -> Result<(), Error> {
-        let Self { objects, changes, hosts, listed, total, due } = self;
+        let Self { objects, changes, hosts, listed_week, total, due } = self;
         let this_week = now / Renewal::WEEK;
         let mut record = |object: &ObjectInfo| {
             if let Some(StoredSite { name, renewal: Some(renewal), .. }) =
@@ -47,18 +47,18 @@ impl DueSites {
         };
         changes.poll(|change| match change {
             Change::Object(object) => record(&object),
-            Change::Reset(_) => *listed = None,
+            Change::Reset(_) => *listed_week = None,
         })?;
         // New sites are due in week 0.
         let oldest = this_week.saturating_sub(LOOKBACK_WEEKS);
-        let first = listed.map_or(oldest, |week| oldest.max(week + 1));
-        for week in listed.is_none().then_some(0).into_iter().chain(first..=this_week) {
+        let first = listed_week.map_or(oldest, |week| oldest.max(week + 1));
+        for week in listed_week.is_none().then_some(0).into_iter().chain(first..=this_week) {
             objects.each_page(&ObjectFilter::WithId(Renewal::week_id(week)), &mut |page| {
                 *total = page.total;
                 page.objects.iter().for_each(&mut record);
             })?;
         }
-        *listed = Some(this_week);
+        *listed_week = Some(this_week);
         Ok(())
     }
 

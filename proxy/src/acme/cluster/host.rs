@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::config::{HostPattern, SiteAcmeSettings, SiteSettings};
 
-/// A host of a `[[site]]` with `cert = "cluster"`, and the site's ACME keys.
+/// A host of a `[[site]]` with `cert = "cluster"`, and the site's ACME settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::acme) struct ClusterHost {
     pattern: HostPattern,
@@ -30,10 +30,10 @@ fn includes(host: &HostPattern, name: &str) -> bool {
     fn parent(name: &str) -> Option<&str> {
         name.split_once('.').map(|(_, parent)| parent)
     }
-    let is_any_wildcard = host.wildcard_suffix().is_some() || name.starts_with("*.");
+    let either_is_wildcard = host.wildcard_suffix().is_some() || name.starts_with("*.");
     host.is_any()
         || host.as_str() == name
-        || is_any_wildcard && parent(name) == parent(host.as_str())
+        || either_is_wildcard && parent(name) == parent(host.as_str())
 }
 
 #[cfg(test)]

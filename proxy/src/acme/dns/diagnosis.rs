@@ -29,7 +29,7 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
     let mut names = Vec::new();
     for site in config.sites.iter().filter(|site| config.may_order(site)) {
         let settings = site.acme.apply(&config.acme);
-        if let Some(warning) = unusable_method(&settings, &**keys) {
+        if let Some(warning) = update_method_warning(&settings, &**keys) {
             warnings.insert(warning);
         } else if settings.can_update_dns() {
             let is_dns_01 = settings.challenge == ChallengeKind::Dns01;
@@ -61,7 +61,7 @@ pub(crate) fn dns_warnings(config: &Config, keys: &Arc<dyn CertificateKeys>) -> 
 }
 
 /// Returns a warning if the program can't be run, or the TSIG key can't sign.
-fn unusable_method(settings: &AcmeSettings, keys: &dyn CertificateKeys) -> Option<String> {
+fn update_method_warning(settings: &AcmeSettings, keys: &dyn CertificateKeys) -> Option<String> {
     if let Some(path) = &settings.dns_program {
         let error = access(path, Access::EXEC_OK).err()?;
         return Some(format!("acme.dns-program: {} can't be run: {error}", path.display()));

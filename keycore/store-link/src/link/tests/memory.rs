@@ -50,6 +50,7 @@ pub(super) struct Network {
     /// Delays the responses to polls until `released` is notified.
     pub(super) holds_polls: Cell<bool>,
     pub(super) released: Notify,
+    /// Notified when the response to a poll is being delayed.
     pub(super) held: Notify,
     pub(super) polls: Cell<u64>,
     pub(super) fetches: Cell<u64>,
@@ -73,6 +74,7 @@ impl Network {
     }
 }
 
+/// Decrements `count`, and returns whether it was above zero.
 fn decrement(count: &Cell<u32>) -> bool {
     let remaining = count.get();
     count.set(remaining.saturating_sub(1));

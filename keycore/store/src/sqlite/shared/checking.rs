@@ -46,7 +46,7 @@ impl SharedCopy {
             // Forged records stay until they are replaced, so avoid the slow full read.
             let copy = tables::copy_meta(&self.store.db).map_err(|error| self.store.fail(error))?;
             let full_copies = copy.map(|copy| copy.full_copies);
-            if self.forged.is_some() && self.forged == full_copies {
+            if self.forged_copy_number.is_some() && self.forged_copy_number == full_copies {
                 return Ok(false);
             }
             // Use a separate snapshot, so that commits can continue while the records are read.
@@ -58,7 +58,7 @@ impl SharedCopy {
             match checked.map_err(|error| self.store.fail(error))? {
                 Verification::Authentic(_) => return Ok(true),
                 Verification::Forged => {
-                    self.forged = full_copies;
+                    self.forged_copy_number = full_copies;
                     return Ok(false);
                 }
                 // The copy was replaced in the meantime.

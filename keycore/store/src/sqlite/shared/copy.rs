@@ -19,8 +19,8 @@ pub struct SharedCopy {
     pub(in crate::sqlite) store: SqliteStore,
     pub(super) sharing: Arc<Sharing>,
     pub(super) replacement: Option<Replacement>,
-    /// The copy's replacement count when its records were found to be forged.
-    pub(super) forged: Option<u64>,
+    /// The value of `CopyMeta::full_copies` when the records were found to be forged.
+    pub(super) forged_copy_number: Option<u64>,
 }
 
 /// Replication state of the local store.
@@ -91,7 +91,12 @@ impl SharedCopy {
     ///
     /// As [`SqliteStore::open`].
     pub fn open(path: &Path, sharing: Arc<Sharing>) -> Result<Self, StoreError> {
-        Ok(Self { store: SqliteStore::open(path)?, sharing, replacement: None, forged: None })
+        Ok(Self {
+            store: SqliteStore::open(path)?,
+            sharing,
+            replacement: None,
+            forged_copy_number: None,
+        })
     }
 
     /// Returns the replication state. Takes microseconds.
@@ -162,7 +167,7 @@ impl SharedCopy {
     /// # Errors
     ///
     /// [`StoreError`] if the copy can't be written.
-    pub fn record_contact(&mut self, wall: u64) -> Result<(), StoreError> {
+    pub fn record_contact(&mut self, unix_millis: u64) -> Result<(), StoreError> {
         let db = &self.store.db;
         let write = || {
             if !schema::is_shared(db)? {
@@ -170,7 +175,7 @@ impl SharedCopy {
             }
             // Skip the fsync.
             db.pragma_update(None, "synchronous", "NORMAL")?;
-            let result = tables::record_contact(db, wall);
+            let result = tables::record_contact(db, unix_millis);
             db.pragma_update(None, "synchronous", "FULL")?;
             result
         };
@@ -183,8 +188,8 @@ impl SharedCopy {
     ///
     /// Those of that method.
     #[deprecated(note = "renamed to `record_contact`")]
-    pub fn note_contact(&mut self, wall: u64) -> Result<(), StoreError> {
-        self.record_contact(wall)
+    pub fn note_contact(&mut self, unix_millis: u64) -> Result<(), StoreError> {
+        self.record_contact(unix_millis)
     }
 
     /// Returns the time last recorded by [`SharedCopy::record_contact`].
@@ -210,6 +215,7 @@ impl SharedCopy {
         result.map_err(|error| self.fail(error))
     }
 
+    /// Converts an internal error to a [`StoreError`] with the store's path.
     pub(super) fn fail(&self, error: Error) -> StoreError {
         into_store_error(&self.store.path, error)
     }

@@ -130,8 +130,8 @@ pub(super) fn remove(db: &Connection) -> Result<()> {
     db.pragma_update(None, "user_version", FORMAT)
 }
 
-pub(super) fn record_contact(db: &Connection, wall: u64) -> Result<()> {
-    db.prepare_cached("UPDATE copy SET contact = ?1")?.execute([wall]).map(drop)
+pub(super) fn record_contact(db: &Connection, unix_millis: u64) -> Result<()> {
+    db.prepare_cached("UPDATE copy SET contact = ?1")?.execute([unix_millis]).map(drop)
 }
 
 pub(super) fn last_contact(db: &Connection) -> Result<Option<u64>> {
@@ -240,8 +240,8 @@ pub(super) fn mark_verified(db: &Connection, revision: Revision, checksum: [u8; 
         .map(drop)
 }
 
-/// Returns the commits after `after`, in order, up to a total size of `max_bytes`. Returns at least one
-/// if there is any.
+/// Returns the commits after `after`, in order, up to a total size of `max_bytes`. Returns at least
+/// one if there is any.
 pub(super) fn commits(db: &Connection, after: Revision, max_bytes: usize) -> Result<Vec<Commit>> {
     let mut statement =
         db.prepare_cached("SELECT encoded FROM commits WHERE revision > ?1 ORDER BY revision")?;

@@ -20,7 +20,7 @@ fn filled() -> (StoreFile, SqliteStore) {
     (file, store)
 }
 
-fn all(store: &mut SqliteStore, page: usize) -> Vec<ArchivedRecord> {
+fn export_all(store: &mut SqliteStore, page: usize) -> Vec<ArchivedRecord> {
     let mut records: Vec<ArchivedRecord> = Vec::new();
     loop {
         let after = records.last().map(|record| (record.kind, record.id));
@@ -46,7 +46,7 @@ fn export_reads_a_snapshot_without_blocking_writers() {
     reader.end_export();
     assert_eq!(reader.begin_export().unwrap().revision, Revision(8));
     for page in [1, 3, 100] {
-        let records = all(&mut reader, page);
+        let records = export_all(&mut reader, page);
         assert_eq!(
             records.iter().filter(|record| record.kind == KEYS).count(),
             4,
@@ -61,7 +61,7 @@ fn export_reads_a_snapshot_without_blocking_writers() {
 fn export_and_import_round_trip() {
     let (_file, mut source) = filled();
     source.begin_export().unwrap();
-    let records = all(&mut source, 3);
+    let records = export_all(&mut source, 3);
     let file = StoreFile::new();
     let mut target = file.open();
     let mut sibling = file.open();
@@ -76,7 +76,7 @@ fn export_and_import_round_trip() {
     assert_eq!(sibling.count(KEYS, Some(&group(0))).unwrap(), 2);
     assert_eq!(sibling.find(KEYS, &tag(104)).unwrap().unwrap().id, id(4));
     target.begin_export().unwrap();
-    assert_eq!(all(&mut target, 4), records);
+    assert_eq!(export_all(&mut target, 4), records);
     target.end_export();
 
     sibling.commit(Revision(9), &[delete(0, 1)]).unwrap();

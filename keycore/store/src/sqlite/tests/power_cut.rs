@@ -83,8 +83,8 @@ fn check(path: &Path, acknowledged: Revision) -> &'static str {
         }
         ReplicationState::Shared { .. } => {
             // Clear the stored verification results, to force a read of all records.
-            let forget = "UPDATE commits SET sum = NULL, changed = NULL";
-            copy.store.db.execute_batch(forget).unwrap();
+            let clear_checksums = "UPDATE commits SET sum = NULL, changed = NULL";
+            copy.store.db.execute_batch(clear_checksums).unwrap();
             assert!(copy.check().unwrap(), "the records differ from the last commit");
             "shared"
         }

@@ -7,7 +7,7 @@ use super::*;
 
 /// Increments the number in record 1 `count` times, as a replica would: read, modify, commit, and
 /// retry on conflict.
-fn add(store: &mut SqliteStore, count: u32) {
+fn increment(store: &mut SqliteStore, count: u32) {
     for _ in 0..count {
         loop {
             let base = store.revision().unwrap();
@@ -27,7 +27,7 @@ fn add(store: &mut SqliteStore, count: u32) {
     }
 }
 
-fn number(file: &StoreFile) -> u32 {
+fn counter_value(file: &StoreFile) -> u32 {
     let record = file.open().load(KEYS, id(1)).unwrap().unwrap();
     u32::from_be_bytes(record.sealed.try_into().unwrap())
 }
@@ -38,10 +38,10 @@ fn threads_that_open_and_commit_at_once_lose_nothing() {
     thread::scope(|scope| {
         for _ in 0..4 {
             // The first thread creates the store.
-            scope.spawn(|| add(&mut file.open(), 25));
+            scope.spawn(|| increment(&mut file.open(), 25));
         }
     });
-    assert_eq!(number(&file), 100);
+    assert_eq!(counter_value(&file), 100);
     assert_eq!(file.open().revision().unwrap(), Revision(100), "one commit for each step");
 }
 
@@ -65,14 +65,14 @@ fn processes_that_commit_at_once_lose_nothing() {
     for mut child in children {
         assert!(child.wait().unwrap().success());
     }
-    assert_eq!(number(&file), 60);
+    assert_eq!(counter_value(&file), 60);
 }
 
 #[test]
 #[ignore = "helper"]
 fn committing_child_process() {
     let path = std::env::var_os("KEYCORE_STORE_TEST").expect("another test starts this one");
-    add(&mut SqliteStore::open(Path::new(&path)).unwrap(), 20);
+    increment(&mut SqliteStore::open(Path::new(&path)).unwrap(), 20);
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_follower_sees_the_commits_of_others_and_of_itself() {
     for round in 0..20 {
         let (writer, other) =
             if round % 3 == 0 { (&mut one, &mut two) } else { (&mut two, &mut one) };
-        add(writer, 1);
+        increment(writer, 1);
         assert_eq!(writer.revision().unwrap(), Revision(round + 1));
         let (now, changes) = other.changes_since(Revision(round)).unwrap();
         assert_eq!((now, changes), (Revision(round + 1), Changes::These(vec![(KEYS, id(1))])));

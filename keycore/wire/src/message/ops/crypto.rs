@@ -90,11 +90,11 @@ impl Described for VerifyData<'_> {
     type Reply = Done;
 
     fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
-        let about = match self.signer {
+        let description = match self.signer {
             Signer::Key(id) => AuditDescription::key(id),
             Signer::PublicKey(_) => AuditDescription::new(Target::Nothing),
         };
-        about.with_reply_details(reply, |_| self.mechanism)
+        description.with_reply_details(reply, |_| self.mechanism)
     }
 }
 

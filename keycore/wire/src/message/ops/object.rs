@@ -33,7 +33,7 @@ impl Described for CreateObject {
     type Reply = ObjectInfo;
 
     fn about<'a>(&'a self, reply: Option<&Self::Reply>) -> AuditDescription<'a> {
-        self.content.about(reply.map(|created| created.id))
+        self.content.audit_description(reply.map(|created| created.id))
     }
 }
 
@@ -53,7 +53,7 @@ impl Described for ReplaceObject {
     type Reply = ObjectInfo;
 
     fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
-        self.content.about(Some(self.object))
+        self.content.audit_description(Some(self.object))
     }
 }
 
@@ -149,20 +149,20 @@ impl ObjectContent {
             + self.attributes.iter().map(|attribute| attribute.value.len()).sum::<usize>()
     }
 
-    fn about(&self, object: Option<ObjectId>) -> AuditDescription<'_> {
+    fn audit_description(&self, object: Option<ObjectId>) -> AuditDescription<'_> {
         let builder = match object {
             Some(object) => TextBuilder::default().text(format_args!("object {object}, ")),
             None => TextBuilder::default(),
         };
-        AuditDescription { target: Target::Nothing, details: self.describe_after(builder) }
+        AuditDescription { target: Target::Nothing, details: self.append_description(builder) }
     }
 
     /// Describes it for the audit log: the SHA-256 of its value, its class, label and id.
     pub fn describe(&self) -> TextBuilder<'_> {
-        self.describe_after(TextBuilder::default())
+        self.append_description(TextBuilder::default())
     }
 
-    fn describe_after<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
+    fn append_description<'a>(&'a self, builder: TextBuilder<'a>) -> TextBuilder<'a> {
         let Self { class, id, label, value, .. } = self;
         // The names come last, because the log truncates long details.
         let builder = builder.text("sha256 ").sha256(value);

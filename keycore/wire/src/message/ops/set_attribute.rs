@@ -33,12 +33,14 @@ impl Described for SetAttribute {
     type Reply = KeyInfo;
 
     fn about<'a>(&'a self, _reply: Option<&Self::Reply>) -> AuditDescription<'a> {
-        let about = AuditDescription::key(self.key);
+        let description = AuditDescription::key(self.key);
         match &self.change {
             AttributeChange::Set(attribute, on) => {
-                about.with_details(format_args!("{attribute} {}", on_or_off(*on)))
+                description.with_details(format_args!("{attribute} {}", on_or_off(*on)))
             }
-            AttributeChange::Label(label) => about.with_details(format_args!("label {label}")),
+            AttributeChange::Label(label) => {
+                description.with_details(format_args!("label {label}"))
+            }
         }
     }
 }
