@@ -260,7 +260,7 @@ impl Bench {
             tools::require_host_tools()?;
         }
         if matches!(self.benchmark, Benchmark::Pkcs11 | Benchmark::All) {
-            tools::program("softhsm2-util", "softhsm2")?;
+            tools::require_program("softhsm2-util", "softhsm2")?;
         }
         let workspace = Workspace::find()?;
         let programs = match &self.programs {

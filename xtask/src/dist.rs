@@ -151,11 +151,11 @@ fn build_and_pack(
 }
 
 fn ensure_tools(formats: &[Format]) -> Result<(), Error> {
-    crate::tools::program("readelf", "binutils")?;
+    crate::tools::require_program("readelf", "binutils")?;
     formats.iter().try_for_each(|format| match format {
-        Format::Deb => crate::tools::program("dpkg-deb", "dpkg"),
-        Format::Rpm => crate::tools::program("rpmbuild", "rpm"),
-        Format::Tar => crate::tools::program("tar", "tar"),
+        Format::Deb => crate::tools::require_program("dpkg-deb", "dpkg"),
+        Format::Rpm => crate::tools::require_program("rpmbuild", "rpm"),
+        Format::Tar => crate::tools::require_program("tar", "tar"),
     })
 }
 

@@ -83,7 +83,9 @@ impl Images {
         let out = workspace.target().join("images");
         let dist = self.packages.clone().unwrap_or_else(|| workspace.target().join("dist"));
         let dist = std::path::absolute(dist)?;
-        ["dpkg", "umoci", "skopeo"].into_iter().try_for_each(|name| tools::program(name, name))?;
+        ["dpkg", "umoci", "skopeo"]
+            .into_iter()
+            .try_for_each(|name| tools::require_program(name, name))?;
         let ours = Packages::new(&dist, &self.architecture, "run `cargo xtask dist`")?;
         let base = match &self.base {
             Some(base) => base.clone(),

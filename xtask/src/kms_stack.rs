@@ -152,7 +152,7 @@ impl Cluster {
 /// process group, so Ctrl-C does not reach it and xtask controls the shutdown order.
 fn supervised_command(program: &Path) -> Result<Command, Error> {
     program.metadata().map_err(Error::file(program))?;
-    tools::program("setpriv", "util-linux")?;
+    tools::require_program("setpriv", "util-linux")?;
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "TERM", "--"]).arg(program).process_group(0);
     Ok(command)

@@ -64,7 +64,7 @@ pub(crate) fn require_wine() -> Result<(), Error> {
         ("/usr/lib/wine/wine", "wine32:i386"),
     ];
     if find("apt-get").is_none() {
-        return program("wine", "wine");
+        return require_program("wine", "wine");
     }
     if find(PROGRAMS[2].0).is_none() && may_install() {
         let mut command = Command::new("dpkg");
@@ -75,12 +75,12 @@ pub(crate) fn require_wine() -> Result<(), Error> {
 }
 
 /// Checks for a program, and installs its Debian package if necessary and permitted.
-pub(crate) fn program(name: &str, package: &'static str) -> Result<(), Error> {
+pub(crate) fn require_program(name: &str, package: &'static str) -> Result<(), Error> {
     find_or_install(|| find(name), package).map(drop)
 }
 
 fn require(programs: &[(&str, &'static str)]) -> Result<(), Error> {
-    programs.iter().try_for_each(|(name, package)| program(name, package))
+    programs.iter().try_for_each(|(name, package)| require_program(name, package))
 }
 
 /// Finds a program, or installs it if permitted.

@@ -63,9 +63,9 @@ impl Windows {
         let package = directory.join("hsm-ksp");
         let for_tests = directory.join("tests");
         // For the assembly of AWS-LC.
-        tools::program("nasm", "nasm")?;
+        tools::require_program("nasm", "nasm")?;
         for architecture in &ARCHITECTURES {
-            tools::program(architecture.compiler, architecture.package)?;
+            tools::require_program(architecture.compiler, architecture.package)?;
             let built = architecture.build(&workspace, &directory)?;
             copy(&built.join(DLL), &package.join(architecture.name))?;
             if self.check {

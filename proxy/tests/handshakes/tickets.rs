@@ -30,11 +30,11 @@ fn ticket_accompanies_the_response_to_a_request_sent_with_finished() {
     let (mut connection, mut socket) = client.until_second_flight("a.example");
     assert!(!connection.is_handshaking(), "the server's flight has arrived");
     connection.writer().write_all(b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n").unwrap();
-    let mut both = Vec::new();
+    let mut finished_and_request = Vec::new();
     while connection.wants_write() {
-        connection.write_tls(&mut both).unwrap();
+        connection.write_tls(&mut finished_and_request).unwrap();
     }
-    socket.write_all(&both).unwrap();
+    socket.write_all(&finished_and_request).unwrap();
     let mut response = [0; 15];
     rustls::Stream::new(&mut connection, &mut socket).read_exact(&mut response).unwrap();
     assert_eq!(&response, b"HTTP/1.1 200 OK");

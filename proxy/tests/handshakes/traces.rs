@@ -97,9 +97,9 @@ fn serve(mut stream: TcpStream, answer: &str) -> std::io::Result<(String, Vec<u8
         read.extend_from_slice(&buffer[..count]);
         let Some(end) = read.windows(4).position(|four| four == b"\r\n\r\n") else { continue };
         let head = String::from_utf8_lossy(&read[..end]).into_owned();
-        let length = head.to_ascii_lowercase();
+        let lowercase = head.to_ascii_lowercase();
         let length =
-            length.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            lowercase.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
         let body = &read[end + 4..];
         if body.len() >= length.unwrap_or(0_usize) {
             let body = body.to_vec();
@@ -150,11 +150,11 @@ fn start_proxy(servers: &[String], traces: TraceSettings) -> TestProxy {
     TestProxy::start(config, Signing::Immediate)
 }
 
-fn send_get(proxy: &TestProxy, target: &str, more: &str) -> String {
+fn send_get(proxy: &TestProxy, target: &str, extra_headers: &str) -> String {
     let mut connection = Client::new(proxy).connect(A).unwrap();
     let head = format!(
-        "GET {target} HTTP/1.1\r\nHost: {A}\r\nUser-Agent: a test\r\n{more}Connection: close\r\n\
-         \r\n"
+        "GET {target} HTTP/1.1\r\nHost: {A}\r\nUser-Agent: a test\r\n{extra_headers}\
+         Connection: close\r\n\r\n"
     );
     request(&mut connection, &head)
 }
@@ -225,13 +225,13 @@ fn request_and_handshake_spans_have_child_spans() {
 fn client_trace_is_continued_only_if_trusted() {
     let trace = "0af7651916cd43dd8448eb211c80319c";
     let span = "b7ad6b7169203331";
-    let client =
+    let trace_headers =
         |flags: &str| format!("traceparent: 00-{trace}-{span}-{flags}\r\ntracestate: a=1\r\n");
     let collector = Server::start(|_| OK);
     let upstream = Server::start(|_| OK);
     let untrusting = tracing_to(&collector, 0.0);
     let proxy = start_proxy(&[upstream.url()], untrusting.clone());
-    send_get(&proxy, "/", &client("01"));
+    send_get(&proxy, "/", &trace_headers("01"));
     let head = upstream.head();
     let traceparent = header(&head, "traceparent").unwrap();
     assert!(traceparent.ends_with("-00") && !traceparent.contains(trace), "{traceparent}");
@@ -240,12 +240,12 @@ fn client_trace_is_continued_only_if_trusted() {
     let mut config = proxy.config();
     config.traces = TraceSettings { trust_clients: true, ..untrusting };
     proxy.reload(&config).unwrap();
-    send_get(&proxy, "/", &client("00"));
+    send_get(&proxy, "/", &trace_headers("00"));
     let head = upstream.head();
     assert!(header(&head, "traceparent").unwrap().starts_with(&format!("00-{trace}-")), "{head}");
     assert!(header(&head, "traceparent").unwrap().ends_with("-00"), "{head}");
     // A client can't decide whether the handshake is traced.
-    send_get(&proxy, "/", &client("01"));
+    send_get(&proxy, "/", &trace_headers("01"));
     let head = upstream.head();
     assert_eq!(header(&head, "tracestate"), Some("a=1"));
     let spans = collector.spans(2);
@@ -265,7 +265,7 @@ fn client_trace_is_continued_only_if_trusted() {
     // Without traces, the proxy passes the client's trace headers on unchanged.
     config.traces = TraceSettings::default();
     proxy.reload(&config).unwrap();
-    send_get(&proxy, "/", &client("01"));
+    send_get(&proxy, "/", &trace_headers("01"));
     let head = upstream.head();
     assert_eq!(header(&head, "traceparent").unwrap(), format!("00-{trace}-{span}-01"));
     assert!(collector.received.try_recv().is_err());
@@ -341,7 +341,7 @@ fn retry_on_a_new_connection_has_its_own_span() {
     // Both requests use one connection, so that the same worker serves them.
     let mut connection = Client::new(&proxy).connect(A).unwrap();
     let [first, last] = ["", "Connection: close\r\n"]
-        .map(|field| format!("GET / HTTP/1.1\r\nHost: {A}\r\n{field}\r\n"));
+        .map(|extra_header| format!("GET / HTTP/1.1\r\nHost: {A}\r\n{extra_header}\r\n"));
     let answers = request(&mut connection, &(first + &last));
     assert_eq!(answers.matches("HTTP/1.1 200").count(), 2, "{answers}");
     let requests = upstream.join().unwrap();
@@ -379,14 +379,14 @@ fn write_private(path: &std::path::Path, text: &str) {
 
 #[test]
 fn export_is_retried_only_after_temporary_errors() {
-    const BUSY: &str =
+    const UNAVAILABLE: &str =
         "HTTP/1.1 503 Service Unavailable\r\nRetry-After: 0\r\nContent-Length: 0\r\n\r\n";
-    const NEVER: &str = "HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n";
+    const BAD_REQUEST: &str = "HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n";
     let collector = Server::start(|number| {
         if number < 2 {
-            BUSY
+            UNAVAILABLE
         } else if number == 3 {
-            NEVER
+            BAD_REQUEST
         } else {
             OK
         }

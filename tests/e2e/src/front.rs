@@ -88,15 +88,15 @@ impl ProxyProcess {
             .arg("--config")
             .arg(&file)
             .env("NOTIFY_SOCKET", directory.join("notify"));
-        let front = Self {
+        let proxy = Self {
             program: Program::start(&mut command),
             file,
             certificate,
             address,
             notify_socket,
         };
-        assert_eq!(front.next_message(), "READY=1");
-        front
+        assert_eq!(proxy.next_message(), "READY=1");
+        proxy
     }
 
     /// Returns the original process, which may have been replaced by an upgrade.

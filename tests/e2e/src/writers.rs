@@ -151,16 +151,16 @@ impl Writer {
         let user = format!("{}-{}", self.name, self.counter);
         let password = password_of(&user, 0);
         let started = Instant::now();
-        let existing = acknowledged_reply(
+        let created = acknowledged_reply(
             self.pause.is_some(),
             self.admin.call(&user_create_request(&user, &password)).map(drop),
         );
         if started.elapsed() >= RESEND_AFTER {
             self.resent_users.insert(user.clone());
         }
-        self.history.users.0.insert(user.clone(), existing.map(|()| true));
-        self.history.passwords.0.insert(user.clone(), existing.map(|()| password));
-        self.history.changes.extend(existing.map(|()| ("UserCreate", user)));
+        self.history.users.0.insert(user.clone(), created.map(|()| true));
+        self.history.passwords.0.insert(user.clone(), created.map(|()| password));
+        self.history.changes.extend(created.map(|()| ("UserCreate", user)));
     }
 
     fn delete_user(&mut self) {

@@ -83,7 +83,7 @@ impl Cores {
 /// their threads.
 pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
     let mut total = Duration::ZERO;
-    for pid in tree(root.as_raw_pid())? {
+    for pid in process_tree(root.as_raw_pid())? {
         let tasks = format!("/proc/{pid}/task");
         // A process may have exited since it was listed.
         let Ok(entries) = fs::read_dir(&tasks) else { continue };
@@ -96,13 +96,13 @@ pub(crate) fn cpu_time(root: Pid) -> Result<Duration, Error> {
 
 /// Resident memory of a process and all its descendants.
 pub(crate) fn total_resident_kib(root: Pid) -> Result<u64, Error> {
-    let processes = tree(root.as_raw_pid())?.into_iter().filter_map(Pid::from_raw);
+    let processes = process_tree(root.as_raw_pid())?.into_iter().filter_map(Pid::from_raw);
     processes.map(super::scale::resident_kib).sum()
 }
 
 /// Counts the processes and threads of a server, for the report.
 pub(crate) fn count_processes(root: Pid) -> Result<(usize, usize), Error> {
-    let processes = tree(root.as_raw_pid())?;
+    let processes = process_tree(root.as_raw_pid())?;
     let threads = processes
         .iter()
         .filter_map(|pid| Some(fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().count()))
@@ -116,7 +116,8 @@ fn run_time(task: &Path) -> Option<Duration> {
     text.split_ascii_whitespace().next()?.parse().ok().map(Duration::from_nanos)
 }
 
-fn tree(root: i32) -> Result<Vec<i32>, Error> {
+/// Returns the ids of a process and of all its descendants.
+fn process_tree(root: i32) -> Result<Vec<i32>, Error> {
     let mut children: HashMap<i32, Vec<i32>> = HashMap::new();
     for entry in fs::read_dir("/proc").map_err(Error::file("/proc"))?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
@@ -211,10 +212,10 @@ mod tests {
             assert!(std::time::Instant::now() < deadline);
             std::thread::sleep(Duration::from_millis(2));
         }
-        let own_time = tree(i32::try_from(std::process::id()).unwrap()).unwrap();
-        let family = tree(shell.as_raw_pid()).unwrap();
-        assert!(family.iter().all(|pid| own_time.contains(pid)));
-        for pid in family.into_iter().rev() {
+        let own_tree = process_tree(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let shell_tree = process_tree(shell.as_raw_pid()).unwrap();
+        assert!(shell_tree.iter().all(|pid| own_tree.contains(pid)));
+        for pid in shell_tree.into_iter().rev() {
             rustix::process::kill_process(
                 Pid::from_raw(pid).unwrap(),
                 rustix::process::Signal::KILL,
@@ -226,10 +227,10 @@ mod tests {
 
     #[test]
     fn cpu_time_grows_with_work() {
-        let own_time = Pid::from_raw(i32::try_from(std::process::id()).unwrap()).unwrap();
-        let before = cpu_time(own_time).unwrap();
+        let own_pid = Pid::from_raw(i32::try_from(std::process::id()).unwrap()).unwrap();
+        let before = cpu_time(own_pid).unwrap();
         let mut sum = 0_u64;
-        while cpu_time(own_time).unwrap() < before + Duration::from_millis(5) {
+        while cpu_time(own_pid).unwrap() < before + Duration::from_millis(5) {
             sum = std::hint::black_box(sum.wrapping_add(1));
         }
         check_accounting().unwrap();

@@ -17,16 +17,16 @@ use super::{Bench, machine};
 use crate::error::Error;
 
 pub(super) fn run(bench: &Bench, keys: u64, programs: &Path, root: &Path) -> Result<(), Error> {
-    let single = hosts::boot(programs, 1, 0)?;
-    single.machine(1).configure_engines("");
-    single.bootstrap();
-    let shared = hosts::boot(programs, 3, 3)?;
-    revocation::prepare(&shared);
-    shared.start();
-    let commits = commits::measure(&single, &shared, bench.seconds)?;
-    let revocation = revocation::measure(&shared, 20 * bench.rounds)?;
-    let handshakes = handshakes::measure(&single, &shared, bench)?;
-    drop((single, shared));
+    let local_store = hosts::boot(programs, 1, 0)?;
+    local_store.machine(1).configure_engines("");
+    local_store.bootstrap();
+    let shared_store = hosts::boot(programs, 3, 3)?;
+    revocation::prepare(&shared_store);
+    shared_store.start();
+    let commits = commits::measure(&local_store, &shared_store, bench.seconds)?;
+    let revocation = revocation::measure(&shared_store, 20 * bench.rounds)?;
+    let handshakes = handshakes::measure(&local_store, &shared_store, bench)?;
+    drop((local_store, shared_store));
     let results = json!({
         "when": now(),
         "machine": machine::describe(root),

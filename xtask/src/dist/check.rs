@@ -30,7 +30,7 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
     if !rustix::process::geteuid().is_root() {
         return Err(Error::CheckNeedsRoot);
     }
-    TOOLS.iter().try_for_each(|(program, package)| tools::program(program, package))?;
+    TOOLS.iter().try_for_each(|(program, package)| tools::require_program(program, package))?;
     let scripts = revision.packaging("check");
     let python = build::from_pypi(&scripts.join("tools.txt"), &revision.work.join("check-tools"))?;
     let debian = bootstrap(revision, suite)?;
@@ -51,9 +51,9 @@ pub(super) fn run_all(revision: &Revision, out: &Path, suite: &str) -> Result<()
         "boot.sh without-systemd.sh",
     ];
     if Architecture::HOST != Architecture::Arm64 && checksums.contains("_arm64.tar") {
-        tools::program("qemu-aarch64", "qemu-user")?;
-        tools::program("/usr/aarch64-linux-gnu/lib/libc.so.6", "libc6-arm64-cross")?;
-        tools::program("ip", "iproute2")?;
+        tools::require_program("qemu-aarch64", "qemu-user")?;
+        tools::require_program("/usr/aarch64-linux-gnu/lib/libc.so.6", "libc6-arm64-cross")?;
+        tools::require_program("ip", "iproute2")?;
         checks.push("arm64.sh");
     }
     let mut failed = Vec::new();

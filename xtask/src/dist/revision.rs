@@ -81,6 +81,7 @@ impl Revision {
         self.file_name("hsm-proxy", Architecture::HOST, "profdata")
     }
 
+    /// Returns the path of a file in deploy/packaging.
     pub(super) fn packaging(&self, file: &str) -> PathBuf {
         self.sources.join("deploy/packaging").join(file)
     }

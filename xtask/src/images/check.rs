@@ -57,7 +57,9 @@ pub(super) fn all(workspace: &Workspace, images: &Path, packages: &Path) -> Resu
 /// Installs missing tools: Debian packages system-wide, and everything else in `directory`.
 fn ensure_installed(workspace: &Workspace, directory: &Path) -> Result<(), Error> {
     tools::require_host_tools()?;
-    DEBIAN_TOOLS.into_iter().try_for_each(|(name, package)| tools::program(name, package))?;
+    DEBIAN_TOOLS
+        .into_iter()
+        .try_for_each(|(name, package)| tools::require_program(name, package))?;
     std::fs::create_dir_all(directory).map_err(Error::file(directory))?;
     let install = |line: &str| {
         println!("xtask: in {}: {line}", directory.display());

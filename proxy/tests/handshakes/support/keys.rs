@@ -55,9 +55,12 @@ pub(crate) type PublicKey = Vec<u8>;
 /// The simulated state of the keys and their engine, which a test changes while the proxy runs.
 #[derive(Debug, Default)]
 pub(super) struct KeyStates {
+    /// Keys that the engines no longer have.
     pub(super) lost: Mutex<HashSet<PublicKey>>,
+    /// Rotated keys, each with the end of its grace period.
     pub(super) retired: Mutex<HashMap<PublicKey, SystemTime>>,
     pub(super) unreachable: AtomicBool,
+    /// Number of signatures that were refused because the key is missing.
     refusals: AtomicU64,
 }
 

@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 
 /// A server that hands each request to the test. It must be created inside a runtime.
 pub(crate) struct ScriptedUpstream {
+    /// The server's address, as the `to` setting of a site.
     pub(crate) to: Destination,
     listener: TcpListener,
     /// Requests on connections that were kept alive.

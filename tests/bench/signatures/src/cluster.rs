@@ -57,7 +57,7 @@ pub(crate) fn label(algorithm: Algorithm) -> &'static str {
 pub(crate) fn fill(engine: &Engine, numbers: Range<u64>) -> BenchResult<()> {
     let mut client = client(engine)?;
     for number in numbers {
-        generate(&mut client, KeyAlgorithm::P256, &numbered(number))?;
+        generate(&mut client, KeyAlgorithm::P256, &numbered_label(number))?;
     }
     Ok(())
 }
@@ -104,7 +104,7 @@ pub(crate) fn token(engine: &Engine) -> BenchResult<SessionToken> {
     Ok(token)
 }
 
-pub(crate) fn numbered(number: u64) -> String {
+pub(crate) fn numbered_label(number: u64) -> String {
     format!("key-{number:07}")
 }
 

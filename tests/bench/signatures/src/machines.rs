@@ -11,7 +11,7 @@ use keycore_wire::{
 };
 use serde_json::{Value, json};
 
-use crate::pipeline::handshake;
+use crate::pipeline::handshake_message;
 use crate::{BenchResult, Engine, cluster};
 
 /// Pause between two signatures with a key that is being deleted.
@@ -115,7 +115,7 @@ fn new_key(client: &mut Client) -> BenchResult<(KeyId, SpkiSha256)> {
 fn sign(client: &mut Client, key: SpkiSha256) -> Result<(), Error> {
     let scheme = SignatureScheme::EcdsaP256Sha256;
     let site = "www.example.com";
-    client.call(&TlsSign { key, scheme, site, message: &handshake() }).map(drop)
+    client.call(&TlsSign { key, scheme, site, message: &handshake_message() }).map(drop)
 }
 
 fn as_millis(duration: Duration) -> f64 {

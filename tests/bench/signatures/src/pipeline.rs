@@ -53,7 +53,7 @@ impl Pipeline {
             Algorithm::Rsa2048 | Algorithm::Rsa4096 => SignatureScheme::RsaPssSha256,
         };
         self.request.clear();
-        let sign = TlsSign { key, scheme, site: "www.example.com", message: &handshake() };
+        let sign = TlsSign { key, scheme, site: "www.example.com", message: &handshake_message() };
         if self.timed {
             encode_request(&TlsSignTimed(sign), &mut self.request)?;
         } else {
@@ -67,7 +67,10 @@ impl Pipeline {
         self.request.clear();
         let scheme = SignatureScheme::EcdsaP256Sha256;
         let site = "www.example.com";
-        encode_request(&TlsSign { key, scheme, site, message: &handshake() }, &mut self.request)?;
+        encode_request(
+            &TlsSign { key, scheme, site, message: &handshake_message() },
+            &mut self.request,
+        )?;
         self.sign_once()
     }
 
@@ -172,7 +175,7 @@ impl Pipeline {
 
 /// The content of a TLS 1.3 server's CertificateVerify with a SHA-256 transcript (RFC 8446, section
 /// 4.4.3).
-pub(crate) fn handshake() -> [u8; 130] {
+pub(crate) fn handshake_message() -> [u8; 130] {
     let mut message = [b' '; 130];
     message[64..98].copy_from_slice(b"TLS 1.3, server CertificateVerify\0");
     message[98..].fill(0xab);
@@ -183,8 +186,9 @@ pub(crate) fn handshake() -> [u8; 130] {
 pub(crate) fn first(engine: &Engine, number: u64) -> BenchResult<()> {
     let deadline = Instant::now() + cluster::TIMEOUT;
     loop {
-        let signed = Pipeline::open(engine)
-            .and_then(|mut pipeline| pipeline.select(&cluster::numbered(number), Algorithm::P256));
+        let signed = Pipeline::open(engine).and_then(|mut pipeline| {
+            pipeline.select(&cluster::numbered_label(number), Algorithm::P256)
+        });
         match signed {
             Ok(()) => return Ok(()),
             Err(error) if Instant::now() > deadline => return Err(error),
@@ -196,5 +200,6 @@ pub(crate) fn first(engine: &Engine, number: u64) -> BenchResult<()> {
 /// Requests one signature with each key.
 pub(crate) fn touch(engine: &Engine, keys: u64) -> BenchResult<()> {
     let mut pipeline = Pipeline::open(engine)?;
-    (0..keys).try_for_each(|number| pipeline.select(&cluster::numbered(number), Algorithm::P256))
+    (0..keys)
+        .try_for_each(|number| pipeline.select(&cluster::numbered_label(number), Algorithm::P256))
 }

@@ -30,7 +30,7 @@ impl RawKey {
 
     /// Signs the message of one handshake.
     pub(crate) fn sign(&self) -> BenchResult<()> {
-        let message = black_box(pipeline::handshake());
+        let message = black_box(pipeline::handshake_message());
         match self {
             Self::P256(key) => drop(black_box(key.sign(&SystemRandom::new(), &message)?)),
             Self::Rsa(key) => {

@@ -27,7 +27,7 @@ pub(crate) fn measure(engine: &Engine, library: &Path, keys: u64) -> BenchResult
     let session = sessions.first().ok_or("no session")?;
     let numbers = (0..SEARCHES).map(|search| 1 + search * keys.saturating_sub(1) / SEARCHES);
     let labels: Vec<_> =
-        numbers.map(|number| Attribute::Label(cluster::numbered(number).into())).collect();
+        numbers.map(|number| Attribute::Label(cluster::numbered_label(number).into())).collect();
     let (found, before_list) = find_each(session, &labels)?;
     let mut ids = Vec::new();
     for key in found {
@@ -67,7 +67,8 @@ fn find_each(session: &Session, names: &[Attribute]) -> BenchResult<(Vec<ObjectH
 }
 
 fn delete_first(client: &mut Client) -> BenchResult<()> {
-    let key = client.call(&FindKey { key: KeySelector::Label(cluster::numbered(0).parse()?) })?.id;
+    let key =
+        client.call(&FindKey { key: KeySelector::Label(cluster::numbered_label(0).parse()?) })?.id;
     client.call(&DeleteKey { key })?;
     Ok(())
 }

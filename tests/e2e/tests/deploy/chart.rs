@@ -5,8 +5,11 @@ use crate::workstation::Workstation;
 
 const INSTALL: &str = "helm install hsm deploy/chart --values deploy/site.yaml";
 const UPGRADE: &str = "helm upgrade hsm deploy/chart --reuse-values --wait --timeout 10m";
+/// Command prefix that runs a program in the first engine pod.
 const FIRST: &str = "kubectl exec hsm-engine-0 --";
+/// `hsm`, logged in as the user web.
 const WEB: &str = "hsm --user web --password-file /tmp/web";
+/// `hsm`, logged in as the user ca.
 const CA: &str = "hsm --user ca --password-file /tmp/ca";
 
 /// The pause between pods allows for DNS caching, and the tests have no DNS cache.
@@ -129,8 +132,8 @@ fn one_volume_comes_back_from_a_backup_and_moves_to_etcd() {
         operator.sh(&format!("{UPGRADE} --set engine.replicas=2"));
         operator.sh(&format!("kubectl exec hsm-engine-1 -- {WEB} key info www"));
         await_site(operator);
-        let back = operator.attempt(&format!("{UPGRADE} --set engine.store=volume"));
-        assert!(back.stderr.contains("can't go back"), "{back:?}");
+        let downgrade = operator.attempt(&format!("{UPGRADE} --set engine.store=volume"));
+        assert!(downgrade.stderr.contains("can't go back"), "{downgrade:?}");
     });
 }
 

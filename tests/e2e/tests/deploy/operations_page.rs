@@ -60,8 +60,8 @@ fn the_documented_commands_work_in_order() {
         (machine.run("curl --silent --max-time 5 http://127.0.0.1:3000/").stdout == "a page\n")
             .then_some(())
     });
-    let screen = follow(&machine, "## 5. The proxy", &[("ok      www.example.org", "")]);
-    assert!(screen.contains("89 days left, key proven"), "{screen}");
+    let transcript = follow(&machine, "## 5. The proxy", &[("ok      www.example.org", "")]);
+    assert!(transcript.contains("89 days left, key proven"), "{transcript}");
     assert_served(&machine);
 
     let main_process = || machine.run("systemctl show --property MainPID hsm-proxy").success();

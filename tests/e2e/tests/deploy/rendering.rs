@@ -27,7 +27,7 @@ fn shell(script: &str, input: &str) -> CommandOutput {
     run(command.current_dir(folder.path()).args(["-ec", script]))
 }
 
-fn chart(values: &Value) -> Vec<Value> {
+fn render_chart(values: &Value) -> Vec<Value> {
     let helm = "helm template hsm deploy/chart --values deploy/site.yaml --values parameters";
     let manifests = shell(helm, &values.to_string()).success();
     manifests.split("\n---\n").map(|manifest| serde_saphyr::from_str(manifest).unwrap()).collect()
@@ -40,7 +40,7 @@ fn find<'a>(manifests: &'a [Value], kind: &str, name: &str) -> &'a Value {
     manifests.iter().find(is_wanted).unwrap_or_else(|| panic!("no {kind} {name}"))
 }
 
-fn stack(zones: &str, parameters: &str) -> CommandOutput {
+fn render_template(zones: &str, parameters: &str) -> CommandOutput {
     let all = format!("{REQUIRED} Bundle={} {parameters}", "0".repeat(64));
     shell(&format!("python3 \"$TESTS/aws/mock.py\" render {zones}"), &all.replace(' ', "\n"))
 }
@@ -60,7 +60,7 @@ fn the_chart_uses_the_configured_acme_challenge() {
         (json!({ "terms-agreed": true }), "http-01"),
         (json!({ "terms-agreed": true, "challenge": "dns-01" }), "dns-01"),
     ] {
-        let manifests = chart(&json!({
+        let manifests = render_chart(&json!({
             "sites": { "www": { "acme": true } },
             "acme": { "claim": "shared" },
             "proxy": { "settings": { "acme": acme } },
@@ -84,7 +84,8 @@ fn the_chart_passes_pod_and_service_values_on() {
     proxy["service"] = json!({ "type": "LoadBalancer", "loadBalancerClass": "example.org/lb" });
     let mut kms = proxy.clone();
     kms["enabled"] = true.into();
-    let manifests = chart(&json!({ "proxy": proxy, "engine": engine, "etcd": etcd, "kms": kms }));
+    let manifests =
+        render_chart(&json!({ "proxy": proxy, "engine": engine, "etcd": etcd, "kms": kms }));
 
     for (kind, name, containers) in [
         ("Deployment", "hsm-proxy", &["proxy"][..]),
@@ -115,20 +116,20 @@ fn the_chart_passes_pod_and_service_values_on() {
 #[test]
 #[ignore = "manual: cargo xtask images --check"]
 fn the_template_works_with_two_zones() {
-    let default = stack("x y z", "").json();
+    let default = render_template("x y z", "").json();
     assert_eq!(default["Balancer"]["Subnets"], json!(["Public1", "Public2", "Public3"]));
     assert_eq!(machine_number(&default, "10.77.2.10"), "2");
 
-    let resources = stack("x y", "Zone1=x Zone2=y Zone3=x").json();
+    let resources = render_template("x y", "Zone1=x Zone2=y Zone3=x").json();
     assert_eq!(resources["Balancer"]["Subnets"], json!(["Public1", "Public2"]));
     assert!(text(&resources["Settings"]["Value"]).contains("ZONES='x y x'"));
-    assert!(stack("x y", "Zone3=x").stderr.contains("Zone1, Zone2 and Zone3 together"));
+    assert!(render_template("x y", "Zone3=x").stderr.contains("Zone1, Zone2 and Zone3 together"));
 }
 
 #[test]
 #[ignore = "manual: cargo xtask images --check"]
 fn the_template_joins_an_existing_vpc() {
-    let resources = stack("x y z", EXISTING_VPC).json();
+    let resources = render_template("x y z", EXISTING_VPC).json();
     assert!(resources["Vpc"].is_null() && resources["Nat"].is_null());
     assert_eq!(resources["MachineGroup"]["VpcId"], "vpc-1");
     assert_eq!(resources["Balancer"]["Subnets"], json!(["subnet-a", "subnet-b", "subnet-c"]));
@@ -140,6 +141,8 @@ fn the_template_joins_an_existing_vpc() {
         let setting = format!("ADDRESS{number}='{address}'");
         assert!(text(&resources["Settings"]["Value"]).contains(&setting));
     }
-    assert!(stack("x y z", "ExistingVpc=vpc-1").stderr.contains("ExistingVpc requires"));
-    assert!(stack("x y z", "Address1=10.0.0.1").stderr.contains("together with ExistingVpc"));
+    assert!(render_template("x y z", "ExistingVpc=vpc-1").stderr.contains("ExistingVpc requires"));
+    assert!(
+        render_template("x y z", "Address1=10.0.0.1").stderr.contains("together with ExistingVpc")
+    );
 }

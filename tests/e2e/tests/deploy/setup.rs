@@ -103,8 +103,11 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
     assert_fails(&machine.run("runuser -u nobody hsm setup"), 77, "requires root");
     assert_fails(&machine.run("flock /run/hsm-setup.lock hsm setup"), 75, "the other hsm setup");
 
-    let screen = machine.follow(&[PAGE], BY_FILE, &[]);
-    assert!(screen.ends_with("a page\n") && !screen.contains("intermediate"), "{screen}");
+    let transcript = machine.follow(&[PAGE], BY_FILE, &[]);
+    assert!(
+        transcript.ends_with("a page\n") && !transcript.contains("intermediate"),
+        "{transcript}"
+    );
     assert_eq!(redirect(&machine), "https://www.example.org/a");
     let check = machine.run("env -u RUST_LOG hsm-proxy check");
     assert!(!check.stderr.contains("INFO"), "{check:?}");
@@ -158,11 +161,11 @@ fn the_documented_setup_works_and_reruns_keep_the_operators_edits() {
 fn under_systemd_the_unseal_secret_may_be_elsewhere() {
     let machine = machine();
     write(&machine, ANSWERS, &documented_answers());
-    let own = "unseal-file = '/etc/hsm-engine/elsewhere'\n";
+    let custom_setting = "unseal-file = '/etc/hsm-engine/elsewhere'\n";
     machine.run("mkdir /etc/hsm-engine").success();
-    write(&machine, ENGINE, own);
+    write(&machine, ENGINE, custom_setting);
     let lines = assert_fails(&machine.run(SETUP), 73, "left alone");
-    write(&machine, ENGINE, &(lines.clone() + own));
+    write(&machine, ENGINE, &(lines.clone() + custom_setting));
     serve(&machine, "python3 -m http.server 80 --bind 127.0.0.1", 80);
     assert!(set_up(&machine)["warnings"].to_string().contains("port 80 is in use"));
     assert_served(&machine, OWN_CA, "www.example.org:443");
@@ -296,11 +299,12 @@ fn interactive_setup_imports_the_files_of_a_running_server() {
         ("passwords differ", password),
         ("Once more", password),
     ];
-    let screen = machine.run_interactive("timeout --foreground 200 hsm setup", &dialogue).success();
-    println!("{screen}");
-    assert!(screen.ends_with("serving https://www.example.org:8443/\n"));
-    assert!(screen.contains("renewals of /etc/both.pem don't update"));
-    assert!(screen.contains("\"certbot\" in docs/tls.md") && !listens(&machine, 80));
+    let transcript =
+        machine.run_interactive("timeout --foreground 200 hsm setup", &dialogue).success();
+    println!("{transcript}");
+    assert!(transcript.ends_with("serving https://www.example.org:8443/\n"));
+    assert!(transcript.contains("renewals of /etc/both.pem don't update"));
+    assert!(transcript.contains("\"certbot\" in docs/tls.md") && !listens(&machine, 80));
     assert_served(&machine, "/etc/site.pem", "www.example.org:8443");
     machine.run_in_terminal("hsm login --user alice", password).success();
     machine.run(&format!("! grep -r -e PRIVATE -e '{password}' /etc/hsm-proxy")).success();
@@ -397,15 +401,16 @@ fn setup_imports_the_sites_and_keys_of_a_running_nginx() {
         ("New password of admin", password),
         ("Once more", password),
     ];
-    let screen = machine.run_interactive("timeout --foreground 200 hsm setup", &dialogue).success();
-    println!("{screen}");
+    let transcript =
+        machine.run_interactive("timeout --foreground 200 hsm setup", &dialogue).success();
+    println!("{transcript}");
     for expected in [
         "/etc/nginx/sites/1:3: refused: fastcgi_pass",
         "destroy /etc/shop.key",
         "does not serve 127.0.0.1:443 yet",
         "serving https://www.example.org:8443/",
     ] {
-        assert!(screen.contains(expected), "{expected}");
+        assert!(transcript.contains(expected), "{expected}");
     }
     for name in ["www", "shop"] {
         for port in [443, 8443] {
@@ -462,12 +467,12 @@ fn setup_resumes_after_each_mistake_and_gets_an_acme_certificate() {
         assert!(!output.stderr.contains("made ") && !output.stderr.contains("draft"), "{output:?}");
     }
 
-    let own = "socket-dir = '/run/own/sockets'\n";
+    let custom_setting = "socket-dir = '/run/own/sockets'\n";
     machine.run("mkdir /etc/hsm-engine").success();
-    write(&machine, ENGINE, own);
+    write(&machine, ENGINE, custom_setting);
     let lines = assert_fails(&attempt(&[site, acme]), 73, "left alone");
-    assert_eq!(read(&machine, ENGINE), own);
-    write(&machine, ENGINE, &(lines + own));
+    assert_eq!(read(&machine, ENGINE), custom_setting);
+    write(&machine, ENGINE, &(lines + custom_setting));
 
     assert_fails(&attempt(&[site, acme]), 77, "add `admin-password-file`");
     let authority = json!({ "pebble": {

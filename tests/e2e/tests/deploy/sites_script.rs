@@ -51,6 +51,7 @@ fn create_old_ca(site: &Site) -> String {
     fs::read_to_string(site.path("old.pem")).unwrap()
 }
 
+/// Stores a file as an object of the user web, as a compromised proxy could.
 fn plant(site: &Site, label: &str, file: &str) {
     site.as_user("web", &format!("object create --label {label} --file {file}")).success();
 }

@@ -414,7 +414,7 @@ fn key_operations_interoperate_with_openssl() {
     assert_eq!(std::fs::read(cluster.path("gcm-plain")).unwrap(), b"what is to be signed");
 
     // HMACs match openssl's, both with a secret that openssl wrapped and with one agreed by ECDH.
-    let code =
+    let openssl_hmac =
         |hexkey: &str| openssl(&format!("dgst -sha256 -mac HMAC -macopt hexkey:{hexkey} -r data"));
     let mac = |key: &str| {
         let reply = cluster.json("web", &format!("crypto mac --key {key} --data-file data"));
@@ -442,7 +442,7 @@ fn key_operations_interoperate_with_openssl() {
     );
     web("key unwrap --wrapping-key wrapping --mechanism rsa-oaep-sha256 --form generic-secret \
          --label in --file wrapped");
-    assert_eq!(mac("in"), base64(&code(&"42".repeat(32))));
+    assert_eq!(mac("in"), base64(&openssl_hmac(&"42".repeat(32))));
 
     web("key generate-asymmetric-pair ec --curve p256 --label agree --usage derive");
     web("key public agree --out agree.pem");
@@ -453,7 +453,7 @@ fn key_operations_interoperate_with_openssl() {
          generic-secret --label shared");
     let shared = std::fs::read(cluster.path("shared")).unwrap();
     let shared: String = shared.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(mac("shared"), base64(&code(&shared)));
+    assert_eq!(mac("shared"), base64(&openssl_hmac(&shared)));
 
     let wrong = cluster
         .as_user("web", "crypto verify --key p384 --data-file data --signature-file p256.sig");

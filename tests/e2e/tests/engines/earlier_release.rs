@@ -31,6 +31,7 @@ impl Installation {
         let released = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/released/store-1.tar.gz");
         run(Command::new("tar").args(["-xzf", released, "-C"]).arg(installation.0.path()))
             .success();
+        // Placeholders: `@W@` is the working directory, and `@UP@` the upstream's port.
         for file in ["engine.toml", "proxy.toml"] {
             let text = fs::read_to_string(installation.path(file))
                 .unwrap()

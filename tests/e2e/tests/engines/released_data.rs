@@ -52,6 +52,7 @@ impl Cluster {
         let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(archive);
         run(Command::new("tar").arg("-xzf").arg(released).arg("-C").arg(directory.path()))
             .success();
+        // `@W@` is the placeholder for the working directory.
         for file in ["engine.toml", "proxy.toml"] {
             let path = directory.path().join(file);
             let root = directory.path().to_str().unwrap();

@@ -36,12 +36,12 @@ fn xks_behind_the_proxy_accepts_only_the_kms_client_name() {
         ("wildcard", &KMS.replace("cks", "*"), false),
     ] {
         authority.issue(common_name, &format!("DNS:{dns_name}"), "clientAuth");
-        let new = health(common_name, "--http2 --tlsv1.3 --tls13-ciphers TLS_AES_256_GCM_SHA384");
-        let old = "--http1.1 --tls-max 1.2 --ciphers ECDHE-ECDSA-AES256-GCM-SHA384";
-        let old = health(common_name, old);
+        let tls13 = health(common_name, "--http2 --tlsv1.3 --tls13-ciphers TLS_AES_256_GCM_SHA384");
+        let tls12_options = "--http1.1 --tls-max 1.2 --ciphers ECDHE-ECDSA-AES256-GCM-SHA384";
+        let tls12 = health(common_name, tls12_options);
         if is_accepted {
             for (response, start) in
-                [(new.success(), "HTTP/2 200"), (old.success(), "HTTP/1.1 200")]
+                [(tls13.success(), "HTTP/2 200"), (tls12.success(), "HTTP/1.1 200")]
             {
                 assert!(
                     response.starts_with(start) && response.contains("ekmFleetDetails"),
@@ -51,7 +51,7 @@ fn xks_behind_the_proxy_accepts_only_the_kms_client_name() {
         } else {
             // curl exits with 35 if the handshake fails. In TLS 1.3, the client only finds out
             // afterwards.
-            assert_eq!((old.code, &*new.stdout), (Some(35), ""), "{old:?} {new:?}");
+            assert_eq!((tls12.code, &*tls13.stdout), (Some(35), ""), "{tls12:?} {tls13:?}");
         }
     }
 }

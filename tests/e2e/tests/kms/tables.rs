@@ -13,78 +13,81 @@ fn python() -> PathBuf {
     tool::from_environment("pypi-kms", "python")
 }
 
-fn run_table_in(cluster: &Cluster, python: &Path, table: &str) {
+fn run_test_module_in(cluster: &Cluster, python: &Path, module: &str) {
     let mut command = cluster.command(python);
-    let output = run(command.env("PYTHONPATH", script("tables")).args(["-m", "unittest", table]));
+    let output = run(command.env("PYTHONPATH", script("tables")).args(["-m", "unittest", module]));
     println!("{}{}", output.stdout, output.stderr);
-    assert!(output.code == Some(0) && !output.stderr.contains("Ran 0 tests"), "{table} has failed");
+    assert!(
+        output.code == Some(0) && !output.stderr.contains("Ran 0 tests"),
+        "{module} has failed"
+    );
 }
 
-fn run_table(table: &str) {
+fn run_test_module(module: &str) {
     let python = python();
-    run_table_in(&Cluster::start(), &python, table);
+    run_test_module_in(&Cluster::start(), &python, module);
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn xks_follows_its_specification() {
-    run_table("xks");
+    run_test_module("xks");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn invalid_requests_get_the_same_exceptions_as_on_aws() {
-    run_table("refusals");
+    run_test_module("refusals");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn each_operation_checks_key_state_and_permission() {
-    run_table("operations");
+    run_test_module("operations");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn each_algorithm_interoperates_with_another_library() {
-    run_table("algorithms");
+    run_test_module("algorithms");
 }
 
 #[test]
 #[ignore = "needs kms-clients, faketime"]
 fn keys_are_managed_by_two_gateways_at_once() {
     tool::require("faketime");
-    run_table("management");
+    run_test_module("management");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn permissions_and_policies_are_enforced() {
-    run_table("rights");
+    run_test_module("rights");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn transit_is_as_documented() {
-    run_table("transit");
+    run_test_module("transit");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn every_request_is_audited() {
-    run_table("audit");
+    run_test_module("audit");
 }
 
 #[test]
 #[ignore = "needs root, kms-clients"]
 fn no_secret_stays_in_memory_or_files() {
     tool::require_root();
-    run_table("forgetting");
+    run_test_module("forgetting");
 }
 
 #[test]
 #[ignore = "needs kms-clients"]
 fn configuration_metrics_and_shutdown_work() {
-    run_table("process");
+    run_test_module("process");
 }
 
 #[test]
@@ -92,7 +95,7 @@ fn configuration_metrics_and_shutdown_work() {
 fn a_full_store_refuses_cleanly() {
     let python = python();
     let options = SiteOptions { configuration: "max-user-objects = 10\n", ..Default::default() };
-    run_table_in(&Cluster::start_with(options), &python, "full_store");
+    run_test_module_in(&Cluster::start_with(options), &python, "full_store");
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn requests_survive_killed_and_frozen_engines() {
     cluster.site.stop_engines(Signal::TERM);
     cluster.site.start_engines();
     cluster.site.pid(2);
-    run_table_in(&cluster, &python, "outages");
+    run_test_module_in(&cluster, &python, "outages");
 }
 
 #[test]
@@ -123,7 +126,7 @@ fn old_ciphertexts_decrypt_after_rotations_and_a_restore() {
         created["data"]["recipient"]
     );
     let old = Cluster::start_with(SiteOptions { configuration, ..Default::default() });
-    run_table_in(&old, &python, "old_ciphertexts.Rotated");
+    run_test_module_in(&old, &python, "old_ciphertexts.Rotated");
     let backup = backups.join(old.site.json("alice", "backup create")["name"].as_str().unwrap());
 
     let new = Cluster::empty(SiteOptions::default());
@@ -131,5 +134,5 @@ fn old_ciphertexts_decrypt_after_rotations_and_a_restore() {
     drop(old);
     let mut restore = new.site.hsm_at(&[0, 1], "backup restore --identity");
     run(restore.arg(identity).arg(backup)).success();
-    run_table_in(&new, &python, "old_ciphertexts.Restored");
+    run_test_module_in(&new, &python, "old_ciphertexts.Restored");
 }

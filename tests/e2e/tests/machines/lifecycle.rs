@@ -65,6 +65,7 @@ fn a_cluster_migrates_to_another_machine_and_back_to_a_local_store() {
     second.stop_engines();
     second.start_engines();
     eventually(|| second.store("leave"));
+    // `own` means that the machine uses only its local store again.
     assert_eq!(second.status()["standing"], "own");
     third.join();
     assert_eq!(third.status()["machine"], 2);
@@ -177,7 +178,8 @@ fn a_rolled_back_shared_store_is_repaired_or_the_operator_chooses() {
     wait::eventually("`store follow` lists the changes that would be lost", || {
         second.store("follow").stdout.contains("changes are only on this machine")
     });
-    assert_eq!(second.status()["parted"], true);
+    let has_diverged = second.status()["parted"].take();
+    assert_eq!(has_diverged, true);
     assert_ne!(second.store("join").code, Some(0));
     wait::eventually("the other machine sees that it applies no changes", || {
         first.hsm_as("alice", "cluster info").stdout.contains(" 0 (")

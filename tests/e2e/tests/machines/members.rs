@@ -69,7 +69,7 @@ fn a_passwordless_proxy_resumes_its_session_on_other_machines() {
 
     first.hsm_as("alice", "user logout web --wait").success();
     wait::eventually("the new session is at all engines", || {
-        let listed = data(first, "alice", "session list --of web");
+        let listed = json_data(first, "alice", "session list --of web");
         listed["sessions"][0]["engines"].as_array().is_some_and(|engines| engines.len() == 4)
     });
     second.stop_engines();
@@ -114,7 +114,7 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     assert!(anonymous.stderr.contains("requires a login"), "{}", anonymous.stderr);
     anonymous.success();
     wait::eventually("both machines are in contact", || {
-        let other = &data(first, "alice", "cluster info")["machines"][1];
+        let other = &json_data(first, "alice", "cluster info")["machines"][1];
         other["state"] == "in-touch" && other["zone"] == "zone-2"
     });
     for label in ["early", "late"] {
@@ -122,12 +122,12 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     }
 
     let _connected = fixture::client(second, "web");
-    let listed = data(first, "alice", "session list --of web");
+    let listed = json_data(first, "alice", "session list --of web");
     let handle = listed["sessions"][0]["session"].as_str().unwrap();
     first.hsm_as("alice", &format!("session end {handle} --wait")).success();
 
     second.hsm_as("web", "login").success();
-    let waited = &data(first, "web", "key delete early --yes --wait")["waited"];
+    let waited = &json_data(first, "web", "key delete early --yes --wait")["waited"];
     assert_eq!(waited["stopped_machines"], json!([]));
     assert_eq!(refusal(second, "key info early"), "NotFound");
     first.write("new", "another password of alice");
@@ -141,12 +141,12 @@ fn hsm_shows_the_machines_and_waits_for_one_that_is_cut_off() {
     });
     let refused = second.hsm("key delete late --yes");
     assert!(refused.stderr.contains("log of hsm-store-link"), "{}", refused.stderr);
-    let waited = &data(first, "web", "key delete late --yes --wait")["waited"];
+    let waited = &json_data(first, "web", "key delete late --yes --wait")["waited"];
     assert_eq!(waited["stopped_machines"], json!([1]));
     assert_eq!(refusal(second, "key info late"), "CutOff");
     wait::eventually("machine 1 is shown as unresponsive", || {
         first.hsm_as("web", "cluster info").success().contains("hsm cluster forget 1")
-            && data(first, "web", "session list")["machines_not_asked"][0]["machine"] == 1
+            && json_data(first, "web", "session list")["machines_not_asked"][0]["machine"] == 1
     });
 }
 
@@ -194,7 +194,7 @@ fn on_one_machine_hsm_waits_for_all_replicas() {
 }
 
 #[track_caller]
-fn data(machine: &Machine, user: &str, line: &str) -> Value {
+fn json_data(machine: &Machine, user: &str, line: &str) -> Value {
     machine.hsm_as(user, &format!("--output json {line}")).json()["data"].take()
 }
 

@@ -108,8 +108,8 @@ fn simulate(mut actions: Vec<Action>) {
     let seed = std::env::var("HSM_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut simulation = Simulation::start(seed);
     while !actions.is_empty() {
-        let action = actions.swap_remove(simulation.below(actions.len()));
-        let machine = simulation.below(3);
+        let action = actions.swap_remove(simulation.random_below(actions.len()));
+        let machine = simulation.random_below(3);
         eprintln!("seed {seed}: {action:?}, machine {machine}");
         simulation.take_snapshots(machine);
         simulation.change_keys();
@@ -136,7 +136,7 @@ impl Simulation {
         simulation
     }
 
-    fn below(&mut self, bound: usize) -> usize {
+    fn random_below(&mut self, bound: usize) -> usize {
         usize::try_from(self.rng.below(bound as u64)).unwrap()
     }
 
@@ -152,9 +152,9 @@ impl Simulation {
 
     /// Deletes a key that is in the snapshots, and creates one that is not.
     fn change_keys(&mut self) {
-        let deleter = self.below(3);
-        let creator = self.below(3);
-        let victim = self.below(self.live.len());
+        let deleter = self.random_below(3);
+        let creator = self.random_below(3);
+        let victim = self.random_below(self.live.len());
         let victim = self.live.swap_remove(victim);
         self.nodes[deleter].delete(victim);
         let created = self.nodes[creator].generate();
@@ -183,7 +183,7 @@ impl Simulation {
                     // The others learn of the anchor that the engine wrote when it stopped.
                     self.commit_without(machine);
                     self.etcd.stop();
-                    if self.below(2) == 0 {
+                    if self.random_below(2) == 0 {
                         let others = (0..3).filter(|other| *other != machine);
                         others.for_each(|other| self.nodes[other].forget_old_commits());
                     }
@@ -252,14 +252,14 @@ impl Simulation {
         // Once the other machines have deleted a second, expired key, they have also checked the
         // first one.
         let other = &self.nodes[(machine + 1) % 3];
-        let due = other.generate();
+        let expiring_key = other.generate();
         let rotation = RotateKey {
             idempotency_key: random_idempotency_key(&mut self.rng),
-            key: due,
+            key: expiring_key,
             grace_secs: 1,
         };
         wait::eventually("the key is rotated", || other.call(&rotation).is_ok());
-        wait::eventually("the key is deleted", || !exists(other, due));
+        wait::eventually("the key is deleted", || !exists(other, expiring_key));
         let node = &mut self.nodes[machine];
         node.stop();
         node.clock = None;

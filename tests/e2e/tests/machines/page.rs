@@ -35,8 +35,8 @@ fn the_documented_setup_of_the_first_machine_works() {
     wait::eventually("the link is connected", || {
         machine.run(status).stdout.contains("hsm-store-link is connected: etcd")
     });
-    let screen = machine.follow(&[PAGE], "### The first machine publishes its store", &[]);
-    assert!(screen.contains("this is machine 0"), "{screen}");
+    let transcript = machine.follow(&[PAGE], "### The first machine publishes its store", &[]);
+    assert!(transcript.contains("this is machine 0"), "{transcript}");
 
     // Although root ran the commands, the engine's user can still open all files.
     machine.run(&format!("systemctl stop hsm-engine && {status}")).success();

@@ -166,7 +166,7 @@ fn a_full_etcd_and_an_unwritable_local_copy_are_reported() {
     let etcd = Etcd::start(&["--quota-backend-bytes=3000000"]);
     let [first, mut second] = Node::cluster(&etcd);
     let key = first.generate();
-    let refusal = |node: &Node, expected: &str| {
+    let await_refusal = |node: &Node, expected: &str| {
         wait::eventually(expected, || {
             node.try_generate().is_err_and(|error| error.to_string().contains(expected))
         });
@@ -175,13 +175,13 @@ fn a_full_etcd_and_an_unwritable_local_copy_are_reported() {
     second.sql("ALTER TABLE commits RENAME TO hidden");
     first.generate();
     assert_eq!(second.await_status("this machine's copy can't be updated").code, Some(69));
-    refusal(&second, "this machine's copy can't be updated");
+    await_refusal(&second, "this machine's copy can't be updated");
     second.sql("ALTER TABLE hidden RENAME TO commits");
     second.generate();
 
     let filler = "x".repeat(120_000);
     wait::eventually("etcd is full", || etcd.control(&["put", "filler", &filler]).code != Some(0));
-    refusal(&first, "etcd is full");
+    await_refusal(&first, "etcd is full");
     assert_eq!(first.await_status("etcd is full").code, Some(69));
     let checked = first.run("hsm-store-link", "check --config link.toml");
     assert!(checked.code == Some(70) && checked.stderr.contains("etcd is full"), "{checked:?}");
@@ -191,7 +191,7 @@ fn a_full_etcd_and_an_unwritable_local_copy_are_reported() {
         second.log("link").matches("etcd is full").count() > 1
     });
     second.await_status("It is in contact");
-    refusal(&second, "etcd is full");
+    await_refusal(&second, "etcd is full");
     assert!(second.signs(key));
     wait::eventually("no machine is reported as gone", || {
         let info = first.hsm("--user web --peer cluster info").stdout;

@@ -157,31 +157,31 @@ fn tls_alpn_issues_and_renews_a_certificate_with_a_new_key_while_serving() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::new(directory.path());
-    let options = AuthorityOptions { lifetime: 60, ..front.options() };
+    let mut proxy = ProxyProcess::new(directory.path());
+    let options = AuthorityOptions { lifetime: 60, ..proxy.options() };
     let mut authority = Authority::prepare(tools, directory.path(), options);
     authority.start();
-    front.configure(&stack, &upstream.url(), &authority.settings());
-    front.start();
+    proxy.configure(&stack, &upstream.url(), &authority.settings());
+    proxy.start();
     let root = authority.root();
-    front.await_served(&root);
-    let first = front.certificate().unwrap();
+    proxy.await_served(&root);
+    let first = proxy.certificate().unwrap();
     assert_eq!(first.matches("BEGIN CERTIFICATE").count(), 2, "the chain without the root");
     assert!(!first.contains("PRIVATE"));
 
     // Renewal happens at half of the one-minute lifetime, as for all short-lived certificates.
     wait::until("the certificate is renewed while the site is served", TIMEOUT, || {
-        run(&mut front.curl(HOST, &root)).success();
-        front.certificate().filter(|current| *current != first)
+        run(&mut proxy.curl(HOST, &root)).success();
+        proxy.certificate().filter(|current| *current != first)
     });
-    let second = front.certificate().unwrap();
+    let second = proxy.certificate().unwrap();
     assert_ne!(
         public_key(&first, directory.path()),
         public_key(&second, directory.path()),
         "the renewal must use a new key"
     );
-    front.await_served(&root);
-    let metrics = front.metrics();
+    proxy.await_served(&root);
+    let metrics = proxy.metrics();
     assert!(
         metrics.contains(&format!("hsm_proxy_acme_last_attempt_success{{site=\"{HOST}\"}} 1\n")),
         "{metrics}"
@@ -203,37 +203,37 @@ fn ca_failures_affect_no_other_site_and_http_01_eventually_succeeds() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::new(directory.path());
-    let mut authority = Authority::prepare(tools, directory.path(), front.options());
+    let mut proxy = ProxyProcess::new(directory.path());
+    let mut authority = Authority::prepare(tools, directory.path(), proxy.options());
     let settings = format!("{}challenge = \"http-01\"\n", authority.settings());
-    front.configure(&stack, &upstream.url(), &settings);
+    proxy.configure(&stack, &upstream.url(), &settings);
 
     // The authority is not running: the other site is served, and this one is refused.
-    front.start();
+    proxy.start();
     wait::until("the log reports that the CA is unreachable", TIMEOUT, || {
-        front.log().contains("localhost can't be reached").then_some(())
+        proxy.log().contains("localhost can't be reached").then_some(())
     });
-    run(&mut front.curl("localhost", &stack.ca())).success();
-    assert_ne!(run(&mut front.curl(HOST, &stack.ca())).code, Some(0));
-    assert!(front.log().contains("category=\"no-certificate\""), "{}", front.log());
-    assert!(front.metrics().contains("hsm_proxy_handshakes_total{result=\"no-certificate\"} 1\n"));
+    run(&mut proxy.curl("localhost", &stack.ca())).success();
+    assert_ne!(run(&mut proxy.curl(HOST, &stack.ca())).code, Some(0));
+    assert!(proxy.log().contains("category=\"no-certificate\""), "{}", proxy.log());
+    assert!(proxy.metrics().contains("hsm_proxy_handshakes_total{result=\"no-certificate\"} 1\n"));
 
     // The authority starts, but one of the names has another server's address.
     authority.set_address(&format!("www.{HOST}."), Some("127.0.0.2"));
     authority.start();
     wait::until("the log reports a failed validation", TIMEOUT, || {
-        front.log().contains(&format!("could not validate www.{HOST}")).then_some(())
+        proxy.log().contains(&format!("could not validate www.{HOST}")).then_some(())
     });
-    assert!(front.certificate().is_none());
+    assert!(proxy.certificate().is_none());
     authority.set_address(&format!("www.{HOST}."), None);
-    front.await_served(&authority.root());
+    proxy.await_served(&authority.root());
 
     // Without the authority the existing certificate is served, even after a restart.
     let root = authority.root();
     authority.stop();
-    front.program = None;
-    front.start();
-    front.await_served(&root);
+    proxy.program = None;
+    proxy.start();
+    proxy.await_served(&root);
     let report = run(Command::new(binary("hsm-proxy"))
         .arg("check")
         .arg("--config")
@@ -250,15 +250,15 @@ fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::new(directory.path());
+    let mut proxy = ProxyProcess::new(directory.path());
     let mut authority = Authority::prepare(
         tools,
         directory.path(),
-        AuthorityOptions { max_validation_delay: 8, ..front.options() },
+        AuthorityOptions { max_validation_delay: 8, ..proxy.options() },
     );
     authority.start();
-    front.configure(&stack, &upstream.url(), &authority.settings());
-    front.start();
+    proxy.configure(&stack, &upstream.url(), &authority.settings());
+    proxy.start();
     let order = || {
         let state =
             std::fs::read_to_string(directory.path().join(format!("acme/{HOST}.json"))).ok()?;
@@ -266,10 +266,10 @@ fn an_order_outlives_a_killed_engine_and_a_killed_proxy() {
     };
     wait::until("an order is under way", TIMEOUT, order);
     stack.signal_engine(0, Signal::KILL);
-    front.program = None;
-    let under_way = front.certificate().is_none();
-    front.start();
-    front.await_served(&authority.root());
+    proxy.program = None;
+    let under_way = proxy.certificate().is_none();
+    proxy.start();
+    proxy.await_served(&authority.root());
     assert!(under_way, "the order finished before the proxy was killed");
-    assert!(front.log().contains("resuming an earlier order"), "{}", front.log());
+    assert!(proxy.log().contains("resuming an earlier order"), "{}", proxy.log());
 }

@@ -10,8 +10,9 @@ const SIZE: &str = "800,600";
 const PAGE: &str = "<!doctype html><title>a page</title><pre id=out>nothing yet</pre><script>
 (async () => {
   const sizes = [1, 1000, 100000, 1000000];
-  const ask = async (n) => (await (await fetch('/bytes/' + sizes[n % 4])).arrayBuffer()).byteLength;
-  const lengths = await Promise.all(Array.from({ length: 40 }, (_, n) => ask(n)));
+  const lengthOf = async (n) =>
+    (await (await fetch('/bytes/' + sizes[n % 4])).arrayBuffer()).byteLength;
+  const lengths = await Promise.all(Array.from({ length: 40 }, (_, n) => lengthOf(n)));
   const took = await (await fetch('/take', { method: 'POST', body: 'x'.repeat(300000) })).text();
   const head = await (await fetch('/head')).text();
   const protocols = [...new Set(performance.getEntriesByType('resource').map((entry) => \

@@ -45,26 +45,26 @@ fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
     let stack = Stack::start();
     let upstream = Upstream::start();
     let scratch = tempfile::tempdir().unwrap();
-    let front_directory = tempfile::tempdir().unwrap();
+    let proxy_directory = tempfile::tempdir().unwrap();
     let certificates = scratch.path().join("certificates");
     std::fs::create_dir(&certificates).unwrap();
     let authority = OpensslAuthority::create(&openssl, scratch.path());
     let issuer = Issuer { openssl: &openssl, directory: scratch.path(), authority, stack: &stack };
     (0..NAMES).for_each(|number| issuer.issue_for(number, &certificates));
 
-    let front = ProxyProcess::start(&stack, front_directory.path(), &upstream.url());
-    let settings = std::fs::read_to_string(&front.file).unwrap();
+    let proxy = ProxyProcess::start(&stack, proxy_directory.path(), &upstream.url());
+    let settings = std::fs::read_to_string(&proxy.file).unwrap();
     let site = format!(
         "\n[[site]]\nhost = \"*\"\ncert = \"{}/\"\nto = \"{}\"\n",
         certificates.display(),
         upstream.url()
     );
-    hsm_e2e::front::replace(&front.file, settings + &site);
-    front.await_reload();
+    hsm_e2e::front::replace(&proxy.file, settings + &site);
+    proxy.await_reload();
 
     let load = |kind: &[&str], numbers: &str| {
         let mut command = Command::new(binary("hsm-loadtest"));
-        command.args(kind).args(["--connect", &front.address.to_string(), "--ca"]);
+        command.args(kind).args(["--connect", &proxy.address.to_string(), "--ca"]);
         command.arg(scratch.path().join("ca.crt"));
         let report = run(command.args(["--server-name", "n{}.example", "--numbers", numbers]));
         println!("{}{}", report.stdout, report.stderr);
@@ -86,7 +86,7 @@ fn a_certificate_directory_survives_engine_kills_and_picks_up_new_files() {
     assert_ne!(load(&["handshakes", "--count", "1"], &unknown).code, Some(0));
 
     let checked =
-        run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&front.file));
+        run(Command::new(binary("hsm-proxy")).arg("check").arg("--config").arg(&proxy.file));
     println!("{}", checked.stdout);
     checked.success();
 }

@@ -51,11 +51,11 @@ fn an_unknown_name_is_refused_by_its_alert() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     // The proxy of `dev` has a default site for unknown names.
-    let front = ProxyProcess::start(&stack, directory.path(), "http://127.0.0.1:9");
+    let proxy = ProxyProcess::start(&stack, directory.path(), "http://127.0.0.1:9");
     let session = run(Command::new(&openssl).args([
         "s_client",
         "-connect",
-        &front.address.to_string(),
+        &proxy.address.to_string(),
         "-servername",
         "other.example",
     ]));

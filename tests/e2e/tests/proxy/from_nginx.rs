@@ -9,19 +9,19 @@ use hsm_e2e::{Stack, binary, run, self_signed, tool};
 
 /// Runs in a private network namespace. A client sends requests continuously, each on a new
 /// connection.
-const MOVE: &str = r#"
+const MIGRATION_SCRIPT: &str = r#"
 set -eu
 cd "$1"
 await() { until eval "$1"; do sleep 0.05; done; }
 listens() { ss -Hltnp "sport = :$1" | grep -q "$2"; }
 ip link set lo up
 ip link add inside type veth peer name outside
-unshare --net sleep 120 & beside=$!
-await '[ "$(readlink /proc/$beside/ns/net)" != "$(readlink /proc/$$/ns/net)" ]'
-ip link set outside netns $beside
+unshare --net sleep 120 & client_pid=$!
+await '[ "$(readlink /proc/$client_pid/ns/net)" != "$(readlink /proc/$$/ns/net)" ]'
+ip link set outside netns $client_pid
 ip addr add 192.0.2.1/24 dev inside
 ip link set inside up
-client="nsenter --net --target $beside"
+client="nsenter --net --target $client_pid"
 $client ip addr add 192.0.2.2/24 dev outside
 $client ip link set outside up
 $client ip link set lo up
@@ -29,12 +29,12 @@ $client ip link set lo up
 nginx -c "$1/nginx.conf"
 "$2" run --config proxy.toml &
 await 'listens 8443 hsm-proxy'
-ask() {
+get() {
   $client curl -sSk --max-time 20 --resolve localhost:443:192.0.2.1 https://localhost/ 2>&1 ||
     echo failed
 }
-while [ ! -e done ]; do ask; done >answers &
-asking=$!
+while [ ! -e done ]; do get; done >answers &
+request_loop=$!
 await 'grep -q nginx answers'
 
 . ./redirect.sh
@@ -47,9 +47,9 @@ await 'listens 443 hsm-proxy'
 . ./accept.sh
 await '[ -z "$(ss -Htn "sport = :8443")" ]'
 . ./delete.sh
-[ "$(ask)" = proxy ]
+[ "$(get)" = proxy ]
 touch done
-wait $asking
+wait $request_loop
 "#;
 
 #[test]
@@ -60,7 +60,7 @@ fn a_site_moves_over_and_no_client_notices() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let dir = directory.path();
-    write_page(dir);
+    write_documented_commands(dir);
     let (key, certificate) = self_signed(&openssl, dir, "localhost");
     let nginx = |site: &str| {
         format!(
@@ -79,14 +79,21 @@ fn a_site_moves_over_and_no_client_notices() {
     );
     std::fs::write(dir.join("nginx.conf"), nginx(&site)).unwrap();
     std::fs::write(dir.join("nginx-later.conf"), nginx("")).unwrap();
-    let own = stack.state_dir().join("localhost.pem");
-    let proxy =
-        configuration(&stack, &own, "0.0.0.0:8443".parse().unwrap(), "http://127.0.0.1:3000");
+    let proxy_certificate = stack.state_dir().join("localhost.pem");
+    let proxy = configuration(
+        &stack,
+        &proxy_certificate,
+        "0.0.0.0:8443".parse().unwrap(),
+        "http://127.0.0.1:3000",
+    );
     std::fs::write(dir.join("proxy.toml"), &proxy).unwrap();
     let both = proxy.replace("\"0.0.0.0:8443\"", "\"0.0.0.0:443\", \"0.0.0.0:8443\"");
     std::fs::write(dir.join("proxy-later.toml"), both).unwrap();
 
-    network.args(["timeout", "100", "bash", "-c", MOVE, "move"]).arg(dir).arg(binary("hsm-proxy"));
+    network
+        .args(["timeout", "100", "bash", "-c", MIGRATION_SCRIPT, "move"])
+        .arg(dir)
+        .arg(binary("hsm-proxy"));
     let finished = run(&mut network);
     let answers = std::fs::read_to_string(dir.join("answers")).unwrap_or_default();
     assert_eq!(finished.code, Some(0), "{}{}\n{answers}", finished.stdout, finished.stderr);
@@ -96,7 +103,7 @@ fn a_site_moves_over_and_no_client_notices() {
 }
 
 /// Writes the commands of docs/from-nginx.md to script files.
-fn write_page(dir: &Path) {
+fn write_documented_commands(dir: &Path) {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-nginx.md");
     let page = std::fs::read_to_string(page).unwrap();
     let shown: Vec<&str> =

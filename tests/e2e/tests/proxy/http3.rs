@@ -20,28 +20,28 @@ const PAGE: &str = "<body><script>document.body.append('by ' + \
 
 /// A proxy with HTTP/3 on both loopback addresses, with its engines and its upstream.
 struct Site {
-    front: ProxyProcess,
+    proxy: ProxyProcess,
     stack: Stack,
     directory: tempfile::TempDir,
     _upstream: Option<Upstream>,
 }
 
 impl Site {
-    /// `more` is added to the configuration.
-    fn start(more: &str) -> Self {
+    /// `extra_config` is added to the configuration.
+    fn start(extra_config: &str) -> Self {
         let upstream = Upstream::with_page(PAGE);
-        let site = Self::in_front_of(&upstream.url(), more);
+        let site = Self::in_front_of(&upstream.url(), extra_config);
         Self { _upstream: Some(upstream), ..site }
     }
 
-    fn in_front_of(url: &str, more: &str) -> Self {
+    fn in_front_of(url: &str, extra_config: &str) -> Self {
         let stack = Stack::start();
         let directory = tempfile::tempdir().unwrap();
-        let front = ProxyProcess::start_with(&stack, directory.path(), url, |text, address| {
+        let proxy = ProxyProcess::start_with(&stack, directory.path(), url, |text, address| {
             let both = format!("\"{address}\", \"[::1]:{}\"]\nhttp3 = true", address.port());
-            text.replace(&format!("\"{address}\"]"), &both) + more
+            text.replace(&format!("\"{address}\"]"), &both) + extra_config
         });
-        let site = Self { front, stack, directory, _upstream: None };
+        let site = Self { proxy, stack, directory, _upstream: None };
         site.await_engines();
         site
     }
@@ -53,13 +53,13 @@ impl Site {
         let handshake = || {
             let name = "localhost".try_into().unwrap();
             let mut client = rustls::ClientConnection::new(Arc::clone(&tls), name).unwrap();
-            client.complete_io(&mut TcpStream::connect(self.front.address).unwrap()).is_ok()
+            client.complete_io(&mut TcpStream::connect(self.proxy.address).unwrap()).is_ok()
         };
         wait::eventually("the workers can sign", || (0..16).all(|_| handshake()));
     }
 
     fn addresses(&self) -> [SocketAddr; 2] {
-        [self.front.address, (Ipv6Addr::LOCALHOST, self.front.address.port()).into()]
+        [self.proxy.address, (Ipv6Addr::LOCALHOST, self.proxy.address.port()).into()]
     }
 
     fn tls(&self) -> rustls::ClientConfig {
@@ -84,7 +84,7 @@ impl Site {
     }
 
     fn load(&self, plan: Plan) -> Load {
-        Load::start(self.front.address, &self.tls(), plan).unwrap()
+        Load::start(self.proxy.address, &self.tls(), plan).unwrap()
     }
 }
 
@@ -128,26 +128,26 @@ fn reloads_and_upgrades_drain_connections_gracefully() {
     let mut site = Site::start("");
     let long_lived = site.load(Plan { path: "/", connections: 8, streams: 4, rounds: u64::MAX });
     let short_lived = site.load(Plan { path: "/", connections: 4, streams: 1, rounds: 1 });
-    let served = || {
+    let await_served = || {
         await_progress(&long_lived, 200, |tally| tally.requests);
         await_progress(&short_lived, 20, |tally| tally.connections);
     };
-    served();
-    site.front.program().signal(Signal::USR2);
-    let mut serving = Orphan(site.front.successor());
-    assert_eq!(site.front.program().wait(Duration::from_secs(30)), Some(0));
-    // More processes than there are banks of sockets.
+    await_served();
+    site.proxy.program().signal(Signal::USR2);
+    let mut serving = Orphan(site.proxy.successor());
+    assert_eq!(site.proxy.program().wait(Duration::from_secs(30)), Some(0));
+    // Upgrade more often than there are socket sets, so that each set is reused.
     for _ in 0..4 {
         for _ in 0..2 {
-            served();
+            await_served();
             serving.signal(Signal::HUP);
-            assert_eq!(site.front.await_reload(), "READY=1\nSTATUS=reloaded");
+            assert_eq!(site.proxy.await_reload(), "READY=1\nSTATUS=reloaded");
         }
-        served();
+        await_served();
         serving.signal(Signal::USR2);
-        std::mem::replace(&mut serving, Orphan(site.front.successor())).await_exit();
+        std::mem::replace(&mut serving, Orphan(site.proxy.successor())).await_exit();
     }
-    served();
+    await_served();
     end(short_lived);
     let tally = end(long_lived);
     assert!(tally.drained >= 5 * 8, "{tally:?}");

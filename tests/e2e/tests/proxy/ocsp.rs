@@ -49,7 +49,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
+    let proxy = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     let status = || {
         let mut client = Command::new(&openssl);
         client.args([
@@ -58,7 +58,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
             "-servername",
             "localhost",
             "-connect",
-            &front.address.to_string(),
+            &proxy.address.to_string(),
         ]);
         let output = client.stdin(Stdio::null()).output().unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
@@ -67,9 +67,9 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
 
     let file = directory.path().join("localhost.ocsp");
     replace(&file, respond(&openssl, &stack, directory.path(), "V"));
-    let configuration = std::fs::read_to_string(&front.file).unwrap();
-    replace(&front.file, format!("{configuration}ocsp = \"{}\"\n", file.display()));
-    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
+    let configuration = std::fs::read_to_string(&proxy.file).unwrap();
+    replace(&proxy.file, format!("{configuration}ocsp = \"{}\"\n", file.display()));
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the response is stapled", Duration::from_secs(20), || {
         let output = status();
         (output.contains("OCSP Response Status: successful")
@@ -78,7 +78,7 @@ fn a_good_response_is_stapled_and_a_revoked_one_is_not() {
     });
 
     replace(&file, respond(&openssl, &stack, directory.path(), "R"));
-    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the response is no longer stapled", Duration::from_secs(20), || {
         status().contains("OCSP response: no response sent").then_some(())
     });

@@ -74,7 +74,8 @@ fn drills_that_kill_or_freeze_an_engine_pass() {
     let result = report(&file, &["--kill", "0", "--for", "2s"]);
     let engine = &result["engine"];
     assert_eq!((&engine["action"], &engine["pid"]), (&"kill".into(), &killed.into()), "{result:#}");
-    assert_eq!(engine["back-pid"].as_i64(), Some(i64::from(stack.engine_pid(0))), "{result:#}");
+    let replacement_pid = engine["back-pid"].as_i64();
+    assert_eq!(replacement_pid, Some(i64::from(stack.engine_pid(0))), "{result:#}");
     assert_ne!(stack.engine_pid(0), killed);
 
     let result = report(&file, &["--freeze", "1", "--for", "2s"]);

@@ -12,7 +12,7 @@ use hsm_e2e::{
 /// once.
 fn s_client(
     openssl: &Path,
-    front: &ProxyProcess,
+    proxy: &ProxyProcess,
     name: &str,
     alpn: &str,
     trusted: &Path,
@@ -27,13 +27,13 @@ fn s_client(
         "-verify_return_error",
         "-connect",
     ]);
-    run(client.arg(front.address.to_string()).arg("-CAfile").arg(trusted))
+    run(client.arg(proxy.address.to_string()).arg("-CAfile").arg(trusted))
 }
 
 #[test]
 #[ignore = "needs nginx"]
 fn clients_see_the_upstreams_certificate_and_protocol() {
-    let [openssl, web, curl] = tool::require_all(["openssl", "nginx", "curl"]);
+    let [openssl, nginx_path, curl] = tool::require_all(["openssl", "nginx", "curl"]);
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let dir = directory.path();
@@ -54,18 +54,18 @@ fn clients_see_the_upstreams_certificate_and_protocol() {
         by_nginx.1.display(),
         by_nginx.0.display(),
     );
-    let _nginx = nginx(&web, dir, &block, probe);
+    let _nginx = nginx(&nginx_path, dir, &block, probe);
     address::await_socket("nginx", &socket);
 
-    let front = ProxyProcess::start(&stack, dir, "http://127.0.0.1:9");
+    let proxy = ProxyProcess::start(&stack, dir, "http://127.0.0.1:9");
     let tables = format!(
         "[[passthrough]]\nhost = \"openssl.example\"\nto = \"tcp://{server}\"\n\
          [[passthrough]]\nhost = \"nginx.example\"\nto = \"unix:{}\"\n[proxy]\n",
         socket.display()
     );
-    let text = configuration(&stack, &front.certificate, front.address, "http://127.0.0.1:9");
-    replace(&front.file, text.replace("[proxy]\n", &tables));
-    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
+    let text = configuration(&stack, &proxy.certificate, proxy.address, "http://127.0.0.1:9");
+    replace(&proxy.file, text.replace("[proxy]\n", &tables));
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
 
     let proxy_ca = stack.ca();
     let alpn = "test/1";
@@ -74,10 +74,10 @@ fn clients_see_the_upstreams_certificate_and_protocol() {
         ("nginx.example", "http/1.1", &by_nginx.1, &by_openssl.1),
         ("localhost", "h2", &proxy_ca, &by_nginx.1),
     ] {
-        let output = s_client(&openssl, &front, name, alpn, trusted).success();
+        let output = s_client(&openssl, &proxy, name, alpn, trusted).success();
         assert!(output.contains(&format!("ALPN protocol: {alpn}")), "{name}: {output}");
         assert_ne!(
-            s_client(&openssl, &front, name, alpn, distrusted).code,
+            s_client(&openssl, &proxy, name, alpn, distrusted).code,
             Some(0),
             "{name} must present its own certificate"
         );
@@ -92,6 +92,6 @@ fn clients_see_the_upstreams_certificate_and_protocol() {
         "--http1.1",
         "--connect-to",
     ]);
-    client.arg(format!("::127.0.0.1:{}", front.address.port())).arg("https://nginx.example/");
+    client.arg(format!("::127.0.0.1:{}", proxy.address.port())).arg("https://nginx.example/");
     assert_eq!(run(&mut client).success(), "nginx.example HTTP/1.1");
 }

@@ -9,12 +9,12 @@ use hsm_e2e::{
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn status(stack: &Stack, curl: &Path, front: &ProxyProcess, from: &str) -> String {
-    let url = format!("https://localhost:{}/", front.address.port());
+fn status(stack: &Stack, curl: &Path, proxy: &ProxyProcess, source_ip: &str) -> String {
+    let url = format!("https://localhost:{}/", proxy.address.port());
     run(stack.curl(curl).args([
         "--ipv4",
         "--interface",
-        from,
+        source_ip,
         "--output",
         "/dev/null",
         "--write-out",
@@ -29,14 +29,14 @@ fn requests_at_one_proxy_count_at_the_other() {
     let curl = tool::require("curl");
     let stack = Stack::start();
     let upstream = Upstream::start();
-    let shared = address::free::<2>();
+    let share_addresses = address::free::<2>();
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let admins = address::free::<2>();
     let [one, other] = [0, 1].map(|index| {
         ProxyProcess::start_with(&stack, directories[index].path(), &upstream.url(), |text, _| {
             let admin = format!("[proxy]\nadmin-listen = \"{}\"", admins[index]);
-            let own = shared[index];
-            let all = shared.map(|address| address.to_string());
+            let own = share_addresses[index];
+            let all = share_addresses.map(|address| address.to_string());
             text.replace("[proxy]", &admin)
                 + &format!(
                     "[limits]\nrequests-per-ip = \"6/h\"\nshare-listen = \"{own}\"\n\
@@ -47,9 +47,9 @@ fn requests_at_one_proxy_count_at_the_other() {
     // Each attempt has another client, because the proxies may not have their common key yet.
     let mut clients = (2..=250).map(|number| format!("127.0.0.{number}"));
     wait::until("the other proxy counts the client's earlier requests", TIMEOUT, || {
-        let from = clients.next().unwrap();
+        let source_ip = clients.next().unwrap();
         let served =
-            |front| (0..6).filter(|_| status(&stack, &curl, front, &from) == "200").count();
+            |proxy| (0..6).filter(|_| status(&stack, &curl, proxy, &source_ip) == "200").count();
         assert_eq!(served(&one), 6);
         (served(&other) < 6).then_some(())
     });
@@ -69,7 +69,7 @@ fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
     let stack = Stack::start();
     let upstream = Upstream::start();
     let home = tempfile::tempdir().unwrap();
-    let front = ProxyProcess::start_with(&stack, home.path(), &upstream.url(), |text, _| {
+    let proxy = ProxyProcess::start_with(&stack, home.path(), &upstream.url(), |text, _| {
         text.replace(&home.path().join("localhost.pem").display().to_string(), "cluster")
     });
     self_signed(&openssl, home.path(), "foreign");
@@ -77,7 +77,7 @@ fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
         let mut hsm = stack.hsm_as("web");
         run(hsm.current_dir(&home).arg("site").args(line.split(' ')))
     };
-    assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "000");
+    assert_eq!(status(&stack, &curl, &proxy, "127.0.0.1"), "000");
     refused(&site("add --cert foreign.pem"), "web has no key for it");
     refused(&site("add --cert foreign.key"), "foreign.key");
     refused(&site("add other.example --cert localhost.pem"), "not for other.example");
@@ -87,7 +87,7 @@ fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
     site("add LOCALHOST --cert localhost.pem").success();
     let await_status = |expected: &str| {
         wait::until(expected, TIMEOUT, || {
-            (status(&stack, &curl, &front, "127.0.0.1") == expected).then_some(())
+            (status(&stack, &curl, &proxy, "127.0.0.1") == expected).then_some(())
         });
     };
     await_status("200");
@@ -101,7 +101,7 @@ fn hsm_site_rejects_invalid_sites_and_a_proxy_serves_valid_ones() {
     assert_eq!(summary(0), ["*.new.example", "acme", "pending"]);
     assert_eq!(summary(1), ["localhost", "acme", "valid"]);
     assert!(site("show localhost").success().contains("BEGIN CERTIFICATE"));
-    assert_eq!(status(&stack, &curl, &front, "127.0.0.1"), "200");
+    assert_eq!(status(&stack, &curl, &proxy, "127.0.0.1"), "200");
     refused(&site("remove localhost unknown.example --yes"), "no such site");
     site("remove localhost --yes").success();
     await_status("000");

@@ -16,19 +16,19 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     let other = Upstream::start();
     let mut proxy = ProxyProcess::start(&stack, directory.path(), &one.url());
     assert!(!proxy.get(&stack, &curl).is_empty());
-    let seen = one.requests();
+    let requests_before = one.requests();
 
     // SIGHUP loads a configuration with another upstream.
     replace(&proxy.file, configuration(&stack, &proxy.certificate, proxy.address, &other.url()));
     proxy.program().signal(Signal::HUP);
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     proxy.get(&stack, &curl);
-    assert_eq!((one.requests(), other.requests()), (seen, 1));
+    assert_eq!((one.requests(), other.requests()), (requests_before, 1));
 
     // A renewed certificate is loaded without a signal. Tickets from before remain valid, because
     // the process is not restarted.
-    let intermediate = std::fs::read_to_string(&proxy.certificate).unwrap();
-    replace(&proxy.certificate, format!("{intermediate}\n"));
+    let certificate_pem = std::fs::read_to_string(&proxy.certificate).unwrap();
+    replace(&proxy.certificate, format!("{certificate_pem}\n"));
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
 
     // The configuration has an error, and a new site's certificate is missing.
@@ -49,11 +49,11 @@ fn changes_are_reloaded_on_sighup_and_automatically_and_errors_change_nothing() 
     assert_eq!(other.requests(), 2);
 
     // Once the certificate exists, the proxy loads the configuration by itself.
-    replace(&missing, intermediate);
+    replace(&missing, certificate_pem);
     assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     wait::until("the first upstream gets requests again", Duration::from_secs(10), || {
         proxy.get(&stack, &curl);
-        (one.requests() > seen).then_some(())
+        (one.requests() > requests_before).then_some(())
     });
 }
 

@@ -59,6 +59,6 @@ fn write_the_table() {
     let recorder = Recorder::start();
     let [ours, nginx, haproxy] = [fronts::hsm_proxy, fronts::nginx, fronts::haproxy]
         .map(|start| start(&recorder))
-        .map(|front| outcomes(&front.client, &recorder, &cases));
+        .map(|proxy| outcomes(&proxy.client, &recorder, &cases));
     table::write(&cases, &ours, &nginx, &haproxy);
 }

@@ -1,5 +1,5 @@
 //! The status page in a browser: in normal operation, after an engine has died, and when the proxy
-//! has ended.
+//! has exited.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -74,9 +74,9 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
             let up =
                 report["engines"].as_array().unwrap().iter().all(|engine| engine["up"] == true);
             let samples = report["samples"].as_array().unwrap();
-            let full = samples.iter().any(|sample| sample[3].as_u64() > Some(0));
-            // Enough handshakes to draw a line.
-            (up && full && samples.len() > 3).then_some(())
+            let has_full_handshake = samples.iter().any(|sample| sample[3].as_u64() > Some(0));
+            // The chart needs several samples to draw a line.
+            (up && has_full_handshake && samples.len() > 3).then_some(())
         },
     );
     assert!(
@@ -123,7 +123,7 @@ fn a_browser_shows_that_all_is_well_and_then_that_an_engine_was_killed() {
     assert_ne!(light, dark);
 }
 
-/// Continues frozen engines, even if the test fails.
+/// Resumes frozen engines, even if the test fails.
 struct Thaw(Vec<i32>);
 
 impl Drop for Thaw {

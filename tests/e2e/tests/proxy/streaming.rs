@@ -46,7 +46,7 @@ fn transfer(stack: &Stack, curl: &std::path::Path, protocol: &str, bytes: u64) {
 #[test]
 #[ignore = "needs nginx"]
 fn a_real_nginx_as_upstream() {
-    let [curl, web] = tool::require_all(["curl", "nginx"]);
+    let [curl, nginx_path] = tool::require_all(["curl", "nginx"]);
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     std::fs::create_dir(root.join("www")).unwrap();
@@ -58,7 +58,7 @@ fn a_real_nginx_as_upstream() {
          server {{ listen {server}; root {root}/www; access_log {root}/access.log forwarded; }}",
         root = root.display()
     );
-    let _nginx = nginx(&web, root, &http, server);
+    let _nginx = nginx(&nginx_path, root, &http, server);
 
     let stack = Stack::in_front_of(&format!("http://{server}"));
     for protocol in ["--http1.1", "--http2"] {

@@ -14,39 +14,39 @@ fn another_process_takes_over_under_load_and_one_that_fails_does_not() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
-    let load = Load::start(front.address, &stack.ca());
+    let mut proxy = ProxyProcess::start(&stack, directory.path(), &upstream.url());
+    let load = Load::start(proxy.address, &stack.ca());
     load.await_progress();
 
-    front.program().signal(Signal::USR2);
-    let second = Orphan(front.successor());
+    proxy.program().signal(Signal::USR2);
+    let second = Orphan(proxy.successor());
     assert_eq!(
-        front.program().wait(Duration::from_secs(30)),
+        proxy.program().wait(Duration::from_secs(30)),
         Some(0),
         "the old process drains and exits"
     );
     load.await_progress();
 
     // A new process that can't start: the old one continues.
-    let good = configuration(&stack, &front.certificate, front.address, &upstream.url());
-    replace(&front.file, good.replace("localhost.pem", "missing.pem"));
+    let good = configuration(&stack, &proxy.certificate, proxy.address, &upstream.url());
+    replace(&proxy.file, good.replace("localhost.pem", "missing.pem"));
     second.signal(Signal::USR2);
-    let message = front.await_reload(); // the running process also sees the file
+    let message = proxy.await_reload(); // the running process also sees the file
     assert!(message.contains("missing.pem"), "{message}");
     load.await_progress();
     assert!(wait::is_running(second.0));
 
-    replace(&front.file, good);
-    assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
+    replace(&proxy.file, good);
+    assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     second.signal(Signal::USR2);
-    let third = Orphan(front.successor());
+    let third = Orphan(proxy.successor());
     second.await_exit();
     load.await_progress();
     load.end();
     third.signal(Signal::TERM);
-    assert_eq!(front.next_message(), "STOPPING=1");
+    assert_eq!(proxy.next_message(), "STOPPING=1");
     third.await_exit();
-    assert!(TcpStream::connect(front.address).is_err(), "the port must be closed");
+    assert!(TcpStream::connect(proxy.address).is_err(), "the port must be closed");
 }
 
 #[test]
@@ -55,18 +55,18 @@ fn the_last_good_certificate_is_handed_to_the_new_process() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
+    let mut proxy = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     // No engine has its key.
     let (_key, renewed) = self_signed(&openssl, directory.path(), "renewed");
-    replace(&front.certificate, std::fs::read(renewed).unwrap());
-    let message = front.await_reload();
+    replace(&proxy.certificate, std::fs::read(renewed).unwrap());
+    let message = proxy.await_reload();
     assert!(message.contains("except for a certificate"), "{message}");
 
-    front.program().signal(Signal::USR2);
-    let second = Orphan(front.successor());
-    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0));
+    proxy.program().signal(Signal::USR2);
+    let second = Orphan(proxy.successor());
+    assert_eq!(proxy.program().wait(Duration::from_secs(30)), Some(0));
     // These clients trust only the former certificate.
-    let load = Load::start(front.address, &stack.ca());
+    let load = Load::start(proxy.address, &stack.ca());
     load.await_progress();
     load.end();
     second.signal(Signal::TERM);
@@ -91,27 +91,27 @@ fn sigterm_during_an_upgrade_also_stops_the_new_process() {
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::start(&stack, directory.path(), &upstream.url());
+    let mut proxy = ProxyProcess::start(&stack, directory.path(), &upstream.url());
     // The new process takes over once an engine can sign.
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::STOP);
     }
-    front.program().signal(Signal::USR2);
-    let pid = front.program().pid().as_raw_nonzero().get();
+    proxy.program().signal(Signal::USR2);
+    let pid = proxy.program().pid().as_raw_nonzero().get();
     let second = wait::until("starting a new process", Duration::from_secs(30), || child_of(pid));
     let second = Orphan(second);
-    front.program().signal(Signal::TERM);
-    assert_eq!(front.next_message(), "STOPPING=1");
+    proxy.program().signal(Signal::TERM);
+    assert_eq!(proxy.next_message(), "STOPPING=1");
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::CONT);
     }
     assert_eq!(
-        front.program().wait(Duration::from_secs(30)),
+        proxy.program().wait(Duration::from_secs(30)),
         Some(0),
         "the old process drains and exits"
     );
     second.await_exit();
-    assert!(TcpStream::connect(front.address).is_err(), "the port must be closed");
+    assert!(TcpStream::connect(proxy.address).is_err(), "the port must be closed");
 }
 
 #[test]
@@ -126,18 +126,18 @@ fn a_service_manager_may_hold_the_socket() {
     let mut command = Command::new("sh");
     command.args(["-c", "LISTEN_PID=$$ LISTEN_FDS=1 exec \"$0\" \"$@\" 3<&0 0</dev/null"]);
     command.arg(binary("hsm-proxy")).stdin(OwnedFd::from(listener.try_clone().unwrap()));
-    let mut front = ProxyProcess::start_with_command(
+    let mut proxy = ProxyProcess::start_with_command(
         command,
         address,
         &stack,
         directory.path(),
         &upstream.url(),
     );
-    front.get(&stack, &curl);
+    proxy.get(&stack, &curl);
 
     // While it is restarted, clients wait in the kernel's queue.
-    front.program().signal(Signal::TERM);
-    assert_eq!(front.program().wait(Duration::from_secs(30)), Some(0));
+    proxy.program().signal(Signal::TERM);
+    assert_eq!(proxy.program().wait(Duration::from_secs(30)), Some(0));
     assert!(TcpStream::connect(address).is_ok());
     drop(listener);
 }

@@ -27,28 +27,28 @@ fn a_container_outlives_the_process_that_it_began_with() {
     let mut container = Command::new("unshare");
     container.args(["--pid", "--fork", "--kill-child", "--mount-proc"]).arg(binary("hsm-proxy"));
     let [address] = address::free();
-    let mut front = ProxyProcess::start_with_command(
+    let mut proxy = ProxyProcess::start_with_command(
         container,
         address,
         &stack,
         directory.path(),
         &upstream.url(),
     );
-    let outside = front.program().pid().as_raw_pid();
-    let [first] = children(outside)[..] else { panic!("one process is in the container") };
-    let signal = |signal| kill_process(Pid::from_raw(first).unwrap(), signal).unwrap();
+    let unshare_pid = proxy.program().pid().as_raw_pid();
+    let [init_pid] = children(unshare_pid)[..] else { panic!("one process is in the container") };
+    let signal = |signal| kill_process(Pid::from_raw(init_pid).unwrap(), signal).unwrap();
 
     // Twice, because the second new process is not a child of the first process.
     for _ in 0..2 {
         signal(Signal::USR2);
-        assert!(front.next_message().starts_with("MAINPID="), "another process takes over");
+        assert!(proxy.next_message().starts_with("MAINPID="), "another process takes over");
         wait::until(
             "one process serves, and PID 1 is still running",
             Duration::from_secs(60),
-            || (children(first).len() == 1 && wait::is_running(first)).then_some(()),
+            || (children(init_pid).len() == 1 && wait::is_running(init_pid)).then_some(()),
         );
-        assert!(front.get(&stack, &curl).contains("/hello"));
+        assert!(proxy.get(&stack, &curl).contains("/hello"));
     }
     signal(Signal::TERM);
-    assert_eq!(front.program().wait(Duration::from_secs(60)), Some(0));
+    assert_eq!(proxy.program().wait(Duration::from_secs(60)), Some(0));
 }

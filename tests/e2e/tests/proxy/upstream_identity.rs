@@ -22,7 +22,7 @@ fn certify(stack: &Stack, openssl: &Path, directory: &Path) {
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_verifies_the_client_certificate_while_each_engine_is_killed() {
-    let [openssl, web, curl] = tool::require_all(["openssl", "nginx", "curl"]);
+    let [openssl, nginx_path, curl] = tool::require_all(["openssl", "nginx", "curl"]);
     let stack = Stack::start();
     let directory = tempfile::tempdir().unwrap();
     let [server] = address::free();
@@ -40,34 +40,34 @@ fn nginx_verifies_the_client_certificate_while_each_engine_is_killed() {
         key.display(),
         dir.join("ca.crt").display(),
     );
-    let _nginx = nginx(&web, dir, &block, server);
+    let _nginx = nginx(&nginx_path, dir, &block, server);
 
-    let front = ProxyProcess::start(&stack, dir, "http://127.0.0.1:9");
-    let upstream = |more: &str| {
+    let proxy = ProxyProcess::start(&stack, dir, "http://127.0.0.1:9");
+    let upstream = |extra_settings: &str| {
         let tables = format!(
             "[[upstream]]\nname = \"inner\"\nservers = [\"https://localhost:{}\"]\n\
-             tls-ca = {certificate:?}\n{more}[proxy]\n",
+             tls-ca = {certificate:?}\n{extra_settings}[proxy]\n",
             server.port()
         );
-        let text = configuration(&stack, &front.certificate, front.address, "inner");
-        replace(&front.file, text.replace("[proxy]\n", &tables));
-        assert_eq!(front.await_reload(), "READY=1\nSTATUS=reloaded");
+        let text = configuration(&stack, &proxy.certificate, proxy.address, "inner");
+        replace(&proxy.file, text.replace("[proxy]\n", &tables));
+        assert_eq!(proxy.await_reload(), "READY=1\nSTATUS=reloaded");
     };
     upstream("");
-    let output = front.get(&stack, &curl);
+    let output = proxy.get(&stack, &curl);
     assert!(output.contains("No required SSL certificate was sent"), "{output}");
 
     upstream(&format!("client-cert = {:?}\n", dir.join("client.crt")));
-    let served = |count| {
+    let assert_served = |count| {
         for _ in 0..count {
-            assert_eq!(front.get(&stack, &curl), "SUCCESS CN=proxy.example.org");
+            assert_eq!(proxy.get(&stack, &curl), "SUCCESS CN=proxy.example.org");
         }
     };
-    served(5);
+    assert_served(5);
     for replica in [0, 1] {
         stack.signal_engine(replica, Signal::KILL);
-        served(10);
+        assert_served(10);
         address::await_socket("the engine", &stack.engine_socket(replica));
     }
-    served(5);
+    assert_served(5);
 }

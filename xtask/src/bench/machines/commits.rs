@@ -12,17 +12,26 @@ use crate::process::{output_of, report_of};
 /// The duration of a measurement in seconds, and the latency of each write in milliseconds.
 type Times = (f64, Vec<f64>);
 
-pub(super) fn measure(single: &Cluster, shared: &Cluster, seconds: u16) -> Result<Value, Error> {
+pub(super) fn measure(
+    local_store: &Cluster,
+    shared_store: &Cluster,
+    seconds: u16,
+) -> Result<Value, Error> {
     println!("| one at a time on each host | hosts | per second | median | p99 | longest |");
     println!("|---|---|---|---|---|---|");
-    let mut rows = vec![row("new keys, own store", 1, measure_key_generation(single, 1, seconds)?)];
+    let mut rows =
+        vec![row("new keys, own store", 1, measure_key_generation(local_store, 1, seconds)?)];
     for hosts in [1, 3] {
         rows.push(row(
             "new keys, shared store",
             hosts,
-            measure_key_generation(shared, hosts, seconds)?,
+            measure_key_generation(shared_store, hosts, seconds)?,
         ));
-        rows.push(row("puts of 1 KiB, plain etcd", hosts, measure_puts(shared, hosts, seconds)?));
+        rows.push(row(
+            "puts of 1 KiB, plain etcd",
+            hosts,
+            measure_puts(shared_store, hosts, seconds)?,
+        ));
     }
     println!();
     Ok(rows.into())

@@ -18,27 +18,36 @@ const CASES: [&str; 4] = [
     "etcd up, and four far engines",
 ];
 
-pub(super) fn measure(single: &Cluster, shared: &Cluster, bench: &Bench) -> Result<Value, Error> {
+pub(super) fn measure(
+    local_store: &Cluster,
+    shared_store: &Cluster,
+    bench: &Bench,
+) -> Result<Value, Error> {
     cores::check_accounting()?;
     let load = |cluster, seconds| load(cluster, seconds, bench.concurrency_or_default());
-    for cluster in [single, shared] {
+    for cluster in [local_store, shared_store] {
         cluster.machine(1).start_proxy();
         load(cluster, 1)?;
     }
     // A saturated proxy also uses remote engines, over TLS. Measure that once and then stop them,
     // so that the other cases differ only in their store.
-    let remote = load(shared, bench.seconds)?;
-    for machine in &shared.machines()[1..] {
+    let remote = load(shared_store, bench.seconds)?;
+    for machine in &shared_store.machines()[1..] {
         machine.stop_engines();
         machine.stop_link();
     }
     let mut rounds = Vec::new();
     for _ in 0..bench.rounds {
-        shared.start_etcd();
-        shared.machine(1).await_store();
-        let etcd_up = load(shared, bench.seconds)?;
-        shared.stop_etcd();
-        rounds.push([load(single, bench.seconds)?, etcd_up, load(shared, bench.seconds)?, remote]);
+        shared_store.start_etcd();
+        shared_store.machine(1).await_store();
+        let etcd_up = load(shared_store, bench.seconds)?;
+        shared_store.stop_etcd();
+        rounds.push([
+            load(local_store, bench.seconds)?,
+            etcd_up,
+            load(shared_store, bench.seconds)?,
+            remote,
+        ]);
     }
     println!("| full handshakes, P-256 | per second | CPU of proxy and engines | to own store |");
     println!("|---|---|---|---|");

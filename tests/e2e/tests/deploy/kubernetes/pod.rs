@@ -27,9 +27,10 @@ pub(super) struct Pod {
     volumes: BTreeMap<String, PathBuf>,
     /// The test's folder.
     root: PathBuf,
-    probed: Instant,
-    deleted: Option<Instant>,
-    terminated: Vec<Value>,
+    last_probe: Instant,
+    deleted_at: Option<Instant>,
+    /// The names of the containers that have been sent SIGTERM.
+    signalled: Vec<Value>,
 }
 
 impl Pod {
@@ -63,9 +64,9 @@ impl Pod {
             stage: 0,
             volumes,
             root: operator.path(""),
-            probed: Instant::now(),
-            deleted: None,
-            terminated: Vec::new(),
+            last_probe: Instant::now(),
+            deleted_at: None,
+            signalled: Vec::new(),
         }
     }
 
@@ -109,11 +110,11 @@ impl Pod {
             return (self.stage == inits.len()).then(|| self.status("Running"));
         }
         let pause = if self.is_ready { 5 } else { 1 };
-        if self.stage != inits.len() || self.probed.elapsed().as_secs() < pause {
+        if self.stage != inits.len() || self.last_probe.elapsed().as_secs() < pause {
             return None;
         }
         let is_ready = self.passes("readinessProbe") && self.passes("livenessProbe");
-        self.probed = Instant::now();
+        self.last_probe = Instant::now();
         let was_ready = std::mem::replace(&mut self.is_ready, is_ready);
         (is_ready != was_ready).then(|| self.status("Running"))
     }
@@ -125,15 +126,15 @@ impl Pod {
         if self.stage < items(&self.manifest["spec"]["initContainers"]).len() {
             return true;
         }
-        let seconds = self.deleted.get_or_insert_with(Instant::now).elapsed().as_secs();
+        let seconds = self.deleted_at.get_or_insert_with(Instant::now).elapsed().as_secs();
         self.running.retain_mut(|(_, container)| container.exit_status().is_none());
         for (manifest, container) in &mut self.running {
             let name = &manifest["name"];
             assert!(seconds < 120, "the container {name} ignores SIGTERM");
             let sleep = manifest["lifecycle"]["preStop"]["sleep"]["seconds"].as_u64();
-            if seconds >= sleep.unwrap_or(0) && !self.terminated.contains(name) {
+            if seconds >= sleep.unwrap_or(0) && !self.signalled.contains(name) {
                 container.signal(Signal::TERM);
-                self.terminated.push(name.clone());
+                self.signalled.push(name.clone());
             }
         }
         self.running.is_empty()
@@ -160,13 +161,13 @@ impl Pod {
             to: text(&mount["mountPath"]).into(),
             is_read_only: mount["readOnly"] == true,
         });
-        let names = Mount::read_only(self.root.join("hosts"), "/etc/hosts");
+        let hosts_file = Mount::read_only(self.root.join("hosts"), "/etc/hosts");
         let specification = Specification {
             image: unpack(text(&container["image"]), &self.root),
             command,
             environment,
             user: format!("{}:{}", security["runAsUser"], spec["securityContext"]["runAsGroup"]),
-            mounts: mounts.chain([names]).collect(),
+            mounts: mounts.chain([hosts_file]).collect(),
             limits: BTreeMap::new(),
             has_pid_namespace: spec["shareProcessNamespace"] != true,
             has_network: true,

@@ -28,7 +28,7 @@ const EPOCH_MICROS: u64 = 6 * TICK_MICROS;
 /// The state that the contending clients share. Time is divided into epochs, each with its own
 /// label.
 pub(super) struct Contention {
-    invoked_at: Instant,
+    started_at: Instant,
     identity: Arc<Identity>,
     /// The history of each epoch's label.
     histories: Mutex<BTreeMap<u64, Vec<Event<Step>>>>,
@@ -52,7 +52,7 @@ impl Contention {
         wait::eventually("web logs in", || client.login(&identity).is_ok());
         let changes =
             cluster.machines().iter().map(|machine| (machine.number(), 0.into())).collect();
-        Self { invoked_at: Instant::now(), identity, histories: Mutex::default(), changes }
+        Self { started_at: Instant::now(), identity, histories: Mutex::default(), changes }
     }
 
     /// Runs the client of one engine until `stop` is set.
@@ -154,7 +154,7 @@ impl Contention {
     }
 
     fn now(&self) -> u64 {
-        self.invoked_at.elapsed().as_micros().try_into().unwrap()
+        self.started_at.elapsed().as_micros().try_into().unwrap()
     }
 }
 

@@ -19,7 +19,7 @@ fn knot_signs_a_zone_and_rolls_its_key_over() {
     machine.run(&format!("printf '{ZONE}' > {file} && chown knot {file}")).success();
     machine.follow(&PAGES, "## Knot", &[]);
 
-    let signed = |keys: usize| {
+    let await_signed = |keys: usize| {
         let what = format!("the zone is signed, and has {keys} keys");
         wait::until(&what, Duration::from_secs(60), || {
             let flushed = machine.run("knotc --blocking zone-flush example.org").code == Some(0);
@@ -29,9 +29,9 @@ fn knot_signs_a_zone_and_rolls_its_key_over() {
         });
         machine.run(&format!("kzonecheck -d on -o example.org {file}")).success();
     };
-    signed(2);
+    await_signed(2);
     machine.run("knotc zone-key-rollover example.org zsk").success();
-    signed(3);
+    await_signed(3);
     let keys = machine.run("runuser -u knot -- hsm --user knot --peer key list").success();
     assert_eq!(keys.matches("p256").count(), 3, "{keys}");
 

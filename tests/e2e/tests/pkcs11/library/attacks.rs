@@ -260,8 +260,8 @@ fn unwrap_again_with_weaker_attributes(attacker: &Attacker<'_>) {
         attacker.has(again, AttributeType::Sensitive),
         "it is sensitive although that was not requested"
     );
-    for lost in [AttributeType::Local, AttributeType::AlwaysSensitive] {
-        assert!(!attacker.has(again, lost), "{lost}");
+    for cleared_attribute in [AttributeType::Local, AttributeType::AlwaysSensitive] {
+        assert!(!attacker.has(again, cleared_attribute), "{cleared_attribute}");
     }
     let value =
         attacker.session.get_attributes(again, &[AttributeType::Value]).expect("attributes");

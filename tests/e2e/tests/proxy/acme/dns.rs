@@ -15,7 +15,7 @@ use hsm_hosts::{Host, Network};
 use super::{HOST, ProxyProcess, TIMEOUT};
 
 /// The zone to which the site's zone delegates its challenges.
-const OWN_ZONE: &str = "challenges.example";
+const DELEGATED_ZONE: &str = "challenges.example";
 
 /// The TSIG key, and the same in base64.
 const SECRET: (&[u8], &str) = (&[0xff; 24], "////////////////////////////////");
@@ -29,7 +29,7 @@ fn start_knot(knotd: &Path, home: &Path, listen: SocketAddr, extra: &str) -> Pro
         "server:\n  rundir: {path}\n  listen: {ip}@{port}\ndatabase:\n  storage: {path}\n\
          log:\n- target: stderr\n  any: info\n\
          key:\n- id: acme.\n  algorithm: hmac-sha256\n  secret: {}\n{extra}  storage: {path}\n\
-         zone:\n- domain: {HOST}\n- domain: {OWN_ZONE}\n",
+         zone:\n- domain: {HOST}\n- domain: {DELEGATED_ZONE}\n",
         SECRET.1
     );
     std::fs::write(home.join("knot.conf"), text).unwrap();
@@ -53,8 +53,8 @@ impl NameServers {
     fn start_primary(&self) -> Program {
         let home = self.directory.join("primary");
         std::fs::create_dir(&home).unwrap();
-        let alias = format!("_acme-challenge CNAME site.{OWN_ZONE}.\n");
-        for (zone, extra) in [(HOST, &*alias), (OWN_ZONE, "")] {
+        let alias = format!("_acme-challenge CNAME site.{DELEGATED_ZONE}.\n");
+        for (zone, extra) in [(HOST, &*alias), (DELEGATED_ZONE, "")] {
             let text = format!(
                 "$TTL 1\n@ SOA ns admin 1 1 1 600 1\n@ NS ns\n@ NS ns2\n\
                  ns A 127.0.0.1\nns2 A 127.0.0.2\n{extra}"
@@ -64,7 +64,7 @@ impl NameServers {
         let extra = format!(
             "remote:\n- id: secondary\n  address: 127.0.0.2@{}\n\
              acl:\n- id: update\n  key: acme.\n  action: update\n  update-type: [TXT]\n  \
-             update-owner: name\n  update-owner-name: [site.{OWN_ZONE}.]\n\
+             update-owner: name\n  update-owner-name: [site.{DELEGATED_ZONE}.]\n\
              - id: transfer\n  address: 127.0.0.1\n  action: transfer\n\
              template:\n- id: default\n  acl: [update, transfer]\n  notify: secondary\n",
             self.secondary.port()
@@ -85,7 +85,7 @@ impl NameServers {
     /// Returns the number of challenge records on the primary.
     fn records(&self) -> usize {
         let port = self.primary.port().to_string();
-        let name = format!("site.{OWN_ZONE}");
+        let name = format!("site.{DELEGATED_ZONE}");
         let mut kdig = Command::new(&self.kdig);
         run(kdig.args(["+short", "@127.0.0.1", "-p", &port, "TXT", &name]))
             .success()
@@ -138,53 +138,53 @@ fn a_wildcard_is_validated_after_dns_propagation_and_renewed_under_load() {
     host.enter_network();
     let stack = Stack::start();
     let upstream = Upstream::start();
-    let mut front = ProxyProcess::new(home.path());
+    let mut proxy = ProxyProcess::new(home.path());
     let [primary, secondary] = [1, 2].map(|last| SocketAddr::from(([127, 0, 0, last], 53)));
     let directory = home.path().to_owned();
     let servers = NameServers { knotd, kdig, directory, primary, secondary };
     let _primary = servers.start_primary();
-    let options = AuthorityOptions { lifetime: 30, bad_nonces: 5, ..front.options() };
+    let options = AuthorityOptions { lifetime: 30, bad_nonces: 5, ..proxy.options() };
     let mut authority = Authority::prepare(tools, home.path(), options);
     authority.set_resolver(start_cname_resolver(secondary));
     authority.start();
     let root = authority.root();
     import(&stack, home.path(), "right", SECRET.0);
     import(&stack, home.path(), "wrong", &[0xfe; 24]);
-    let configure = |front: &ProxyProcess, key: &str, name: &str, extra: &str| {
+    let configure = |proxy: &ProxyProcess, key: &str, name: &str, extra: &str| {
         let acme = format!(
             "{}challenge = \"dns-01\"\ndns-tsig-key = \"{key}\"\ndns-tsig-name = \"{name}\"\n\
              dns-resolvers = [\"127.0.0.1\"]\n{extra}",
             authority.settings()
         );
-        front.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));
+        proxy.configure_with(&stack, &upstream.url(), &acme, &format!("*.{HOST}"));
     };
     for (key, name, expected) in [
         ("none", "acme", "names no key"),
         ("wrong", "acme", "BADSIG"),
         ("right", "other", "BADKEY"),
     ] {
-        configure(&front, key, name, "dns-server = \"127.0.0.1\"\n");
-        front.start();
-        wait::until(expected, TIMEOUT, || front.log().contains(expected).then_some(()));
-        front.program = None;
+        configure(&proxy, key, name, "dns-server = \"127.0.0.1\"\n");
+        proxy.start();
+        wait::until(expected, TIMEOUT, || proxy.log().contains(expected).then_some(()));
+        proxy.program = None;
         std::fs::remove_dir_all(home.path().join("acme")).unwrap();
     }
 
     // The secondary is down, so starting the validation now would fail the order permanently.
-    configure(&front, "right", "acme.", "");
-    front.start();
+    configure(&proxy, "right", "acme.", "");
+    proxy.start();
     wait::until("both names have a record", TIMEOUT, || (servers.records() == 2).then_some(()));
     let _secondary = servers.start_secondary();
-    front.await_served(&root);
-    let first = front.certificate().unwrap();
+    proxy.await_served(&root);
+    let first = proxy.certificate().unwrap();
     assert_eq!(servers.records(), 0);
 
-    let load = Load::with_full_handshakes(front.tls, "any.by-itself.example", &root);
+    let load = Load::with_full_handshakes(proxy.tls, "any.by-itself.example", &root);
     wait::until("the certificate is renewed", TIMEOUT, || {
         load.await_progress();
-        front.certificate().filter(|current| *current != first)
+        proxy.certificate().filter(|current| *current != first)
     });
     load.await_requests(500);
     load.end();
-    assert!(!front.log().contains("could not validate"), "{}", front.log());
+    assert!(!proxy.log().contains("could not validate"), "{}", proxy.log());
 }

@@ -95,11 +95,11 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
         assert!(imported.stderr.contains(&setting), "{imported:?}");
         assert!(!imported.stderr.contains("shred"), "{imported:?}");
     }
-    let mut front = ProxyProcess::new(home);
-    let mut authority = Authority::prepare(tools, home, front.options());
+    let mut proxy = ProxyProcess::new(home);
+    let mut authority = Authority::prepare(tools, home, proxy.options());
     authority.set_resolver(dns);
     authority.start();
-    let configure = |front: &ProxyProcess, sites: &[(&str, &str)]| {
+    let configure = |proxy: &ProxyProcess, sites: &[(&str, &str)]| {
         let state = stack.state_dir().display();
         let mut text = format!(
             "[proxy]\nlisten = ['{}']\nredirect-listen = ['{}']\nadmin-listen = '{}'\n\
@@ -107,9 +107,9 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
              password-file = '{state}/secrets/web-password'\n{}challenge = 'dns-01'\n\
              dns-tsig-key = 'first'\ndns-tsig-algorithm = 'HMAC-SHA512'\ndns-server = '{dns}'\n\
              dns-resolvers = ['{dns}']\ndns-check = false\n",
-            front.tls,
-            front.plain,
-            front.admin,
+            proxy.tls,
+            proxy.plain,
+            proxy.admin,
             authority.settings()
         );
         for (hosts, keys) in sites {
@@ -129,7 +129,7 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
     let second = "dns-tsig-key = 'second'\ndns-tsig-algorithm = 'hmac-sha1'";
     let wrong_secret = format!("{second}\ndns-tsig-name = 'first'").replace("sha1", "sha512");
     configure(
-        &front,
+        &proxy,
         &[
             ("'a.first.test'", "dns-tsig-key = 'lost'"),
             ("'b.first.test'", &wrong_secret),
@@ -149,7 +149,7 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
 
     let sequential = format!("dns-program = {program:?}\ndns-sequential = true");
     configure(
-        &front,
+        &proxy,
         &[
             ("'first.test', '*.first.test', 'x.first.test'", ""),
             ("'web.first.test'", "challenge = 'http-01'"),
@@ -159,11 +159,11 @@ fn sites_use_their_own_challenge_settings_and_check_tests_them() {
     );
     assert_eq!(dns_warnings(), "");
     assert_eq!(soa_records(), loaded, "check changed a zone");
-    front.start();
+    proxy.start();
     let root = authority.root();
     for host in ["x.first.test", "web.first.test", "app.sub.first.test", "any.single.test"] {
         wait::until(host, TIMEOUT, || {
-            (run(&mut front.curl(host, &root)).code == Some(0)).then_some(())
+            (run(&mut proxy.curl(host, &root)).code == Some(0)).then_some(())
         });
     }
     let pebble_log = fs::read_to_string(home.join("pebble.log")).unwrap();

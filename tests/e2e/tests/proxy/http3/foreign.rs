@@ -40,7 +40,7 @@ fn aioquic_sends_requests_side_by_side_and_resumes() {
     let python = tool::from_environment("pypi", "python");
     let site = Site::start("");
     let printed = run(Command::new(python)
-        .args(["-c", include_str!("aioquic_client.py"), &site.front.address.port().to_string()])
+        .args(["-c", include_str!("aioquic_client.py"), &site.proxy.address.port().to_string()])
         .arg(site.stack.ca()))
     .success();
     let expected = |resumed| {
@@ -55,7 +55,7 @@ fn a_client_keeps_its_connection_id_while_it_retires_many_others() {
     let python = tool::from_environment("pypi", "python");
     let site = Site::start("");
     let printed = run(Command::new(python)
-        .args(["-c", include_str!("retire_ids.py"), &site.front.address.port().to_string()])
+        .args(["-c", include_str!("retire_ids.py"), &site.proxy.address.port().to_string()])
         .arg(site.stack.ca()))
     .success();
     assert_eq!(printed, "retired 100 ids\n");
@@ -65,6 +65,6 @@ fn a_client_keeps_its_connection_id_while_it_retires_many_others() {
 #[ignore = "needs chromium"]
 fn chromium_shows_a_page() {
     let site = Site::start("");
-    let page = site.browse(site.front.address.port());
+    let page = site.browse(site.proxy.address.port());
     assert!(page.contains("by h3"), "{page}");
 }

@@ -12,7 +12,7 @@ use hsm_e2e::{memory, wait};
 use super::Site;
 use super::relay::{Relay, slow_link};
 
-const PART: usize = 256 << 10;
+const PART_LEN: usize = 256 << 10;
 
 fn run_with_timeout(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -21,30 +21,30 @@ fn run_with_timeout(test: impl Future<Output = ()>) {
 }
 
 fn resident_kib(site: &mut Site) -> u64 {
-    memory::resident_kib(site.front.program().pid().as_raw_nonzero().get())
+    memory::resident_kib(site.proxy.program().pid().as_raw_nonzero().get())
 }
 
 /// Streams `length` bytes to the upstream, which echoes them, and compares checksums.
 async fn echo(site: &Site, address: SocketAddr, length: usize) {
     let connection = Client::new(address, site.tls()).unwrap().connect("localhost").await.unwrap();
     let head = connection.request("POST", "/echo").header("content-length", length);
-    let (mut to, mut from) = connection.begin(head).await.unwrap().split();
-    let mut random = vec![0; 2 * PART];
+    let (mut send_stream, mut recv_stream) = connection.begin(head).await.unwrap().split();
+    let mut random = vec![0; 2 * PART_LEN];
     aws_lc_rs::rand::fill(&mut random).unwrap();
     let random = Bytes::from(random);
     let mut sent = Context::new(&SHA256);
     let mut received = Context::new(&SHA256);
     let send = async {
         // No two parts are the same.
-        for part in (0..length / PART).map(|index| random.slice(index..index + PART)) {
+        for part in (0..length / PART_LEN).map(|index| random.slice(index..index + PART_LEN)) {
             sent.update(&part);
-            to.send_data(part).await.unwrap();
+            send_stream.send_data(part).await.unwrap();
         }
-        to.finish().await.unwrap();
+        send_stream.finish().await.unwrap();
     };
     let receive = async {
-        assert_eq!(from.recv_response().await.unwrap().status(), 200);
-        while let Some(part) = from.recv_data().await.unwrap() {
+        assert_eq!(recv_stream.recv_response().await.unwrap().status(), 200);
+        while let Some(part) = recv_stream.recv_data().await.unwrap() {
             received.update(part.chunk());
         }
     };
@@ -72,7 +72,7 @@ fn a_gibibyte_each_way_arrives_whole_in_flat_memory() {
 fn lost_repeated_and_reordered_datagrams_change_nothing() {
     let site = Site::start("");
     run_with_timeout(async {
-        let relay = Relay::to(site.front.address).await;
+        let relay = Relay::to(site.proxy.address).await;
         echo(&site, relay.address, 2 << 20).await;
         assert!(relay.lost() > 100, "{}", relay.lost());
     });
@@ -86,7 +86,7 @@ fn a_slow_download_is_not_cut_and_the_log_shows_what_was_delivered() {
     let timeouts = "[timeouts]\nstall = \"4s\"\nupstream-response = \"4s\"";
     let site = Site::start(&format!("{timeouts}\n[log]\naccess = {:?}\n", log.path()));
     run_with_timeout(async {
-        let link = slow_link(site.front.address, 100_000).await;
+        let link = slow_link(site.proxy.address, 100_000).await;
         let connection = Client::new(link, site.tls()).unwrap().connect("localhost").await.unwrap();
         assert_eq!(connection.get("/bytes/1200000").await.unwrap().len(), 1_200_000);
         let mut cancelled =
@@ -123,15 +123,15 @@ async fn abort(connection: &quinn::Connection, count: usize) {
     for batch in 0..count / BATCH {
         let mut streams = Vec::new();
         for index in 0..BATCH {
-            let (mut to, from) = connection.open_bi().await.unwrap();
-            to.write_all(&head[..[0, 4, head.len()][(batch + index) % 3]]).await.unwrap();
-            streams.push((to, from));
+            let (mut send_stream, recv_stream) = connection.open_bi().await.unwrap();
+            send_stream.write_all(&head[..[0, 4, head.len()][(batch + index) % 3]]).await.unwrap();
+            streams.push((send_stream, recv_stream));
         }
         // What was written is sent before the resets are.
         tokio::task::yield_now().await;
-        for (mut to, mut from) in streams {
-            to.reset(0x10c_u32.into()).unwrap();
-            from.stop(0x10c_u32.into()).unwrap();
+        for (mut send_stream, mut recv_stream) in streams {
+            send_stream.reset(0x10c_u32.into()).unwrap();
+            recv_stream.stop(0x10c_u32.into()).unwrap();
         }
     }
 }
@@ -143,7 +143,7 @@ fn a_hundred_thousand_aborted_requests_leave_nothing_behind() {
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let mut site = Site::start("[limits]\nhttp2-resets = 1000000\nhttp2-streams = 50\n");
     run_with_timeout(async {
-        let client = Client::new(site.front.address, site.tls()).unwrap();
+        let client = Client::new(site.proxy.address, site.tls()).unwrap();
         let connection = client.connect("localhost").await.unwrap();
         abort(&connection.quic, 10_000).await;
         connection.get("/").await.unwrap();

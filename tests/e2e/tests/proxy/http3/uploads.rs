@@ -86,7 +86,7 @@ fn chromium_on_a_slow_link_gets_413_from_the_proxy_and_from_the_upstream() {
                   return responses.map((response) => response.status);";
     let (runtime, site) = start(script, "body-bytes = \"900000B\"\n");
     // 2 Mbit/s.
-    let link = runtime.block_on(slow_link(site.front.address, 250_000));
+    let link = runtime.block_on(slow_link(site.proxy.address, 250_000));
     let page = browse(&runtime, site, link.port());
     assert!(page.contains("result: 413,413 by h3"), "{page}");
 }
@@ -95,7 +95,7 @@ fn chromium_on_a_slow_link_gets_413_from_the_proxy_and_from_the_upstream() {
 #[ignore = "needs chromium"]
 fn chromium_gets_413_from_an_upstream_that_neither_reads_nor_closes() {
     let (runtime, site) = start("return (await post('/refuse-and-stay', 20e6)).status;", "");
-    let port = site.front.address.port();
+    let port = site.proxy.address.port();
     let page = browse(&runtime, site, port);
     assert!(page.contains("result: 413 by h3"), "{page}");
 }
@@ -115,7 +115,7 @@ fn three_stalled_uploads_of_chromium_block_no_other_request() {
                   return result;";
     // A timeout would end the uploads, and so unblock the request.
     let (runtime, site) = start(script, "[timeouts]\nupstream-response = \"600s\"\n");
-    let port = site.front.address.port();
+    let port = site.proxy.address.port();
     let page = browse(&runtime, site, port);
     assert!(page.contains("result: 200,0 by h3"), "{page}");
 }

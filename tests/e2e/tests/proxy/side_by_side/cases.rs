@@ -2,7 +2,8 @@
 
 /// Sent after each case on the same connection. If the upstream receives it as a request, that
 /// shows where the proxy saw the end of the case's request.
-const AFTER: &str = "GET /after HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+const FOLLOW_UP_REQUEST: &str =
+    "GET /after HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
 
 /// One request, with an explanation if this proxy treats it differently from nginx or HAProxy.
 pub(crate) struct Case {
@@ -14,7 +15,7 @@ pub(crate) struct Case {
 
 impl Case {
     pub(crate) fn bytes(&self) -> Vec<u8> {
-        [self.raw.as_bytes(), AFTER.as_bytes()].concat()
+        [self.raw.as_bytes(), FOLLOW_UP_REQUEST.as_bytes()].concat()
     }
 
     /// The request for the document: control characters as symbols, and cut if it is long.
@@ -30,9 +31,9 @@ impl Case {
     }
 }
 
-const STRICT: &str = "rejected: servers could parse it differently";
-const REBUILT: &str = "the request is re-encoded in one form";
-const H: &str = "Host: localhost\r\n";
+const AMBIGUOUS: &str = "rejected: servers could parse it differently";
+const REENCODED: &str = "the request is re-encoded in one form";
+const HOST: &str = "Host: localhost\r\n";
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
 
 pub(crate) fn cases() -> Vec<Case> {
@@ -45,22 +46,22 @@ pub(crate) fn cases() -> Vec<Case> {
     add("Chunks", chunks());
     add("Lines", lines());
     add("Targets and hosts", targets());
-    add("Fields", fields());
+    add("Fields", headers());
     all
 }
 
 type Rows = Vec<(&'static str, String, &'static str)>;
 
-fn get(fields: &str) -> String {
-    format!("GET / HTTP/1.1\r\n{H}{fields}\r\n")
+fn get(headers: &str) -> String {
+    format!("GET / HTTP/1.1\r\n{HOST}{headers}\r\n")
 }
 
-fn post(fields: &str, body: &str) -> String {
-    format!("POST / HTTP/1.1\r\n{H}{fields}\r\n{body}")
+fn post(headers: &str, body: &str) -> String {
+    format!("POST / HTTP/1.1\r\n{HOST}{headers}\r\n{body}")
 }
 
 fn target(target: &str) -> String {
-    format!("GET {target} HTTP/1.1\r\n{H}\r\n")
+    format!("GET {target} HTTP/1.1\r\n{HOST}\r\n")
 }
 
 fn ordinary() -> Rows {
@@ -68,13 +69,13 @@ fn ordinary() -> Rows {
              so only the response arrives";
     vec![
         ("GET", get(""), ""),
-        ("GET in HTTP/1.0", format!("GET / HTTP/1.0\r\n{H}\r\n"), ""),
+        ("GET in HTTP/1.0", format!("GET / HTTP/1.0\r\n{HOST}\r\n"), ""),
         (
             "GET in HTTP/1.0, kept alive",
-            format!("GET / HTTP/1.0\r\n{H}Connection: keep-alive\r\n\r\n"),
+            format!("GET / HTTP/1.0\r\n{HOST}Connection: keep-alive\r\n\r\n"),
             "",
         ),
-        ("HEAD", format!("HEAD /head HTTP/1.1\r\n{H}\r\n"), ""),
+        ("HEAD", format!("HEAD /head HTTP/1.1\r\n{HOST}\r\n"), ""),
         ("POST with a length", post("Content-Length: 5\r\n", "hello"), ""),
         (
             "POST with chunks",
@@ -83,20 +84,24 @@ fn ordinary() -> Rows {
         ),
         ("POST without a body", post("", ""), ""),
         ("GET with a body", get("Content-Length: 5\r\n") + "hello", ""),
-        ("DELETE with a body", format!("DELETE / HTTP/1.1\r\n{H}Content-Length: 2\r\n\r\nhi"), ""),
-        ("OPTIONS *", format!("OPTIONS * HTTP/1.1\r\n{H}\r\n"), "nginx has no resource `*`"),
-        ("an unknown method", format!("PURGE / HTTP/1.1\r\n{H}\r\n"), ""),
+        (
+            "DELETE with a body",
+            format!("DELETE / HTTP/1.1\r\n{HOST}Content-Length: 2\r\n\r\nhi"),
+            "",
+        ),
+        ("OPTIONS *", format!("OPTIONS * HTTP/1.1\r\n{HOST}\r\n"), "nginx has no resource `*`"),
+        ("an unknown method", format!("PURGE / HTTP/1.1\r\n{HOST}\r\n"), ""),
         (
             "Expect: 100-continue",
             post("Content-Length: 2\r\nExpect: 100-continue\r\n", "hi"),
             "the expectation goes to the upstream, so that it may refuse before the body comes; \
              nginx answers by itself, and a body that is there already needs no 100",
         ),
-        ("a range", format!("GET /range HTTP/1.1\r\n{H}Range: bytes=0-0\r\n\r\n"), ""),
-        ("early hints", format!("GET /early HTTP/1.1\r\n{H}\r\n"), early),
+        ("a range", format!("GET /range HTTP/1.1\r\n{HOST}Range: bytes=0-0\r\n\r\n"), ""),
+        ("early hints", format!("GET /early HTTP/1.1\r\n{HOST}\r\n"), early),
         (
             "trailers of a response",
-            format!("GET /trailers HTTP/1.1\r\n{H}TE: trailers\r\nConnection: te\r\n\r\n"),
+            format!("GET /trailers HTTP/1.1\r\n{HOST}TE: trailers\r\nConnection: te\r\n\r\n"),
             "nginx drops `TE: trailers`, which upstreams such as gRPC servers need \
              to send trailers",
         ),
@@ -104,7 +109,7 @@ fn ordinary() -> Rows {
         ("Connection: close", get("Connection: close\r\n"), ""),
         (
             "an absolute target",
-            format!("GET http://localhost/x HTTP/1.1\r\n{H}\r\n"),
+            format!("GET http://localhost/x HTTP/1.1\r\n{HOST}\r\n"),
             "the upstream gets only the path, as RFC 9112 specifies for origin servers",
         ),
     ]
@@ -115,20 +120,20 @@ fn framing() -> Rows {
         (
             "length, then coding",
             post(&format!("Content-Length: 5\r\n{CHUNKED}"), "0\r\n\r\n"),
-            STRICT,
+            AMBIGUOUS,
         ),
         (
             "coding, then length",
             post(&format!("{CHUNKED}Content-Length: 5\r\n"), "0\r\n\r\n"),
-            STRICT,
+            AMBIGUOUS,
         ),
         ("two different lengths", post("Content-Length: 5\r\nContent-Length: 6\r\n", "hello"), ""),
         (
             "the same length twice",
             post("Content-Length: 5\r\nContent-Length: 5\r\n", "hello"),
-            STRICT,
+            AMBIGUOUS,
         ),
-        ("a list of equal lengths", post("Content-Length: 5, 5\r\n", "hello"), STRICT),
+        ("a list of equal lengths", post("Content-Length: 5, 5\r\n", "hello"), AMBIGUOUS),
         ("a signed length", post("Content-Length: +5\r\n", "hello"), ""),
         ("a negative length", post("Content-Length: -5\r\n", "hello"), ""),
         ("a hexadecimal length", post("Content-Length: 0x5\r\n", "hello"), ""),
@@ -138,7 +143,11 @@ fn framing() -> Rows {
             post("Content-Length: 18446744073709551617\r\n", "x"),
             "HAProxy calculates modulo 2⁶⁴",
         ),
-        ("coding in HTTP/1.0", format!("POST / HTTP/1.0\r\n{H}{CHUNKED}\r\n0\r\n\r\n"), STRICT),
+        (
+            "coding in HTTP/1.0",
+            format!("POST / HTTP/1.0\r\n{HOST}{CHUNKED}\r\n0\r\n\r\n"),
+            AMBIGUOUS,
+        ),
         (
             "gzip, chunked",
             post("Transfer-Encoding: gzip, chunked\r\n", "0\r\n\r\n"),
@@ -149,8 +158,8 @@ fn framing() -> Rows {
             post("Transfer-Encoding: chunked, identity\r\n", "0\r\n\r\n"),
             "400 and 501 both reject it",
         ),
-        ("identity", post("Transfer-Encoding: identity\r\nContent-Length: 2\r\n", "hi"), STRICT),
-        ("chunked twice", post(&format!("{CHUNKED}{CHUNKED}"), "0\r\n\r\n"), STRICT),
+        ("identity", post("Transfer-Encoding: identity\r\nContent-Length: 2\r\n", "hi"), AMBIGUOUS),
+        ("chunked twice", post(&format!("{CHUNKED}{CHUNKED}"), "0\r\n\r\n"), AMBIGUOUS),
         (
             "xchunked",
             post("Transfer-Encoding: xchunked\r\n", "0\r\n\r\n"),
@@ -164,10 +173,10 @@ fn framing() -> Rows {
         (
             "an upgrade with a body",
             format!(
-                "GET / HTTP/1.1\r\n{H}Connection: upgrade\r\nUpgrade: websocket\r\n\
+                "GET / HTTP/1.1\r\n{HOST}Connection: upgrade\r\nUpgrade: websocket\r\n\
                  Content-Length: 2\r\n\r\nhi"
             ),
-            STRICT,
+            AMBIGUOUS,
         ),
         (
             "an upgrade to h2c",
@@ -182,47 +191,47 @@ fn chunks() -> Rows {
     let post = |chunks: &str| post(CHUNKED, chunks);
     let bare_lf = "RFC 9112 requires CR LF; servers disagree about a bare LF";
     vec![
-        ("an extension", post("5;a=b\r\nhello\r\n0\r\n\r\n"), REBUILT),
-        ("a trailer", post("2\r\nhi\r\n0\r\nX-T: y\r\n\r\n"), REBUILT),
+        ("an extension", post("5;a=b\r\nhello\r\n0\r\n\r\n"), REENCODED),
+        ("a trailer", post("2\r\nhi\r\n0\r\nX-T: y\r\n\r\n"), REENCODED),
         ("LF after a chunk size", post("5\nhello\r\n0\r\n\r\n"), bare_lf),
         ("LF in an extension", post("5;a\nhello\r\n0\r\n\r\n"), bare_lf),
-        ("a space after a chunk size", post("5 \r\nhello\r\n0\r\n\r\n"), STRICT),
+        ("a space after a chunk size", post("5 \r\nhello\r\n0\r\n\r\n"), AMBIGUOUS),
         ("0x5", post("0x5\r\nhello\r\n0\r\n\r\n"), bare_lf),
         ("a negative size", post("-1\r\nhello\r\n0\r\n\r\n"), bare_lf),
         ("a size beyond 64 bits", post("10000000000000005\r\nhello\r\n0\r\n\r\n"), bare_lf),
         ("no size", post("\r\nhello\r\n0\r\n\r\n"), bare_lf),
         ("more data than the size", post("3\r\nhello\r\n0\r\n\r\n"), bare_lf),
-        ("LF in a trailer", post("2\r\nhi\r\n0\r\nX-T: y\n\r\n"), STRICT),
+        ("LF in a trailer", post("2\r\nhi\r\n0\r\nX-T: y\n\r\n"), AMBIGUOUS),
     ]
 }
 
 fn lines() -> Rows {
     vec![
-        ("LF alone", "GET / HTTP/1.1\nHost: localhost\n\n".to_owned(), STRICT),
-        ("LF after a header", format!("GET / HTTP/1.1\r\n{H}X: y\n\r\n"), STRICT),
+        ("LF alone", "GET / HTTP/1.1\nHost: localhost\n\n".to_owned(), AMBIGUOUS),
+        ("LF after a header", format!("GET / HTTP/1.1\r\n{HOST}X: y\n\r\n"), AMBIGUOUS),
         ("CR in a value", get("X: a\rb\r\n"), ""),
         ("CR alone", "GET / HTTP/1.1\rHost: localhost\r\r".to_owned(), ""),
-        ("a folded header", get("X: a\r\n b\r\n"), STRICT),
-        ("a folded first header", format!("GET / HTTP/1.1\r\n {H}\r\n"), ""),
+        ("a folded header", get("X: a\r\n b\r\n"), AMBIGUOUS),
+        ("a folded first header", format!("GET / HTTP/1.1\r\n {HOST}\r\n"), ""),
         (
             "a null byte in a value",
             get("X: a\0b\r\n"),
             "invalid in a header; some servers truncate the value there",
         ),
-        ("space before a colon", get("X : y\r\n"), STRICT),
-        ("a header without a colon", get("X\r\n"), STRICT),
-        ("a header without a name", get(": y\r\n"), STRICT),
+        ("space before a colon", get("X : y\r\n"), AMBIGUOUS),
+        ("a header without a colon", get("X\r\n"), AMBIGUOUS),
+        ("a header without a name", get(": y\r\n"), AMBIGUOUS),
         ("an empty line before", "\r\n".to_owned() + &get(""), ""),
-        ("two spaces in the request line", format!("GET  / HTTP/1.1\r\n{H}\r\n"), STRICT),
-        ("a tab in the request line", format!("GET\t/ HTTP/1.1\r\n{H}\r\n"), STRICT),
-        ("HTTP/1.2", format!("GET / HTTP/1.2\r\n{H}\r\n"), "HTTP/1.2 is undefined"),
+        ("two spaces in the request line", format!("GET  / HTTP/1.1\r\n{HOST}\r\n"), AMBIGUOUS),
+        ("a tab in the request line", format!("GET\t/ HTTP/1.1\r\n{HOST}\r\n"), AMBIGUOUS),
+        ("HTTP/1.2", format!("GET / HTTP/1.2\r\n{HOST}\r\n"), "HTTP/1.2 is undefined"),
         (
             "HTTP/2.0 in HTTP/1",
-            format!("GET / HTTP/2.0\r\n{H}\r\n"),
+            format!("GET / HTTP/2.0\r\n{HOST}\r\n"),
             "this version has no text form",
         ),
         ("HTTP/0.9", "GET /\r\n".to_owned(), "HTTP/0.9 has no host, so it belongs to no site"),
-        ("http/1.1 in lower case", format!("GET / http/1.1\r\n{H}\r\n"), ""),
+        ("http/1.1 in lower case", format!("GET / http/1.1\r\n{HOST}\r\n"), ""),
     ]
 }
 
@@ -231,7 +240,7 @@ fn targets() -> Rows {
     vec![
         ("no Host", "GET / HTTP/1.1\r\n\r\n".to_owned(), "RFC 9112 requires 400"),
         ("an empty Host", "GET / HTTP/1.1\r\nHost:\r\n\r\n".to_owned(), "it belongs to no site"),
-        ("two Hosts", format!("GET / HTTP/1.1\r\n{H}{H}\r\n"), STRICT),
+        ("two Hosts", format!("GET / HTTP/1.1\r\n{HOST}{HOST}\r\n"), AMBIGUOUS),
         (
             "a Host with a path",
             "GET / HTTP/1.1\r\nHost: localhost/x\r\n\r\n".to_owned(),
@@ -250,8 +259,8 @@ fn targets() -> Rows {
         ),
         (
             "an absolute target of another host",
-            format!("GET http://other.example/ HTTP/1.1\r\n{H}\r\n"),
-            STRICT,
+            format!("GET http://other.example/ HTTP/1.1\r\n{HOST}\r\n"),
+            AMBIGUOUS,
         ),
         (
             "CONNECT",
@@ -260,7 +269,7 @@ fn targets() -> Rows {
         ),
         (
             "TRACE",
-            format!("TRACE / HTTP/1.1\r\n{H}\r\n"),
+            format!("TRACE / HTTP/1.1\r\n{HOST}\r\n"),
             "it would reveal headers that the proxy adds",
         ),
         ("a target without a slash", target("x"), ""),
@@ -277,7 +286,7 @@ fn targets() -> Rows {
     ]
 }
 
-fn fields() -> Rows {
+fn headers() -> Rows {
     let many: String = (0..120).map(|n| format!("X-{n}: y\r\n")).collect();
     let long = format!("X: {}\r\n", "y".repeat(70_000));
     vec![

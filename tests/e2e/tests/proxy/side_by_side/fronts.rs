@@ -27,7 +27,7 @@ pub(crate) fn hsm_proxy(recorder: &Recorder) -> ProxyProcess {
 /// nginx with its default settings, except those that a TLS proxy with persistent upstream
 /// connections needs.
 pub(crate) fn nginx(recorder: &Recorder) -> ProxyProcess {
-    let (nginx, directory, key, address) = prepared(tool::require_all(["openssl", "nginx"]));
+    let (nginx, directory, key, address) = prepare_files(tool::require_all(["openssl", "nginx"]));
     let http = format!(
         "server {{ listen {address} ssl; server_name localhost; ssl_certificate {certificate}; \
          ssl_certificate_key {key};\n\
@@ -39,12 +39,13 @@ pub(crate) fn nginx(recorder: &Recorder) -> ProxyProcess {
         upstream = recorder.address,
     );
     let program = hsm_e2e::nginx(&nginx, directory.path(), &http, address);
-    started(program, directory, &key, address)
+    proxy_with_client(program, directory, &key, address)
 }
 
 /// HAProxy with its default settings in HTTP mode, and `option forwardfor`.
 pub(crate) fn haproxy(recorder: &Recorder) -> ProxyProcess {
-    let (haproxy, directory, key, address) = prepared(tool::require_all(["openssl", "haproxy"]));
+    let (haproxy, directory, key, address) =
+        prepare_files(tool::require_all(["openssl", "haproxy"]));
     let both = directory.path().join("both.pem");
     let pem = std::fs::read_to_string(&key.certificate).unwrap()
         + &std::fs::read_to_string(&key.pem).unwrap();
@@ -64,10 +65,10 @@ pub(crate) fn haproxy(recorder: &Recorder) -> ProxyProcess {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let program = Program::start(&mut command);
     address::await_port("HAProxy", address);
-    started(program, directory, &key, address)
+    proxy_with_client(program, directory, &key, address)
 }
 
-fn prepared(
+fn prepare_files(
     [openssl, program]: [PathBuf; 2],
 ) -> (PathBuf, tempfile::TempDir, ExternalKey, SocketAddr) {
     let directory = tempfile::tempdir().unwrap();
@@ -76,7 +77,7 @@ fn prepared(
     (program, directory, key, address)
 }
 
-fn started(
+fn proxy_with_client(
     program: Program,
     directory: tempfile::TempDir,
     key: &ExternalKey,

@@ -21,7 +21,7 @@ impl Recorder {
             for stream in listener.incoming().map_while(Result::ok) {
                 let records = Arc::clone(&records);
                 std::thread::spawn(move || {
-                    let _front_gone = serve(&stream, &records);
+                    let _proxy_closed = serve(&stream, &records);
                 });
             }
         });
@@ -52,7 +52,7 @@ fn serve(stream: &TcpStream, records: &Mutex<Vec<String>>) -> std::io::Result<()
         }
         let head = String::from_utf8_lossy(&head).into_owned();
         let line = head.lines().next().unwrap_or_default().to_owned();
-        if field(&head, "expect").is_some() {
+        if header_value(&head, "expect").is_some() {
             writer.write_all(b"HTTP/1.1 100 Continue\r\n\r\n")?;
         }
         let body = body(&head, &mut reader)?;
@@ -61,7 +61,7 @@ fn serve(stream: &TcpStream, records: &Mutex<Vec<String>>) -> std::io::Result<()
         records.lock().unwrap_or_else(PoisonError::into_inner).push(summarize(&head, &line, body));
         let path = line.split(' ').nth(1).unwrap_or_default();
         writer.write_all(match path {
-            "/range" if field(&head, "range").is_some() => {
+            "/range" if header_value(&head, "range").is_some() => {
                 b"HTTP/1.1 206 Partial Content\r\nContent-Range: bytes 0-0/2\r\n\
                   Content-Length: 1\r\n\r\nx"
             }
@@ -101,7 +101,7 @@ fn summarize(head: &str, line: &str, body: u64) -> String {
         "x-nul",
         "proxy",
     ] {
-        for value in fields(head, header) {
+        for value in header_values(head, header) {
             let value = if value.contains("6.6.6.6") { "forged" } else { value };
             if header != "x-forwarded-for" || value == "forged" {
                 summary.push_str(&format!(" {header}={value}"));
@@ -111,22 +111,23 @@ fn summarize(head: &str, line: &str, body: u64) -> String {
     summary
 }
 
-fn fields<'a>(head: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+fn header_values<'a>(head: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
     head.lines().filter_map(move |line| {
         let (key, value) = line.split_once(':')?;
         key.trim().eq_ignore_ascii_case(name).then(|| value.trim())
     })
 }
 
-fn field<'a>(head: &'a str, name: &'a str) -> Option<&'a str> {
-    fields(head, name).next()
+fn header_value<'a>(head: &'a str, name: &'a str) -> Option<&'a str> {
+    header_values(head, name).next()
 }
 
 /// Reads a body. `Transfer-Encoding` takes precedence (RFC 9112, section 6.3). Returns its length.
 fn body(head: &str, reader: &mut impl BufRead) -> std::io::Result<u64> {
-    if field(head, "transfer-encoding").is_none() {
-        let length =
-            field(head, "content-length").and_then(|value| value.parse::<u64>().ok()).unwrap_or(0);
+    if header_value(head, "transfer-encoding").is_none() {
+        let length = header_value(head, "content-length")
+            .and_then(|value| value.parse::<u64>().ok())
+            .unwrap_or(0);
         return discard_exactly(length, reader);
     }
     let mut total = 0;

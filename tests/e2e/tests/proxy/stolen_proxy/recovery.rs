@@ -128,7 +128,7 @@ impl Fixture {
 
     /// Runs a command from the report in a shell, with options that answer its prompts.
     #[track_caller]
-    fn paste(&self, line: &str) {
+    fn run_suggested_command(&self, line: &str) {
         let confirms = [" delete ", " site remove "].iter().any(|word| line.contains(word));
         let (user, options) = match (line.contains("--user=web"), confirms) {
             (true, true) => ("web", "--yes"),
@@ -234,7 +234,7 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     fixture.web("site add localhost --cert own.pem");
     let directory = fixture.directory.path();
     let to = fixture.upstream.url();
-    let front = ProxyProcess::start_with(&fixture.stack, directory, &to, |text, _| {
+    let second_proxy = ProxyProcess::start_with(&fixture.stack, directory, &to, |text, _| {
         text.replace(&fixture.file("localhost.pem").display().to_string(), "cluster")
     });
     let site_key = fixture.web("key info localhost")["id"].take();
@@ -243,15 +243,15 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     break_in(&fixture);
     let mut intruder = log_in(&fixture.stack, "web");
     let known = [0, 1].map(|offset| fixture.ticket_key_name(&mut intruder, offset));
-    await_certificate(front.address, &fixture.file("site.pem"));
-    let proxies = [front.address, fixture.stack.address()];
+    await_certificate(second_proxy.address, &fixture.file("site.pem"));
+    let proxies = [second_proxy.address, fixture.stack.address()];
     for proxy in proxies {
         wait::until("the intruder knows the key of new tickets", TIMEOUT, || {
             issued_ticket(proxy).filter(|name| known.contains(name))
         });
     }
     let session = fixture.file("session");
-    handshake(front.address, Some(("-sess_out", &session)));
+    handshake(second_proxy.address, Some(("-sess_out", &session)));
     let resumes = |proxy| handshake(proxy, Some(("-sess_in", &session))).contains("Reused, TLS");
     assert!(proxies.into_iter().all(resumes));
     write_private(&fixture.file("stolen-password"), "the intruder's password");
@@ -287,13 +287,13 @@ fn nothing_of_an_intruder_is_in_use_after_the_recovery() {
     let findings = ["undetermined", "recent"].map(|group| report[group].as_array().unwrap());
     for finding in findings.into_iter().flatten() {
         strings(&finding["restore"]).chain(strings(&finding["remove"])).for_each(|line| {
-            fixture.paste(line);
+            fixture.run_suggested_command(line);
         });
     }
     fixture.web("site add localhost --cert own.pem");
 
     // Both proxies share a new ticket key, without a restart.
-    await_certificate(front.address, &own_certificate);
+    await_certificate(second_proxy.address, &own_certificate);
     wait::until("the proxies share a new ticket key", TIMEOUT, || {
         let [first, second] = proxies.map(issued_ticket);
         first.filter(|name| Some(name) == second.as_ref() && !known.contains(name))
@@ -347,13 +347,13 @@ fn a_proxy_replaces_planted_ticket_keys() {
     fixture.generate_ticket_key(1, "--with extractable");
     let planted = fixture.ticket_key_name(&mut log_in(&fixture.stack, "web"), 0);
 
-    let front = fixture.start_logging_proxy();
+    let second_proxy = fixture.start_logging_proxy();
     wait::until("all three keys are reported", TIMEOUT, || {
         (fixture.log().matches("deleted an untrusted ticket key").count() == 3).then_some(())
     });
     let replaced = fixture.ticket_key_name(&mut log_in(&fixture.stack, "web"), 0);
     assert_ne!(replaced, planted);
-    assert_eq!(issued_ticket(front.address), Some(replaced));
+    assert_eq!(issued_ticket(second_proxy.address), Some(replaced));
     assert!(fixture.keys().iter().all(KeyInfo::is_confined));
     fixture.stack.proxy().signal(Signal::CONT);
 }
@@ -370,12 +370,12 @@ fn undeletable_ticket_keys_are_reported_and_renamed_site_keys_survive() {
     let renamed = fixture.ticket_label(-1);
     fixture.web(&format!("key set-attribute localhost --label {renamed}"));
 
-    let front = fixture.start_logging_proxy();
+    let second_proxy = fixture.start_logging_proxy();
     wait::until("the proxy has checked all three periods", TIMEOUT, || {
         (fixture.keys().len() == 3).then_some(())
     });
     assert!(fixture.log().contains("and can't be deleted"), "{}", fixture.log());
-    assert!(issued_ticket(front.address).is_some_and(|name| name != planted));
+    assert!(issued_ticket(second_proxy.address).is_some_and(|name| name != planted));
 
     let report = fixture.recover("table", &fixture.next_second());
     assert_eq!(report.code, Some(1), "{report:?}");
@@ -384,7 +384,7 @@ fn undeletable_ticket_keys_are_reported_and_renamed_site_keys_survive() {
         assert!(report.stdout.contains(expected), "{expected}: {report:?}");
     }
     fixture.install_password("new-password");
-    wait::until("the site's key still signs", TIMEOUT, || issued_ticket(front.address));
+    wait::until("the site's key still signs", TIMEOUT, || issued_ticket(second_proxy.address));
     fixture.stack.proxy().signal(Signal::CONT);
 }
 
