@@ -16,7 +16,7 @@ const MAX_LISTED: usize = 1000;
 /// fewer, but a forged log may have more.
 const MAX_PENDING: usize = 1 << 16;
 
-/// Statistics of the changes in a log.
+/// Statistics of the changes in a log: the operations that modify users, keys or the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Changes {
     /// The number of changes with a `Begun` record.
@@ -87,10 +87,9 @@ impl Pairing {
         }
     }
 
-    /// Returns the result. `live` is whether the engine that wrote the end of the log is still
-    /// running.
-    pub(crate) fn finish(mut self, live: bool) -> Changes {
-        if live {
+    /// Returns the result. `is_engine_running` refers to the engine that wrote the end of the log.
+    pub(crate) fn finish(mut self, is_engine_running: bool) -> Changes {
+        if is_engine_running {
             self.changes.in_progress = self.pending_count as u64;
         } else {
             self.mark_unfinished();

@@ -127,8 +127,8 @@ impl<'a> Reader<'a> {
             }
             // Check both before reading: an incomplete tail is acceptable only while an engine is
             // running, and a segment is complete once the next one exists.
-            let live = self.follows || file::is_being_written(&self.directory);
-            let later = segments_after(&self.directory, Some(segment.header.first))?;
+            let may_grow = self.follows || file::is_being_written(&self.directory);
+            let later_segments = segments_after(&self.directory, Some(segment.header.first))?;
             segment
                 .window
                 .fill()
@@ -145,13 +145,13 @@ impl<'a> Reader<'a> {
                         wrong: Violation::NoCheckpoint,
                     });
                 }
-                if later.is_empty() || !self.open_next_segment()? {
+                if later_segments.is_empty() || !self.open_next_segment()? {
                     return Ok(None);
                 }
                 continue;
             }
             let incomplete = matches!(chain::parse(rest), Err(ChainError::Incomplete));
-            if incomplete && live && later.is_empty() {
+            if incomplete && may_grow && later_segments.is_empty() {
                 self.report.in_progress = rest.len();
                 return Ok(None);
             }
@@ -180,8 +180,13 @@ impl<'a> Reader<'a> {
             Some(anchor) if anchor.sequence >= self.chain.next => {
                 let path = self.segment.map_or(self.directory, |segment| segment.path);
                 let offset = path.metadata().map_or(0, |metadata| metadata.len());
-                let wrong = Violation::RolledBack { anchor: anchor.sequence };
-                Err(VerifyError::Broken { path, offset, sequence: self.chain.next, wrong })
+                let violation = Violation::RolledBack { anchor: anchor.sequence };
+                Err(VerifyError::Broken {
+                    path,
+                    offset,
+                    sequence: self.chain.next,
+                    wrong: violation,
+                })
             }
             _ => Ok(self.report),
         }
@@ -189,20 +194,20 @@ impl<'a> Reader<'a> {
 
     /// Opens the next segment. Returns false if there is none, or if it has no record yet.
     fn open_next_segment(&mut self) -> Result<bool, VerifyError> {
-        let live = self.follows || file::is_being_written(&self.directory);
+        let may_grow = self.follows || file::is_being_written(&self.directory);
         let current = self.segment.as_ref().map(|segment| segment.header.first);
-        let later = segments_after(&self.directory, current.or(self.skip_through))?;
-        let Some(path) = later.first() else { return Ok(false) };
-        let is_last = later.len() == 1;
+        let later_segments = segments_after(&self.directory, current.or(self.skip_through))?;
+        let Some(path) = later_segments.first() else { return Ok(false) };
+        let is_last = later_segments.len() == 1;
         let io_error = |source| VerifyError::Io { path: path.clone(), source };
         let mut window = Window::new(file::open_regular(path).map_err(io_error)?);
         window.fill().map_err(io_error)?;
-        let header = self.check_header(window.rest(), current.is_none(), is_last && live);
-        let header = header.map_err(|(offset, wrong)| VerifyError::Broken {
+        let header = self.check_header(window.rest(), current.is_none(), is_last && may_grow);
+        let header = header.map_err(|(offset, violation)| VerifyError::Broken {
             path: path.clone(),
             offset,
             sequence: self.chain.next,
-            wrong,
+            wrong: violation,
         })?;
         let Some(header) = header else {
             self.report.in_progress = window.rest().len();
@@ -259,11 +264,11 @@ impl<'a> Reader<'a> {
         let Some(segment) = segment else { return Ok(None) };
         let before = *chain;
         let offset = segment.window.offset();
-        let broken = |offset, wrong| VerifyError::Broken {
+        let broken = |offset, violation| VerifyError::Broken {
             path: segment.path.clone(),
             offset,
             sequence: before.next,
-            wrong,
+            wrong: violation,
         };
         let rest = segment.window.rest();
         record.clear();
@@ -288,9 +293,9 @@ impl<'a> Reader<'a> {
                 _ => Ok(checkpoint.is_some()),
             }
         };
-        let is_checkpoint = verified.map_err(|(offset, wrong)| {
+        let is_checkpoint = verified.map_err(|(offset, violation)| {
             *chain = before;
-            broken(offset, wrong)
+            broken(offset, violation)
         })?;
         if is_checkpoint {
             report.checkpoints += 1;

@@ -103,10 +103,10 @@ impl SpaceMonitor {
         size: Option<u64>,
         disk: Option<DiskSpace>,
     ) -> Vec<SpaceWarning> {
-        let low = disk.and_then(|disk| self.disk_warning(disk));
-        let large =
+        let disk_warning = disk.and_then(|disk| self.disk_warning(disk));
+        let size_warning =
             retention.bytes.zip(size).and_then(|(limit, size)| self.size_warning(limit, size));
-        low.into_iter().chain(large).collect()
+        disk_warning.into_iter().chain(size_warning).collect()
     }
 
     fn disk_warning(&mut self, disk: DiskSpace) -> Option<SpaceWarning> {

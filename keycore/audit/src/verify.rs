@@ -80,8 +80,11 @@ fn walk(
                 pairing.observe(&record);
                 on_record(&record);
             }
-            let live = file::is_being_written(&file::replica_directory(dir, replica));
-            replicas.push(ReplicaReport { changes: pairing.finish(live), ..reader.finish()? });
+            let is_engine_running = file::is_being_written(&file::replica_directory(dir, replica));
+            replicas.push(ReplicaReport {
+                changes: pairing.finish(is_engine_running),
+                ..reader.finish()?
+            });
         }
     }
     if replicas.is_empty() {
@@ -93,9 +96,9 @@ fn walk(
             && !replicas.iter().any(|report| report.replica == anchor.replica)
     };
     if let Some(anchor) = trust.anchors.iter().find(missing).filter(|_| replica_filter.is_none()) {
-        let wrong = Violation::RolledBack { anchor: anchor.sequence };
+        let violation = Violation::RolledBack { anchor: anchor.sequence };
         let path = file::replica_directory(dir, anchor.replica);
-        return Err(VerifyError::Broken { path, offset: 0, sequence: 1, wrong });
+        return Err(VerifyError::Broken { path, offset: 0, sequence: 1, wrong: violation });
     }
     Ok(Report { replicas })
 }

@@ -17,7 +17,9 @@ pub struct FileKey(Zeroizing<[u8; Self::LEN]>);
 
 /// The file key, encrypted to one recipient.
 pub(crate) struct WrappedFileKey {
+    /// The ephemeral X25519 public key, which age calls the ephemeral share.
     pub(crate) share: [u8; 32],
+    /// The encrypted file key, followed by its tag.
     pub(crate) body: [u8; FileKey::LEN + TAG_LEN],
 }
 
@@ -56,8 +58,8 @@ impl FileKey {
         identity: &Identity,
         wrapped: &WrappedFileKey,
     ) -> Result<Option<Self>, Unspecified> {
-        let own = identity.recipient()?.0;
-        let Ok(key) = wrapping_key(identity, &wrapped.share, &wrapped.share, &own) else {
+        let recipient = identity.recipient()?.0;
+        let Ok(key) = wrapping_key(identity, &wrapped.share, &wrapped.share, &recipient) else {
             return Ok(None);
         };
         let mut body = Zeroizing::new(wrapped.body);

@@ -129,7 +129,7 @@ impl Client {
                 Ok(()) => return Ok(()),
                 Err(cause) => retry.record_error(&self.engines.endpoints()[self.current], &cause),
             }
-            if let Some(error) = retry.login.take() {
+            if let Some(error) = retry.login_error.take() {
                 self.identity = previous;
                 return Err(error);
             }
@@ -195,7 +195,7 @@ impl Client {
                     if let Err(cause) = connection.login(identity, deadline) {
                         self.connection = None;
                         retry.record_error(self.endpoint(), &cause);
-                        if let Some(error) = retry.login.take() {
+                        if let Some(error) = retry.login_error.take() {
                             return Err(error);
                         }
                     }
@@ -287,7 +287,7 @@ struct RetryState {
     /// The number of failed attempts, over all engines.
     attempts: usize,
     /// A login refusal that every other engine would return too.
-    login: Option<Error>,
+    login_error: Option<Error>,
     rounds: usize,
 }
 
@@ -297,7 +297,9 @@ impl RetryState {
             ConnectionError::Login(refusal) if refusal.code.blame() == Blame::Engine => {
                 self.refusal = Some(refusal.clone());
             }
-            ConnectionError::Login(refusal) => self.login = Some(Error::Login(refusal.clone())),
+            ConnectionError::Login(refusal) => {
+                self.login_error = Some(Error::Login(refusal.clone()));
+            }
             _ => {}
         }
         self.engines.retain(|engine| engine.endpoint != *endpoint);

@@ -60,8 +60,8 @@ impl KnownPassword {
 
 struct State {
     password: Option<Secret>,
-    by_peer: bool,
-    stamp: Option<FileStamp>,
+    logs_in_by_uid: bool,
+    file_stamp: Option<FileStamp>,
     token: Option<Token>,
     /// Whether this process created the session.
     is_own: bool,
@@ -134,8 +134,9 @@ impl Identity {
     /// 1,024 bytes, or is readable by users other than its owner. The group root may read it, as it
     /// can read systemd's credentials.
     pub fn from_file(user: UserName, path: &Path) -> Result<Arc<Self>, IdentityError> {
-        let (password, stamp) = password_file::read(path)?;
-        let state = State { password: Some(password), stamp: Some(stamp), ..State::new() };
+        let (password, file_stamp) = password_file::read(path)?;
+        let state =
+            State { password: Some(password), file_stamp: Some(file_stamp), ..State::new() };
         Ok(Self::new(Some(user), Some(path.to_owned()), state))
     }
 
@@ -153,7 +154,7 @@ impl Identity {
     ) -> Result<Arc<Self>, IdentityError> {
         match (Self::from_file(user.clone(), path), known) {
             (Err(_), Some(KnownPassword { password, version })) => {
-                let state = State { password: Some(password), stamp: version, ..State::new() };
+                let state = State { password: Some(password), file_stamp: version, ..State::new() };
                 Ok(Self::new(Some(user), Some(path.to_owned()), state))
             }
             (read, _) => read,
@@ -163,7 +164,7 @@ impl Identity {
     /// Creates an identity that logs in by the uid of this process. This works over Unix sockets,
     /// for a user that was created with `hsm user create --peer-uid`.
     pub fn with_process_uid(user: UserName) -> Arc<Self> {
-        Self::new(Some(user), None, State { by_peer: true, ..State::new() })
+        Self::new(Some(user), None, State { logs_in_by_uid: true, ..State::new() })
     }
 
     /// The former name of [`Self::with_process_uid`].
@@ -188,7 +189,7 @@ impl Identity {
     pub fn password(&self) -> Option<KnownPassword> {
         let state = self.state();
         let password = state.password.as_ref()?.duplicate();
-        Some(KnownPassword { password, version: state.stamp })
+        Some(KnownPassword { password, version: state.file_stamp })
     }
 
     /// Adopts an existing session. The password or uid is only used once that session ends.
@@ -237,7 +238,9 @@ impl Identity {
         now: Instant,
     ) -> Option<Credential> {
         let mut state = self.state();
-        if !(state.by_peer && matches!(engine, Endpoint::Tcp(remote) if remote.has_local_engines)) {
+        if !(state.logs_in_by_uid
+            && matches!(engine, Endpoint::Tcp(remote) if remote.has_local_engines))
+        {
             drop(state);
             return Some(self.credential(now));
         }
@@ -280,7 +283,7 @@ impl Identity {
                 let login = FreshLogin::Password(login);
                 Credential::Login { login, permit: LoginPermit(Arc::clone(self)) }
             }
-            (Some(user), None) if state.by_peer => {
+            (Some(user), None) if state.logs_in_by_uid => {
                 let login = FreshLogin::Peer(PeerLogin { user: user.clone() });
                 state.is_permit_held = true;
                 Credential::Login { login, permit: LoginPermit(Arc::clone(self)) }
@@ -373,12 +376,12 @@ impl Identity {
     fn reload_password(&self, state: &mut State) -> Result<(), IdentityError> {
         let Some(path) = &self.file else { return Ok(()) };
         match FileStamp::of(path) {
-            Some(stamp) if Some(stamp) == state.stamp => Ok(()),
+            Some(file_stamp) if Some(file_stamp) == state.file_stamp => Ok(()),
             None if state.password.is_some() => Ok(()),
             _ => {
-                let (password, stamp) = password_file::read(path)?;
+                let (password, file_stamp) = password_file::read(path)?;
                 state.password = Some(password);
-                state.stamp = Some(stamp);
+                state.file_stamp = Some(file_stamp);
                 state.refused = None;
                 Ok(())
             }
@@ -414,14 +417,14 @@ impl State {
 
     /// Returns whether a login without a token is possible.
     fn can_log_in(&self) -> bool {
-        self.password.is_some() || self.by_peer
+        self.password.is_some() || self.logs_in_by_uid
     }
 
     fn new() -> Self {
         Self {
             password: None,
-            by_peer: false,
-            stamp: None,
+            logs_in_by_uid: false,
+            file_stamp: None,
             token: None,
             is_own: false,
             next_serial: 1,

@@ -44,16 +44,18 @@ impl Members {
     /// Updates the machines from the list that the engine at `from` returned.
     pub fn update(&mut self, from: &Endpoint, list: &MachineList) {
         let is_usable = match list.contact {
+            // The engine has no shared store, so there are no other machines.
             Contact::Alone => {
                 *self = Self::default();
                 return;
             }
             // An engine that has just started does not know any machine yet.
             Contact::InTouch => !list.machines.is_empty(),
-            // The list may be stale, but is better than none.
+            // The engine gets no updates or has diverged. A stale list is better than none.
             Contact::CutOff { .. } | Contact::Parted { .. } => self.machines.is_empty(),
         };
         let address = from.address();
+        let reporting_machine = list.own;
         let was_listed = self.by_address(&address).is_some();
         if is_usable {
             let reported =
@@ -62,9 +64,9 @@ impl Members {
         }
         self.aliases.retain(|(alias, _)| *alias != address);
         if let Endpoint::Unix(_) = from {
-            self.local = Some(list.own);
+            self.local = Some(reporting_machine);
         } else if !was_listed && self.aliases.len() < MAX_MACHINES {
-            self.aliases.push((address, list.own));
+            self.aliases.push((address, reporting_machine));
         }
     }
 

@@ -14,7 +14,7 @@ pub(crate) struct OperationInfo {
     /// logins and store changes are not quick.
     pub(crate) quick: bool,
     /// Whether the operation modifies the store.
-    pub(crate) changes: bool,
+    pub(crate) is_write: bool,
     /// Whether the request or its reply contains a secret, so that their buffers must be zeroized.
     pub(crate) secret: bool,
 }
@@ -26,7 +26,7 @@ impl OperationInfo {
             name: T::NAME,
             repeatable: matches!(T::REPEAT, Repeat::Safe),
             quick: T::ROW.quick,
-            changes: matches!(T::ROW.effect, Effect::Change),
+            is_write: matches!(T::ROW.effect, Effect::Change),
             secret: T::SECRET,
         }
     }

@@ -103,7 +103,7 @@ impl<T> Session<T> {
 
     /// Sends a request whose body is already encoded.
     pub(crate) fn request(&mut self, tag: T, body: &[u8], secret: bool) -> Result<(), SendError> {
-        self.check(body, RESERVED_SLOTS)?;
+        self.check_can_send(body, RESERVED_SLOTS)?;
         self.send(Expected::Request(tag), body, secret);
         Ok(())
     }
@@ -115,7 +115,7 @@ impl<T> Session<T> {
         operation: &O,
     ) -> Result<(), SendError> {
         let body = encode(operation);
-        self.check(&body, 0)?;
+        self.check_can_send(&body, 0)?;
         self.send(Expected::Request(tag), &body, false);
         Ok(())
     }
@@ -223,7 +223,7 @@ impl<T> Session<T> {
         login: &O,
     ) -> Result<(), SendError> {
         let body = encode(login);
-        self.check(&body, 0)?;
+        self.check_can_send(&body, 0)?;
         self.send(Expected::Login(O::NAME), &body, true);
         Ok(())
     }
@@ -236,7 +236,7 @@ impl<T> Session<T> {
         self.in_flight.len() < max && self.outgoing.unwritten().len() < MAX_UNWRITTEN
     }
 
-    fn check(&self, body: &[u8], reserved: usize) -> Result<(), SendError> {
+    fn check_can_send(&self, body: &[u8], reserved: usize) -> Result<(), SendError> {
         let length = HEADER + body.len();
         if self.limits.is_some() && length > self.frame_limit() {
             return Err(SendError::TooLong { length, limit: self.frame_limit() });
@@ -246,7 +246,7 @@ impl<T> Session<T> {
 
     fn send(&mut self, expected: Expected<T>, body: &[u8], secret: bool) {
         let entry = self.in_flight.vacant_entry();
-        // The slot fits, because `check` limits the number of slots to a `u16`.
+        // The slot fits, because `check_can_send` limits the number of slots to a `u16`.
         let id = u32::from(self.generation) << 16 | (entry.key() as u32 & 0xffff);
         self.generation = self.generation.wrapping_add(1);
         entry.insert((id, expected));

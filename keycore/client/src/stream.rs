@@ -118,13 +118,16 @@ impl Write for Stream {
 pub(crate) struct TrackedSocket<S> {
     /// Dropped first, because the descriptor's number can be reused as soon as the socket is
     /// closed.
-    _open: Option<Registration>,
+    _registration: Option<Registration>,
     socket: S,
 }
 
 impl<S: Socket> TrackedSocket<S> {
     fn new(socket: S, descriptors: &Arc<OpenDescriptors>) -> Self {
-        Self { _open: socket.descriptor().map(|number| descriptors.register(number)), socket }
+        Self {
+            _registration: socket.descriptor().map(|number| descriptors.register(number)),
+            socket,
+        }
     }
 }
 

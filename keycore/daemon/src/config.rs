@@ -198,7 +198,7 @@ impl Default for Config {
     ///
     /// Defaults of the limits that `keycore-engine` enforces come from its `Options`.
     fn default() -> Self {
-        let engine = keycore_engine::Options::new(0, 0);
+        let defaults = keycore_engine::Options::new(0, 0);
         Self {
             state_dir: "/var/lib/hsm-engine".into(),
             socket_dir: "/run/hsm-engine".into(),
@@ -215,18 +215,18 @@ impl Default for Config {
             max_queue: NonZeroUsize::MIN.saturating_add(4_095),
             // Together with the engine's other files, this fits the lowest common limit of 4,096.
             max_connections: NonZeroUsize::MIN.saturating_add(3_999),
-            max_in_flight: engine.max_in_flight,
-            key_cache: engine.key_cache,
-            session_lifetime: engine.session_lifetime,
-            session_idle: engine.session_idle,
-            max_users: engine.max_users,
-            max_keys: engine.max_keys,
-            max_user_keys: engine.max_user_keys,
-            max_objects: engine.max_objects,
-            max_user_objects: engine.max_user_objects,
-            max_key_shares: NonZeroUsize::new(engine.max_key_shares).unwrap_or(NonZeroUsize::MIN),
-            rsa_sign_and_decrypt: engine.rsa_sign_and_decrypt,
-            max_user_sessions: NonZeroUsize::new(engine.max_user_sessions)
+            max_in_flight: defaults.max_in_flight,
+            key_cache: defaults.key_cache,
+            session_lifetime: defaults.session_lifetime,
+            session_idle: defaults.session_idle,
+            max_users: defaults.max_users,
+            max_keys: defaults.max_keys,
+            max_user_keys: defaults.max_user_keys,
+            max_objects: defaults.max_objects,
+            max_user_objects: defaults.max_user_objects,
+            max_key_shares: NonZeroUsize::new(defaults.max_key_shares).unwrap_or(NonZeroUsize::MIN),
+            rsa_sign_and_decrypt: defaults.rsa_sign_and_decrypt,
+            max_user_sessions: NonZeroUsize::new(defaults.max_user_sessions)
                 .unwrap_or(NonZeroUsize::MIN),
             sandbox: Sandbox::BestEffort,
             accept_audit_loss: Vec::new(),

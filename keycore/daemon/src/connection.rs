@@ -22,7 +22,8 @@ use buffer::{Inbox, Outbox};
 use deadlines::Deadlines;
 pub(crate) use stream::Stream;
 
-/// The resources that the event loop lends to a connection for one turn.
+/// The resources that a connection uses during one turn, that is, one call of
+/// [`Connection::drive`].
 pub(crate) struct TurnContext<'a> {
     /// The engine that handles requests.
     pub(crate) engine: &'a Engine,
@@ -44,7 +45,7 @@ pub(crate) struct TurnContext<'a> {
 
 /// The outcome of a connection's turn.
 #[derive(Debug)]
-pub(crate) enum Turn {
+pub(crate) enum TurnOutcome {
     /// The connection has no work until its socket becomes ready or a job completes.
     Idle,
     /// The connection has more work, and yields to the other connections first.
@@ -57,7 +58,7 @@ pub(crate) enum Turn {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CloseReason {
     #[error("the client closed it")]
-    Ended,
+    ClosedByClient,
     #[error("the engine refused the first request")]
     Refused,
     #[error("the engine is shutting down")]
@@ -79,7 +80,7 @@ impl CloseReason {
     /// by the network or the engine.
     fn is_by_client(&self) -> bool {
         match self {
-            Self::Ended => true,
+            Self::ClosedByClient => true,
             Self::Socket(error) => matches!(
                 error.kind(),
                 ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof
@@ -112,11 +113,11 @@ pub(crate) struct Connection {
     /// The current frame length limit, which is small until the hello is answered.
     frame_limit: usize,
     /// The client has shut down its write side; data sent earlier may still be unread.
-    closing: bool,
+    read_closed: bool,
     /// The end of the stream has been read.
     eof: bool,
     /// The engine has refused a request and closes the connection after that reply.
-    refused: bool,
+    close_after_reply: bool,
     /// When the unread bytes arrived.
     arrived_at: Duration,
     /// Set if the peer may not connect. The first request gets this reply, and then the connection
@@ -147,9 +148,9 @@ impl Connection {
             readable: true,
             in_flight: 0,
             frame_limit: MAX_HELLO_FRAME,
-            closing: false,
+            read_closed: false,
             eof: false,
-            refused: false,
+            close_after_reply: false,
             arrived_at: now,
             rejected: None,
         }
@@ -179,10 +180,10 @@ impl Connection {
         self.stream.source()
     }
 
-    /// Marks the socket as readable. `closing` means that the peer has shut down its write side.
-    pub(crate) fn on_readable(&mut self, closing: bool) {
+    /// Marks the socket as readable. `read_closed` is set if the peer has shut down writing.
+    pub(crate) fn on_readable(&mut self, read_closed: bool) {
         self.readable = true;
-        self.closing |= closing;
+        self.read_closed |= read_closed;
     }
 
     /// Whether replies are waiting for the socket to become writable.
@@ -190,29 +191,34 @@ impl Connection {
         self.unsent() > 0
     }
 
-    /// Reads requests and writes replies. Handles at most `burst` frames, so that a flooding client
-    /// can't starve the other connections.
-    pub(crate) fn turn(&mut self, context: &TurnContext<'_>, burst: usize, now: Now) -> Turn {
-        let turn = match self.read_requests(context, burst, now) {
-            Ok(turn) => turn,
-            Err(reason) => return Turn::Close(reason),
+    /// Reads requests and writes replies. Handles at most `max_frames` frames, so that a flooding
+    /// client can't starve the other connections.
+    pub(crate) fn drive(
+        &mut self,
+        context: &TurnContext<'_>,
+        max_frames: usize,
+        now: Now,
+    ) -> TurnOutcome {
+        let outcome = match self.read_requests(context, max_frames, now) {
+            Ok(outcome) => outcome,
+            Err(reason) => return TurnOutcome::Close(reason),
         };
         match self.stream.send(&mut self.outbox) {
             Ok(progress) => self.deadlines.on_write(progress, self.unsent(), now.mono),
-            Err(error) => return Turn::Close(error.into()),
+            Err(error) => return TurnOutcome::Close(error.into()),
         }
         if self.in_flight == 0 && self.unsent() == 0 {
-            if self.refused {
-                return Turn::Close(CloseReason::Refused);
+            if self.close_after_reply {
+                return TurnOutcome::Close(CloseReason::Refused);
             }
             if context.draining {
-                return Turn::Close(CloseReason::Drained);
+                return TurnOutcome::Close(CloseReason::Drained);
             }
-            if self.eof && matches!(turn, Turn::Idle) {
-                return Turn::Close(CloseReason::Ended);
+            if self.eof && matches!(outcome, TurnOutcome::Idle) {
+                return TurnOutcome::Close(CloseReason::ClosedByClient);
             }
         }
-        turn
+        outcome
     }
 
     /// Queues the reply for a job that a worker has completed.
@@ -252,10 +258,10 @@ impl Connection {
         self.deadlines.is_running()
     }
 
-    /// Returns the socket's error, or [`CloseReason::Ended`] if the client closed it.
+    /// Returns the socket's error, or [`CloseReason::ClosedByClient`] if the client closed it.
     pub(crate) fn close_reason(&mut self) -> CloseReason {
         match self.stream.take_error() {
-            Ok(None) => CloseReason::Ended,
+            Ok(None) => CloseReason::ClosedByClient,
             Ok(Some(error)) | Err(error) => CloseReason::Socket(error),
         }
     }
@@ -277,46 +283,46 @@ impl Connection {
     fn read_requests(
         &mut self,
         context: &TurnContext<'_>,
-        burst: usize,
+        max_frames: usize,
         now: Now,
-    ) -> Result<Turn, CloseReason> {
+    ) -> Result<TurnOutcome, CloseReason> {
         let mut frames = 0;
         let mut reads = 0;
         // When work on the next request began.
         let mut started_at = now.mono;
         loop {
-            let mut complete = true;
+            let mut has_full_frame = true;
             while self.may_read(context) {
-                if frames == burst {
-                    return Ok(Turn::Yield);
+                if frames == max_frames {
+                    return Ok(TurnOutcome::Yield);
                 }
-                complete = self.handle_frame(context, now, &mut started_at)?;
-                if !complete {
+                has_full_frame = self.handle_frame(context, now, &mut started_at)?;
+                if !has_full_frame {
                     break;
                 }
                 frames += 1;
             }
             // `may_read` applies backpressure. An event from the socket or a worker triggers the
             // next turn.
-            if complete {
+            if has_full_frame {
                 self.deadlines.on_read_paused();
-                return Ok(Turn::Idle);
+                return Ok(TurnOutcome::Idle);
             }
             self.deadlines.on_partial_frame(self.inbox.unread().len(), frames > 0, now.mono);
             if self.eof || !self.readable {
-                return Ok(Turn::Idle);
+                return Ok(TurnOutcome::Idle);
             }
             if reads == Self::MAX_READS_PER_TURN {
-                return Ok(Turn::Yield);
+                return Ok(TurnOutcome::Yield);
             }
             reads += 1;
             self.arrived_at = context.woken_at;
             match self.stream.receive(&mut self.inbox) {
                 Ok((0, _)) => self.eof = true,
                 // A short read has emptied the socket (epoll(7)), and the next byte triggers an
-                // event. EOF may have been reported by an earlier event, so with `closing`, keep
-                // reading until it is reached.
-                Ok((_, more)) => self.readable = more || self.closing,
+                // event. EOF may have been reported by an earlier event, so with `read_closed`,
+                // keep reading until it is reached.
+                Ok((_, more)) => self.readable = more || self.read_closed,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.readable = false,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error.into()),
@@ -327,7 +333,7 @@ impl Connection {
     /// Backpressure: no more requests are read from a client that has too many unanswered ones, or
     /// that doesn't read its replies. So it can't make the engine's buffers grow.
     fn may_read(&self, context: &TurnContext<'_>) -> bool {
-        !self.refused
+        !self.close_after_reply
             && !context.draining
             && self.in_flight < context.max_in_flight
             && self.outbox.unsent() <= Self::MAX_UNSENT
@@ -349,7 +355,7 @@ impl Connection {
         if let Some(refusal) = &self.rejected {
             self.outbox.push(request, &Err(refusal.clone()));
             self.deadlines.on_reply_queued(now.mono);
-            self.refused = true;
+            self.close_after_reply = true;
             self.inbox.consume(frame_len);
             return Ok(true);
         }
@@ -410,7 +416,7 @@ impl Connection {
     fn answer(&mut self, request: u32, answer: &Answer, now: Duration) {
         self.outbox.push(request, &answer.result);
         self.deadlines.on_reply_queued(now);
-        self.refused |= answer.close;
+        self.close_after_reply |= answer.close;
     }
 }
 
@@ -423,7 +429,7 @@ mod tests {
     fn only_closes_caused_by_the_client_are_attributed_to_it() {
         let socket = |kind: ErrorKind| CloseReason::Socket(kind.into());
         for by_client in [
-            CloseReason::Ended,
+            CloseReason::ClosedByClient,
             socket(ErrorKind::ConnectionReset),
             socket(ErrorKind::BrokenPipe),
             socket(ErrorKind::UnexpectedEof),

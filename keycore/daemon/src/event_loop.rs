@@ -19,7 +19,7 @@ use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
 use crate::clock::Clock;
-use crate::connection::{CloseReason, Connection, Stream, Turn, TurnContext};
+use crate::connection::{CloseReason, Connection, Stream, TurnContext, TurnOutcome};
 use crate::connection_id::ConnectionId;
 use crate::listener::{Listener, Listeners};
 use crate::peer::PeerFilter;
@@ -361,24 +361,24 @@ impl EventLoop {
             if !client.queued {
                 continue; // Stale entry of a closed connection that used this slot.
             }
-            let Some(burst) = self.quotas.take(client.connection.group()) else {
+            let Some(max_frames) = self.quotas.take(client.connection.group()) else {
                 self.ready.push_back(slot);
                 continue;
             };
             client.queued = false;
-            let turn = client.connection.turn(&context, burst, self.clock.now());
-            let turn = match client.watch_writable(&self.poll, slot) {
-                Ok(()) => turn,
-                Err(error) => Turn::Close(CloseReason::Socket(error)),
+            let outcome = client.connection.drive(&context, max_frames, self.clock.now());
+            let outcome = match client.watch_writable(&self.poll, slot) {
+                Ok(()) => outcome,
+                Err(error) => TurnOutcome::Close(CloseReason::Socket(error)),
             };
             has_deadlines |= client.connection.has_deadline();
-            match turn {
-                Turn::Idle => {}
-                Turn::Yield => {
+            match outcome {
+                TurnOutcome::Idle => {}
+                TurnOutcome::Yield => {
                     client.queued = true;
                     self.requeue.push(slot);
                 }
-                Turn::Close(reason) => to_close.push((slot, reason)),
+                TurnOutcome::Close(reason) => to_close.push((slot, reason)),
             }
         }
         self.ready.extend(self.requeue.drain(..));

@@ -1,8 +1,8 @@
 //! The HSM engine as processes: a supervisor and its replicas.
 //!
 //! ```text
-//! supervisor ──┬─ replica 0: event loop ─ worker pool ─ follower, recorder
-//!  (no keys)   └─ replica 1: event loop ─ worker pool ─ follower, recorder
+//! supervisor ──┬─ replica 0: event loop ─ worker pool ─ background tasks
+//!  (no keys)   └─ replica 1: event loop ─ worker pool ─ background tasks
 //!                        └──────────── store.db ───────────┘
 //! ```
 //!

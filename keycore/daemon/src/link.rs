@@ -64,16 +64,17 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// A replica's replication resources. Dropping it removes their files from the socket directory.
 pub(crate) struct Replication {
     pub(crate) link: StoreLink,
+    /// The link and the commit key, which all store handles of this process share.
     pub(crate) sharing: Arc<Sharing>,
     /// The replica's number in the cluster.
     pub(crate) number: u16,
-    status: PathBuf,
+    status_path: PathBuf,
     _socket: SocketFile,
 }
 
 impl Drop for Replication {
     fn drop(&mut self) {
-        let _best_effort = std::fs::remove_file(&self.status);
+        let _best_effort = std::fs::remove_file(&self.status_path);
     }
 }
 
@@ -90,7 +91,7 @@ struct Shared {
     /// Notified after each state change that a thread may be waiting for.
     changed: Condvar,
     /// Held by the thread that writes updates to the machine's copy.
-    writing: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// The replica's description of itself, for the link.
@@ -111,7 +112,7 @@ struct State {
     accepts_updates: bool,
     connection: Option<Arc<Writer>>,
     /// The link's description of the shared store.
-    store: String,
+    store_description: String,
     /// When the link sent its last message.
     last_message_at: Duration,
     /// Why the link can't reach the shared store.
@@ -123,7 +124,7 @@ struct State {
     refresh: Option<(u64, Duration)>,
     /// The shared store's head as of the last update. The outer `None` means that there was no
     /// update yet, the inner one that the store has no cluster.
-    shared: Option<Option<Head>>,
+    shared_head: Option<Option<Head>>,
     /// The link's last report on the state of the shared store.
     condition: Condition,
     /// How the copy compared with the shared store in the last update.
@@ -152,15 +153,15 @@ struct State {
     /// The latest machine list, and when it was received.
     machines: (Vec<ObservedMachine>, Duration),
     /// The head of the local copy.
-    copy: Option<Head>,
+    copy_head: Option<Head>,
     /// The last commit that the engine has applied to its in-memory state.
     applied: Revision,
-    /// The values of `copy` and `applied` that were last sent to the link.
+    /// The values of `copy_head` and `applied` that were last sent to the link.
     last_reported: Option<(Option<Head>, Revision)>,
     /// Wakes the thread that follows the store.
-    follower: Weak<SyncSender<()>>,
+    follower_waker: Weak<SyncSender<()>>,
     /// The reason why this process must be restarted.
-    restart: Option<&'static str>,
+    restart_reason: Option<&'static str>,
     /// Whether the copy has records that this cluster's engines did not write.
     forged: bool,
     /// Collects the shared store's commits during a call of [`StoreLink::history`].
@@ -218,8 +219,8 @@ impl StoreLink {
             .and_then(|streams| reader::start(link.clone(), copy, divergence, config, streams))
             .and_then(|()| copier::start(link.clone(), copier_copy, Arc::clone(&sharing), config));
         started.map_err(StartError::system("can't start a thread"))?;
-        let status = status::path(config, index);
-        Ok(Some(Replication { link, sharing, number, status, _socket: file }))
+        let status_path = status::path(config, index);
+        Ok(Some(Replication { link, sharing, number, status_path, _socket: file }))
     }
 
     /// Reads the store's replication state and the time of the last contact, in milliseconds since
@@ -258,7 +259,7 @@ impl StoreLink {
         {
             let mut state = link.state();
             state.saved_contact = contact.and_then(|wall| link.0.contact_from_wall_clock(wall));
-            state.copy = follower::head(&replication);
+            state.copy_head = follower::head(&replication);
         }
         let sharing = Sharing::new(Box::new(link.clone()));
         let copy = SharedCopy::open(path, Arc::clone(&sharing))?;
@@ -268,12 +269,12 @@ impl StoreLink {
     fn new(info: ReplicaInfo, clock: Clock) -> Self {
         let state = Mutex::default();
         let changed = Condvar::new();
-        Self(Arc::new(Shared { clock, info, state, changed, writing: Mutex::default() }))
+        Self(Arc::new(Shared { clock, info, state, changed, write_lock: Mutex::default() }))
     }
 
     /// Registers the thread that follows the store, so that updates wake it.
     pub(crate) fn set_follower(&self, follower: &Arc<SyncSender<()>>) {
-        self.state().follower = Arc::downgrade(follower);
+        self.state().follower_waker = Arc::downgrade(follower);
     }
 
     /// Records the last commit that the engine has applied, and reports it to the link.
@@ -288,16 +289,16 @@ impl StoreLink {
 
     /// Whether the store is shared with other machines.
     pub(crate) fn is_shared(&self) -> bool {
-        self.state().copy.is_some()
+        self.state().copy_head.is_some()
     }
 
     /// Returns the reason why this process must be restarted, if any.
     pub(crate) fn restart_reason(&self) -> Option<&'static str> {
-        self.state().restart
+        self.state().restart_reason
     }
 
     fn restart_for_new_number(&self) {
-        self.state().restart = Some("this machine has another number in the cluster");
+        self.state().restart_reason = Some("this machine has another number in the cluster");
     }
 
     /// Sends the copy's head and the applied revision to the link, if they have changed.
@@ -305,7 +306,7 @@ impl StoreLink {
         let Some(connection) = self.state().connection.clone() else { return };
         connection.send_latest(|| {
             let mut state = self.state();
-            let position = (state.copy, state.reported_revision());
+            let position = (state.copy_head, state.reported_revision());
             let is_new = state.last_reported.replace(position) != Some(position);
             is_new.then_some(FromEngine::Have { copy: position.0, applied: position.1 })
         });
@@ -371,9 +372,10 @@ impl StoreLink {
         let deadline = Instant::now() + timeout;
         let mut state = self.state();
         loop {
-            let is_known = state.shared.is_some() && !state.condition.is_settling;
+            // `is_settling` means that the link is still discovering the other machines.
+            let is_known = state.shared_head.is_some() && !state.condition.is_settling;
             if (is_known || state.is_excluded) && state.reachable(self.0.clock.mono()).is_some() {
-                return state.shared;
+                return state.shared_head;
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
@@ -504,7 +506,7 @@ impl State {
         self.pending_replies.clear();
         self.refresh = None;
         self.last_reported = None;
-        self.shared = None;
+        self.shared_head = None;
         self.is_up_to_date = false;
         self.condition = Condition::default();
     }

@@ -220,7 +220,7 @@ fn open_engine(
     let standalone_number = || replica_number(number::load(&config.state_dir), index);
     let number = link.map_or_else(standalone_number, |link| link.number);
     let log = open_audit(&config.state_dir.join("audit"), number)?;
-    let engine = Options::new(number, std::process::id());
+    let defaults = Options::new(number, std::process::id());
     let options = Options {
         zone: config.zone.clone(),
         max_in_flight: config.max_in_flight,
@@ -241,8 +241,8 @@ fn open_engine(
             .map(|loss| (loss.replica, loss.anchored))
             .collect(),
         audit_retention: config.audit_retention.retention(),
-        stale_for: config.cluster.as_ref().map_or(engine.stale_for, |cluster| cluster.stale_for),
-        ..engine
+        stale_for: config.cluster.as_ref().map_or(defaults.stale_for, |cluster| cluster.stale_for),
+        ..defaults
     };
     let hint = unseal.as_ref().and_then(UnsealSecret::hint);
     let mut engine = Engine::open(store, watcher_store, log, unseal, options, clock.now())
@@ -258,11 +258,11 @@ fn open_engine(
 
 fn open_audit(dir: &Path, index: u16) -> Result<keycore_audit::Log, StartError> {
     let (chain, sink, recovery) = keycore_audit::file::open(dir, index)?;
-    if let Some(cut) = recovery.cut {
+    if let Some(torn_tail) = recovery.cut {
         tracing::warn!(
-            segment = %cut.segment.display(),
-            bytes = cut.length,
-            kept_in = %cut.kept_in.display(),
+            segment = %torn_tail.segment.display(),
+            bytes = torn_tail.length,
+            kept_in = %torn_tail.kept_in.display(),
             "the audit log ended in an incomplete record, as after a crash; it goes on before it"
         );
     }

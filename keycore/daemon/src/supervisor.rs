@@ -76,10 +76,10 @@ struct Supervisor<'a> {
     child_exited: UnixStream,
     /// Receives SIGHUP, which requests a configuration reload.
     hangups: Option<UnixStream>,
-    /// Receives SIGUSR2, which requests an upgrade to the executable at `installed`.
+    /// Receives SIGUSR2, which requests an upgrade to the executable at `installed_path`.
     upgrades: UnixStream,
     /// The file that this process was started from.
-    installed: PathBuf,
+    installed_path: PathBuf,
     program: Program,
     /// During an upgrade, the program to roll back to if the new one does not start.
     previous_program: Option<Program>,
@@ -152,7 +152,7 @@ impl<'a> Supervisor<'a> {
             child_exited,
             hangups,
             upgrades,
-            installed: std::env::current_exe()?,
+            installed_path: std::env::current_exe()?,
             program: Program::Current,
             previous_program: None,
             replicas,
@@ -292,9 +292,9 @@ impl<'a> Supervisor<'a> {
             let pid = process.pid();
             let uptime = process.uptime();
             directory::remove_pid_file(&self.config.pid_path(index), pid);
-            let how = describe(status);
+            let exit_reason = describe(status);
             if self.kill_at.is_some() {
-                tracing::info!(replica = index, pid, how, "engine ended");
+                tracing::info!(replica = index, pid, how = exit_reason, "engine ended");
                 replica.state = State::Stopped;
                 continue;
             }
@@ -302,7 +302,7 @@ impl<'a> Supervisor<'a> {
                 tracing::info!(
                     replica = index,
                     pid,
-                    how,
+                    how = exit_reason,
                     "engine ended, to be started with the new configuration"
                 );
                 replica.state = State::Waiting(Instant::now());
@@ -325,7 +325,7 @@ impl<'a> Supervisor<'a> {
             tracing::warn!(
                 replica = index,
                 pid,
-                how,
+                how = exit_reason,
                 restart_in_ms = delay.as_millis(),
                 "engine died"
             );
@@ -355,8 +355,8 @@ impl<'a> Supervisor<'a> {
 
     /// Like [`Self::reload`], but with the currently installed executable.
     fn upgrade(&mut self) {
-        let checked = Program::open(&self.installed)
-            .map_err(|error| format!("{}: {error}", self.installed.display()))
+        let checked = Program::open(&self.installed_path)
+            .map_err(|error| format!("{}: {error}", self.installed_path.display()))
             .and_then(|new| reload::check(&new, self.config, &self.config_path).map(|()| new));
         match checked {
             Ok(new) => {

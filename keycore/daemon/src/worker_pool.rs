@@ -4,7 +4,7 @@
 //! The queue is bounded and serves client groups round-robin (`fair_queue`). Heavy jobs never
 //! occupy the last thread (`schedule`).
 //!
-//! Waking the event loop costs a tenth of an RSA signature. While brief jobs are queued, results
+//! Waking the event loop costs a tenth of an RSA signature. While short jobs are queued, results
 //! are therefore announced in batches. A batch is at most a quarter of the queue length, which
 //! bounds the delay of each reply.
 //!

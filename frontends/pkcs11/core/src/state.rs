@@ -47,6 +47,7 @@ pub(crate) struct State {
 /// it again: they have dropped root, cleared the environment, or see other directories.
 #[derive(Clone)]
 pub(crate) struct Settings {
+    /// The text in `pReserved` of `C_Initialize`, which may name the configuration file.
     pub(crate) reserved: Option<String>,
     pub(crate) config: Arc<Config>,
     pub(crate) discovery: Option<Discovery>,
@@ -54,6 +55,7 @@ pub(crate) struct Settings {
 
 /// The state of an initialized library.
 pub(crate) struct Library {
+    /// See [`Settings::reserved`].
     pub(crate) reserved: Option<String>,
     pub(crate) config: Arc<Config>,
     /// The known engines. `None` until the first connection.

@@ -89,11 +89,11 @@ fn tail_torn_at_any_byte_is_recovered() {
             (count_before..=14).contains(&recovered),
             "cut at {length}: {recovered} records are left"
         );
-        if let Some(cut) = &recovery.cut {
-            let torn = fs::read(&cut.kept_in).unwrap();
-            assert_eq!(torn.len() as u64, cut.length);
+        if let Some(torn_tail) = &recovery.cut {
+            let torn = fs::read(&torn_tail.kept_in).unwrap();
+            assert_eq!(torn.len() as u64, torn_tail.length);
             assert!(original[..length].ends_with(&torn));
-            fs::remove_file(&cut.kept_in).unwrap();
+            fs::remove_file(&torn_tail.kept_in).unwrap();
         }
         log.append(&entry("after the crash")).unwrap();
         log.sync().unwrap();

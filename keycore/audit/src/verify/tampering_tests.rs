@@ -102,7 +102,7 @@ type Verdict = Option<(u64, Violation)>;
 fn verdict(dir: &Path, trust: Trust<'_>) -> Verdict {
     match verify(dir, trust) {
         Ok(_) => None,
-        Err(VerifyError::Broken { sequence, wrong, .. }) => Some((sequence, wrong)),
+        Err(VerifyError::Broken { sequence, wrong: violation, .. }) => Some((sequence, violation)),
         Err(other) => panic!("{other}"),
     }
 }
@@ -249,8 +249,8 @@ fn verify_own_checks_anchors_only_for_own_replicas() {
     let mut anchors: Vec<_> = [0, 1].map(|n| extend(elsewhere.path(), n, 1, 9)).into();
     anchors.extend([128, 129].map(|replica| extend(dir.path(), replica, 1, 6)));
     let trust = Trust { key: Some(public_key(1)), anchors: &anchors };
-    let own = 128..=191;
-    assert_eq!(verify_own(dir.path(), trust, &own).unwrap().replicas.len(), 3);
+    let local_replicas = 128..=191;
+    assert_eq!(verify_own(dir.path(), trust, &local_replicas).unwrap().replicas.len(), 3);
     assert_eq!(
         verdict(dir.path(), trust),
         Some((4, Violation::Signature)),
@@ -258,8 +258,8 @@ fn verify_own_checks_anchors_only_for_own_replicas() {
     );
 
     fs::remove_dir_all(replica_directory(dir.path(), 129)).unwrap();
-    let removed = verify_own(dir.path(), trust, &own).unwrap_err();
-    let VerifyError::Broken { wrong, path, .. } = removed else { panic!("{removed}") };
-    assert_eq!(wrong, Violation::RolledBack { anchor: anchors[3].sequence });
+    let removed = verify_own(dir.path(), trust, &local_replicas).unwrap_err();
+    let VerifyError::Broken { wrong: violation, path, .. } = removed else { panic!("{removed}") };
+    assert_eq!(violation, Violation::RolledBack { anchor: anchors[3].sequence });
     assert_eq!(path, replica_directory(dir.path(), 129));
 }

@@ -83,10 +83,11 @@ fn mutated_log_verifies_only_if_truncated_between_records() {
         let mut bytes = original.clone();
         mutate(&mut random, &mut bytes);
         // Records missing at the end are only detected with checkpoints and anchors.
-        let cut = ends.contains(&bytes.len()) && original.starts_with(&bytes);
+        let is_truncated_between_records =
+            ends.contains(&bytes.len()) && original.starts_with(&bytes);
         assert_eq!(
             checks::segment_verifies(directory.path(), &bytes),
-            cut,
+            is_truncated_between_records,
             "change {n}: {bytes:02x?}"
         );
     }

@@ -13,13 +13,13 @@ pub(crate) fn identity() -> Identity {
 
 /// Reads `file` in pieces. The result must be a complete backup, or an error with a message. A
 /// damaged file must yield no unauthenticated item.
-pub(crate) fn backup(file: &[u8], input: usize) -> bool {
+pub(crate) fn backup(file: &[u8], chunk_len: usize) -> bool {
     let peeked = BackupReader::peek(file);
     let mut reader = BackupReader::new(DecryptionKey::Identity(identity()));
     let mut items = 0;
     let mut outcome = Ok(());
-    for input in file.chunks(input.max(1)) {
-        outcome = reader.push(input, |_| {
+    for chunk in file.chunks(chunk_len.max(1)) {
+        outcome = reader.push(chunk, |_| {
             items += 1;
             Ok::<_, BackupError>(())
         });

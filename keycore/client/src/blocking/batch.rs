@@ -46,7 +46,7 @@ impl Client {
             name: "",
             repeatable: true,
             quick: true,
-            changes: false,
+            is_write: false,
             secret: false,
         };
         let silence_limit = self.silence_limit(info, deadline);

@@ -158,7 +158,7 @@ impl Engines {
                     Ok((connection, hello)) => return Ok((index, connection, hello)),
                     Err(cause) => retry.record_error(&self.endpoints[index], &cause),
                 }
-                if let Some(error) = retry.login.take() {
+                if let Some(error) = retry.login_error.take() {
                     return Err(error);
                 }
             }

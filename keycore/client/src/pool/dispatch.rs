@@ -53,7 +53,7 @@ pub(super) struct Dispatch {
     counters: PoolCounters,
     /// The deadline of the timer, if it is set.
     timer_deadline: Option<Instant>,
-    ticker: Option<Waker>,
+    timer_waker: Option<Waker>,
     waiting_for_usable: Vec<Waker>,
 }
 
@@ -76,7 +76,7 @@ impl Dispatch {
             rotation: 0,
             counters: PoolCounters::default(),
             timer_deadline: None,
-            ticker: None,
+            timer_waker: None,
             waiting_for_usable: Vec::new(),
             options,
         }
@@ -209,7 +209,7 @@ impl Dispatch {
         }
         if self.earliest_deadline.is_none_or(|earliest| deadline < earliest) {
             self.earliest_deadline = Some(deadline);
-            self.arm(deadline);
+            self.arm_timer(deadline);
         }
         self.send_or_queue(key, None, now);
         key
@@ -229,7 +229,7 @@ impl Dispatch {
     /// Handles a newly connected socket, and queues the hello.
     pub(super) fn on_connected(&mut self, index: usize, now: Instant) {
         self.engines[index].on_connected(&self.options, now);
-        self.arm(now + self.options.connect_timeout);
+        self.arm_timer(now + self.options.connect_timeout);
     }
 
     /// Processes `bytes` bytes that were read into the session's buffer.
@@ -296,7 +296,7 @@ impl Dispatch {
         }
         self.engines[index].close_if_drained();
         if let Some(next) = self.engines[index].next_event(&self.options, None) {
-            self.arm(next);
+            self.arm_timer(next);
         }
         if self.engines[index].is_healthy() && !was_healthy {
             self.on_recovered(now);
@@ -365,23 +365,23 @@ impl Dispatch {
                 call.queued_since = Some(now);
             }
             self.queue.push_back(key);
-            self.arm(now + self.options.fail_fast_after);
+            self.arm_timer(now + self.options.fail_fast_after);
         }
     }
 
     fn best_engine(&mut self, key: CallKey, avoid: Option<usize>) -> Option<usize> {
         let healthy =
-            self.best_of(key, |index, engine| engine.is_healthy() && Some(index) != avoid);
+            self.cheapest_engine(key, |index, engine| engine.is_healthy() && Some(index) != avoid);
         let is_avoided =
             |index: usize, engine: &Engine| engine.is_healthy() && Some(index) == avoid;
-        healthy.or_else(|| self.best_of(key, is_avoided)).or_else(|| {
+        healthy.or_else(|| self.cheapest_engine(key, is_avoided)).or_else(|| {
             // If all engines appear frozen, use one anyway: it may be the first to recover.
             let is_unsent = self.call(key)?.attempts().next().is_none();
-            if is_unsent { self.best_of(key, |_, engine| engine.is_ready()) } else { None }
+            if is_unsent { self.cheapest_engine(key, |_, engine| engine.is_ready()) } else { None }
         })
     }
 
-    fn best_of(
+    fn cheapest_engine(
         &mut self,
         key: CallKey,
         is_eligible: impl Fn(usize, &Engine) -> bool,
@@ -396,7 +396,7 @@ impl Dispatch {
             let is_same_host = call.attempts().any(|attempt| {
                 engine.endpoint().shares_remote_host(self.engines[attempt.engine].endpoint())
             });
-            engine.request_cost(call.info.changes) + if is_same_host { SAME_HOST_COST } else { 0 }
+            engine.request_cost(call.info.is_write) + if is_same_host { SAME_HOST_COST } else { 0 }
         };
         let best = (0..count)
             .map(|step| (self.rotation + step) % count)
@@ -438,7 +438,7 @@ impl Dispatch {
         let Some(hedging) = self.options.hedging.filter(|_| self.engines.len() > 1) else { return };
         let due = now + self.latency_stats(index).hedge_delay(&hedging);
         self.engines[index].hedges.push_back((due, key));
-        self.arm(due);
+        self.arm_timer(due);
     }
 
     /// Returns the latency statistics that apply to an engine. A near engine uses those of the
@@ -462,8 +462,8 @@ impl Dispatch {
         if is_engine_unavailable(refusal.code) && can_log_in {
             self.engines[index].on_unavailable(&refusal, now);
         } else if should_avoid_engine(refusal.code) {
-            let changes = self.call(key).is_some_and(|call| call.info.changes);
-            self.engines[index].on_store_error(changes, &refusal, now);
+            let is_write = self.call(key).is_some_and(|call| call.info.is_write);
+            self.engines[index].on_store_error(is_write, &refusal, now);
         }
         let Some(call) = self.call(key) else { return };
         let may_retry = call.info.may_retry_after(refusal.code) && (can_log_in || !session_ended);
@@ -480,7 +480,8 @@ impl Dispatch {
         let requests_sent = u32::from(call.requests_sent);
         self.engines[index].counters.refusals_retried += 1;
         self.counters.failovers += 1;
-        let other = self.best_of(key, |other, engine| other != index && engine.is_healthy());
+        let other =
+            self.cheapest_engine(key, |other, engine| other != index && engine.is_healthy());
         match other {
             Some(other) if requests_sent < u32::from(MAX_REQUESTS_SENT) / 2 => {
                 self.send(key, other, now);
@@ -489,7 +490,7 @@ impl Dispatch {
             _ => {
                 let retry_at = now + timing::RETRY_DELAY * (1 << requests_sent.min(6));
                 self.retries.push(Reverse((retry_at, key)));
-                self.arm(retry_at);
+                self.arm_timer(retry_at);
             }
         }
     }
@@ -503,7 +504,7 @@ impl Dispatch {
         self.drain_queue(now);
         self.reassign_stuck_calls(now);
         // Now that one engine responds, unresponsive ones can be suspected.
-        self.arm(now);
+        self.arm_timer(now);
     }
 
     fn drain_queue(&mut self, now: Instant) {

@@ -242,7 +242,7 @@ impl Engine {
 
     /// Returns the cost of sending one more request to this engine, in units of queued requests.
     /// The cheapest engine gets the request.
-    pub(super) fn request_cost(&self, changes: bool) -> usize {
+    pub(super) fn request_cost(&self, is_write: bool) -> usize {
         /// An idle engine: a system call and wake-ups on both sides, which a batched write avoids.
         const WAKE_COST: usize = 8;
         /// A busy engine: it reads all new requests at once, and needs no wake-up.
@@ -267,21 +267,22 @@ impl Engine {
                 Distance::OtherMachine => NETWORK_COST,
                 Distance::OtherZone => ZONE_COST,
             }
-            + if self.will_refuse(changes) { REFUSAL_COST } else { 0 }
+            + if self.will_refuse(is_write) { REFUSAL_COST } else { 0 }
     }
 
-    fn will_refuse(&self, changes: bool) -> bool {
-        self.avoid_requests_until.is_some() || changes && self.avoid_writes_until.is_some()
+    fn will_refuse(&self, is_write: bool) -> bool {
+        self.avoid_requests_until.is_some() || is_write && self.avoid_writes_until.is_some()
     }
 
     /// Avoids the engine after a store error. An engine that is partitioned from the other machines
     /// can't write but still signs, so a refused write only diverts writes.
-    pub(super) fn on_store_error(&mut self, changes: bool, refusal: &Refusal, now: Instant) {
-        if !self.will_refuse(changes) {
-            warn!(engine = %self.endpoint, %refusal, changes, "temporarily avoiding the engine");
+    pub(super) fn on_store_error(&mut self, is_write: bool, refusal: &Refusal, now: Instant) {
+        if !self.will_refuse(is_write) {
+            warn!(engine = %self.endpoint, %refusal, changes = is_write,
+                "temporarily avoiding the engine");
         }
         let until =
-            if changes { &mut self.avoid_writes_until } else { &mut self.avoid_requests_until };
+            if is_write { &mut self.avoid_writes_until } else { &mut self.avoid_requests_until };
         *until = Some(now + AVOID_DURATION);
     }
 

@@ -27,8 +27,8 @@ pub struct ClusterConfig {
 
 impl Default for ClusterConfig {
     fn default() -> Self {
-        let engine = keycore_engine::Options::new(0, 0);
-        Self { advertise: Vec::new(), stale_for: engine.stale_for, link_uid: None }
+        let defaults = keycore_engine::Options::new(0, 0);
+        Self { advertise: Vec::new(), stale_for: defaults.stale_for, link_uid: None }
     }
 }
 

@@ -27,7 +27,7 @@ const FIRST_TOKEN: usize = usize::MAX / 2;
 /// The TCP listener and its pending handshakes.
 pub(super) struct Handshakes {
     acceptor: Acceptor<TcpListener>,
-    credentials: ServerConfigCache,
+    server_config: ServerConfigCache,
     pending: Slab<PendingHandshake>,
     ready: VecDeque<usize>,
     /// How many of `pending` come from each network.
@@ -59,7 +59,7 @@ impl Handshakes {
     pub(super) fn new(listener: TcpListener, registry: &Registry) -> io::Result<Self> {
         Ok(Self {
             acceptor: Acceptor::new(listener, LISTENER, registry)?,
-            credentials: ServerConfigCache::default(),
+            server_config: ServerConfigCache::default(),
             pending: Slab::new(),
             ready: VecDeque::new(),
             networks: HashMap::new(),
@@ -134,7 +134,7 @@ impl Handshakes {
         if self.networks.get(&network).is_some_and(|&count| count >= Self::MAX_PER_NETWORK) {
             return Err(Rejection::BusyNetwork { network, limit: Self::MAX_PER_NETWORK });
         }
-        let config = self.credentials.current(identity)?.ok_or(Rejection::NoIdentity)?;
+        let config = self.server_config.current(identity)?.ok_or(Rejection::NoIdentity)?;
         configure_socket(&socket).map_err(|source| Rejection::SocketOptions { address, source })?;
         let stream =
             TlsStream::new(socket, config).map_err(|error| Rejection::Identity(error.into()))?;
@@ -174,7 +174,7 @@ impl Handshakes {
             if !std::mem::take(&mut pending.queued) {
                 continue; // Stale entry of an earlier handshake in this slot.
             }
-            match pending.turn(registry, slot) {
+            match pending.drive(registry, slot) {
                 Ok(true) => established.extend(self.finish(slot, registry)),
                 Ok(false) => {}
                 Err(error) if error.kind() == ErrorKind::Interrupted => self.enqueue(slot),
@@ -237,7 +237,7 @@ impl Handshakes {
 }
 
 impl PendingHandshake {
-    fn turn(&mut self, registry: &Registry, slot: usize) -> io::Result<bool> {
+    fn drive(&mut self, registry: &Registry, slot: usize) -> io::Result<bool> {
         let outcome = self.stream.handshake();
         let wants_write = self.stream.wants_write();
         if wants_write != self.watches_writable {

@@ -35,8 +35,8 @@ impl LogThrottle {
             Rejection::NoIdentity | Rejection::Identity(_) => &mut self.identity,
             Rejection::SocketOptions { .. } | Rejection::Register { .. } => &mut self.socket_setup,
         };
-        if let Some(more) = limit.admit(now) {
-            tracing::warn!(more, "connection refused: {rejection}");
+        if let Some(suppressed) = limit.admit(now) {
+            tracing::warn!(more = suppressed, "connection refused: {rejection}");
         }
     }
 
@@ -47,16 +47,16 @@ impl LogThrottle {
         error: &io::Error,
         now: Duration,
     ) {
-        if let Some(more) = self.handshakes.admit(now) {
-            tracing::warn!(more, %address, "connection closed before the end of its TLS handshake: \
-                                            {error}");
+        if let Some(suppressed) = self.handshakes.admit(now) {
+            tracing::warn!(more = suppressed, %address, "connection closed before the end of its \
+                                            TLS handshake: {error}");
         }
     }
 
     /// Logs a failure of `accept`.
     pub(super) fn accept_failed(&mut self, error: &io::Error, now: Duration) {
-        if let Some(more) = self.accept.admit(now) {
-            tracing::error!(more, "can't take connections: {error}; trying again");
+        if let Some(suppressed) = self.accept.admit(now) {
+            tracing::error!(more = suppressed, "can't take connections: {error}; trying again");
         }
     }
 
@@ -64,8 +64,8 @@ impl LogThrottle {
     pub(super) fn closed(&mut self, peer: Peer, reason: &CloseReason, now: Duration) {
         if !reason.is_misbehaviour() {
             tracing::debug!(%peer, "connection closed: {reason}");
-        } else if let Some(more) = self.peers.admit(now) {
-            tracing::warn!(%peer, more, "connection closed: {reason}");
+        } else if let Some(suppressed) = self.peers.admit(now) {
+            tracing::warn!(%peer, more = suppressed, "connection closed: {reason}");
         }
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct Quotas {
 struct Quota {
     connections: usize,
     turns: usize,
-    burst: usize,
+    frames_per_turn: usize,
 }
 
 impl Quotas {
@@ -42,7 +42,7 @@ impl Quotas {
         };
         for quota in self.groups.values_mut() {
             quota.turns = quota.connections.min(frames);
-            quota.burst = (frames / quota.turns).clamp(1, FRAMES_PER_TURN);
+            quota.frames_per_turn = (frames / quota.turns).clamp(1, FRAMES_PER_TURN);
         }
     }
 
@@ -51,7 +51,7 @@ impl Quotas {
     pub(super) fn take(&mut self, group: ClientGroup) -> Option<usize> {
         let quota = self.groups.get_mut(&group)?;
         quota.turns = quota.turns.checked_sub(1)?;
-        Some(quota.burst)
+        Some(quota.frames_per_turn)
     }
 }
 
@@ -71,20 +71,20 @@ mod tests {
         ready
             .iter()
             .map(|&(group, count)| {
-                let bursts: Vec<_> = (0..count).map_while(|_| quotas.take(group)).collect();
-                (bursts.len(), bursts.first().copied().unwrap_or(0))
+                let turns: Vec<_> = (0..count).map_while(|_| quotas.take(group)).collect();
+                (turns.len(), turns.first().copied().unwrap_or(0))
             })
             .collect()
     }
 
     #[test]
     fn a_round_is_bounded_for_any_number_of_connections() {
-        for (connections, turns, burst) in
+        for (connections, turns, frames_per_turn) in
             [(1, 1, 32), (16, 16, 32), (17, 17, 30), (64, 64, 8), (512, 512, 1), (1024, 512, 1)]
         {
             assert_eq!(
                 round(&[(ALICE, connections)]),
-                [(turns, burst)],
+                [(turns, frames_per_turn)],
                 "{connections} connections"
             );
         }

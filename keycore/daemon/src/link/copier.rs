@@ -43,12 +43,12 @@ pub(super) fn start(
 ) -> io::Result<()> {
     let mut copier = Copier {
         started: Instant::now(),
-        lock: lock_path(config),
+        lock_path: lock_path(config),
         requests: RequestFiles::new(&config.state_dir),
         config: config.clone(),
         status: None,
         deferred: None,
-        interrupted: None,
+        interrupted_since: None,
         next_copy: Instant::now(),
         next_count: Instant::now() + COUNT_INTERVAL,
         failures: RateLimit::default(),
@@ -61,9 +61,12 @@ pub(super) fn start(
         loop {
             let task = copier.link.await_task();
             if let Err(error) = copier.run_once(task)
-                && let Some(more) = copier.failures.admit(copier.link.0.clock.mono())
+                && let Some(suppressed) = copier.failures.admit(copier.link.0.clock.mono())
             {
-                tracing::error!(more, "the machine's copy can't be brought up to date: {error}");
+                tracing::error!(
+                    more = suppressed,
+                    "the machine's copy can't be brought up to date: {error}"
+                );
             }
         }
     })?;
@@ -81,7 +84,7 @@ struct Copier {
     sharing: Arc<Sharing>,
     config: Config,
     started: Instant,
-    lock: PathBuf,
+    lock_path: PathBuf,
     requests: RequestFiles,
     /// The status that was last written for `hsm-engine store status`.
     status: Option<status::ReplicaStatus>,
@@ -89,7 +92,7 @@ struct Copier {
     /// when.
     deferred: Option<(u64, Instant)>,
     /// When an interrupted publication was first noticed.
-    interrupted: Option<Instant>,
+    interrupted_since: Option<Instant>,
     next_copy: Instant,
     next_count: Instant,
     failures: RateLimit,
@@ -193,7 +196,7 @@ impl Copier {
     }
 
     fn try_lock(&self) -> Result<Option<Lock>, CopyError> {
-        Lock::try_acquire(&self.lock).map_err(|error| CopyError::Lock(error.to_string()))
+        Lock::try_acquire(&self.lock_path).map_err(|error| CopyError::Lock(error.to_string()))
     }
 
     /// Returns an error that explains why the shared store is unreachable.
@@ -211,7 +214,7 @@ impl Copier {
     /// Resends commits that the shared store has lost. All machines that have them may do so
     /// concurrently, because each commit applies only once.
     fn restore(&mut self) -> Result<(), CopyError> {
-        let Some(Some(shared)) = self.link.state().shared else { return Ok(()) };
+        let Some(Some(shared)) = self.link.state().shared_head else { return Ok(()) };
         let MissingCommits::These(commits) = self.copy.missing_commits(shared)? else {
             return Ok(());
         };

@@ -23,6 +23,7 @@ pub(super) struct Divergence {
 
 impl Divergence {
     pub(super) fn read(state_dir: &Path, index: u16) -> Self {
+        // "parted" is the former term for "diverged". The file name stays for compatibility.
         let file = state_dir.join(format!("parted-{index}"));
         Self { head: json_file::read(&file), file, is_provisional: false }
     }

@@ -77,8 +77,8 @@ fn accept(
                 error.to_string()
             }
         };
-        if let Some(more) = refused.admit(link.0.clock.mono()) {
-            tracing::warn!(more, "connection of hsm-store-link refused: {refusal}");
+        if let Some(suppressed) = refused.admit(link.0.clock.mono()) {
+            tracing::warn!(more = suppressed, "connection of hsm-store-link refused: {refusal}");
         }
     }
 }

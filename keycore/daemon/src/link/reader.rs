@@ -103,7 +103,7 @@ impl Reader {
         {
             let mut state = self.link.state();
             state.connection = Some(Arc::new(writer));
-            state.store = store;
+            state.store_description = store;
             state.last_message_at = self.link.0.clock.mono();
             state.unreachable = None;
         }
@@ -144,7 +144,7 @@ impl Reader {
                 state.condition = condition;
                 state.refusal = None;
                 // The next update re-evaluates both.
-                state.shared = None;
+                state.shared_head = None;
                 state.is_up_to_date = false;
             }
             FromLink::Excluded(reason) => {
@@ -191,14 +191,14 @@ impl Reader {
             }
         }
         // While all records are copied, updates are dropped. The link repeats them.
-        let Ok(_writing) = link.0.writing.try_lock() else { return };
+        let Ok(_writing) = link.0.write_lock.try_lock() else { return };
         match self.update(poll_started_at, shared, commits) {
             Ok(()) => link.state().update_error = None,
             Err(error) => {
                 self.log_error(&error);
                 let mut state = link.state();
                 state.update_error = Some(error.to_string());
-                state.shared = Some(shared);
+                state.shared_head = Some(shared);
                 state.is_up_to_date = false;
             }
         }
@@ -230,19 +230,20 @@ impl Reader {
 
         let mut state = self.link.state();
         let sync_status = if state.forged { SyncStatus::Forged } else { sync_status };
-        let is_older = copy.zip(state.copy).is_some_and(|(new, old)| new.revision < old.revision);
+        let is_older =
+            copy.zip(state.copy_head).is_some_and(|(new, old)| new.revision < old.revision);
         if is_replaced || is_older {
             // The other history may have an older cluster key, or other keys for sessions.
-            state.restart = Some("this machine has taken over the shared store's history");
+            state.restart_reason = Some("this machine has taken over the shared store's history");
         }
         let is_complete =
             sync_status == SyncStatus::Complete && is_store_confirmed && condition.is_current();
-        let follower = state.follower.upgrade().filter(|_| state.copy != copy);
+        let follower = state.follower_waker.upgrade().filter(|_| state.copy_head != copy);
         state.set_problem(diagnose(sync_status, &peers, &condition));
-        state.shared = Some(shared);
+        state.shared_head = Some(shared);
         state.sync_status = Some(sync_status);
         state.peers = peers;
-        state.copy = copy;
+        state.copy_head = copy;
         state.is_up_to_date = is_complete;
         state.task = match (sync_status, copy) {
             (SyncStatus::TooOld, Some(copy)) if is_store_confirmed => Some(Task::CopyAll(copy)),
@@ -253,7 +254,7 @@ impl Reader {
             state.contact = state.contact.max(Some(poll_started_at));
             state.copy_error = None;
         }
-        let current =
+        let current_membership =
             is_complete.then(|| Membership::new(&condition.identity, state.machines.0.iter()));
         drop(state);
         if let Some(follower) = follower {
@@ -261,8 +262,8 @@ impl Reader {
             let _woken = follower.try_send(());
         }
         self.link.report_position();
-        if let Some(current) = current {
-            self.save_membership(current);
+        if let Some(current_membership) = current_membership {
+            self.save_membership(current_membership);
             if let Err(error) = self.follower.save_contact(poll_started_at) {
                 self.log_error(&error);
             }
@@ -299,9 +300,9 @@ impl Reader {
     fn peers(&self) -> Peers {
         let state = self.link.state();
         let revision =
-            self.follower.head().or(state.copy).map(|head| head.revision).unwrap_or_default();
-        let own = (self.link.0.info.machine, revision);
-        Peers::new(self.membership.as_ref(), own, &state.machines.0, &state.condition)
+            self.follower.head().or(state.copy_head).map(|head| head.revision).unwrap_or_default();
+        let local_position = (self.link.0.info.machine, revision);
+        Peers::new(self.membership.as_ref(), local_position, &state.machines.0, &state.condition)
     }
 
     fn save_membership(&mut self, membership: Membership) {
@@ -327,8 +328,11 @@ impl Reader {
     }
 
     fn log_error(&mut self, error: &dyn std::fmt::Display) {
-        if let Some(more) = self.failures.admit(self.link.0.clock.mono()) {
-            tracing::error!(more, "updates from other machines can't be applied: {error}");
+        if let Some(suppressed) = self.failures.admit(self.link.0.clock.mono()) {
+            tracing::error!(
+                more = suppressed,
+                "updates from other machines can't be applied: {error}"
+            );
         }
     }
 }

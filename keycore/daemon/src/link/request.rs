@@ -66,6 +66,7 @@ pub(crate) struct RequestFiles {
 
 impl RequestFiles {
     pub(crate) fn new(state_dir: &Path) -> Self {
+        // "wish" is the former term for "request". The file names stay for compatibility.
         Self { request: state_dir.join("wish"), outcome: state_dir.join("wish-outcome") }
     }
 

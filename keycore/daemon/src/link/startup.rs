@@ -19,7 +19,7 @@ impl StoreLink {
         let mut state = self.state();
         state.accepts_updates = true;
         self.0.changed.notify_all();
-        while state.copy.is_some() && state.contact.is_none() && !state.is_stuck() {
+        while state.copy_head.is_some() && state.contact.is_none() && !state.is_stuck() {
             let limit = if state.connection.is_some() { CATCH_UP_TIMEOUT } else { link_timeout };
             let remaining = limit.saturating_sub(started_at.elapsed());
             if remaining.is_zero() {

@@ -47,7 +47,7 @@ impl StoreLink {
         let age = state.contact.map(|contact| self.0.clock.mono().saturating_sub(contact));
         ReplicaStatus {
             pid: std::process::id(),
-            store: is_connected.then(|| state.store.clone()),
+            store: is_connected.then(|| state.store_description.clone()),
             unreachable: state.unreachable.clone(),
             problem: state.problem.clone(),
             diverged: state.sync_status == Some(SyncStatus::Diverged),

@@ -150,6 +150,7 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
         if engine.is_zeroized() {
             exit_for_restart(engine, stopped, "the cluster was zeroized");
         }
+        // Check whether this engine's in-memory state can no longer follow the store.
         match engine.left_behind() {
             Some(LeftBehind::MethodChanged) => exit_for_restart(
                 engine,
@@ -157,6 +158,7 @@ fn follow(engine: &Engine, link: Option<&StoreLink>, clock: Clock, stopped: &mps
                 "the unseal method or secret changed while this engine was not following the \
                  store; it needs the new secret or shares",
             ),
+            // The store was rolled back or has a forged change. An operator must intervene.
             Some(LeftBehind::PutBack(reason)) if !has_logged_halt => {
                 tracing::error!("this engine does nothing more until it is started anew: {reason}");
                 has_logged_halt = true;

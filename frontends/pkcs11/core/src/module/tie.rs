@@ -23,22 +23,25 @@ enum TieStatus {
 }
 
 impl Module {
-    /// Ties the session to this process. Call this before creating a session key.
+    /// Makes the engines end the slot's session when this process exits. Call this before creating
+    /// a session key.
     pub(crate) fn tie_session(&self, slot: CK_SLOT_ID) -> Result<()> {
         let deadline = self.deadline()?;
         loop {
-            let (identity, login) = self.identity(slot)?;
-            let session = identity.session_serial();
+            let (identity, login_generation) = self.identity(slot)?;
+            let session_serial = identity.session_serial();
             let status = self.with(|library| {
                 let tie = &mut library.slot(slot)?.tie;
                 Ok(match tie {
                     SessionTie::Tied(tied)
-                        if (tied.login, tied.session) == (login, session)
+                        if (tied.login, tied.session) == (login_generation, session_serial)
                             && tied.client.is_connected() =>
                     {
                         TieStatus::Tied
                     }
-                    SessionTie::Impossible(generation) if *generation == login => TieStatus::Tied,
+                    SessionTie::Impossible(generation) if *generation == login_generation => {
+                        TieStatus::Tied
+                    }
                     SessionTie::InProgress => TieStatus::Wait,
                     _ => TieStatus::Untied(core::mem::replace(tie, SessionTie::InProgress)),
                 })
@@ -67,15 +70,15 @@ impl Module {
         deadline: Instant,
     ) -> Result<()> {
         // If the parent has no session keys, its session must not end with this process.
-        let exclusive = matches!(previous, SessionTie::None | SessionTie::Impossible(_));
-        let tied = self.tie(slot, exclusive, creates_key, deadline);
-        let (after, result) = match tied {
+        let needs_own_session = matches!(previous, SessionTie::None | SessionTie::Impossible(_));
+        let tied = self.tie(slot, needs_own_session, creates_key, deadline);
+        let (new_tie, result) = match tied {
             Ok(tie) => (tie, Ok(())),
-            Err(fault) if exclusive => (SessionTie::None, Err(fault)),
+            Err(fault) if needs_own_session => (SessionTie::None, Err(fault)),
             Err(fault) => (SessionTie::Inherited, Err(fault)),
         };
         self.with(|library| {
-            library.slot(slot)?.tie = after;
+            library.slot(slot)?.tie = new_tie;
             Ok(())
         })?;
         // Close the old connection only after the engines have seen the new one.
@@ -83,19 +86,21 @@ impl Module {
         result
     }
 
-    /// Ties the session to a new connection. With `exclusive`, first leaves an inherited session.
+    /// Ties the session to a new connection. With `needs_own_session`, first replaces a session
+    /// that was inherited from the parent process with a new one.
     fn tie(
         &self,
         slot: CK_SLOT_ID,
-        exclusive: bool,
+        needs_own_session: bool,
         creates_key: bool,
         deadline: Instant,
     ) -> Result<SessionTie> {
-        if exclusive && !self.leave_inherited_session(slot, deadline)? {
+        if needs_own_session && !self.leave_inherited_session(slot, deadline)? {
             let text = "this process continues in its parent's session, so session keys remain \
                  until that session expires";
             self.log_message(Level::Info, text);
-            return Ok(SessionTie::Impossible(self.identity(slot)?.1));
+            let (_, login_generation) = self.identity(slot)?;
+            return Ok(SessionTie::Impossible(login_generation));
         }
         let process = self.with(Library::process)?;
         let mut connection = self.connect(slot, deadline)?;
@@ -105,7 +110,7 @@ impl Module {
             Err(Error::Refused(refusal)) if refusal.code == RefusalCode::UnknownOperation => {}
             // Too many other processes are tied to the session.
             Err(Error::Refused(refusal))
-                if refusal.code == RefusalCode::LimitReached && !exclusive =>
+                if refusal.code == RefusalCode::LimitReached && !needs_own_session =>
             {
                 return if creates_key {
                     self.tie(slot, true, creates_key, deadline)

@@ -102,13 +102,13 @@ fn ec(template: &Template) -> Result<Zeroizing<Vec<u8>>> {
             return Err(Fault::new(CKR_CURVE_NOT_SUPPORTED, reason));
         }
     };
-    let number = template.required(CKA_VALUE)?;
-    let number = &number[number.iter().take_while(|byte| **byte == 0).count()..];
+    let scalar = template.required(CKA_VALUE)?;
+    let scalar = &scalar[scalar.iter().take_while(|byte| **byte == 0).count()..];
     let zeros =
-        vec![0; length.checked_sub(number.len()).ok_or_else(|| invalid("the number is too long"))?];
+        vec![0; length.checked_sub(scalar.len()).ok_or_else(|| invalid("the number is too long"))?];
     // ECPrivateKey (RFC 5915), without the optional parameters and public key.
-    let number = secret_element(OCTET_STRING, &[&zeros, number]);
-    let key = secret_element(SEQUENCE, &[&element(INTEGER, &[&[1]]), &number]);
+    let scalar = secret_element(OCTET_STRING, &[&zeros, scalar]);
+    let key = secret_element(SEQUENCE, &[&element(INTEGER, &[&[1]]), &scalar]);
     Ok(private_key_info(EC_PUBLIC_KEY, &element(OBJECT_IDENTIFIER, &[curve]), &key))
 }
 

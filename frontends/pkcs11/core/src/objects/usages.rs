@@ -94,14 +94,16 @@ impl RequestedUsages {
             && !is_unwrapped_or_derived
             && dual_use.has(Attribute::Sign)
             && dual_use.has(Attribute::Decrypt);
-        let single = purposes
+        let single_purpose = purposes
             .iter()
             .map(|purpose| requested.and(**purpose))
             .find(|remaining| !remaining.is_empty());
-        match single {
+        match single_purpose {
             Some(_) if strict && signs_and_decrypts && dual_use == requested => Ok(vec![dual_use]),
-            Some(single) if !strict && signs_and_decrypts => Ok(vec![dual_use, single]),
-            Some(single) if !strict => Ok(vec![single]),
+            Some(single_purpose) if !strict && signs_and_decrypts => {
+                Ok(vec![dual_use, single_purpose])
+            }
+            Some(single_purpose) if !strict => Ok(vec![single_purpose]),
             _ => {
                 let reason = format!("keys of this type can't be used for {requested}");
                 Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason))
@@ -147,7 +149,7 @@ mod tests {
     /// The templates are those of keytool, libp11, pkcs11-tool and python-pkcs11.
     #[test]
     fn templates_of_real_programs_get_a_purpose() {
-        for (key_type, templates, narrow, strict) in [
+        for (key_type, templates, expected_usages, is_valid_if_strict) in [
             (CKK_RSA, &[&[][..], &[]][..], &["sign,verify"][..], true),
             (
                 CKK_RSA,
@@ -171,9 +173,13 @@ mod tests {
             (CKK_GENERIC_SECRET, &[&[(CKA_ENCRYPT, true)]], &["sign,verify"], false),
             (CKK_GENERIC_SECRET, &[&[(CKA_SIGN, false), (CKA_VERIFY, false)]], &["derive"], true),
         ] {
-            let expected = Some(narrow.iter().map(ToString::to_string).collect::<Vec<_>>());
+            let expected =
+                Some(expected_usages.iter().map(ToString::to_string).collect::<Vec<_>>());
             assert_eq!(candidates(key_type, templates, false), expected);
-            assert_eq!(candidates(key_type, templates, true), expected.filter(|_| strict));
+            assert_eq!(
+                candidates(key_type, templates, true),
+                expected.filter(|_| is_valid_if_strict)
+            );
         }
         // An engine may allow dual use, so even strict mode tries it.
         let dual_use = &[&[(CKA_SIGN, true), (CKA_DECRYPT, true)][..]];

@@ -54,10 +54,10 @@ pub(crate) enum Direction {
 }
 
 enum CipherKey {
-    /// An engine key. `modulus` is the length of an RSA ciphertext.
-    Remote { id: KeyId, modulus: usize },
+    /// An engine key. `modulus_len` is the length of an RSA ciphertext.
+    Remote { id: KeyId, modulus_len: usize },
     /// A public key, which encrypts locally.
-    Public { key: PublicKey, modulus: usize },
+    Public { key: PublicKey, modulus_len: usize },
 }
 
 enum Mode {
@@ -130,12 +130,12 @@ impl Cipher {
         mechanism: &Mechanism,
         key: &Object,
     ) -> Result<Self> {
-        let ciphers =
+        let capability =
             table::capabilities(mechanism.kind)?.iter().find_map(|capability| match capability {
                 Capability::Encrypt(mechanism) => Some(*mechanism),
                 _ => None,
             });
-        let cipher = ciphers.ok_or_else(|| {
+        let cipher = capability.ok_or_else(|| {
             let reason = format!("the mechanism {:#x} does not encrypt", mechanism.kind);
             Fault::new(CKR_MECHANISM_INVALID, reason)
         })?;
@@ -203,8 +203,8 @@ impl Cipher {
             (Mode::Gcm { .. } | Mode::GcmOverCtr(_), Direction::Decrypt) => {
                 total.checked_sub(self.tag_len()).map(Length::Exactly).ok_or_else(length_error)
             }
-            (Mode::Rsa { .. }, Direction::Encrypt) => Ok(Length::Exactly(self.key.modulus())),
-            (Mode::Rsa { .. }, Direction::Decrypt) if total == self.key.modulus() => {
+            (Mode::Rsa { .. }, Direction::Encrypt) => Ok(Length::Exactly(self.key.modulus_len())),
+            (Mode::Rsa { .. }, Direction::Decrypt) if total == self.key.modulus_len() => {
                 Ok(Length::AtMost(total))
             }
             _ => Err(length_error()),
@@ -302,20 +302,20 @@ impl Cipher {
             Mode::Ctr { counter, blocks_left, used } => {
                 // To resume within a block, prefix zeros for the used bytes and discard their
                 // output.
-                let first = *used;
-                let length = first + data.len();
+                let offset = *used;
+                let length = offset + data.len();
                 if length.div_ceil(BLOCK_LEN) as u128 > *blocks_left {
                     return Err(Fault::new(CKR_DATA_LEN_RANGE, "the counter would overflow"));
                 }
                 let iv = counter.to_be_bytes();
-                if first == 0 {
+                if offset == 0 {
                     call_engine(engine, direction, key, CipherMechanism::AesCtr, &iv, data, out)?;
                 } else {
-                    let data = Zeroizing::new([&[0; BLOCK_LEN][..first], data].concat());
+                    let data = Zeroizing::new([&[0; BLOCK_LEN][..offset], data].concat());
                     let mut padded_output = Zeroizing::new(Vec::with_capacity(length));
                     let mechanism = CipherMechanism::AesCtr;
                     call_engine(engine, direction, key, mechanism, &iv, &data, &mut padded_output)?;
-                    out.extend_from_slice(padded_output.get(first..).unwrap_or_default());
+                    out.extend_from_slice(padded_output.get(offset..).unwrap_or_default());
                 }
                 let blocks = (length / BLOCK_LEN) as u128;
                 *counter = counter.wrapping_add(blocks);
@@ -444,7 +444,7 @@ impl CipherKey {
                 let key = PublicKey::from_object(key)?;
                 check_type(mechanism, key.algorithm())?;
                 key.check_can_encrypt(mechanism)?;
-                return Ok(Self::Public { modulus: key.modulus_len()?.unwrap_or(0), key });
+                return Ok(Self::Public { modulus_len: key.modulus_len()?.unwrap_or(0), key });
             }
             (_, Direction::Decrypt) => {
                 let reason = "only private and secret keys decrypt";
@@ -460,13 +460,13 @@ impl CipherKey {
             let reason = format!("the key {} lacks the attribute {missing}", key.info.label);
             return Err(Fault::new(CKR_KEY_FUNCTION_NOT_PERMITTED, reason));
         }
-        let modulus = signature_len(SignMechanism::RsaPkcs1DigestInfo, key.info.algorithm);
-        Ok(Self::Remote { id: key.info.id, modulus })
+        let modulus_len = signature_len(SignMechanism::RsaPkcs1DigestInfo, key.info.algorithm);
+        Ok(Self::Remote { id: key.info.id, modulus_len })
     }
 
-    fn modulus(&self) -> usize {
+    fn modulus_len(&self) -> usize {
         match self {
-            Self::Remote { modulus, .. } | Self::Public { modulus, .. } => *modulus,
+            Self::Remote { modulus_len, .. } | Self::Public { modulus_len, .. } => *modulus_len,
         }
     }
 

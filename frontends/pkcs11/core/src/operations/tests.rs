@@ -100,7 +100,8 @@ fn single_part_and_multi_part_signatures_are_interchangeable() {
     let info = b"\x30\x31\x30\x0d\x06\x09\x60\x86\x48\x01\x65\x03\x04\x02\x01\x05\x00\x04\x20";
     let info = [info, digest.as_ref()].concat();
     let message = &[7; 999][..];
-    let general = Mechanism { kind: CKM_SHA256_HMAC_GENERAL, parameter: Parameter::Number(12) };
+    let truncated_hmac =
+        Mechanism { kind: CKM_SHA256_HMAC_GENERAL, parameter: Parameter::Number(12) };
     let cases = [
         (KeyAlgorithm::Rsa2048, plain(CKM_SHA256_RSA_PKCS), message),
         (KeyAlgorithm::Rsa2048, plain(CKM_RSA_PKCS), &info),
@@ -115,7 +116,7 @@ fn single_part_and_multi_part_signatures_are_interchangeable() {
         (KeyAlgorithm::P256, plain(CKM_ECDSA), &[1; 63]),
         (KeyAlgorithm::Ed25519, plain(CKM_EDDSA), message),
         (KeyAlgorithm::GenericSecret(32), plain(CKM_SHA256_HMAC), message),
-        (KeyAlgorithm::GenericSecret(32), general, message),
+        (KeyAlgorithm::GenericSecret(32), truncated_hmac, message),
         (KeyAlgorithm::Aes256, plain(CKM_AES_CMAC), message),
     ];
     with_engine(|engine| {
@@ -491,8 +492,8 @@ fn messages_carry_their_own_nonce_and_tag() {
         assert_eq!(decrypt(b"aad"), Ok(Output::Bytes(b"text".to_vec())));
         assert_eq!(code(decrypt(b"other")), CKR_ENCRYPTED_DATA_INVALID);
         parameter.generator = CKG_NO_GENERATE;
-        let own = encryption.encrypt(engine, &mut parameter, b"aad", b"text", Some(4));
-        assert_eq!(code(own), CKR_MECHANISM_PARAM_INVALID);
+        let with_caller_iv = encryption.encrypt(engine, &mut parameter, b"aad", b"text", Some(4));
+        assert_eq!(code(with_caller_iv), CKR_MECHANISM_PARAM_INVALID);
     });
 }
 
@@ -505,18 +506,18 @@ fn a_saved_state_can_be_restored_twice() {
         let mut active = ActiveOperations::default();
         active.begin(Purpose::Sign, signing).unwrap();
         let mut saved = SavedStates::default();
-        let name = saved.save(active.copies().unwrap()).unwrap();
-        let codes: Vec<_> = [&b"second"[..], b"third"]
+        let state_id = saved.save(active.copies().unwrap()).unwrap();
+        let macs: Vec<_> = [&b"second"[..], b"third"]
             .into_iter()
             .map(|part| {
-                let (purpose, operation) = saved.find(&name).unwrap().pop().unwrap();
+                let (purpose, operation) = saved.find(&state_id).unwrap().pop().unwrap();
                 assert_eq!(purpose, Purpose::Sign);
                 run(engine, operation, &[part]).unwrap()
             })
             .collect();
         let single_part_mac =
             |data: &[u8]| sign(engine, &key, &plain(CKM_SHA256_HMAC), &[data]).unwrap();
-        assert_eq!(codes, [single_part_mac(b"first second"), single_part_mac(b"first third")]);
+        assert_eq!(macs, [single_part_mac(b"first second"), single_part_mac(b"first third")]);
         assert_eq!(code(saved.find(&[0; 32])), CKR_SAVED_STATE_INVALID);
     });
 }

@@ -32,6 +32,7 @@ pub(crate) struct Login {
     /// Whether a thread is sending a PIN to an engine. Other threads wait, so that a wrong PIN is
     /// sent only once.
     pub(crate) is_pending: bool,
+    /// Why and when the engines last refused a PIN.
     pub(crate) refused: Option<(RefusalCode, Instant)>,
     /// The uid that the engines authenticated. A web server's workers may run with another.
     pub(crate) uid: Option<u32>,

@@ -20,6 +20,7 @@ pub(crate) struct Slot {
     /// The connection pool.
     pub(crate) idle: Vec<Connection>,
     pub(crate) batch_queue: BatchQueue,
+    /// The connection whose loss ends the engine session, and so deletes its session keys.
     pub(crate) tie: SessionTie,
     pub(crate) cache: ObjectCache,
     /// Whether searches return keys that other users share with this user.

@@ -68,7 +68,7 @@ impl Caller {
     }
 
     /// Frees the allocations of `allocate`.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn free_allocations(&mut self) {
         self.allocations.clear();
     }
 }

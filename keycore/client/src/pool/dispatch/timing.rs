@@ -31,14 +31,15 @@ impl Dispatch {
 
     /// Registers a waker that is woken when the next tick is rescheduled to an earlier time.
     pub(in crate::pool) fn set_timer_waker(&mut self, waker: &Waker) {
-        self.ticker = Some(waker.clone());
+        self.timer_waker = Some(waker.clone());
     }
 
-    pub(super) fn arm(&mut self, when: Instant) {
+    /// Schedules the next tick for `when`, unless an earlier one is scheduled.
+    pub(super) fn arm_timer(&mut self, when: Instant) {
         if self.timer_deadline.is_none_or(|deadline| when < deadline) {
             self.timer_deadline = Some(when);
-            if let Some(ticker) = self.ticker.take() {
-                ticker.wake();
+            if let Some(timer_waker) = self.timer_waker.take() {
+                timer_waker.wake();
             }
         }
     }
@@ -117,7 +118,9 @@ impl Dispatch {
             if call.attempts().count() != 1 {
                 continue;
             }
-            let Some(index) = self.best_of(key, |_, engine| engine.is_healthy()) else { continue };
+            let Some(index) = self.cheapest_engine(key, |_, engine| engine.is_healthy()) else {
+                continue;
+            };
             if !self.budget.as_mut().is_some_and(super::HedgeBudget::try_withdraw) {
                 continue;
             }

@@ -48,6 +48,7 @@ impl Engine {
         reply: Result<StoreStatus, ReplyError>,
         now: Instant,
     ) {
+        // Only an engine with a shared store reports how long it can sign without updates.
         let is_shared = reply.as_ref().is_ok_and(|status| status.signs_for_secs.is_some());
         self.store_poll.due = Some(now + if is_shared { INTERVAL } else { SLOW_INTERVAL });
         match reply {

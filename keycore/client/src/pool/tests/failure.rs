@@ -152,14 +152,14 @@ fn non_repeatable_request_is_not_retried() {
         });
         let count = |setup: &Setup, index: usize| setup.engines[index].behaviour.count("DeleteKey");
         wait_until("it is in flight", || count(&setup, 0) + count(&setup, 1) == 1).await;
-        let requested = usize::from(count(&setup, 1) == 1);
-        setup.engines[requested].kill();
+        let receiver = usize::from(count(&setup, 1) == 1);
+        setup.engines[receiver].kill();
         let result = call.await.unwrap();
         assert!(
             matches!(result, Err(Error::OutcomeUnknown { operation: "DeleteKey" })),
             "{result:?}"
         );
-        assert_eq!(count(&setup, 1 - requested), 0);
+        assert_eq!(count(&setup, 1 - receiver), 0);
     });
 }
 
@@ -301,13 +301,13 @@ fn assert_engine_gets_no_calls(code: RefusalCode) {
             Request::Hello(_) => Action::Reply,
             _ => Action::Refuse(code),
         });
-        let requested = || setup.engines[0].behaviour.count("TlsSign");
-        let before = requested();
+        let request_count = || setup.engines[0].behaviour.count("TlsSign");
+        let before = request_count();
         // Sequential requests make the refusing engine always look the least busy.
         for _ in 0..50 {
             sign(&setup.pool, b"message", Duration::from_secs(5)).await.unwrap();
         }
-        assert_eq!(requested() - before, 1, "the first refusal is enough");
+        assert_eq!(request_count() - before, 1, "the first refusal is enough");
         assert!(!setup.state(0).is_usable(), "{:?}", setup.state(0));
 
         setup.engines[0].script(|_| Action::Reply);
@@ -327,9 +327,9 @@ fn permanent_refusals_are_not_retried() {
             matches!(&error, Error::Refused(refusal) if refusal.code == RefusalCode::NotFound),
             "{error}"
         );
-        let requested: usize =
+        let request_count: usize =
             setup.engines.iter().map(|engine| engine.behaviour.count("FindKey")).sum();
-        assert_eq!(requested, 1);
+        assert_eq!(request_count, 1);
     });
 }
 

@@ -53,8 +53,11 @@ fn far_engines_are_used_when_near_ones_are_busy_down_or_cut_off() {
         assert!(setup.signatures()[2] > 40, "the near engines were busy: {:?}", setup.signatures());
 
         refuse(&setup.engines[0], RefusalCode::CutOff);
-        let requested = setup.sign_sequentially(40).await;
-        assert!(requested[0] <= 1 && requested[1] >= 39 && requested[2] <= 1, "{requested:?}");
+        let request_count = setup.sign_sequentially(40).await;
+        assert!(
+            request_count[0] <= 1 && request_count[1] >= 39 && request_count[2] <= 1,
+            "{request_count:?}"
+        );
         setup.engines[1].kill();
         assert_eq!(setup.sign_sequentially(40).await, [0, 0, 40]);
 
@@ -123,9 +126,9 @@ fn cross_zone_latency_does_not_trigger_hedges() {
         setup.sign_sequentially(6_000).await;
         assert_eq!(setup.pool.counters().hedge_delay, Hedging::default().floor);
         let before = setup.pool.counters().hedges;
-        let requested = setup.signatures()[1];
+        let request_count = setup.signatures()[1];
         assert!(sign_many(&setup.pool, 64).await.1.is_empty());
-        assert!(setup.signatures()[1] > requested, "the near engine was busy");
+        assert!(setup.signatures()[1] > request_count, "the near engine was busy");
         assert_eq!(setup.pool.counters().hedges, before);
     });
 }
@@ -225,9 +228,9 @@ fn hedge_goes_to_another_host() {
     dispatch.tick(start + Duration::from_millis(21));
     assert_eq!(dispatch.counters().hedges, 64);
     for key in keys {
-        let requested: Vec<_> =
+        let hosts: Vec<_> =
             dispatch.call(key).unwrap().attempts().map(|attempt| attempt.engine / 2).collect();
-        assert!(requested == [0, 1] || requested == [1, 0], "{requested:?}");
+        assert!(hosts == [0, 1] || hosts == [1, 0], "{hosts:?}");
     }
 }
 

@@ -129,7 +129,7 @@ impl TestListener {
     }
 
     /// Runs one round of the event loop; returns whether there is more to do.
-    fn turn(&mut self, wait: Duration) -> bool {
+    fn run_round(&mut self, wait: Duration) -> bool {
         let mut events = Events::with_capacity(64);
         self.poll.poll(&mut events, Some(wait)).unwrap();
         for event in &events {
@@ -160,9 +160,9 @@ impl TestListener {
         let address = self.address;
         let client = std::thread::spawn(move || client(address));
         while !client.is_finished() {
-            self.turn(Duration::from_millis(5));
+            self.run_round(Duration::from_millis(5));
         }
-        while self.turn(Duration::ZERO) {}
+        while self.run_round(Duration::ZERO) {}
         client.join().unwrap()
     }
 
@@ -332,7 +332,7 @@ fn handshakes_per_network_are_limited_and_released() {
         // A round handles only some of the closed connections. No further event announces the
         // others.
         let wait = if listener.handshakes.is_ready() { Duration::ZERO } else { TIMEOUT };
-        listener.turn(wait);
+        listener.run_round(wait);
     }
     assert!(listener.handshakes.networks.is_empty());
     let _client = listener.serve_handshake(&authority.valid_client().0).unwrap();

@@ -52,7 +52,7 @@ impl Copier {
     ) -> Result<usize, CopyError> {
         // The reader delivers the pages, so it must not wait for the store's write lock meanwhile.
         let shared = Arc::clone(&self.link.0);
-        let _writing = shared.writing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _writing = shared.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let copied = self.receive_all(machine, purpose, progress);
         match &copied {
             Ok(records) => tracing::info!(records, "this machine's copy is complete"),

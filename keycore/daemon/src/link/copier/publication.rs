@@ -23,7 +23,7 @@ impl Copier {
     pub(super) fn publish(&mut self, request_id: u64, replace: bool) -> Result<String, CopyError> {
         let shared = self.shared_head()?;
         let replication = self.copy.replication_state()?;
-        let store = self.link.state().store.clone();
+        let store = self.link.state().store_description.clone();
         match (&replication, shared) {
             (ReplicationState::Joining { .. }, _) => {
                 return Err(refused(
@@ -61,7 +61,7 @@ impl Copier {
             Some(known) => known,
             None => (number::load(&self.config.state_dir), random_id()?),
         };
-        self.interrupted = None;
+        self.interrupted_since = None;
         self.copy.begin_publish(machine, mark)?;
         let sent = self.copy.founding_commit().map_err(CopyError::from).and_then(|commit| {
             shared.map_or(Ok(()), |head| self.clear(head))?;
@@ -183,12 +183,12 @@ impl Copier {
         let ReplicationState::Publishing { head, .. } = self.copy.replication_state()? else {
             return Ok(());
         };
-        let shared = self.link.state().shared;
+        let shared = self.link.state().shared_head;
         let Some(shared) = shared.filter(|_| self.link.is_reachable()) else {
-            self.interrupted = None;
+            self.interrupted_since = None;
             return Ok(());
         };
-        let since = *self.interrupted.get_or_insert_with(Instant::now);
+        let since = *self.interrupted_since.get_or_insert_with(Instant::now);
         if shared == Some(head) {
             let commit = self.copy.founding_commit()?;
             self.copy.end_publish(&commit)?;

@@ -225,49 +225,49 @@ fn gcm() -> LessSafeKey {
 
 fn encrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Ciphertext {
     let mut bytes = data.to_vec();
-    let start = || EncryptionContext::Iv128(FixedLength::from(iv_block(iv)));
-    let mut output = iv.to_vec();
+    let iv_context = || EncryptionContext::Iv128(FixedLength::from(iv_block(iv)));
+    let mut output_iv = iv.to_vec();
     match mechanism {
         CipherMechanism::AesEcb => {
             drop(EncryptingKey::ecb(aes()).unwrap().encrypt(&mut bytes).unwrap());
         }
         CipherMechanism::AesCbc => {
-            EncryptingKey::cbc(aes()).unwrap().less_safe_encrypt(&mut bytes, start()).unwrap();
+            EncryptingKey::cbc(aes()).unwrap().less_safe_encrypt(&mut bytes, iv_context()).unwrap();
         }
         CipherMechanism::AesCtr => {
-            EncryptingKey::ctr(aes()).unwrap().less_safe_encrypt(&mut bytes, start()).unwrap();
+            EncryptingKey::ctr(aes()).unwrap().less_safe_encrypt(&mut bytes, iv_context()).unwrap();
         }
         CipherMechanism::AesCbcPad => {
             let key = PaddedBlockEncryptingKey::cbc_pkcs7(aes()).unwrap();
-            key.less_safe_encrypt(&mut bytes, start()).unwrap();
+            key.less_safe_encrypt(&mut bytes, iv_context()).unwrap();
         }
         CipherMechanism::AesGcm { aad } => {
             assert!(iv.is_empty(), "the engine generates the nonce");
-            output = NONCE.to_vec();
+            output_iv = NONCE.to_vec();
             let nonce = Nonce::assume_unique_for_key(NONCE);
             gcm().seal_in_place_append_tag(nonce, Aad::from(aad), &mut bytes).unwrap();
         }
         other => panic!("{other} was not expected"),
     }
-    Ciphertext { iv: output, bytes }
+    Ciphertext { iv: output_iv, bytes }
 }
 
 fn decrypt(mechanism: CipherMechanism<'_>, iv: &[u8], data: &[u8]) -> Option<Vec<u8>> {
     let mut bytes = data.to_vec();
-    let start = || DecryptionContext::Iv128(FixedLength::from(iv_block(iv)));
+    let iv_context = || DecryptionContext::Iv128(FixedLength::from(iv_block(iv)));
     let length = match mechanism {
         CipherMechanism::AesEcb => {
             DecryptingKey::ecb(aes()).ok()?.decrypt(&mut bytes, DecryptionContext::None).ok()?.len()
         }
         CipherMechanism::AesCbc => {
-            DecryptingKey::cbc(aes()).ok()?.decrypt(&mut bytes, start()).ok()?.len()
+            DecryptingKey::cbc(aes()).ok()?.decrypt(&mut bytes, iv_context()).ok()?.len()
         }
         CipherMechanism::AesCtr => {
-            DecryptingKey::ctr(aes()).ok()?.decrypt(&mut bytes, start()).ok()?.len()
+            DecryptingKey::ctr(aes()).ok()?.decrypt(&mut bytes, iv_context()).ok()?.len()
         }
         CipherMechanism::AesCbcPad => {
             let key = PaddedBlockDecryptingKey::cbc_pkcs7(aes()).ok()?;
-            key.decrypt(&mut bytes, start()).ok()?.len()
+            key.decrypt(&mut bytes, iv_context()).ok()?.len()
         }
         CipherMechanism::AesGcm { aad } => {
             let nonce = Nonce::try_assume_unique_for_key(iv).ok()?;

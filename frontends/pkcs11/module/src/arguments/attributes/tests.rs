@@ -189,8 +189,8 @@ fn a_nested_template_round_trips() {
 /// Unlimited recursion would never terminate.
 #[test]
 fn a_template_that_contains_itself_is_read_once() {
-    let mut own = [attribute(CKA_WRAP_TEMPLATE, &mut [])];
-    own[0].pValue = own.as_mut_ptr().cast();
-    own[0].ulValueLen = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
-    assert_eq!(code(argument(own.as_mut_ptr(), 1).template()), CKR_OK);
+    let mut recursive = [attribute(CKA_WRAP_TEMPLATE, &mut [])];
+    recursive[0].pValue = recursive.as_mut_ptr().cast();
+    recursive[0].ulValueLen = size_of::<CK_ATTRIBUTE>() as CK_ULONG;
+    assert_eq!(code(argument(recursive.as_mut_ptr(), 1).template()), CKR_OK);
 }

@@ -199,7 +199,7 @@ fn structures_of_the_wrong_size_are_unreadable() {
             let bytes: Vec<_> = (0..length).map(|_| caller.number() as u8).collect();
             assert_eq!(read(caller, kind, &bytes), Parameter::Unreadable, "{kind:#x}, {length}");
         }
-        caller.forget();
+        caller.free_allocations();
     }
 }
 
