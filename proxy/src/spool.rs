@@ -30,7 +30,7 @@ use crate::config::{Config, Limits};
 use crate::disk::FileReader;
 use crate::throttle::Throttle;
 
-/// The most bytes that one spool keeps in memory.
+/// The maximum number of bytes that one spool keeps in memory.
 const MAX_MEMORY: usize = 128 * 1024;
 
 const LOG_PERIOD: Duration = Duration::from_secs(10);
@@ -119,7 +119,8 @@ impl Spool {
         }
     }
 
-    /// Appends `data`, or nothing. [`Self::poll_flush`] must complete before the next call.
+    /// Appends all of `data`, or nothing if it fails. [`Self::poll_flush`] must complete before
+    /// the next call.
     pub(crate) fn push(&mut self, data: &Bytes) -> Result<(), SpoolFull> {
         if self.tail.try_extend(data) {
             return Ok(());
@@ -169,7 +170,8 @@ impl Spool {
                 self.reader.get_or_insert_with(|| FileReader::new(file, 0));
             }
             Err(error) => {
-                self.storage.warn(format_args!("{}", unwritable(&self.storage.directory, &error)));
+                self.storage
+                    .warn(format_args!("{}", unwritable_message(&self.storage.directory, &error)));
                 self.max_file_len = 0;
                 tail.bytes.extend_from_slice(&last);
                 self.tail = tail;
@@ -251,7 +253,7 @@ pub(crate) fn directory_warning(config: &Config) -> Option<String> {
         return None;
     }
     let directory = directory(&config.limits);
-    create_file(&directory).err().map(|error| unwritable(&directory, &error))
+    create_file(&directory).err().map(|error| unwritable_message(&directory, &error))
 }
 
 /// The default is not `/tmp`, which is often in memory.
@@ -265,7 +267,7 @@ fn create_file(directory: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn unwritable(directory: &Path, error: &io::Error) -> String {
+fn unwritable_message(directory: &Path, error: &io::Error) -> String {
     format!(
         "can't buffer large bodies in {}: {error}; set limits.buffer-dir to a writable directory \
          with free space",

@@ -115,7 +115,9 @@ impl Configs {
         let verifier = policy
             .client_certificates
             .as_ref()
-            .map_or_else(WebPkiClientVerifier::no_client_auth, |clients| clients.verifier());
+            .map_or_else(WebPkiClientVerifier::no_client_auth, |client_auth| {
+                client_auth.verifier()
+            });
         let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_protocol_versions(policy.versions())?
             .with_client_cert_verifier(verifier)

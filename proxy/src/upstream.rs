@@ -202,8 +202,8 @@ impl Upstreams {
             if let Some(record) = record {
                 record.begin(&pool.server().url);
             }
-            let traced = record.and_then(UpstreamRecord::traced);
-            match send::send(pool, &self.settings, client, outgoing, can_fail_over, traced).await {
+            let trace = record.and_then(UpstreamRecord::trace);
+            match send::send(pool, &self.settings, client, outgoing, can_fail_over, trace).await {
                 Ok(mut response) => {
                     if let Some(latency) =
                         record.and_then(|record| record.answered(response.0.status()))

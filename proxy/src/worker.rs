@@ -105,7 +105,7 @@ pub(crate) struct WorkerSetup {
 
 /// Rate limits for log messages that any connection can trigger.
 pub(crate) struct LogThrottles {
-    full: Throttle,
+    connection_limit: Throttle,
     accept: Throttle,
     refused: Throttle,
     passthroughs: Throttle,
@@ -115,7 +115,7 @@ pub(crate) struct LogThrottles {
 impl LogThrottles {
     pub(crate) fn new() -> Self {
         Self {
-            full: Throttle::new(),
+            connection_limit: Throttle::new(),
             accept: Throttle::new(),
             refused: Throttle::new(),
             passthroughs: Throttle::new(),
@@ -210,7 +210,7 @@ impl Current {
     fn reload(&mut self, metrics: &Arc<Metrics>) {
         let generation = Arc::clone(&self.generations.borrow_and_update());
         let next = Rc::new(WorkerGeneration::new(generation, metrics, Some(&self.serving)));
-        std::mem::replace(&mut self.serving, next).replace.request();
+        std::mem::replace(&mut self.serving, next).replaced_signal.request();
     }
 }
 
@@ -221,7 +221,7 @@ struct WorkerGeneration {
     settings: Rc<Settings>,
     quic: Arc<quinn_proto::TransportConfig>,
     /// Tells open connections that a reload has replaced this generation.
-    replace: ShutdownHandle,
+    replaced_signal: ShutdownHandle,
     /// The cached addresses of passthrough targets.
     addresses: RefCell<HashMap<*const Passthrough, Rc<AddressCache>>>,
 }
@@ -247,7 +247,7 @@ impl WorkerGeneration {
         let lines = generation.access_log.as_ref().map(|log| WorkerLog::new(Arc::clone(log)));
         let tracer = generation.traces.as_ref().map(|traces| Tracer::new(Arc::clone(traces)));
         let recorder = Rc::new(Recorder::new(Arc::clone(metrics), lines, tracer));
-        let (replace, replaced) = Shutdown::new();
+        let (replaced_signal, replaced) = Shutdown::new();
         let settings = Rc::new(Settings {
             forwarder,
             sites: Arc::clone(&generation.sites),
@@ -257,7 +257,7 @@ impl WorkerGeneration {
             reverification: Mutex::default(),
         });
         let quic = quic::transport_settings(&generation.limits, &generation.timeouts);
-        Self { generation, settings, quic, replace, addresses: RefCell::default() }
+        Self { generation, settings, quic, replaced_signal, addresses: RefCell::default() }
     }
 }
 
@@ -326,7 +326,7 @@ impl Worker {
             Some(listener) => Some(self.serve_admin(listener)?),
             None => None,
         };
-        let following = tokio::task::spawn_local(Rc::clone(&self).follow_reloads());
+        let reload_task = tokio::task::spawn_local(Rc::clone(&self).follow_reloads());
         let mut listening = HashMap::<SocketAddr, Vec<ListenerHandle>>::new();
         let mut udp_listeners = Vec::<(SocketAddr, ShutdownHandle)>::new();
         let mut accepting = JoinSet::new();
@@ -395,7 +395,7 @@ impl Worker {
         while let Some(result) = accepting.join_next().await {
             result.map_err(io::Error::other)?;
         }
-        following.abort();
+        reload_task.abort();
         // Wait for the remaining connections.
         let drain = self.serving().generation.timeouts.drain;
         if timeout(drain, all_closed.recv()).await.is_err() {
@@ -494,7 +494,7 @@ impl Worker {
         if let Ok(permit) = connections.try_acquire() {
             return Some(permit);
         }
-        if let Some(suppressed) = self.shared.log_throttles.full.admit() {
+        if let Some(suppressed) = self.shared.log_throttles.connection_limit.admit() {
             let limit = self.serving().generation.limits.connections;
             tracing::warn!(
                 limit,

@@ -43,7 +43,7 @@ impl HttpsClient {
     /// file `ca`, or the system's.
     pub(super) fn new(ca: Option<&Path>, directory: &AcmeUrl) -> Result<Self, AcmeError> {
         Ok(Self {
-            tls: http_client::trusting(ca)?,
+            tls: http_client::tls_config(ca)?,
             directory: directory.clone(),
             request_timeout: REQUEST_TIMEOUT,
         })

@@ -184,7 +184,7 @@ impl AcmeClient {
                 None => Duration::ZERO,
             };
             let wait = due.max(pause);
-            self.metrics.next(&site.name, SystemTime::now() + wait);
+            self.metrics.set_next_attempt(&site.name, SystemTime::now() + wait);
             if !due.is_zero() {
                 // This proxy or another one was successful.
                 cached.failures = 0;

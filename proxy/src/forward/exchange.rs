@@ -174,7 +174,7 @@ async fn forward(
         Ok(response) => response,
         Err(failure) => {
             let failure = log_failure(client, failure);
-            policy.failure(&failure, version).map(Source::local)
+            policy.error_response(&failure, version).map(Source::local)
         }
     };
     if let Some(alt_svc) = &client.alt_svc {

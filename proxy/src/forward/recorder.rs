@@ -239,7 +239,7 @@ impl Drop for RequestRecord {
             access_log.write(&entry);
         }
         if let Some(trace) = &self.trace {
-            trace.end(&entry, log_data.connection.traced.as_deref().copied());
+            trace.end(&entry, log_data.connection.handshake_span.as_deref().copied());
         }
     }
 }

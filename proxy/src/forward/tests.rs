@@ -99,7 +99,7 @@ pub(crate) fn connection_from(remote: &str, protocol: Protocol) -> ClientConnect
             signed_by: None,
         },
         identity: None,
-        traced: None,
+        handshake_span: None,
     }
 }
 

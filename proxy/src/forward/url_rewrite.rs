@@ -85,25 +85,26 @@ impl UrlRewriter<'_> {
             UpstreamAddress::Unix(_) => None,
         };
         // Another port on the same host may be another service.
-        let has_port = |other: Option<u16>| {
+        let port_matches = |expected_port: Option<u16>| {
             url.has_no_port()
-                || other == Some(port)
-                || server.is_some_and(|(_, other)| port == other)
+                || expected_port == Some(port)
+                || server.is_some_and(|(_, expected_port)| port == expected_port)
         };
         let is_host_header = self.host_header.is_some_and(|sent| {
-            let (host, other) = host_and_port(sent.as_str());
+            let (host, expected_port) = host_and_port(sent.as_str());
             url.host().eq_ignore_ascii_case(host)
-                && has_port(other.and_then(|other| other.parse().ok()))
+                && port_matches(expected_port.and_then(|expected_port| expected_port.parse().ok()))
         });
-        let is_server = server
-            .is_some_and(|(host, other)| url.host().eq_ignore_ascii_case(host) && port == other);
+        let is_server = server.is_some_and(|(host, expected_port)| {
+            url.host().eq_ignore_ascii_case(host) && port == expected_port
+        });
         let path = if is_server || is_host_header {
             self.route.map_or(Cow::Borrowed(url.path), |route| route.to_public_path(url.path))
         } else {
             let is_site =
                 url.host().trim_end_matches('.').eq_ignore_ascii_case(site.trim_end_matches('.'));
             let is_public = url.has_tls && port == site_port;
-            if !is_site || is_public || !has_port(Some(site_port)) {
+            if !is_site || is_public || !port_matches(Some(site_port)) {
                 return None;
             }
             Cow::Borrowed(url.path)

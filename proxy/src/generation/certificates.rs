@@ -91,12 +91,12 @@ impl<'a> CertificateLoader<'a> {
                 Err(error) => return Err(start_error(settings, error)),
             }
         }
-        let several = |site: &SiteCertificates| {
+        let build_certificates = |site: &SiteCertificates| {
             let keys =
                 site.served.iter().map(|served| Arc::clone(&served.certificate.certified_key));
             Certificates::several(keys.collect())
         };
-        let certificates = several(&site).or_else(|source| {
+        let certificates = build_certificates(&site).or_else(|source| {
             let failed = |source: NeverChosen| StartError::Certificates {
                 site: settings.name().to_owned(),
                 path: files[source.at].clone(),
@@ -116,7 +116,7 @@ impl<'a> CertificateLoader<'a> {
                 problem: Problem::Stale { kind: "never-chosen", reason },
                 candidate: None,
             });
-            several(&site).map_err(failed)
+            build_certificates(&site).map_err(failed)
         })?;
         self.sites.insert(settings.name().into(), site);
         Ok(certificates)
@@ -168,14 +168,14 @@ impl<'a> CertificateLoader<'a> {
         if Arc::ptr_eq(&candidate.certificate, &old.certificate) {
             return Ok(candidate.serve(path, None));
         }
-        let unproven = self.verify_key(&candidate.certificate, purpose);
+        let engine_error = self.verify_key(&candidate.certificate, purpose);
         let keys = &self.resources.known_keys;
         let now = OffsetDateTime::now_utc();
         if candidate.may_replace(&old, keys, now) {
             return Ok(candidate.serve(path, None));
         }
         let worst = candidate.problems(keys, now).max_by_key(Problem::severity);
-        let (kind, reason) = match (worst, unproven) {
+        let (kind, reason) = match (worst, engine_error) {
             (Some(problem), _) if problem.severity() > 0 => (problem.kind(), problem.to_string()),
             (_, Some(error)) => ("unproven", error.to_string()),
             // The only remaining reason is that no engine has signed with the key yet.

@@ -106,14 +106,14 @@ impl Compression {
             // A 304 response has the headers of the complete response (RFC 9110, section 15.4.5),
             // but rarely a content type that shows whether that would be compressed.
             if headers.get(CONTENT_TYPE).is_none_or(is_compressible) && !has_no_transform(headers) {
-                vary(headers);
+                add_vary_header(headers);
             }
             return None;
         }
         if !self.should_compress(status, headers, length) {
             return None;
         }
-        vary(headers);
+        add_vary_header(headers);
         let coding = accepted.coding?;
         let slot = slots.take()?;
         let encoder = Encoder::new(coding).ok()?;
@@ -185,7 +185,7 @@ fn has_no_transform(headers: &HeaderMap) -> bool {
         .any(|directive| directive.trim().eq_ignore_ascii_case("no-transform"))
 }
 
-fn vary(headers: &mut HeaderMap) {
+fn add_vary_header(headers: &mut HeaderMap) {
     let values = headers.get_all(VARY).iter().filter_map(|value| value.to_str().ok());
     let names = values.flat_map(|value| value.split(',')).map(str::trim);
     if !names.into_iter().any(|name| name == "*" || name.eq_ignore_ascii_case("accept-encoding")) {
@@ -201,7 +201,7 @@ fn compressed_tag(tag: &HeaderValue) -> Option<HeaderValue> {
 }
 
 /// Returns a list of entity tags in which those of compressed responses are replaced by the
-/// upstream's own. `None` if the list has none of a compressed response.
+/// upstream's own. `None` if the list contains no such tag.
 fn with_upstream_tags(tags: &HeaderValue) -> Option<HeaderValue> {
     let tags = tags.as_bytes();
     if !tags.windows(TAG_SUFFIX.len()).any(|part| part == TAG_SUFFIX) {
@@ -225,7 +225,7 @@ fn with_upstream_tags(tags: &HeaderValue) -> Option<HeaderValue> {
     HeaderValue::from_bytes(&restored).ok()
 }
 
-/// If the client already has the compressed response, confirms the tag of that one.
+/// Sets the `ETag` of a 304 response to the compressed variant's tag, if the client sent that tag.
 fn confirm_compressed_tag(accepted: &AcceptedCoding, headers: &mut HeaderMap) {
     let Some(compressed_tag) = headers.get(ETAG).and_then(compressed_tag) else { return };
     let client_tags =

@@ -143,7 +143,7 @@ pub(crate) fn check_framing(headers: &HeaderMap) -> Result<(), ForwardError> {
 /// adds.
 pub(crate) fn prepare_request(headers: &mut HeaderMap, framing: Framing, websocket: bool) {
     let trailers = accepts_trailers(headers);
-    remove_where(headers, |name| is_hop_by_hop(name) || is_origin_header(name));
+    remove_where(headers, |name| is_hop_by_hop(name) || is_forwarding_header(name));
     match framing {
         Framing::AsSent => {}
         Framing::Empty => drop(headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"))),
@@ -176,7 +176,7 @@ pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
         TRAILER,
     ];
     remove_where(trailers, |name| {
-        is_hop_by_hop(name) || is_origin_header(name) || NOT_IN_TRAILERS.contains(name)
+        is_hop_by_hop(name) || is_forwarding_header(name) || NOT_IN_TRAILERS.contains(name)
     });
     trim_values(trailers);
 }
@@ -373,10 +373,10 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
         )
 }
 
-/// Whether a header describes the origin of a request, or could be mistaken for one that does. Many
+/// Whether a header describes the original client, or could be mistaken for one that does. Many
 /// servers treat `_` like `-` (CGI), and turn `Proxy` into the variable `HTTP_PROXY`
 /// (CVE-2016-5385).
-fn is_origin_header(name: &HeaderName) -> bool {
+fn is_forwarding_header(name: &HeaderName) -> bool {
     let name = name.as_str().as_bytes();
     if is_identity_header(name) {
         return true;

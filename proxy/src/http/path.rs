@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-/// The most readings of one path. Real paths have a handful.
+/// The maximum number of readings of one path. Real paths have a handful.
 const MAX_READINGS: usize = 256;
 
 /// The limit for all readings of one path together, in bytes.
@@ -105,7 +105,7 @@ impl Readings {
     }
 }
 
-/// Whether the path is its own and only reading, as most paths are.
+/// Whether all servers read the path exactly as it is written, which is true of most paths.
 pub(crate) fn is_plain(path: &str) -> bool {
     let mut previous = 0;
     path.bytes().all(|byte| {
@@ -153,15 +153,15 @@ pub(crate) fn normalize(path: &str) -> Cow<'_, str> {
     Cow::Owned(String::from_utf8_lossy(&normalized).into_owned())
 }
 
-/// Returns a reading as a server sees it that ignores case, and the dots and white space at the end
-/// of a segment, as Windows does.
+/// Folds a reading as Windows does: converts it to lower case, and removes the dots and white space
+/// at the end of each segment.
 pub(crate) fn fold(path: &[u8]) -> Cow<'_, [u8]> {
     let is_folded = path.iter().all(|byte| byte.is_ascii_graphic() && !byte.is_ascii_uppercase())
         && !path.split(|&byte| byte == b'/').any(|segment| segment.ends_with(b"."));
     if is_folded {
         return Cow::Borrowed(path);
     }
-    // The detour over upper case maps characters such as U+017F to ASCII letters.
+    // Converting to upper case first maps characters such as U+017F to ASCII letters.
     let text = String::from_utf8_lossy(path).to_uppercase().to_lowercase();
     let is_ignored = |c: char| c == '.' || c.is_whitespace() || c.is_control();
     let segments: Vec<&str> = text

@@ -37,7 +37,7 @@ pub struct HttpPolicy {
     templates: Templates,
     error_pages: Arc<HashMap<u16, Bytes>>,
     pub(crate) compression: Compression,
-    pub(crate) addresses: AddressRules,
+    pub(crate) addresses: UrlRewriteRules,
     /// How long a request's or response's body may make no progress; `timeouts.stall` if absent.
     pub(crate) stall: Option<Duration>,
     upstream_response: Option<Duration>,
@@ -50,16 +50,16 @@ pub struct HttpPolicy {
     pub(crate) upgrades: Vec<UpgradeProtocol>,
 }
 
-/// Which addresses a site rewrites.
+/// The headers whose URLs a site rewrites.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct AddressRules {
+pub(crate) struct UrlRewriteRules {
     /// Whether `Location` is rewritten in responses.
     pub(crate) rewrites_location: bool,
     /// Whether `Destination` is rewritten in requests of WebDAV.
     pub(crate) rewrites_destination: bool,
 }
 
-impl Default for AddressRules {
+impl Default for UrlRewriteRules {
     fn default() -> Self {
         Self { rewrites_location: true, rewrites_destination: false }
     }
@@ -118,7 +118,7 @@ impl HttpPolicy {
             caching,
             templates,
             error_pages,
-            addresses: AddressRules {
+            addresses: UrlRewriteRules {
                 rewrites_location: site.rewrite_location,
                 rewrites_destination: site.rewrite_destination,
             },
@@ -176,7 +176,11 @@ impl HttpPolicy {
     }
 
     /// Returns the response for a request that the upstream did not answer.
-    pub(crate) fn failure(&self, failure: &ForwardError, version: Version) -> Response<Bytes> {
+    pub(crate) fn error_response(
+        &self,
+        failure: &ForwardError,
+        version: Version,
+    ) -> Response<Bytes> {
         let mut response = failure.response(version);
         self.apply_error_page(&mut response);
         response
@@ -296,10 +300,13 @@ mod tests {
         };
         let [second, hour] = [1, 3600].map(Duration::from_secs);
         assert_eq!(timeouts(SiteSettings { stall: Some(second), ..site() }), (None, global.idle));
-        let patient = SiteSettings { stall: Some(hour), ..site() };
-        assert_eq!(timeouts(patient.clone()), (Some(hour), hour));
-        let explicit =
-            SiteSettings { upstream_response: Some(second), tunnel_idle: Some(second), ..patient };
+        let long_stall = SiteSettings { stall: Some(hour), ..site() };
+        assert_eq!(timeouts(long_stall.clone()), (Some(hour), hour));
+        let explicit = SiteSettings {
+            upstream_response: Some(second),
+            tunnel_idle: Some(second),
+            ..long_stall
+        };
         assert_eq!(timeouts(explicit), (Some(second), second));
     }
 
@@ -313,10 +320,10 @@ mod tests {
         std::fs::write(directory.path().join("200.html"), "never").unwrap();
         std::fs::write(directory.path().join("502.txt"), "never").unwrap();
         let policy = HttpPolicy::from_settings(&settings).unwrap();
-        let page = policy.failure(&ForwardError::MethodNotAllowed, Version::HTTP_11);
+        let page = policy.error_response(&ForwardError::MethodNotAllowed, Version::HTTP_11);
         assert_eq!((page.status().as_u16(), &page.body()[..]), (405, &b"<p>no"[..]));
         assert_eq!(page.headers()["content-type"], "text/html; charset=utf-8");
-        let page = policy.failure(&ForwardError::BodyTimeout, Version::HTTP_11);
+        let page = policy.error_response(&ForwardError::BodyTimeout, Version::HTTP_11);
         assert!(page.body().starts_with(b"408"));
         std::fs::write(directory.path().join("500.html"), vec![b'x'; 300_000]).unwrap();
         assert!(HttpPolicy::from_settings(&settings).is_err());

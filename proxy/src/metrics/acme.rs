@@ -31,7 +31,7 @@ impl AcmeMetrics {
         *(if succeeded { &mut orders.succeeded } else { &mut orders.failed }) += 1;
     }
 
-    pub(crate) fn next(&self, site: &str, time: SystemTime) {
+    pub(crate) fn set_next_attempt(&self, site: &str, time: SystemTime) {
         self.sites().entry(site.into()).or_default().next = Some(time);
     }
 
@@ -95,7 +95,7 @@ mod tests {
         metrics.record_attempt("a.example", time(10), false);
         metrics.record_attempt("a.example", time(20), true);
         metrics.record_attempt("gone.example", time(30), true);
-        metrics.next("a.example", time(40));
+        metrics.set_next_attempt("a.example", time(40));
         metrics.retain(|site| site == "a.example");
         let mut page = Page::default();
         metrics.write(&mut page);

@@ -33,7 +33,7 @@ pub(crate) struct Quic {
 
 impl Quic {
     /// Adds the packet counts of a closed connection.
-    pub(crate) fn ended(&self, sent: u64, lost: u64) {
+    pub(crate) fn add_packet_counts(&self, sent: u64, lost: u64) {
         self.sent.fetch_add(sent, Relaxed);
         self.lost.fetch_add(lost, Relaxed);
     }

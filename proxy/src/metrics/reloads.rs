@@ -12,7 +12,7 @@ pub(crate) struct Reloads {
     failed: AtomicU64,
     /// Whether the last reload failed, so that the running configuration is older than the one on
     /// disk.
-    is_behind: AtomicU64,
+    last_reload_failed: AtomicU64,
     generations: AtomicU64,
 }
 
@@ -35,17 +35,17 @@ impl Drop for GenerationGuard {
 impl Reloads {
     pub(crate) fn succeeded(&self) {
         self.succeeded.fetch_add(1, Relaxed);
-        self.is_behind.store(0, Relaxed);
+        self.last_reload_failed.store(0, Relaxed);
     }
 
-    /// Counts a reload of the running configuration, which leaves `is_behind` unchanged.
-    pub(crate) fn renewed(&self) {
+    /// Counts a reload of the running configuration, which leaves `last_reload_failed` unchanged.
+    pub(crate) fn files_reloaded(&self) {
         self.succeeded.fetch_add(1, Relaxed);
     }
 
     pub(crate) fn failed(&self) {
         self.failed.fetch_add(1, Relaxed);
-        self.is_behind.store(1, Relaxed);
+        self.last_reload_failed.store(1, Relaxed);
     }
 
     /// Returns how many reloads succeeded, and how many failed.
@@ -55,8 +55,8 @@ impl Reloads {
 
     /// Whether the last reload failed, so that the running configuration is older than the one on
     /// disk.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.is_behind.load(Relaxed) != 0
+    pub(crate) fn last_reload_failed(&self) -> bool {
+        self.last_reload_failed.load(Relaxed) != 0
     }
 }
 
@@ -70,7 +70,7 @@ impl Collector for Reloads {
             "hsm_proxy_config_behind",
             "Whether the last reload failed, and an older configuration is served.",
         )
-        .value(self.is_behind.load(Relaxed));
+        .value(self.last_reload_failed.load(Relaxed));
         page.gauge(
             "hsm_proxy_generations",
             "Configurations in memory: the current one, and those of unfinished handshakes.",

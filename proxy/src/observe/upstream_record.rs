@@ -12,7 +12,7 @@ use crate::observe::traces::RequestTrace;
 /// Records a request's upstream server and timings for the access log, metrics and traces.
 #[derive(Default)]
 pub(crate) struct UpstreamRecord {
-    traced: Option<Rc<RequestTrace>>,
+    trace: Option<Rc<RequestTrace>>,
     /// The latest attempt. Always `None` unless `is_recording` is set.
     server: RefCell<Option<UpstreamAttempt>>,
     is_recording: bool,
@@ -33,8 +33,8 @@ pub(crate) struct UpstreamAttempt {
 
 impl UpstreamRecord {
     /// Creates a record. Attempts are recorded only if `is_recording` is set.
-    pub(crate) fn new(traced: Option<Rc<RequestTrace>>, is_recording: bool) -> Self {
-        Self { traced, server: RefCell::new(None), is_recording }
+    pub(crate) fn new(trace: Option<Rc<RequestTrace>>, is_recording: bool) -> Self {
+        Self { trace, server: RefCell::new(None), is_recording }
     }
 
     /// Creates a record that records attempts but has no trace.
@@ -44,8 +44,8 @@ impl UpstreamRecord {
     }
 
     /// Returns the request's trace context, if tracing is enabled.
-    pub(crate) fn traced(&self) -> Option<&Rc<RequestTrace>> {
-        self.traced.as_ref()
+    pub(crate) fn trace(&self) -> Option<&Rc<RequestTrace>> {
+        self.trace.as_ref()
     }
 
     /// Records that the request goes to this server.

@@ -36,8 +36,8 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 /// # Errors
 ///
 /// Fails if there are no trust anchors.
-pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
-    let mut config = ServerVerifier::trusting(ca)?.client_config(None)?;
+pub(crate) fn tls_config(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TrustError> {
+    let mut config = ServerVerifier::from_ca_file(ca)?.client_config(None)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

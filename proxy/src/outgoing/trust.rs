@@ -78,7 +78,7 @@ impl ServerVerifier {
     /// # Errors
     ///
     /// Returns a [`TrustError`] if there are no trust anchors.
-    pub(crate) fn trusting(ca: Option<&Path>) -> Result<Arc<Self>, TrustError> {
+    pub(crate) fn from_ca_file(ca: Option<&Path>) -> Result<Arc<Self>, TrustError> {
         Self::new(&anchors(ca)?)?.ok_or_else(|| no_anchors_error(ca))
     }
 

@@ -24,12 +24,12 @@ pub struct ClientConnection {
     /// The client's certificate, on sites that ask for one.
     pub identity: Option<ClientIdentity>,
     /// The handshake's trace span, if it was exported.
-    pub(crate) traced: Option<Box<SpanRef>>,
+    pub(crate) handshake_span: Option<Box<SpanRef>>,
 }
 
 impl ClientConnection {
     /// Returns the PROXY header that tells an upstream server which client the connection is for.
-    pub(crate) fn header(&self) -> io::Result<Vec<u8>> {
+    pub(crate) fn proxy_header(&self) -> io::Result<Vec<u8>> {
         let endpoints = Endpoints { client: self.remote, server: self.local };
         proxy_protocol::encode_header(
             endpoints,
@@ -49,7 +49,7 @@ impl ClientConnection {
             sni: None,
             handshake,
             identity: None,
-            traced: None,
+            handshake_span: None,
         }
     }
 }

@@ -88,11 +88,15 @@ impl Checker {
     fn poll(&mut self, reloader: &Reloader) {
         let generation = reloader.generation();
         let resources = reloader.resources();
-        let was_set = self.clock_was_set();
+        let clock_stepped = self.clock_was_set();
         let refusals = resources.keys.refusals();
         let since = self.last_check.elapsed();
-        let is_refused = refusals != self.refusals && since >= PROBLEM_INTERVAL;
-        if generation.number == self.number && !was_set && !is_refused && since < self.interval {
+        let has_new_refusals = refusals != self.refusals && since >= PROBLEM_INTERVAL;
+        if generation.number == self.number
+            && !clock_stepped
+            && !has_new_refusals
+            && since < self.interval
+        {
             return;
         }
         (self.number, self.refusals) = (generation.number, refusals);
@@ -101,8 +105,8 @@ impl Checker {
         generation.update_health(&resources.known_keys, now);
         let health = generation.health();
         resources.logged_problems.log_changes(&health);
-        if generation.needs_reload(&resources.known_keys, now, was_set) {
-            match reloader.renew().map_err(|error| error.to_string()) {
+        if generation.needs_reload(&resources.known_keys, now, clock_stepped) {
+            match reloader.reload_files().map_err(|error| error.to_string()) {
                 Ok(()) => {
                     tracing::info!("reloaded: a certificate that was held back is now served");
                 }
@@ -147,14 +151,14 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
     known_keys.retain(&certificates.keys().copied().collect::<HashSet<_>>());
     let known: Vec<_> =
         certificates.keys().copied().filter(|key| !known_keys.is_unknown(key)).collect();
-    let fates = keys.fates(&known);
+    let key_statuses = keys.fates(&known);
     let gone: HashSet<_> = known
         .iter()
-        .zip(&fates)
-        .filter(|(_, fate)| **fate == KeyFate::Gone)
+        .zip(&key_statuses)
+        .filter(|(_, status)| **status == KeyFate::Gone)
         .map(|(key, _)| *key)
         .collect();
-    known_keys.update(known.into_iter().zip(fates));
+    known_keys.update(known.into_iter().zip(key_statuses));
     let mut proven = Vec::new();
     for (key, (side, site, certificate)) in &certificates {
         let needs_proof = match known_keys.state(key) {
@@ -178,7 +182,7 @@ fn check_keys(resources: &SharedResources, generation: &Generation) -> (usize, b
         }
     }
     // A key that signs may nevertheless have been rotated and be scheduled for deletion.
-    let fates = keys.fates(&proven);
-    known_keys.update(proven.into_iter().zip(fates));
+    let key_statuses = keys.fates(&proven);
+    known_keys.update(proven.into_iter().zip(key_statuses));
     (certificates.len(), true)
 }

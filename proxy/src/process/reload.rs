@@ -101,7 +101,7 @@ impl Reloader {
     /// # Errors
     ///
     /// The same as [`Self::reload`].
-    pub(crate) fn renew(&self) -> Result<(), StartError> {
+    pub(crate) fn reload_files(&self) -> Result<(), StartError> {
         self.inner.reload(None, false).map(drop)
     }
 
@@ -179,12 +179,12 @@ impl Inner {
         count_failure: bool,
     ) -> Result<Vec<&'static str>, StartError> {
         let mut state = self.state();
-        let is_renewal = config.is_none();
+        let is_same_config = config.is_none();
         let config = config.cloned().unwrap_or_else(|| state.current.clone());
         let outcome = self.replace(&mut state, config);
         match &outcome {
             // Reloading the running configuration doesn't bring it up to date with the file.
-            Ok(_) if is_renewal => self.resources.metrics.reloads.renewed(),
+            Ok(_) if is_same_config => self.resources.metrics.reloads.files_reloaded(),
             Ok(_) => self.resources.metrics.reloads.succeeded(),
             Err(_) if count_failure => self.resources.metrics.reloads.failed(),
             Err(_) => {}

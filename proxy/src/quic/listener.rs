@@ -122,11 +122,11 @@ impl Listener {
         let count = self.receive(&mut buffer, &mut messages);
         for (message, bytes) in messages.iter().zip(buffer.chunks(MESSAGE_SIZE)).take(count) {
             for bytes in bytes[..message.len].chunks(message.stride.max(1)) {
-                let Some((id, stray)) = self.deliver(message, bytes) else { continue };
+                let Some((id, unrouted)) = self.deliver(message, bytes) else { continue };
                 let (settings, context) = settings();
                 // A packet that makes quinn panic must not take down the socket for all clients.
-                let answer = AssertUnwindSafe(|| self.answer(id, stray, settings));
-                if let Ok(Some(attempt)) = catch_unwind(answer) {
+                let handler = AssertUnwindSafe(|| self.handle_unrouted(id, unrouted, settings));
+                if let Ok(Some(attempt)) = catch_unwind(handler) {
                     begin(attempt, context);
                 }
             }
@@ -171,27 +171,32 @@ impl Listener {
         let Some(id) = ids::parse_v1(id) else {
             return Some((ConnectionId::new(&[]), datagram));
         };
-        let stray = self.socket.deliver(&id, datagram)?;
+        let unrouted = self.socket.deliver(&id, datagram)?;
         // An id of another socket may belong to a live connection, which a reset would close.
         let may_reset = || {
-            ids::belongs_to(&id, self.socket.port.number(self.socket.slot))
+            ids::belongs_to(&id, self.socket.port.socket_index(self.socket.slot))
                 && self.resets.admit().is_some()
         };
-        (ids::has_long_header(bytes) || may_reset()).then_some((id, stray))
+        (ids::has_long_header(bytes) || may_reset()).then_some((id, unrouted))
     }
 
-    fn answer(&self, id: ConnectionId, datagram: Datagram, settings: Settings) -> Option<Attempt> {
-        let generator = IdGenerator::new(self.socket.port.number(self.socket.slot));
+    fn handle_unrouted(
+        &self,
+        id: ConnectionId,
+        datagram: Datagram,
+        settings: Settings,
+    ) -> Option<Attempt> {
+        let generator = IdGenerator::new(self.socket.port.socket_index(self.socket.slot));
         let mut endpoint = self.endpoint(generator.clone(), settings)?;
         let Datagram { remote, local, ecn, bytes } = datagram;
         let is_long = ids::has_long_header(&bytes);
         let mut reply = Vec::new();
         match endpoint.handle(Instant::now(), remote, local, ecn, bytes, &mut reply)? {
-            DatagramEvent::NewConnection(first) => {
+            DatagramEvent::NewConnection(incoming) => {
                 // Register the route now rather than in the task, because the next datagram may be
                 // in the same message.
                 let route = Route::new(&self.socket, id, generator);
-                Some(Attempt(Box::new(AttemptState { endpoint, first, route })))
+                Some(Attempt(Box::new(AttemptState { endpoint, incoming, route })))
             }
             DatagramEvent::Response(transmit) => {
                 if !is_long {
@@ -221,33 +226,33 @@ pub(crate) struct Attempt(Box<AttemptState>);
 
 struct AttemptState {
     endpoint: Endpoint,
-    first: Incoming,
+    incoming: Incoming,
     route: Route,
 }
 
 impl Attempt {
     /// The client's address, which may be spoofed unless it [is validated](Self::is_validated).
     pub(crate) fn remote(&self) -> SocketAddr {
-        self.0.first.remote_address()
+        self.0.incoming.remote_address()
     }
 
     /// The address that the client has sent to.
     pub(crate) fn local(&self) -> SocketAddr {
         let address = self.0.route.socket.port.address();
-        SocketAddr::new(self.0.first.local_ip().unwrap_or(address.ip()), address.port())
+        SocketAddr::new(self.0.incoming.local_ip().unwrap_or(address.ip()), address.port())
     }
 
     /// Whether the client's address has been validated.
     pub(crate) fn is_validated(&self) -> bool {
-        self.0.first.remote_address_validated()
+        self.0.incoming.remote_address_validated()
     }
 
     /// Sends a Retry packet to validate the client's address (RFC 9000, section 8.1.2). No state is
     /// kept.
     pub(crate) fn retry(self) {
-        let AttemptState { mut endpoint, first, route } = *self.0;
+        let AttemptState { mut endpoint, incoming, route } = *self.0;
         let mut reply = Vec::new();
-        if let Ok(transmit) = endpoint.retry(first, &mut reply) {
+        if let Ok(transmit) = endpoint.retry(incoming, &mut reply) {
             route.socket.metrics.quic.events.count(QuicEvent::Retry);
             route.socket.send(&transmit, &reply);
         }
@@ -255,10 +260,10 @@ impl Attempt {
 
     /// Refuses the connection. Browsers then fall back to TCP.
     pub(crate) fn refuse(self) {
-        let AttemptState { mut endpoint, first, route } = *self.0;
+        let AttemptState { mut endpoint, incoming, route } = *self.0;
         let mut reply = Vec::new();
         route.socket.metrics.quic.events.count(QuicEvent::Refused);
-        route.socket.send(&endpoint.refuse(first, &mut reply), &reply);
+        route.socket.send(&endpoint.refuse(incoming, &mut reply), &reply);
     }
 
     /// Accepts the connection. This signs if the first packet holds the whole ClientHello.
@@ -267,9 +272,9 @@ impl Attempt {
     ///
     /// Why the connection failed. The client has already been notified.
     pub(crate) fn accept(self) -> Result<Box<Transport>, ConnectionError> {
-        let AttemptState { mut endpoint, first, route } = *self.0;
+        let AttemptState { mut endpoint, incoming, route } = *self.0;
         let mut reply = Vec::new();
-        match endpoint.accept(first, Instant::now(), &mut reply, None) {
+        match endpoint.accept(incoming, Instant::now(), &mut reply, None) {
             Ok((handle, connection)) => Ok(Transport::new(endpoint, handle, connection, route)),
             Err(refused) => {
                 if let Some(transmit) = refused.response {

@@ -79,7 +79,7 @@ impl Port {
     ) -> io::Result<Self> {
         let mut port = Self { address, sockets, socket_set, states: Vec::new() };
         for slot in 0..port.slots() {
-            let socket = &port.sockets[usize::from(port.number(slot))];
+            let socket = &port.sockets[usize::from(port.socket_index(slot))];
             port.states.push(UdpSocketState::new(socket.into())?);
             SockRef::from(socket).set_recv_buffer_size(SOCKET_BUFFER_SIZE)?;
             SockRef::from(socket).set_send_buffer_size(SOCKET_BUFFER_SIZE)?;
@@ -90,7 +90,7 @@ impl Port {
     /// Steers new clients to this process. Existing connections stay with their process.
     pub(crate) fn steer(&self) -> io::Result<()> {
         let total = self.sockets.len() as u16;
-        let mut program = ids::steering_program(total, self.number(0), self.slots() as u16);
+        let mut program = ids::steering_program(total, self.socket_index(0), self.slots() as u16);
         let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
         Ok(setsockopt(&self.sockets[0], sockopt::AttachReusePortCbpf, &program)?)
     }
@@ -111,12 +111,12 @@ impl Port {
     }
 
     /// The kernel's index of a socket of this set.
-    pub(super) fn number(&self, slot: usize) -> u16 {
+    pub(super) fn socket_index(&self, slot: usize) -> u16 {
         (usize::from(self.socket_set) * self.slots() + slot) as u16
     }
 
     pub(super) fn socket(&self, slot: usize) -> (&UdpSocket, &UdpSocketState) {
-        (&self.sockets[usize::from(self.number(slot))], &self.states[slot])
+        (&self.sockets[usize::from(self.socket_index(slot))], &self.states[slot])
     }
 }
 

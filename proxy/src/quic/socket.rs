@@ -115,21 +115,25 @@ pub(super) struct Route {
     inbox: Rc<Inbox>,
     /// The client's initial id. It stays registered, so that late copies of the first packets don't
     /// start a new connection.
-    first: ConnectionId,
+    initial_id: ConnectionId,
     generator: IdGenerator,
     ids: VecDeque<ConnectionId>,
 }
 
 impl Route {
-    pub(super) fn new(socket: &Rc<Socket>, first: ConnectionId, generator: IdGenerator) -> Self {
+    pub(super) fn new(
+        socket: &Rc<Socket>,
+        initial_id: ConnectionId,
+        generator: IdGenerator,
+    ) -> Self {
         let inbox = Rc::new(Inbox {
             datagrams: RefCell::default(),
             capacity: Cell::new(MAX_QUEUED_IN_HANDSHAKE),
             has_work: Cell::new(false),
             task: Cell::new(None),
         });
-        socket.inboxes.borrow_mut().insert(first, Rc::clone(&inbox));
-        Self { socket: Rc::clone(socket), inbox, first, generator, ids: VecDeque::new() }
+        socket.inboxes.borrow_mut().insert(initial_id, Rc::clone(&inbox));
+        Self { socket: Rc::clone(socket), inbox, initial_id, generator, ids: VecDeque::new() }
     }
 
     pub(super) fn on_connected(&self) {
@@ -179,7 +183,7 @@ impl Route {
 impl Drop for Route {
     fn drop(&mut self) {
         let mut inboxes = self.socket.inboxes.borrow_mut();
-        for id in self.ids.iter().chain([&self.first]) {
+        for id in self.ids.iter().chain([&self.initial_id]) {
             inboxes.remove(id);
         }
     }

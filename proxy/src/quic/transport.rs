@@ -279,6 +279,6 @@ impl Drop for Transport {
         self.unsent = None;
         self.transmit(Instant::now());
         let path = self.connection.stats().path;
-        self.route.socket.metrics.quic.ended(path.sent_packets, path.lost_packets);
+        self.route.socket.metrics.quic.add_packet_counts(path.sent_packets, path.lost_packets);
     }
 }

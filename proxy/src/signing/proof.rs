@@ -72,7 +72,7 @@ impl ProofError {
         };
         match refusal.code {
             NotFound => Self::NoKey,
-            // The message is a handshake and the scheme is the key's, so it can only be the usage.
+            // The message and the scheme are valid, so the key's usage must be wrong.
             KeyNotSuitable | NotATlsHandshake => Self::WrongUsage(side.usage()),
             KeyDisabled | KeyPendingDeletion | KeyExhausted | MechanismNotOffered
             | PermissionDenied | QuorumRequired => Self::Refused(refusal.to_string().into()),

@@ -21,13 +21,13 @@ use crate::peers::connection::ClientConnection;
 pub struct Handler(Arc<Kind>);
 
 enum Kind {
-    Function(Box<Answer>),
+    Function(Box<HandlerFn>),
     Redirect(Redirect),
     Fixed(FixedResponse),
     Files(FileServer),
 }
 
-type Answer = dyn Fn(&ClientConnection, &Parts) -> Response<Bytes> + Send + Sync;
+type HandlerFn = dyn Fn(&ClientConnection, &Parts) -> Response<Bytes> + Send + Sync;
 
 /// The response of a `respond:` destination.
 struct FixedResponse {

@@ -126,7 +126,7 @@ impl Routes {
     }
 
     /// Whether a route with a pattern takes precedence over the longest prefix route. By default,
-    /// a route for `.jpg` must not open the images below a restricted `/admin`.
+    /// a route for `.jpg` must not expose the images below a restricted `/admin`.
     fn overrides(&self, pattern: usize, prefix: usize) -> bool {
         let pattern = &self.entries[pattern];
         let prefix = &self.entries[prefix];
@@ -182,7 +182,7 @@ impl<'a> Lookup<'a, '_> {
         if let (Some(entry), PathAction::Rewrite(target)) = (entry, &action) {
             // The upstream reads the rewritten path, which may be ambiguous in new ways.
             let rewritten = Readings::unnormalized(target.path())?;
-            readings.extend(rewritten.iter().filter_map(|reading| entry.unrewritten(reading)));
+            readings.extend(rewritten.iter().filter_map(|reading| entry.undo_rewrite(reading)));
         }
         for reading in readings.iter() {
             if let Some(bypassed) = self.bypassed(restricted, index, path, reading).next() {
@@ -227,9 +227,9 @@ impl<'a> Lookup<'a, '_> {
             && selected.is_some_and(|index| routes.entries[index].route.path.as_bytes() == path);
         let mut loose_matches = restricted.matching(&routes.entries, reading);
         loose_matches.retain(|&index| {
-            // Where a route matches as it is written, the order of the routes has decided.
-            let has_lost = routes.matches(index, path) && routes.matches(index, reading);
-            !is_selected_exactly && !has_lost && self.accepts(index)
+            // A route that matches both paths literally has already lost on precedence.
+            let lost_on_precedence = routes.matches(index, path) && routes.matches(index, reading);
+            !is_selected_exactly && !lost_on_precedence && self.accepts(index)
         });
         let winner = (reading != path).then(|| self.route_of(reading));
         winner.into_iter().chain(loose_matches.into_iter().map(Some)).filter(move |&other| {

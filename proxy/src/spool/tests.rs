@@ -68,9 +68,9 @@ async fn workers_share_the_limits_until_a_spool_is_dropped() {
 
 #[test]
 fn an_unwritable_directory_is_reported_if_it_is_needed() {
-    let warning = |keys: &str| {
+    let warning = |config_lines: &str| {
         let site = "[[site]]\nhost = 'a'\ncert = '/c'\nto = 'http://b'";
-        let route = format!("[[route]]\nsite = 'a'\npath = '/a'\n{keys}");
+        let route = format!("[[route]]\nsite = 'a'\npath = '/a'\n{config_lines}");
         let text = format!("[limits]\nbuffer-dir = '/dev/null/a'\n{site}\n{route}");
         directory_warning(&Config::parse(&text).unwrap())
     };

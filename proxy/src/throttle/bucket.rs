@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::config::Rate;
 
-/// Maximum debt of a bucket in bursts: one for each proxy that may share the limit.
+/// How far other proxies' events can overdraw a bucket, as a multiple of the burst size. It allows
+/// one burst for each proxy that may share the limit.
 const MAX_DEBT: u32 = 64;
 
 /// The state of the generic cell rate algorithm (GCRA).

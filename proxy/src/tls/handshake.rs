@@ -166,8 +166,8 @@ impl Handshaker {
             Box::pin(async move { start.into_stream(config).into_fallible().await.map(Box::new) });
         match self.in_fibers(handshake, &progress).await? {
             Ok(stream) => {
-                let clients = site.policy.client_certificates.as_ref();
-                establish(stream, info.sni, clients, progress.take_signer()).await
+                let client_auth = site.policy.client_certificates.as_ref();
+                establish(stream, info.sni, client_auth, progress.take_signer()).await
             }
             Err((error, handshake_io)) => Err(abort(error, handshake_io, &progress, site).await),
         }

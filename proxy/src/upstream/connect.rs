@@ -84,7 +84,7 @@ impl Connection {
         }
         let header = match (server.options.sends_proxy_header, client) {
             (false, _) => Vec::new(),
-            (true, Some(client)) => client.header().map_err(ForwardError::Unreachable)?,
+            (true, Some(client)) => client.proxy_header().map_err(ForwardError::Unreachable)?,
             (true, None) => local_header().map_err(ForwardError::Unreachable)?,
         };
         let connected =

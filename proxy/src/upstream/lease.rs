@@ -71,7 +71,7 @@ impl Lease {
     /// still in progress, that happens when it ends.
     pub(crate) fn finish(self) {
         if let Some(gate) = &self.gate {
-            gate.finished();
+            gate.on_response_end();
         }
         self.connection.request_done();
         let Some(upload) = self.progress.filter(|progress| !progress.has_ended()) else {
@@ -82,7 +82,7 @@ impl Lease {
             if upload.finish_upload(refuses_body).await {
                 in_flight.pool().put(connection);
             } else {
-                // Before `in_flight`, as in the lease.
+                // Drop the connection before `in_flight`, as dropping a `Lease` does.
                 drop(connection);
             }
         });

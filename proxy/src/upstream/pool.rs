@@ -272,8 +272,8 @@ impl Pool {
         for_login: bool,
     ) -> Result<Connection, ForwardError> {
         let limit_reached = || ForwardError::ConnectionLimit(settings.connect);
-        let permits = match self.try_acquire_permit() {
-            Some(permits) => permits,
+        let permit = match self.try_acquire_permit() {
+            Some(permit) => permit,
             None => {
                 let _waiting = self.register_waiter()?;
                 timeout(settings.connect, Arc::clone(&self.permits).acquire_owned())
@@ -285,8 +285,7 @@ impl Pool {
         let server = &self.server;
         let addresses = &self.addresses;
         let connection =
-            Connection::open(server, addresses, settings, Some(client), permits, only_http1)
-                .await?;
+            Connection::open(server, addresses, settings, Some(client), permit, only_http1).await?;
         if for_login {
             // This must be done before the connection is shared.
             self.record_credentials_sent(&connection, client);
@@ -304,10 +303,10 @@ impl Pool {
     /// Acquires a connection permit without waiting. If connections are bound to clients, this may
     /// close another client's idle connection.
     fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
-        let permits = || Arc::clone(&self.permits).try_acquire_owned().ok();
-        permits().or_else(|| {
+        let try_acquire = || Arc::clone(&self.permits).try_acquire_owned().ok();
+        try_acquire().or_else(|| {
             if self.has_bound() && self.evict() {
-                return permits();
+                return try_acquire();
             }
             None
         })

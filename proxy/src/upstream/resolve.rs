@@ -60,9 +60,9 @@ impl AddressCache {
         Ok(ordered)
     }
 
-    /// Records that `first` won the connection race. `tried` is in the order of the attempts.
-    pub(super) fn record_winner(&self, tried: &[SocketAddr], first: SocketAddr) {
-        let before = tried.iter().take_while(|&&address| address != first);
+    /// Records that `winner` won the connection race. `tried` is in the order of the attempts.
+    pub(super) fn record_winner(&self, tried: &[SocketAddr], winner: SocketAddr) {
+        let before = tried.iter().take_while(|&&address| address != winner);
         let mut slow = self.slow.borrow_mut();
         for address in before {
             if !slow.contains(address) {

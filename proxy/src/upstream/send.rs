@@ -61,7 +61,7 @@ pub(super) async fn send(
     client: &Rc<ClientConnection>,
     outgoing: Outgoing,
     can_fail_over: bool,
-    traced: Option<&Rc<RequestTrace>>,
+    trace: Option<&Rc<RequestTrace>>,
 ) -> Result<UpstreamResponse, SendError> {
     let Outgoing { mut request, progress, gate, timeout } = outgoing;
     let mut in_flight = InFlight::begin(pool);
@@ -80,7 +80,7 @@ pub(super) async fn send(
     }
     loop {
         let is_reused = reused.is_some();
-        let attempt = traced.map(|traced| traced.attempt(&mut request, &pool.server().url));
+        let attempt = trace.map(|trace| trace.attempt(&mut request, &pool.server().url));
         let failed = |failure| {
             if let Some(attempt) = &attempt {
                 attempt.failed(&failure);
@@ -131,7 +131,7 @@ pub(super) async fn send(
         let mut error = match await_response(response_timeout, progress.as_deref(), sent).await {
             Ok(Ok(response)) => {
                 if let Some(gate) = &gate {
-                    gate.answered();
+                    gate.on_response_head();
                 }
                 if let Some(attempt) = &attempt {
                     attempt.answered(response.status().as_u16());

@@ -212,7 +212,7 @@ impl Worker {
             sni: established.sni,
             handshake: established.handshake,
             identity: established.identity,
-            traced: None,
+            handshake_span: None,
         };
         let connection = self.record_established(serving, &info, accepted, connection);
         Some(AfterHandshake::Client(established.stream, connection))
@@ -228,7 +228,7 @@ impl Worker {
     ) -> Rc<ClientConnection> {
         let endpoints = Endpoints { client: connection.remote, server: connection.local };
         let outcome = Ok((&connection.handshake, connection.protocol));
-        let traced = serving
+        let handshake_span = serving
             .settings
             .recorder
             .handshake(&handshake_record(info, accepted, endpoints, outcome));
@@ -240,7 +240,7 @@ impl Worker {
         };
         metrics.handshakes.count(result);
         timing.observe(accepted.elapsed());
-        Rc::new(ClientConnection { traced: traced.map(Box::new), ..connection })
+        Rc::new(ClientConnection { handshake_span: handshake_span.map(Box::new), ..connection })
     }
 
     /// Records a failed handshake in metrics, logs and traces.

@@ -23,8 +23,8 @@ use crate::shutdown::Shutdown;
 use crate::throttle::Throttle;
 use crate::tls::handshake::{EstablishedQuic, HandshakeError, HandshakeInfo, QuicTls};
 
-/// How long address validation is required of all clients after one was refused only after its
-/// handshake. With validation, a client over its limits is refused before anything is signed.
+/// How long all clients must validate their address once an unvalidated client turns out to exceed
+/// its limits. With validation, such a client is refused before anything is signed.
 const FORCED_RETRY_PERIOD: Duration = Duration::from_secs(10);
 
 /// Rate limit for failed handshakes of unvalidated clients, as burst size and interval. Exceeding

@@ -39,7 +39,7 @@ struct Record<'a> {
     start: Instant,
     received: OffsetDateTime,
     transferred: Transferred,
-    passed: PassthroughResult,
+    result: PassthroughResult,
 }
 
 impl Worker {
@@ -59,7 +59,7 @@ impl Worker {
             start: Instant::now(),
             received: OffsetDateTime::now_utc(),
             transferred: Transferred::default(),
-            passed: PassthroughResult::Unreachable,
+            result: PassthroughResult::Unreachable,
         };
         let timeouts = &serving.generation.timeouts;
         let connected = timeout(
@@ -81,7 +81,7 @@ impl Worker {
             }
         };
         record.transferred.from_client.set(first_bytes.len() as u64);
-        record.passed = PassthroughResult::Broken;
+        record.result = PassthroughResult::Broken;
         drop(first_bytes);
         let relay_timeouts = RelayTimeouts {
             idle: timeouts.idle,
@@ -91,7 +91,7 @@ impl Worker {
         // The connection may outlive many configurations, and needs none of them.
         drop(serving);
         match relay(client, server, relay_timeouts, &record.transferred).await {
-            Ok(()) => record.passed = PassthroughResult::Ok,
+            Ok(()) => record.result = PassthroughResult::Ok,
             Err(error) => {
                 tracing::debug!(client = %endpoints.client, %error, "passthrough ended early");
             }
@@ -132,7 +132,7 @@ impl Drop for Record<'_> {
     fn drop(&mut self) {
         let from_client = self.transferred.from_client.get();
         let to_client = self.transferred.to_client.get();
-        self.worker.shared.metrics.passthroughs.count(self.passed, from_client, to_client);
+        self.worker.shared.metrics.passthroughs.count(self.result, from_client, to_client);
         // `Worker::serving` may spawn tasks, which is impossible while the worker exits.
         let settings = Rc::clone(&self.worker.current.borrow().serving.settings);
         settings.recorder.record_passthrough(&PassthroughEntry {
@@ -142,7 +142,7 @@ impl Drop for Record<'_> {
             passthrough: &self.to.name,
             sni: self.sni,
             upstream: &self.to.to,
-            result: self.passed.label(),
+            result: self.result.label(),
             from_client,
             to_client,
         });

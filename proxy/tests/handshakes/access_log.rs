@@ -23,7 +23,7 @@ pub(crate) fn lines(path: &std::path::Path, count: usize) -> Vec<String> {
     }
 }
 
-fn logging(to: &std::path::Path, query: bool) -> Config {
+fn config_with_log(to: &std::path::Path, query: bool) -> Config {
     let log = LogSettings { access: Some(to.to_owned()), query, ..LogSettings::default() };
     Config { log, ..config(&[&[A]]) }
 }
@@ -32,7 +32,7 @@ fn logging(to: &std::path::Path, query: bool) -> Config {
 fn requests_are_logged_without_secrets_and_reload_applies_settings() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = ["first.log", "second.log"].map(|name| directory.path().join(name));
-    let proxy = TestProxy::start(logging(&first, false), Signing::Immediate);
+    let proxy = TestProxy::start(config_with_log(&first, false), Signing::Immediate);
     let client = Client::new(&proxy);
     let secret_headers = "Host: a.example\r\nAuthorization: Bearer hush\r\nCookie: id=hush\r\n\
                      Referer: https://b.example/?hush";
@@ -63,7 +63,7 @@ fn requests_are_logged_without_secrets_and_reload_applies_settings() {
     assert!(!written.concat().contains("hush"), "{written:?}");
 
     let mut config = proxy.config();
-    config.log = logging(&second, true).log;
+    config.log = config_with_log(&second, true).log;
     proxy.reload(&config).unwrap();
     send("/page?wanted");
     assert!(lines(&second, 1)[0].contains("\"target\":\"/page?wanted\""));
@@ -77,7 +77,7 @@ fn truncated_response_is_marked_in_the_log() {
     for (answer, reason) in [(Behavior::Truncated, "closed"), (Behavior::Stalled, "stalled")] {
         let log = directory.path().join(reason);
         let upstream = Upstream::start(answer);
-        let mut config = logging(&log, false);
+        let mut config = config_with_log(&log, false);
         config.sites[0].to = upstream.url().parse().unwrap();
         config.timeouts.stall = Duration::from_millis(100);
         let proxy = TestProxy::start(config, Signing::Immediate);

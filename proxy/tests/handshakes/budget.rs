@@ -9,7 +9,7 @@ use crate::support::{Client, Signing, TestProxy, config, get};
 
 /// One worker, and a key that does not sign. Its site may have two signatures in progress and three
 /// waiting handshakes; one signature is reserved for other sites.
-fn flooded() -> TestProxy {
+fn proxy_with_stalled_key() -> TestProxy {
     let mut config = config(&[&["slow.example", "also-slow.example"], &["a.example"]]);
     config.proxy.workers = 1;
     config.limits.signatures = 3;
@@ -21,7 +21,7 @@ fn flooded() -> TestProxy {
 
 #[test]
 fn flood_at_one_site_is_bounded_and_does_not_affect_others() {
-    let proxy = flooded();
+    let proxy = proxy_with_stalled_key();
     let waiting: Vec<_> = (0..5).map(|_| proxy.connect_in_background("slow.example")).collect();
     proxy.wait_for_signatures(2);
     proxy.wait_for_metric("hsm_proxy_signing_queue 3\n");

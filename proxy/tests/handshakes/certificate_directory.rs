@@ -6,7 +6,7 @@ use hsm_proxy::{CertificateSource, Config};
 
 use crate::support::{Client, Signing, TestProxy, config, get};
 
-/// The first site makes the keys. The second site has its certificates in a directory.
+/// The first site only provides a key. The second site has its certificates in a directory.
 fn with_directory(hosts: &[&str], directory: &Path) -> Config {
     let mut config = config(&[&["a.example"], hosts]);
     let path = format!("{}/", directory.display());

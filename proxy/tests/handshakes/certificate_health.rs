@@ -52,7 +52,7 @@ fn certificate_is_held_back_until_its_key_is_imported() {
     let status = json(&proxy, "/status.json").1;
     assert_eq!(status["sites"][0]["problem"], "stale", "{status}");
 
-    // There is no reload.
+    // The proxy must notice the imported key without a reload.
     proxy.import(&key);
     await_renewal(&proxy, A);
     proxy.wait_for_metric("hsm_proxy_stale_certificates 0\n");
@@ -74,7 +74,7 @@ fn expired_certificate_does_not_replace_a_valid_one() {
 #[test]
 fn key_check_is_retried_when_engines_are_unreachable() {
     let mut proxy = TestProxy::start(config(&[&[A]]), Signing::Immediate);
-    proxy.reach_engines(false);
+    proxy.set_engines_reachable(false);
     proxy.renew_with(A, SystemTime::now() + 90 * DAY, false);
     proxy.reload(&proxy.config()).unwrap();
     assert!(!is_renewed(&proxy, A));
@@ -84,7 +84,7 @@ fn key_check_is_retried_when_engines_are_unreachable() {
             .unwrap()
             .contains("nobody is there")
     );
-    proxy.reach_engines(true);
+    proxy.set_engines_reachable(true);
     await_renewal(&proxy, A);
 }
 
@@ -92,7 +92,7 @@ fn key_check_is_retried_when_engines_are_unreachable() {
 fn missing_key_is_reported_and_affects_only_its_site() {
     let proxy = TestProxy::start(config(&[&[A], &[B]]), Signing::Immediate);
     proxy.wait_for_metric("hsm_proxy_failing_sites 0\n");
-    proxy.lose(&proxy.public_key(A));
+    proxy.remove_key(&proxy.public_key(A));
     // A refused signature makes the proxy check the key at once.
     Client::new(&proxy).connect(A).map(drop).unwrap_err();
     proxy.wait_for_metric("hsm_proxy_failing_sites 1\n");
@@ -108,7 +108,7 @@ fn missing_key_is_reported_and_affects_only_its_site() {
         "{status}"
     );
 
-    proxy.lose(&proxy.public_key(B));
+    proxy.remove_key(&proxy.public_key(B));
     Client::new(&proxy).connect(B).map(drop).unwrap_err();
     proxy.wait_for_metric("hsm_proxy_failing_sites 2\n");
     let (is_ready, report) = json(&proxy, "/readyz");

@@ -13,18 +13,18 @@ fn with_certificates(kinds: &[&str]) -> hsm_proxy::Config {
 fn each_client_gets_the_certificate_that_it_can_verify() {
     let proxy = TestProxy::start(with_certificates(&["rsa", "p256", "p384"]), Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        for (verifying, certificate) in [
+        for (scheme_filter, certificate) in [
             ("", "a.example p256"), // although RSA is named first
             ("ECDSA", "a.example p256"),
             ("P384", "a.example p384"),
             ("RSA", "a.example"),
         ] {
-            let client = Client::new(&proxy).versions(&[version]).verifying(verifying);
+            let client = Client::new(&proxy).versions(&[version]).scheme_filter(scheme_filter);
             let connection = client.connect("a.example").unwrap();
             assert_eq!(
                 connection.certificate(),
                 proxy.certificate(certificate),
-                "{version:?} {verifying}"
+                "{version:?} {scheme_filter}"
             );
         }
     }
@@ -38,7 +38,7 @@ fn each_client_gets_the_certificate_that_it_can_verify() {
 fn a_client_that_can_verify_none_gets_the_right_alert() {
     let proxy = TestProxy::start(with_certificates(&["p256", "p384"]), Signing::Immediate);
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        let client = Client::new(&proxy).versions(&[version]).verifying("RSA");
+        let client = Client::new(&proxy).versions(&[version]).scheme_filter("RSA");
         let error = client.connect("a.example").err().unwrap().to_string();
         assert!(error.contains("HandshakeFailure"), "{error}");
     }

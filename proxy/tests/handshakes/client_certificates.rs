@@ -143,7 +143,7 @@ fn ticket_is_invalid_after_the_client_policy_changes() {
         changed.sites[0].client_crl = vec![ca.revoke(&[1])];
         proxy.reload(&changed).unwrap();
         assert_eq!(resumed(&client), None, "{version:?}");
-        // So does taking its name from the list.
+        // So does removing its name from `client-names`.
         let mut changed = before.clone();
         changed.sites[0].client_names = vec!["bob".to_owned(), "alice".to_owned()];
         proxy.reload(&changed).unwrap();

@@ -12,7 +12,7 @@ use crate::support::{Client, Signing, TestProxy, config, get};
 
 const LEGACY: &str = "legacy.example";
 
-fn passing_to(to: SocketAddr, proxy_protocol: Option<ProxyProtocol>) -> Config {
+fn passthrough_config(to: SocketAddr, proxy_protocol: Option<ProxyProtocol>) -> Config {
     let host = [LEGACY, "*.db.example"].map(|host| host.parse().unwrap()).to_vec();
     let mut config = config(&[&["a.example"], &["own.db.example"]]);
     config.proxy.workers = 1;
@@ -24,7 +24,7 @@ fn passing_to(to: SocketAddr, proxy_protocol: Option<ProxyProtocol>) -> Config {
     config
 }
 
-fn listening() -> (TcpListener, SocketAddr) {
+fn bind_listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
@@ -44,7 +44,7 @@ fn upstream_terminates_tls_and_receives_the_client_address() {
     backend.proxy.accept_proxy_protocol_from.clone_from(&trusted);
     backend.log = logging(&backend_log);
     let backend = TestProxy::start(backend, Signing::Immediate);
-    let mut front = passing_to(backend.address(), Some(ProxyProtocol::V2));
+    let mut front = passthrough_config(backend.address(), Some(ProxyProtocol::V2));
     front.proxy.accept_proxy_protocol_from = trusted;
     front.log = logging(&front_log);
     let front = TestProxy::start(front, Signing::Immediate);
@@ -81,8 +81,8 @@ fn upstream_terminates_tls_and_receives_the_client_address() {
 
 #[test]
 fn half_close_keeps_the_other_direction_open() {
-    let (listener, address) = listening();
-    let proxy = TestProxy::start(passing_to(address, None), Signing::Immediate);
+    let (listener, address) = bind_listener();
+    let proxy = TestProxy::start(passthrough_config(address, None), Signing::Immediate);
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut first = [0; 1];
@@ -106,8 +106,8 @@ fn half_close_keeps_the_other_direction_open() {
 
 #[test]
 fn unreachable_or_silent_upstream_closes_the_connection() {
-    let (listener, address) = listening();
-    let mut config = passing_to(address, None);
+    let (listener, address) = bind_listener();
+    let mut config = passthrough_config(address, None);
     config.timeouts.idle = Duration::from_millis(200);
     let proxy = TestProxy::start(config, Signing::Immediate);
     assert!(Client::new(&proxy).hello_and_read(LEGACY).is_empty(), "silent");
@@ -123,8 +123,8 @@ fn unreachable_or_silent_upstream_closes_the_connection() {
 fn requests_for_a_passthrough_name_get_421() {
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("access.log");
-    let (_listener, address) = listening();
-    let mut config = passing_to(address, None);
+    let (_listener, address) = bind_listener();
+    let mut config = passthrough_config(address, None);
     config.sites =
         crate::support::config(&[&["a.example", "*.sites.example"], &["default.other"]]).sites;
     config.passthroughs[0].host.push("b.sites.example".parse().unwrap());
@@ -155,8 +155,8 @@ fn requests_for_a_passthrough_name_get_421() {
 
 #[test]
 fn passthrough_connection_is_closed_after_the_drain() {
-    let (listener, address) = listening();
-    let mut config = passing_to(address, None);
+    let (listener, address) = bind_listener();
+    let mut config = passthrough_config(address, None);
     config.timeouts.drain = Duration::from_millis(100);
     let proxy = TestProxy::start(config, Signing::Immediate);
     let mut client = Client::new(&proxy).hello(LEGACY);

@@ -177,13 +177,13 @@ fn host_check_prevents_dns_rebinding() {
         ("a@b@c", 421),
     ] {
         for path in ["/", "/status.json", "/metrics"] {
-            let response = proxy.admin_as(host, path);
+            let response = proxy.admin_with_host(host, path);
             assert!(
                 response.starts_with(&format!("HTTP/1.1 {status}")),
                 "{host} {path}: {response}"
             );
         }
-        let alive = proxy.admin_as(host, "/healthz");
+        let alive = proxy.admin_with_host(host, "/healthz");
         assert!(alive.starts_with("HTTP/1.1 200"), "{host}: {alive}");
     }
 }

@@ -197,7 +197,7 @@ impl TestProxy {
         self.keys.add(&key, host, Signing::Immediate);
         let spki = rcgen::PublicKeyData::subject_public_key_info(&key);
         if is_lost {
-            self.lose(&spki);
+            self.remove_key(&spki);
         }
         let mut parameters = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
         parameters.not_before = (SystemTime::now() - Duration::from_hours(24 * 60)).into();
@@ -216,7 +216,7 @@ impl TestProxy {
     }
 
     /// Removes a key from the engines.
-    pub(crate) fn lose(&self, key: &[u8]) {
+    pub(crate) fn remove_key(&self, key: &[u8]) {
         self.keys.states.lost.lock().unwrap().insert(key.to_vec());
     }
 
@@ -231,8 +231,8 @@ impl TestProxy {
     }
 
     /// Sets whether the check of a key can reach an engine.
-    pub(crate) fn reach_engines(&self, reached: bool) {
-        self.keys.states.unreachable.store(!reached, Relaxed);
+    pub(crate) fn set_engines_reachable(&self, is_reachable: bool) {
+        self.keys.states.unreachable.store(!is_reachable, Relaxed);
     }
 
     /// Returns how many signatures were requested.
@@ -268,11 +268,11 @@ impl TestProxy {
 
     /// Returns the complete response of the admin listener.
     pub(crate) fn admin(&self, path: &str) -> String {
-        self.admin_as("localhost", path)
+        self.admin_with_host("localhost", path)
     }
 
     /// Like [`Self::admin`], with this `Host` header.
-    pub(crate) fn admin_as(&self, host: &str, path: &str) -> String {
+    pub(crate) fn admin_with_host(&self, host: &str, path: &str) -> String {
         let mut stream = TcpStream::connect(self.admin).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").unwrap();

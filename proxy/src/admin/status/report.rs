@@ -156,7 +156,7 @@ impl<'a> Report<'a> {
             workers,
             silent_workers: engine_status.unresponsive_workers,
             generation: generation.number,
-            config_behind: metrics.reloads.is_behind(),
+            config_behind: metrics.reloads.last_reload_failed(),
             stale_certificates: health.stale,
             failing_sites: health.failing,
             connections: metrics.connections.open(),

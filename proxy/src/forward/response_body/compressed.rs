@@ -47,8 +47,8 @@ impl Compressed {
                     self.trailers.take().map(|trailers| Ok(Frame::trailers(trailers))),
                 );
             };
-            if encoder.ready() >= CHUNK_SIZE
-                || (consumed >= MAX_INPUT_PER_POLL && encoder.ready() > 0)
+            if encoder.output_len() >= CHUNK_SIZE
+                || (consumed >= MAX_INPUT_PER_POLL && encoder.output_len() > 0)
             {
                 return Poll::Ready(Some(Ok(Frame::data(encoder.take()))));
             }
@@ -80,7 +80,7 @@ impl Compressed {
                     if std::mem::take(&mut self.unflushed) {
                         encoder.flush().map_err(BodyError::Compression)?;
                     }
-                    if encoder.ready() == 0 {
+                    if encoder.output_len() == 0 {
                         return Poll::Pending;
                     }
                     return Poll::Ready(Some(Ok(Frame::data(encoder.take()))));

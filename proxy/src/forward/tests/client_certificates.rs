@@ -131,7 +131,7 @@ async fn upstream(version: &'static SupportedProtocolVersion, works: bool) -> Te
     }
 }
 
-async fn answer(fixture: &TestUpstream) -> String {
+async fn send_request(fixture: &TestUpstream) -> String {
     let settings = Config::parse(&fixture.settings).unwrap().upstreams.remove(0);
     let mut client_cert = |_: &str, path: &Path| {
         let chain = Chain::load(path)?;
@@ -147,7 +147,7 @@ async fn answer(fixture: &TestUpstream) -> String {
 fn signing_with_the_client_key_does_not_block_the_worker() {
     on_worker(async {
         let fixture = upstream(&rustls::version::TLS13, true).await;
-        let answer = answer(&fixture).await;
+        let answer = send_request(&fixture).await;
         assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("one"), "{answer}");
         assert_eq!(*fixture.keys.signed_for.lock().unwrap(), ["localhost"]);
     });
@@ -157,10 +157,10 @@ fn signing_with_the_client_key_does_not_block_the_worker() {
 fn without_a_signature_or_tls13_the_upstream_is_not_reached() {
     on_worker(async {
         let fixture = upstream(&rustls::version::TLS13, false).await;
-        let refused = answer(&fixture).await;
+        let refused = send_request(&fixture).await;
         assert!(refused.starts_with("HTTP/1.1 502 "), "{refused}");
         let fixture = upstream(&rustls::version::TLS12, true).await;
-        let refused = answer(&fixture).await;
+        let refused = send_request(&fixture).await;
         assert!(refused.starts_with("HTTP/1.1 502 "), "{refused}");
         assert!(
             fixture.keys.signed_for.lock().unwrap().is_empty(),

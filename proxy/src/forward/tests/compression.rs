@@ -6,7 +6,7 @@ use super::*;
 use crate::config::Coding;
 use crate::http::compression::Compression;
 
-fn compressing(site: &mut Site) {
+fn enable_compression(site: &mut Site) {
     site.http.compression =
         Compression { codings: vec![Coding::Brotli, Coding::Gzip, Coding::Zstd], min_size: 10 };
 }
@@ -41,7 +41,7 @@ fn every_coding_round_trips_over_http1_and_http2() {
             text.len()
         );
         let (upstream, _) = mock_upstream(response).await;
-        let proxy = Proxy::with_site(upstream, compressing);
+        let proxy = Proxy::with_site(upstream, enable_compression);
         let mut http1 = proxy.http1().await;
         let mut http2 = proxy.http2::<Full<Bytes>>().await;
         for coding in ["gzip", "br", "zstd"] {
@@ -83,7 +83,8 @@ fn events_are_flushed_immediately_and_trailers_follow() {
             stream.write_all(b"8\r\ndata: 2\n\r\n0\r\nX-Sum: 9\r\n\r\n").await.unwrap();
             let _ = ready.send(());
         });
-        let mut client = Proxy::with_site(upstream, compressing).http2::<Full<Bytes>>().await;
+        let mut client =
+            Proxy::with_site(upstream, enable_compression).http2::<Full<Bytes>>().await;
         let mut body = client.send_request(request_accepting("gzip")).await.unwrap().into_body();
         let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
         let mut text = [0; 8];
@@ -109,7 +110,7 @@ fn a_truncated_compressed_response_does_not_look_complete() {
             stream.write_all(head.as_bytes()).await.unwrap();
         })
         .await;
-        let mut client = Proxy::with_site(upstream, compressing).http1().await;
+        let mut client = Proxy::with_site(upstream, enable_compression).http1().await;
         let answer = client.send_request(request_accepting("gzip")).await.unwrap();
         assert_eq!(answer.headers()["content-encoding"], "gzip");
         assert!(answer.into_body().collect().await.is_err());
@@ -123,7 +124,7 @@ fn head_gets_compression_headers_and_uncompressed_responses_keep_their_length() 
             "HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 500\r\n\r\n",
         )
         .await;
-        let mut client = Proxy::with_site(upstream, compressing).http1().await;
+        let mut client = Proxy::with_site(upstream, enable_compression).http1().await;
         let mut request = request_accepting("br");
         *request.method_mut() = http::Method::HEAD;
         let answer = client.send_request(request).await.unwrap();
@@ -135,7 +136,7 @@ fn head_gets_compression_headers_and_uncompressed_responses_keep_their_length() 
              01234567890123456789",
         )
         .await;
-        let mut client = Proxy::with_site(upstream, compressing).http1().await;
+        let mut client = Proxy::with_site(upstream, enable_compression).http1().await;
         let answer = client.send_request(request_accepting("gzip")).await.unwrap();
         assert_eq!(answer.headers()["content-length"], "20");
         assert!(

@@ -37,10 +37,10 @@ impl Tree {
         File::open(path).unwrap().set_modified(modified).unwrap();
     }
 
-    /// In `keys`, `TOP` stands for the directory.
-    fn proxy(&self, keys: &str) -> Proxy {
-        let keys = format!("to = 'files:TOP/www'\n{keys}");
-        Proxy::from_config(&keys.replace("TOP", self.0.path().to_str().unwrap()))
+    /// In `config_lines`, `TOP` stands for the directory.
+    fn proxy(&self, config_lines: &str) -> Proxy {
+        let config_lines = format!("to = 'files:TOP/www'\n{config_lines}");
+        Proxy::from_config(&config_lines.replace("TOP", self.0.path().to_str().unwrap()))
     }
 }
 

@@ -9,27 +9,28 @@ const ALLOWED: &str = "HTTP/1.1 202 Accepted\r\nRemote-User: ann\r\nRemote-Name:
                        Set-Cookie: b=2\r\nContent-Length: 2\r\n\r\nok";
 
 /// Returns a proxy whose service sends `response`, and the requests to service and upstream.
-async fn proxy_with(response: &str, keys: &str) -> (Proxy, Seen, Seen) {
-    let (service, asked) = mock_upstream(response).await;
+async fn proxy_with(response: &str, config_lines: &str) -> (Proxy, Seen, Seen) {
+    let (service, auth_requests) = mock_upstream(response).await;
     let (upstream, seen) = mock_upstream(OK).await;
     let proxy = Proxy::from_config(&format!(
-        "to = 'http://{upstream}'\nforward-auth = 'http://{service}/auth?group=staff'\n{keys}"
+        "to = 'http://{upstream}'\nforward-auth = 'http://{service}/auth?group=staff'\n\
+         {config_lines}"
     ));
-    (proxy, asked, seen)
+    (proxy, auth_requests, seen)
 }
 
 #[test]
 fn the_service_gets_a_description_of_the_request_and_the_upstream_gets_the_body() {
     on_worker(async {
-        let (proxy, asked, seen) =
+        let (proxy, auth_requests, seen) =
             proxy_with(ALLOWED, "[[route]]\npath = '/app'\nstrip-prefix = true").await;
         let request = "POST /app/a%2Fb?x=1\nCookie: s=1\nX-Forwarded-Uri: /forged\n\
                        X-Original-URL: /forged\nX_Original_Method: forged\nX-Real-IP: forged\n\
                        Connection: x-forwarded-uri, x-original-url\nContent-Length: 4\n\nbody";
         let response = send(&proxy, request).await;
         assert_eq!((status(&response), values(&response, "set-cookie")), (200, vec!["a=1", "b=2"]));
-        let asked = asked.last();
-        assert!(asked.starts_with("GET /auth?group=staff HTTP/1.1\r\n"), "{asked}");
+        let auth_requests = auth_requests.last();
+        assert!(auth_requests.starts_with("GET /auth?group=staff HTTP/1.1\r\n"), "{auth_requests}");
         for (name, expected) in [
             ("host", "example.org"),
             ("cookie", "s=1"),
@@ -42,9 +43,12 @@ fn the_service_gets_a_description_of_the_request_and_the_upstream_gets_the_body(
             ("x-original-method", "POST"),
             ("x-original-url", "https://example.org/app/a%2Fb?x=1"),
         ] {
-            assert_eq!(values(&asked, name), [expected], "{asked}");
+            assert_eq!(values(&auth_requests, name), [expected], "{auth_requests}");
         }
-        assert!(!asked.contains("forged") && !asked.contains("content-length"), "{asked}");
+        assert!(
+            !auth_requests.contains("forged") && !auth_requests.contains("content-length"),
+            "{auth_requests}"
+        );
         let seen = seen.last();
         assert!(seen.starts_with("POST /a%2Fb?x=1 ") && seen.ends_with("\r\n\r\nbody"), "{seen}");
     });
@@ -53,7 +57,7 @@ fn the_service_gets_a_description_of_the_request_and_the_upstream_gets_the_body(
 #[test]
 fn only_the_service_sets_identity_headers() {
     on_worker(async {
-        let keys = "forward-auth-headers = \
+        let config_lines = "forward-auth-headers = \
                         ['Remote-User', 'Remote-Groups', 'Remote-Name', 'X-Email>X-Forwarded-Email']
             add-request-headers = ['X-Copy: $http_remote_groups']
             [[route]]
@@ -69,7 +73,7 @@ fn only_the_service_sets_identity_headers() {
             path = '/'
             match-headers = ['Remote-User: .']
             to = 'respond:500'";
-        let (proxy, asked, seen) = proxy_with(ALLOWED, keys).await;
+        let (proxy, auth_requests, seen) = proxy_with(ALLOWED, config_lines).await;
         for (path, user, email) in [
             ("/", &["ann"][..], &["a@example.org"][..]),
             ("/buffered", &["ann"], &["a@example.org"]),
@@ -84,13 +88,13 @@ fn only_the_service_sets_identity_headers() {
             );
             assert_eq!(status(&proxy.raw(request).await), 200);
             let seen = seen.last();
-            assert!(!seen.contains("forged") && !asked.last().contains("forged"), "{seen}");
+            assert!(!seen.contains("forged") && !auth_requests.last().contains("forged"), "{seen}");
             assert!(!seen.contains("x-private") && !seen.contains("remote-name"), "{seen}");
             assert_eq!(values(&seen, "remote-user"), user);
             assert_eq!(values(&seen, "x-forwarded-email"), email);
             assert!(path == "/buffered" || seen.to_lowercase().contains("x-sum: 1"), "{seen}");
         }
-        assert_eq!(asked.count(), 2);
+        assert_eq!(auth_requests.count(), 2);
     });
 }
 
@@ -98,15 +102,18 @@ fn only_the_service_sets_identity_headers() {
 fn credentials_are_checked_before_the_service_replaces_them() {
     on_worker(async {
         let file = password_file();
-        let keys =
+        let config_lines =
             format!("basic-auth = {:?}\nforward-auth-headers = ['Authorization']", file.path());
         let token = "HTTP/1.1 204 No Content\r\nAuthorization: Bearer t\r\n\r\n";
         for (response, expected) in [(token, &["Bearer t"][..]), (ALLOWED, &[])] {
-            let (proxy, asked, seen) = proxy_with(response, &keys).await;
-            assert_eq!((status(&send(&proxy, "GET /").await), asked.count()), (401, 0));
+            let (proxy, auth_requests, seen) = proxy_with(response, &config_lines).await;
+            assert_eq!((status(&send(&proxy, "GET /").await), auth_requests.count()), (401, 0));
             let header = basic("ann:secret");
             assert_eq!(status(&send(&proxy, &format!("GET /\n{header}")).await), 200);
-            assert_eq!(values(&asked.last(), "authorization"), values(&header, "Authorization"));
+            assert_eq!(
+                values(&auth_requests.last(), "authorization"),
+                values(&header, "Authorization")
+            );
             assert_eq!(values(&seen.last(), "authorization"), expected);
         }
     });
@@ -115,14 +122,14 @@ fn credentials_are_checked_before_the_service_replaces_them() {
 #[test]
 fn a_refusal_is_passed_on_whole_unless_401_is_redirected() {
     on_worker(async {
-        let keys =
+        let config_lines =
             "[[route]]\npath = '/app'\nforward-auth-redirect = '/in?rd=$escaped_request_uri'";
         for code in [302, 401, 403, 500] {
             let response = format!(
                 "HTTP/1.1 {code} X\r\nLocation: https://sso.example/\r\nSet-Cookie: a=1\r\n\
                  WWW-Authenticate: Bearer\r\nSet-Cookie: b=2\r\nContent-Length: 7\r\n\r\nsign in"
             );
-            let (proxy, _, seen) = proxy_with(&response, keys).await;
+            let (proxy, _, seen) = proxy_with(&response, config_lines).await;
             for path in ["/", "/app?a&b"] {
                 let response = send(&proxy, &format!("GET {path}")).await;
                 assert_eq!(values(&response, "set-cookie"), ["a=1", "b=2"]);
@@ -147,14 +154,14 @@ fn a_failing_service_gives_502() {
         let oversized =
             format!("HTTP/1.1 200 OK\r\nContent-Length: 300000\r\n\r\n{}", "x".repeat(300_000));
         let short = "[timeouts]\nupstream-response = '100ms'";
-        for (response, keys) in [
+        for (response, config_lines) in [
             ("", short),
             ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n", short),
             ("200 OK\r\n\r\n", ""),
             ("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n", ""),
             (&oversized, ""),
         ] {
-            let (proxy, _, seen) = proxy_with(response, keys).await;
+            let (proxy, _, seen) = proxy_with(response, config_lines).await;
             let status = status(&send(&proxy, "GET /").await);
             assert_eq!((status, seen.count()), (502, 0), "{response:.50}");
         }
@@ -167,7 +174,7 @@ fn the_service_may_be_a_socket_or_an_upstream_and_its_cookies_survive_a_failure(
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("auth");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        let (service, asked) = mock_upstream(ALLOWED).await;
+        let (service, auth_requests) = mock_upstream(ALLOWED).await;
         // Only one connection is accepted, so it must be reused.
         spawn_local(async move {
             let (mut client, _) = listener.accept().await.unwrap();
@@ -198,8 +205,12 @@ fn the_service_may_be_a_socket_or_an_upstream_and_its_cookies_survive_a_failure(
             let response = send(&proxy, &format!("GET {path}")).await;
             assert!(status(&response) >= 502, "{response}");
             assert_eq!(values(&response, "set-cookie"), ["a=1", "b=2"]);
-            assert!(asked.last().starts_with(&format!("GET {target} ")), "{}", asked.last());
-            assert_eq!(values(&asked.last(), "host"), [host]);
+            assert!(
+                auth_requests.last().starts_with(&format!("GET {target} ")),
+                "{}",
+                auth_requests.last()
+            );
+            assert_eq!(values(&auth_requests.last(), "host"), [host]);
         }
         assert_eq!(status(&send(&proxy, "GET /absent").await), 502);
     });
@@ -208,9 +219,9 @@ fn the_service_may_be_a_socket_or_an_upstream_and_its_cookies_survive_a_failure(
 #[test]
 fn the_service_is_not_asked_about_ambiguous_paths() {
     on_worker(async {
-        let keys = "[[route]]\npath = '/app'\nstrip-prefix = true
+        let config_lines = "[[route]]\npath = '/app'\nstrip-prefix = true
             [[route]]\npath = '/files'\nto = 'files:/absent'";
-        let (proxy, asked, _) = proxy_with(ALLOWED, keys).await;
+        let (proxy, auth_requests, _) = proxy_with(ALLOWED, config_lines).await;
         for path in [
             "/public/../a",
             "/public/%2E%2e/a",
@@ -224,7 +235,7 @@ fn the_service_is_not_asked_about_ambiguous_paths() {
         ] {
             assert_eq!(status(&send(&proxy, &format!("GET {path}")).await), 400, "{path}");
         }
-        assert_eq!(asked.count(), 0);
+        assert_eq!(auth_requests.count(), 0);
         assert_eq!(status(&send(&proxy, "GET /.well-known//a..b%2F?../").await), 200);
     });
 }
@@ -232,7 +243,7 @@ fn the_service_is_not_asked_about_ambiguous_paths() {
 #[test]
 fn the_service_sees_one_spelling_of_the_host_and_the_path() {
     on_worker(async {
-        let (proxy, asked, seen) = proxy_with(ALLOWED, "").await;
+        let (proxy, auth_requests, seen) = proxy_with(ALLOWED, "").await;
         for (host, expected) in
             [("EXAMPLE.org.:0443", "example.org"), ("example.org.:8443", "example.org:8443")]
         {
@@ -240,10 +251,10 @@ fn the_service_sees_one_spelling_of_the_host_and_the_path() {
             proxy
                 .raw(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"))
                 .await;
-            let asked = asked.last();
+            let auth_requests = auth_requests.last();
             let url = format!("https://{expected}/admin~%2F%2561?%61");
-            assert_eq!(values(&asked, "x-original-url"), [&*url]);
-            assert_eq!(values(&asked, "x-forwarded-host"), [expected]);
+            assert_eq!(values(&auth_requests, "x-original-url"), [&*url]);
+            assert_eq!(values(&auth_requests, "x-forwarded-host"), [expected]);
             assert!(seen.last().starts_with(&format!("GET {target} ")), "{}", seen.last());
         }
     });

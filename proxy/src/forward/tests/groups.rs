@@ -7,9 +7,10 @@ use crate::config::Config;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 
-fn proxy(servers: &[String], keys: &str) -> Proxy {
-    let text =
-        format!("[[upstream]]\nname = \"a\"\nservers = {servers:?}\nmax-failures = 2\n{keys}");
+fn proxy(servers: &[String], config_lines: &str) -> Proxy {
+    let text = format!(
+        "[[upstream]]\nname = \"a\"\nservers = {servers:?}\nmax-failures = 2\n{config_lines}"
+    );
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     let timeouts =
         Timeouts { upstream_response: Duration::from_millis(200), ..Timeouts::default() };
@@ -24,15 +25,15 @@ async fn unused_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
-fn request(method: &str, fields: &str) -> String {
-    format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n{fields}\r\n")
+fn request(method: &str, headers: &str) -> String {
+    format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n{headers}\r\n")
 }
 
 #[test]
 fn a_request_that_was_not_sent_goes_to_another_server_and_the_dead_one_is_ejected() {
     on_worker(async {
-        let (alive, seen) = mock_upstream(OK).await;
-        let servers = [format!("http://{}", unused_address().await), format!("http://{alive}")];
+        let (healthy, seen) = mock_upstream(OK).await;
+        let servers = [format!("http://{}", unused_address().await), format!("http://{healthy}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"");
         for count in 1..=8 {
             let answer = proxy.raw(request("POST", "Content-Length: 4\r\n") + "body").await;
@@ -53,8 +54,8 @@ fn a_lost_request_is_sent_again_only_if_that_is_safe() {
             async move { drop(read_request(&mut stream).await) }
         })
         .await;
-        let (alive, seen) = mock_upstream(OK).await;
-        let servers = [format!("http://{dropping}"), format!("http://{alive}")];
+        let (healthy, seen) = mock_upstream(OK).await;
+        let servers = [format!("http://{dropping}"), format!("http://{healthy}")];
         for (method, body, status) in [("GET", "", "200"), ("POST", "", "502"), ("PUT", "x", "502")]
         {
             let proxy = proxy(&servers, "balance = \"round-robin\"");
@@ -90,8 +91,8 @@ fn ejected_servers_are_tried_if_all_are_ejected() {
 #[test]
 fn retries_have_a_limit() {
     on_worker(async {
-        let (alive, seen) = mock_upstream(OK).await;
-        let servers = [format!("http://{}", unused_address().await), format!("http://{alive}")];
+        let (healthy, seen) = mock_upstream(OK).await;
+        let servers = [format!("http://{}", unused_address().await), format!("http://{healthy}")];
         let proxy = proxy(&servers, "balance = \"round-robin\"\nretries = 0\n");
         let answer = proxy.raw(request("GET", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
@@ -162,8 +163,10 @@ fn requests_beyond_max_pending_are_refused_at_once() {
             }
         })
         .await;
-        let keys = "max-connections = 1\nmax-pending = 1";
-        let text = format!("[[upstream]]\nname = \"a\"\nservers = [\"http://{upstream}\"]\n{keys}");
+        let config_lines = "max-connections = 1\nmax-pending = 1";
+        let text = format!(
+            "[[upstream]]\nname = \"a\"\nservers = [\"http://{upstream}\"]\n{config_lines}"
+        );
         let settings = Config::parse(&text).unwrap().upstreams.remove(0);
         let group = ServerGroup::from_settings(&settings, None).unwrap();
         let proxy = Rc::new(Proxy::to_group(group, &Timeouts::default(), &Limits::default()));

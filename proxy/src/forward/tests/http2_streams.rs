@@ -119,7 +119,7 @@ async fn upload(proxy: &Proxy) -> u16 {
     response.await.unwrap().status().as_u16()
 }
 
-async fn answer_head(stream: &mut TcpStream, response: &str) {
+async fn respond_after_head(stream: &mut TcpStream, response: &str) {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
@@ -136,7 +136,7 @@ fn an_upload_is_released_if_the_upstream_responds_and_stops_reading() {
     ] {
         on_worker(async {
             let upstream = upstream_with(move |mut stream| async move {
-                answer_head(&mut stream, response).await;
+                respond_after_head(&mut stream, response).await;
                 pending::<()>().await;
             });
             assert_eq!(upload(&Proxy::to(upstream.await)).await, status);
@@ -172,7 +172,7 @@ fn an_upload_continues_after_an_early_success() {
         let upstream = upstream_with(move |mut stream| {
             let sender = sender.clone();
             async move {
-                answer_head(&mut stream, OK).await;
+                respond_after_head(&mut stream, OK).await;
                 let mut body = stream.take(UPLOAD_LEN as u64);
                 sender.send(tokio::io::copy(&mut body, &mut tokio::io::sink()).await).unwrap();
             }

@@ -8,7 +8,7 @@ use super::*;
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 const GET: &str = "GET / HTTP/1.1\r\nHost: example.org\r\n\r\n";
 
-fn short(header: u64, idle: u64) -> Timeouts {
+fn timeouts_in_millis(header: u64, idle: u64) -> Timeouts {
     let header = Duration::from_millis(header);
     let idle = Duration::from_millis(idle);
     Timeouts { header, idle, ..Timeouts::default() }
@@ -16,7 +16,7 @@ fn short(header: u64, idle: u64) -> Timeouts {
 
 /// An upstream that responds to its only request after the sender is used. The receiver is notified
 /// when the request arrives.
-async fn waiting() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
+async fn gated_upstream() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
     let (request_arrived, request_received) = oneshot::channel();
     let (answer, may_respond) = oneshot::channel();
     let once = RefCell::new(Some((request_arrived, may_respond)));
@@ -39,7 +39,7 @@ async fn waiting() -> (SocketAddr, oneshot::Receiver<()>, oneshot::Sender<()>) {
 fn a_slow_head_times_out() {
     on_worker(async {
         let (upstream, seen) = mock_upstream(OK).await;
-        let proxy = Proxy::with(upstream, &short(100, 10_000));
+        let proxy = Proxy::with(upstream, &timeouts_in_millis(100, 10_000));
         for sent in ["", "GET / HTTP/1.1\r\nHost: ex"] {
             assert_eq!(proxy.raw(sent).await, "");
         }
@@ -61,7 +61,7 @@ fn a_slow_head_times_out() {
 fn an_idle_connection_is_closed() {
     on_worker(async {
         let (upstream, _) = mock_upstream(OK).await;
-        let proxy = Proxy::with(upstream, &short(10_000, 100));
+        let proxy = Proxy::with(upstream, &timeouts_in_millis(10_000, 100));
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(GET.as_bytes()).await.unwrap();
         let mut answer = String::new();
@@ -98,7 +98,7 @@ fn requests_may_be_pipelined() {
 fn a_drain_finishes_requests_and_accepts_no_more() {
     on_worker(async {
         for protocol in [Protocol::Http1, Protocol::Http2] {
-            let (upstream, request_received, answer) = waiting().await;
+            let (upstream, request_received, answer) = gated_upstream().await;
             let proxy = Proxy::to(upstream);
             let (client, task) = proxy.connect(protocol);
             let idle = [proxy.connect(Protocol::Http1), proxy.connect(Protocol::Http2)];

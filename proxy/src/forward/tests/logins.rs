@@ -14,9 +14,9 @@ use crate::config::Config;
 use crate::upstream::Executor;
 
 /// The beginnings of the three messages of NTLM, in Base64.
-const FIRST: &str = "NTLM TlRMTVNTUAAB";
+const NEGOTIATE: &str = "NTLM TlRMTVNTUAAB";
 const CHALLENGE: &str = "NTLM TlRMTVNTUAAC";
-const ANSWER: &str = "NTLM TlRMTVNTUAAD";
+const AUTHENTICATE: &str = "NTLM TlRMTVNTUAAD";
 
 /// A mock IIS, which records what its connections receive.
 #[derive(Clone, Default)]
@@ -44,12 +44,12 @@ impl Iis {
             let mut authenticate = "NTLM".to_owned();
             if let Some(token) = token {
                 user = None;
-                if token.starts_with(FIRST) {
+                if token.starts_with(NEGOTIATE) {
                     let number = self.challenges.get() + 1;
                     self.challenges.set(number);
                     challenge = Some(number);
                     authenticate = format!("{CHALLENGE}{number:04}");
-                } else if let Some(answer) = token.strip_prefix(ANSWER) {
+                } else if let Some(answer) = token.strip_prefix(AUTHENTICATE) {
                     let (number, name) = answer.split_at(4);
                     if challenge.take() == number.parse().ok() {
                         user = Some(name.to_owned());
@@ -114,10 +114,11 @@ impl Browser {
     }
 
     async fn log_in(&self, user: &str) {
-        let (status, challenge, _) = self.send_request(Some(FIRST)).await;
+        let (status, challenge, _) = self.send_request(Some(NEGOTIATE)).await;
         let number =
             challenge.strip_prefix(CHALLENGE).unwrap_or_else(|| panic!("{status} {challenge}"));
-        let (status, _, body) = self.send_request(Some(&format!("{ANSWER}{number}{user}"))).await;
+        let (status, _, body) =
+            self.send_request(Some(&format!("{AUTHENTICATE}{number}{user}"))).await;
         assert_eq!(
             (status, &*body),
             (200, user),
@@ -131,9 +132,9 @@ impl Browser {
     }
 }
 
-fn proxy_of(servers: &[SocketAddr], keys: &str) -> Proxy {
+fn proxy_of(servers: &[SocketAddr], config_lines: &str) -> Proxy {
     let servers: Vec<_> = servers.iter().map(|server| format!("http://{server}")).collect();
-    let text = format!("[[upstream]]\nname = \"a\"\nservers = {servers:?}\n{keys}");
+    let text = format!("[[upstream]]\nname = \"a\"\nservers = {servers:?}\n{config_lines}");
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     // The timeout is so long that no request gives up waiting for the connection of its login.
     let timeouts = Timeouts { upstream_connect: Duration::from_secs(300), ..Timeouts::default() };
@@ -209,8 +210,8 @@ fn all_steps_of_a_login_go_to_one_server_of_several() {
         let one = Iis::default();
         let other = Iis::default();
         let servers = [one.listen().await, other.listen().await];
-        for keys in ["balance = \"round-robin\"", "max-connections = 1"] {
-            let proxy = proxy_of(&servers, keys);
+        for config_lines in ["balance = \"round-robin\"", "max-connections = 1"] {
+            let proxy = proxy_of(&servers, config_lines);
             for browser in Browser::both(&proxy).await {
                 browser.log_in("alice").await;
                 for _ in 0..4 {
@@ -277,7 +278,7 @@ fn proxy_credentials_are_not_forwarded() {
     on_worker(async {
         let (upstream, seen) = mock_upstream("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
         let request = format!(
-            "GET / HTTP/1.1\r\nHost: example.org\r\nProxy-Authorization: {FIRST}\r\n\
+            "GET / HTTP/1.1\r\nHost: example.org\r\nProxy-Authorization: {NEGOTIATE}\r\n\
              Connection: close\r\n\r\n"
         );
         Proxy::to(upstream).raw(request).await;

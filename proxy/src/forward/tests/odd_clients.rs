@@ -296,11 +296,11 @@ impl RawH2Client {
 
 /// The headers of a request. `method` is an index of the static table. With `is_indexed`, the
 /// client adds the path to its dynamic table.
-fn fields(method: u8, path: &[u8], is_indexed: bool) -> Vec<u8> {
-    let mut fields = vec![0x80 | method, 0x87, if is_indexed { 0x44 } else { 0x04 }];
-    hpack::write_string(path, &mut fields);
-    fields.extend(b"\x01\x0bexample.org");
-    fields
+fn header_block(method: u8, path: &[u8], is_indexed: bool) -> Vec<u8> {
+    let mut header_block = vec![0x80 | method, 0x87, if is_indexed { 0x44 } else { 0x04 }];
+    hpack::write_string(path, &mut header_block);
+    header_block.extend(b"\x01\x0bexample.org");
+    header_block
 }
 
 const GET: u8 = 2;
@@ -315,10 +315,10 @@ fn raw_http2_paths_work_as_literals_and_from_the_dynamic_table() {
         // The client adds the path of the second request to its dynamic table, and the third
         // request refers to it.
         let by_index = [&[0x82, 0x87, 0x80 | 62][..], b"\x01\x0bexample.org"].concat();
-        for (stream, fields) in
-            [(1, fields(GET, path, false)), (3, fields(GET, path, true)), (5, by_index)]
+        for (stream, header_block) in
+            [(1, header_block(GET, path, false)), (3, header_block(GET, path, true)), (5, by_index)]
         {
-            client.send(HEADERS, END_HEADERS | END_STREAM, stream, &fields).await;
+            client.send(HEADERS, END_HEADERS | END_STREAM, stream, &header_block).await;
             let (kind, _, answer) = client.next().await;
             assert_eq!((kind, answer[0]), (HEADERS, 0x88), "200 on {stream}");
             assert_eq!(client.next().await, (DATA, END_STREAM, b"hi".to_vec()));
@@ -333,7 +333,7 @@ fn a_client_that_expects_100_gets_it_over_http2() {
     on_worker(async {
         let (upstream, seen) = mock_upstream(OK).await;
         let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
-        let mut head = fields(POST, b"/", false);
+        let mut head = header_block(POST, b"/", false);
         head.extend(b"\x0f\x14\x0c100-continue");
         client.send(HEADERS, END_HEADERS, 1, &head).await;
         // `:status: 100`, compressed.
@@ -365,7 +365,7 @@ fn an_early_answer_over_http2_is_not_followed_by_a_reset_at_once() {
             [(refused_by_upstream, None), (refused_by_proxy, Some(b"\x0f\x0d\x019"))]
         {
             let mut client = RawH2Client::connect(&proxy).await;
-            let mut head = fields(POST, b"/", false);
+            let mut head = header_block(POST, b"/", false);
             head.extend(length.into_iter().flatten());
             client.send(HEADERS, END_HEADERS, 1, &head).await;
             client.send(DATA, 0, 1, b"hello").await;
@@ -400,7 +400,7 @@ fn a_client_that_stops_sending_gets_the_whole_error_response() {
         })
         .await;
         let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
-        let mut head = fields(POST, b"/", false);
+        let mut head = header_block(POST, b"/", false);
         head.extend(b"\x0f\x0d\x019");
         client.send(HEADERS, END_HEADERS, 1, &head).await;
         client.send(DATA, 0, 1, b"hello").await;
@@ -424,7 +424,7 @@ fn an_error_response_truncated_before_its_body_does_not_look_complete() {
         })
         .await;
         let mut client = RawH2Client::connect(&Proxy::to(upstream)).await;
-        client.send(HEADERS, END_HEADERS, 1, &fields(POST, b"/", false)).await;
+        client.send(HEADERS, END_HEADERS, 1, &header_block(POST, b"/", false)).await;
         client.send(DATA, 0, 1, b"hello").await;
         // The reset may arrive before the head was sent.
         loop {
@@ -442,18 +442,18 @@ fn requests_rejected_by_h2_are_counted() {
         let (upstream, _) = mock_upstream(OK).await;
         let proxy = Proxy::to(upstream);
         let mut client = RawH2Client::connect(&proxy).await;
-        client.send(HEADERS, END_HEADERS | END_STREAM, 1, &fields(GET, b"/a b", false)).await;
+        client.send(HEADERS, END_HEADERS | END_STREAM, 1, &header_block(GET, b"/a b", false)).await;
         assert_eq!(client.next().await.0, RST_STREAM);
         assert!(proxy.has_counted("refused_requests_total{status=\"reset\"} 1"));
         assert!(proxy.has_counted("requests_total{site=\"\",status=\"4xx\"} 1"));
         // More headers than are allowed, each of them short.
-        let many = [fields(GET, b"/", false), b"\x00\x01x\x01y".repeat(3000)].concat();
+        let many = [header_block(GET, b"/", false), b"\x00\x01x\x01y".repeat(3000)].concat();
         client.send(HEADERS, END_HEADERS | END_STREAM, 3, &many).await;
         assert_eq!(client.next().await.0, HEADERS, "431");
         assert!(proxy.has_counted("refused_requests_total{status=\"431\"} 1"));
         assert!(proxy.has_counted("requests_total{site=\"\",status=\"4xx\"} 2"));
         // A single header that exceeds the limit for all headers.
-        let mut long = [fields(GET, b"/", false), b"\x00\x01x".to_vec()].concat();
+        let mut long = [header_block(GET, b"/", false), b"\x00\x01x".to_vec()].concat();
         hpack::write_string(&[b'y'; 70_000], &mut long);
         let (first, rest) = long.split_at(16_384);
         client.send(HEADERS, END_STREAM, 5, first).await;

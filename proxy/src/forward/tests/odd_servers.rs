@@ -1,4 +1,4 @@
-//! Web servers that are old, slow or slightly wrong.
+//! Web servers that are old, slow or slightly non-conforming.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -17,19 +17,19 @@ use crate::http::body::RequestBody;
 use crate::upstream::Executor;
 use crate::upstream::Outgoing;
 
-fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
-    let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{keys}");
+fn group(server: &str, config_lines: &str) -> Arc<ServerGroup> {
+    let text = format!("[[upstream]]\nname = \"a\"\nservers = [{server:?}]\n{config_lines}");
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     ServerGroup::from_settings(&settings, None).unwrap()
 }
 
-fn closing(method: &str) -> String {
+fn request_with_close(method: &str) -> String {
     format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n\r\n")
 }
 
 /// A server that answers the first request of each connection with these bytes, and then closes the
 /// connection.
-async fn closing_after(answer: &'static [u8]) -> SocketAddr {
+async fn one_shot_upstream(answer: &'static [u8]) -> SocketAddr {
     upstream_with(move |mut stream| async move {
         read_request(&mut stream).await;
         let _ = stream.write_all(answer).await;
@@ -52,7 +52,7 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
             (many.as_bytes(), "256 headers or 128 KiB"),
             (long.as_bytes(), "256 headers or 128 KiB"),
         ] {
-            let server = closing_after(answer).await;
+            let server = one_shot_upstream(answer).await;
             let proxy = Proxy::to(server);
             let client = Rc::new(connection_from("192.0.2.7:4711", Protocol::Http1));
             let group = group(&format!("http://{server}"), "");
@@ -66,7 +66,7 @@ fn a_malformed_response_head_is_refused_with_the_reason() {
                 .unwrap_or_else(|| panic!("{reason}: the response was accepted"))
                 .to_string();
             assert!(failure.contains(reason), "{reason}: {failure}");
-            assert!(proxy.raw(closing("GET")).await.starts_with("HTTP/1.1 502 "));
+            assert!(proxy.raw(request_with_close("GET")).await.starts_with("HTTP/1.1 502 "));
         }
     });
 }
@@ -78,14 +78,16 @@ fn the_identity_transfer_coding_is_accepted() {
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: identity\r\nContent-Length: 2\r\n\r\n";
         let (upstream, _) = mock_upstream(format!("{head}hi")).await;
         let proxy = Proxy::to(upstream);
-        assert!(proxy.raw(closing("GET")).await.ends_with("\r\n\r\nhi"));
+        assert!(proxy.raw(request_with_close("GET")).await.ends_with("\r\n\r\nhi"));
         assert_eq!(
             text(proxy.http2().await.send_request(get("https://example.org/")).await.unwrap())
                 .await,
             "hi"
         );
         let (upstream, _) = mock_upstream(head).await;
-        assert!(Proxy::to(upstream).raw(closing("HEAD")).await.starts_with("HTTP/1.1 200 "));
+        assert!(
+            Proxy::to(upstream).raw(request_with_close("HEAD")).await.starts_with("HTTP/1.1 200 ")
+        );
     });
 }
 
@@ -122,8 +124,8 @@ fn an_http10_response_may_end_without_close_notify() {
                 }
             })
             .await;
-            let keys = format!("tls-ca = {ca:?}\ntls-name = \"upstream.test\"\n");
-            let group = group(&format!("https://{server}"), &keys);
+            let config_lines = format!("tls-ca = {ca:?}\ntls-name = \"upstream.test\"\n");
+            let group = group(&format!("https://{server}"), &config_lines);
             let proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
             let answer =
                 proxy.http2().await.send_request(get("https://example.org/")).await.unwrap();
@@ -142,7 +144,7 @@ fn header_case_is_preserved_if_configured() {
                 .await;
         let request =
             "GET / HTTP/1.1\r\nHost: example.org\r\nSOAPAction: x\r\nConnection: close\r\n\r\n";
-        for (keys, sent, answered) in [
+        for (config_lines, sent, answered) in [
             ("", ["\r\nsoapaction: x", "\r\nx-forwarded-for: "], "x-aspnet-version: 1"),
             (
                 "keep-header-case = true",
@@ -150,7 +152,7 @@ fn header_case_is_preserved_if_configured() {
                 "X-ASPNet-VERSION: 1",
             ),
         ] {
-            let group = group(&format!("http://{server}"), keys);
+            let group = group(&format!("http://{server}"), config_lines);
             let mut proxy = Proxy::to_group(group, &Timeouts::default(), &Limits::default());
             let forwarder =
                 Forwarder::new(&Limits::default(), &Timeouts::default(), &Arc::default());
@@ -184,7 +186,7 @@ fn a_connection_that_its_server_is_about_to_close_is_not_used() {
             .await;
             let proxy = Proxy::to(server);
             for _ in 0..3 {
-                assert!(proxy.raw(closing("GET")).await.ends_with("hi"));
+                assert!(proxy.raw(request_with_close("GET")).await.ends_with("hi"));
             }
             assert_eq!(connections.get(), expected, "{keep_alive}");
         }
@@ -206,7 +208,7 @@ impl hyper::body::Body for StalledBody {
     }
 }
 
-/// A server that answers with such a body.
+/// A gRPC server that responds with a [`StalledBody`].
 async fn silent_grpc() -> String {
     let address = upstream_with(|stream| async move {
         let service = service_fn(|_: http::Request<hyper::body::Incoming>| async {

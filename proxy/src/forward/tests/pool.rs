@@ -8,13 +8,13 @@ use super::*;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 
-fn closing(method: &str, fields: &str) -> String {
-    format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n{fields}\r\n")
+fn request_with_close(method: &str, headers: &str) -> String {
+    format!("{method} / HTTP/1.1\r\nHost: example.org\r\nConnection: close\r\n{headers}\r\n")
 }
 
 /// An upstream that answers the first request of its first connection, and closes at the second
 /// one. Later connections work.
-async fn closing_once() -> (SocketAddr, Rc<Cell<u32>>) {
+async fn upstream_that_closes_once() -> (SocketAddr, Rc<Cell<u32>>) {
     let connections = Rc::new(Cell::new(0));
     let counted = Rc::clone(&connections);
     let upstream = upstream_with(move |mut stream| {
@@ -67,7 +67,7 @@ fn connections_are_reused() {
 #[test]
 fn a_request_on_a_dead_connection_is_sent_again_if_that_is_safe() {
     on_worker(async {
-        let (upstream, connections) = closing_once().await;
+        let (upstream, connections) = upstream_that_closes_once().await;
         let mut client = Proxy::to(upstream).http1().await;
         for _ in 0..3 {
             assert_eq!(text(client.send_request(get("/")).await.unwrap()).await, "hi");
@@ -76,7 +76,7 @@ fn a_request_on_a_dead_connection_is_sent_again_if_that_is_safe() {
         assert_eq!(connections.get(), 2);
 
         for (method, body) in [("POST", ""), ("POST", "x"), ("PUT", "x")] {
-            let (upstream, connections) = closing_once().await;
+            let (upstream, connections) = upstream_that_closes_once().await;
             let mut client = Proxy::to(upstream).http1().await;
             assert_eq!(text(client.send_request(get("/")).await.unwrap()).await, "hi");
             client.ready().await.unwrap();
@@ -129,7 +129,7 @@ fn idle_connections_are_closed() {
         .await;
         let timeouts = Timeouts { upstream_idle: Duration::from_millis(50), ..Timeouts::default() };
         let proxy = Proxy::with(upstream, &timeouts);
-        assert!(proxy.raw(closing("GET", "")).await.ends_with("hi"));
+        assert!(proxy.raw(request_with_close("GET", "")).await.ends_with("hi"));
         end.await.unwrap();
     });
 }
@@ -138,10 +138,10 @@ fn idle_connections_are_closed() {
 fn an_unreachable_upstream_is_a_bad_gateway() {
     on_worker(async {
         let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let answer = Proxy::to(upstream).raw(closing("GET", "")).await;
+        let answer = Proxy::to(upstream).raw(request_with_close("GET", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
         assert!(answer.contains("is unreachable") && !answer.contains("127.0.0.1"), "{answer}");
-        let answer = Proxy::to(upstream).raw(closing("HEAD", "")).await;
+        let answer = Proxy::to(upstream).raw(request_with_close("HEAD", "")).await;
         assert!(answer.starts_with("HTTP/1.1 502 ") && answer.ends_with("\r\n\r\n"), "{answer}");
     });
 }
@@ -157,7 +157,10 @@ fn an_unresponsive_upstream_is_a_gateway_timeout() {
         let timeouts =
             Timeouts { upstream_response: Duration::from_millis(50), ..Timeouts::default() };
         let proxy = Proxy::with(upstream, &timeouts);
-        for request in [closing("GET", ""), closing("POST", "Content-Length: 1\r\n") + "x"] {
+        for request in [
+            request_with_close("GET", ""),
+            request_with_close("POST", "Content-Length: 1\r\n") + "x",
+        ] {
             let answer = proxy.raw(request).await;
             assert!(answer.starts_with("HTTP/1.1 504 "), "{answer}");
         }
@@ -174,7 +177,7 @@ fn a_stalled_request_body_times_out() {
             ..Timeouts::default()
         };
         let answer = Proxy::with(upstream, &timeouts)
-            .raw(closing("POST", "Content-Length: 10\r\n") + "x")
+            .raw(request_with_close("POST", "Content-Length: 10\r\n") + "x")
             .await;
         assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
         assert_eq!(seen.count(), 0);
@@ -182,7 +185,7 @@ fn a_stalled_request_body_times_out() {
 }
 
 /// An upstream that reports each request, and answers it when the semaphore has a permit.
-async fn on_demand() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>) {
+async fn gated_upstream() -> (SocketAddr, mpsc::UnboundedReceiver<()>, Rc<Semaphore>) {
     let (request_arrived, request_received) = mpsc::unbounded_channel();
     let answers = Rc::new(Semaphore::new(0));
     let allowed = Rc::clone(&answers);
@@ -206,13 +209,13 @@ fn upstream_connections_are_limited() {
     on_worker(async {
         let limits = Limits { upstream_connections: 1, ..Limits::default() };
         for (connect_millis, second) in [(50, "503"), (10_000, "200")] {
-            let (upstream, mut request_received, answers) = on_demand().await;
+            let (upstream, mut request_received, answers) = gated_upstream().await;
             let upstream_connect = Duration::from_millis(connect_millis);
             let timeouts = Timeouts { upstream_connect, ..Timeouts::default() };
             let proxy = Rc::new(Proxy::limited(upstream, &timeouts, &limits));
             let spawn_request = || {
                 let proxy = Rc::clone(&proxy);
-                spawn_local(async move { proxy.raw(closing("GET", "")).await })
+                spawn_local(async move { proxy.raw(request_with_close("GET", "")).await })
             };
             let first = spawn_request();
             request_received.recv().await.unwrap();
@@ -259,7 +262,7 @@ fn requests_waiting_for_the_first_http2_connection_count_as_pending() {
             &timeouts,
             &Limits::default(),
         );
-        let requests: Vec<_> = (0..6).map(|_| proxy.raw(closing("GET", ""))).collect();
+        let requests: Vec<_> = (0..6).map(|_| proxy.raw(request_with_close("GET", ""))).collect();
         let mut statuses = Vec::new();
         for answer in join_all(requests).await {
             statuses.push(answer[9..12].to_owned());

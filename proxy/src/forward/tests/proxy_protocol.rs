@@ -20,9 +20,10 @@ const HEADER: &[u8] =
 /// ended.
 type Connections = Rc<RefCell<BTreeMap<usize, (u32, bool)>>>;
 
-fn proxy(server: &str, keys: &str) -> Proxy {
+fn proxy(server: &str, config_lines: &str) -> Proxy {
     let text = format!(
-        "[[upstream]]\nname = \"a\"\nservers = [{server:?}]\nproxy-protocol = \"v2\"\n{keys}"
+        "[[upstream]]\nname = \"a\"\nservers = [{server:?}]\nproxy-protocol = \"v2\"\n\
+         {config_lines}"
     );
     let settings = Config::parse(&text).unwrap().upstreams.remove(0);
     let group = ServerGroup::from_settings(&settings, None).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-async fn plain(proxy: &Proxy, request: impl AsRef<[u8]>) -> String {
+async fn send_plain_http(proxy: &Proxy, request: impl AsRef<[u8]>) -> String {
     let (mut client, server) = tokio::io::duplex(PIPE_CAPACITY);
     let connection = connection_from("192.0.2.7:4711", Protocol::Http1);
     proxy.serve(server, Role::Redirect { port: 8443 }, connection);
@@ -39,7 +39,8 @@ fn clients_are_sent_to_https_and_nothing_is_forwarded() {
             ("GET / HTTP/1.1\r\nHost: example.org\r\nX: y\nZ: z\r\n", "400", None),
             ("GET / HTTP/1.1\r\n", "400", None),
         ] {
-            let answer = plain(&proxy, format!("{request}Connection: close\r\n\r\n")).await;
+            let answer =
+                send_plain_http(&proxy, format!("{request}Connection: close\r\n\r\n")).await;
             assert!(answer.get(9..12) == Some(status), "{request}: {answer}");
             let sent = answer.lines().find_map(|line| line.strip_prefix("location: "));
             assert_eq!(sent, location, "{request}");
@@ -56,7 +57,8 @@ fn challenges_of_acme_sites_are_not_redirected() {
         for path in ["x", "LoqXcYV8q5ONbJQxbmR7SCTNo3tiAXDfowyjxAjEuX0"] {
             let request =
                 format!("GET /.well-known/acme-challenge/{path} HTTP/1.1\r\nHost: example.org\r\n");
-            let answer = plain(&proxy, format!("{request}Connection: close\r\n\r\n")).await;
+            let answer =
+                send_plain_http(&proxy, format!("{request}Connection: close\r\n\r\n")).await;
             assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
         }
         assert_eq!(seen.count(), 0);

@@ -114,7 +114,7 @@ fn a_route_has_its_own_limits() {
         for (request, status) in [
             ("PUT /\nContent-Length: 4", 413),
             ("PUT /upload\nContent-Length: 5", 413),
-            // The end of the head is the body.
+            // The CRLF CRLF that `send` appends serves as the four-byte body.
             ("PUT /upload\nContent-Length: 4\n\n", 200),
             ("GET /login", 200),
             ("GET /login", 429),
@@ -185,8 +185,9 @@ fn redirects_keep_the_path_unless_the_target_is_exact() {
             ("redirect-303:$request_uri/", "GET //b.example", 303, "/b.example/"),
             ("redirect-303:/$http_x_to", "GET /\nX-To: \\\t/b.example", 303, "/b.example"),
         ] {
-            let keys = format!("to = '{to}'\n[[route]]\npath = '/other'\nto = 'respond:200'");
-            let response = send(&Proxy::from_config(&keys), request).await;
+            let config_lines =
+                format!("to = '{to}'\n[[route]]\npath = '/other'\nto = 'respond:200'");
+            let response = send(&Proxy::from_config(&config_lines), request).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{to}: {response}");
             assert_eq!(values(&response, "location"), [location], "{to}");
         }

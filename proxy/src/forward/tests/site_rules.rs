@@ -7,9 +7,10 @@ use crate::sites::routes::{Route, Routes};
 const OK: &str =
     "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nServer: up\r\nX-Frame-Options: ALLOWALL\r\n\r\nhi";
 
-fn policy(keys: &str) -> HttpPolicy {
-    let text =
-        format!("[[site]]\nhost = \"example.org\"\ncert = \"/c\"\nto = \"http://b\"\n{keys}");
+fn policy(config_lines: &str) -> HttpPolicy {
+    let text = format!(
+        "[[site]]\nhost = \"example.org\"\ncert = \"/c\"\nto = \"http://b\"\n{config_lines}"
+    );
     HttpPolicy::from_settings(&Config::parse(&text).unwrap().sites[0]).unwrap()
 }
 

@@ -16,7 +16,7 @@ async fn head(stream: &mut DuplexStream) -> String {
 }
 
 /// An upstream that switches protocols, sends a greeting, and then echoes until the end.
-async fn echoing() -> (SocketAddr, Seen) {
+async fn echo_upstream() -> (SocketAddr, Seen) {
     let seen = Seen::default();
     let recorded = seen.clone();
     let address = upstream_with(move |mut stream| {
@@ -40,7 +40,7 @@ async fn echoing() -> (SocketAddr, Seen) {
 #[test]
 fn bytes_go_both_ways_until_the_client_closes() {
     on_worker(async {
-        let (upstream, seen) = echoing().await;
+        let (upstream, seen) = echo_upstream().await;
         let proxy = Proxy::to(upstream);
         let (mut client, task) = proxy.connect(Protocol::Http1);
         client.write_all(UPGRADE.as_bytes()).await.unwrap();
@@ -95,7 +95,7 @@ fn a_refusal_is_an_ordinary_response() {
 #[test]
 fn a_tunnel_without_traffic_is_closed() {
     on_worker(async {
-        let (upstream, _) = echoing().await;
+        let (upstream, _) = echo_upstream().await;
         let timeouts = Timeouts { idle: Duration::from_millis(100), ..Timeouts::default() };
         let proxy = Proxy::with(upstream, &timeouts);
         let (mut client, task) = proxy.connect(Protocol::Http1);
@@ -108,7 +108,7 @@ fn a_tunnel_without_traffic_is_closed() {
 #[test]
 fn a_tunnel_of_a_retired_generation_is_closed_after_the_drain() {
     on_worker(async {
-        let (upstream, _) = echoing().await;
+        let (upstream, _) = echo_upstream().await;
         let timeouts = Timeouts { drain: Duration::from_millis(100), ..Timeouts::default() };
         let proxy = Proxy::with(upstream, &timeouts);
         let (mut client, task) = proxy.connect(Protocol::Http1);
@@ -150,7 +150,7 @@ fn other_protocols_are_not_offered() {
 #[test]
 fn a_route_has_its_own_idle_timeout_for_tunnels() {
     on_worker(async {
-        let (upstream, _) = echoing().await;
+        let (upstream, _) = echo_upstream().await;
         let proxy = Proxy::from_config(&format!(
             "to = 'http://{upstream}'\n[[route]]\npath = '/chat'\ntunnel-idle = '50ms'"
         ));

@@ -38,12 +38,12 @@ impl ContinueGate {
 
     /// Records the upstream's final response. Unless the gate is already open, the body is not
     /// sent.
-    pub(crate) fn answered(&self) {
+    pub(crate) fn on_response_head(&self) {
         self.advance(State::Answered);
     }
 
     /// Records that the response is complete.
-    pub(crate) fn finished(&self) {
+    pub(crate) fn on_response_end(&self) {
         self.advance(State::Refused);
     }
 

@@ -53,7 +53,7 @@ pub(crate) struct Progress {
 enum UploadError {
     Stalled,
     TooLarge,
-    Broken,
+    ReadFailed,
 }
 
 impl RequestBody {
@@ -121,7 +121,7 @@ impl Progress {
         self.failed.get().map(|error| match error {
             UploadError::Stalled => ForwardError::BodyTimeout,
             UploadError::TooLarge => ForwardError::BodyTooLarge,
-            UploadError::Broken => ForwardError::ClientGone,
+            UploadError::ReadFailed => ForwardError::ClientGone,
         })
     }
 }
@@ -177,7 +177,7 @@ impl Body for RequestBody {
                         Ok(frame)
                     }
                     Err(error) => {
-                        progress.failed.set(Some(UploadError::Broken));
+                        progress.failed.set(Some(UploadError::ReadFailed));
                         Err(error)
                     }
                 }))

@@ -70,7 +70,7 @@ impl Encoder {
     }
 
     /// The number of compressed bytes that are ready.
-    pub(crate) fn ready(&self) -> usize {
+    pub(crate) fn output_len(&self) -> usize {
         match self {
             Self::Gzip(encoder) => encoder.get_ref().len(),
             Self::Brotli(encoder) => encoder.get_ref().len(),

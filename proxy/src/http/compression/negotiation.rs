@@ -20,7 +20,7 @@ pub(crate) fn rank(offered: &[Coding], request: &HeaderMap) -> Vec<Coding> {
     }
     let values = request.get_all(ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let accepted: Vec<(&str, u16)> =
-        values.flat_map(|value| value.split(',')).filter_map(weighted).collect();
+        values.flat_map(|value| value.split(',')).filter_map(parse_weighted_coding).collect();
     let weight_of = |name: &str| {
         let entry = accepted.iter().find(|(accepted, _)| {
             accepted.eq_ignore_ascii_case(name)
@@ -40,7 +40,7 @@ pub(crate) fn rank(offered: &[Coding], request: &HeaderMap) -> Vec<Coding> {
 
 /// Returns a coding and its weight in thousandths (RFC 9110, section 12.4.2). `None` if the element
 /// is invalid.
-fn weighted(element: &str) -> Option<(&str, u16)> {
+fn parse_weighted_coding(element: &str) -> Option<(&str, u16)> {
     let mut parts = element.split(';').map(str::trim);
     let name = parts.next().filter(|name| !name.is_empty())?;
     let Some(parameter) = parts.next() else { return Some((name, 1000)) };

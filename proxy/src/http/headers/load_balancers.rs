@@ -10,7 +10,7 @@ use crate::config::{Network, ProxySettings};
 /// The trusted HTTP load balancers, and the header in which they report the client's address.
 pub(crate) struct LoadBalancers {
     networks: Box<[Network]>,
-    field: HeaderName,
+    header: HeaderName,
 }
 
 impl Default for LoadBalancers {
@@ -23,7 +23,7 @@ impl LoadBalancers {
     pub(crate) fn from_settings(settings: &ProxySettings) -> Self {
         Self {
             networks: settings.accept_forwarded_from.as_slice().into(),
-            field: settings.forwarded_header.0.clone(),
+            header: settings.forwarded_header.0.clone(),
         }
     }
 
@@ -39,9 +39,9 @@ impl LoadBalancers {
     /// last one that does not belong to a load balancer; the client itself may have invented the
     /// ones before it. If all of them belong to load balancers, it is the first one.
     pub(crate) fn client(&self, headers: &HeaderMap) -> Option<IpAddr> {
-        let is_standard = self.field == FORWARDED;
+        let is_standard = self.header == FORWARDED;
         let mut client = None;
-        for value in headers.get_all(&self.field).iter().rev() {
+        for value in headers.get_all(&self.header).iter().rev() {
             for element in split_reversed(value.as_bytes(), b',', is_standard) {
                 let address = if is_standard { forwarded_for(element) } else { address(element) };
                 // An element without a valid address ends the search: earlier ones can't be trusted
@@ -103,16 +103,16 @@ mod tests {
 
     use super::*;
 
-    fn client(field: &str, values: &[&str]) -> Option<String> {
+    fn client(header: &str, values: &[&str]) -> Option<String> {
         let settings = ProxySettings {
             accept_forwarded_from: ["10.0.0.0/8", "2001:db8:1::/48"]
                 .map(|text| text.parse().unwrap())
                 .into(),
             ..ProxySettings::default()
         };
-        let name: HeaderName = field.parse().unwrap();
+        let name: HeaderName = header.parse().unwrap();
         let balancers =
-            LoadBalancers { field: name.clone(), ..LoadBalancers::from_settings(&settings) };
+            LoadBalancers { header: name.clone(), ..LoadBalancers::from_settings(&settings) };
         let mut headers = HeaderMap::new();
         for value in values {
             headers.append(&name, HeaderValue::from_str(value).unwrap());

@@ -192,7 +192,7 @@ fn tls_config(
     settings: &TraceSettings,
     endpoint: &CollectorUrl,
 ) -> Result<Option<Arc<ClientConfig>>, TracesError> {
-    let tls = endpoint.is_secure().then(|| http_client::trusting(settings.ca.as_deref()));
+    let tls = endpoint.is_secure().then(|| http_client::tls_config(settings.ca.as_deref()));
     Ok(tls.transpose()?)
 }
 

@@ -116,9 +116,9 @@ impl Sender {
         spans: mpsc::Receiver<Vec<Span>>,
     ) -> io::Result<std::sync::mpsc::Receiver<Infallible>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (alive, exited) = std::sync::mpsc::channel();
+        let (exit_guard, exited) = std::sync::mpsc::channel();
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
-            let _alive = alive;
+            let _exit_guard = exit_guard;
             runtime.block_on(self.run(spans));
         })?;
         Ok(exited)

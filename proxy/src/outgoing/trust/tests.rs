@@ -24,10 +24,10 @@ fn handshake(
     let key = provider
         .key_provider
         .load_private_key(PrivateKeyDer::try_from(key.serialize_der()).unwrap());
-    let client_cert = CertifiedKey::new(vec![certificate.clone()], key.unwrap());
+    let server_cert = CertifiedKey::new(vec![certificate.clone()], key.unwrap());
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider));
     let server = server.with_protocol_versions(&[version]).unwrap().with_no_client_auth();
-    let server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(client_cert)));
+    let server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(server_cert)));
     let verifier = ServerVerifier::new(std::slice::from_ref(anchor)).unwrap().unwrap();
     let client =
         ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();

@@ -134,7 +134,7 @@ impl WatchedConfig {
 fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcome {
     watched.configuration.mark_loaded();
     let mut is_temporary = false;
-    let mut others = BTreeSet::new();
+    let mut previous_only_paths = BTreeSet::new();
     let outcome = match Config::load(&watched.path) {
         Ok(config) => {
             watched.referenced = referenced(&config);
@@ -142,7 +142,7 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
                 if why == RETRY { reloader.retry(&config) } else { reloader.reload(&config) };
             reloaded.map_err(|error| {
                 is_temporary = !error.is_configuration();
-                others = &paths(&reloader.configuration()) - &paths(&config);
+                previous_only_paths = &paths(&reloader.configuration()) - &paths(&config);
                 error.to_string()
             })
         }
@@ -177,8 +177,8 @@ fn reload(reloader: &Reloader, watched: &mut WatchedConfig, why: &str) -> Outcom
         Err(error) => {
             if why != RETRY {
                 // Renewed certificates must not have to wait for the configuration to be fixed.
-                watched.referenced.add(others);
-                if let Err(error) = reloader.renew() {
+                watched.referenced.add(previous_only_paths);
+                if let Err(error) = reloader.reload_files() {
                     tracing::error!(%error, "can't reload the files of the previous configuration");
                 }
             }

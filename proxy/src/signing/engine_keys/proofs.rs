@@ -44,17 +44,17 @@ pub(super) fn prove(
 
 /// Returns whether each of these keys still exists. Empty if no engine was reachable.
 pub(super) fn fates(engines: &Engines, keys: &[SpkiSha256]) -> Vec<KeyFate> {
-    let fates = || -> Result<Vec<KeyFate>, Error> {
+    let look_up_all = || -> Result<Vec<KeyFate>, Error> {
         let listed = list(engines, keys.len().div_ceil(LOOKUPS_PER_PAGE) - 1)?;
         // The list has only keys that this user owns, not those that others share with it.
         keys.iter()
-            .map(|key| listed.get(key).map_or_else(|| find(engines, *key), |fate| Ok(*fate)))
+            .map(|key| listed.get(key).map_or_else(|| find(engines, *key), |status| Ok(*status)))
             .collect()
     };
     if keys.is_empty() {
         return Vec::new();
     }
-    fates().unwrap_or_default()
+    look_up_all().unwrap_or_default()
 }
 
 /// Lists the user's keys, up to this many pages.
@@ -63,7 +63,7 @@ fn list(engines: &Engines, pages: usize) -> Result<HashMap<SpkiSha256, KeyFate>,
     let mut after = None;
     for _ in 0..pages {
         let page = engines.call_blocking(&ListKeys { after, limit: MAX_PAGE })?;
-        listed.extend(page.keys.iter().filter_map(|key| Some((key.spki_sha256?, fate(key)))));
+        listed.extend(page.keys.iter().filter_map(|key| Some((key.spki_sha256?, key_status(key)))));
         after = page.keys.last().map(|key| key.id);
         if !page.more {
             break;
@@ -74,13 +74,13 @@ fn list(engines: &Engines, pages: usize) -> Result<HashMap<SpkiSha256, KeyFate>,
 
 fn find(engines: &Engines, key: SpkiSha256) -> Result<KeyFate, Error> {
     match engines.call_blocking(&FindKey { key: KeySelector::SpkiSha256(key) }) {
-        Ok(found) => Ok(fate(&found)),
+        Ok(found) => Ok(key_status(&found)),
         Err(Error::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(KeyFate::Gone),
         Err(error) => Err(error),
     }
 }
 
-fn fate(key: &KeyInfo) -> KeyFate {
+fn key_status(key: &KeyInfo) -> KeyFate {
     // A disabled key is listed without usages. The next proof reports why it can't sign.
     if !key.attributes.has_any(Attributes::USAGES) {
         return KeyFate::Gone;

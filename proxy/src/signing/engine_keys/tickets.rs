@@ -64,7 +64,7 @@ pub(super) async fn forget(pool: &Pool, period: u64) -> Result<(), TicketSecretE
 
 /// Returns the state of the pool's login. Writes no audit records.
 pub(super) fn login_state(pool: &Pool) -> LoginState {
-    // An idle pool notices the end of its session only through these requests.
+    // This call polls the engines, which is how an idle pool notices that its session has ended.
     drop(pool.store_statuses());
     let engines = pool.status();
     let mut errors = engines.iter().filter_map(|engine| engine.last_error.as_deref());

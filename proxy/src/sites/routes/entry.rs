@@ -45,7 +45,7 @@ pub(crate) struct RouteEntry {
 #[derive(Default, PartialEq)]
 pub(super) struct Selector {
     pub(super) path_match: PathMatch,
-    /// Whether `path` was written, which is optional with a pattern.
+    /// Whether the configuration sets `path`, which is optional for a route with a pattern.
     pub(super) has_path: bool,
     pub(super) regex: Option<String>,
     pub(super) skip_patterns: Option<bool>,
@@ -93,7 +93,7 @@ impl RouteEntry {
     }
 
     /// Converts a reading of a rewritten path back to the site's path.
-    pub(super) fn unrewritten(&self, reading: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn undo_rewrite(&self, reading: &[u8]) -> Option<Vec<u8>> {
         let rewrite = self.route.rewrite.as_deref()?.trim_end_matches('/');
         let rest = reading.strip_prefix(rewrite.as_bytes())?;
         let is_below = self.selector.path_match != PathMatch::Exact && rest.len() > 1;
@@ -126,8 +126,8 @@ impl Selector {
 
     /// Whether the request has the method and the headers that the route requires.
     ///
-    /// Of several values of a header, one is enough if the route `is_restricted`; otherwise all must
-    /// match. So a client gains nothing by adding a value to one that a load balancer has set.
+    /// If a header has several values, one must match if the route `is_restricted`, and otherwise
+    /// all. So a client gains nothing by adding a value to one that a load balancer has set.
     pub(super) fn accepts(&self, request: &Parts, is_restricted: bool) -> bool {
         let has_header = |condition: &HeaderCondition| {
             // HTTP/2 and HTTP/3 have the host in the request's target.

@@ -23,7 +23,7 @@ impl RestrictedRoutes {
         for (index, entry) in entries.iter().enumerate() {
             match &entry.selector.regex {
                 _ if entry.restrictions == Restrictions::default() => {}
-                // A class like `[A-Z]` may be about case, and would then match every path.
+                // Stays case-sensitive: with `(?i)`, a class like `[A-Z]` would match too much.
                 Some(regex) if regex.contains('[') => regexes.push((index, regex.clone())),
                 Some(regex) => regexes.push((index, format!("(?i){regex}"))),
                 None => paths.entry(key(entry)).or_default().push(index),

@@ -31,7 +31,7 @@ pub(crate) struct Established<IO> {
 pub(super) async fn establish<IO>(
     mut stream: Box<TlsStream<HandshakeIo<IO>>>,
     sni: Option<Arc<str>>,
-    clients: Option<&ClientCertificates>,
+    client_auth: Option<&ClientCertificates>,
     signed_by: Option<Arc<str>>,
 ) -> Result<Accepted<IO>, HandshakeError>
 where
@@ -54,10 +54,11 @@ where
     }
     let connection = stream.get_ref().1;
     let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
-    if let Some(clients) = clients.filter(|_| is_resumed) {
-        reverify_client(clients, connection.peer_certificates()).map_err(HandshakeError::Tls)?;
+    if let Some(client_auth) = client_auth.filter(|_| is_resumed) {
+        reverify_client(client_auth, connection.peer_certificates())
+            .map_err(HandshakeError::Tls)?;
     }
-    let identity = clients.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
+    let identity = client_auth.map(|_| ClientIdentity::from_chain(connection.peer_certificates()));
     let protocol = protocol(connection);
     let handshake = handshake_details(connection, signed_by);
     Ok(Accepted::Client(Box::new(Established { stream, sni, protocol, handshake, identity })))
@@ -66,11 +67,11 @@ where
 /// Verifies the client certificate of a resumed session. rustls takes it from the ticket without
 /// verifying it again, but it or a revocation list may have expired since.
 pub(super) fn reverify_client(
-    clients: &ClientCertificates,
+    client_auth: &ClientCertificates,
     certificates: Option<&[CertificateDer<'_>]>,
 ) -> Result<(), rustls::Error> {
     let Some([leaf, intermediates @ ..]) = certificates else { return Ok(()) };
-    clients.verifier().verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
+    client_auth.verifier().verify_client_cert(leaf, intermediates, UnixTime::now()).map(drop)
 }
 
 fn protocol(connection: &ServerConnection) -> Protocol {

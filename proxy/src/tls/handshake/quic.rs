@@ -176,14 +176,14 @@ fn establish(
     HandshakeData { handshake, certificates }: HandshakeData,
     Admitted { site, progress }: &Admitted<'_>,
 ) -> Result<EstablishedQuic, HandshakeError> {
-    let clients = site.policy.client_certificates.as_ref();
-    if let Some(clients) = clients.filter(|_| handshake.resumed) {
-        reverify_client(clients, certificates.as_deref()).map_err(HandshakeError::Tls)?;
+    let client_auth = site.policy.client_certificates.as_ref();
+    if let Some(client_auth) = client_auth.filter(|_| handshake.resumed) {
+        reverify_client(client_auth, certificates.as_deref()).map_err(HandshakeError::Tls)?;
     }
     Ok(EstablishedQuic {
         transport,
         handshake: Handshake { signed_by: progress.take_signer(), ..handshake },
-        identity: clients.map(|_| ClientIdentity::from_chain(certificates.as_deref())),
+        identity: client_auth.map(|_| ClientIdentity::from_chain(certificates.as_deref())),
     })
 }
 

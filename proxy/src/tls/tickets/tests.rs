@@ -6,7 +6,7 @@ use super::*;
 
 const SESSION: &[u8] = b"a session's secrets";
 
-fn shared(periods: &[u64], now: u64) -> Ring {
+fn shared_ring(periods: &[u64], now: u64) -> Ring {
     let mut ring = Ring::default();
     for &period in periods {
         ring.insert(period, &TicketSecret::new([u8::try_from(period).unwrap(); 32]));
@@ -21,14 +21,17 @@ fn ticketer(context: u8) -> Ticketer {
 
 #[test]
 fn ticket_is_valid_on_another_proxy_with_the_same_keys() {
-    let ticket = ticketer(1).seal(&shared(&[10, 11], 10), SESSION).unwrap();
-    assert_eq!(ticketer(1).open(&shared(&[10, 11], 10), &ticket).as_deref(), Some(SESSION));
+    let ticket = ticketer(1).seal(&shared_ring(&[10, 11], 10), SESSION).unwrap();
+    assert_eq!(ticketer(1).open(&shared_ring(&[10, 11], 10), &ticket).as_deref(), Some(SESSION));
     // Another proxy can open it, too, if its clock is behind or if it has just begun the next
     // period.
-    assert_eq!(ticketer(1).open(&shared(&[9, 10], 9), &ticket).as_deref(), Some(SESSION));
-    assert_eq!(ticketer(1).open(&shared(&[10, 11, 12], 11), &ticket).as_deref(), Some(SESSION));
+    assert_eq!(ticketer(1).open(&shared_ring(&[9, 10], 9), &ticket).as_deref(), Some(SESSION));
+    assert_eq!(
+        ticketer(1).open(&shared_ring(&[10, 11, 12], 11), &ticket).as_deref(),
+        Some(SESSION)
+    );
     assert_ne!(
-        ticketer(1).seal(&shared(&[10], 10), SESSION).unwrap(),
+        ticketer(1).seal(&shared_ring(&[10], 10), SESSION).unwrap(),
         ticket,
         "each ticket is unique"
     );
@@ -36,7 +39,7 @@ fn ticket_is_valid_on_another_proxy_with_the_same_keys() {
 
 #[test]
 fn ticket_expires_after_the_next_period() {
-    let mut ring = shared(&[10], 10);
+    let mut ring = shared_ring(&[10], 10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     for (now, is_valid) in [(11, true), (12, false)] {
         ring.insert(now, &TicketSecret::new([u8::try_from(now).unwrap(); 32]));
@@ -47,10 +50,10 @@ fn ticket_expires_after_the_next_period() {
 
 #[test]
 fn ticket_with_wrong_policy_key_or_content_is_rejected() {
-    let ring = shared(&[10], 10);
+    let ring = shared_ring(&[10], 10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     assert_eq!(ticketer(2).open(&ring, &ticket), None, "another policy");
-    assert_eq!(ticketer(1).open(&shared(&[11], 11), &ticket), None, "another key");
+    assert_eq!(ticketer(1).open(&shared_ring(&[11], 11), &ticket), None, "another key");
     for index in 0..ticket.len() {
         let mut changed = ticket.clone();
         changed[index] ^= 1;
@@ -61,7 +64,7 @@ fn ticket_with_wrong_policy_key_or_content_is_rejected() {
 
 #[test]
 fn old_key_stays_in_use_until_a_new_one_arrives() {
-    let mut ring = shared(&[10], 10);
+    let mut ring = shared_ring(&[10], 10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
     ring.advance(13);
     assert!(ticketer(1).open(&ring, &ticket).is_some());
@@ -83,7 +86,10 @@ fn local_keys_rotate_and_shared_keys_take_precedence() {
     ring.insert(10, &TicketSecret::new([10; 32]));
     ring.advance(10);
     let ticket = ticketer(1).seal(&ring, SESSION).unwrap();
-    assert!(ticketer(1).open(&shared(&[10], 10), &ticket).is_some(), "made with the shared key");
+    assert!(
+        ticketer(1).open(&shared_ring(&[10], 10), &ticket).is_some(),
+        "made with the shared key"
+    );
     assert!(ticketer(1).open(&ring, &local).is_some(), "earlier tickets stay valid");
     ring.generate_local(11).unwrap();
     ring.generate_local(12).unwrap();

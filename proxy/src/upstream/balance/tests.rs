@@ -6,14 +6,15 @@ use super::{Affinity, Balancer};
 use crate::config::{Config, UpstreamSettings};
 use crate::upstream::group::ServerGroup;
 
-fn settings(keys: &str, servers: usize) -> UpstreamSettings {
+fn settings(config_lines: &str, servers: usize) -> UpstreamSettings {
     let urls: Vec<_> = (0..servers).map(|index| format!("\"http://10.0.0.{index}\"")).collect();
-    let text = format!("[[upstream]]\nname = \"a\"\nservers = [{}]\n{keys}", urls.join(", "));
+    let text =
+        format!("[[upstream]]\nname = \"a\"\nservers = [{}]\n{config_lines}", urls.join(", "));
     Config::parse(&text).unwrap().upstreams.remove(0)
 }
 
-fn group(keys: &str, servers: usize) -> Arc<ServerGroup> {
-    ServerGroup::from_settings(&settings(keys, servers), None).unwrap()
+fn group(config_lines: &str, servers: usize) -> Arc<ServerGroup> {
+    ServerGroup::from_settings(&settings(config_lines, servers), None).unwrap()
 }
 
 fn counts(
@@ -30,7 +31,7 @@ fn counts(
     counts
 }
 
-fn any(_: u64) -> Affinity {
+fn no_affinity(_: u64) -> Affinity {
     Affinity::default()
 }
 
@@ -48,7 +49,7 @@ fn eject(group: &ServerGroup, index: usize) {
 #[tokio::test]
 async fn round_robin_respects_weights_and_interleaves_servers() {
     let group = group("balance = \"round-robin\"\nweights = [2, 1, 1]", 3);
-    assert_eq!(counts(&group, 400, any, &[0; 3]), [200, 100, 100]);
+    assert_eq!(counts(&group, 400, no_affinity, &[0; 3]), [200, 100, 100]);
     let balancer = Balancer::new(&group);
     let order: Vec<_> =
         (0..4).map(|_| balancer.choose(&group, Affinity::default(), &[], |_| 0).unwrap()).collect();
@@ -58,18 +59,18 @@ async fn round_robin_respects_weights_and_interleaves_servers() {
 #[tokio::test]
 async fn least_connections_uses_the_weighted_load() {
     let group = group("balance = \"least-connections\"\nweights = [1, 4, 1]", 3);
-    assert_eq!(counts(&group, 10, any, &[2, 3, 2]), [0, 10, 0]);
-    assert_eq!(counts(&group, 10, any, &[1, 11, 0]), [0, 0, 10]);
+    assert_eq!(counts(&group, 10, no_affinity, &[2, 3, 2]), [0, 10, 0]);
+    assert_eq!(counts(&group, 10, no_affinity, &[1, 11, 0]), [0, 0, 10]);
     // Equally busy servers are chosen by weight.
-    assert_eq!(counts(&group, 6, any, &[0, 3, 0]), [1, 4, 1]);
+    assert_eq!(counts(&group, 6, no_affinity, &[0, 3, 0]), [1, 4, 1]);
 }
 
 #[tokio::test]
 async fn power_of_two_avoids_the_busiest_and_respects_weights() {
     let group = group("weights = [1, 1, 8]", 3);
-    let spread = counts(&group, 10_000, any, &[0, 0, 7]);
+    let spread = counts(&group, 10_000, no_affinity, &[0, 0, 7]);
     assert!(spread[0] > 800 && spread[1] > 800 && spread[2] > 5000, "{spread:?}");
-    let spread = counts(&group, 10_000, any, &[0, 0, 1000]);
+    let spread = counts(&group, 10_000, no_affinity, &[0, 0, 1000]);
     assert_eq!(spread[2], 0, "the busiest server is never chosen: {spread:?}");
 }
 

@@ -18,10 +18,10 @@ const DEADLINE: Duration = Duration::from_secs(20);
 /// The status with which a test's server responds.
 type Status = Rc<Cell<u16>>;
 
-fn group(server: &str, keys: &str) -> Arc<ServerGroup> {
+fn group(server: &str, config_lines: &str) -> Arc<ServerGroup> {
     let text = format!(
         "[[upstream]]\nname = \"a\"\nservers = [{server:?}]\nhealth-interval = \"5ms\"\n\
-         health-timeout = \"2s\"\n{keys}"
+         health-timeout = \"2s\"\n{config_lines}"
     );
     ServerGroup::from_settings(&Config::parse(&text).unwrap().upstreams.remove(0), None).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Flow control, stream limits and timers of HTTP/3, as well-behaved clients meet them.
+//! Flow control, stream limits and timers of HTTP/3, with well-behaved clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

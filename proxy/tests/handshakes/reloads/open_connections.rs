@@ -31,8 +31,8 @@ fn reload_with(proxy: &TestProxy, change: impl FnOnce(&mut Config)) {
     proxy.reload(&config).unwrap();
 }
 
-/// Returns a connection that has been answered once.
-async fn used(client: Client, version: Version) -> HttpConnection {
+/// Returns a connection that has completed one request.
+async fn used_connection(client: Client, version: Version) -> HttpConnection {
     let mut connection = HttpConnection::open(client, version, A).await;
     connection.get().await;
     connection
@@ -76,7 +76,7 @@ fn no_request_is_lost_to_concurrent_reloads() {
     let proxy = TestProxy::start(config(), Signing::Immediate);
     block_on(async {
         for version in VERSIONS {
-            let mut connection = used(Client::new(&proxy), version).await;
+            let mut connection = used_connection(Client::new(&proxy), version).await;
             let requests = tokio::spawn(async move {
                 for _ in 0..100 {
                     connection.get().await;
@@ -178,10 +178,10 @@ fn tunnels_survive_any_reloads_and_keep_no_configuration() {
 fn new_limits_apply_at_once_and_end_the_connection_gracefully() {
     let proxy = TestProxy::start(config(), Signing::Immediate);
     block_on(async {
-        let mut http1 = used(Client::new(&proxy), Version::Http1).await;
-        let http2 = used(Client::new(&proxy), Version::Http2).await;
-        let http3 = used(Client::new(&proxy), Version::Http3).await;
-        let mut limited = used(Client::new(&proxy), Version::Http1).await;
+        let mut http1 = used_connection(Client::new(&proxy), Version::Http1).await;
+        let http2 = used_connection(Client::new(&proxy), Version::Http2).await;
+        let http3 = used_connection(Client::new(&proxy), Version::Http3).await;
+        let mut limited = used_connection(Client::new(&proxy), Version::Http1).await;
         reload_with(&proxy, |config| config.limits.requests_per_ip = "1/h".parse().ok());
         http2.closed().await;
         http3.closed().await;
@@ -221,7 +221,7 @@ fn a_connection_is_closed_if_its_handshake_would_be_refused() {
             reload_with(&proxy, |_| {});
             let mut connections = Vec::new();
             for version in VERSIONS {
-                connections.push(used(Client::new(&proxy), version).await);
+                connections.push(used_connection(Client::new(&proxy), version).await);
             }
             reload_with(&proxy, change);
             for connection in connections {
@@ -238,8 +238,10 @@ fn a_higher_minimum_version_closes_only_older_connections() {
     block_on(async {
         for version in [Version::Http1, Version::Http2] {
             reload_with(&proxy, |_| {});
-            let old = used(Client::new(&proxy).versions(&[&rustls::version::TLS12]), version).await;
-            let mut new = used(Client::new(&proxy), version).await;
+            let old =
+                used_connection(Client::new(&proxy).versions(&[&rustls::version::TLS12]), version)
+                    .await;
+            let mut new = used_connection(Client::new(&proxy), version).await;
             reload_with(&proxy, |config| config.sites[0].min_tls = Some(MinTls::Tls13));
             old.closed().await;
             new.get().await;
@@ -258,13 +260,13 @@ fn a_new_revocation_list_closes_only_the_connections_of_revoked_clients() {
     block_on(async {
         for version in VERSIONS {
             reload_with(&proxy, |_| {});
-            let mut alice = used(client("alice", 1), version).await;
-            let bob = used(client("bob", 2), version).await;
+            let mut alice = used_connection(client("alice", 1), version).await;
+            let bob = used_connection(client("bob", 2), version).await;
             reload_with(&proxy, |config| config.sites[0].client_crl = vec![ca.revoke(&[2])]);
             bob.closed().await;
             assert!(alice.get().await.contains("CN=alice"), "{version:?}");
 
-            // Nothing vouches for the certificate while the site has no CA.
+            // The certificate can't be verified while the site has no CA.
             reload_with(&proxy, |config| {
                 (config.sites[0].client_auth, config.sites[0].client_ca) = (None, None);
             });

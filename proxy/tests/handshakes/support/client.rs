@@ -26,7 +26,7 @@ pub(crate) struct Client {
     versions: Vec<&'static SupportedProtocolVersion>,
     alpn: Vec<Vec<u8>>,
     suites: Vec<SupportedCipherSuite>,
-    verifying: &'static str,
+    scheme_filter: &'static str,
     skips_verification: bool,
     unsupported_key_share: bool,
     client_certificate: Option<ClientCertificate>,
@@ -50,7 +50,7 @@ impl Client {
             versions: rustls::ALL_VERSIONS.to_vec(),
             alpn: Vec::new(),
             suites: aws_lc_rs::ALL_CIPHER_SUITES.to_vec(),
-            verifying: "",
+            scheme_filter: "",
             skips_verification: false,
             unsupported_key_share: false,
             client_certificate: None,
@@ -117,8 +117,8 @@ impl Client {
     }
 
     /// Accepts only signature schemes whose names contain `word`.
-    pub(crate) fn verifying(self, word: &'static str) -> Self {
-        Self { verifying: word, ..self }
+    pub(crate) fn scheme_filter(self, word: &'static str) -> Self {
+        Self { scheme_filter: word, ..self }
     }
 
     /// Offers only cipher suites whose names contain `word`.
@@ -163,7 +163,7 @@ impl Client {
                 provider.kx_groups.insert(0, aws_lc_rs::kx_group::MLKEM768);
             }
             let verifies =
-                |scheme: &SignatureScheme| format!("{scheme:?}").contains(self.verifying);
+                |scheme: &SignatureScheme| format!("{scheme:?}").contains(self.scheme_filter);
             let all = provider.signature_verification_algorithms;
             let mapping: Vec<_> =
                 all.mapping.iter().copied().filter(|(scheme, _)| verifies(scheme)).collect();

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-const BINARY: &[u8] = v2::PROTOCOL_PREFIX;
+const V2_PREFIX: &[u8] = v2::PROTOCOL_PREFIX;
 
 /// Sends these pieces over a connection. Returns the result of [`read`], and what remains unread.
 async fn outcome(pieces: &[&[u8]]) -> (Result<Option<Endpoints>, HeaderError>, Vec<u8>) {
@@ -36,9 +36,9 @@ async fn outcome(pieces: &[&[u8]]) -> (Result<Option<Endpoints>, HeaderError>, V
     outcome
 }
 
-fn binary(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
+fn v2_header(command: u8, family: u8, content: &[u8]) -> Vec<u8> {
     let length = u16::try_from(content.len()).unwrap().to_be_bytes();
-    [BINARY, &[command, family], &length, content].concat()
+    [V2_PREFIX, &[command, family], &length, content].concat()
 }
 
 fn endpoints(client: &str, server: &str) -> Endpoints {
@@ -52,7 +52,7 @@ async fn exactly_the_header_is_consumed_across_any_split() {
         [&[0x20, 1, 0xd, 0xb8][..], &[0; 11], &[1], &[0; 15], &[1], &[0, 80, 1, 0xbb]].concat();
     let mapped =
         [&[0; 10][..], &[0xff, 0xff], &v4[..4], &[0; 10], &[0xff, 0xff], &v4[4..]].concat();
-    let with_additions = [&v4[..], &[1, 0, 2, b'h', b'2'], &[0x20, 0, 5], &[7; 5]].concat();
+    let with_tlvs = [&v4[..], &[1, 0, 2, b'h', b'2'], &[0x20, 0, 5], &[7; 5]].concat();
     let v4_endpoints = endpoints("192.0.2.1:4660", "198.51.100.2:443");
     let v6_endpoints = endpoints("[2001:db8::1]:80", "[::1]:443");
     for (header, expected) in [
@@ -60,14 +60,14 @@ async fn exactly_the_header_is_consumed_across_any_split() {
         (b"PROXY TCP6 2001:db8::1 ::1 80 443\r\n".to_vec(), Some(v6_endpoints)),
         (b"PROXY UNKNOWN\r\n".to_vec(), None),
         (b"PROXY UNKNOWN ffff:f...f:ffff ffff:f...f:ffff 65535 65535\r\n".to_vec(), None),
-        (binary(0x21, 0x11, &v4), Some(v4_endpoints)),
-        (binary(0x21, 0x11, &with_additions), Some(v4_endpoints)),
-        (binary(0x21, 0x21, &v6), Some(v6_endpoints)),
-        (binary(0x20, 0x00, b""), None),
-        (binary(0x20, 0x11, &v4), None),
-        (binary(0x20, 0x11, b""), None),
-        (binary(0x20, 0x21, &[1; 3]), None),
-        (binary(0x20, 0xff, &[1; 3]), None),
+        (v2_header(0x21, 0x11, &v4), Some(v4_endpoints)),
+        (v2_header(0x21, 0x11, &with_tlvs), Some(v4_endpoints)),
+        (v2_header(0x21, 0x21, &v6), Some(v6_endpoints)),
+        (v2_header(0x20, 0x00, b""), None),
+        (v2_header(0x20, 0x11, &v4), None),
+        (v2_header(0x20, 0x11, b""), None),
+        (v2_header(0x20, 0x21, &[1; 3]), None),
+        (v2_header(0x20, 0xff, &[1; 3]), None),
         (b"PROXY UNKNOWN \r\n".to_vec(), None),
         (b"PROXY UNKNOWN whatever  this\tis, \xff up to the line's end\r\n".to_vec(), None),
         (
@@ -78,10 +78,10 @@ async fn exactly_the_header_is_consumed_across_any_split() {
             b"PROXY TCP6 ::ffff:192.0.2.1 ::ffff:198.51.100.2 4660 443\r\n".to_vec(),
             Some(v4_endpoints),
         ),
-        (binary(0x21, 0x21, &mapped), Some(v4_endpoints)),
-        (binary(0x21, 0x00, &[9; 100]), None),
-        (binary(0x21, 0x12, &v4), None),
-        (binary(0x21, 0x31, &[1; 216]), None),
+        (v2_header(0x21, 0x21, &mapped), Some(v4_endpoints)),
+        (v2_header(0x21, 0x00, &[9; 100]), None),
+        (v2_header(0x21, 0x12, &v4), None),
+        (v2_header(0x21, 0x31, &[1; 216]), None),
     ] {
         let whole = [&header[..], b"\x16\x03\x01\r\n"].concat();
         let name = String::from_utf8_lossy(&header).into_owned();
@@ -101,7 +101,7 @@ async fn exactly_the_header_is_consumed_across_any_split() {
 #[tokio::test]
 async fn invalid_headers_are_refused() {
     let endless = [b"PROXY UNKNOWN ".to_vec(), vec![b'x'; 200]].concat();
-    let long = binary(0x21, 0x11, &[0; MAX_V2_PAYLOAD + 1]);
+    let long = v2_header(0x21, 0x11, &[0; MAX_V2_PAYLOAD + 1]);
     for bad in [
         &b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03\x00\x00"[..],
         b"GET / HTTP/1.1\r\n\r\n",
@@ -119,11 +119,11 @@ async fn invalid_headers_are_refused() {
         b"PROXY TCP4 192.0.2.1\r\n",
         &endless,
         &long,
-        &binary(0x11, 0x11, &[0; 12]),
-        &binary(0x22, 0x11, &[0; 12]),
-        &binary(0x21, 0x11, &[0; 11]),
-        &binary(0x21, 0x21, &[0; 35]),
-        &binary(0x21, 0x41, &[0; 12]),
+        &v2_header(0x11, 0x11, &[0; 12]),
+        &v2_header(0x22, 0x11, &[0; 12]),
+        &v2_header(0x21, 0x11, &[0; 11]),
+        &v2_header(0x21, 0x21, &[0; 35]),
+        &v2_header(0x21, 0x41, &[0; 12]),
     ] {
         let (read, _) = outcome(&[bad]).await;
         let refused =
@@ -140,7 +140,7 @@ proptest! {
         bytes in collection::vec(any::<u8>(), 0..300)
             .prop_flat_map(|bytes| (0..4_usize).prop_map(move |kind| match kind {
                 0 => bytes.clone(),
-                1 => [BINARY, &bytes].concat(),
+                1 => [V2_PREFIX, &bytes].concat(),
                 2 => [b"PROXY TCP4 ", &bytes[..]].concat(),
                 _ => [b"PROXY UNKNOWN ", &bytes[..]].concat(),
             })),
