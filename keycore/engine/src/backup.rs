@@ -144,18 +144,18 @@ fn verify_backup(
     decryption_key: DecryptionKey,
 ) -> Result<Manifest, BackupTaskError> {
     let mut reader = BackupReader::new(decryption_key);
-    let mut check = ContentValidator::default();
+    let mut validator = ContentValidator::default();
     let mut buffer = vec![0; READ_BUFFER_LEN];
     loop {
         match file.read(&mut buffer) {
             Ok(0) => break,
-            Ok(length) => reader.push(&buffer[..length], |item| check.push(item).map(drop))?,
+            Ok(length) => reader.push(&buffer[..length], |item| validator.push(item).map(drop))?,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error.into()),
         }
     }
-    let manifest = reader.finish(|item| check.push(item).map(drop))?;
-    check.finish(&manifest)?;
+    let manifest = reader.finish(|item| validator.push(item).map(drop))?;
+    validator.finish(&manifest)?;
     Ok(manifest)
 }
 

@@ -190,7 +190,8 @@ impl Engine {
                 connection.session = Some(session);
                 connection.registration = Some(registration);
             }
-            // If another session began meanwhile, the tie is dropped, and the session ends.
+            // If the connection has switched sessions meanwhile, the tie is dropped, which ends the
+            // tied session as a disconnect would.
             SessionChange::Tie(tie) => {
                 if connection.session.is_some_and(|session| session.id == tie.session()) {
                     connection.tie = Some(tie);

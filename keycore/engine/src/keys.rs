@@ -224,9 +224,10 @@ pub(crate) fn load(
 
 /// The properties of a new key, besides its material.
 pub(crate) struct NewKey<'a> {
-    /// The permission of the user who will own the key, with the session that a session key ends
-    /// with.
+    /// The permission of the key's future owner. A session key belongs to this permission's
+    /// session.
     pub(crate) permission: &'a Permission,
+    /// The idempotency key of the request that creates the key.
     pub(crate) created_by: IdempotencyKey,
     /// The attributes of the template, and those that the engine adds.
     pub(crate) attributes: Attributes,

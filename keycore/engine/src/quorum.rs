@@ -90,7 +90,7 @@ pub(crate) fn propose(
             return Err(too_many());
         }
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, stored) = new.write(txn, &settings, &description)?;
+        let (id, stored) = new.build(txn, &settings, &description)?;
         txn.put(id, None, &stored, vec![tag], None)?;
         token(
             txn,
@@ -301,7 +301,7 @@ struct NewProposal<'a> {
 
 impl NewProposal<'_> {
     /// Creates the proposal with its text, and its id.
-    fn write(
+    fn build(
         &self,
         txn: &mut Transaction<'_>,
         settings: &QuorumSettings,

@@ -104,6 +104,7 @@ pub struct Engine {
     pub(crate) closed_ties: Arc<ClosedTies>,
     /// Number of password verifications against a stored hash.
     pub(crate) password_checks: AtomicU64,
+    /// Number of connections opened so far, which is used to number them.
     pub(crate) connections: AtomicU64,
     pub(crate) connection_counts: ConnectionCounts,
 }
@@ -143,6 +144,7 @@ impl Engine {
         now: Now,
     ) -> Result<Self, StoreError> {
         let sharing = store.sharing();
+        // `another` opens a second handle to the same store.
         let writer = if sharing.is_some() { store.another()? } else { None };
         Ok(Self {
             started_at: now.wall,

@@ -288,9 +288,9 @@ fn replay_create(request: &UserCreate, created: CreatedUser) -> Result<UserInfo,
     let user = &created.user.content;
     // The password is compared only if it was not changed since. Otherwise the admin who created a
     // user could guess the user's own password without a limit.
-    let is_first = user.credential == User::FIRST_CREDENTIAL;
+    let has_initial_credentials = user.credential == User::FIRST_CREDENTIAL;
     let same_password = match (&user.password, &request.password) {
-        _ if !is_first => true,
+        _ if !has_initial_credentials => true,
         (Some(stored), Some(password)) => password::verify(stored, password.expose())?,
         (None, None) => true,
         _ => false,

@@ -23,8 +23,7 @@ pub(crate) use gcm_nonce::GcmNonces;
 pub(crate) use mac::verify_mac;
 pub(crate) use wrap::{unwrap, wrap};
 
-/// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes its authentication
-/// code.
+/// Signs `data`, or its digest if it is `prehashed`. With a secret key, computes a MAC.
 pub(crate) fn sign(
     key: &Material,
     mechanism: SignMechanism,

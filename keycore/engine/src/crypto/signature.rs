@@ -125,7 +125,7 @@ fn ml_dsa(set: MlDsa) -> &'static dyn VerificationAlgorithm {
     }
 }
 
-/// Returns the message's digest: computed, or as given.
+/// Hashes `data`, or wraps it as a digest if it is `prehashed`.
 pub(crate) fn digest_of(hash: Hash, prehashed: bool, data: &[u8]) -> Result<Digest, Denial> {
     if !prehashed {
         return Ok(hash::digest(hash, data));

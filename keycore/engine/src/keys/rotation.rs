@@ -137,7 +137,7 @@ pub(crate) fn rotate(
         given_names::put(txn, &old.key.content, &GivenNames::default())?;
         given_names::put(txn, &public, &names)?;
         record_change(txn, &old.key.content)?;
-        let list = list_versions(txn, &old, &public.info, request.grace.is_none())?;
+        let list = append_to_version_list(txn, &old, &public.info, request.grace.is_none())?;
         old.lifecycle.list = list.or(old.lifecycle.list);
         old.lifecycle.kept = request.grace.is_none();
         if let Some(grace) = request.grace {
@@ -159,7 +159,7 @@ pub(crate) fn rotate(
 /// Stages changes: appends `new` to the version list, and returns the list's id. With `keep`, the
 /// versions before `old` are kept permanently too. Otherwise all versions would be renumbered when
 /// one's grace period ends.
-fn list_versions(
+fn append_to_version_list(
     txn: &mut Transaction<'_>,
     old: &Version,
     new: &KeyInfo,

@@ -42,7 +42,7 @@ pub(crate) fn register(
     key: KeyId,
 ) -> Result<(), Denial> {
     let id = RecordId(session.id);
-    let (expect, before, mut keys) = match txn.load::<SessionKeys>(id)? {
+    let (expect, old_expiry, mut keys) = match txn.load::<SessionKeys>(id)? {
         Some(PlainRecord { version, content, .. }) => {
             (Some(version), content.expires_at, content.keys)
         }
@@ -55,7 +55,7 @@ pub(crate) fn register(
     keys.push(key);
     let user = session.user;
     let credential = session.credential();
-    let expires_at = before.max(session.token_expires_at);
+    let expires_at = old_expiry.max(session.token_expires_at);
     let content = SessionKeys { user, credential, expires_at, keys };
     txn.put(id, expect, &content, Vec::new(), None)
 }

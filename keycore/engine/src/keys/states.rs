@@ -39,6 +39,7 @@ pub(crate) fn set(
         let state = next_state(newest.lifecycle.state, request.change, query.now.wall)?;
         let mut revision = newest.revision();
         if state != newest.lifecycle.state {
+            // `seen` is the revision of the key state that the client read last.
             if revision > request.seen {
                 let detail =
                     "the state of the key was changed concurrently: check it and try again";

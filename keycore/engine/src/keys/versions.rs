@@ -34,7 +34,7 @@ pub(crate) struct Version {
     pub(crate) key: PlainRecord<PublicKeyPart>,
     pub(crate) lifecycle: KeyLifecycle,
     /// The revision of the lifecycle record, if there is one.
-    stored: Option<Revision>,
+    lifecycle_revision: Option<Revision>,
 }
 
 impl Version {
@@ -46,7 +46,7 @@ impl Version {
         let found = load_unchanged::<KeyLifecycle>(txn, key.content.info.id)?;
         let lifecycle = found.as_ref().map(|found| found.content).unwrap_or_default();
         key.content.info.attributes = key.content.info.attributes.with(lifecycle.withheld);
-        Ok(Self { key, lifecycle, stored: found.map(|found| found.version) })
+        Ok(Self { key, lifecycle, lifecycle_revision: found.map(|found| found.version) })
     }
 
     /// Reads a version, whoever owns it, if it exists.
@@ -60,14 +60,14 @@ impl Version {
 
     /// The store revision at which the lifecycle record was last written; 0 if it never was.
     pub(crate) fn revision(&self) -> u64 {
-        self.stored.map_or(0, |revision| revision.0)
+        self.lifecycle_revision.map_or(0, |revision| revision.0)
     }
 
     /// Stages changes: writes the key and its lifecycle record. Returns the key with all its
     /// attributes.
     pub(crate) fn write(mut self, txn: &mut Transaction<'_>) -> Result<KeyInfo, Denial> {
         let full_info = self.info().clone();
-        put_lifecycle(txn, self.stored, &mut self.key.content.info, self.lifecycle)?;
+        put_lifecycle(txn, self.lifecycle_revision, &mut self.key.content.info, self.lifecycle)?;
         rewrite(txn, &self.key)?;
         Ok(full_info)
     }

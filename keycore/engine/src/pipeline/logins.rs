@@ -1,4 +1,4 @@
-//! Hellos, logins, and the end of sessions.
+//! Protocol version negotiation (`Hello`), logins and logouts.
 
 use keycore_wire::{
     Done, Hello, HelloReply, Limits, Login, MAGIC, MAX_SESSION_TOKEN, PeerLogin, RefusalCode,

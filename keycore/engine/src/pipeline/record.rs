@@ -118,7 +118,8 @@ pub(super) fn record_intent(
             backup::is_restoring(engine, caller.connection)
         }
         _ if permission.principal().is_some() => true,
-        // Without a login only cluster setup is possible, each step in its own state.
+        // Without a login only cluster setup is possible: anonymous clients (`rule.nobody`) may
+        // initialize it, and then the pre-officer may activate it.
         _ => match engine.cluster_state() {
             ClusterState::Uninitialized => rule.nobody,
             ClusterState::Initialized => rule.pre_officer,
@@ -243,6 +244,7 @@ fn audit_user<'a>(target: Target<'a>, audit: &'a AuditData) -> Option<User<'a>> 
 fn audit_subject<'a>(target: Target<'a>, audit: &'a AuditData) -> Subject<'a> {
     match target {
         Target::Nothing => Subject::None,
+        // The operation is about the user who sent the request.
         Target::Asker => {
             audit.name.as_ref().map_or(Subject::None, |name| Subject::User(name.as_str()))
         }

@@ -63,7 +63,7 @@ macro_rules! attribute_rules {
 }
 
 attribute_rules! {
-    // attribute      chosen  change
+    // Columns: attribute, whether the user may set it at creation, mutability.
     Sign              yes     Off;
     Verify            yes     Off;
     Encrypt           yes     Off;

@@ -32,6 +32,7 @@ impl Requester {
         let rule = action.rule();
         match principal {
             Some(principal) => Self::User(principal),
+            // `rule.nobody` means that the operation is allowed without a login.
             None if rule.pre_officer && !rule.nobody => Self::PreOfficer,
             None => Self::Anonymous,
         }
@@ -78,9 +79,8 @@ pub(crate) fn authorize(action: Action, requester: Requester) -> Result<Authoriz
 }
 
 impl Authorized {
-    /// Returns the service whose threshold applies. Returns `None` if the
-    /// operation needs none, or if the key has a threshold of its own, which is checked once the
-    /// key is found.
+    /// Returns the service whose threshold applies. Returns `None` if the operation needs no
+    /// approvals, or if the key has a threshold of its own, which is checked once the key is found.
     pub(crate) fn service(&self) -> Option<QuorumService> {
         self.approvals.filter(|service| !service.is_per_key())
     }

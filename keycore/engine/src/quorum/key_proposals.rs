@@ -82,7 +82,7 @@ pub(super) fn propose(
         });
         let needs = needs.collect::<String>();
         let new = NewProposal { service, proposer, session, operation: digest, now };
-        let (id, proposal) = new.write(txn, &settings, &(needs + &description))?;
+        let (id, proposal) = new.build(txn, &settings, &(needs + &description))?;
         let stored =
             KeyProposal { keys: protected_keys.iter().map(|key| key.id).collect(), proposal };
         let group = proposer_group(txn.keys(), proposer);

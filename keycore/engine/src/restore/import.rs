@@ -72,11 +72,11 @@ impl Restore {
         Self { dry_run, base: None, page: Vec::new() }
     }
 
-    /// Adds a record that `check` has accepted.
+    /// Adds a record that `validator` has accepted.
     pub(crate) fn push(
         &mut self,
         archive: &StoreArchive,
-        check: &ContentValidator,
+        validator: &ContentValidator,
         record: SealedRecord,
     ) -> Result<(), BackupTaskError> {
         // These kinds are not restored: the cluster key is wrapped again, all sessions have ended,
@@ -88,7 +88,7 @@ impl Restore {
             return Ok(());
         }
         let record = archived(record);
-        let marker = match &check.header {
+        let marker = match &validator.header {
             Some(header) if record.kind == AuditAnchor::KIND => {
                 Some(restored_anchor(&header.keys, &record)?)
             }
@@ -200,8 +200,8 @@ fn restored_anchor(
     let &ArchivedRecord { id, version, ref sealed, .. } = anchor;
     let unusable =
         || BackupTaskError::Content("it contains an unreadable audit log anchor".to_owned());
-    let header = open::<AuditAnchor>(keys, Record { id, version, sealed: sealed.clone() });
-    let marker = RestoredAnchor { head: header.map_err(|_| unusable())?.content.head };
+    let decrypted = open::<AuditAnchor>(keys, Record { id, version, sealed: sealed.clone() });
+    let marker = RestoredAnchor { head: decrypted.map_err(|_| unusable())?.content.head };
     let address = Address { kind: RestoredAnchor::KIND, id, version };
     let content = postcard::to_allocvec(&marker).map_err(|_| unusable())?;
     let sealed = keys.seal(address, &content).map_err(|_| unusable())?;

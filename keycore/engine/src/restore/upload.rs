@@ -28,7 +28,7 @@ pub(crate) struct Uploads {
 struct Upload {
     offset: u64,
     reader: BackupReader,
-    check: ContentValidator,
+    validator: ContentValidator,
     /// `None` if the backup is only verified.
     restore: Option<Restore>,
 }
@@ -78,8 +78,8 @@ impl Uploads {
             ));
         }
         let reader = BackupReader::new(DecryptionKey::Identity(identity));
-        let check = ContentValidator::default();
-        open.insert(connection, Upload { offset: 0, reader, check, restore });
+        let validator = ContentValidator::default();
+        open.insert(connection, Upload { offset: 0, reader, validator, restore });
         locked(&self.connections).insert(connection);
         Ok(())
     }
@@ -155,9 +155,9 @@ impl Upload {
             return Err(BackupTaskError::Content(detail));
         }
         self.offset += chunk.bytes.len() as u64;
-        let Self { reader, check, restore, .. } = self;
-        reader.push(chunk.bytes, |item| match (check.push(item)?, &mut *restore) {
-            (Some(record), Some(restore)) => restore.push(archive, check, record),
+        let Self { reader, validator, restore, .. } = self;
+        reader.push(chunk.bytes, |item| match (validator.push(item)?, &mut *restore) {
+            (Some(record), Some(restore)) => restore.push(archive, validator, record),
             _ => Ok(()),
         })
     }
@@ -168,13 +168,13 @@ impl Upload {
         unseal: UnsealSource<'_>,
         now: Now,
     ) -> Result<BackupContent, BackupTaskError> {
-        let Self { reader, mut check, mut restore, .. } = self;
-        let finished = reader.finish(|item| match (check.push(item)?, &mut restore) {
-            (Some(record), Some(restore)) => restore.push(archive, &check, record),
+        let Self { reader, mut validator, mut restore, .. } = self;
+        let finished = reader.finish(|item| match (validator.push(item)?, &mut restore) {
+            (Some(record), Some(restore)) => restore.push(archive, &validator, record),
             _ => Ok::<_, BackupTaskError>(()),
         });
         let finished = finished.and_then(|manifest| {
-            let header = check.finish(&manifest)?;
+            let header = validator.finish(&manifest)?;
             if let Some(restore) = &mut restore {
                 restore.finish(archive, &header, &manifest, unseal, now)?;
             }

@@ -13,6 +13,7 @@ use crate::session::{Caller, Session};
 pub struct Connection {
     pub(crate) number: u64,
     pub(crate) peer: Peer,
+    /// Whether the hello exchange has completed.
     pub(crate) hello: bool,
     pub(crate) session: Option<Session>,
     /// Its entry in the registry of sessions, as long as it is logged in.

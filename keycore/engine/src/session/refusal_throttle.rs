@@ -15,7 +15,7 @@ const THROTTLE_WINDOW: Duration = Duration::from_secs(1);
 /// a new connection for each request.
 #[derive(Debug, Default)]
 pub(super) struct GlobalThrottle {
-    window: Option<Duration>,
+    window_start: Option<Duration>,
     records: u32,
     unrecorded: u64,
 }
@@ -24,9 +24,11 @@ impl GlobalThrottle {
     /// Maximum number of records in one window.
     const MAX_RECORDS: u32 = 32;
 
+    /// Counts a refusal. If it may be recorded, returns the number of unrecorded refusals to report
+    /// with it, including the `unrecorded` ones of its connection.
     pub(super) fn admit(&mut self, now: Now, unrecorded: u64) -> Option<u64> {
-        if self.window.is_none_or(|start| now.mono.saturating_sub(start) >= THROTTLE_WINDOW) {
-            (self.window, self.records) = (Some(now.mono), 0);
+        if self.window_start.is_none_or(|start| now.mono.saturating_sub(start) >= THROTTLE_WINDOW) {
+            (self.window_start, self.records) = (Some(now.mono), 0);
         }
         if self.records == Self::MAX_RECORDS {
             self.unrecorded = self.unrecorded.saturating_add(unrecorded).saturating_add(1);
@@ -40,7 +42,7 @@ impl GlobalThrottle {
 /// Limits the records of throttled refusals for one connection.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionThrottle {
-    window: Option<Duration>,
+    window_start: Option<Duration>,
     unrecorded: u64,
 }
 
@@ -72,11 +74,11 @@ impl ConnectionThrottle {
     /// Counts a refusal. If it may be recorded, returns the number of unrecorded refusals that
     /// preceded it.
     pub(crate) fn count(&mut self, now: Now) -> Option<u64> {
-        if self.window.is_some_and(|start| now.mono.saturating_sub(start) < THROTTLE_WINDOW) {
+        if self.window_start.is_some_and(|start| now.mono.saturating_sub(start) < THROTTLE_WINDOW) {
             self.unrecorded += 1;
             return None;
         }
-        self.window = Some(now.mono);
+        self.window_start = Some(now.mono);
         Some(core::mem::take(&mut self.unrecorded))
     }
 

@@ -104,8 +104,8 @@ impl SessionRegistry {
         let handle = SessionHandle(session.id);
         let mut entries = locked(&self.entries);
         let mut is_already_counted = false;
-        let mut others = 0;
-        let mut last = None;
+        let mut other_sessions = 0;
+        let mut last_counted = None;
         // A user with fewer than `max` connections can't have `max` sessions. So sessions are
         // counted only near the limit, because thousands of clients may connect at once.
         let is_below_limit = entries.per_user.get(&session.user).is_none_or(|&count| count < max);
@@ -119,15 +119,15 @@ impl SessionRegistry {
                 is_already_counted = true;
                 break;
             }
-            if entry.connection != caller.connection && last != Some(key.session) {
-                others += 1;
-                last = Some(key.session);
+            if entry.connection != caller.connection && last_counted != Some(key.session) {
+                other_sessions += 1;
+                last_counted = Some(key.session);
             }
         }
-        if !is_already_counted && others >= max {
+        if !is_already_counted && other_sessions >= max {
             let detail = format!(
-                "this user has {others} sessions on this engine, and the limit is {max}: end \
-                 one, or use another engine"
+                "this user has {other_sessions} sessions on this engine, and the limit is {max}: \
+                 end one, or use another engine"
             );
             return Err(Denial::new(RefusalCode::TooManySessions, detail));
         }

@@ -245,6 +245,7 @@ impl Engine {
     /// Describes how the log differs from its anchor; `None` if it matches.
     fn describe_mismatch(&self, anchor: &AuditAnchor) -> Result<Option<String>, AuditError> {
         Ok(match self.audit.head_at(anchor.sequence)? {
+            // `Was` holds the head of the log's hash chain at the anchored record.
             HeadLookup::Was(head) if head.0 == anchor.head => None,
             HeadLookup::Was(_) => Some("has another record there".to_owned()),
             HeadLookup::Future => Some(format!("ends at record {}", self.audit.last_sequence())),

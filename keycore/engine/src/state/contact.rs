@@ -205,10 +205,13 @@ impl Engine {
         status
     }
 
+    /// Returns why commits or updates currently fail, if the link knows: a full store, for example.
     fn link_failure(&self) -> Option<String> {
         self.sharing.as_ref().and_then(|sharing| sharing.link().failure())
     }
 
+    /// Returns the reason if this machine's copy can't follow the shared store, for example because
+    /// their histories have diverged.
     fn link_problem(&self) -> Option<String> {
         self.sharing.as_ref().and_then(|sharing| sharing.link().trouble())
     }

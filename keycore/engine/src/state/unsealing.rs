@@ -38,7 +38,7 @@ struct State {
     first_share_at: Option<Duration>,
 }
 
-/// A sealed cluster, and the split whose shares unseal it.
+/// A sealed cluster, and the id of the set of shares that unseals it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct SealedCluster {
     cluster: ClusterId,

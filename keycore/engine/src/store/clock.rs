@@ -43,6 +43,7 @@ const MAX_SAMPLES: usize = 4096;
 /// Compares the wall clock with the monotonic clock, and with those of other machines.
 #[derive(Default)]
 pub(crate) struct WallClock {
+    /// The current period without a jump of the wall clock.
     steady: Mutex<Option<SteadyPeriod>>,
     /// Both clocks when tracking began. Only set without other machines to compare with.
     start: Mutex<Option<Now>>,
@@ -58,6 +59,7 @@ pub(crate) struct WallClock {
 struct SteadyPeriod {
     /// When it began, on the monotonic clock.
     since: Duration,
+    /// Both clocks at the last check.
     last: Now,
     /// The store's revision when it began.
     revision: Revision,
@@ -71,7 +73,9 @@ pub(crate) struct ClockTrust {
     wall: UnixMillis,
     /// Whether it agrees with the clocks of other machines.
     agrees_with_peers: bool,
+    /// Whether it has not jumped for [`TRUSTED_AFTER`].
     trusted: bool,
+    /// Records with a later version were written after the last jump.
     since: Revision,
 }
 
@@ -180,8 +184,7 @@ impl WallClock {
             .then(|| Duration::from_millis(observed.ahead_millis.unsigned_abs()))
     }
 
-    /// Returns how far the wall clock can be trusted now. After a jump the period of trust begins
-    /// again.
+    /// Returns how far the wall clock can be trusted now. A jump starts a new steady period.
     pub(crate) fn assess(&self, now: Now, txn: &Transaction<'_>) -> ClockTrust {
         let revision = txn.revision();
         let ring = txn.keys().ring();

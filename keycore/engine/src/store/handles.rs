@@ -15,22 +15,22 @@ pub(crate) type Handle = Mutex<Box<dyn Store>>;
 /// Locks handles on demand, and unlocks them when dropped.
 pub(crate) struct Handles<'a> {
     reader: &'a Handle,
-    reading: Option<MutexGuard<'a, Box<dyn Store>>>,
+    reader_guard: Option<MutexGuard<'a, Box<dyn Store>>>,
     writer: Option<&'a Handle>,
     /// Stays locked after a commit conflict, so that the retry can't conflict with another thread
     /// of this engine.
-    writing: Option<MutexGuard<'a, Box<dyn Store>>>,
+    writer_guard: Option<MutexGuard<'a, Box<dyn Store>>>,
 }
 
 impl<'a> Handles<'a> {
     /// Without a `writer`, the `reader` commits, too.
     pub(crate) fn new(reader: &'a Handle, writer: Option<&'a Handle>) -> Self {
-        Self { reader, reading: None, writer, writing: None }
+        Self { reader, reader_guard: None, writer, writer_guard: None }
     }
 
     /// The handle for reading, locked.
     pub(crate) fn reader(&mut self) -> &mut dyn Store {
-        &mut ***self.reading.get_or_insert_with(|| locked(self.reader))
+        &mut ***self.reader_guard.get_or_insert_with(|| locked(self.reader))
     }
 
     /// As [`Store::commit`].
@@ -40,7 +40,7 @@ impl<'a> Handles<'a> {
         changes: &[Change],
     ) -> Result<Revision, CommitError> {
         let Some(writer) = self.writer else { return self.reader().commit(base, changes) };
-        self.reading = None;
-        self.writing.get_or_insert_with(|| locked(writer)).commit(base, changes)
+        self.reader_guard = None;
+        self.writer_guard.get_or_insert_with(|| locked(writer)).commit(base, changes)
     }
 }

@@ -292,7 +292,7 @@ impl Content for QuorumSettings {
 pub(crate) struct QuorumProposal {
     pub(crate) service: QuorumService,
     pub(crate) proposer: UserId,
-    /// The session that it was created in, and ends with.
+    /// The session that created the proposal. The proposal is invalid once that session ends.
     pub(crate) session: [u8; 16],
     /// SHA-256 of the operation's description.
     pub(crate) operation: [u8; 32],

@@ -131,8 +131,8 @@ impl NewUnsealMethod {
         })
     }
 
-    /// Creates a method with new shares of custodians. The numbers were checked by
-    /// [`Share::is_valid_split`].
+    /// Creates a method with new shares of custodians. The threshold `needed` and the total `of`
+    /// must satisfy [`Share::is_valid_split`].
     pub(crate) fn custodians(needed: u8, of: u8) -> Result<Self, UnsealError> {
         let secret = new_key()?;
         let mut split = [0; 8];
@@ -187,7 +187,7 @@ pub(crate) struct PreparedMethod {
 }
 
 impl PreparedMethod {
-    /// Returns the split that the shares belong to.
+    /// Returns the random id that all shares of this method have in common.
     pub(crate) fn split_id(&self) -> Option<[u8; 8]> {
         self.method.split_id()
     }
@@ -285,7 +285,7 @@ impl WrappedRing {
         self.method.summary()
     }
 
-    /// Returns the split that the shares belong to, if custodians unseal the cluster.
+    /// Returns the id of the current set of shares, if custodians unseal the cluster.
     pub(crate) fn split_id(&self) -> Option<[u8; 8]> {
         self.method.split_id()
     }

@@ -165,7 +165,7 @@ pub(crate) fn check_password(
 ) -> Result<VerifiedUser, Denial> {
     refund_attempts(engine)?;
     let mut last_version = None;
-    let mut stable = 0;
+    let mut unchanged_polls = 0;
     let required = if engine.is_shared() { STABLE_POLLS } else { 1 };
     for _ in 0..MAX_POLLS {
         let refused = match check_once(engine, name, password, now) {
@@ -183,9 +183,12 @@ pub(crate) fn check_password(
         };
         // The refusal took as long as a password check. An unchanged version means that no attempt
         // succeeded or started in that time.
-        stable =
-            if last_version.replace(user.version) == Some(user.version) { stable + 1 } else { 0 };
-        if stable == required {
+        unchanged_polls = if last_version.replace(user.version) == Some(user.version) {
+            unchanged_polls + 1
+        } else {
+            0
+        };
+        if unchanged_polls == required {
             return Err(refused);
         }
     }

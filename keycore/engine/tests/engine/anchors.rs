@@ -289,13 +289,14 @@ impl Sink for PruningSink {
         Ok(())
     }
 
+    /// Reports the segments that are past their retention.
     fn outlived(
         &mut self,
-        keep: &Retention,
+        retention: &Retention,
         now: u64,
         anchored: u64,
     ) -> io::Result<Option<ExpiredSegments>> {
-        self.0.lock().unwrap().push(format!("asked {keep:?} {now} {anchored}"));
+        self.0.lock().unwrap().push(format!("asked {retention:?} {now} {anchored}"));
         let head = keycore_audit::Head([0; 32]);
         Ok(Some(ExpiredSegments { first_kept: anchored, head, segments: 1, bytes: 1 }))
     }
@@ -311,11 +312,11 @@ fn anchored_records_are_pruned_after_the_pruning_is_recorded() {
     let (world, replica) = World::active();
     let recorded = Arc::new(Mutex::new(Vec::new()));
     let unseal = UnsealSecret::new(SecretBytes::copy_from(&mut [7; 32]).unwrap()).unwrap();
-    let keep = Retention { age: Some(Duration::from_secs(60)), bytes: None };
+    let retention = Retention { age: Some(Duration::from_secs(60)), bytes: None };
     let options = Options {
         password_cost: PasswordCost::insecure_for_tests(),
         unseal_cost: PasswordCost::insecure_for_tests(),
-        audit_retention: keep,
+        audit_retention: retention,
         ..Options::new(5, 1)
     };
     let log = Log::new(Chain::new(5), Box::new(PruningSink(Arc::clone(&recorded))));
@@ -330,9 +331,9 @@ fn anchored_records_are_pruned_after_the_pruning_is_recorded() {
     let last = anchored.sequence;
     // The engine has not run long enough to be sure of its clock, so no record is removed because
     // of its age.
-    let by_size = Retention { age: None, ..keep };
-    let expected = |keep: &Retention, now: u64, last: u64| {
-        [format!("asked {keep:?} {now} {last}"), "recorded".into(), format!("removed {last}")]
+    let by_size = Retention { age: None, ..retention };
+    let expected = |retention: &Retention, now: u64, last: u64| {
+        [format!("asked {retention:?} {now} {last}"), "recorded".into(), format!("removed {last}")]
     };
     assert_eq!(*recorded.lock().unwrap(), expected(&by_size, now, last));
     recorded.lock().unwrap().clear();
@@ -341,5 +342,8 @@ fn anchored_records_are_pruned_after_the_pruning_is_recorded() {
     engine.checkpoint_audit(world.now()).unwrap();
     let anchors = replica.client_of("web").call(&AuditAnchors).unwrap().anchors;
     let anchored = anchors.iter().find(|anchor| anchor.replica == 5).unwrap();
-    assert_eq!(*recorded.lock().unwrap(), expected(&keep, anchored.at_micros, anchored.sequence));
+    assert_eq!(
+        *recorded.lock().unwrap(),
+        expected(&retention, anchored.at_micros, anchored.sequence)
+    );
 }

@@ -356,9 +356,12 @@ fn all_attacks_fail_when_rsa_keys_may_sign_and_decrypt() {
 fn wrap_or_unwrap_with_a_key_that_signs_and_decrypts() {
     let (_world, replica) = engine_allowing_sign_and_decrypt();
     let mut web = replica.client_of("web");
-    for more in [Attribute::Wrap, Attribute::Unwrap, Attribute::TlsServer, Attribute::TlsClient] {
-        let request = generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT.set(more, true), "more");
-        assert_eq!(web.refused(&request), RefusalCode::InvalidAttributes, "{more}");
+    for extra_usage in
+        [Attribute::Wrap, Attribute::Unwrap, Attribute::TlsServer, Attribute::TlsClient]
+    {
+        let request =
+            generate(KeyAlgorithm::Rsa2048, RSA_SIGN_AND_DECRYPT.set(extra_usage, true), "more");
+        assert_eq!(web.refused(&request), RefusalCode::InvalidAttributes, "{extra_usage}");
     }
     // Other types of keys still have one purpose.
     let aes = generate(KeyAlgorithm::Aes256, Attributes::SIGN.with(Attributes::ENCRYPT), "aes");

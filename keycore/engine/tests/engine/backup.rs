@@ -111,12 +111,12 @@ impl Seek for PendingFile {
     }
 }
 
-fn identity(fill: u8) -> Identity {
-    Identity::from_bytes(&mut [fill; 32])
+fn identity(key_byte: u8) -> Identity {
+    Identity::from_bytes(&mut [key_byte; 32])
 }
 
-fn identity_text(fill: u8) -> Secret {
-    Secret::new(identity(fill).to_text().as_bytes().to_vec())
+fn identity_text(key_byte: u8) -> Secret {
+    Secret::new(identity(key_byte).to_text().as_bytes().to_vec())
 }
 
 /// Enables backups on a replica, encrypted to `identity(1)`.
@@ -167,8 +167,8 @@ fn upload(client: &mut Client, file: &[u8], size: usize) -> Result<BackupContent
     client.call(&BackupEnd)
 }
 
-fn restore(client: &mut Client, file: &[u8], fill: u8) -> Result<BackupContent, Refusal> {
-    client.call(&BackupRestore { identity: identity_text(fill), rehearse: false })?;
+fn restore(client: &mut Client, file: &[u8], key_byte: u8) -> Result<BackupContent, Refusal> {
+    client.call(&BackupRestore { identity: identity_text(key_byte), rehearse: false })?;
     upload(client, file, 10_000)
 }
 
@@ -308,7 +308,7 @@ fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
     };
     // Flipping the lowest bit of an ASCII digit yields another digit.
     let time = file.windows(8).position(|bytes| bytes == b"time-ms=").unwrap() + 10;
-    for (case, file, fill, code, expected) in [
+    for (case, file, key_byte, code, expected) in [
         ("wrong identity", file.clone(), 2, RefusalCode::WrongIdentity, "does not open"),
         ("header", flipped(time), 1, RefusalCode::BadBackup, "header was changed"),
         ("first chunk", flipped(900), 1, RefusalCode::BadBackup, "at 0 bytes"),
@@ -319,7 +319,7 @@ fn a_damaged_backup_leaves_the_store_empty_and_a_retry_succeeds() {
         ("junk", b"not a backup at all".to_vec(), 1, RefusalCode::BadBackup, "not a backup"),
         ("empty", Vec::new(), 1, RefusalCode::BadBackup, "truncated"),
     ] {
-        let refusal = restore(&mut client, &file, fill).unwrap_err();
+        let refusal = restore(&mut client, &file, key_byte).unwrap_err();
         assert_eq!(refusal.code, code, "{case}: {refusal}");
         assert!(refusal.detail.contains(expected), "{case}: {refusal}");
         assert_eq!(
@@ -379,7 +379,7 @@ fn restore_requires_an_uninitialized_cluster_and_a_dry_run_writes_nothing() {
     let (_world, old, backups) = active();
     let (info, file) = backup(&old, &backups);
     let mut root = old.client_of("root");
-    let begin = |rehearse| BackupRestore { identity: identity_text(1), rehearse };
+    let begin = |dry_run| BackupRestore { identity: identity_text(1), rehearse: dry_run };
     assert_eq!(old.client().refused(&begin(false)), RefusalCode::WrongClusterState);
 
     root.call(&BackupVerify { identity: identity_text(1) }).unwrap();
@@ -459,7 +459,7 @@ fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
         replica.follow();
         replica.engine.backup_if_due(replica.now())
     };
-    let mut first = run_schedule(0).unwrap().unwrap();
+    let mut latest = run_schedule(0).unwrap().unwrap();
     assert_eq!(run_schedule(1).unwrap(), None, "the other replica made the backup");
     world.advance(hour * 23);
     assert_eq!((run_schedule(0).unwrap(), run_schedule(1).unwrap()), (None, None));
@@ -467,14 +467,14 @@ fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
         world.advance(hour * 24);
         let number = day % 2;
         let created = run_schedule(number).unwrap().unwrap();
-        assert!(created.name > first.name);
-        first = created;
+        assert!(created.name > latest.name);
+        latest = created;
         assert_eq!(run_schedule(1 - number).unwrap(), None);
     }
     assert_eq!(backups.names().len(), 3);
-    assert_eq!(backups.names().last(), Some(&first.name));
+    assert_eq!(backups.names().last(), Some(&latest.name));
     let healthy = state(&replicas[0]).backups.unwrap();
-    assert_eq!((healthy.name, healthy.failures), (first.name.clone(), 0));
+    assert_eq!((healthy.name, healthy.failures), (latest.name.clone(), 0));
 
     backups.full.store(true, Ordering::SeqCst);
     world.advance(hour * 24);
@@ -483,7 +483,7 @@ fn one_replica_makes_each_scheduled_backup_and_old_ones_are_removed() {
     world.advance(hour / 4);
     run_schedule(1).unwrap_err();
     let failing = state(&replicas[0]).backups.unwrap();
-    assert_eq!((failing.name, failing.failures), (first.name.clone(), 2));
+    assert_eq!((failing.name, failing.failures), (latest.name.clone(), 2));
     assert!(failing.failure.contains("no storage space"), "{}", failing.failure);
     assert_eq!(backups.names().len(), 3, "existing backups are kept");
     backups.full.store(false, Ordering::SeqCst);
@@ -669,8 +669,8 @@ fn a_restore_with_custodians_issues_new_shares() {
     let end_with_custodians =
         |needed, of| BackupEndBy { method: UnsealMethod::Custodians { needed, of } };
     let mut client = new.client();
-    let begin = |client: &mut Client, rehearse| {
-        client.call(&BackupRestore { identity: identity_text(1), rehearse }).unwrap();
+    let begin = |client: &mut Client, dry_run| {
+        client.call(&BackupRestore { identity: identity_text(1), rehearse: dry_run }).unwrap();
         send(client, &file, 10_000).unwrap();
     };
     // Without a secret in the configuration, custodians have to unseal the restored cluster. A dry

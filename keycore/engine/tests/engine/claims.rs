@@ -47,7 +47,7 @@ fn anchors(page: &str) -> Vec<String> {
 }
 
 /// Returns the parts of a line that are between backticks.
-fn code(line: &str) -> impl Iterator<Item = &str> {
+fn code_spans(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2)
 }
 
@@ -65,7 +65,7 @@ fn tests_and_files_named_in_documents_exist() {
             _ => 0,
         };
         let mut mentions = 0;
-        for word in read(&document).lines().flat_map(code) {
+        for word in read(&document).lines().flat_map(code_spans) {
             if let Some((file, test)) = word.split_once(".rs#") {
                 let source = read(&format!("{file}.rs"));
                 assert!(
@@ -146,9 +146,9 @@ fn the_security_claims_cover_every_actor_and_asset() {
                 "{actor}, {asset}: name the mitigation, or write `nothing`"
             );
             // Bold text marks an unmitigated risk, which the section has to describe.
-            let open = cell.contains("**") && mitigation != "nothing";
+            let is_unmitigated = cell.contains("**") && mitigation != "nothing";
             assert!(
-                !open || !residual_risk.is_empty(),
+                !is_unmitigated || !residual_risk.is_empty(),
                 "{actor}, {asset}: {cell}, but no risk is described"
             );
             cell_count += 1;

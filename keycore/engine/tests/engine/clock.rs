@@ -45,10 +45,10 @@ fn a_clock_jump_deletes_no_key() {
     assert!(keys_after_maintenance(&replica, &mut web).contains(&old));
     // The wrong clock affects both a running engine and a newly started one.
     world.set_clock_offset(60 * DAY);
-    let started = world.replica(1);
+    let new_replica = world.replica(1);
     for _ in 0..3 {
         world.advance(Duration::from_secs(10));
-        for engine in [&replica, &started] {
+        for engine in [&replica, &new_replica] {
             engine.engine.run_maintenance(engine.now()).unwrap();
         }
     }
@@ -67,19 +67,19 @@ fn the_clock_is_trusted_after_an_hour() {
     let (world, replica) = World::active();
     let old = rotate(&mut replica.client_of("web"), "key", 30 * DAY);
     world.advance(30 * DAY);
-    let started = world.replica(1);
-    let mut web = started.client_of("web");
-    assert!(keys_after_maintenance(&started, &mut web).contains(&old));
+    let new_replica = world.replica(1);
+    let mut web = new_replica.client_of("web");
+    assert!(keys_after_maintenance(&new_replica, &mut web).contains(&old));
     world.advance(HOUR);
-    assert!(!keys_after_maintenance(&started, &mut web).contains(&old));
+    assert!(!keys_after_maintenance(&new_replica, &mut web).contains(&old));
     // If a key is rotated while the process runs, the old key is deleted when it is due, without
     // waiting for an hour.
     let fresh = world.replica(2);
     let mut web = fresh.client_of("web");
-    let soon = rotate(&mut web, "other", Duration::from_secs(8));
-    assert!(keys_after_maintenance(&fresh, &mut web).contains(&soon));
+    let short_grace_key = rotate(&mut web, "other", Duration::from_secs(8));
+    assert!(keys_after_maintenance(&fresh, &mut web).contains(&short_grace_key));
     world.advance(Duration::from_secs(8));
-    assert!(!keys_after_maintenance(&fresh, &mut web).contains(&soon));
+    assert!(!keys_after_maintenance(&fresh, &mut web).contains(&short_grace_key));
 }
 
 #[test]

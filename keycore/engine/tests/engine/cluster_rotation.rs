@@ -15,6 +15,7 @@ use crate::identity::{Ca, csr};
 use crate::key_lifetimes::session_key;
 
 const CLUSTER: Kind = Kind(1);
+const HANDOVER: Kind = Kind(48);
 const ROTATION: Kind = Kind(49);
 const RESTORED: Kind = Kind(44);
 
@@ -62,7 +63,7 @@ fn reseal(replica: &Replica) -> ResealOutcome {
     replica.engine.reseal(replica.now()).unwrap()
 }
 
-fn finish(replica: &Replica) {
+fn finish_rotation(replica: &Replica) {
     for _ in 0..1000 {
         match reseal(replica) {
             ResealOutcome::Batch => {}
@@ -131,7 +132,7 @@ fn all_records_are_resealed_while_two_replicas_serve() {
     }
     assert_eq!(reseal(&first), ResealOutcome::Idle);
     root.call(&RotateClusterKey).unwrap();
-    finish(&first);
+    finish_rotation(&first);
     assert_eq!(generations(&mut *world.store()), [3]);
 }
 
@@ -140,7 +141,7 @@ fn tokens_last_until_the_old_generation_is_dropped() {
     let (world, first) = World::active();
     let second = world.replica(1);
     let old = first.client().login("web", PASSWORD).unwrap().token;
-    let mut open = first.client_of("web");
+    let mut logged_in = first.client_of("web");
     first.client_of("root").call(&RotateClusterKey).unwrap();
     let resume = |replica: &Replica, token: &keycore_wire::SessionToken| {
         let token = keycore_wire::SessionToken(token.0.duplicate());
@@ -152,7 +153,7 @@ fn tokens_last_until_the_old_generation_is_dropped() {
     resume(&second, &new).unwrap();
     // Resuming with a token returns one of the same generation.
     let again = resume(&second, &old).unwrap().token;
-    finish(&first);
+    finish_rotation(&first);
     second.follow();
     for replica in [&first, &second] {
         for token in [&old, &again] {
@@ -161,7 +162,7 @@ fn tokens_last_until_the_old_generation_is_dropped() {
         resume(replica, &new).unwrap();
     }
     // A connection that is already logged in stays logged in.
-    open.generate(KeyAlgorithm::P256, Attributes::SIGN, "after");
+    logged_in.generate(KeyAlgorithm::P256, Attributes::SIGN, "after");
 }
 
 #[test]
@@ -174,7 +175,7 @@ fn another_replica_resumes_a_dead_replicas_rotation() {
     let second = world.replica(1);
     assert_eq!(reseal(&second), ResealOutcome::Idle, "the first one may still be resealing");
     world.advance(Duration::from_secs(11));
-    finish(&second);
+    finish_rotation(&second);
     assert_eq!(generations(&mut *world.store()), [2]);
     assert_eq!(sign_with_all(&mut second.client_of("web")), 100);
 }
@@ -235,15 +236,15 @@ fn the_unseal_method_changes_while_replicas_serve() {
     let run_maintenance =
         |replica: &Replica| replica.engine.run_maintenance(replica.now()).unwrap();
     run_maintenance(&first);
-    assert_eq!(world.store().scan(Kind(48), None, None, 9).unwrap().len(), 1);
+    assert_eq!(world.store().scan(HANDOVER, None, None, 9).unwrap().len(), 1);
     world.advance(Duration::from_secs(10));
     run_maintenance(&first);
-    assert!(world.store().scan(Kind(48), None, None, 9).unwrap().is_empty());
+    assert!(world.store().scan(HANDOVER, None, None, 9).unwrap().is_empty());
     let old = world.unsealed_by(2, Some(&[7; 32])).err().unwrap();
     assert!(matches!(old, OpenError::Unseal(UnsealError::WrongSecret)), "{old}");
     let third = world.unsealed_by(2, Some(passphrase)).unwrap();
     root.call(&RotateClusterKey).unwrap();
-    finish(&first);
+    finish_rotation(&first);
     for replica in [&first, &second, &third] {
         assert_eq!(sign_with_all(&mut replica.client_of("web")), 5);
     }
@@ -264,7 +265,7 @@ fn an_unseal_change_waits_for_replicas_to_follow_a_rotation() {
     let secret = || Some(Secret::new(b"correct horse battery staple".to_vec()));
     let change = || ChangeUnseal { method: UnsealMethod::Passphrase, secret: secret() };
     assert_eq!(root.refused(&change()), RefusalCode::Overloaded);
-    finish(&first);
+    finish_rotation(&first);
     assert_eq!(
         root.refused(&change()),
         RefusalCode::Overloaded,
@@ -272,7 +273,7 @@ fn an_unseal_change_waits_for_replicas_to_follow_a_rotation() {
     );
     // Another rotation leaves no replica behind.
     root.call(&RotateClusterKey).unwrap();
-    finish(&first);
+    finish_rotation(&first);
     second.follow();
     world.advance(Duration::from_secs(10));
     first.engine.run_maintenance(first.now()).unwrap();
@@ -367,7 +368,7 @@ fn a_replica_that_was_left_behind_neither_reseals_nor_presents_a_certificate() {
     root.call(&RotateClusterKey).unwrap();
     second.follow();
     assert!(second.engine.cluster_identity().is_some());
-    finish(&first);
+    finish_rotation(&first);
     world.advance(Duration::from_secs(11));
     first.engine.run_maintenance(first.now()).unwrap();
     let secret = Some(Secret::new(b"correct horse battery staple".to_vec()));

@@ -84,13 +84,15 @@ impl World {
         Box::new(SqliteStore::open(&self.directory.path().join("store.db")).unwrap())
     }
 
+    /// Opens replica `number` on `store`. Its unseal secret is `[secret_byte; 32]`; the default
+    /// secret uses 7.
     pub(crate) fn open(
         &self,
         store: Box<dyn Store>,
         number: u16,
-        unseal: u8,
+        secret_byte: u8,
     ) -> Result<Replica, OpenError> {
-        self.open_with(store, self.store(), number, unseal, PasswordCost::insecure_for_tests())
+        self.open_with(store, self.store(), number, secret_byte, PasswordCost::insecure_for_tests())
     }
 
     pub(crate) fn open_with(
@@ -98,10 +100,10 @@ impl World {
         store: Box<dyn Store>,
         watcher_store: Box<dyn Store>,
         number: u16,
-        unseal: u8,
+        secret_byte: u8,
         password_cost: PasswordCost,
     ) -> Result<Replica, OpenError> {
-        self.open_with_secret(store, watcher_store, number, Some(&[unseal; 32]), password_cost)
+        self.open_with_secret(store, watcher_store, number, Some(&[secret_byte; 32]), password_cost)
     }
 
     /// Opens a replica that is configured with the given unseal secret, if any.
@@ -322,6 +324,7 @@ pub(crate) fn generate(algorithm: KeyAlgorithm, usage: Attributes, label: &str) 
     GenerateKey { idempotency_key: random_key(), algorithm, template }
 }
 
+/// Returns a random idempotency key.
 pub(crate) fn random_key() -> IdempotencyKey {
     let mut key = [0; 16];
     aws_lc_rs::rand::fill(&mut key).unwrap();
@@ -346,6 +349,7 @@ pub(crate) fn handshake() -> Vec<u8> {
 pub(crate) struct AuditTrail {
     bytes: Arc<Mutex<Vec<u8>>>,
     synced: Arc<AtomicU64>,
+    /// Whether writes and syncs fail as on a full disk.
     pub(crate) broken: Arc<AtomicBool>,
     /// Number of syncs after which the log starts to fail; 0 means never.
     pub(crate) breaks_after: Arc<AtomicU64>,

@@ -20,7 +20,7 @@ pub(crate) enum Next {
     Remove,
 }
 
-/// A callback that runs before records are read.
+/// A callback that runs before records are read, and a flag that simulates a full disk.
 #[derive(Clone, Default)]
 pub(crate) struct Hook(Arc<Mutex<Option<Callback>>>, Arc<AtomicBool>);
 

@@ -86,7 +86,7 @@ fn identity(replica: &Replica) -> Option<std::sync::Arc<ClusterIdentity>> {
     replica.engine.cluster_identity()
 }
 
-fn signs_for(replica: &Replica, csr: &[u8]) -> bool {
+fn signs_with_key_of(replica: &Replica, csr: &[u8]) -> bool {
     let spki = CertificateSigningRequestParams::from_der(&csr.into())
         .unwrap()
         .public_key
@@ -140,7 +140,7 @@ fn a_certificate_is_set_and_renewed_and_followed_by_every_replica() {
         let known = identity(replica).unwrap();
         assert_eq!(known.trust_anchor(), ca.der);
         assert_eq!(known.status(), &*reported);
-        assert!(signs_for(replica, &csr));
+        assert!(signs_with_key_of(replica, &csr));
     }
     let before = identity(&second).unwrap().revision();
     other_ca.set(&mut root, &csr).unwrap();
@@ -149,7 +149,7 @@ fn a_certificate_is_set_and_renewed_and_followed_by_every_replica() {
     assert!(renewed.revision() > before);
     assert_eq!(renewed.trust_anchor(), other_ca.der);
     // A replica that starts now knows it, too.
-    assert!(signs_for(&world.replica(2), &csr));
+    assert!(signs_with_key_of(&world.replica(2), &csr));
     let details = first
         .audit
         .map(&first.engine, |entry| (entry.operation.to_owned(), entry.detail.to_owned()));
@@ -201,7 +201,7 @@ fn invalid_certificates_are_refused_and_change_nothing() {
         chain: vec![ca.sign(&csr, change)],
         trust_anchor: ca.der.clone(),
     };
-    let anchored = |change: fn(&mut CertificateParams)| {
+    let with_trust_anchor = |change: fn(&mut CertificateParams)| {
         Ca::with(change, &rcgen::PKCS_ECDSA_P256_SHA256).certificate(&csr)
     };
     let (_another, other_cluster) = World::active();
@@ -234,13 +234,17 @@ fn invalid_certificates_are_refused_and_change_nothing() {
         ),
         (
             "expired anchor",
-            anchored(|params| params.not_after = date_time_ymd(2020, 1, 1)),
+            with_trust_anchor(|params| params.not_after = date_time_ymd(2020, 1, 1)),
             InvalidCertificate,
         ),
-        ("no CA", anchored(|params| params.is_ca = IsCa::ExplicitNoCa), InvalidCertificate),
+        (
+            "no CA",
+            with_trust_anchor(|params| params.is_ca = IsCa::ExplicitNoCa),
+            InvalidCertificate,
+        ),
         (
             "no signer",
-            anchored(|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]),
+            with_trust_anchor(|params| params.key_usages = vec![KeyUsagePurpose::DigitalSignature]),
             InvalidCertificate,
         ),
         (
@@ -283,7 +287,7 @@ fn the_pre_officer_sets_the_certificate_before_activation() {
     set.chain.extend([intermediate.der.clone(), intermediate.der]);
     officer.call(&set).unwrap();
     officer.call(&ActivateCluster { admin: name("root"), password: secret(PASSWORD) }).unwrap();
-    assert!(signs_for(&replica, &csr));
+    assert!(signs_with_key_of(&replica, &csr));
 
     assert_eq!(officer.refused(&csr_request()), RefusalCode::NotLoggedIn);
     let small = ca.certificate(&csr);
@@ -344,5 +348,5 @@ fn an_engine_that_stays_sealed_shows_no_certificate() {
     assert!(identity(&sealed).is_none());
     sealed.audit.unreadable.store(false, Ordering::SeqCst);
     custodian.call(&UnsealCluster { part: shares[1].duplicate() }).unwrap();
-    assert!(signs_for(&sealed, &csr));
+    assert!(signs_with_key_of(&sealed, &csr));
 }

@@ -27,9 +27,13 @@ pub(crate) fn data_key(key: KeyId, length: u16, with_plaintext: bool) -> Generat
 
 /// Sends a request, and checks that the last record is its own and has the context.
 #[track_caller]
-fn recorded<T: Operation>(client: &mut Client, request: &T) -> Result<T::Reply, RefusalCode> {
+fn call_and_check_audit<T: Operation>(
+    client: &mut Client,
+    request: &T,
+) -> Result<T::Reply, RefusalCode> {
     let answer = client.call(request).map_err(|refusal| refusal.code);
     let outcome = answer.as_ref().map_or_else(|code| Outcome::Refused(*code), |_| Outcome::Done);
+    // `said` is the context that the client sent, as the log recorded it.
     let matches = client.replica.audit.map(&client.replica.engine, |entry| {
         (entry.operation, entry.command, entry.outcome) == (T::NAME, Command::Data, outcome)
             && entry.context_and_detail().0.is_some_and(|context| context.said == CONTEXT)
@@ -52,26 +56,27 @@ fn uses_and_refusals_are_recorded_with_their_context() {
     let context = CONTEXT;
     let key = aes(web, "k");
     let other = aes(web, "other");
-    let sealed = recorded(web, &EncryptInContext { context, request: encrypt(key) }).unwrap();
+    let sealed =
+        call_and_check_audit(web, &EncryptInContext { context, request: encrypt(key) }).unwrap();
     let open = |key| DecryptInContext { context, request: decrypt(key, &sealed) };
-    assert_eq!(recorded(web, &open(key)).unwrap().bytes.expose(), DATA);
-    assert_eq!(recorded(web, &open(other)).unwrap_err(), RefusalCode::DecryptionFailed);
+    assert_eq!(call_and_check_audit(web, &open(key)).unwrap().bytes.expose(), DATA);
+    assert_eq!(call_and_check_audit(web, &open(other)).unwrap_err(), RefusalCode::DecryptionFailed);
     web.call(&set(key, StateChange::Disable)).unwrap();
-    assert_eq!(recorded(web, &open(key)).unwrap_err(), RefusalCode::KeyDisabled);
+    assert_eq!(call_and_check_audit(web, &open(key)).unwrap_err(), RefusalCode::KeyDisabled);
 
     let key = web.generate(KeyAlgorithm::Aes256, Attributes::SIGN, "code").id;
     let mechanism = SignMechanism::AesCmac;
     let prehashed = false;
     let request = SignData { key, mechanism, prehashed, data: DATA };
-    let signature = &recorded(web, &SignInContext { context, request }).unwrap().bytes;
+    let signature = &call_and_check_audit(web, &SignInContext { context, request }).unwrap().bytes;
     web.call(&rotate_and_keep(key)).unwrap();
     for (data, refusal) in [(DATA, None), (b"other", Some(RefusalCode::WrongSignature))] {
         let request =
             VerifyData { signer: Signer::Key(key), mechanism, prehashed, data, signature };
-        assert_eq!(recorded(web, &VerifyInContext { context, request }).err(), refusal);
+        assert_eq!(call_and_check_audit(web, &VerifyInContext { context, request }).err(), refusal);
     }
     let event = RecordEvent { context, error: "" };
-    recorded(web, &event).unwrap();
+    call_and_check_audit(web, &event).unwrap();
     assert_eq!(replica.client().refused(&event), RefusalCode::NotLoggedIn);
     let all = replica.audit.map(&replica.engine, |entry| entry.context_and_detail().0.is_some());
     assert_eq!(all.last(), Some(&false), "an unauthenticated client named a principal");
@@ -84,7 +89,8 @@ fn data_keys_are_unique_and_their_ciphertext_decrypts() {
     let key = aes(web, "k");
     let mut seen = std::collections::HashSet::new();
     for (length, with_plaintext_key) in [(1, true), (32, true), (32, false), (MAX_DATA_KEY, true)] {
-        let created = recorded(web, &data_key(key, length, with_plaintext_key)).unwrap();
+        let created =
+            call_and_check_audit(web, &data_key(key, length, with_plaintext_key)).unwrap();
         let opened = web.call(&decrypt(key, &created.ciphertext)).unwrap().bytes.expose().to_vec();
         assert_eq!(opened.len(), usize::from(length));
         assert_eq!(
@@ -111,7 +117,7 @@ fn re_encryption_needs_both_keys() {
     let mechanism = CipherMechanism::AesGcm { aad: b"another" };
     let re_encrypt =
         |from, to| ReEncrypt { context: CONTEXT, from: decrypt(from, &sealed), to, mechanism };
-    let re_encrypted = recorded(web, &re_encrypt(old, new)).unwrap();
+    let re_encrypted = call_and_check_audit(web, &re_encrypt(old, new)).unwrap();
     let opened = web.call(&Decrypt { mechanism, ..decrypt(new, &re_encrypted) }).unwrap();
     assert_eq!(opened.bytes.expose(), DATA);
     web.call(&set(disabled, StateChange::Disable)).unwrap();
@@ -123,7 +129,7 @@ fn re_encryption_needs_both_keys() {
         (old, disabled, RefusalCode::KeyDisabled),
         (disabled, new, RefusalCode::KeyDisabled),
     ] {
-        assert_eq!(recorded(web, &re_encrypt(from, to)), Err(code));
+        assert_eq!(call_and_check_audit(web, &re_encrypt(from, to)), Err(code));
     }
 }
 

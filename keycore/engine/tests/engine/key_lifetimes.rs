@@ -32,7 +32,7 @@ fn by_label(label: &str) -> FindKey {
     FindKey { key: KeySelector::Label(label.parse().unwrap()) }
 }
 
-fn own(client: &mut Client) -> Vec<KeyInfo> {
+fn list_keys(client: &mut Client) -> Vec<KeyInfo> {
     client.call(&ListKeys { after: None, limit: 100 }).unwrap().keys
 }
 
@@ -51,12 +51,12 @@ fn a_session_key_belongs_to_its_session_on_every_replica() {
     web.call(&mac(key.id)).unwrap();
     assert_eq!(web.call(&by_label("k")).unwrap(), key);
     assert_eq!(web.call(&ListSessionKeys).unwrap().keys, core::slice::from_ref(&key));
-    assert!(own(&mut web).is_empty(), "session keys are not listed with the user's keys");
+    assert!(list_keys(&mut web).is_empty(), "session keys are not listed with the user's keys");
 
     // The same session elsewhere, and another one of the same user.
-    let mut same = remote.client();
-    same.call(&Resume { token: grant.token }).unwrap();
-    same.call(&mac(key.id)).unwrap();
+    let mut same_session = remote.client();
+    same_session.call(&Resume { token: grant.token }).unwrap();
+    same_session.call(&mac(key.id)).unwrap();
     for mut other in [local.client_of("web"), remote.client_of("web")] {
         for _cached in 0..2 {
             assert_eq!(other.refused(&mac(key.id)), RefusalCode::NotFound);
@@ -71,7 +71,7 @@ fn a_session_key_belongs_to_its_session_on_every_replica() {
     web.call(&DeleteKey { key: key.id }).unwrap();
     assert!(web.call(&ListSessionKeys).unwrap().keys.is_empty());
     remote.follow();
-    assert_eq!(same.refused(&mac(key.id)), RefusalCode::NotFound);
+    assert_eq!(same_session.refused(&mac(key.id)), RefusalCode::NotFound);
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_rotated_key_verifies_until_its_grace_period_ends() {
     local.follow();
     assert_eq!(other.refused(&verify), RefusalCode::NotFound);
     assert_eq!(web.refused(&verify), RefusalCode::NotFound);
-    assert_eq!(own(&mut web), [new]);
+    assert_eq!(list_keys(&mut web), [new]);
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn an_admin_deletes_all_keys_of_a_user() {
     let protected = web.call(&protected).unwrap().id;
     web.call(&ShareKey { key: protected, with: name("app") }).unwrap();
     let session_key_id = web.call(&session_key("s")).unwrap().id;
-    let others =
+    let other_users_key =
         app.call(&generate(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k0")).unwrap().id;
     remote.follow();
     app.call(&mac(protected)).unwrap();
@@ -252,10 +252,10 @@ fn an_admin_deletes_all_keys_of_a_user() {
     assert_eq!(root.call(&zeroize).unwrap().keys, 152);
     assert_eq!(root.call(&zeroize).unwrap().keys, 0);
     remote.follow();
-    assert!(own(&mut web).is_empty());
+    assert!(list_keys(&mut web).is_empty());
     assert_eq!(web.refused(&mac(session_key_id)), RefusalCode::NotFound);
     assert_eq!(app.refused(&mac(protected)), RefusalCode::NotFound);
-    app.call(&mac(others)).unwrap();
+    app.call(&mac(other_users_key)).unwrap();
 }
 
 /// An engine that can't read a user's record refuses that user's requests. It must not destroy the

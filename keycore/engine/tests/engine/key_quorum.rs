@@ -19,7 +19,7 @@ use crate::key_states::set;
 use crate::key_versions::{GCM, aes, decrypt, encrypt, rotate_and_keep};
 use crate::quorum::{PersonalKey, propose, register};
 
-const RULES: &str = include_str!("../../../../docs/quorum.md");
+const QUORUM_DOCS: &str = include_str!("../../../../docs/quorum.md");
 const REQUIRED: RefusalCode = RefusalCode::QuorumRequired;
 
 /// A cluster whose crypto users web, ann and ben share keys; ann and ben have registered keys.
@@ -65,7 +65,7 @@ impl Fixture {
     }
 }
 
-fn shared(
+fn shared_key_request(
     algorithm: KeyAlgorithm,
     usage: Attributes,
     label: &str,
@@ -92,7 +92,8 @@ pub(crate) fn body<T: Operation>(operation: &T) -> Vec<u8> {
 
 /// Returns the table in docs/quorum.md: each key operation and the quorum that it needs.
 fn documented() -> Vec<(String, Option<QuorumService>)> {
-    let (_, table) = RULES.split_once("| operation | value of the key |\n|---|---|\n").unwrap();
+    let (_, table) =
+        QUORUM_DOCS.split_once("| operation | value of the key |\n|---|---|\n").unwrap();
     table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))
@@ -108,7 +109,7 @@ fn documented() -> Vec<(String, Option<QuorumService>)> {
         .collect()
 }
 
-/// Keys of `web` for each kind of operation, all with the same quorum values.
+/// Keys of `web` for each kind of operation, all with the same quorum thresholds.
 struct Keys {
     secret: KeyInfo,
     pair: KeyInfo,
@@ -116,13 +117,14 @@ struct Keys {
     cipher: KeyInfo,
     base: KeyInfo,
     wrapping: KeyInfo,
-    free: KeyInfo,
+    without_quorum: KeyInfo,
 }
 
 impl Keys {
     fn new(web: &mut Client, management: u8, usage_threshold: u8) -> Self {
         let mut generate_shared = |algorithm, usage: Attributes, label| {
-            let mut request = shared(algorithm, usage, label, management, usage_threshold);
+            let mut request =
+                shared_key_request(algorithm, usage, label, management, usage_threshold);
             request.template.share_with.push(name("dan"));
             web.call(&request).unwrap()
         };
@@ -134,7 +136,7 @@ impl Keys {
             cipher: generate_shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "cipher"),
             base: generate_shared(KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base"),
             wrapping: generate_shared(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping"),
-            free: web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "free"),
+            without_quorum: web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "free"),
         }
     }
 
@@ -164,7 +166,7 @@ impl Keys {
             }),
             "DeleteKey" => body(&DeleteKey { key: self.pair.id }),
             "WrapKey, of the key that is wrapped" => body(&WrapKey {
-                wrapping: self.free.id,
+                wrapping: self.without_quorum.id,
                 key: self.secret.id,
                 mechanism: WrapMechanism::AesKwp,
             }),
@@ -246,14 +248,14 @@ impl Keys {
     }
 }
 
-fn is_required(client: &mut Client, request: &[u8]) -> bool {
+fn needs_approval(client: &mut Client, request: &[u8]) -> bool {
     matches!(client.send(request).body[..], [1, code, ..] if code == REQUIRED.code())
 }
 
 #[test]
 fn key_operations_need_approvals_as_documented() {
     let documented = documented();
-    for (management, usage_threshold, on) in [
+    for (management, usage_threshold, enabled_service) in [
         (2, 0, Some(QuorumService::KeyManagement)),
         (0, 2, Some(QuorumService::KeyUsage)),
         (1, 1, None),
@@ -266,13 +268,14 @@ fn key_operations_need_approvals_as_documented() {
         let keys = Keys::new(&mut web, management, usage_threshold);
         // Operations that need no approval may delete a key, so those that need approvals come
         // first.
-        let (guarded, free): (Vec<_>, Vec<_>) =
-            documented.iter().partition(|(_, service)| service.is_some() && *service == on);
-        for (row, service) in guarded.into_iter().chain(free) {
-            let required = is_required(&mut web, &keys.request(row));
+        let (guarded, unguarded): (Vec<_>, Vec<_>) = documented
+            .iter()
+            .partition(|(_, service)| service.is_some() && *service == enabled_service);
+        for (row, service) in guarded.into_iter().chain(unguarded) {
+            let required = needs_approval(&mut web, &keys.request(row));
             assert_eq!(
                 required,
-                service.is_some() && *service == on,
+                service.is_some() && *service == enabled_service,
                 "{row} with {management} and {usage_threshold}"
             );
         }
@@ -285,8 +288,9 @@ fn an_approval_allows_one_signature_of_the_approved_data() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
     let other = fixture.world.replica(1);
-    let key =
-        web.call(&shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2)).unwrap();
+    let key = web
+        .call(&shared_key_request(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2))
+        .unwrap();
     let token = propose(&mut web, &sign(key.id, b"pay 5")).unwrap();
     let hash = data_encoding::HEXLOWER.encode(&<sha2::Sha256 as sha2::Digest>::digest(b"pay 5"));
     let expected = format!(
@@ -333,8 +337,9 @@ fn approvals_are_shared_by_replicas_and_used_once() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client();
     let grant = web.login("web", crate::harness::PASSWORD).unwrap();
-    let key =
-        web.call(&shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2)).unwrap();
+    let key = web
+        .call(&shared_key_request(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2))
+        .unwrap();
     fixture.get_approval(&mut web, &sign(key.id, b"data"));
     let second = fixture.world.replica(1);
     let mut same = second.client();
@@ -352,7 +357,8 @@ fn an_approval_covers_its_arguments_and_survives_a_refusal() {
     let fixture = Fixture::new();
     fixture.replica.client_of("root").create_user("eve", Role::CryptoUser).unwrap();
     let mut web = fixture.replica.client_of("web");
-    let key = web.call(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0)).unwrap();
+    let key =
+        web.call(&shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0)).unwrap();
     // Using the key needs no approvals. Sharing it with a user who already shares it needs none,
     // either.
     let scheme = SignatureScheme::EcdsaP256Sha256;
@@ -395,8 +401,11 @@ fn one_token_holds_the_approvals_for_both_keys_of_a_wrap() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
     let extractable = Attributes::SIGN.with(Attributes::of(&[Attribute::Extractable]));
-    let key = web.call(&shared(KeyAlgorithm::GenericSecret(32), extractable, "k", 2, 0)).unwrap();
-    let kek = web.call(&shared(KeyAlgorithm::Aes256, Attributes::WRAP, "kek", 2, 0)).unwrap();
+    let key = web
+        .call(&shared_key_request(KeyAlgorithm::GenericSecret(32), extractable, "k", 2, 0))
+        .unwrap();
+    let kek =
+        web.call(&shared_key_request(KeyAlgorithm::Aes256, Attributes::WRAP, "kek", 2, 0)).unwrap();
     let wrap = WrapKey { wrapping: kek.id, key: key.id, mechanism: WrapMechanism::AesKwp };
     let token = fixture.get_approval(&mut web, &wrap);
     assert_eq!(token.text.matches("needs: 2 approvals").count(), 2, "{}", token.text);
@@ -431,7 +440,8 @@ fn only_users_of_a_key_can_approve() {
     register(&mut fixture.replica.client_of("eve"), "eve", KeyPurpose::Approval, &eve_key).unwrap();
     register(&mut root, "root", KeyPurpose::Approval, &PersonalKey::p256()).unwrap();
     let mut web = fixture.replica.client_of("web");
-    let mut request = shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2);
+    let mut request =
+        shared_key_request(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2);
     request.template.share_with.push(name("dan"));
     let key = web.call(&request).unwrap();
     let token = propose(&mut web, &sign(key.id, b"data")).unwrap();
@@ -525,19 +535,25 @@ fn a_keys_quorum_stays_reachable() {
         (3, 0, RefusalCode::QuorumUnreachable),
         (0, 3, RefusalCode::QuorumUnreachable),
     ] {
-        let request =
-            shared(KeyAlgorithm::P256, Attributes::SIGN, "k", management, usage_threshold);
+        let request = shared_key_request(
+            KeyAlgorithm::P256,
+            Attributes::SIGN,
+            "k",
+            management,
+            usage_threshold,
+        );
         assert_eq!(web.refused(&request), code, "{management} {usage_threshold}");
     }
-    let mut unshared = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0);
+    let mut unshared = shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "k", 2, 0);
     unshared.template.share_with.clear();
     assert_eq!(web.refused(&unshared), RefusalCode::QuorumUnreachable);
     // A session key can't be shared.
-    let mut session_key = shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 0);
+    let mut session_key = shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 0);
     session_key.template.attributes = session_key.template.attributes.set(Attribute::Token, false);
     assert_eq!(web.refused(&session_key), RefusalCode::KeyNotSuitable);
 
-    let key = web.call(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 2)).unwrap();
+    let key =
+        web.call(&shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "k", 0, 2)).unwrap();
     let mut root = fixture.replica.client_of("root");
     let remove = UserRemoveKey { name: name("ann"), purpose: KeyPurpose::Approval };
     let unshare = UnshareKey { key: key.id, with: name("ann") };
@@ -547,7 +563,7 @@ fn a_keys_quorum_stays_reachable() {
     // Self-approval does not make a threshold reachable: approvers are counted as if it were off.
     root.call(&QuorumSetPolicy { timeout_secs: None, self_approval: Some(true) }).unwrap();
     assert_eq!(
-        web.refused(&shared(KeyAlgorithm::P256, Attributes::SIGN, "k2", 3, 0)),
+        web.refused(&shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "k2", 3, 0)),
         RefusalCode::QuorumUnreachable
     );
     // With a third approver, any single one may leave.
@@ -571,8 +587,9 @@ fn a_keys_quorum_stays_reachable() {
 fn a_keys_proposals_end_with_their_session_and_are_limited_for_each_user() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
-    let key =
-        web.call(&shared(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2)).unwrap();
+    let key = web
+        .call(&shared_key_request(KeyAlgorithm::GenericSecret(32), Attributes::SIGN, "k", 0, 2))
+        .unwrap();
     for n in 0..16_u8 {
         propose(&mut web, &sign(key.id, &[n])).unwrap();
     }
@@ -592,9 +609,10 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
     fixture.replica.client_of("root").create_user("dan", Role::CryptoUser).unwrap();
     let mut web = fixture.replica.client_of("web");
     let keys = Keys::new(&mut web, 2, 2);
-    let mut fixed = shared(KeyAlgorithm::P256, Attributes::SIGN, "fixed", 2, 0);
-    fixed.template.attributes = fixed.template.attributes.set(Attribute::Destroyable, false);
-    let fixed = web.call(&fixed).unwrap().id;
+    let mut undestroyable = shared_key_request(KeyAlgorithm::P256, Attributes::SIGN, "fixed", 2, 0);
+    undestroyable.template.attributes =
+        undestroyable.template.attributes.set(Attribute::Destroyable, false);
+    let undestroyable = web.call(&undestroyable).unwrap().id;
     let mechanism = SignMechanism::Ed25519;
     let set = |attribute, on| SetAttribute {
         key: keys.pair.id,
@@ -613,9 +631,9 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
             web.call(&keycore_wire::QuorumPropose { operation: keycore_wire::Secret::new(body) });
         assert_eq!(proposed.unwrap_err().code, code);
     };
-    refused(body(&DeleteKey { key: fixed }), RefusalCode::AttributeFixed);
+    refused(body(&DeleteKey { key: undestroyable }), RefusalCode::AttributeFixed);
     refused(
-        body(&RotateKey { idempotency_key: random_key(), key: fixed, grace_secs: 60 }),
+        body(&RotateKey { idempotency_key: random_key(), key: undestroyable, grace_secs: 60 }),
         RefusalCode::AttributeFixed,
     );
     refused(body(&set(Attribute::Encrypt, true)), RefusalCode::AttributeFixed);
@@ -653,12 +671,14 @@ fn key_operations_that_would_fail_cannot_be_proposed() {
 fn re_encryption_needs_the_approvals_of_each_key() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
-    let free = aes(&mut web, "free");
+    let without_quorum = aes(&mut web, "free");
     let [one, two] = ["one", "two"].map(|label| {
-        web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, label, 0, 2)).unwrap().id
+        web.call(&shared_key_request(KeyAlgorithm::Aes256, Attributes::ENCRYPT, label, 0, 2))
+            .unwrap()
+            .id
     });
-    let mut sealed = web.call(&encrypt(free)).unwrap();
-    for (from, to) in [(free, one), (one, one), (one, two), (two, free)] {
+    let mut sealed = web.call(&encrypt(without_quorum)).unwrap();
+    for (from, to) in [(without_quorum, one), (one, one), (one, two), (two, without_quorum)] {
         let context = AuditContext::default();
         let from = decrypt(from, &sealed);
         let re_encrypt = ReEncrypt { context, from, to, mechanism: GCM };
@@ -670,14 +690,17 @@ fn re_encryption_needs_the_approvals_of_each_key() {
         assert_eq!(web.refused(&re_encrypt), REQUIRED);
         sealed = re_encrypted;
     }
-    web.call(&decrypt(free, &sealed)).unwrap();
+    web.call(&decrypt(without_quorum, &sealed)).unwrap();
 }
 
 #[test]
 fn approval_to_disable_a_key_does_not_allow_deleting_it() {
     let fixture = Fixture::new();
     let mut web = fixture.replica.client_of("web");
-    let old = web.call(&shared(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k", 2, 0)).unwrap().id;
+    let old = web
+        .call(&shared_key_request(KeyAlgorithm::Aes256, Attributes::ENCRYPT, "k", 2, 0))
+        .unwrap()
+        .id;
     fixture.get_approval(&mut web, &rotate_and_keep(old));
     let key = web.call(&rotate_and_keep(old)).unwrap().id;
     fixture.get_approval(&mut web, &set(key, StateChange::Disable));

@@ -15,7 +15,7 @@ use crate::harness::{Replica, World, generate, handshake, name, random_key};
 use crate::hooked::{Hook, Hooked};
 use crate::key_quorum::body;
 use crate::key_versions::{
-    aes, decrypt, encrypt, ids, records_of_keys, rotate_and_keep, versions, with_grace,
+    aes, decrypt, encrypt, ids, records_of_keys, rotate_and_keep, rotate_with_grace, versions,
 };
 
 const DAY: Duration = Duration::from_hours(24);
@@ -64,6 +64,7 @@ fn a_delayed_request_does_not_undo_a_later_change() {
     let (_world, replica) = World::active();
     let mut web = replica.client_of("web");
     let key = aes(&mut web, "k");
+    // `seen` is the revision of the key state that the client read last.
     let late = SetKeyState { key, change: TOMORROW, seen: versions(&mut web, key).revision };
     let mut seen = web.call(&late).unwrap().revision;
     assert_eq!(web.call(&late).unwrap().revision, seen, "a repetition changes nothing");
@@ -86,7 +87,7 @@ fn key_state_is_enforced_for_every_operation_on_other_replicas() {
     web.call(&ShareKey { key: old, with: name("app") }).unwrap();
     let data = web.call(&rotate_and_keep(old)).unwrap().id;
     let site = web.generate(KeyAlgorithm::P256, Attributes::TLS_SERVER, "tls");
-    let renewed = web.call(&with_grace(site.id, 60)).unwrap().id;
+    let renewed = web.call(&rotate_with_grace(site.id, 60)).unwrap().id;
     let extractable = Attributes::SIGN.set(Attribute::Extractable, true);
     let pair = web.generate(KeyAlgorithm::P256, extractable, "pair").id;
     let wrapping = web.generate(KeyAlgorithm::Aes256, Attributes::WRAP, "wrapping").id;
@@ -120,7 +121,7 @@ fn key_state_is_enforced_for_every_operation_on_other_replicas() {
             other.follow();
             assert_eq!(user.send(&request).body[..2], [1, code.code()], "{:#x}", request[0]);
             assert_eq!(
-                [web.refused(&rotate_and_keep(key)), web.refused(&with_grace(key, 0))],
+                [web.refused(&rotate_and_keep(key)), web.refused(&rotate_with_grace(key, 0))],
                 [code; 2]
             );
             // Older engines without key states rely on these attributes.
@@ -146,8 +147,8 @@ fn a_state_applies_across_a_deleted_version() {
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
     let sealed = web.call(&encrypt(first)).unwrap();
-    let second = web.call(&with_grace(first, 60)).unwrap().id;
-    let third = web.call(&with_grace(second, 0)).unwrap().id;
+    let second = web.call(&rotate_with_grace(first, 60)).unwrap().id;
+    let third = web.call(&rotate_with_grace(second, 0)).unwrap().id;
     assert_eq!(
         web.refused(&rotate_and_keep(third)),
         AttributeFixed,
@@ -170,7 +171,7 @@ fn a_state_applies_to_versions_from_an_earlier_release() {
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
     let sealed = web.call(&encrypt(first)).unwrap();
-    let second = web.call(&with_grace(first, 60)).unwrap().id;
+    let second = web.call(&rotate_with_grace(first, 60)).unwrap().id;
     // That release wrote neither key states nor version lists.
     let mut store = world.store();
     for kind in [Kind(22), Kind(23)] {
@@ -238,6 +239,7 @@ fn a_sibling_changes_the_state_during_a_read() {
     let second = world.open(store, 1, 7).unwrap();
     let mut web = second.client_of("web");
     let key = aes(&mut web, "k");
+    // Record kinds: 4 is a key's public part, 5 its secret part, and 22 its lifecycle.
     let before_reading = |kind, change| {
         assert!(hook.is_done());
         let mut sibling = first.client_of("web");

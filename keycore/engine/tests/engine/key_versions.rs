@@ -33,7 +33,7 @@ pub(crate) fn rotate_and_keep(key: KeyId) -> RotateAndKeep {
     RotateAndKeep { idempotency_key: random_key(), key }
 }
 
-pub(crate) fn with_grace(key: KeyId, grace_secs: u32) -> RotateKey {
+pub(crate) fn rotate_with_grace(key: KeyId, grace_secs: u32) -> RotateKey {
     RotateKey { idempotency_key: random_key(), key, grace_secs }
 }
 
@@ -83,7 +83,7 @@ fn a_kept_version_cannot_be_deleted_individually() {
     let (world, replica) = World::active();
     let mut web = replica.client_of("web");
     let first = aes(&mut web, "k");
-    let second = web.call(&with_grace(first, 60)).unwrap().id;
+    let second = web.call(&rotate_with_grace(first, 60)).unwrap().id;
     let third = web.call(&rotate_and_keep(second)).unwrap().id;
     for key in [first, second, third] {
         for on in [false, true] {
@@ -91,7 +91,7 @@ fn a_kept_version_cannot_be_deleted_individually() {
             web.call(&SetAttribute { key, change }).unwrap();
         }
         assert_eq!(web.refused(&DeleteKey { key }), RefusalCode::AttributeFixed);
-        assert_eq!(web.refused(&with_grace(key, 0)), RefusalCode::AttributeFixed);
+        assert_eq!(web.refused(&rotate_with_grace(key, 0)), RefusalCode::AttributeFixed);
         // Older engines without kept versions rely on these attributes.
         let stored = web.call(&FindKey { key: KeySelector::Id(key) }).unwrap().attributes;
         assert!(!stored.has(Attribute::Destroyable));

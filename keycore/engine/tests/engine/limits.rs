@@ -141,8 +141,8 @@ fn only_the_owner_wraps_a_shared_key() {
 #[test]
 fn only_a_sealed_engine_queues_a_long_secret_before_login() {
     let unseal = UnsealCluster { part: Secret::new(vec![b'x'; 2000]) };
-    let (_world, open) = World::active();
-    let (refused, inline) = open.client().call_and_report_inline(&unseal);
+    let (_world, unsealed) = World::active();
+    let (refused, inline) = unsealed.client().call_and_report_inline(&unseal);
     assert_eq!((refused.unwrap_err().code, inline), (RefusalCode::Malformed, true));
     let (_world, sealed) = crate::unseal::sealed();
     let (refused, inline) = sealed.client().call_and_report_inline(&unseal);

@@ -43,7 +43,7 @@ fn create(user: &str, password: Option<&str>, peer_uid: Option<u32>) -> UserCrea
     }
 }
 
-fn peer(user: &str) -> PeerLogin {
+fn peer_login(user: &str) -> PeerLogin {
     PeerLogin { user: name(user) }
 }
 
@@ -150,10 +150,10 @@ fn remote_guesses_count_against_their_address_or_its_ipv6_network() {
 fn remote_clients_cannot_log_in_by_uid() {
     let (_world, replica) = World::active();
     replica.client_of("root").call(&create("proxy", None, Some(0))).unwrap();
-    client_of_uid(&replica, 0).call(&peer("proxy")).unwrap();
+    client_of_uid(&replica, 0).call(&peer_login("proxy")).unwrap();
     let mut remote = client_at(&replica, "127.0.0.1:1000");
-    assert_eq!(remote.refused(&peer("proxy")), RefusalCode::BadCredentials);
-    assert_eq!(remote.refused(&peer("web")), RefusalCode::BadCredentials);
+    assert_eq!(remote.refused(&peer_login("proxy")), RefusalCode::BadCredentials);
+    assert_eq!(remote.refused(&peer_login("web")), RefusalCode::BadCredentials);
 }
 
 #[test]
@@ -171,12 +171,12 @@ fn admin_lockouts_expire_and_crypto_user_lockouts_do_not() {
     }
     // One attempt is allowed after each lockout period, and each wrong one doubles the period. Each
     // case: the minutes since the last wrong attempt, and whether the next one is wrong.
-    for (pause, wrong) in [(15, true), (30, true), (60, true), (120, false)] {
-        world.advance(pause * MINUTE - Duration::from_millis(1));
+    for (lockout_mins, wrong) in [(15, true), (30, true), (60, true), (120, false)] {
+        world.advance(lockout_mins * MINUTE - Duration::from_millis(1));
         assert_eq!(
             client.login("root", PASSWORD).unwrap_err().code,
             RefusalCode::AccountLocked,
-            "{pause}"
+            "{lockout_mins}"
         );
         world.advance(Duration::from_millis(1));
         if wrong {
@@ -202,15 +202,24 @@ fn a_local_user_logs_in_by_its_uid_alone() {
     assert_eq!(admin.refused(&create("none", None, None)), RefusalCode::NoCredential);
 
     let mut proxy = client_of_uid(&replica, 990);
-    let grant = proxy.call(&peer("proxy")).unwrap();
+    let grant = proxy.call(&peer_login("proxy")).unwrap();
     assert_eq!((grant.user, grant.role), (info.id, Role::CryptoUser));
     proxy.call(&Random { length: 1 }).unwrap();
     // The user can log in by uid on every replica.
-    client_of_uid(&world.replica(1), 990).call(&peer("proxy")).unwrap();
+    client_of_uid(&world.replica(1), 990).call(&peer_login("proxy")).unwrap();
 
-    assert_eq!(client_of_uid(&replica, 991).refused(&peer("proxy")), RefusalCode::BadCredentials);
-    assert_eq!(client_of_uid(&replica, 0).refused(&peer("proxy")), RefusalCode::BadCredentials);
-    assert_eq!(client_of_uid(&replica, 990).refused(&peer("web")), RefusalCode::BadCredentials);
+    assert_eq!(
+        client_of_uid(&replica, 991).refused(&peer_login("proxy")),
+        RefusalCode::BadCredentials
+    );
+    assert_eq!(
+        client_of_uid(&replica, 0).refused(&peer_login("proxy")),
+        RefusalCode::BadCredentials
+    );
+    assert_eq!(
+        client_of_uid(&replica, 990).refused(&peer_login("web")),
+        RefusalCode::BadCredentials
+    );
     let mut client = replica.client();
     assert_eq!(client.login("proxy", PASSWORD).unwrap_err().code, RefusalCode::BadCredentials);
 
@@ -222,7 +231,10 @@ fn a_local_user_logs_in_by_its_uid_alone() {
     admin.call(&password).unwrap();
     assert_eq!(admin.call(&set(None)).unwrap().peer_uid, None);
     assert_eq!(proxy.refused(&Random { length: 1 }), RefusalCode::SessionEnded);
-    assert_eq!(client_of_uid(&replica, 990).refused(&peer("proxy")), RefusalCode::BadCredentials);
+    assert_eq!(
+        client_of_uid(&replica, 990).refused(&peer_login("proxy")),
+        RefusalCode::BadCredentials
+    );
     // The uid is free again.
     admin.call(&create("second", None, Some(990))).unwrap();
 }

@@ -48,7 +48,7 @@ fn digest(hash: Hash, message: &[u8]) -> Vec<u8> {
 
 /// Signs the message and its digest, has the engine verify both signatures, and passes them to
 /// `accept`.
-fn signs(
+fn sign_and_verify(
     web: &mut Client,
     key: KeyId,
     mechanism: SignMechanism,
@@ -140,7 +140,7 @@ fn rsa_signatures_are_accepted_by_another_implementation() {
         let hashed = digest(hash, MESSAGE);
         let mut info = pkcs1.prefix.to_vec();
         info.extend_from_slice(&hashed);
-        signs(&mut web, key, SignMechanism::RsaPkcs1(hash), Some(hash), &|signature| {
+        sign_and_verify(&mut web, key, SignMechanism::RsaPkcs1(hash), Some(hash), &|signature| {
             public.verify(pkcs1.clone(), &hashed, signature).unwrap();
         });
         let pss = std::cell::Cell::new(Some(pss));
@@ -153,7 +153,7 @@ fn rsa_signatures_are_accepted_by_another_implementation() {
             })
             .unwrap();
         public.verify(pss.take().unwrap(), &hashed, &signature.bytes).unwrap();
-        signs(&mut web, key, SignMechanism::RsaPss(hash), Some(hash), &|_| {});
+        sign_and_verify(&mut web, key, SignMechanism::RsaPss(hash), Some(hash), &|_| {});
 
         let mechanism = SignMechanism::RsaPkcs1DigestInfo;
         let signature =
@@ -185,25 +185,27 @@ fn ecdsa_accepts_every_hash_on_every_curve() {
         let hashed = digest(hash, MESSAGE);
         let der = SignMechanism::Ecdsa(hash, EcdsaEncoding::Der);
         let fixed = SignMechanism::Ecdsa(hash, EcdsaEncoding::Fixed);
-        signs(&mut web, p256, der, Some(hash), &|signature| {
+        sign_and_verify(&mut web, p256, der, Some(hash), &|signature| {
             let signature = p256::ecdsa::Signature::from_der(signature).unwrap();
             public_256.verify_prehash(&hashed, &signature).unwrap();
         });
-        signs(&mut web, p256, fixed, Some(hash), &|signature| {
+        sign_and_verify(&mut web, p256, fixed, Some(hash), &|signature| {
             let signature = p256::ecdsa::Signature::from_slice(signature).unwrap();
             public_256.verify_prehash(&hashed, &signature).unwrap();
         });
-        signs(&mut web, p384, fixed, Some(hash), &|signature| {
+        sign_and_verify(&mut web, p384, fixed, Some(hash), &|signature| {
             let signature = p384::ecdsa::Signature::from_slice(signature).unwrap();
             public_384.verify_prehash(&hashed, &signature).unwrap();
         });
-        signs(&mut web, p521, fixed, Some(hash), &|signature| assert_eq!(signature.len(), 132));
-        signs(&mut web, k256, der, Some(hash), &|_| {});
+        sign_and_verify(&mut web, p521, fixed, Some(hash), &|signature| {
+            assert_eq!(signature.len(), 132);
+        });
+        sign_and_verify(&mut web, k256, der, Some(hash), &|_| {});
     }
     let point = spki(&mut web, p521);
     let point = &point[point.len() - 133..];
     let der = SignMechanism::Ecdsa(Hash::Sha512, EcdsaEncoding::Der);
-    signs(&mut web, p521, der, Some(Hash::Sha512), &|signature| {
+    sign_and_verify(&mut web, p521, der, Some(Hash::Sha512), &|signature| {
         UnparsedPublicKey::new(&ECDSA_P521_SHA512_ASN1, point).verify(MESSAGE, signature).unwrap();
     });
 }
@@ -219,7 +221,7 @@ fn ed25519_and_ml_dsa_sign_messages_only() {
         (KeyAlgorithm::MlDsa87, SignMechanism::MlDsa),
     ] {
         let key = create_key(&mut web, algorithm, Attributes::SIGN, algorithm.name());
-        signs(&mut web, key, mechanism, None, &|_| {});
+        sign_and_verify(&mut web, key, mechanism, None, &|_| {});
         let prehashed = SignData { key, mechanism, prehashed: true, data: &[1; 32] };
         assert_eq!(web.refused(&prehashed), RefusalCode::MechanismNotOffered);
     }
@@ -235,7 +237,7 @@ fn macs_match_the_rfc_test_vectors() {
     let hmac = import(&mut web, jefe, Attributes::SIGN, "hmac");
     let aes = PlainKey::Aes(Secret::new(hex("2b7e151628aed2a6abf7158809cf4f3c")));
     let cmac = import(&mut web, aes, Attributes::SIGN, "cmac");
-    for (key, mechanism, data, code) in [
+    for (key, mechanism, data, mac) in [
         (
             hmac,
             SignMechanism::Hmac(Hash::Sha256),
@@ -251,21 +253,21 @@ fn macs_match_the_rfc_test_vectors() {
     ] {
         let data = &*data;
         let output = web.call(&SignData { key, mechanism, prehashed: false, data }).unwrap().bytes;
-        assert_eq!(output, code);
+        assert_eq!(output, mac);
         let signer = Signer::Key(key);
-        web.call(&VerifyData { signer, mechanism, prehashed: false, data, signature: &code })
+        web.call(&VerifyData { signer, mechanism, prehashed: false, data, signature: &mac })
             .unwrap();
         let truncated =
-            VerifyData { signer, mechanism, prehashed: false, data, signature: &code[1..] };
+            VerifyData { signer, mechanism, prehashed: false, data, signature: &mac[1..] };
         assert_eq!(web.refused(&truncated), RefusalCode::WrongSignature);
     }
-    let crossed = SignData {
+    let wrong_mechanism = SignData {
         key: cmac,
         mechanism: SignMechanism::Hmac(Hash::Sha256),
         prehashed: false,
         data: b"",
     };
-    assert_eq!(web.refused(&crossed), RefusalCode::MechanismNotOffered);
+    assert_eq!(web.refused(&wrong_mechanism), RefusalCode::MechanismNotOffered);
     assert_eq!(
         web.call(&Digest { hash: Hash::Sha1, data: b"abc" }).unwrap().bytes,
         hex("a9993e364706816aba3e25717850c26c9cd0d89d")
@@ -368,7 +370,7 @@ fn both_sides_derive_the_same_key() {
         let our_public = spki(&mut web, ours);
         let their_public = spki(&mut web, theirs);
         for (kdf, raw) in [("raw", true), ("x963", false)] {
-            let mut codes = vec![];
+            let mut macs = vec![];
             for (side, key, peer) in
                 [("ours", ours, &their_public), ("theirs", theirs, &our_public)]
             {
@@ -386,10 +388,11 @@ fn both_sides_derive_the_same_key() {
                 let derived = web.call(&derive).unwrap();
                 assert!(!derived.attributes.has(Attribute::Local), "its creator may know it");
                 let mechanism = SignMechanism::Hmac(Hash::Sha256);
-                let code = SignData { key: derived.id, mechanism, prehashed: false, data: MESSAGE };
-                codes.push(web.call(&code).unwrap().bytes);
+                let mac_request =
+                    SignData { key: derived.id, mechanism, prehashed: false, data: MESSAGE };
+                macs.push(web.call(&mac_request).unwrap().bytes);
             }
-            assert_eq!(codes[0], codes[1], "{algorithm} {kdf}");
+            assert_eq!(macs[0], macs[1], "{algorithm} {kdf}");
         }
     }
     let base = create_key(&mut web, KeyAlgorithm::GenericSecret(32), Attributes::DERIVE, "base");
@@ -411,10 +414,10 @@ fn wrapped_keys_round_trip() {
     let secret = create_key(&mut web, KeyAlgorithm::GenericSecret(32), usage, "secret");
     let pair = create_key(&mut web, KeyAlgorithm::P256, usage, "pair");
     let hmac = SignMechanism::Hmac(Hash::Sha256);
-    let code = |web: &mut Client, key| {
+    let mac = |web: &mut Client, key| {
         web.call(&SignData { key, mechanism: hmac, prehashed: false, data: MESSAGE }).unwrap().bytes
     };
-    let before = code(&mut web, secret);
+    let before = mac(&mut web, secret);
     for (n, (wrapping, mechanism)) in [
         (aes, WrapMechanism::AesKw),
         (aes, WrapMechanism::AesKwp),
@@ -435,7 +438,7 @@ fn wrapped_keys_round_trip() {
             template: template(&format!("unwrapped-{n}"), Attributes::SIGN),
         };
         let again = web.call(&unwrap).unwrap();
-        assert_eq!(code(&mut web, again.id), before, "{mechanism}");
+        assert_eq!(mac(&mut web, again.id), before, "{mechanism}");
         let mut changed = wrapped.clone();
         changed[9] ^= 1;
         let template = template(&format!("changed-{n}"), Attributes::SIGN);
@@ -510,8 +513,8 @@ fn every_operation_needs_its_attribute() {
         let output = web.call(&derived);
         assert_eq!(output.err().is_none_or(|refusal| is_suitable(refusal.code)), key == derive);
     }
-    let kept = WrapKey { wrapping: wrap, key: encrypt, mechanism: WrapMechanism::AesKw };
-    assert_eq!(web.refused(&kept), RefusalCode::KeyNotSuitable, "it is not extractable");
+    let non_extractable = WrapKey { wrapping: wrap, key: encrypt, mechanism: WrapMechanism::AesKw };
+    assert_eq!(web.refused(&non_extractable), RefusalCode::KeyNotSuitable, "it is not extractable");
     let second_handle = UnwrapKey {
         idempotency_key: random_key(),
         unwrapping: wrap,
@@ -529,24 +532,24 @@ fn an_attribute_does_not_allow_the_inverse_operation() {
     let mut web = replica.client_of("web");
     let iv = &[0; 16][..];
     let data = &[0; 16][..];
-    let mut one = |usage: Attribute| {
+    let mut key_with_usage = |usage: Attribute| {
         create_key(&mut web, KeyAlgorithm::Aes256, Attributes::of(&[usage]), usage.name())
     };
-    let sign = one(Attribute::Sign);
-    let verify = one(Attribute::Verify);
-    let encrypt = one(Attribute::Encrypt);
-    let decrypt = one(Attribute::Decrypt);
-    let wrap = one(Attribute::Wrap);
-    let unwrap = one(Attribute::Unwrap);
+    let sign = key_with_usage(Attribute::Sign);
+    let verify = key_with_usage(Attribute::Verify);
+    let encrypt = key_with_usage(Attribute::Encrypt);
+    let decrypt = key_with_usage(Attribute::Decrypt);
+    let wrap = key_with_usage(Attribute::Wrap);
+    let unwrap = key_with_usage(Attribute::Unwrap);
     let target =
         create_key(&mut web, KeyAlgorithm::Aes256, Attributes::SIGN.with(EXTRACTABLE), "target");
 
     let mechanism = SignMechanism::AesCmac;
     let signing = |key| SignData { key, mechanism, prehashed: false, data };
-    let code = web.call(&signing(sign)).unwrap().bytes;
+    let mac = web.call(&signing(sign)).unwrap().bytes;
     assert_eq!(web.refused(&signing(verify)), RefusalCode::KeyNotSuitable);
     let signer = Signer::Key(sign);
-    let verifying = VerifyData { signer, mechanism, prehashed: false, data, signature: &code };
+    let verifying = VerifyData { signer, mechanism, prehashed: false, data, signature: &mac };
     assert_eq!(web.refused(&verifying), RefusalCode::KeyNotSuitable);
 
     let mechanism = CipherMechanism::AesCbc;

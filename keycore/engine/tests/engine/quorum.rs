@@ -176,7 +176,7 @@ fn admin_operations_need_approvals_as_documented() {
                 .map(|_| ())
         }),
         ("ClusterCsr", None, |c| c.call(&ClusterCsr { names: Vec::new() }).map(|_| ())),
-        // These come before `QuorumSetValue`, which changes the value of their service.
+        // These come before `QuorumSetValue`, which changes the threshold of their service.
         ("BackupCreate", Some(QuorumService::Cluster), |c| c.call(&BackupCreate).map(|_| ())),
         ("ChangeUnseal", Some(QuorumService::Cluster), |c| {
             c.call(&ChangeUnseal { method: UnsealMethod::Passphrase, secret: None }).map(|_| ())
@@ -200,12 +200,16 @@ fn admin_operations_need_approvals_as_documented() {
         ("QuorumList", None, |c| c.call(&QuorumList).map(|_| ())),
         ("UserList", None, |c| c.call(&UserList { after: None, limit: 1 }).map(|_| ())),
     ];
-    for on in [QuorumService::User, QuorumService::Cluster, QuorumService::Quorum] {
-        let fixture = QuorumFixture::with_threshold(on, 2);
+    for enabled_service in [QuorumService::User, QuorumService::Cluster, QuorumService::Quorum] {
+        let fixture = QuorumFixture::with_threshold(enabled_service, 2);
         let mut root = fixture.replica.client_of("root");
         for (operation, service, send) in &table {
             let refused = send(&mut root).err().map(|refusal| refusal.code) == Some(REQUIRED);
-            assert_eq!(refused, *service == Some(on), "{operation} with a value for {on}");
+            assert_eq!(
+                refused,
+                *service == Some(enabled_service),
+                "{operation} with a value for {enabled_service}"
+            );
         }
     }
 }
@@ -398,10 +402,10 @@ fn cluster_operations_that_would_fail_cannot_be_proposed() {
 #[test]
 fn a_token_of_another_session_is_reported_but_not_used() {
     let fixture = QuorumFixture::with_threshold(QuorumService::User, 2);
-    let mut before = fixture.replica.client_of("root");
-    let token = propose(&mut before, &delete("web")).unwrap();
+    let mut first_session = fixture.replica.client_of("root");
+    let token = propose(&mut first_session, &delete("web")).unwrap();
     for approver in ["alice", "bob"] {
-        fixture.approve(&mut before, approver, &token).unwrap();
+        fixture.approve(&mut first_session, approver, &token).unwrap();
     }
     let mut root = fixture.replica.client_of("root");
     let refusal = root.call(&delete("web")).unwrap_err();
@@ -414,11 +418,11 @@ fn a_token_of_another_session_is_reported_but_not_used() {
     // it in the list of its own.
     assert_eq!(root.call(&QuorumList).unwrap().tokens.len(), 1);
     assert!(root.call(&QuorumListOwn).unwrap().tokens.is_empty());
-    assert_eq!(before.call(&QuorumListOwn).unwrap().tokens[0].id, token.id);
+    assert_eq!(first_session.call(&QuorumListOwn).unwrap().tokens[0].id, token.id);
     // Another admin does not learn of this token.
     let refusal = fixture.replica.client_of("alice").call(&delete("web")).unwrap_err();
     assert_eq!(refusal.detail, "Quorum approval is required for this operation");
-    before.call(&delete("web")).unwrap();
+    first_session.call(&delete("web")).unwrap();
 }
 
 #[test]

@@ -91,7 +91,7 @@ fn a_session_ends_a_minute_after_its_process_died() {
     let (world, this_replica) = World::active();
     let other_replica = world.replica(1);
     let process = Process::start(&this_replica);
-    let mut open = process.connect(&other_replica);
+    let mut untied_client = process.connect(&other_replica);
     advance(&world, &[&this_replica, &other_replica], 5 * MINUTE);
     assert!(process.is_valid(&other_replica), "its connection is open");
 
@@ -103,7 +103,7 @@ fn a_session_ends_a_minute_after_its_process_died() {
     assert!(process.is_valid(&this_replica) && process.is_valid(&other_replica));
     advance(&world, &[&this_replica, &other_replica], Duration::from_secs(10));
     assert!(!process.is_valid(&this_replica) && !process.is_valid(&other_replica));
-    assert_eq!(sign(&mut open, key), Err(RefusalCode::SessionEnded));
+    assert_eq!(sign(&mut untied_client, key), Err(RefusalCode::SessionEnded));
     for kind in [SESSION_KEYS, SESSION_TIES, Kind(4), Kind(5)] {
         assert_eq!(world.store().count(kind, None).unwrap(), 0, "{kind:?}");
     }

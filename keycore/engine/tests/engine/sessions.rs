@@ -509,9 +509,9 @@ fn a_revocation_lasts_as_long_as_the_token_on_every_replica() {
     // The next session is resumed with a token from the replica with short sessions, and an admin
     // ends it.
     let issued = long.client().login("web", PASSWORD).unwrap().token;
-    let given = short.client().call(&resume(&issued)).unwrap().token;
+    let reissued = short.client().call(&resume(&issued)).unwrap().token;
     let mut client = short.client();
-    client.call(&resume(&given)).unwrap();
+    client.call(&resume(&reissued)).unwrap();
     let session = current_session(&mut client).handle;
     short.client_of("root").call(&SessionEnd { session }).unwrap();
     assert_revoked_everywhere(&issued);

@@ -150,14 +150,14 @@ fn long_messages_are_hashed_by_a_worker() {
     let mut web = replica.client_of("web");
     let key = web.generate(KeyAlgorithm::P256, Attributes::SIGN, "k").id;
     let message = vec![1; 4097];
-    let mut signs = |message| {
+    let mut signs_inline = |message| {
         let (signed, inline) =
             web.call_and_report_inline(&Sign { key, scheme: Scheme::EcdsaP256Sha256, message });
         signed.unwrap();
         inline
     };
-    assert!(!signs(b"the first one loads the key"));
-    assert_eq!((signs(&message[1..]), signs(&message)), (true, false));
+    assert!(!signs_inline(b"the first one loads the key"));
+    assert_eq!((signs_inline(&message[1..]), signs_inline(&message)), (true, false));
 }
 
 #[test]

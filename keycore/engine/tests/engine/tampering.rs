@@ -95,7 +95,7 @@ impl Store for TamperingStore {
         let (revision, changes) = self.honest.changes_since(since)?;
         match self.hidden_commits.load(Ordering::SeqCst) {
             0 => Ok((revision, changes)),
-            hidden_commits => Ok((Revision(revision.0 - forgotten), Changes::All)),
+            hidden_commits => Ok((Revision(revision.0 - hidden_commits), Changes::All)),
         }
     }
 }

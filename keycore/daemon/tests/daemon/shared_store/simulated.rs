@@ -94,7 +94,8 @@ impl SimulatedStore {
     ) -> std::io::Result<()> {
         engine
             .try_send(&FromLink::Hello { version: VERSION, store: "a simulated store".into() })?;
-        let mut position = None;
+        // The head of the engine's copy, once reported. The inner `None` means that it has no copy.
+        let mut copy_head = None;
         while !is_stopped.load(Ordering::Relaxed) {
             if is_frozen.load(Ordering::Relaxed) {
                 std::thread::sleep(INTERVAL);
@@ -104,10 +105,10 @@ impl SimulatedStore {
                 Ok(FromEngine::Hello { machine, .. }) => {
                     self.locked().machines.extend(machine);
                 }
-                Ok(FromEngine::Have { copy, .. }) => position = Some(copy),
+                Ok(FromEngine::Have { copy, .. }) => copy_head = Some(copy),
                 Ok(FromEngine::Expect { .. }) => {}
                 Ok(FromEngine::Refresh { request }) => {
-                    self.send_update(engine, position)?;
+                    self.send_update(engine, copy_head)?;
                     engine.try_send(&FromLink::Answer { request, answer: Answer::Done })?;
                 }
                 Ok(FromEngine::SendAll { request }) => self.send_all(engine, request)?,
@@ -115,7 +116,7 @@ impl SimulatedStore {
                     let (request, answer) = self.locked().execute(other);
                     engine.try_send(&FromLink::Answer { request, answer })?;
                 }
-                Err(RecvTimeoutError::Timeout) => self.send_update(engine, position)?,
+                Err(RecvTimeoutError::Timeout) => self.send_update(engine, copy_head)?,
                 Err(RecvTimeoutError::Disconnected) => return Err(ErrorKind::UnexpectedEof.into()),
             }
         }
@@ -125,16 +126,16 @@ impl SimulatedStore {
     fn send_update(
         &self,
         engine: &mut Connection,
-        position: Option<Option<Head>>,
+        copy_head: Option<Option<Head>>,
     ) -> std::io::Result<()> {
-        let Some(copy) = position else { return Ok(()) };
+        let Some(copy) = copy_head else { return Ok(()) };
         let now = clock_gettime(ClockId::Boottime);
         let asked_at = u64::try_from(now.tv_sec * 1000 + now.tv_nsec / 1_000_000).unwrap();
         let (head, commits) = {
             let shared = self.locked();
             let after = copy.map_or(Revision(u64::MAX), |head| head.revision);
-            let follows = |commit: &&Commit| commit.head.revision > after;
-            (shared.head, shared.commits.iter().filter(follows).cloned().collect())
+            let is_newer = |commit: &&Commit| commit.head.revision > after;
+            (shared.head, shared.commits.iter().filter(is_newer).cloned().collect())
         };
         engine.try_send(&FromLink::News { asked_at, head, commits })
     }

@@ -8,10 +8,10 @@ use keycore_wire::{
     KeyForm, RefusalCode, SignMechanism, Signer, UnwrapKey, WrapMechanism,
 };
 
-use super::der::{bit_string, element, named_curve, private_number, sequence};
+use super::der::{bit_string, ec_private_key, element, named_curve, sequence};
 use super::engine::{Engine, Form, compare, new_idempotency_key};
 use super::table::{Table, Verdict};
-use super::wycheproof::derived;
+use super::wycheproof::derives_expected;
 
 macro_rules! file {
     ($name:literal) => {
@@ -32,10 +32,10 @@ pub(super) fn run(engine: &mut Engine, table: &mut Table) {
         digests(engine, table, hash, file);
     }
     for file in [file!("ECBMMT128.rsp"), file!("ECBMMT192.rsp"), file!("ECBMMT256.rsp")] {
-        blocks(engine, table, CipherMechanism::AesEcb, file);
+        block_cipher(engine, table, CipherMechanism::AesEcb, file);
     }
     for file in [file!("CBCMMT128.rsp"), file!("CBCMMT192.rsp"), file!("CBCMMT256.rsp")] {
-        blocks(engine, table, CipherMechanism::AesCbc, file);
+        block_cipher(engine, table, CipherMechanism::AesCbc, file);
     }
     for file in [file!("gcmDecrypt128.rsp"), file!("gcmDecrypt192.rsp"), file!("gcmDecrypt256.rsp")]
     {
@@ -129,7 +129,7 @@ fn digests(engine: &mut Engine, table: &mut Table, hash: Hash, (name, text): Fil
     count(table, "SHA-1, SHA-2", name, verdicts);
 }
 
-fn blocks(
+fn block_cipher(
     engine: &mut Engine,
     table: &mut Table,
     mechanism: CipherMechanism<'_>,
@@ -262,11 +262,16 @@ fn ecdh(engine: &mut Engine, table: &mut Table, (name, text): File) {
             _ => curve("P-521"),
         };
         let number = |name| record.number(name, length);
-        let pkcs8 = private_number(oid, &number("dsIUT"));
+        let pkcs8 = ec_private_key(oid, &number("dsIUT"));
         let key = engine.key(Form::Pkcs8, Attributes::DERIVE, &pkcs8).unwrap();
         let peer = point_spki(oid, &number("QsCAVSx"), &number("QsCAVSy"));
-        let actual =
-            derived(engine, key, DeriveMechanism::Ecdh { peer: &peer }, length, &number("Z"));
+        let actual = derives_expected(
+            engine,
+            key,
+            DeriveMechanism::Ecdh { peer: &peer },
+            length,
+            &number("Z"),
+        );
         let expected = if record.must_fail() {
             matches!(actual, Ok(false) | Err(RefusalCode::WrongInput))
         } else {
@@ -293,7 +298,7 @@ fn counter_kdf(engine: &mut Engine, table: &mut Table, (name, text): File) {
         let key = engine.key(Form::Secret, Attributes::DERIVE, &record.bytes("KI")).unwrap();
         let fixed_input = record.bytes("FixedInputData");
         let mechanism = DeriveMechanism::CounterKdf { hash, fixed_input: &fixed_input };
-        compare(&true, true, derived(engine, key, mechanism, length, &record.bytes("KO")))
+        compare(&true, true, derives_expected(engine, key, mechanism, length, &record.bytes("KO")))
     });
     count(table, "SP 800-108 counter KDF", name, verdicts);
 }

@@ -19,8 +19,8 @@ pub(super) fn named_curve(oid: &[u8]) -> Vec<u8> {
     sequence(&[&ec_public_key, &element(0x06, oid)])
 }
 
-/// Encodes a private key as PKCS#8 (RFC 5915). `number` is as long as the curve's field.
-pub(super) fn private_number(oid: &[u8], number: &[u8]) -> Vec<u8> {
-    let key = sequence(&[&element(0x02, &[1]), &element(0x04, number)]);
+/// Encodes a private key as PKCS#8 (RFC 5915). `scalar` is as long as the curve's field.
+pub(super) fn ec_private_key(oid: &[u8], scalar: &[u8]) -> Vec<u8> {
+    let key = sequence(&[&element(0x02, &[1]), &element(0x04, scalar)]);
     sequence(&[&element(0x02, &[0]), &named_curve(oid), &element(0x04, &key)])
 }

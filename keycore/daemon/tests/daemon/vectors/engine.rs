@@ -125,7 +125,7 @@ impl Engine {
         Ok(plain.bytes.expose().to_vec())
     }
 
-    /// Whether the engine's key `id` consists of `bytes`: both give the same authentication code.
+    /// Whether the engine's key `id` consists of `bytes`: both give the same HMAC.
     pub(super) fn key_equals(&mut self, id: KeyId, bytes: &[u8]) -> bool {
         let mechanism = SignMechanism::Hmac(Hash::Sha256);
         let data = &b"which key is it"[..];

@@ -3,8 +3,8 @@
 //! custodians have them, and the method changes. So the cluster can be unsealed at any moment, even
 //! after a crash.
 //!
-//! Between the two steps the store keeps no secret: the wrapping key is derived from the shares
-//! that confirm.
+//! Between the two steps the store keeps no secret: the wrapping key is derived from the shares in
+//! the confirmation.
 
 use core::time::Duration;
 
@@ -26,7 +26,7 @@ use crate::store::transaction::Transaction;
 use crate::store::user_index;
 use crate::store::wrapped_ring::PreparedShares;
 
-/// How long shares can be confirmed, which gives time to reach all custodians.
+/// Time allowed for distributing new shares to the custodians and confirming them.
 const CONFIRM_TIMEOUT: Duration = Duration::from_hours(24);
 
 impl PreparedShares {

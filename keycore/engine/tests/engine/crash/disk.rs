@@ -63,7 +63,7 @@ impl Disk {
         match event {
             Event::Acknowledged(_) => {}
             Event::Created(path) => drop(self.file(path)),
-            Event::CreatedDirectory(path) => self.name(path, Some(Node::Directory)),
+            Event::CreatedDirectory(path) => self.change_entry(path, Some(Node::Directory)),
             Event::Written { path, offset, bytes } => {
                 let file = self.file(path);
                 let offset = offset.unwrap_or(file.length);
@@ -77,11 +77,11 @@ impl Disk {
                 file.pending.push(Change::Resize(usize::try_from(*length).unwrap()));
             }
             Event::Synced(path) => self.sync(path),
-            Event::Unlinked(path) => self.name(path, None),
+            Event::Unlinked(path) => self.change_entry(path, None),
             Event::Renamed { from, to } => {
                 let node = self.names.get(from).copied();
-                self.name(to, node);
-                self.name(from, None);
+                self.change_entry(to, node);
+                self.change_entry(from, None);
             }
         }
     }
@@ -99,7 +99,7 @@ impl Disk {
         };
         let mut names = self.durable_names.clone();
         for (path, node) in &self.name_changes[..changes] {
-            rename(&mut names, path, *node);
+            set_entry(&mut names, path, *node);
         }
         let content = |(path, node): (PathBuf, Node)| match node {
             Node::Directory => (path, None),
@@ -129,7 +129,7 @@ impl Disk {
                 self.name_changes.retain(|(name, node)| {
                     let is_in_other_directory = name.parent() != Some(path);
                     if !is_in_other_directory {
-                        rename(durable, name, *node);
+                        set_entry(durable, name, *node);
                     }
                     is_in_other_directory
                 });
@@ -142,15 +142,15 @@ impl Disk {
             Some(&Node::File(number)) => number,
             _ => {
                 self.files.push(File::default());
-                self.name(path, Some(Node::File(self.files.len() - 1)));
+                self.change_entry(path, Some(Node::File(self.files.len() - 1)));
                 self.files.len() - 1
             }
         };
         &mut self.files[number]
     }
 
-    fn name(&mut self, path: &Path, node: Option<Node>) {
-        rename(&mut self.names, path, node);
+    fn change_entry(&mut self, path: &Path, node: Option<Node>) {
+        set_entry(&mut self.names, path, node);
         self.name_changes.push((path.to_owned(), node));
     }
 }
@@ -161,7 +161,7 @@ fn is_shared_memory(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "db-shm")
 }
 
-fn rename(names: &mut BTreeMap<PathBuf, Node>, path: &Path, node: Option<Node>) {
+fn set_entry(names: &mut BTreeMap<PathBuf, Node>, path: &Path, node: Option<Node>) {
     match node {
         Some(node) => names.insert(path.to_owned(), node),
         None => names.remove(path),

@@ -1,5 +1,5 @@
-//! Clients on three machines concurrently create, use and delete the key with one label, while
-//! commits are lost, delayed and duplicated and machines are cut off. The results must be
+//! Clients on three machines concurrently create, use and delete keys that all have the same label,
+//! while commits are lost, delayed and duplicated and machines are cut off. The results must be
 //! linearizable.
 //!
 //! `HSM_HISTORIES` sets how many histories are checked.
@@ -41,7 +41,7 @@ enum Observation {
 enum Key {
     Absent,
     /// No client has seen its id yet.
-    Unseen,
+    UnknownId,
     Is(KeyId),
 }
 
@@ -52,10 +52,10 @@ impl Model for OneLabel {
     type Operation = Observation;
 
     fn apply(&self, &key: &Key, observation: &Observation) -> Option<Key> {
-        let could_be = |id| key == Key::Unseen || key == Key::Is(id);
+        let could_be = |id| key == Key::UnknownId || key == Key::Is(id);
         match *observation {
             Observation::Created(id) => {
-                (key == Key::Absent).then_some(id.map_or(Key::Unseen, Key::Is))
+                (key == Key::Absent).then_some(id.map_or(Key::UnknownId, Key::Is))
             }
             Observation::Deleted(id) => could_be(id).then_some(Key::Absent),
             Observation::Present(Some(id)) => could_be(id).then_some(Key::Is(id)),
@@ -93,7 +93,7 @@ impl History<'_> {
         let tick = || nanos(now) + self.ticks.fetch_add(1, Ordering::SeqCst);
         let sent_at = tick();
         let newest = *self.newest.lock().unwrap();
-        let (answer, change, target) = match (action, newest) {
+        let (answer, possible_change, target) = match (action, newest) {
             (Action::Create, _) | (Action::Delete, None) => {
                 let created =
                     client.call(&generate(KeyAlgorithm::P256, Attributes::SIGN, &self.label));
@@ -125,7 +125,7 @@ impl History<'_> {
                 RefusalCode::AlreadyExists => (Observation::Present(None), Some(tick())),
                 RefusalCode::NotFound => (Observation::Missing(target), Some(tick())),
                 RefusalCode::StoreUnavailable if detail.contains("may have been made") => {
-                    (change.unwrap(), None)
+                    (possible_change.unwrap(), None)
                 }
                 // These refusals guarantee that nothing was changed.
                 RefusalCode::StoreUnavailable | RefusalCode::ReadOnly | RefusalCode::CutOff => {
@@ -137,7 +137,7 @@ impl History<'_> {
         };
         // Allow for stale reads. The last updates arrived at the start of the round.
         let invoked_at = match operation {
-            _ if change.is_some() => sent_at,
+            _ if possible_change.is_some() => sent_at,
             _ if is_partitioned => nanos(now - STALE_FOR),
             Observation::Present(_) => nanos(now),
             _ => sent_at,
@@ -151,12 +151,12 @@ impl History<'_> {
     fn run(&self, clients: &mut [Client], random: &mut Random) {
         let cluster = self.cluster;
         cluster.network.set_faults(Faults::MANY);
-        let victim = random.below(3);
+        let partitioned_machine = random.below(3);
         let mut is_partitioned = false;
         for _ in 0..ROUNDS {
             if random.percent(30) {
                 is_partitioned = !is_partitioned;
-                cluster.machines[victim].partition(if is_partitioned {
+                cluster.machines[partitioned_machine].partition(if is_partitioned {
                     Partition::Full
                 } else {
                     Partition::None
@@ -166,8 +166,9 @@ impl History<'_> {
             let tasks = clients.iter_mut().enumerate().map(|(machine, client)| {
                 let action =
                     [Action::Create, Action::Delete, Action::Sign, Action::Find][random.below(4)];
-                Box::new(move || self.send(client, action, is_partitioned && machine == victim))
-                    as _
+                Box::new(move || {
+                    self.send(client, action, is_partitioned && machine == partitioned_machine);
+                }) as _
             });
             cluster.network.run_concurrently(tasks.collect());
         }
