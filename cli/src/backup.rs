@@ -233,6 +233,7 @@ const UNCERTAIN_RESTORE_ADVICE: &str = "the cluster may have been restored, with
 fn verify(connection: &Connection, file: &Path, identity: &Identity) -> Result<Output, CliError> {
     let mut client = connection.connect()?;
     let content = if client.hello().state == ClusterState::Uninitialized {
+        // A dry run of a restore, which needs no login.
         client.call(&BackupRestore { identity: secret(identity), rehearse: true })?;
         send_backup(&mut client, file)?
     } else {

@@ -208,9 +208,9 @@ pub(crate) fn log_out(connection: &Connection) -> Result<Output, CliError> {
         }
         // Delete the file first, so that the token is gone even if the engine does not respond.
         session.delete()?;
-        let all = end_session(connection, &session)?;
-        let (_, all_before) = ended.take().unwrap_or((session.user.clone(), true));
-        ended = Some((session.user.clone(), all_before && all));
+        let was_valid = end_session(connection, &session)?;
+        let (_, others_were_valid) = ended.take().unwrap_or((session.user.clone(), true));
+        ended = Some((session.user.clone(), others_were_valid && was_valid));
     }
     Ok(match ended {
         None => Output::new("nobody was logged in", json!({ "user": null })),

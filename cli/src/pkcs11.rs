@@ -114,7 +114,8 @@ impl Check {
 
     fn library(&self) -> Result<PathBuf, CliError> {
         if let Some(path) = &self.library {
-            // The dynamic loader would block on a FIFO. It searches for a name without a slash.
+            // The dynamic loader would block on a FIFO. A name without a slash is not checked,
+            // because the loader looks it up in its search path.
             let is_path = path.components().count() > 1;
             if is_path && path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
                 let problem = format!("{} is not a regular file", path.display());

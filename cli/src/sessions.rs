@@ -47,19 +47,20 @@ impl SessionCommand {
         let timeout = connection.timeout();
         connection.as_user(|engine| match self {
             Self::List { all, of } => {
-                let of = match of {
+                let filter = match of {
                     Some(name) => SessionFilter::User(name.clone()),
                     None if *all => SessionFilter::All,
                     None => SessionFilter::Own,
                 };
                 let (endpoints, skipped) = all_engines(connection, engine)?;
-                Ok(skipped.add_to(list(&endpoints, timeout, &engine.identity, &of)?, "sessions"))
+                Ok(skipped
+                    .add_to(list(&endpoints, timeout, &engine.identity, &filter)?, "sessions"))
             }
             Self::End { handle, wait } => {
                 let (endpoints, skipped) = all_engines(connection, engine)?;
                 let mut waiter = wait.prepare(connection, engine)?;
                 let ended = end(engine, &endpoints, timeout, *handle);
-                waiter.changed_at =
+                waiter.changed_by =
                     Some(ended.map_err(|failure| with_skipped_machines(failure, &skipped))?);
                 waiter.finish(Output::new(
                     format!("ended session {handle}"),
@@ -77,9 +78,9 @@ fn list(
     endpoints: &[Endpoint],
     timeout: Duration,
     identity: &Arc<Identity>,
-    of: &SessionFilter,
+    filter: &SessionFilter,
 ) -> Result<Output, CliError> {
-    let replies = query_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, of));
+    let replies = query_all(endpoints, |endpoint| sessions_at(endpoint, timeout, identity, filter));
     let mut merged = Merged::new();
     let mut errors = Vec::new();
     let mut replied = BTreeSet::new();
@@ -131,13 +132,14 @@ fn sessions_at(
     endpoint: &Endpoint,
     timeout: Duration,
     identity: &Arc<Identity>,
-    of: &SessionFilter,
+    filter: &SessionFilter,
 ) -> Result<(u16, Vec<SessionInfo>), Error> {
     let mut client = connect_and_log_in(endpoint, timeout, identity)?;
     let mut sessions = Vec::new();
     let mut after = None;
     loop {
-        let page = client.call(&SessionList { of: of.clone(), after, limit: MAX_SESSION_PAGE })?;
+        let page =
+            client.call(&SessionList { of: filter.clone(), after, limit: MAX_SESSION_PAGE })?;
         after = page.sessions.last().map(|last| last.handle);
         sessions.extend(page.sessions);
         // Also stop at an empty page, which would otherwise loop forever.

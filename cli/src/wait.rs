@@ -59,7 +59,7 @@ impl Wait {
             true if crate::machines::list(engine)?.is_some() => Some(Scope::Machines),
             true => Some(Scope::Replicas),
         };
-        Ok(Waiter { connection, engine, scope, changed_at: None, new_login: None })
+        Ok(Waiter { connection, engine, scope, changed_by: None, new_login: None })
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct Waiter<'a> {
     engine: &'a UserClient,
     scope: Option<Scope>,
     /// The engine that made the change, if it is not the current one.
-    pub(crate) changed_at: Option<Endpoint>,
+    pub(crate) changed_by: Option<Endpoint>,
     /// The new credentials, if the change has replaced the user's own password.
     pub(crate) new_login: Option<Arc<Identity>>,
 }
@@ -87,8 +87,8 @@ impl Waiter<'_> {
     fn wait(&self, scope: Scope, output: Output) -> Result<Output, CliError> {
         let endpoints = self.connection.endpoints()?;
         let timeout = self.connection.timeout();
-        let changed_at = self.changed_at.clone().unwrap_or_else(|| self.engine.endpoint());
-        let target = Client::connect(slice::from_ref(&changed_at), timeout)?.call(&ClusterInfo)?;
+        let changed_by = self.changed_by.clone().unwrap_or_else(|| self.engine.endpoint());
+        let target = Client::connect(slice::from_ref(&changed_by), timeout)?.call(&ClusterInfo)?;
         let mut progress = machines::Progress::new(target.revision);
         match (scope, &self.new_login) {
             (Scope::Replicas, _) => {
@@ -99,7 +99,7 @@ impl Waiter<'_> {
                 self.wait_for_machines(&mut self.engine.client.borrow_mut(), &mut progress)?;
             }
             (Scope::Machines, Some(identity)) => {
-                let mut client = Client::connect(&[vec![changed_at], endpoints].concat(), timeout)?;
+                let mut client = Client::connect(&[vec![changed_by], endpoints].concat(), timeout)?;
                 client.login(identity)?;
                 let waited = self.wait_for_machines(&mut client, &mut progress);
                 // Ignore errors: the session expires anyway.

@@ -332,7 +332,7 @@ mod tests {
         assert_eq!(from_pem(pem.replacen('M', "N", 1).as_bytes()), None);
     }
 
-    /// `hsm audit anchors --output json >FILE` writes them as well.
+    /// The output of `hsm audit anchors --output json` is also a valid anchor file.
     #[test]
     fn anchors_are_read_with_or_without_the_json_envelope() {
         let directory = tempfile::tempdir().unwrap();

@@ -52,9 +52,10 @@ impl<'a> Filter<'a> {
         let FilterArguments { since, until, operations, replicas, refused } = self.arguments;
         let entry = &record.entry;
         let context = entry.context_and_detail().0;
+        let client_action = context.map(|context| context.said.action);
         let has_operation = |name: &String| {
             name.eq_ignore_ascii_case(entry.operation)
-                || context.is_some_and(|context| name.eq_ignore_ascii_case(context.said.action))
+                || client_action.is_some_and(|action| name.eq_ignore_ascii_case(action))
         };
         let is_refused = matches!(entry.outcome, Outcome::Refused(_))
             || context.is_some_and(|context| !context.error.is_empty());

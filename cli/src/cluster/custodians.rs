@@ -106,7 +106,7 @@ fn write_shares(files: Vec<ReservedFile>, prepared: &PreparedCustodians) -> Resu
 
 /// Reads the shares in these files, which must all belong to the same set.
 fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, CliError> {
-    let mut set = None;
+    let mut split_id = None;
     let read_one = |path: &PathBuf| {
         let invalid = |problem: String| CliError::Content {
             path: path.clone(),
@@ -121,7 +121,7 @@ fn read(files: &[PathBuf], split: Split) -> Result<Vec<Secret>, CliError> {
         let share = parse_share(&text, Some(path))
             .map_err(|failure| invalid(describe_problem(&failure)))?;
         if share.threshold() != split.threshold
-            || *set.get_or_insert(share.split_id()) != share.split_id()
+            || *split_id.get_or_insert(share.split_id()) != share.split_id()
         {
             return Err(invalid("a share of another set".to_owned()));
         }

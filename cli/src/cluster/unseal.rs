@@ -257,12 +257,12 @@ pub(crate) struct UnsealInput {
 impl UnsealInput {
     /// Sends the share or secret to every engine.
     pub(super) fn submit(&self, connection: &Connection) -> Result<Output, CliError> {
-        let part = self.read()?;
+        let share_or_secret = self.read()?;
         let endpoints = connection.endpoints()?;
         let submit = |endpoint: &Endpoint| {
             let mut client =
                 Client::connect(core::slice::from_ref(endpoint), connection.timeout())?;
-            client.call(&UnsealCluster { part: part.duplicate() })
+            client.call(&UnsealCluster { part: share_or_secret.duplicate() })
         };
         let mut replies: Vec<_> =
             endpoints.iter().map(|endpoint| (endpoint, submit(endpoint))).collect();

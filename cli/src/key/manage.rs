@@ -52,7 +52,8 @@ pub(super) fn set_attribute(
         return Err(CliError::Declined { problem: "no change was specified", advice: None });
     };
     let key = match (&change, &key.selector) {
-        // Admins set this attribute, and their lookup would be audited as a denied request.
+        // Only admins set `trusted`. They may not look up keys, so skip the lookup, which would be
+        // audited as a denied request.
         (AttributeChange::Set(Attribute::Trusted, _), KeySelector::Id(id)) => *id,
         _ => resolve_id(engine, key)?,
     };

@@ -81,7 +81,7 @@ pub(super) fn add_to(key: &mut Value, names: &GivenNames) {
     key["given_label"] = names.label.as_ref().map(GivenLabel::as_str).into();
 }
 
-/// Parses a hexadecimal id.
+/// Parses a PKCS#11 id (`CKA_ID`) from hexadecimal digits.
 pub(crate) fn parse_given_id(text: &str) -> Result<GivenId, String> {
     let bytes = HEXLOWER_PERMISSIVE
         .decode(text.as_bytes())
@@ -89,7 +89,7 @@ pub(crate) fn parse_given_id(text: &str) -> Result<GivenId, String> {
     bytes.try_into().map_err(|error: GivenNameTooLong| error.to_string())
 }
 
-/// Parses a label.
+/// Parses a PKCS#11 label (`CKA_LABEL`).
 pub(crate) fn parse_given_label(text: &str) -> Result<GivenLabel, GivenNameTooLong> {
     text.to_owned().try_into()
 }

@@ -204,8 +204,8 @@ fn set_state(
     change: StateChange,
 ) -> Result<Output, CliError> {
     let key = resolve_id(engine, key)?;
-    let seen = engine.call(&ListKeyVersions { key: KeySelector::Id(key) })?.revision;
-    let key = engine.call(&SetKeyState { key, change, seen })?;
+    let expected_revision = engine.call(&ListKeyVersions { key: KeySelector::Id(key) })?.revision;
+    let key = engine.call(&SetKeyState { key, change, seen: expected_revision })?;
     let output = Output::new(summary(&key), view(&key));
     let name = shell_quote(KeyArgument::for_label(&key.current.label));
     Ok(match (change, key.state) {

@@ -69,14 +69,24 @@ impl TicketKeys {
             return Ok(());
         }
         let newest = history.current.id;
-        let mut seen = history.revision;
+        let mut expected_revision = history.revision;
         if matches!(history.state, KeyState::PendingDeletion { .. }) {
             // A pending deletion keeps its date, which the intruder may have chosen.
-            let cancel = SetKeyState { key: newest, change: StateChange::CancelDeletion, seen };
-            seen = client.call(&cancel).map_or(seen, |canceled| canceled.revision);
+            let cancel = SetKeyState {
+                key: newest,
+                change: StateChange::CancelDeletion,
+                seen: expected_revision,
+            };
+            expected_revision =
+                client.call(&cancel).map_or(expected_revision, |canceled| canceled.revision);
         }
-        let mut set =
-            |change| refusal_reason(client.call(&SetKeyState { key: newest, change, seen }));
+        let mut set = |change| {
+            refusal_reason(client.call(&SetKeyState {
+                key: newest,
+                change,
+                seen: expected_revision,
+            }))
+        };
         match set(StateChange::ScheduleDeletion { after_secs: 0 })? {
             None => self.scheduled.push(key),
             Some(reason) => {

@@ -37,7 +37,8 @@ pub(crate) struct KeyPair {
 }
 
 impl KeyPair {
-    /// Returns the keys with this name, best first: the user's own, in its current version.
+    /// Returns the keys with this name. The user's own keys come before shared ones, and current
+    /// versions before retired ones.
     pub(crate) fn find_by_name(name: &str) -> Result<Vec<Self>> {
         let found = Self::matching(&class_template(CKO_PRIVATE_KEY).with(CKA_LABEL, name.into()))?;
         if found.is_empty() {

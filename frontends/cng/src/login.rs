@@ -56,8 +56,8 @@ mod tests {
         for password in in_ascii.into_iter().chain(["пароль", "Schlüssel 🔑", "密码密码"])
         {
             let wide: Vec<_> = password.encode_utf16().flat_map(u16::to_le_bytes).collect();
-            let ended = [&wide[..], &[0, 0]].concat();
-            for stored in [password.as_bytes(), &wide, &ended] {
+            let terminated = [&wide[..], &[0, 0]].concat();
+            for stored in [password.as_bytes(), &wide, &terminated] {
                 assert_eq!(*decode_password(stored), password.as_bytes(), "{password}");
             }
         }

@@ -41,15 +41,15 @@ pub(crate) enum Padding {
 struct Hash {
     name: &'static str,
     mechanism: CK_MECHANISM_TYPE,
-    mask: CK_ULONG,
+    mgf: CK_ULONG,
     identifier: &'static [u8],
 }
 
 const HASHES: [Hash; 4] = [
-    Hash { name: "SHA1", mechanism: CKM_SHA_1, mask: CKG_MGF1_SHA1, identifier: SHA_1 },
-    Hash { name: "SHA256", mechanism: CKM_SHA256, mask: CKG_MGF1_SHA256, identifier: SHA_256 },
-    Hash { name: "SHA384", mechanism: CKM_SHA384, mask: CKG_MGF1_SHA384, identifier: SHA_384 },
-    Hash { name: "SHA512", mechanism: CKM_SHA512, mask: CKG_MGF1_SHA512, identifier: SHA_512 },
+    Hash { name: "SHA1", mechanism: CKM_SHA_1, mgf: CKG_MGF1_SHA1, identifier: SHA_1 },
+    Hash { name: "SHA256", mechanism: CKM_SHA256, mgf: CKG_MGF1_SHA256, identifier: SHA_256 },
+    Hash { name: "SHA384", mechanism: CKM_SHA384, mgf: CKG_MGF1_SHA384, identifier: SHA_384 },
+    Hash { name: "SHA512", mechanism: CKM_SHA512, mgf: CKG_MGF1_SHA512, identifier: SHA_512 },
 ];
 
 impl Hash {
@@ -124,8 +124,8 @@ impl KeyPair {
                 (CKM_RSA_PKCS, Parameter::None, Hash::from_name(hash)?.digest_info(digest).into())
             }
             (_, Padding::Pss { hash, salt }) => {
-                let Hash { mechanism: hash, mask, .. } = *Hash::from_name(hash)?;
-                let parameter = Parameter::Pss { hash, mask, salt: *salt as CK_ULONG };
+                let Hash { mechanism: hash, mgf, .. } = *Hash::from_name(hash)?;
+                let parameter = Parameter::Pss { hash, mask: mgf, salt: *salt as CK_ULONG };
                 (CKM_RSA_PKCS_PSS, parameter, digest.into())
             }
             (_, Padding::None | Padding::Oaep { .. }) => {
@@ -147,8 +147,8 @@ impl KeyPair {
                 Ok(Mechanism { kind: CKM_RSA_PKCS, parameter: Parameter::None })
             }
             Padding::Oaep { hash, label } => {
-                let Hash { mechanism: hash, mask, .. } = *Hash::from_name(hash)?;
-                let parameter = Parameter::Oaep { hash, mask, label: label.clone() };
+                let Hash { mechanism: hash, mgf, .. } = *Hash::from_name(hash)?;
+                let parameter = Parameter::Oaep { hash, mask: mgf, label: label.clone() };
                 Ok(Mechanism { kind: CKM_RSA_PKCS_OAEP, parameter })
             }
             Padding::None | Padding::Pss { .. } => {

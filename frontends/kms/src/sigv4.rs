@@ -37,7 +37,7 @@ impl<'a> Signature<'a> {
     ) -> Result<Self> {
         let [credential, signed_headers, value] = parameters(request)?;
         let (access_key, scope) = credential.split_once('/').unwrap_or_default();
-        let [day, region, scope_service, end @ "aws4_request"] =
+        let [day, region, scope_service, terminator @ "aws4_request"] =
             *scope.split('/').collect::<Vec<_>>()
         else {
             return Err(incomplete("Credential must be ID/DATE/REGION/SERVICE/aws4_request."));
@@ -58,15 +58,21 @@ impl<'a> Signature<'a> {
         }
         let hash = request_hash(request, signed_headers, body)?;
         let string_to_sign = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{hash}");
-        Ok(Self { access_key, day, scope: [region, scope_service, end], string_to_sign, value })
+        Ok(Self {
+            access_key,
+            day,
+            scope: [region, scope_service, terminator],
+            string_to_sign,
+            value,
+        })
     }
 
     /// Verifies the signature. `date_key` is the HMAC of the day, keyed with `AWS4` and the secret.
     pub(crate) fn verify(&self, date_key: &[u8]) -> Result<()> {
         let sign =
             |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(HMAC_SHA256, key), text.as_bytes());
-        let [region, service, end] = self.scope;
-        let steps = [service, end, &self.string_to_sign].into_iter();
+        let [region, service, terminator] = self.scope;
+        let steps = [service, terminator, &self.string_to_sign].into_iter();
         let expected = steps.fold(sign(date_key, region), |key, text| sign(key.as_ref(), text));
         let sent = HEXLOWER.decode(self.value.as_bytes()).unwrap_or_default();
         if expected.as_ref().ct_eq(&sent).into() {

@@ -47,8 +47,8 @@ pub(crate) fn credential() -> Result<Option<Credential>> {
     Ok(found.map(|found| Credential { user: found.user, password: found.password }))
 }
 
-/// Pins the DLL, which Windows may unload with its last provider. Keys outlive the provider, and so
-/// should the login, which costs an engine a password hash.
+/// Prevents Windows from unloading the DLL when the last provider handle is freed. Key handles may
+/// still be open, and a new login would make an engine compute a slow password hash again.
 pub(crate) fn pin_library() {
     keep_library_loaded();
 }

@@ -66,8 +66,8 @@ impl Provider {
 
     pub(crate) fn get(self, name: &str) -> Outcome<Vec<u8>> {
         let name = wide(name);
-        fetch(|to, buffer_len, length| {
-            call!(GetProviderProperty(self.0, name.as_ptr(), to, buffer_len, length, 0))
+        fetch(|buffer, buffer_len, length| {
+            call!(GetProviderProperty(self.0, name.as_ptr(), buffer, buffer_len, length, 0))
         })
     }
 
@@ -88,7 +88,7 @@ impl Provider {
         let all = unsafe { core::slice::from_raw_parts(list, count as usize) };
         let all = all
             .iter()
-            .map(|entry| (read(entry.pszName), entry.dwClass, entry.dwAlgOperations))
+            .map(|entry| (read_wide(entry.pszName), entry.dwClass, entry.dwAlgOperations))
             .collect();
         call!(FreeBuffer(list.cast())).unwrap();
         all
@@ -106,7 +106,7 @@ impl Provider {
             }
             // SAFETY: the call has succeeded.
             let named = unsafe { *key };
-            all.push((read(named.pszName), read(named.pszAlgid), named.dwLegacyKeySpec));
+            all.push((read_wide(named.pszName), read_wide(named.pszAlgid), named.dwLegacyKeySpec));
             call!(FreeBuffer(key.cast()))?;
         }
         call!(FreeBuffer(state))?;
@@ -149,8 +149,8 @@ impl Key {
 
     pub(crate) fn get(self, name: &str, flags: u32) -> Outcome<Vec<u8>> {
         let name = wide(name);
-        fetch(|to, buffer_len, length| {
-            call!(GetKeyProperty(self.0, self.1, name.as_ptr(), to, buffer_len, length, flags))
+        fetch(|buffer, buffer_len, length| {
+            call!(GetKeyProperty(self.0, self.1, name.as_ptr(), buffer, buffer_len, length, flags))
         })
     }
 
@@ -167,8 +167,18 @@ impl Key {
 
     pub(crate) fn export(self, blob: &str) -> Outcome<Vec<u8>> {
         let blob = wide(blob);
-        fetch(|to, buffer_len, length| {
-            call!(ExportKey(self.0, self.1, 0, blob.as_ptr(), null(), to, buffer_len, length, 0))
+        fetch(|buffer, buffer_len, length| {
+            call!(ExportKey(
+                self.0,
+                self.1,
+                0,
+                blob.as_ptr(),
+                null(),
+                buffer,
+                buffer_len,
+                length,
+                0
+            ))
         })
     }
 
@@ -186,10 +196,12 @@ impl Key {
         flags: u32,
         digest: &[u8],
     ) -> Outcome<Vec<u8>> {
-        let from = digest.as_ptr();
-        let bytes = size(digest);
-        fetch(|to, buffer_len, length| {
-            call!(SignHash(self.0, self.1, info, from, bytes, to, buffer_len, length, flags))
+        let input_ptr = digest.as_ptr();
+        let input_len = size(digest);
+        fetch(|buffer, buffer_len, length| {
+            call!(SignHash(
+                self.0, self.1, info, input_ptr, input_len, buffer, buffer_len, length, flags
+            ))
         })
     }
 
@@ -199,15 +211,15 @@ impl Key {
         digest: &[u8],
         signature: &[u8],
     ) -> Outcome<()> {
-        let from = digest.as_ptr();
-        let bytes = size(digest);
+        let input_ptr = digest.as_ptr();
+        let input_len = size(digest);
         padding.with(|info, flags| {
             call!(VerifySignature(
                 self.0,
                 self.1,
                 info,
-                from,
-                bytes,
+                input_ptr,
+                input_len,
                 signature.as_ptr(),
                 size(signature),
                 flags
@@ -216,25 +228,27 @@ impl Key {
     }
 
     pub(crate) fn encrypt(self, padding: Padding<'_>, input: &[u8]) -> Outcome<Vec<u8>> {
-        let from = input.as_ptr();
-        let bytes = size(input);
+        let input_ptr = input.as_ptr();
+        let input_len = size(input);
         padding.with(|info, flags| {
-            fetch(|to, buffer_len, length| {
-                call!(Encrypt(self.0, self.1, from, bytes, info, to, buffer_len, length, flags))
+            fetch(|buffer, buffer_len, length| {
+                call!(Encrypt(
+                    self.0, self.1, input_ptr, input_len, info, buffer, buffer_len, length, flags
+                ))
             })
         })
     }
 
     pub(crate) fn decrypt(self, padding: Padding<'_>, input: &[u8]) -> Outcome<Vec<u8>> {
-        let from = input.as_ptr();
-        let bytes = size(input);
+        let input_ptr = input.as_ptr();
+        let input_len = size(input);
         let mut length = 0;
         padding.with(|info, flags| {
             call!(Decrypt(
                 self.0,
                 self.1,
-                from,
-                bytes,
+                input_ptr,
+                input_len,
                 info,
                 null_mut(),
                 0,
@@ -243,14 +257,14 @@ impl Key {
             ))?;
             let mut plain = vec![0; length as usize];
             let buffer_len = length;
-            let to = plain.as_mut_ptr();
+            let buffer = plain.as_mut_ptr();
             call!(Decrypt(
                 self.0,
                 self.1,
-                from,
-                bytes,
+                input_ptr,
+                input_len,
                 info,
-                to,
+                buffer,
                 buffer_len,
                 &raw mut length,
                 flags
@@ -324,7 +338,7 @@ pub(crate) fn number(number: u32) -> Vec<u8> {
     number.to_le_bytes().to_vec()
 }
 
-fn read(text: *const u16) -> String {
+fn read_wide(text: *const u16) -> String {
     // SAFETY: the provider's strings are zero-terminated.
     let units = (0..).map(|index| unsafe { text.add(index).read() }).take_while(|unit| *unit != 0);
     String::from_utf16(&units.collect::<Vec<_>>()).unwrap()

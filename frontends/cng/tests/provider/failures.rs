@@ -181,8 +181,8 @@ fn null_pointers_and_wrong_handles_are_refused() {
     let mut key = null_mut();
     let handle = &raw mut handle;
     let length = &raw mut length;
-    let to = buffer.as_mut_ptr();
-    let mut foreign_state = to.cast();
+    let buffer_ptr = buffer.as_mut_ptr();
+    let mut foreign_state = buffer_ptr.cast();
     for (index, outcome) in [
         call!(OpenProvider(null_mut(), null(), 0)),
         call!(OpenKey(p, null_mut(), name.as_ptr(), 0, 0)),
@@ -190,15 +190,15 @@ fn null_pointers_and_wrong_handles_are_refused() {
         call!(OpenKey(p, handle, unterminated.as_ptr(), 0, 0)),
         call!(OpenKey(p, handle, invalid_utf16.as_ptr(), 0, 0)),
         call!(CreatePersistedKey(p, handle, null(), null(), 0, 0)),
-        call!(GetKeyProperty(p, k, name.as_ptr(), to, 256, null_mut(), 0)),
+        call!(GetKeyProperty(p, k, name.as_ptr(), buffer_ptr, 256, null_mut(), 0)),
         call!(SetKeyProperty(p, k, name.as_ptr(), null(), 4, 0)),
-        call!(SetKeyProperty(p, k, name.as_ptr(), to, u32::MAX, 0)),
+        call!(SetKeyProperty(p, k, name.as_ptr(), buffer_ptr, u32::MAX, 0)),
         call!(EnumAlgorithms(p, 0, length, null_mut(), 0)),
         call!(EnumKeys(p, null(), &raw mut key, null_mut(), 0)),
         call!(EnumKeys(p, null(), &raw mut key, &raw mut foreign_state, 0)),
-        call!(FreeBuffer(to.cast())),
-        call!(SignHash(p, k, null(), to, 32, to, 256, length, BCRYPT_PAD_PSS)),
-        call!(SignHash(p, k, null(), null(), 32, to, 256, length, 0)),
+        call!(FreeBuffer(buffer_ptr.cast())),
+        call!(SignHash(p, k, null(), buffer_ptr, 32, buffer_ptr, 256, length, BCRYPT_PAD_PSS)),
+        call!(SignHash(p, k, null(), null(), 32, buffer_ptr, 256, length, 0)),
     ]
     .into_iter()
     .enumerate()

@@ -88,8 +88,9 @@ impl Cluster<'_> {
 
     pub(crate) async fn set_state(self, key: &Key, change: StateChange) -> Result<KeyState> {
         let current = &key.material.key.current;
-        let seen = key.material.key.revision;
-        let changed = self.send(&SetKeyState { key: current.id, change, seen }).await;
+        let expected_revision = key.material.key.revision;
+        let changed =
+            self.send(&SetKeyState { key: current.id, change, seen: expected_revision }).await;
         self.gateway.versions.remove(&current.label);
         Ok(changed?.state)
     }

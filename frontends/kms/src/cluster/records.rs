@@ -256,6 +256,7 @@ impl Cluster<'_> {
         let ObjectPage { revision, total, .. } = match unchanged {
             Some(page) => page,
             None => {
+                // Only the revision and the object count are needed, so query a dummy id.
                 let page = self.list(ObjectFilter::One(ObjectId([0; 16])), None, 1).await?;
                 cache.clear();
                 page

@@ -254,7 +254,8 @@ fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
             path.display()
         )));
     }
-    // `file` stays open meanwhile, so that a pipe keeps its content.
+    // The path is opened a second time here. `file` stays open, because a FIFO loses its content
+    // when it is closed.
     let bytes =
         keycore_files::read(path, MAX_FILE_LEN).map_err(|error| unreadable(path, &error))?;
     let parse_error = |reason: String| invalid(format!("{}: {reason}", path.display()));

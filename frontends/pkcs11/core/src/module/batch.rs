@@ -12,7 +12,7 @@ use crate::fault::{Fault, Result};
 use crate::module::Module;
 use crate::state::batch::{Outcome, Role};
 
-/// A leader's turn, which passes to a waiting thread on drop.
+/// Held by the thread that sends a batch. On drop, the leader role passes to a waiting thread.
 struct LeaderGuard<'a> {
     module: &'a Module,
     slot: CK_SLOT_ID,
@@ -35,9 +35,9 @@ impl Module {
         };
         let deadline = self.deadline()?;
         let role = self.with(|library| {
-            let engines =
+            let engine_count =
                 library.discovery.as_ref().map_or(1, |discovery| discovery.engines.nearest());
-            Ok(library.slot(slot)?.batch_queue.join(request, engines.max(1)))
+            Ok(library.slot(slot)?.batch_queue.join(request, engine_count.max(1)))
         })?;
         let reply = match &role {
             Role::Lead(request) => {
@@ -75,7 +75,7 @@ impl Module {
         request: &SmallRequest,
         deadline: Instant,
     ) -> Result<Option<Zeroizing<Vec<u8>>>> {
-        let _turn = LeaderGuard { module: self, slot };
+        let _leader = LeaderGuard { module: self, slot };
         let mut connection = self.connection(slot, deadline)?;
         let batch = self.with(|library| Ok(library.slot(slot)?.batch_queue.take()))?;
         let others = batch.0.iter().map(|call| &call.request);

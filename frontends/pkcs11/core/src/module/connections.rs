@@ -39,11 +39,11 @@ impl Module {
     /// Records that the client logged in again during a call, possibly with a new password, so that
     /// processes forked later use the new session.
     fn record_relogin(&self, slot: CK_SLOT_ID, connection: &mut Connection) {
-        let Ok((identity, login)) = self.identity(slot) else { return };
-        let session = identity.session_serial();
-        if login == connection.login && session != connection.session {
-            connection.session = session;
-            self.record_session(slot, login, &identity);
+        let Ok((identity, generation)) = self.identity(slot) else { return };
+        let session_serial = identity.session_serial();
+        if generation == connection.login && session_serial != connection.session {
+            connection.session = session_serial;
+            self.record_session(slot, generation, &identity);
         }
     }
 
@@ -70,6 +70,7 @@ impl Module {
         })?;
         drop(stale);
         if let Some(lost) = lost_tie {
+            // Session keys only last while a dedicated connection is open, so open a new one.
             // On failure this call may still succeed, and the next call retries.
             let _ = self.replace_tie(slot, lost, false, deadline);
         }
@@ -88,13 +89,13 @@ impl Module {
 
     /// Opens a connection for the user of a slot.
     pub(crate) fn connect(&self, slot: CK_SLOT_ID, deadline: Instant) -> Result<Connection> {
-        let (identity, login) = self.identity(slot)?;
+        let (identity, generation) = self.identity(slot)?;
         match self.engines()?.connect(Some(&identity), deadline) {
             Ok(client) => {
-                self.record_session(slot, login, &identity);
-                Ok(Connection::new(client, login, identity.session_serial()))
+                self.record_session(slot, generation, &identity);
+                Ok(Connection::new(client, generation, identity.session_serial()))
             }
-            Err(Error::Login(refusal)) => Err(self.handle_refused_login(slot, login, refusal)),
+            Err(Error::Login(refusal)) => Err(self.handle_refused_login(slot, generation, refusal)),
             Err(error) => Err(error.into()),
         }
     }

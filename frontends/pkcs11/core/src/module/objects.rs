@@ -72,8 +72,8 @@ impl Library {
     }
 
     /// Refuses changes to token objects in a read-only session.
-    fn check_may_write(&mut self, session: CK_SESSION_HANDLE, token: bool) -> Result<()> {
-        if token && !self.session(session)?.may_write {
+    fn check_may_write(&mut self, session: CK_SESSION_HANDLE, is_token_object: bool) -> Result<()> {
+        if is_token_object && !self.session(session)?.may_write {
             let reason = "the session was opened without CKF_RW_SESSION";
             return Err(Fault::new(CKR_SESSION_READ_ONLY, reason));
         }
@@ -225,10 +225,10 @@ impl Module {
     fn destroy_objects(
         &self,
         slot: CK_SLOT_ID,
-        end: impl FnOnce(&mut ObjectCache) -> (Vec<UniqueId>, Vec<KeyId>),
+        remove_from_cache: impl FnOnce(&mut ObjectCache) -> (Vec<UniqueId>, Vec<KeyId>),
     ) {
         let keys = self.with(|library| {
-            let (objects, keys) = end(&mut library.slot(slot)?.cache);
+            let (objects, keys) = remove_from_cache(&mut library.slot(slot)?.cache);
             for id in objects {
                 library.handles.forget(slot, id);
             }

@@ -47,9 +47,9 @@ impl Module {
             }
         };
         let mut content = content(class, template)?;
-        let token = template.flag(CKA_TOKEN)?.unwrap_or(false);
+        let is_token_object = template.flag(CKA_TOKEN)?.unwrap_or(false);
         let slot = self.with(|library| {
-            library.check_may_write(session, token)?;
+            library.check_may_write(session, is_token_object)?;
             Ok(library.session(session)?.slot)
         })?;
         if template.bytes(CKA_ID).is_none_or(<[u8]>::is_empty)
@@ -57,7 +57,7 @@ impl Module {
         {
             content.id = id;
         }
-        if !token {
+        if !is_token_object {
             return self.add_session_object(session, slot, &content);
         }
         let idempotency_key = IdempotencyKey(random()?);

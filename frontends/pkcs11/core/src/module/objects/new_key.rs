@@ -139,10 +139,10 @@ impl NewKey<'_> {
             .set(Attribute::Modifiable, self.flag_or(CKA_MODIFIABLE, true)?)
             .set(Attribute::Destroyable, self.flag_or(CKA_DESTROYABLE, true)?)
             .set(Attribute::WrapWithTrusted, self.flag_or(CKA_WRAP_WITH_TRUSTED, false)?)
-            .set(Attribute::Pkcs1Decrypt, decrypts && self.names_mechanism(CKM_RSA_PKCS)))
+            .set(Attribute::Pkcs1Decrypt, decrypts && self.lists_allowed_mechanism(CKM_RSA_PKCS)))
     }
 
-    fn names_mechanism(&self, mechanism: CK_MECHANISM_TYPE) -> bool {
+    fn lists_allowed_mechanism(&self, mechanism: CK_MECHANISM_TYPE) -> bool {
         let allowed = self.template.bytes(CKA_ALLOWED_MECHANISMS).unwrap_or_default();
         let (allowed, _) = allowed.as_chunks();
         allowed.iter().any(|allowed| CK_MECHANISM_TYPE::from_ne_bytes(*allowed) == mechanism)
@@ -154,7 +154,10 @@ impl NewKey<'_> {
         if self.template.bytes(CKA_ALLOWED_MECHANISMS).is_none_or(<[u8]>::is_empty) {
             return Ok(());
         }
-        match allowed_mechanisms(created).into_iter().find(|kind| !self.names_mechanism(*kind)) {
+        match allowed_mechanisms(created)
+            .into_iter()
+            .find(|kind| !self.lists_allowed_mechanism(*kind))
+        {
             None => Ok(()),
             Some(kind) => {
                 let reason = format!("the key would work with the mechanism {kind:#x}, too");
@@ -164,7 +167,7 @@ impl NewKey<'_> {
     }
 
     /// Parses a wrap or unwrap template.
-    fn nested(&self, kind: CK_ATTRIBUTE_TYPE) -> Result<Option<AttributeTemplate>> {
+    fn nested_template(&self, kind: CK_ATTRIBUTE_TYPE) -> Result<Option<AttributeTemplate>> {
         let nested = Template::from_bytes(self.value(kind))?;
         let mut template = AttributeTemplate::default();
         for attribute in nested.attributes() {
@@ -189,15 +192,16 @@ impl Module {
         send: impl Fn(CK_SLOT_ID, IdempotencyKey, KeyTemplate) -> Result<KeyInfo>,
     ) -> Result<NewKeyHandles> {
         new.check(class)?;
-        let token = new.is_permanent()?;
+        let is_token_object = new.is_permanent()?;
         let (slot, strict) = self.with(|library| {
-            library.check_may_write(new.session, token)?;
+            library.check_may_write(new.session, is_token_object)?;
             Ok((
                 library.session(new.session)?.slot,
                 library.config.templates == TemplatePolicy::Strict,
             ))
         })?;
-        if !token {
+        if !is_token_object {
+            // Make the engines delete this session key when the process disconnects.
             self.tie_session(slot)?;
         }
         let names = given_names(new.value(CKA_ID), new.value(CKA_LABEL))?;
@@ -213,8 +217,8 @@ impl Module {
                 attributes: new.attributes(usage, strict)?,
                 quorum_management: 0,
                 quorum_usage: 0,
-                wrap_template: new.nested(CKA_WRAP_TEMPLATE)?,
-                unwrap_template: new.nested(CKA_UNWRAP_TEMPLATE)?,
+                wrap_template: new.nested_template(CKA_WRAP_TEMPLATE)?,
+                unwrap_template: new.nested_template(CKA_UNWRAP_TEMPLATE)?,
                 share_with: Vec::new(),
             };
             match send(slot, IdempotencyKey(random()?), template) {
@@ -432,9 +436,9 @@ mod tests {
                 public: None,
                 is_unwrapped_or_derived: false,
             };
-            let code_of =
+            let actual_code =
                 new.check(cryptoki_sys::CKO_SECRET_KEY).map_or_else(|fault| fault.code, |()| 0);
-            assert_eq!(code_of, code, "{kind:#x}");
+            assert_eq!(actual_code, code, "{kind:#x}");
         }
     }
 }

@@ -158,26 +158,26 @@ fn derived_algorithm(
     key_type: CK_KEY_TYPE,
     template: &Template,
 ) -> Result<KeyAlgorithm> {
-    // The shared secret is a coordinate of the curve.
-    let shared = match base.info.algorithm {
+    // An ECDH shared secret is the x coordinate of a point, so the curve determines its length.
+    let secret_len = match base.info.algorithm {
         KeyAlgorithm::P256 => Some(32),
         KeyAlgorithm::P384 => Some(48),
         KeyAlgorithm::P521 => Some(66),
         _ => None,
     };
     let requested_len = template.number(CKA_VALUE_LEN)?;
-    let length = match (mechanism, requested_len, shared) {
-        // To shorten the secret, PKCS#11 keeps the last bytes, but the engine the first.
-        (DeriveMechanism::Ecdh { .. }, Some(requested_len), Some(shared))
-            if requested_len != shared =>
+    let length = match (mechanism, requested_len, secret_len) {
+        // Truncation is refused: PKCS#11 keeps the last bytes, but the engine would keep the first.
+        (DeriveMechanism::Ecdh { .. }, Some(requested_len), Some(secret_len))
+            if requested_len != secret_len =>
         {
             let reason = format!(
-                "without a key derivation function, ECDH on this curve yields {shared} bytes, not \
-                 {requested_len}: use CKD_SHA256_KDF"
+                "without a key derivation function, ECDH on this curve yields {secret_len} bytes, \
+                 not {requested_len}: use CKD_SHA256_KDF"
             );
             return Err(Fault::new(CKR_TEMPLATE_INCONSISTENT, reason));
         }
-        (DeriveMechanism::Ecdh { .. }, None, Some(shared)) => shared,
+        (DeriveMechanism::Ecdh { .. }, None, Some(secret_len)) => secret_len,
         _ => template.required_number(CKA_VALUE_LEN)?,
     };
     secret_key_algorithm(key_type, length)
