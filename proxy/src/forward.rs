@@ -31,7 +31,7 @@ pub(crate) mod tests;
 mod tunnel;
 mod url_rewrite;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -42,6 +42,7 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder as Http1Builder;
 use hyper::service::service_fn;
+use hyper::upgrade::OnUpgrade;
 use tracing::debug;
 
 use crate::config::{Limits, Timeouts};
@@ -283,10 +284,15 @@ impl NewConnection {
         let client = self.into_client();
         let io = client.metered(io);
         let limits = ConnectionTimeouts::new(&client.forwarder.timeouts, protocol);
+        let last_upgrade = Cell::new(None);
         let result = if protocol == Protocol::Http1 {
             let service = service_fn({
                 let client = Rc::clone(&client);
+                let last_upgrade = &last_upgrade;
                 move |request: Request<Incoming>| {
+                    if let Some(upgrade) = request.extensions().get::<OnUpgrade>() {
+                        last_upgrade.set(Some(upgrade.clone()));
+                    }
                     exchange::exchange(Rc::clone(&client), request.map(ClientBody::from_http1))
                 }
             });
@@ -310,6 +316,8 @@ impl NewConnection {
             drop(client);
             // The future is boxed because few connections need it.
             Box::pin(tunnel.run(relay::RelayTimeouts { idle, drain, shutdown })).await;
+        } else if let Some(upgrade) = last_upgrade.take() {
+            Box::pin(tunnel::close_declined(upgrade)).await;
         }
     }
 

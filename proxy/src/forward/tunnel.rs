@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt;
 use tracing::debug;
 
+use crate::forward::drive::GRACE_PERIOD;
 use crate::forward::relay::{RelayTimeouts, Transferred, relay};
 use crate::upstream::Lease;
 
@@ -45,4 +47,15 @@ impl Tunnel {
             debug!(upstream = %lease.upstream(), %error, "tunnel ended early");
         }
     }
+}
+
+/// Closes a connection on which an upgrade was requested but did not take place.
+///
+/// When such a connection ends, even after later requests, hyper passes it to `upgrade` instead of
+/// shutting it down. Dropping it would skip `close_notify` and the lingering close, so a client that
+/// is still uploading would get a reset instead of its response.
+pub(super) async fn close_declined(upgrade: OnUpgrade) {
+    let Ok(connection) = upgrade.await else { return };
+    let _client_gone =
+        tokio::time::timeout(GRACE_PERIOD, TokioIo::new(connection).shutdown()).await;
 }

@@ -6,6 +6,7 @@ mod acme;
 mod browser;
 mod certificate_directory;
 mod certificate_health;
+mod declined_upgrade;
 mod failover;
 mod foreign_clients;
 mod from_nginx;
