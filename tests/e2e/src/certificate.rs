@@ -40,7 +40,11 @@ pub fn self_signed(openssl: &Path, directory: &Path, name: &str) -> (PathBuf, Pa
 }
 
 /// Like [`self_signed`], for subject alternative names in openssl's syntax.
-pub(crate) fn self_signed_for(
+///
+/// # Panics
+///
+/// If openssl fails.
+pub fn self_signed_for(
     alternative_names: &str,
     openssl: &Path,
     directory: &Path,

@@ -37,7 +37,7 @@ pub mod writers;
 pub use arguments::Arguments;
 pub use authority::{Authority, AuthorityOptions, AuthorityTools};
 pub use browser::Browser;
-pub use certificate::{ExternalKey, self_signed};
+pub use certificate::{ExternalKey, self_signed, self_signed_for};
 pub use front::Front;
 pub use hsm_hosts::{
     Finished, OpensslAuthority, Orphan, PostgresServer, Program, address, binaries, binary,

@@ -58,6 +58,7 @@ static SECOND_TIER: &[Requirement] = &[
     Requirement { name: "pypi", kind: Kind::Pypi },
     Requirement { name: "kms-clients", kind: Kind::KmsClients },
     Requirement { name: "oauth2-proxy", kind: Kind::Conda("7.15.1") },
+    modules("django", &["python3-django", "python3-gunicorn"], &["django", "gunicorn"]),
     modules("pykcs11", &["python3-pykcs11"], &["PyKCS11"]),
     modules("python-grpc", &["python3-grpcio"], &["grpc"]),
     modules(
@@ -76,6 +77,7 @@ static SECOND_TIER: &[Requirement] = &[
         &["go", "/usr/share/gocode/src/github.com/ThalesIgnite/crypto11/aead.go"],
     ),
     programs("cryptsetup", &["cryptsetup-bin"], &["cryptsetup"]),
+    programs("docker-registry", &["docker-registry"], &["docker-registry"]),
     programs("etcd", &["etcd-server", "etcd-client"], &["etcd", "etcdctl"]),
     programs("faketime", &["faketime"], &["faketime"]),
     programs("git", &["git"], &["git"]),
