@@ -205,10 +205,8 @@ impl<T: Copy> OutSlice<T> {
 
     /// Writes `elements` starting at `offset`.
     pub(crate) fn write(&self, offset: usize, elements: &[T]) -> Result<()> {
-        if offset
-            .checked_add(elements.len())
-            .is_none_or(|end| self.len().is_ok_and(|len| end > len))
-        {
+        let len = self.len()?;
+        if offset.checked_add(elements.len()).is_none_or(|end| end > len) {
             return Err(overrun());
         }
         // SAFETY: the elements fit, as checked above.

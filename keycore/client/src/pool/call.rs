@@ -130,6 +130,15 @@ impl Drop for Call {
 pub(super) struct Reply {
     pub(super) body: Vec<u8>,
     pub(super) engine: usize,
+    is_secret: bool,
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        if self.is_secret {
+            self.body.zeroize();
+        }
+    }
 }
 
 /// A future for the outcome of a call. Dropping it cancels the call.
@@ -167,13 +176,18 @@ impl Future for ReplyFuture<'_> {
                 Poll::Pending
             }
             Some(outcome) => {
-                let body = core::mem::take(&mut call.body);
+                // After an error, the request stays in the call, which wipes it.
+                let reply = outcome.map(|engine| Reply {
+                    body: core::mem::take(&mut call.body),
+                    engine,
+                    is_secret: call.info.secret,
+                });
                 if let Some(key) = self.key {
                     dispatch.remove(key);
                 }
                 drop(dispatch);
                 self.key = None;
-                Poll::Ready(outcome.map(|engine| Reply { body, engine }))
+                Poll::Ready(reply)
             }
         }
     }
